@@ -8,6 +8,7 @@ ARGS ?=
 JOBS ?= 2
 BIN = $(VENV)/bin
 STAMP = $(VENV)/.frogzmq-installed
+ECOSYSTEM = $(VENV)/.frogzmq-ecosystem
 
 all: test
 
@@ -16,6 +17,9 @@ demo: $(STAMP)
 
 test: $(STAMP)
 	@$(BIN)/python -m pytest -n $(JOBS) --dist loadfile $(ARGS)
+
+soak: $(ECOSYSTEM)
+	@$(BIN)/python -m pytest -n $(JOBS) --dist loadfile -m soak $(ARGS)
 
 check: $(STAMP)
 	$(BIN)/ruff check .
@@ -40,8 +44,13 @@ $(STAMP): pyproject.toml constraints.txt
 	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[torch,dev]'
 	@touch $(STAMP)
 
+# Accelerate, Lightning and such: heavy, and only the long tests need them. torch is there already.
+$(ECOSYSTEM): $(STAMP)
+	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[torch,ecosystem]'
+	@touch $(ECOSYSTEM)
+
 clean:
 	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find frogzmq tests tools examples -name __pycache__ -type d -prune -exec rm -rf {} +
 
-.PHONY: all demo test check bench format clean
+.PHONY: all demo test soak check bench format clean

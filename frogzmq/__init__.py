@@ -13,9 +13,11 @@ import warnings
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from frogzmq.backend.init_method import waiting
     from frogzmq.backend.receipts import compare_fingerprints, compare_receipts, fingerprint, receipts
-    from frogzmq.client import Client
+    from frogzmq.client.client import Client
     from frogzmq.client.options import Options
+    from frogzmq.client.progress import stats
     from frogzmq.errors import (
         ConfigError,
         DeadlineExceeded,
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
         FrogError,
         GroupBroken,
         IntegrityError,
+        InternalError,
         Mismatch,
         PeerUnreachable,
         RankLost,
@@ -30,10 +33,13 @@ if TYPE_CHECKING:
         VersionMismatch,
         WireError,
     )
+    from frogzmq.team.checkpoint import Checkpoint
+    from frogzmq.team.team import Team
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 __all__ = [
+    "Checkpoint",
     "Client",
     "ConfigError",
     "DeadlineExceeded",
@@ -41,11 +47,13 @@ __all__ = [
     "FrogError",
     "GroupBroken",
     "IntegrityError",
+    "InternalError",
     "Mismatch",
     "Options",
     "PeerUnreachable",
     "RankLost",
     "StoreFull",
+    "Team",
     "VersionMismatch",
     "WireError",
     "__version__",
@@ -55,15 +63,21 @@ __all__ = [
     "install",
     "receipts",
     "register",
+    "stats",
+    "waiting",
 ]
 
 _HOMES = {
+    "Checkpoint": "frogzmq.team.checkpoint",
     "Client": "frogzmq.client",
     "Options": "frogzmq.client.options",
+    "Team": "frogzmq.team.team",
     "compare_fingerprints": "frogzmq.backend.receipts",
     "compare_receipts": "frogzmq.backend.receipts",
     "fingerprint": "frogzmq.backend.receipts",
     "receipts": "frogzmq.backend.receipts",
+    "stats": "frogzmq.client.progress",
+    "waiting": "frogzmq.backend.init_method",
 }
 
 
@@ -86,7 +100,7 @@ def install(*, as_gloo: bool | None = None) -> None:
 
         as_gloo = as_gloo_from_environment()
     if as_gloo is not None:
-        from frogzmq.backend.standin import stand_in, step_aside
+        from frogzmq.backend.gloo_alias import stand_in, step_aside
 
         (stand_in if as_gloo else step_aside)()
 
@@ -98,9 +112,9 @@ def _register_backend() -> None:
 
 def _torchrun_handler() -> Any:
     """Entry point ``torchrun.handlers``: the maker of rendezvous handlers."""
-    from frogzmq.backend.elastic import create_handler
+    from frogzmq.backend.torchrun import FrogRendezvous
 
-    return create_handler
+    return FrogRendezvous
 
 
 def _autoload() -> None:

@@ -11,44 +11,42 @@ import os
 import re
 import socket
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import psutil
 
+from frogzmq.core.connections.routes import Route
 from frogzmq.errors import ConfigError
 
+# Addresses for documentation: routed like any far one. No packet is sent to them.
 _PUBLIC = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
-"""Addresses for documentation: routed like any far one. No packet is sent to them."""
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 _DISCARD_PORT = 9
 INNER = (
     "docker", "br-", "virbr", "veth", "lxc", "lxdbr", "podman", "cni", "flannel", "cali", "vboxnet", "vmnet",
 )  # fmt: skip
 """Names of interfaces that lead to containers and virtual machines, rarely to another machine."""
-DEFAULT_PORT = 29650
-"""The one port of a peer that other machines must reach, unless its configuration says another."""
-BULK_PORT = DEFAULT_PORT - 1
-"""The one by which those of the same LAN had better send large chunks; the next is often a second peer's."""
+TUNNELS = ("tun", "tap", "wg", "tailscale", "zt", "nebula", "ppp", "ipsec", "vxlan", "gre", "sit")
+"""Names of interfaces that lead into another network's packets."""
+VIRTUAL_MBPS = 10  # what interfaces of programs say of their speed, which means nothing
+DEFAULT_PORT = 29650  # the one port of a peer that others must reach, unless its configuration says another
+BULK_PORT = DEFAULT_PORT - 1  # for large chunks on a LAN; the port above is often a second peer's
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _NET_NAMESPACE = Path("/proc/self/ns/net")
-
-
 _HOST = re.compile(r"\[[0-9A-Fa-f:.%\w]+\]|[A-Za-z0-9_.-]+")
+Network: TypeAlias = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class InterfaceAddress(NamedTuple):
-    """One address of an interface that is up; ``address`` without a zone."""
-
     interface: str
-    address: str
+    address: str  # without a zone
+    netmask: str | None = None
 
 
 def netns_id() -> str:
-    """Boot id and network namespace: equal for two processes that share a loopback interface.
-
-    Empty where the system does not tell; processes then meet over the network.
-    """
+    """Boot id and network namespace, equal where loopback is shared; empty where the system does not tell."""
     try:
         return f"{_BOOT_ID.read_text().strip()}:{os.stat(_NET_NAMESPACE).st_ino}"
     except OSError:
@@ -90,16 +88,18 @@ def _source(family: int, target: tuple[str, int]) -> str:
 def interface_addresses() -> list[InterfaceAddress]:
     """All IP addresses of interfaces that are up, in the system's order."""
     states = psutil.net_if_stats()
-    rows: list[InterfaceAddress] = []
-    for interface, addresses in psutil.net_if_addrs().items():
-        if interface in states and not states[interface].isup:
-            continue
-        rows.extend(
-            InterfaceAddress(interface, row.address.partition("%")[0])
-            for row in addresses
-            if row.family in _PUBLIC
-        )
-    return rows
+    return [
+        InterfaceAddress(interface, row.address.partition("%")[0], row.netmask)
+        for interface, rows in psutil.net_if_addrs().items()
+        if interface not in states or states[interface].isup
+        for row in rows
+        if row.family in _PUBLIC
+    ]
+
+
+def _network(address: str, netmask: str) -> Network:
+    prefix = int(ipaddress.ip_address(netmask)).bit_count()
+    return ipaddress.ip_network((address, prefix), strict=False)
 
 
 def order_addresses(preferred: Sequence[str], found: Sequence[InterfaceAddress]) -> list[str]:
@@ -132,19 +132,47 @@ def is_near(address: str) -> bool:
     except ValueError:
         return False
     return ip.is_private or any(
-        ip in ipaddress.ip_network((row.address.partition("%")[0], _prefix(row.netmask)), strict=False)
-        for addresses in psutil.net_if_addrs().values()
-        for row in addresses
-        if row.netmask and row.family == _FAMILIES[ip.version]
+        ip in _network(row.address, row.netmask) for row in interface_addresses() if row.netmask
     )
 
 
-def _prefix(netmask: str) -> int:
-    return int(ipaddress.ip_address(netmask)).bit_count()
+class Routes:
+    """The kernel's word on the ways from here: by which interface, of which kind, whether behind a router."""
+
+    def __init__(self) -> None:
+        self._interfaces: dict[str, tuple[Network, Route]] = {}  # by the machine's own addresses
+        self.refresh()
+
+    def refresh(self) -> bool:
+        """Read the interfaces anew; whether anything has changed."""
+        before, states = self._interfaces, psutil.net_if_stats()
+        self._interfaces = {
+            row.address: (_network(row.address, row.netmask), _route_by(row.interface, states[row.interface]))
+            for row in interface_addresses()
+            if row.interface in states and row.netmask and is_dialable(row.address)
+        }
+        return self._interfaces != before
+
+    def to(self, host: str) -> Route:
+        """The way to an IP address; where there is none, or ``host`` is a name, nothing is known."""
+        try:
+            ip = ipaddress.ip_address(host)
+        except ValueError:
+            return Route()
+        source = _source(_FAMILIES[ip.version], (host, _DISCARD_PORT))
+        network, route = self._interfaces.get(source, (None, Route()))
+        near = network is not None and ip in network and not route.interface.startswith(INNER)
+        return replace(route, near=near)
+
+
+def _route_by(interface: str, stats: Any) -> Route:
+    flags = getattr(stats, "flags", "").split(",")
+    virtual = stats.speed == VIRTUAL_MBPS
+    tunnel = "pointopoint" in flags or interface.startswith(TUNNELS)
+    return Route(interface, False, tunnel, stats.mtu, 0.0 if virtual else stats.speed * 1e6)
 
 
 def tcp_endpoint(address: str, port: int) -> str:
-    """``tcp://address:port``, with brackets around IPv6."""
     return f"tcp://[{address}]:{port}" if ":" in address else f"tcp://{address}:{port}"
 
 

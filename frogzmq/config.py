@@ -1,4 +1,4 @@
-"""Settings of a peer and of a group. The only module that reads the environment.
+"""Settings of a peer and of a group, and the folders on disk. The only module that reads the environment.
 
 A setting is wrong in one way only: ``ConfigError``, whose text names where it was written (a file and its
 key, or a variable), what was found, what is allowed, and the nearest known name where one is unknown.
@@ -9,56 +9,111 @@ Functions take ``env`` for tests; left out, it is the process's environment.
 from __future__ import annotations
 
 import difflib
+import hashlib
 import ipaddress
 import os
+import platform
 import re
-import tomllib
+import stat
+import tempfile
 import warnings
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar, get_args
+from typing import Annotated, Literal, TypeVar, get_args
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 from pydantic_core import ErrorDetails
 
 from frogzmq.errors import ConfigError
+from frogzmq.files import follow, home, read_toml, reason
 from frogzmq.types import Mode, Order
+from frogzmq.wire.limits import MEMBERS
 from frogzmq.wire.messages import GroupOptions
 
-VARIABLES: dict[str, str] = {
-    "FROGZMQ_MODE": "who folds: auto, shard or faithful",
-    "FROGZMQ_ORDER": "the order in which contributions are folded: machine, rank or gloo",
-    "FROGZMQ_RECEIPTS": "1: keep a receipt of every operation",
-    "FROGZMQ_VERIFY": "1: compare the receipts of every operation before its ranks go on",
-    "FROGZMQ_RUNTIME_DIR": "folder of the peer's socket and state; two folders make two machines",
-    "FROGZMQ_AUTOLOAD": "0: `import torch` does not load frogzmq; a script must import it",
-    "FROGZMQ_AS_GLOO": "1: stand behind the name gloo, for scripts that have it hard-wired",
-    "FROGZMQ_CONFIG": "TOML file with the peer's settings",
-    "FROGZMQ_STORE": "set by launchers for their ranks: which store env:// uses",
-    "FROGZMQ_LOG_LEVEL": "what the peer writes to stderr: debug, info, warning or error",
+VARIABLES: dict[str, tuple[str, str]] = {
+    "FROGZMQ_MODE": ("who reduces: `auto`, `shard`, `faithful`", "`auto`"),
+    "FROGZMQ_ORDER": ("order of reducing: `machine`, `rank`, `gloo`", "`machine`"),
+    "FROGZMQ_RECEIPTS": ("`1`: keep a receipt of every operation ([RECEIPTS.md](RECEIPTS.md))", "off"),
+    "FROGZMQ_VERIFY": ("`1`: compare the receipts of every operation before its ranks go on", "off"),
+    "FROGZMQ_AS_GLOO": (
+        "`1`: stand behind the name `gloo`, for scripts that have it hard-wired "
+        "(`frogzmq.install(as_gloo=True)` does the same)",
+        "off",
+    ),
+    "FROGZMQ_AUTOLOAD": ("`0`: `import torch` does not load frogzmq; a script must import it", "on"),
+    "FROGZMQ_RUNTIME_DIR": (
+        "folder of the peer's socket, keys and state; two folders make two machines on one kernel; where "
+        "others can enter it, a private folder inside is used",
+        "`$XDG_RUNTIME_DIR/frogzmq`, else a private one in the temporary folder",
+    ),
+    "FROGZMQ_CONFIG": ("TOML file with the peer's settings", "none"),
+    "FROGZMQ_STORE": ("set by launchers for their ranks: which store `env://` uses", "none"),
+    "FROGZMQ_NNODES": ("set by launchers: least and most machines of a `Team`, as `1:8`", "any number"),
+    "FROGZMQ_LOG_LEVEL": ("what the peer logs: `debug`, `info`, `warning`, `error`", "`info`"),
 }
-"""Every environment variable that frogzmq knows, with what it sets."""
+"""What each environment variable sets, and its default, as docs/SETTINGS.md has them."""
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 
-_UNITS = {"": 1, "B": 1}
-_UNITS |= {f"{p}B": 1000 ** (i + 1) for i, p in enumerate("KMGT")}
-_UNITS |= {f"{p}iB": 1024 ** (i + 1) for i, p in enumerate("KMGT")}
-_SIZE = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([A-Za-z]*)\s*")
-_RATE = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([kMG]?)bit(?:/s)?\s*")
-_SEED = re.compile(r"tcp://(?:\[[0-9A-Fa-f:.%\w]+\]|[A-Za-z0-9_.-]+):([0-9]{1,5})(?:/[0-9a-f]{64})?")
+_AMOUNT = re.compile(r"\s*(\d+(?:\.\d+)?)\s*(\D*?)\s*")
+_BYTES = {"": 1, "b": 1}
+_BYTES |= {f"{p}b": 1000 ** (i + 1) for i, p in enumerate("kmgt")}
+_BYTES |= {f"{p}ib": 1024 ** (i + 1) for i, p in enumerate("kmgt")}
+_RATES = {
+    prefix + unit: factor
+    for prefix, factor in {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9}.items()
+    for unit in ("bit", "bits", "bit/s", "bits/s", "bitps", "bitsps", "bps")
+}
+_SECONDS = {"us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
+_SEED = re.compile(
+    r"(?:tcp://)?(\[[0-9a-f:.%\w]+\]|[a-z0-9_.-]+):([0-9]{1,5})(?:/([0-9a-f]{64}))?", re.IGNORECASE
+)
 _HOST = re.compile(r"[A-Za-z0-9_.-]+|\*")
+_MOST_SHOWN = 200
+
+
+def _amount(value: object, units: Mapping[str, float], wanted: str) -> float:
+    match = _AMOUNT.fullmatch(value) if isinstance(value, str) else None
+    if match is None or match[2].lower() not in units:
+        raise ValueError(wanted)
+    return float(match[1]) * units[match[2].lower()]
 
 
 def as_bytes(value: object) -> object:
-    """Turn ``"2GiB"`` into a number of bytes; numbers pass."""
-    if not isinstance(value, str):
-        return value
-    match = _SIZE.fullmatch(value)
-    units = {unit.lower(): factor for unit, factor in _UNITS.items()}
-    if match is None or match[2].lower() not in units:
-        raise ValueError("a number of bytes, or one with a unit such as '512MiB' or '2GiB'")
-    return int(float(match[1]) * units[match[2].lower()])
+    wanted = "a number of bytes, or one with a unit such as '512MiB' or '2GiB'"
+    return int(_amount(value, _BYTES, wanted)) if isinstance(value, str) else value
+
+
+def as_rate(value: object) -> object:
+    """Turn ``"40Mbit"`` into bits per second."""
+    return _amount(value, _RATES, "a rate such as '40Mbit', '1Gbit' or '500kbit'")
+
+
+def as_seconds(value: object) -> object:
+    return _amount(value, _SECONDS, "a time such as '200us', '35ms', '60s' or '10min'")
+
+
+def as_share(value: object) -> object:
+    return _amount(value, {"%": 1}, "a share such as '0.5%'") / 100
+
+
+def as_range(text: str, where: str) -> tuple[int, int]:
+    """Least and most of ``"2:8"`` or ``"4"``; ``ConfigError`` says ``where`` something else was written."""
+    try:
+        numbers = [int(part) for part in text.split(":", 1)]
+    except ValueError:
+        numbers = [0]
+    if not 1 <= numbers[0] <= numbers[-1] <= MEMBERS:
+        raise ConfigError(
+            f"{where}: {text!r} is not allowed; give a number from 1 to {MEMBERS}, or the least and the "
+            "most, as in 2:8"
+        )
+    return numbers[0], numbers[-1]
+
+
+def as_word(value: object) -> object:
+    """Words from a list may be written in capitals."""
+    return value.lower() if isinstance(value, str) else value
 
 
 def _as_host(value: object) -> object:
@@ -72,41 +127,25 @@ def _as_host(value: object) -> object:
     return value
 
 
-def _as_place(value: object) -> object:
-    """An address with or without a port."""
+def _as_advertised(value: object) -> object:
     host, colon, port = value.rpartition(":") if isinstance(value, str) else ("", "", "")
-    if colon and port.isdigit() and 0 < int(port) < 1 << 16 and (":" not in host or host.endswith("]")):
-        _as_host(host)
-    else:
-        _as_host(value)
+    has_port = colon and port.isdigit() and 0 < int(port) < 1 << 16
+    _as_host(host if has_port and (":" not in host or host.endswith("]")) else value)
     return value
 
 
 def _as_seed(value: object) -> object:
-    """Refuse what is not ``tcp://host:port`` or ``tcp://host:port/KEY``."""
+    """``tcp://host:port`` or ``tcp://host:port/KEY``, as peers write it: the scheme may be left out."""
     match = _SEED.fullmatch(value) if isinstance(value, str) else None
-    if match is None or not 0 < int(match[1]) < 1 << 16:
-        raise ValueError("the address of another peer, such as 'tcp://192.168.1.7:29650'")
-    return value
-
-
-Size = Annotated[int, BeforeValidator(as_bytes)]
-Address = Annotated[str, BeforeValidator(_as_host)]
-Place = Annotated[str, BeforeValidator(_as_place)]
-Seed = Annotated[str, BeforeValidator(_as_seed)]
-Port = Annotated[int, Field(ge=0, lt=1 << 16)]
-
-
-def as_rate(value: object) -> object:
-    """Turn ``"40Mbit"`` into bits per second."""
-    match = _RATE.fullmatch(value) if isinstance(value, str) else None
-    if match is None:
-        raise ValueError("a rate such as '40Mbit', '1Gbit' or '500kbit'")
-    return float(match[1]) * {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9}[match[2]]
-
-
-Rate = Annotated[float, BeforeValidator(as_rate), Field(ge=1e3, le=1e12)]
-"""Bits per second."""
+    if match is not None and 0 < int(match[2]) < 1 << 16:
+        return f"tcp://{match[1]}:{match[2]}" + (f"/{match[3].lower()}" if match[3] else "")
+    address, slash, key = value.removeprefix("tcp://").partition("/") if isinstance(value, str) else ("",) * 3
+    if slash and _SEED.fullmatch(address):
+        raise ValueError(
+            f"tcp://{address}/ and the other machine's public key instead of {key[:_MOST_SHOWN]!r}: "
+            "the 64 hex digits that `frogzmq keygen` prints there"
+        )
+    raise ValueError("the address of another peer, such as 'tcp://192.168.1.7:29650'")
 
 
 def _as_segment(value: object) -> object:
@@ -116,72 +155,82 @@ def _as_segment(value: object) -> object:
     return value
 
 
-Segment = Annotated[int, BeforeValidator(_as_segment)]
+Size = Annotated[int, BeforeValidator(as_bytes)]
+Rate = Annotated[float, BeforeValidator(as_rate), Field(ge=1e3, le=1e12)]  # bits per second
+Address = Annotated[str, BeforeValidator(_as_host)]
+Port = Annotated[int, Field(ge=0, lt=1 << 16)]
 
 
 class PeerConfig(BaseModel):
-    """What one machine's peer is told; every value has a default that works on a plain LAN."""
+    """What one machine's peer is told; every value has a default that works on a plain LAN.
+
+    The texts below are what docs/SETTINGS.md says of each key.
+    """
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
 
     name: Annotated[str, Field(max_length=64)] = ""
-    """For people, in errors and views; empty: the machine's host name."""
+    """What people read in errors and in ``frogzmq peek``; left out: the host name."""
     bind: Address = "*"
-    """Address on which the peer listens, or ``*`` for all; ``127.0.0.1`` keeps it to this machine."""
+    """Address to listen on; ``*`` is all, ``127.0.0.1`` keeps the peer to this machine."""
     port: Port | None = None
-    """The one TCP port that others must reach. Left out: 29650, or a free one if that is taken; 0: any."""
+    """The one TCP port that others must reach; left out: 29650, or a free one where that is taken; 0: any
+    free one."""
     pub_port: Port = 0
-    """TCP port of its own for announcements; 0: they go by the links, and one open port is enough."""
-    advertise: list[Place] = []
-    """Addresses at which other machines reach this one, best first; empty: those of its interfaces.
-
-    With a port (``203.0.113.17:7000``) where a router or container forwards another one than ``port``."""
-    peers: list[Seed] = []
-    """Machines to let in and dial, as ``tcp://host:port/KEY``; those of a job are learnt from the job.
-
-    Without a key (``frogzmq keygen`` prints it there) a peer is reached in the clear only."""
+    """A TCP port of its own for announcements, and for what the peer publishes ([EVENTS.md](EVENTS.md)); 0:
+    announcements go by the links."""
+    advertise: list[Annotated[str, BeforeValidator(_as_advertised)]] = []
+    """Addresses where other machines reach this one, best first; left out: those of its interfaces. With a
+    port (``203.0.113.17:7000``) where a router or container forwards another one than ``port``."""
+    peers: list[Annotated[str, BeforeValidator(_as_seed)]] = []
+    """Machines to let in and dial, as ``tcp://host:port/KEY``, where ``KEY`` stands for the 64 digits that
+    ``frogzmq keygen`` prints there; without it a peer is reached in the clear only. Those of a job are learnt
+    from the job."""
     discover: bool = True
-    """Announce this machine on its LAN and look for known ones there, while it knows any."""
+    """On the LAN, announce this machine and look for known ones (multicast DNS), while it knows any."""
     relay: bool = True
     """Pass connections on between machines that cannot dial each other; what is in them stays sealed."""
-    secrecy: Literal["full", "control", "off"] = "full"
-    """``full``: every byte between machines is encrypted and authenticated. ``off``: a trusted network.
-
-    ``control``: between machines of a local network that all say so, large chunks travel in the clear and are
-    still checked against digests that came encrypted."""
+    secrecy: Annotated[Literal["full", "control", "off"], BeforeValidator(as_word)] = "full"
+    """``full``: every byte between machines is encrypted and authenticated. ``control``: between machines of
+    a local network that all say so, tensors travel in the clear and are still checked against digests that
+    came encrypted. ``off``: nothing is encrypted, for a trusted network."""
     bulk_port: Port | None = None
-    """TCP port by which machines of a local network send large chunks, which is faster; closed, they come by
-    ``port``. None: 29649, or any free one where that is taken; 0: any free one."""
+    """TCP port by which tensors come in from the same LAN, for less CPU; closed, they come by ``port``; left
+    out: 29649, or a free one where that is taken; 0: any free one."""
     uplink: Rate = 0.0
-    """What this machine's line takes, as '40Mbit': on a thin one, others fold more."""
+    """What this machine's line takes: on a thin one, others reduce more, and pacing and packing go by it.
+    Left out, it is measured while tensors leave; short transfers (a small model's gradients) do not tell what
+    a line takes, so say it where you know it."""
     downlink: Rate = 0.0
     """What its line brings; either may be left out."""
-    congestion: Literal["auto", "system"] = "auto"
+    congestion: Annotated[Literal["auto", "system"], BeforeValidator(as_word)] = "auto"
     """``auto``: connections that lose packets use BBR and those on a LAN cubic, if the kernel lets them;
     ``system``: its default."""
-    segment: Segment = 0
-    """Most bytes in a TCP packet, for a path that swallows more; needed at both ends; 0: the system's."""
+    segment: Annotated[int, BeforeValidator(_as_segment)] = 0
+    """Most bytes in one TCP packet, such as ``1180``, where a path swallows larger ones; set it on both
+    machines; 0: the system's choice."""
     lanes: Annotated[int, Field(ge=1, le=32)] = 2
-    """Connections per pair of machines for chunks; twice as many over long paths that lose packets."""
+    """Connections per pair of machines for chunks; twice as many over long paths that lose packets. More are
+    slower on clean thin lines."""
     packing: bool = True
-    """On thin lines, floats travel in fewer bytes, without loss."""
+    """On lines below 600 Mbit/s, floats travel in a sixth fewer bytes (bfloat16: a third), without loss;
+    never with ``secrecy = "control"``."""
     workers: Annotated[int, Field(ge=0, le=256)] = 0
-    """Threads that hash and fold; 0: one per core, at most eight, and only for large work on two cores."""
+    """Threads that hash and reduce; 0: one per core, at most eight, and only for large work on two cores."""
     arena_bytes: Annotated[Size, Field(ge=1 << 20, le=1 << 48)] = 1 << 33
-    """Most memory that tensors in flight may take (a bound, not a reservation), as 8589934592 or '8GiB'."""
+    """Bound on the memory of tensors in flight, not a reservation."""
     arena_dir: str = ""
-    """Folder of the arena; empty: /dev/shm where it has room, else the temporary folder."""
-    log_level: LogLevel = "info"
+    """Folder of that memory; left out: /dev/shm where it has room, else the temporary folder. A relative path
+    begins at the folder of this file."""
+    log_level: Annotated[LogLevel, BeforeValidator(as_word)] = "info"
     """Least severe line that the peer writes to stderr."""
 
 
 def environment(env: Mapping[str, str] | None = None) -> Mapping[str, str]:
-    """``env``, or this process's environment."""
     return os.environ if env is None else env
 
 
 def as_gloo_from_environment(env: Mapping[str, str] | None = None) -> bool | None:
-    """What FROGZMQ_AS_GLOO asks for; None where it is not set."""
     env = environment(env)
     return _switch("as_gloo", None, env) if env.get("FROGZMQ_AS_GLOO") else None
 
@@ -206,7 +255,6 @@ def store_from_environment(env: Mapping[str, str] | None = None) -> tuple[str, i
 
 
 def set_for_children(name: str, value: str) -> None:
-    """Set a variable that processes started from now on will see."""
     os.environ[name] = value
 
 
@@ -215,51 +263,66 @@ def load_config(path: Path | None = None, env: Mapping[str, str] | None = None) 
     env = environment(env)
     if path is None and env.get("FROGZMQ_CONFIG"):
         path = Path(env["FROGZMQ_CONFIG"])
-    values = _read_toml(path) if path is not None else {}
-    where = str(path)
-    known = PeerConfig.model_fields
-    for key in values:
-        if key not in known:
-            raise ConfigError(
-                f"{where}: unknown key {key!r}{_nearest(key, known)}; known: {', '.join(known)}"
+    values = {}
+    if path is not None:
+        path = follow(path, env, "path of the settings")
+        values = read_toml(path)
+        folder = values.get("arena_dir")
+        if isinstance(folder, str) and folder:
+            values["arena_dir"] = os.fspath(
+                path.absolute().parent / follow(folder, env, f"{path}: arena_dir")
             )
     if env.get("FROGZMQ_LOG_LEVEL"):
         values["log_level"] = _choice("FROGZMQ_LOG_LEVEL", env["FROGZMQ_LOG_LEVEL"], get_args(LogLevel))
-    try:
-        return PeerConfig.model_validate(values)
-    except ValidationError as error:
-        raise ConfigError("; ".join(_explain(where, detail) for detail in error.errors())) from None
+    return as_settings(str(path), values, PeerConfig)
 
 
 M = TypeVar("M", bound=BaseModel)
 
 
 def read_settings(path: Path, model: type[M]) -> M:
-    """Read a TOML file that has ``model``'s shape; ``ConfigError`` names the file and the key."""
-    return as_settings(str(path), _read_toml(path), model)
+    return as_settings(str(path), read_toml(path), model)
 
 
 def as_settings(source: str, data: object, model: type[M]) -> M:
-    """``data`` as a ``model``; ``ConfigError`` names ``source`` and the key that is wrong."""
     try:
         return model.model_validate(data)
     except ValidationError as error:
-        texts = []
-        for detail in error.errors():
-            where = f"{source}: {'.'.join(str(part) for part in detail['loc']) or 'as a whole'}"
-            if detail["type"] == "extra_forbidden":
-                key = str(detail["loc"][-1])
-                texts.append(f"{where}: unknown key{_nearest(key, _keys_of(model))}")
-            else:
-                texts.append(f"{where}: {detail['msg'].removeprefix('Value error, ')}")
-        raise ConfigError("; ".join(texts)) from None
+        raise ConfigError("; ".join(explain(source, each, model, data) for each in error.errors())) from None
 
 
-def _keys_of(model: type[BaseModel]) -> set[str]:
-    """Every key that a file of that shape may have, at any depth."""
+def explain(source: str, detail: ErrorDetails, model: type[BaseModel], data: object) -> str:
+    key = ".".join(str(part) for part in detail["loc"])
+    message = detail["msg"].removeprefix("Value error, ")
+    found = _written(data, detail)
+    if detail["type"] == "extra_forbidden":
+        known = _keys_of(model)
+        last = str(detail["loc"][-1])
+        return f"{source}: unknown key {key!r}{_nearest(last, known)}; known: {', '.join(known)}"
+    if detail["type"] == "missing":
+        return f"{source}: {key} is missing"
+    if isinstance(found, (dict, list)):
+        return f"{source}: {key or 'as a whole'}: {message}"
+    shown = f"{source}: {key} = {repr(found)[:_MOST_SHOWN]} is not allowed"
+    if detail["type"] == "value_error" or message.startswith("Input should be "):
+        return f"{shown}; it must be {message.removeprefix('Input should be ')}"
+    return f"{shown}: {message[:1].lower()}{message[1:]}"
+
+
+def _written(data: object, detail: ErrorDetails) -> object:
+    """The value as it stands in the file: a unit may have been worked out of it since."""
+    for part in detail["loc"]:
+        try:
+            data = data[part]  # type: ignore[index]  # a table or a list, as its model has found
+        except (TypeError, LookupError):
+            return detail["input"]
+    return data
+
+
+def _keys_of(model: type[BaseModel]) -> list[str]:
     schema = model.model_json_schema()
     parts = [schema, *schema.get("$defs", {}).values()]
-    return {key for part in parts for key in part.get("properties", {})}
+    return list(dict.fromkeys(key for part in parts for key in part.get("properties", {})))
 
 
 def group_options(
@@ -271,11 +334,9 @@ def group_options(
 ) -> GroupOptions:
     """What a group is made with: arguments first, then the variables of these names, then the defaults."""
     env = environment(env)
-    chosen_mode = _setting("mode", mode, env, Mode, Mode.AUTO)
-    chosen_order = _setting("order", order, env, Order, Order.MACHINE)
     return GroupOptions(
-        mode=Mode(chosen_mode),
-        order=Order(chosen_order),
+        mode=Mode(_setting("mode", mode, env, Mode.AUTO)),
+        order=Order(_setting("order", order, env, Order.MACHINE)),
         receipts=_switch("receipts", receipts, env),
         verify=_switch("verify", verify, env),
     )
@@ -284,14 +345,13 @@ def group_options(
 def unknown_variables(env: Mapping[str, str] | None = None) -> list[str]:
     """One text per FROGZMQ_* variable that nothing reads, with the nearest known name."""
     return [
-        f"unknown variable {name}{_nearest_variable(name)}; known: {', '.join(VARIABLES)}"
+        f"unknown variable {name}{_nearest(name, VARIABLES, 'FROGZMQ_')}; known: {', '.join(VARIABLES)}"
         for name in sorted(environment(env))
         if name.startswith("FROGZMQ_") and name not in VARIABLES
     ]
 
 
 def warn_unknown_variables(env: Mapping[str, str] | None = None) -> None:
-    """Warn once per process and name about FROGZMQ_* variables that nothing reads."""
     for text in unknown_variables(env):
         if text not in _warned:
             _warned.add(text)
@@ -301,21 +361,10 @@ def warn_unknown_variables(env: Mapping[str, str] | None = None) -> None:
 _warned: set[str] = set()
 
 
-def _read_toml(path: Path) -> dict[str, Any]:
-    try:
-        return tomllib.loads(path.read_text("utf-8"))
-    except OSError as error:
-        raise ConfigError(f"{path}: cannot read the configuration: {error.strerror}") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path}: not a TOML file: {error}") from None
-
-
-def _setting(
-    name: str, given: str | None, env: Mapping[str, str], kind: type[Mode] | type[Order], default: str
-) -> str:
+def _setting(name: str, given: str | None, env: Mapping[str, str], default: Mode | Order) -> str:
     variable = f"FROGZMQ_{name.upper()}"
     where, value = (name, given) if given is not None else (variable, env.get(variable) or default)
-    return _choice(where, str(value), [str(member) for member in kind])
+    return _choice(where, str(value), [str(member) for member in type(default)])
 
 
 _SWITCH = {"1": True, "true": True, "yes": True, "on": True}
@@ -334,26 +383,134 @@ def _switch(name: str, given: bool | None, env: Mapping[str, str]) -> bool:
 
 def _choice(where: str, value: str, allowed: Iterable[str]) -> str:
     names = list(allowed)
-    if value.lower() in names:
-        return value.lower()
+    word = value.strip().lower()  # a file of variables that Windows saved leaves a carriage return behind
+    if word in names:
+        return word
     raise ConfigError(f"{where}: {value!r} is not known{_nearest(value, names)}; allowed: {', '.join(names)}")
 
 
-def _nearest(name: str, known: Iterable[str]) -> str:
-    close = difflib.get_close_matches(name.lower(), known, n=1, cutoff=0.5)
-    return f" (did you mean {close[0]!r}?)" if close else ""
+def _nearest(name: str, known: Iterable[str], prefix: str = "") -> str:
+    """``prefix`` is what all names have, and would make any two look alike."""
+    bare = {each.removeprefix(prefix).lower(): each for each in known}
+    close = difflib.get_close_matches(name.removeprefix(prefix).lower(), bare, n=1, cutoff=0.5)
+    return f" (did you mean {bare[close[0]] if prefix else repr(close[0])}?)" if close else ""
 
 
-def _nearest_variable(name: str) -> str:
-    """Compare without the prefix, which every name has and which would make any two look alike."""
-    known = [variable.removeprefix("FROGZMQ_") for variable in VARIABLES]
-    close = difflib.get_close_matches(name.removeprefix("FROGZMQ_"), known, n=1, cutoff=0.5)
-    return f" (did you mean FROGZMQ_{close[0]}?)" if close else ""
+# --------------------------------------------------------------------- folders of this machine's peer
+# What XDG variables say counts where it is an absolute path, as their specification has it: else each working
+# directory would be a machine.
+
+SOCKET_NAME = "peer.sock"
+MAX_SOCKET_PATH = 107  # bytes that fit into `sockaddr_un.sun_path` on Linux, without the closing zero
+INNER = "frogzmq-private"  # where a folder of ours can be entered by others, the peer is in this one inside
+
+_TEMPORARY = "temporary folder"
 
 
-def _explain(where: str, detail: ErrorDetails) -> str:
-    """One sentence out of one pydantic complaint: file, key, value, what is allowed."""
-    key = ".".join(str(part) for part in detail["loc"])
-    message = detail["msg"].removeprefix("Value error, ")
-    message = re.sub(r"^Input should be ", "", message)
-    return f"{where}: {key} = {detail['input']!r} is not allowed; it must be {message}"
+def runtime_dir(env: Mapping[str, str] | None = None, explicit: Path | None = None) -> Path:
+    """The folder of this machine's peer, made for this user alone (mode 0700) where it is missing.
+
+    FROGZMQ_RUNTIME_DIR, else ``$XDG_RUNTIME_DIR/frogzmq``, else a private one in the temporary folder.
+    ``ConfigError`` where others could reach into it, or the path is too long for a unix socket.
+    """
+    path, where = locate_runtime_dir(env, explicit)
+    longest = len(os.fsencode(path / SOCKET_NAME))
+    if longest > MAX_SOCKET_PATH:
+        raise ConfigError(
+            f"{where}: the socket's path {path / SOCKET_NAME} has {longest} bytes, a unix socket allows "
+            f"{MAX_SOCKET_PATH}; set FROGZMQ_RUNTIME_DIR to a shorter folder"
+        )
+    try:
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        # In a folder that all may write to, a link of somebody else's could point anywhere.
+        info = path.lstat() if where == _TEMPORARY or path.name == INNER else path.stat()
+    except OSError as error:
+        raise ConfigError(
+            f"{where}: cannot make the folder {path}: {reason(error, path)}; set FROGZMQ_RUNTIME_DIR"
+        ) from None
+    _check_private(path, info, where)
+    return path
+
+
+def state_dir(runtime: Path, env: Mapping[str, str] | None = None) -> Path:
+    """Where the key and the known machines of the peer of ``runtime`` are kept; touches nothing.
+
+    The default runtime folders are emptied at a restart of the machine, but whom it knows, it knows for good:
+    their state is in ``$XDG_STATE_HOME/frogzmq`` (``~/.local/state``), a folder for each machine, because a
+    home may be shared by several. A runtime folder that somebody chose keeps its own state.
+    """
+    env = environment(env)
+    default, where = locate_runtime_dir({k: v for k, v in env.items() if k != "FROGZMQ_RUNTIME_DIR"})
+    chosen = runtime.parent if runtime.name == INNER and (runtime.parent / "keys").is_dir() else runtime
+    base = xdg_dir("XDG_STATE_HOME", ".local/state", env)
+    if runtime.absolute() != default or base is None:
+        return chosen
+    kept = base / "frogzmq" / (_machine() + ("-tmp" if where == _TEMPORARY else ""))
+    # A release that found no place for them left keys in the runtime folder: they count while they are there.
+    return chosen if (chosen / "keys").is_dir() and not (kept / "keys").is_dir() else kept
+
+
+def xdg_dir(variable: str, usual: str, env: Mapping[str, str] | None = None) -> Path | None:
+    """A base folder of this user's: what ``variable`` says, else ``usual`` in the home folder.
+
+    It may be missing: whoever writes there makes it. None where nothing can be written.
+    """
+    env = environment(env)
+    told, own = env.get(variable, ""), home(env)
+    if os.path.isabs(told):
+        there = Path(told)
+        while not os.path.exists(there):  # or it is in a folder that this user may not enter
+            there = there.parent
+        return Path(told) if there.is_dir() and os.access(there, os.W_OK) else None
+    return Path(own) / usual if os.path.isabs(own) and os.access(own, os.W_OK) else None
+
+
+def _machine() -> str:
+    try:
+        told = Path("/etc/machine-id").read_text("ascii").strip()
+    except (OSError, UnicodeDecodeError):
+        told = ""
+    return hashlib.sha256((told or platform.node()).encode()).hexdigest()[:16]
+
+
+def locate_runtime_dir(
+    env: Mapping[str, str] | None = None, explicit: Path | None = None
+) -> tuple[Path, str]:
+    """Where the folder of the peer is and which setting says so; touches nothing."""
+    env = environment(env)
+    if explicit is not None:
+        return _private_part(follow(explicit, env, "runtime dir").absolute()), "runtime dir"
+    if env.get("FROGZMQ_RUNTIME_DIR"):
+        path = follow(env["FROGZMQ_RUNTIME_DIR"], env, "FROGZMQ_RUNTIME_DIR")
+        return _private_part(path.absolute()), "FROGZMQ_RUNTIME_DIR"
+    base = env.get("XDG_RUNTIME_DIR", "")
+    if os.path.isabs(base) and os.path.isdir(base) and os.access(base, os.W_OK):
+        return _private_part(Path(base) / "frogzmq"), "XDG_RUNTIME_DIR"
+    return Path(tempfile.gettempdir()).absolute() / f"frogzmq-{os.getuid()}", _TEMPORARY
+
+
+def _private_part(path: Path) -> Path:
+    """``path``, or the folder inside it where it is ours but others can enter it (or once could)."""
+    try:
+        info = path.stat()
+    except OSError:
+        return path
+    ours = stat.S_ISDIR(info.st_mode) and info.st_uid == os.getuid()
+    return path / INNER if ours and (info.st_mode & 0o077 or (path / INNER).is_dir()) else path
+
+
+def _check_private(path: Path, info: os.stat_result, where: str) -> None:
+    if not stat.S_ISDIR(info.st_mode):
+        raise ConfigError(f"{where}: {path} is not a folder; set FROGZMQ_RUNTIME_DIR to one")
+    if info.st_uid != os.getuid():
+        # A temporary folder of everybody's has room for one more.
+        own = f", such as {path}/frogzmq-{os.getuid()}" if info.st_mode & stat.S_ISVTX else ""
+        raise ConfigError(
+            f"{where}: {path} belongs to user {info.st_uid}, not to {os.getuid()}; "
+            f"set FROGZMQ_RUNTIME_DIR to a folder of your own{own}"
+        )
+    if info.st_mode & 0o077:
+        raise ConfigError(
+            f"{where}: {path} can be entered by others (mode {stat.S_IMODE(info.st_mode):04o}); "
+            f"run: chmod 700 {path}"
+        )

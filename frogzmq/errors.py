@@ -1,22 +1,8 @@
-"""Every error that frogzmq raises on purpose.
+"""Every error that frogzmq raises on purpose. A bug of our own in a rank is an ``AssertionError``, never one
+of these.
 
-::
-
-    FrogError
-    +-- ConfigError        a setting is wrong: says which, where it came from, what is allowed
-    +-- WireError          bytes from elsewhere break the protocol
-    |   +-- VersionMismatch   the other side speaks another protocol version
-    |   +-- IntegrityError    bytes do not match their digest
-    +-- StoreFull          no room for a tensor: says where, how much is needed and how much is free
-    +-- PeerUnreachable    this machine's peer, or another machine, cannot be reached
-    +-- DuplicateIdentity  two living peers or ranks claim one name
-    +-- GroupBroken        a process group cannot go on
-    |   +-- Mismatch          ranks called different operations
-    |   +-- RankLost          a rank died, left or failed
-    +-- DeadlineExceeded   an operation did not finish in its time
-
-At the torch surface these are raised as subclasses of ``torch.distributed.DistBackendError`` with the
-same names (``frogzmq.backend.errors``). A bug of our own is an ``AssertionError``, never one of these.
+At the torch surface they are raised as subclasses of ``torch.distributed.DistBackendError`` with the same
+names (``frogzmq.backend.errors``).
 """
 
 from __future__ import annotations
@@ -27,7 +13,7 @@ class FrogError(Exception):
 
 
 class ConfigError(FrogError):
-    """A setting is unknown or wrong."""
+    """A setting is wrong: says which, where it came from, what is allowed."""
 
 
 class WireError(FrogError):
@@ -45,24 +31,17 @@ class VersionMismatch(WireError):
             "install the same frogzmq release on both machines"
         )
 
-    @classmethod
-    def told(cls, text: str) -> VersionMismatch:
-        """What another process described; ``ours`` and ``theirs`` are 0, the text has them."""
-        error = cls(0, 0)
-        error.args = (text,)
-        return error
-
 
 class IntegrityError(WireError):
     """Bytes do not match the digest that names them."""
 
 
 class StoreFull(FrogError):
-    """There is no room for a tensor in the arena."""
+    """No room for a tensor: says where, how much is needed and how much is free."""
 
 
 class PeerUnreachable(FrogError):
-    """A peer cannot be reached."""
+    """This machine's peer, or another machine, cannot be reached."""
 
 
 class DuplicateIdentity(FrogError):
@@ -81,22 +60,23 @@ class RankLost(GroupBroken):
     """A rank that an operation needs has died, left or failed."""
 
 
+class InternalError(GroupBroken):
+    """A peer has met a bug of its own while it worked on the group; its log has the traceback."""
+
+
 class DeadlineExceeded(FrogError):
     """An operation did not finish in its time."""
 
 
-BY_CODE: dict[str, type[FrogError]] = {
-    cls.__name__: cls
-    for cls in (
-        FrogError, ConfigError, WireError, IntegrityError, StoreFull, PeerUnreachable,
-        DuplicateIdentity, GroupBroken, Mismatch, RankLost, DeadlineExceeded,
-    )
-}  # fmt: skip
-"""Codes that travel between processes, so that a rank raises the class its peer meant."""
+# Codes that travel between processes, so that a rank raises the class its peer meant.
+_BY_CODE = {name: kind for name, kind in vars().items() if isinstance(kind, type)}
 
 
 def from_code(code: str, text: str) -> FrogError:
     """Rebuild an error that another process described as ``code`` and ``text``."""
     if code == VersionMismatch.__name__:
-        return VersionMismatch.told(text)
-    return BY_CODE.get(code, FrogError)(text)
+        mismatch = VersionMismatch(0, 0)  # the text has both numbers
+        mismatch.args = (text,)
+        return mismatch
+    error: FrogError = _BY_CODE.get(code, FrogError)(text)
+    return error

@@ -1,21 +1,23 @@
-"""Small values that every layer shares. No I/O, no third-party imports."""
+"""Small values that every layer shares: ids, element types, what a rank says of its collective."""
 
 from __future__ import annotations
 
+import json
+from collections.abc import Collection
+from dataclasses import dataclass
 from enum import IntEnum, StrEnum
+from functools import cached_property, lru_cache
+from math import prod
 from typing import NewType
 
-PeerId = NewType("PeerId", str)
-"""Stable name of a machine's peer: 16 hex characters derived from its public key."""
+from blake3 import blake3
 
-GroupId = NewType("GroupId", bytes)
-"""16 bytes naming one process group of one job (session nonce and group name, hashed)."""
+from frogzmq.errors import WireError
 
-Digest = NewType("Digest", bytes)
-"""A 32-byte BLAKE3 digest."""
-
-ConnId = NewType("ConnId", int)
-"""A rank's connection to its own machine's peer; meaningful inside that peer only."""
+PeerId = NewType("PeerId", str)  # A machine's peer: 16 hex characters derived from its public key.
+GroupId = NewType("GroupId", bytes)  # 16 bytes: session nonce and name of a process group, hashed.
+Digest = NewType("Digest", bytes)  # A 32-byte BLAKE3 digest.
+ConnId = NewType("ConnId", int)  # A rank's connection to its peer; meaningful inside that peer only.
 
 
 class OpKind(IntEnum):
@@ -44,20 +46,19 @@ class ReduceOp(IntEnum):
     BAND = 6
     BOR = 7
     BXOR = 8
-    PREMUL_SUM = 9
-    """A sum of contributions that each rank multiplied by its own factor before it gave them."""
+    PREMUL_SUM = 9  # A sum of contributions that each rank multiplied by its own factor before it gave them.
 
 
 class Role(IntEnum):
-    """What a chunk is a piece of: a contribution (``PART``), the folded result, or a message (``MAIL``)."""
+    """What a chunk is a piece of: a contribution (``PART``), the reduced result, or a ``MESSAGE``."""
 
     PART = 0
     RESULT = 1
-    MAIL = 2
+    MESSAGE = 2
 
 
 class Mode(StrEnum):
-    """Who folds. All three give the same bits."""
+    """Who reduces. All three give the same bits."""
 
     AUTO = "auto"
     SHARD = "shard"
@@ -65,8 +66,259 @@ class Mode(StrEnum):
 
 
 class Order(StrEnum):
-    """The association in which contributions are folded; a property of the job, never of the route."""
+    """The association in which contributions are reduced; a property of the job, never of the route."""
 
     MACHINE = "machine"
     RANK = "rank"
     GLOO = "gloo"
+
+
+@dataclass(frozen=True, slots=True)
+class DType:
+    """One element type: ``name`` as torch writes it, ``itemsize`` in bytes, numpy's name or None.
+
+    numpy has no bfloat16, float8 or complex32: those are reduced through float32 (``reduce.kernels``). What
+    torch stores and cannot compute with is moved only. Quantised types carry a scale beside the bytes.
+    """
+
+    name: str
+    itemsize: int
+    numpy: str | None
+    kind: str  # ``float``, ``half`` (2 bytes), ``quarter`` (1), ``int``, ``bool``, ``complex`` or ``opaque``
+
+
+_TABLE = (
+    DType("float32", 4, "float32", "float"),
+    DType("float64", 8, "float64", "float"),
+    DType("float16", 2, "float16", "half"),
+    DType("bfloat16", 2, None, "half"),
+    *(DType(f"{u}int{8 * n}", n, f"{u}int{8 * n}", "int") for n in (1, 2, 4, 8) for u in ("", "u")),
+    DType("bool", 1, "bool", "bool"),
+    DType("complex64", 8, "complex64", "complex"),
+    DType("complex128", 16, "complex128", "complex"),
+    DType("complex32", 4, None, "complex"),
+    *(DType(f"float8_{n}", 1, None, "quarter") for n in ("e4m3fn", "e5m2", "e4m3fnuz", "e5m2fnuz")),
+    # Powers of two, without a zero or a sign: scales of other tensors, whose sum would mean nothing.
+    DType("float8_e8m0fnu", 1, None, "opaque"),
+    DType("float4_e2m1fn_x2", 1, None, "opaque"),
+    *(DType(f"{sign}int{bits}", 1, None, "opaque") for sign in ("", "u") for bits in range(1, 8)),
+    *(DType(f"bits{shape}", 1, None, "opaque") for shape in ("8", "1x8", "2x4", "4x2")),
+    DType("bits16", 2, None, "opaque"),
+    DType("bcomplex32", 4, None, "opaque"),  # torch has it from 2.14 on, and computes nothing with it
+)
+DTYPES: dict[str, DType] = {dtype.name: dtype for dtype in _TABLE}
+
+
+def dtype_of(name: str) -> DType:
+    """Return the table's row for ``name``; ``WireError`` where there is none."""
+    try:
+        return DTYPES[name]
+    except KeyError:
+        raise WireError(f"unknown dtype {name!r}; known: {', '.join(DTYPES)}") from None
+
+
+MAX_DESCRIPTOR_BYTES = 48 << 10
+MAX_DIMS = 64
+MAX_NBYTES = 1 << 48
+MAX_RANKS = 1 << 16
+SPLITS_SHOWN = 16  # Longer splits are named by their first numbers and a digest.
+CACHED_BYTES = 1024  # Descriptors up to this length are remembered by the thousand, longer ones by the dozen.
+_CONTEXT = "frogzmq 2026 v1 descriptor"
+
+ROOTED = (OpKind.REDUCE, OpKind.BROADCAST, OpKind.GATHER, OpKind.SCATTER)  # Kinds that need a root rank.
+SPLIT = (OpKind.ALL_GATHER, OpKind.GATHER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)  # They may be uneven.
+SEGMENTED = (OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.BROADCAST)  # Elementwise: a large op may go as several.
+
+
+@dataclass(frozen=True)
+class Descriptor:
+    """What one rank says about the collective it calls; ranks of one op must say the same.
+
+    Kind, reduce op, dtype, shape of one rank's contribution, global root rank (-1: none), splits, segment.
+
+    ``shape`` is what each rank gives: for broadcast the tensor, for all_gather the input; for scatter what
+    each rank gets. ``splits`` (elements) makes an op uneven, and then ``shape`` holds their sum: what each
+    rank gives (all_gather, gather), the slice that each rank gets (reduce_scatter), or for all_to_all the
+    square matrix, row by row, of what rank s gives to rank d: ``splits[s * world + d]``. ``segment`` (first
+    element, elements) says that the op moves only these of the flattened ``shape``.
+    """
+
+    kind: OpKind
+    reduce: ReduceOp
+    dtype: str
+    shape: tuple[int, ...]
+    root: int = -1
+    splits: tuple[int, ...] = ()
+    segment: tuple[int, int] | tuple[()] = ()
+
+    def __hash__(self) -> int:  # asked for with every op: bytes remember theirs
+        return hash(self.encoded)
+
+    @cached_property
+    def numel(self) -> int:
+        return self.segment[1] if self.segment else prod(self.shape)
+
+    @cached_property
+    def itemsize(self) -> int:
+        return dtype_of(self.dtype).itemsize
+
+    @cached_property
+    def nbytes(self) -> int:
+        """Bytes in ``shape`` or the segment: one contribution, where the op is even."""
+        return self.numel * self.itemsize
+
+    @cached_property
+    def encoded(self) -> bytes:
+        """Canonical bytes: equal descriptors, equal bytes."""
+        fields = [int(self.kind), int(self.reduce), self.dtype, list(self.shape), self.root]
+        if self.splits or self.segment:
+            fields.append(list(self.splits))
+        if self.segment:
+            fields.append(list(self.segment))
+        return json.dumps(fields, separators=(",", ":")).encode()
+
+    def digest(self, seq: int) -> Digest:
+        return _digest(self.encoded, seq)
+
+    def blocks(self, rank: int, world: int) -> list[int]:
+        """Bytes of each block that ``rank`` gives, where what it gives is dealt out (else: one block)."""
+        if self.kind == OpKind.SCATTER:
+            return [self.nbytes] * world
+        if self.kind not in (OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL):
+            return [self.gives(rank, world)]
+        if not self.splits:
+            return [self.nbytes // world] * world
+        row = self.splits if self.kind == OpKind.REDUCE_SCATTER else self.splits[rank * world :][:world]
+        return [count * self.itemsize for count in row]
+
+    def gives(self, rank: int, world: int) -> int:
+        """Bytes that ``rank`` contributes; 0 also where it contributes nothing at all."""
+        if self.kind == OpKind.SCATTER:
+            return self.nbytes * world if rank == self.root else 0
+        if self.kind == OpKind.BROADCAST:
+            return self.nbytes if rank == self.root else 0
+        if not self.splits or self.kind == OpKind.REDUCE_SCATTER:
+            return self.nbytes
+        if self.kind == OpKind.ALL_TO_ALL:
+            return sum(self.splits[rank * world : (rank + 1) * world]) * self.itemsize
+        return self.splits[rank] * self.itemsize
+
+    def gets(self, rank: int, world: int) -> int:
+        """Bytes of ``rank``'s result; -1 where it gets no data."""
+        kind, is_root = self.kind, rank == self.root
+        if kind == OpKind.BARRIER or (kind == OpKind.BROADCAST and is_root):
+            return -1
+        if kind in (OpKind.REDUCE, OpKind.GATHER) and not is_root:
+            return -1
+        if kind in (OpKind.ALL_GATHER, OpKind.GATHER):
+            return self.nbytes if self.splits else self.nbytes * world
+        if kind == OpKind.REDUCE_SCATTER:
+            return self.splits[rank] * self.itemsize if self.splits else self.nbytes // world
+        if kind == OpKind.ALL_TO_ALL and self.splits:
+            return sum(self.splits[rank::world]) * self.itemsize
+        return self.nbytes
+
+    def own(self, rank: int, world: int) -> tuple[int, int, int]:
+        """What ``rank`` deals out to itself: first byte and end in what it gives, first byte in what it gets.
+
+        ``(0, 0, 0)`` where it is nothing, or others need those bytes too.
+        """
+        if self.kind == OpKind.SCATTER and rank == self.root:
+            return rank * self.nbytes, (rank + 1) * self.nbytes, 0
+        if self.kind != OpKind.ALL_TO_ALL:
+            return 0, 0, 0
+        blocks = self.blocks(rank, world)
+        start = sum(blocks[:rank])
+        before = sum(self.splits[rank::world][:rank]) * self.itemsize if self.splits else start
+        return start, start + blocks[rank], before
+
+    def misfit(self, ranks: Collection[int]) -> str:
+        """Why a group of these ranks cannot run the op; empty where it can."""
+        world, kind = len(ranks), self.kind
+        if kind in ROOTED and self.root not in ranks:
+            return f"no such root rank in this group of ranks {sorted(ranks)}"
+        if self.splits:
+            wanted = world * world if kind == OpKind.ALL_TO_ALL else world
+            if len(self.splits) != wanted:
+                return f"{len(self.splits)} splits in a group of {world} ranks, which needs {wanted}"
+        elif kind in (OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL) and self.numel % world:
+            return f"{self.numel} elements cannot be dealt out evenly to {world} ranks; give splits"
+        return ""
+
+    def describe(self) -> str:
+        """One line for people: ``all_reduce(SUM) of float32[100, 2560]``."""
+        reduce = f"({self.reduce.name})" if self.reduce else ""
+        what = "" if self.kind == OpKind.BARRIER else f" of {self.dtype}{list(self.shape)}"
+        text = f"{self.kind.name.lower()}{reduce}{what}" + (f" root {self.root}" if self.root >= 0 else "")
+        if len(self.splits) > SPLITS_SHOWN:
+            shown = ", ".join(map(str, self.splits[:SPLITS_SHOWN]))
+            tag = blake3(self.encoded).hexdigest()[:8]
+            text += f" splits [{shown}, ...] ({len(self.splits)} numbers, digest {tag})"
+        elif self.splits:
+            text += f" splits {list(self.splits)}"
+        if self.segment:
+            first, count = self.segment
+            text += f" (elements {first} to {first + count - 1} of {prod(self.shape)})"
+        return text
+
+
+@lru_cache(maxsize=1024)
+def _digest(encoded: bytes, seq: int) -> Digest:
+    # Cached: it is asked for once per chunk that arrives.
+    hasher = blake3(derive_key_context=_CONTEXT)
+    hasher.update(seq.to_bytes(8, "little") + encoded)
+    return Digest(hasher.digest())
+
+
+def decode_descriptor(encoded: bytes) -> Descriptor:
+    """Parse canonical bytes from a rank or a peer; ``WireError`` for anything else. Cached."""
+    return _decode_small(encoded) if len(encoded) <= CACHED_BYTES else _decode_large(encoded)
+
+
+def _decode(encoded: bytes) -> Descriptor:
+    if len(encoded) > MAX_DESCRIPTOR_BYTES:
+        raise WireError(f"descriptor of {len(encoded)} bytes, limit {MAX_DESCRIPTOR_BYTES}")
+    try:
+        kind, reduce, dtype, shape, root, *rest = json.loads(encoded)
+        splits, segment = [*rest, [], []][: max(2, len(rest))]
+        if not isinstance(dtype, str) or not all(map(_sizes, (shape, splits, segment))):
+            raise WireError("descriptor fields have wrong types")
+        if type(root) is not int or len(shape) > MAX_DIMS:
+            raise WireError(f"descriptor's root must be an integer, and dimensions at most {MAX_DIMS}")
+        if not -1 <= root < MAX_RANKS:
+            raise WireError(f"descriptor names root rank {root}, limit {MAX_RANKS - 1}")
+        descriptor = Descriptor(
+            OpKind(kind), ReduceOp(reduce), dtype, tuple(shape), root, tuple(splits), _segment(segment)
+        )
+        _check_whole(descriptor)
+    except WireError:
+        raise
+    except (ValueError, TypeError, RecursionError) as error:
+        raise WireError(f"descriptor is malformed: {error}") from None
+    if descriptor.encoded != encoded:
+        raise WireError("descriptor is not in canonical form")
+    return descriptor
+
+
+def _check_whole(descriptor: Descriptor) -> None:
+    kind, whole, segment = descriptor.kind, prod(descriptor.shape), descriptor.segment
+    if whole * descriptor.itemsize > MAX_NBYTES:
+        raise WireError(f"descriptor asks for {whole * descriptor.itemsize} bytes, limit {MAX_NBYTES}")
+    if descriptor.splits and (kind not in SPLIT or sum(descriptor.splits) != whole):
+        raise WireError(f"{descriptor.describe()}: splits do not belong to this kind, or to this shape")
+    if segment and (kind not in SEGMENTED or sum(segment) > whole):
+        raise WireError(f"{descriptor.describe()}: no segment of this kind, or of this shape")
+
+
+def _segment(value: list[int]) -> tuple[int, int] | tuple[()]:
+    if len(value) not in (0, 2) or (value and not value[1]):
+        raise WireError(f"a descriptor's segment is a first element and a number of them, not {value}")
+    return (value[0], value[1]) if value else ()
+
+
+def _sizes(value: object) -> bool:
+    return isinstance(value, list) and all(type(n) is int and n >= 0 for n in value)
+
+
+_decode_small = lru_cache(maxsize=4096)(_decode)
+_decode_large = lru_cache(maxsize=32)(_decode)

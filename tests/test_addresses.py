@@ -112,8 +112,8 @@ def test_loopback_is_its_own_route():
 
 
 def test_interfaces_that_are_down_are_left_out(monkeypatch):
-    rows = {"eth0": [SimpleNamespace(family=socket.AF_INET, address="10.0.0.7")],
-            "eth1": [SimpleNamespace(family=socket.AF_INET, address="10.0.1.7"),
+    rows = {"eth0": [SimpleNamespace(family=socket.AF_INET, address="10.0.0.7", netmask=None)],
+            "eth1": [SimpleNamespace(family=socket.AF_INET, address="10.0.1.7", netmask=None),
                      SimpleNamespace(family=socket.AF_PACKET, address="00:11:22:33:44:55")]}  # fmt: skip
     states = {"eth0": SimpleNamespace(isup=False), "eth1": SimpleNamespace(isup=True)}
     monkeypatch.setattr(addresses.psutil, "net_if_addrs", lambda: rows)

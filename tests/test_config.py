@@ -48,6 +48,26 @@ def test_sizes_may_have_units(toml, text: str, value: int) -> None:
     assert load_config(toml(f"arena_bytes = {text}"), {}).arena_bytes == value
 
 
+@pytest.mark.parametrize(
+    "text", ["40Mbit", "40mbit", "40 MBIT/s", "40mbps", "40000kbit", "0.04Gbit", "40 Mbits/s"]
+)
+def test_the_letter_case_of_rates_and_words_does_not_matter(toml, text: str) -> None:
+    read = load_config(toml(f"uplink = '{text}'\nlog_level = 'INFO'\nsecrecy = 'Full'"), {})
+    assert (read.uplink, read.log_level, read.secrecy) == (pytest.approx(40e6), "info", "full")
+
+
+def test_paths_are_followed_as_a_shell_would(tmp_path: Path, toml) -> None:
+    env = {"HOME": str(tmp_path), "ROOM": "big", "FROGZMQ_CONFIG": "~/peer.toml"}
+    for text, place in (
+        ("~/arena", tmp_path / "arena"),
+        ("$HOME/arena", tmp_path / "arena"),
+        ("/mnt/${ROOM}/x", Path("/mnt/big/x")),
+        ("arena", tmp_path / "arena"),
+    ):
+        toml(f"arena_dir = '{text}'")
+        assert load_config(env=env).arena_dir == str(place)
+
+
 def test_segments_are_left_to_the_system_or_have_a_size_that_works(toml) -> None:
     assert load_config(toml("segment = 1180"), {}).segment == 1180
     assert load_config(toml("segment = 0"), {}).segment == 0
@@ -58,6 +78,11 @@ def test_segments_are_left_to_the_system_or_have_a_size_that_works(toml) -> None
 @pytest.mark.parametrize("seed", ["tcp://10.0.0.1:29650", "tcp://box.lan:1", "tcp://[fe80::1%eth0]:65535"])
 def test_seeds(toml, seed: str) -> None:
     assert load_config(toml(f"peers = ['{seed}']"), {}).peers == [seed]
+
+
+def test_a_peer_may_be_written_without_its_scheme_and_a_key_in_capitals(toml) -> None:
+    text = f"peers = ['10.0.0.1:29650', 'TCP://Box.lan:1/{'AB' * 32}']"
+    assert load_config(toml(text), {}).peers == ["tcp://10.0.0.1:29650", f"tcp://Box.lan:1/{'ab' * 32}"]
 
 
 def test_an_unknown_key_names_the_file_the_key_and_the_nearest_one(toml) -> None:
@@ -77,7 +102,15 @@ def test_an_unknown_key_names_the_file_the_key_and_the_nearest_one(toml) -> None
         ("secrecy = 'none'", ["secrecy = 'none'", "'full', 'control' or 'off'"]),
         ("arena_bytes = '2 frogs'", ["arena_bytes = '2 frogs'", "2GiB"]),
         ("arena_bytes = 5", ["arena_bytes = 5", "1048576"]),
-        ("peers = ['1.2.3.4:5']", ["peers.0 = '1.2.3.4:5'", "tcp://"]),
+        ("peers = ['1.2.3.4']", ["peers.0 = '1.2.3.4'", "tcp://"]),
+        (
+            "peers = ['tcp://192.168.1.21:29650/KEY']",
+            ["'tcp://192.168.1.21:29650/KEY'", "public key instead of 'KEY'", "64 hex", "frogzmq keygen"],
+        ),
+        ("uplink = '40MB'", ["uplink = '40MB'", "'40Mbit'"]),
+        ("arena_dir = '$NO_SUCH_PLACE/arena'", ["arena_dir", "NO_SUCH_PLACE, which is not set"]),
+        ("name = “attic”", ["line 1", "“attic”", "straight"]),
+        ("name = attic", ["line 1", "'name = attic'", 'name = "text"']),
         ("peers = ['tcp://a:0']", ["peers.0 = 'tcp://a:0'", "tcp://"]),
         ("peers = ['tcp://a:99999']", ["peers.0", "tcp://"]),
         ("advertise = ['1.2.3.4:0']", ["advertise.0 = '1.2.3.4:0'", "without a port"]),
@@ -122,6 +155,10 @@ def test_group_options_arguments_win_over_variables_and_those_over_defaults() ->
     assert (group_options(env).mode, group_options(env).order) == (Mode.SHARD, Order.RANK)
     mixed = group_options(env, mode="faithful")
     assert (mixed.mode, mixed.order) == (Mode.FAITHFUL, Order.RANK)
+
+
+def test_a_variable_may_have_capitals_and_a_line_end() -> None:
+    assert group_options({"FROGZMQ_MODE": "Shard\r"}).mode == Mode.SHARD
 
 
 def test_an_empty_variable_is_as_good_as_none() -> None:

@@ -9,17 +9,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.descriptor import (
+from frogzmq.errors import WireError
+from frogzmq.types import (
+    DTYPES,
     MAX_DESCRIPTOR_BYTES,
     MAX_NBYTES,
     SEGMENTED,
     SPLIT,
     Descriptor,
+    OpKind,
+    ReduceOp,
     decode_descriptor,
+    dtype_of,
 )
-from frogzmq.dtypes import DTYPES, dtype_of
-from frogzmq.errors import WireError
-from frogzmq.types import OpKind, ReduceOp
 
 plain = st.builds(
     Descriptor,

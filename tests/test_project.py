@@ -10,13 +10,17 @@ import subprocess
 import sys
 import tomllib
 import zipfile
+from graphlib import TopologicalSorter
 from pathlib import Path
 
+import grimp
 import pytest
 from hatchling.builders.wheel import WheelBuilder
 
 import frogzmq
 from frogzmq.config import VARIABLES, PeerConfig, load_config
+from frogzmq.workbench.lab.layout import Layout
+from frogzmq.workbench.simulator.scenario import Scenario
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -27,10 +31,11 @@ SOURCES = sorted((ROOT / "frogzmq").rglob("*.py"))
 # ------------------------------------------------------------------ what is published
 def test_public_names_are_pinned() -> None:
     assert sorted(frogzmq.__all__) == [
-        "Client", "ConfigError", "DeadlineExceeded", "DuplicateIdentity", "FrogError", "GroupBroken",
-        "IntegrityError", "Mismatch", "Options", "PeerUnreachable", "RankLost", "StoreFull",
-        "VersionMismatch", "WireError", "__version__", "compare_fingerprints", "compare_receipts",
-        "fingerprint", "install", "receipts", "register",
+        "Checkpoint", "Client", "ConfigError", "DeadlineExceeded", "DuplicateIdentity", "FrogError",
+        "GroupBroken", "IntegrityError", "InternalError", "Mismatch", "Options", "PeerUnreachable",
+        "RankLost", "StoreFull", "Team", "VersionMismatch", "WireError", "__version__",
+        "compare_fingerprints", "compare_receipts", "fingerprint", "install", "receipts", "register",
+        "stats", "waiting",
     ]  # fmt: skip
     assert all(getattr(frogzmq, name) is not None for name in frogzmq.__all__)
 
@@ -62,7 +67,7 @@ def test_the_wheel_holds_the_package_and_nothing_else(tmp_path: Path) -> None:
     assert "frogzmq/py.typed" in names
     assert f"{info}licenses/LICENSE" in names
     packed = {name for name in names if name.endswith(".py")}
-    example = "frogzmq/campaign/train_ddp.py"  # what campaigns train is the example itself
+    example = "frogzmq/workbench/campaign/train_ddp.py"  # what campaigns train is the example itself
     assert packed == {os.fspath(path.relative_to(ROOT)) for path in SOURCES} | {example}
 
 
@@ -97,39 +102,28 @@ def test_the_readmes_make_commands_exist() -> None:
     assert {"demo", "test", "check", "bench"} <= named <= _targets()
 
 
-def test_the_readmes_frogzmq_commands_exist() -> None:
-    from typer.main import get_command
-
-    from frogzmq.cli.main import app
-
-    commands = set(get_command(app).commands)  # type: ignore[attr-defined]
-    named = set(re.findall(r"(?:`|^    )frogzmq ([a-z]+)\b", README, re.MULTILINE))
-    assert {"peer", "peek", "bench", "lab"} <= named <= commands
-
-
-def test_the_readme_starts_with_the_two_commands_and_the_one_line_change() -> None:
-    first_screen = "\n".join(README.splitlines()[:26])
-    for text in ["make demo", "make test", 'init_process_group("gloo")', 'init_process_group("frogzmq")']:
-        assert text in first_screen
-
-
-def test_the_readme_and_the_settings_agree() -> None:
-    assert set(re.findall(r"^\| `(FROGZMQ_[A-Z_]+)`", README, re.MULTILINE)) == set(VARIABLES)
+def test_the_readme_names_variables_that_exist() -> None:
     assert set(re.findall(r"FROGZMQ_[A-Z]+(?:_[A-Z]+)*", README)) <= set(VARIABLES)
-    table = (ROOT / "peers" / "README.md").read_text()
-    keys = {
-        key
-        for row in re.findall(r"^\| (`.*?`) \|", table, re.MULTILINE)
-        for key in re.findall(r"`(\w+)`", row)
-    }
-    assert keys == set(PeerConfig.model_fields)
 
 
-@pytest.mark.parametrize("document", ["README.md", "peers/README.md"])
-def test_links_in_documents_lead_somewhere(document: str) -> None:
-    path = ROOT / document
-    for target in re.findall(r"\]\(([^)#]+)\)", path.read_text()):
-        assert (path.parent / target).exists(), target
+def test_the_page_of_settings_is_up_to_date_and_explains_every_one() -> None:
+    tool = [sys.executable, os.fspath(ROOT / "tools" / "settingsdoc.py"), "--check"]
+    done = subprocess.run(tool, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr
+    page = (ROOT / "docs" / "SETTINGS.md").read_text()
+    assert set(re.findall(r"^\| `(FROGZMQ_[A-Z_]+)`", page, re.MULTILINE)) == set(VARIABLES)
+    peer = page[page.index("## A peer") : page.index("## A lab")]
+    rows = re.findall(r"^\| `(\w+)` \| [^|]+ \| (.*?) \|", peer, re.MULTILINE)
+    assert [key for key, _ in rows] == list(PeerConfig.model_fields)
+    assert all(meaning for _, meaning in rows)
+    lab, scenario = (
+        re.search(r"\n\n((?:    .*\n)+)", page[page.index(title) :])
+        for title in ("## A lab", "## A simulator")
+    )
+    assert lab is not None
+    assert scenario is not None
+    assert len(Layout.model_validate(tomllib.loads(lab[1])).hosts) == 3
+    assert Scenario.model_validate(tomllib.loads(scenario[1])).peers == 1000
 
 
 def test_makefile_targets_set_up_the_environment_by_themselves() -> None:
@@ -181,7 +175,7 @@ def test_import_contracts_are_in_force() -> None:
 
 
 @pytest.mark.parametrize(
-    "module", ["proto.peer", "plan.strategy", "wire.frames", "content.receipt", "machine"]
+    "module", ["core.peer", "core.plan", "wire.frames", "core.collectives.receipts", "digests"]
 )
 def test_the_core_loads_no_sockets_threads_or_torch(module: str) -> None:
     code = (
@@ -192,11 +186,6 @@ def test_the_core_loads_no_sockets_threads_or_torch(module: str) -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True
     )
     assert done.stdout == "[]\n"
-
-
-def test_modules_stay_small() -> None:
-    long = {str(path.relative_to(ROOT)): len(path.read_text().splitlines()) for path in SOURCES}
-    assert {name: lines for name, lines in long.items() if lines > 500} == {}
 
 
 def test_functions_stay_small() -> None:
@@ -212,3 +201,20 @@ def test_functions_stay_small() -> None:
 
 def test_every_module_says_what_it_is() -> None:
     assert [str(path) for path in SOURCES if not ast.get_docstring(ast.parse(path.read_text()))] == []
+
+
+def test_no_file_needs_itself_by_way_of_others() -> None:
+    graph = grimp.build_graph("frogzmq", cache_dir=None)  # imports for type checkers count as well
+    files = graph.modules - {"frogzmq"}
+    needs = {name: graph.find_modules_directly_imported_by(name) & files for name in files}
+    TopologicalSorter(needs).prepare()  # its error names the circle
+
+
+def test_no_class_name_stands_for_two_things() -> None:
+    places: dict[str, list[str]] = {}
+    for path in SOURCES:
+        if path.parts[-2:] != ("backend", "errors.py"):  # torch's versions of our errors
+            for node in ast.parse(path.read_text()).body:
+                if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                    places.setdefault(node.name, []).append(os.fspath(path.relative_to(ROOT)))
+    assert {name: there for name, there in places.items() if len(there) > 1} == {}

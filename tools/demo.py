@@ -22,11 +22,11 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from frogzmq.bench.launch import RankFailed, Ranks
-from frogzmq.bench.peers import PeerView
-from frogzmq.bench.spec import Layout
+from frogzmq.workbench.bench.launch import RankFailed, Ranks
+from frogzmq.workbench.bench.probes import PeerView
+from frogzmq.workbench.bench.spec import RankLayout
 
-LAYOUT = Layout(ranks=4, peers=2)
+LAYOUT = RankLayout(ranks=4, peers=2)
 TOLERANCE = 1e-4
 DEADLINE_S = 300.0
 ORDERS_SHOWN = 3

@@ -14,27 +14,12 @@ import typing
 from collections.abc import Iterator
 from enum import Enum
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from frogzmq.wire import (
-    frames,
-    jobs,
-    limits,
-    meeting,
-    messages,
-    rank_binary,
-    rank_jobs,
-    rank_json,
-    rank_mail,
-    ranks,
-    relay,
-    swarm,
-    vouch,
-)
+from frogzmq.wire import frames, limits, local, messages
 
 TARGET = Path(__file__).resolve().parents[1] / "WIRE.md"
 CODES = {"B": "u8", "H": "u16", "I": "u32", "Q": "u64"}
@@ -71,10 +56,10 @@ of a rank is `Hello`, which carries the version; the peer answers `Welcome` or `
 
 **Binary kinds** have a struct behind the kind byte. In `Post`, `descriptor_len` bytes of descriptor
 follow the struct; in `Post` and `Result` with flag INLINE (1) the whole payload follows, and `ready` says
-so; likewise in `Mail`, `MailBytes` and `Arrived`. Flag NODATA (2): no bytes are given or got. Flag FINAL
-(4, `Result` and `Arrived`): that was all; inline and no-data results always are. Flag MAPPED (8, `Result`):
-the bytes stand in several places of the arena, and behind the struct come, in order, u16 segment, u64 offset
-and u64 bytes of each. Op numbers (`seq`) start at 1.
+so; likewise in `SendMessage`, `MessageBytes` and `MessageArrived`. Flag NODATA (2): no bytes are given or
+got. Flag FINAL (4, `Result` and `MessageArrived`): that was all; inline and no-data results always are. Flag
+MAPPED (8, `Result`): the bytes stand in several places of the arena, and behind the struct come, in order,
+u16 segment, u64 offset and u64 bytes of each. Op numbers (`seq`) start at 1.
 
 **JSON kinds** have a second byte: 1 where more pieces follow, else 0; then a piece of one JSON object.
 Pieces of one message follow each other without other JSON in between; binary datagrams may come between.
@@ -82,8 +67,12 @@ Pieces of one message follow each other without other JSON in between; binary da
 
 
 def docs_of(source: str) -> dict[str, str]:
-    """Return the string that follows each assignment: ``name`` or ``Class.name`` -> text in one line."""
+    """Return what is said of each assignment, by ``#: text`` behind it or a string after it.
+
+    ``name`` or ``Class.name`` -> text in one line.
+    """
     found: dict[str, str] = {}
+    lines = source.splitlines()
 
     def walk(body: list[ast.stmt], prefix: str) -> None:
         for statement, after in zip(body, [*body[1:], None], strict=True):
@@ -91,26 +80,20 @@ def docs_of(source: str) -> dict[str, str]:
                 walk(statement.body, f"{statement.name}.")
             target = statement.targets[0] if isinstance(statement, ast.Assign) else None
             target = statement.target if isinstance(statement, ast.AnnAssign) else target
-            if isinstance(target, ast.Name) and isinstance(after, ast.Expr):
-                text = getattr(after.value, "value", None)
-                if isinstance(text, str):
+            if isinstance(target, ast.Name):
+                text = lines[statement.end_lineno - 1].partition("  #: ")[2]
+                if isinstance(after, ast.Expr) and isinstance(after.value, ast.Constant):
+                    text = str(after.value.value)
+                if text:
                     found[prefix + target.id] = " ".join(text.split())
 
     walk(ast.parse(source).body, "")
     return found
 
 
-def module_docs(*modules: ModuleType) -> dict[str, str]:
-    """Return ``docs_of`` several modules together."""
-    found: dict[str, str] = {}
-    for module in modules:
-        found |= docs_of(inspect.getsource(module))
-    return found
-
-
-DOCS = module_docs(
-    messages, jobs, meeting, rank_json, rank_jobs, rank_binary, rank_mail, frames, relay, limits, swarm
-)
+DOCS: dict[str, str] = {}
+for _module in (messages, local, frames, limits):
+    DOCS |= docs_of(inspect.getsource(_module))
 
 
 def table(*rows: tuple[str, ...]) -> Iterator[str]:
@@ -124,6 +107,7 @@ def table(*rows: tuple[str, ...]) -> Iterator[str]:
 
 def type_text(kind: Any, metadata: list[Any]) -> str:
     """Say what a field may hold, with its bounds."""
+    kind = getattr(kind, "__supertype__", kind)  # of a NewType
     origin, args = typing.get_origin(kind), typing.get_args(kind)
     if origin is typing.Annotated:
         flat = [
@@ -205,13 +189,13 @@ def peer_part() -> Iterator[str]:
         "where there are as many as numbers, else one Zstandard frame (RFC 8878).\n"
     )
     yield from struct_rows(list(frames.CHUNK_LAYOUT), "ChunkHeader")
-    yield from section(f"{relay.RELAY_KIND} piece", relay.Piece)
-    yield from struct_rows(list(relay.RELAY_LAYOUT), "Piece")
-    yield from section(f"{vouch.VOUCH_KIND} vouch", vouch.vouch)
-    yield from section(f"{vouch.SEAL_KIND} seal", vouch.seal)
+    yield from section(f"{frames.RELAY_KIND} piece", frames.RelayPiece)
+    yield from struct_rows(list(frames.RELAY_LAYOUT), "Piece")
+    yield from section(f"{frames.ANNOUNCE_KIND} chunk announced", frames.announce)
+    yield from section(f"{frames.SEALED_KIND} sealed chunk announced", frames.announce_sealed)
     shared_objects = (
-        messages.Identity, messages.Member, messages.GroupOptions, jobs.Party, jobs.StoreCall,
-        jobs.StoreOutcome, rank_jobs.JobSeat, meeting.Acquaintance,
+        messages.Identity, messages.Member, messages.GroupOptions, messages.Participant, messages.StoreCall,
+        messages.StoreOutcome, local.JobSeat, messages.HostRecord,
     )  # fmt: skip
     for shared in shared_objects:
         yield from section(f"Object {shared.__name__}", shared)
@@ -221,18 +205,15 @@ def peer_part() -> Iterator[str]:
 def rank_part() -> Iterator[str]:
     """Yield the chapter on the local socket, in the order of the kind numbers."""
     yield RANK
-    kinds: dict[int, Any] = {model.KIND: model for model in ranks.JSON}
-    kinds |= {kind: (cls, tuple(codes)) for kind, cls, codes in ranks.BINARY}
-    for kind, what in sorted(kinds.items()):
-        if isinstance(what, tuple):
-            cls, codes = what
-            yield from section(f"{kind} {cls.__name__}", cls)
-            names = [name for name in cls._fields if name != "payload"]  # type: ignore[attr-defined]
-            names = [f"{name}_len" if name == "descriptor" else name for name in names]
-            yield from struct_rows([("kind", "B"), *zip(names, codes, strict=True)], cls.__name__)
-        else:
-            yield from section(f"{kind} {what.__name__} (JSON)", what)
-            yield from model_rows(what)
+    for kind, cls in sorted(local.DATAGRAMS.items()):
+        fields = local.packed_fields(cls)
+        if not fields:
+            yield from section(f"{kind} {cls.__name__} (JSON)", cls)
+            yield from model_rows(cls)
+            continue
+        yield from section(f"{kind} {cls.__name__}", cls)
+        rows = [(f"{name}_len" if name == "descriptor" else name, row.code) for name, row in fields.items()]
+        yield from struct_rows([("kind", "B"), *rows], cls.__name__)
 
 
 def limits_part() -> Iterator[str]:
@@ -249,17 +230,15 @@ def document() -> str:
     return "\n".join(lines).rstrip() + "\n"
 
 
-def main() -> None:
-    """Write or check the file."""
-    parser = argparse.ArgumentParser(description="Write WIRE.md from the wire package.")
+def write_or_check(target: Path, text: str) -> None:
+    """Write a generated document, or with ``--check`` only say whether it is up to date."""
+    parser = argparse.ArgumentParser(description=f"Write {target.name} from the code.")
     parser.add_argument("--check", action="store_true", help="only say whether it is up to date")
-    text = document()
-    if parser.parse_args().check:
-        if not TARGET.exists() or TARGET.read_text() != text:
-            sys.exit("WIRE.md is out of date: run python tools/wiredoc.py")
-    else:
-        TARGET.write_text(text)
+    if not parser.parse_args().check:
+        target.write_text(text)
+    elif not target.exists() or target.read_text() != text:
+        sys.exit(f"{target.name} is out of date: run python {sys.argv[0]}")
 
 
 if __name__ == "__main__":
-    main()
+    write_or_check(TARGET, document())

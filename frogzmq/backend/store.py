@@ -1,8 +1,8 @@
 """``FrogStore``: a ``torch.distributed.Store`` whose keys live on the machines of a job, and on no server.
 
-One object is one view of the store of one round (``proto.storing`` has what it promises). Every call ends
-within the store's timeout. Errors are of the torch surface: a timeout is a ``DistStoreError`` as TCPStore's
-is, a machine that died with its keys a ``PeerUnreachable``, which names it.
+One object is one view of the store of one round (``core.jobs.kv_store`` has what it promises). Every call
+ends within the store's timeout. Errors are of the torch surface: a timeout is a ``DistStoreError`` as
+TCPStore's is, a machine that died with its keys a ``PeerUnreachable``, which names it.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ from torch.distributed import DistNetworkError, DistStoreError, QueueEmptyError
 
 from frogzmq import errors
 from frogzmq.backend.errors import DeadlineExceeded, PeerUnreachable, surface
-from frogzmq.client import Client
-from frogzmq.wire.jobs import StoreCall, StoreOp, StoreOutcome
+from frogzmq.client.client import Client
 from frogzmq.wire.limits import KEY_CHARS, VALUE_BYTES
+from frogzmq.wire.local import JobFormed
+from frogzmq.wire.messages import StoreCall, StoreOp, StoreOutcome
 
 
 class StoreTimeout(DeadlineExceeded, DistStoreError):
@@ -28,8 +29,7 @@ class StoreLost(PeerUnreachable, DistNetworkError):
     """The machine that has a key is gone, or this machine's own peer."""
 
 
-_kept: list[FrogStore] = []
-"""torch wraps a store in C++ objects and forgets the Python one, which then must not be collected."""
+_kept: list[FrogStore] = []  # torch keeps the C++ part of a store only; the Python one must not be collected
 
 
 class FrogStore(Store):
@@ -39,62 +39,54 @@ class FrogStore(Store):
         self, client: Client, round_id: str, machines: int, timeout: timedelta = timedelta(seconds=300)
     ) -> None:
         super().__init__()
-        self.client, self.round, self._machines = client, round_id, machines
+        self.client, self.round, self.machines = client, round_id, machines
         self.set_timeout(timeout)
         _kept.append(self)
 
+    @classmethod
+    def of(cls, client: Client, formed: JobFormed, timeout: timedelta) -> FrogStore:
+        return cls(client, formed.round, len({seat.peer for seat in formed.seats}), timeout)
+
     # ------------------------------------------------------------------------- keys
     def set(self, key: str, value: str | bytes) -> None:
-        """Set a key."""
         self._one(StoreOp.SET, key, value=_encoded(value))
 
     def get(self, key: str) -> bytes:
-        """The value of a key; waits for it."""
         return self._one(StoreOp.GET, key).value
 
     def add(self, key: str, amount: int) -> int:
-        """Add to a number, and return what it is then; a missing key counts as 0."""
         return self._one(StoreOp.ADD, key, amount=amount).number
 
     def compare_set(self, key: str, expected: str | bytes, desired: str | bytes) -> bytes:
-        """Set a key to ``desired`` if it is ``expected`` (empty: if it is missing); return what it is."""
         value, expected = _encoded(desired), _encoded(expected)
         return self._one(StoreOp.COMPARE_SET, key, value=value, expected=expected).value
 
     def append(self, key: str, value: str | bytes) -> None:
-        """Append to a value."""
         self._one(StoreOp.APPEND, key, value=_encoded(value))
 
     def check(self, keys: Sequence[str]) -> bool:
-        """Whether all keys are there."""
         return all(outcome.number for outcome in self._all(StoreOp.CHECK, keys))
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
-        """Wait until all keys are there."""
         self._all(StoreOp.WAIT, keys, timeout)
 
     def delete_key(self, key: str) -> bool:
-        """Remove a key; whether it was there."""
         return bool(self._one(StoreOp.DELETE, key).number)
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
-        """The values of several keys; waits for them."""
         return [outcome.value for outcome in self._all(StoreOp.GET, keys)]
 
     def multi_set(self, keys: Sequence[str], values: Sequence[str | bytes]) -> None:
-        """Set several keys."""
         pairs = zip(keys, values, strict=True)
         self._run([self._call(StoreOp.SET, key, value=_encoded(value)) for key, value in pairs])
 
     def num_keys(self) -> int:
-        """How many keys there are, on all machines together."""
-        calls = [self._call(StoreOp.COUNT, "", amount=machine) for machine in range(self._machines)]
+        calls = [self._call(StoreOp.COUNT, "", amount=machine) for machine in range(self.machines)]
         return sum(outcome.number for outcome in self._run(calls))
 
     def list_keys(self) -> list[str]:
-        """All keys, in no order."""
         found: list[str] = []
-        for machine in range(self._machines):
+        for machine in range(self.machines):
             last = ""
             while page := self._one(StoreOp.KEYS, last, amount=machine).keys:
                 found += page
@@ -103,11 +95,9 @@ class FrogStore(Store):
 
     # ----------------------------------------------------------------------- queues
     def queue_push(self, key: str, value: str | bytes) -> None:
-        """Append a value to a queue."""
         self._one(StoreOp.PUSH, key, value=_encoded(value))
 
     def queue_pop(self, key: str, block: bool = True) -> bytes:
-        """Take the first value out of a queue; ``QueueEmptyError`` if there is none and ``block`` is off."""
         while True:
             outcome = self._one(StoreOp.POP, key)
             if outcome.number:
@@ -117,7 +107,6 @@ class FrogStore(Store):
             self._one(StoreOp.READY, key)  # then somebody else may be faster
 
     def queue_len(self, key: str) -> int:
-        """Number of values in a queue."""
         return self._one(StoreOp.LENGTH, key).number
 
     # ------------------------------------------------------- what C++ asks for, too
@@ -125,12 +114,10 @@ class FrogStore(Store):
     getNumKeys = num_keys
 
     def has_extended_api(self) -> bool:
-        """``append``, ``multi_get`` and ``multi_set`` are there."""
         return True
 
     def clone(self) -> FrogStore:
-        """Another view of the same store, with a timeout of its own."""
-        return FrogStore(self.client, self.round, self._machines, self._patience())
+        return FrogStore(self.client, self.round, self.machines, self._patience())
 
     # ------------------------------------------------------------------------ calls
     def _patience(self) -> timedelta:

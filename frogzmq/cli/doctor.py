@@ -13,28 +13,26 @@ from typing import Any, Literal, NamedTuple
 
 import frogzmq
 from frogzmq.addresses import DEFAULT_PORT
-from frogzmq.cli.ask import Peer
-from frogzmq.cli.circle import places
-from frogzmq.cli.view import seconds, size, skew
-from frogzmq.config import unknown_variables
+from frogzmq.cli.hosts import places
+from frogzmq.cli.query import PeerQuery
+from frogzmq.cli.view import BUGS, peer_names, seconds, size, skew, way_to
+from frogzmq.config import runtime_dir, unknown_variables
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.folders import runtime_dir
-from frogzmq.keys import load
-from frogzmq.keys.pair import KEY_FILE
+from frogzmq.files import disk_of
+from frogzmq.keys.keys import KEY_FILE, load
+from frogzmq.memory.arena import clear_all
 from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL
 
 FEW_FILES = 4096
 SMALL_SHM = 1 << 30
-FIRST_BYTES = 256 << 10
-"""Enough to be cut into full packets; a thin line takes seconds for it."""
+LITTLE_ROOM = 16 << 20
+FIRST_BYTES = 256 << 10  # enough to be cut into full packets; a thin uplink takes seconds for it
 QUICK_S = 0.5
 PATIENCE_S = 15.0
 
 
 class Finding(NamedTuple):
-    """One thing that was looked at."""
-
     state: Literal["ok", "note", "bad"]
     what: str
     fix: str = ""
@@ -53,19 +51,22 @@ def doctor(runtime: Path | None, other: str) -> bool:
 
 # ---------------------------------------------------------------------- this machine
 def here(runtime: Path | None) -> Iterator[Finding]:
-    """Look at this machine alone."""
     yield _software()
     for text in unknown_variables():
         yield Finding("note", text)
     yield from _system()
     yield from _private(runtime)
+    yield from _disks(runtime)
+    directory = places(runtime)[0]
     try:
-        with Peer(places(runtime)[0]) as peer:
+        with PeerQuery(directory) as peer:
             snapshot = peer.snapshot()
     except FrogError as error:
-        yield Finding("note", str(error), "a job starts one by itself; `frogzmq peer` starts one that stays")
+        text = str(error).partition("; start one")[0]
+        yield Finding("note", text, "nothing to do: a job starts one; `frogzmq peer` starts one that stays")
         return
     yield from _running(snapshot)
+    yield from _bugs(snapshot, directory)
     yield from _others(snapshot)
 
 
@@ -74,34 +75,29 @@ def _software() -> Finding:
         torch = f"torch {metadata.version('torch')}"
     except metadata.PackageNotFoundError:
         torch = "no torch: this machine can run a peer, not ranks"
-    return Finding(
-        "ok",
-        f"frogzmq {frogzmq.__version__}, protocol {PROTOCOL}, Python {platform.python_version()}, {torch}",
-    )
+    python = platform.python_version()
+    return Finding("ok", f"frogzmq {frogzmq.__version__}, protocol {PROTOCOL}, Python {python}, {torch}")
 
 
 def _system() -> Iterator[Finding]:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < FEW_FILES:
-        yield Finding(
-            "note", f"{soft} open files are allowed: enough for about {max(soft // 12, 1)} other machines",
-            f"ulimit -n {min(hard, 65536) if hard > 0 else 65536}, or LimitNOFILE= in the systemd unit",
-        )  # fmt: skip
+        text = f"{soft} open files are allowed: enough for about {max(soft // 12, 1)} other machines"
+        more = min(hard, 65536) if hard > 0 else 65536
+        yield Finding("note", text, f"ulimit -n {more}, or LimitNOFILE= in the systemd unit")
     else:
         yield Finding("ok", f"{soft if soft >= 0 else 'any number of'} open files are allowed")
+    clear_all(Path("/dev/shm"))
     try:
         total, _, free = shutil.disk_usage("/dev/shm")
     except OSError:
-        yield Finding(
-            "note", "there is no /dev/shm: tensors go through a file, which is slower", "mount a tmpfs there"
-        )
+        text = "there is no /dev/shm: tensors go through a file, which is slower"
+        yield Finding("note", text, "mount a tmpfs there")
         return
     text = f"/dev/shm has {size(free)} free of {size(total)}"
     if free < SMALL_SHM:
-        yield Finding(
-            "note", f"{text}: larger tensors go through a file, which is slower",
-            "docker run --shm-size=8g (or --ipc=host); elsewhere: mount -o remount,size=8G /dev/shm",
-        )  # fmt: skip
+        fix = "docker run --shm-size=8g (or --ipc=host); elsewhere: mount -o remount,size=8G /dev/shm"
+        yield Finding("note", f"{text}: larger tensors go through a file, which is slower", fix)
     else:
         yield Finding("ok", text)
 
@@ -109,38 +105,49 @@ def _system() -> Iterator[Finding]:
 def _private(runtime: Path | None) -> Iterator[Finding]:
     try:
         runtime_dir(explicit=runtime)
-        book = places(runtime)[1]
-        known = book.read().machines
-        if (book.path.parent.parent / KEY_FILE).exists():
-            load(book.path.parent.parent / KEY_FILE)
+        path, known = places(runtime)[1].path, len(places(runtime)[1].read().machines)
+        if (path.parent.parent / KEY_FILE).exists():
+            load(path.parent.parent / KEY_FILE)
     except ConfigError as error:
         yield Finding("bad", str(error))
     else:
-        yield Finding("ok", f"key and list in {book.path.parent} are private; known machines: {len(known)}")
+        yield Finding("ok", f"key and list in {path.parent} are private; known machines: {known}")
+
+
+def _disks(runtime: Path | None) -> Iterator[Finding]:
+    """Where a peer writes: its socket, log and lock; its keys and list."""
+    directory, hosts = places(runtime)
+    for disk in {disk.mount: disk for disk in map(disk_of, (directory, hosts.path))}.values():
+        room = f"{size(disk.free)} free of {size(disk.total)}"
+        if disk.full:
+            yield Finding("bad", f"{disk}: no peer can start", "make room there: df -h; df -i")
+        elif disk.free < LITTLE_ROOM:
+            yield Finding(
+                "note", f"the disk {disk.mount} has only {room}", "make room there before it is full"
+            )
+        else:
+            yield Finding("ok", f"the disk {disk.mount} has {room}")
 
 
 def _running(snapshot: dict[str, Any]) -> Iterator[Finding]:
     me, fabric = snapshot["me"], snapshot["fabric"]
     yield Finding("ok", f"peer {me['name']} ({me['peer']}) runs, pid {snapshot['process']['pid']}")
-    endpoints = me["endpoints"]
-    if endpoints:
-        yield Finding("ok", f"others may dial it at {', '.join(endpoints)}")
+    if me["endpoints"]:
+        yield Finding("ok", f"others may dial it at {', '.join(me['endpoints'])}")
     else:
-        yield Finding(
-            "note", "it has no address that others could dial: it has to call them",
-            "set `bind` and `advertise` in its configuration if it should have one",
-        )  # fmt: skip
+        text = "it has no address that others could dial: it has to call them"
+        yield Finding("note", text, "set `bind` and `advertise` in its configuration if it should have one")
     if fabric["port"] != DEFAULT_PORT:
         yield Finding(
             "note", f"it listens on port {fabric['port']}, not on the usual {DEFAULT_PORT}",
-            "fix it with `port` in its configuration, and open that port in firewalls and routers",
+            "if others are to dial it, set `port` in its configuration, and open that port in firewalls",
         )  # fmt: skip
     if not fabric["encrypted"]:
+        text = "secrecy is off: whoever reaches its port can read and change what it sends"
         yield Finding(
-            "bad", "secrecy is off: whoever reaches its port can read and change what it sends",
-            "remove `secrecy` from its configuration unless the network is yours alone",
-        )  # fmt: skip
-    if snapshot["me"]["clear"]:
+            "bad", text, "remove `secrecy` from its configuration unless the network is yours alone"
+        )
+    if me["clear"]:
         yield Finding(
             "note", "secrecy is 'control': between machines of the local network that all say so, tensors "
             f"travel in the clear; here they come in by port {fabric['bulk_port']}",
@@ -148,25 +155,29 @@ def _running(snapshot: dict[str, Any]) -> Iterator[Finding]:
         )  # fmt: skip
 
 
+def _bugs(snapshot: dict[str, Any], directory: Path) -> Iterator[Finding]:
+    count = snapshot.get("counters", {}).get(BUGS)
+    if count:
+        text = f"the peer has met {count} bugs of its own; each has ended what it was about"
+        log = directory / "peer.log"
+        yield Finding("bad", text, f"report them with what the peer logged: grep -A30 'internal error' {log}")
+
+
 def _others(snapshot: dict[str, Any]) -> Iterator[Finding]:
     for row in snapshot["peers"]:
         name = row.get("name") or row.get("endpoint")
         if row["state"] in ("up", "slow"):
-            way = " by its own connection: this machine cannot dial it" if row.get("way") == "called" else ""
-            yield Finding("ok", f"{name} is {row['state']}, {seconds(row.get('rtt_s'))} away{way}")
+            how = way_to(row, peer_names(snapshot))
+            yield Finding("ok", f"{name} is {row['state']}, {seconds(row.get('rtt_s'))} away: {how}")
             if row.get("bulk"):
                 yield from _bulk(str(name), **row["bulk"])
             if skew(row):
-                yield Finding(
-                    "note", f"{name}: {skew(row)}", "set the clock there or here: timedatectl set-ntp true"
-                )
+                fix = "set the clock there or here: timedatectl set-ntp true"
+                yield Finding("note", f"{name}: {skew(row)}", fix)
         elif row["state"] not in ("self", "known"):
             tried = "; ".join(f"{where}: {why}" for where, why in (row.get("tried") or {}).items())
-            yield Finding(
-                "bad",
-                f"{name} is {row['state']}: {row.get('reason') or tried or 'not tried yet'}",
-                mend(tried),
-            )
+            why = row.get("reason") or tried or "not tried yet"
+            yield Finding("bad", f"{name} is {row['state']}: {why}", mend(tried))
 
 
 def _bulk(name: str, at: str, clear: bool, why: str, failed: bool) -> Iterator[Finding]:
@@ -174,19 +185,16 @@ def _bulk(name: str, at: str, clear: bool, why: str, failed: bool) -> Iterator[F
     if not at:
         return
     host, _, port = at.removeprefix("tcp://").rpartition(":")
+    slow = f"tensors to {name} take more CPU than they must"
     try:
         socket.create_connection((host.strip("[]"), int(port)), QUICK_S).close()
     except OSError as error:
-        yield Finding(
-            "note", f"tensors to {name} take more CPU than they must: {at} is not reached ({error})",
-            f"open that port on {name}; `bulk_port` in its configuration gives it another number",
-        )  # fmt: skip
+        fix = f"open that port on {name}; `bulk_port` in its configuration gives it another number"
+        yield Finding("note", f"{slow}: {at} is not reached ({error})", fix)
         return
     if failed:
-        yield Finding(
-            "note", f"tensors to {name} take more CPU than they must: {why}",
-            f"if that lasts, give {name} a port that no other peer at its address has: `bulk_port`",
-        )  # fmt: skip
+        fix = f"if that lasts, give {name} a port that no other peer at its address has: `bulk_port`"
+        yield Finding("note", f"{slow}: {why}", fix)
         return
     how = "in the clear" if clear else "sealed"
     yield Finding("ok", f"tensors to {name} travel {how}, to {at}" + (f" ({why})" if why else ""))
@@ -210,71 +218,56 @@ def mend(text: str) -> str:
 
 # ------------------------------------------------------------------------ two machines
 def between(runtime: Path | None, other: str) -> Iterator[Finding]:
-    """Look at the way to another machine, which is named as `frogzmq peers` or peek has it."""
-    directory = places(runtime)[0]
-    with Peer(directory, PATIENCE_S) as peer:
+    with PeerQuery(places(runtime)[0], PATIENCE_S) as peer:
         snapshot = peer.snapshot()
-        row = _row(snapshot, other)
+        row, me = _row(snapshot, other), snapshot["me"]
         yield from _others({"peers": [row]})
         if row["state"] not in ("up", "slow"):
             return
-        yield _releases(snapshot["me"], row)
+        yield _releases(me, row)
         report = peer.examine(row["peer"], FIRST_BYTES)
-        yield from _paths(snapshot["me"]["name"], row, report)
-        yield from _sizes(row, report)
-        if _came(report) and (row.get("rtt_s") or 0) < QUICK_S:
+        yield from _paths(me["name"], row, report)
+        arrived = int((report.get("back") or {}).get("bytes") or 0) >= FIRST_BYTES
+        if not (report.get("there") and arrived):
+            yield _swallowed(f"from {row['name']}" if report.get("there") else f"to {row['name']}")
+            return
+        yield Finding("ok", f"large messages arrive both ways ({size(FIRST_BYTES)})")
+        if (row.get("rtt_s") or 0) < QUICK_S:
             bulk = row.get("bulk", {"why": "there is none"})
             where = "the connections that chunks take" if bulk["why"] else "connections for messages"
             yield _rates(peer.examine(row["peer"], limits.FILLER_BYTES), where)
 
 
 def _row(snapshot: dict[str, Any], other: str) -> dict[str, Any]:
-    rows = [row for row in snapshot["peers"] if row.get("peer") and other in (row["name"], row["peer"])]
-    rows = rows or [row for row in snapshot["peers"] if other and str(row.get("peer", "")).startswith(other)]
+    known = [row for row in snapshot["peers"] if row.get("peer")]
+    rows = [row for row in known if other in (row["name"], row["peer"])]
+    rows = rows or [row for row in known if other and str(row["peer"]).startswith(other)]
     if len(rows) != 1:
-        known = ", ".join(str(row["name"]) for row in snapshot["peers"] if row.get("name")) or "nobody"
-        raise ConfigError(f"{other!r} is not one machine that this peer has met; it knows {known}")
+        names = ", ".join(str(row["name"]) for row in known if row.get("name")) or "nobody"
+        raise ConfigError(f"{other!r} is not one machine that this peer has met; it knows {names}")
     return dict(rows[0])
 
 
 def _releases(me: dict[str, Any], row: dict[str, Any]) -> Finding:
-    ours, theirs = f"{me['version']} (Python {me['python']})", f"{row['version']} (Python {row['python']})"
+    ours, theirs = (f"{one['version']} (Python {one['python']})" for one in (me, row))
     if me["version"] != row["version"]:
-        return Finding(
-            "note", f"releases differ: {ours} here, {theirs} there", "install one release everywhere"
-        )
-    return Finding(
-        "ok", f"both run frogzmq {ours}" if ours == theirs else f"frogzmq {ours} here, {theirs} there"
-    )
+        fix = "install one release everywhere"
+        return Finding("note", f"releases differ: {ours} here, {theirs} there", fix)
+    both = f"both run frogzmq {ours}" if ours == theirs else f"frogzmq {ours} here, {theirs} there"
+    return Finding("ok", both)
 
 
 def _paths(name: str, row: dict[str, Any], report: dict[str, Any]) -> Iterator[Finding]:
-    there = report.get("there") or {}
-    ways = (
-        (name, row["name"], row.get("way"), row["endpoint"]),
-        (row["name"], name, there.get("way"), there.get("endpoint")),
-    )
-    for start, end, way, endpoint in ways:
-        if way == "direct":
-            yield Finding("ok", f"{start} -> {end}: port open at {endpoint}")
-        elif way == "called":
-            yield Finding(
-                "note", f"{start} -> {end}: cannot dial; it uses the connection that {end} has opened",
-                f"works as it is; to have both ways, open or forward {end}'s port",
-            )  # fmt: skip
+    for start, end, said in ((name, row["name"], row), (row["name"], name, report.get("there") or {})):
+        if said.get("way") == "direct":
+            yield Finding("ok", f"{start} -> {end}: port open at {said.get('endpoint')}")
+        elif said.get("way") == "called":
+            text = f"{start} -> {end}: cannot dial; it uses the connection that {end} has opened"
+            yield Finding("note", text, f"works as it is; to have both ways, open or forward {end}'s port")
 
 
-def _came(report: dict[str, Any]) -> bool:
-    there, back = report.get("there") or {}, report.get("back") or {}
-    return bool(there) and int(back.get("bytes") or 0) >= FIRST_BYTES
-
-
-def _sizes(row: dict[str, Any], report: dict[str, Any]) -> Iterator[Finding]:
-    if _came(report):
-        yield Finding("ok", f"large messages arrive both ways ({size(FIRST_BYTES)})")
-        return
-    way = f"from {row['name']}" if report.get("there") else f"to {row['name']}"
-    yield Finding(
+def _swallowed(way: str) -> Finding:
+    return Finding(
         "bad", f"small messages arrive, large ones {way} do not: a part of the way has a smaller MTU",
         "write `segment = 1180` into the peer's settings on both machines; or lower the MTU of the interface "
         "that leads there, such as: ip link set dev eth0 mtu 1280; or clamp the MSS in the tunnel",
@@ -285,5 +278,5 @@ def _rates(report: dict[str, Any], where: str) -> Finding:
     found = [(report.get(way) or {}).get("bytes_per_s") for way in ("there", "back")]
     rates = [f"{rate * 8 / 1e6:,.0f} Mbit/s" for rate in found if rate]
     if len(rates) < 2:
-        return Finding("note", "the rates could not be measured: the line is thin, or busy with a job")
+        return Finding("note", "the rates could not be measured: the uplink is thin, or busy with a job")
     return Finding("ok", f"{rates[0]} there, {rates[1]} back, on {where}")

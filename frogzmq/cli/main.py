@@ -1,55 +1,21 @@
-"""The commands: each parses its arguments, calls one function, and turns an error into one line.
-
-Exit codes: 0 done, 1 receipts differ or a simulation was not as expected, 2 the command could not do what was
-asked (one line on stderr says why), 130 Ctrl-C.
-"""
+"""The commands: each parses its arguments, calls one function, and turns an error into one line."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
-from typer.core import TyperGroup
 
-import frogzmq
-from frogzmq.config import unknown_variables
-from frogzmq.errors import ConfigError, FrogError
-from frogzmq.folders import locate_runtime_dir
+from frogzmq.commands import DIFFERENT, new_app, show_version
+from frogzmq.config import as_range, locate_runtime_dir, unknown_variables
+from frogzmq.errors import ConfigError
 
-COULD_NOT = 2
-DIFFERENT = 1
-INTERRUPTED = 130
-
-
-class Commands(TyperGroup):
-    """The command group: what is raised on purpose becomes one line, never a traceback."""
-
-    def invoke(self, ctx: Any) -> Any:
-        """Run the command; ``FrogError`` ends it with code 2."""
-        try:
-            return super().invoke(ctx)
-        except FrogError as error:
-            print(f"frogzmq: {error}", file=sys.stderr)
-            raise typer.Exit(COULD_NOT) from None
-        except KeyboardInterrupt:
-            raise typer.Exit(INTERRUPTED) from None
-        except BrokenPipeError:
-            # `frogzmq peek | head`: the reader has what it wanted. Nothing may be flushed to it at exit.
-            sys.stdout = None
-            raise typer.Exit(0) from None
-
-
-app = typer.Typer(
-    cls=Commands,
-    name="frogzmq",
-    help="A torch.distributed backend over a ZeroMQ gossip fabric.",
-    no_args_is_help=True,
-    add_completion=False,
-    pretty_exceptions_enable=False,
-    rich_markup_mode=None,
-)
+app = new_app("A torch.distributed backend over a ZeroMQ gossip fabric.")
+REST = {"allow_interspersed_args": False}  # options behind the first argument belong to what it names
+OTHERS = {**REST, "allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
+"""For commands that have their own options and commands, and are loaded only when they are called."""
 
 ConfigFile = Annotated[
     Path | None, typer.Option("--config", metavar="FILE", help="Settings (TOML). Default: FROGZMQ_CONFIG.")
@@ -79,82 +45,148 @@ def peer(
     raise typer.Exit(run(config, ephemeral=ephemeral, directory=runtime))
 
 
-@app.command(context_settings={"allow_extra_args": True, "allow_interspersed_args": False})
+@app.command(context_settings=REST)
 def run(
-    ctx: typer.Context,
-    script: Annotated[str, typer.Argument(metavar="SCRIPT [ARGS]...", help="What each rank runs.")],
-    nnodes: Annotated[int, typer.Option(min=1, max=4096, help="Machines that take part.")] = 1,
+    script: Annotated[str, typer.Argument(metavar="SCRIPT", help="What each rank runs.")],
+    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="What it is given.")] = None,
+    nnodes: Annotated[
+        str, typer.Option(metavar="N", help="Machines that take part; LEAST:MOST for a script with a Team.")
+    ] = "1",
     nproc_per_node: Annotated[int, typer.Option(min=1, max=4096, help="Ranks on this machine.")] = 1,
     job: Annotated[str, typer.Option(help="Name under which they meet. Default: the script's.")] = "",
     node_rank: Annotated[
         int, typer.Option(min=-1, max=4095, help="This machine's place in the order of ranks. Default: any.")
     ] = -1,
     module: Annotated[bool, typer.Option("-m", "--module", help="SCRIPT is a module's name.")] = False,
-    timeout: Annotated[float, typer.Option(min=1, help="Seconds to wait for the other machines.")] = 1800,
+    timeout: Annotated[
+        float, typer.Option(min=1, help="Seconds to wait for a fixed number of machines.")
+    ] = 1800,
     runtime: RuntimeDir = None,
 ) -> None:
     """Run a training script on several machines: start this on each, in any order.
 
     The machines' peers must know each other. Ends with code 0 where every rank did.
     """
-    from frogzmq.cli.run import Launcher, Order
+    from frogzmq.cli.run import Launcher, LaunchOrder, run_members
 
     _tell_unknown_variables()
-    command = [sys.executable, *(["-m"] if module else []), script, *ctx.args]
+    command = [sys.executable, *(["-m"] if module else []), script, *(arguments or [])]
     name = job or Path(script).name
-    order = Order(command, name[:64], nnodes, nproc_per_node, node_rank, timeout)
+    low, high = as_range(nnodes, "--nnodes")
+    order = LaunchOrder(command, name[:64], low, nproc_per_node, node_rank, timeout)
+    if ":" in nnodes:
+        if node_rank >= 0:
+            raise ConfigError(f"--node-rank does not go with --nnodes {nnodes}: a team has no fixed ranks")
+        raise typer.Exit(run_members(order, high, runtime))
     raise typer.Exit(Launcher(order, runtime).run())
 
 
 @app.command()
-def peek(
+def peek(  # noqa: PLR0913  what can be chosen
+    *,
     once: Annotated[bool, typer.Option("--once", help="Look once and end.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="JSON: indented, or a line per look.")] = False,
     interval: Annotated[float, typer.Option(min=0.05, max=3600, help="Seconds between two looks.")] = 0.5,
     runtime: RuntimeDir = None,
     receipts: Annotated[bool, typer.Option("--receipts", help="Show the receipts that peers keep.")] = False,
+    web: Annotated[bool, typer.Option("--web", help="Serve a page, and /metrics for Prometheus.")] = False,
+    port: Annotated[
+        int | None, typer.Option(min=0, max=65535, help="Of the page. Default: 29660; 0: any free one.")
+    ] = None,
+    host: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME", help="Also answer others that call this machine so; may be repeated."),
+    ] = None,
+    bind: Annotated[
+        str, typer.Option(metavar="ADDRESS", help="Where it listens. Default: loopback; with --host, all.")
+    ] = "",
     folders: Annotated[
         list[Path] | None,
-        typer.Argument(metavar="[DIR]...", help="With --receipts: folders of peers, which are compared."),
+        typer.Argument(metavar="DIR", help="With --receipts: folders of peers, which are compared."),
     ] = None,
 ) -> None:
-    """Show a peer's live state: machines, jobs, ops in flight and whose contributions have arrived.
+    """Show all machines live: jobs, who waits for whom, lines, and whose contributions have arrived.
 
-    With --receipts: what was folded into what, op by op; ends with code 1 where machines or ranks differ.
+    With --receipts: what was reduced into what, op by op; ends with code 1 where machines or ranks differ.
     """
     from frogzmq.cli.peek import peek as show
 
     _tell_unknown_variables()
+    if web and (once or as_json or receipts):
+        raise ConfigError("--web does not go with --once, --json or --receipts")
+    if not web and (host or bind or port is not None):
+        raise ConfigError("--port, --host and --bind go with --web only")
     if receipts:
-        from frogzmq.cli.receipts import show_receipts
+        from frogzmq.cli.peek import show_receipts
 
         found = show_receipts(folders or [locate_runtime_dir(explicit=runtime)[0]], as_json=as_json)
         raise typer.Exit(DIFFERENT if found else 0)
     if folders:
         raise ConfigError("folders of several peers go with --receipts only; use --runtime-dir DIR")
     directory = locate_runtime_dir(explicit=runtime)[0]
-    show(directory, once=once, as_json=as_json, interval_s=interval)
+    if web:
+        from frogzmq.cli.monitor.web import serve
+
+        serve(directory, bind, port, host or [])
+    else:
+        show(directory, once=once, as_json=as_json, interval_s=interval)
+
+
+@app.command()
+def events(
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on with new ones.")] = False,
+    everywhere: Annotated[bool, typer.Option("--all", help="Of all machines that answer.")] = False,
+    machine: Annotated[str, typer.Option(metavar="NAME", help="Of that machine.")] = "",
+    as_json: Annotated[bool, typer.Option("--json", help="A line of JSON for each.")] = False,
+    runtime: RuntimeDir = None,
+) -> None:
+    """Print this machine's event log: who came, who went and why, slow lines, failed operations."""
+    from frogzmq.cli.monitor.events import show_events
+
+    directory = locate_runtime_dir(explicit=runtime)[0]
+    show_events(directory, follow=follow, everywhere=everywhere, machine=machine, as_json=as_json)
+
+
+@app.command()
+def plan(
+    model: Annotated[
+        str, typer.Argument(metavar="MODEL-SIZE", help="Bytes in float32 (100MB), or parameters (25M, 1.3B).")
+    ],
+    machines: Annotated[
+        str,
+        typer.Option(
+            metavar="LINES",
+            help="UP or UP:DOWN of each (20Mbit:100Mbit,50Mbit), or a lab's layout. Default: as measured.",
+        ),
+    ] = "",
+    step: Annotated[str, typer.Option(metavar="TIME", help="How long a machine computes one step.")] = "1s",
+    runtime: RuntimeDir = None,
+) -> None:
+    """Say what each way of exchanging gradients costs over your lines, and which one fits."""
+    from frogzmq.cli.plan import show_plan
+
+    show_plan(model, machines, step, locate_runtime_dir(explicit=runtime)[0])
 
 
 @app.command()
 def keygen(runtime: RuntimeDir = None) -> None:
     """Print this machine's public key; make its pair of keys where it has none."""
-    from frogzmq.cli.circle import own_key
+    from frogzmq.cli.hosts import own_key
 
     own_key(runtime)
 
 
 @app.command()
 def allow(
-    who: Annotated[str, typer.Argument(metavar="KEY", help="What `frogzmq keygen` prints on that machine.")],
+    who: Annotated[str, typer.Argument(metavar="KEY", help="What 'frogzmq keygen' prints on that machine.")],
     addresses: Annotated[
-        list[str] | None, typer.Argument(metavar="[ADDRESS]...", help="Where to dial it: 192.168.1.7[:29650]")
+        list[str] | None, typer.Argument(metavar="ADDRESS", help="Where to dial it: 192.168.1.7[:29650]")
     ] = None,
     name: Annotated[str, typer.Option("--name", help="What to call it.")] = "",
     runtime: RuntimeDir = None,
 ) -> None:
     """Let a machine in for good, and dial it at these addresses. It must allow this one as well."""
-    from frogzmq.cli.circle import allow as let_in
+    from frogzmq.cli.hosts import allow as let_in
 
     let_in(runtime, who, addresses or [], name)
 
@@ -162,12 +194,12 @@ def allow(
 @app.command()
 def deny(
     who: Annotated[
-        str, typer.Argument(metavar="PEER", help="Name, peer id or key, as `frogzmq peers` has it.")
+        str, typer.Argument(metavar="PEER", help="Name, peer id or key, as 'frogzmq peers' has it.")
     ],
     runtime: RuntimeDir = None,
 ) -> None:
     """Have nothing to do with a machine any more, whoever introduces it or names it in a job."""
-    from frogzmq.cli.circle import deny as keep_out
+    from frogzmq.cli.hosts import deny as keep_out
 
     keep_out(runtime, who)
 
@@ -177,8 +209,8 @@ def invite(
     lasts: Annotated[str, typer.Option("--for", metavar="TIME", help="How long: '30m', '2h', '7d'.")] = "1d",
     runtime: RuntimeDir = None,
 ) -> None:
-    """Print a token with which one other machine can join, once: `frogzmq join TOKEN` there."""
-    from frogzmq.cli.joining import invite as ask_in
+    """Print a token with which one other machine can join, once, by 'frogzmq join TOKEN'."""
+    from frogzmq.cli.hosts import invite as ask_in
 
     ask_in(runtime, lasts)
 
@@ -186,12 +218,16 @@ def invite(
 @app.command()
 def join(
     token: Annotated[
-        str, typer.Argument(help="What `frogzmq invite` printed there; `-`: read it from stdin.")
+        str,
+        typer.Argument(
+            metavar="TOKEN",
+            help="What 'frogzmq invite' printed there, or a file that has it; -: standard input.",
+        ),
     ],
     runtime: RuntimeDir = None,
 ) -> None:
     """Join the machine that gave the token, and all that it knows, for good."""
-    from frogzmq.cli.joining import join as enter
+    from frogzmq.cli.hosts import join as enter
 
     enter(runtime, token)
 
@@ -199,7 +235,7 @@ def join(
 @app.command()
 def doctor(
     other: Annotated[
-        str, typer.Argument(metavar="[PEER]", help="Another machine: look at the way there.")
+        str, typer.Argument(metavar="PEER", help="Another machine: look at the way there.")
     ] = "",
     runtime: RuntimeDir = None,
 ) -> None:
@@ -217,39 +253,35 @@ def peers(
     as_json: Annotated[bool, typer.Option("--json", help="For scripts.")] = False, runtime: RuntimeDir = None
 ) -> None:
     """List the known machines, and whether there is a link to each now."""
-    from frogzmq.cli.circle import show
+    from frogzmq.cli.hosts import show
 
     show(runtime, as_json=as_json)
 
 
-@app.command(
-    context_settings={"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
-)
+@app.command(context_settings=OTHERS)
 def bench(ctx: typer.Context) -> None:
-    """Compare frogzmq with Gloo on this machine (`frogzmq bench --help` lists the options)."""
-    from frogzmq.bench.main import app as command
+    """Compare frogzmq with Gloo on this machine."""
+    from frogzmq.workbench.bench.main import app as command
 
     command(args=ctx.args, prog_name="frogzmq bench")
 
 
-@app.command(
-    context_settings={"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
-)
+@app.command(context_settings=OTHERS)
 def lab(ctx: typer.Context) -> None:
-    """Machines that stand apart, on this one: emulated links (`frogzmq lab --help` lists the commands)."""
-    from frogzmq.bench.paths import bench as measure
-    from frogzmq.lab.main import app as command
+    """Run things on machines that stand apart, on this one: namespaces joined by emulated links."""
+    from frogzmq.workbench.bench.paths import bench as measure
+    from frogzmq.workbench.drills.main import team
+    from frogzmq.workbench.lab.main import app as command
 
     command.command("bench")(measure)
+    command.command("team")(team)
     command(args=ctx.args, prog_name="frogzmq lab")
 
 
-@app.command(
-    context_settings={"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
-)
+@app.command(context_settings=OTHERS)
 def campaign(ctx: typer.Context) -> None:
-    """Train by Gloo and by frogzmq in turns over a lab's lines, and report (`frogzmq campaign --help`)."""
-    from frogzmq.campaign.main import app as command
+    """Train by Gloo and by frogzmq in turns over the links of a lab, and report."""
+    from frogzmq.workbench.campaign.main import app as command
 
     command(args=ctx.args, prog_name="frogzmq campaign")
 
@@ -257,7 +289,7 @@ def campaign(ctx: typer.Context) -> None:
 @app.command()
 def sim(
     scenarios: Annotated[
-        list[str] | None, typer.Argument(metavar="SCENARIO...", help="A name, or a file; none: list them.")
+        list[str] | None, typer.Argument(metavar="SCENARIO", help="A name, or a file; none: list them.")
     ] = None,
     peers: Annotated[
         list[int] | None,
@@ -266,20 +298,18 @@ def sim(
     seed: Annotated[str | None, typer.Option(help="Another course of events; one seed, one course.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="A line of JSON for each run.")] = False,
 ) -> None:
-    """Simulate the membership of thousands of peers; ends with code 1 where bounds are broken."""
-    from frogzmq.sim.main import play, show_scenarios
+    """Simulate the membership of thousands of peers.
+
+    Ends with code 1 where bounds are broken.
+    """
+    from frogzmq.workbench.simulator.main import play, show_scenarios
 
     if scenarios:
         raise typer.Exit(0 if play(scenarios, peers=peers or (), seed=seed, as_json=as_json) else DIFFERENT)
     show_scenarios()
 
 
-@app.command()
-def version() -> None:
-    """Print the release and the protocol that it speaks."""
-    from frogzmq.wire.messages import PROTOCOL
-
-    print(f"frogzmq {frogzmq.__version__} (protocol {PROTOCOL})")
+app.command("version")(show_version)
 
 
 def _tell_unknown_variables() -> None:
@@ -288,8 +318,8 @@ def _tell_unknown_variables() -> None:
 
 
 def _stop(directory: Path) -> None:
-    from frogzmq.cli.ask import Peer
+    from frogzmq.cli.query import PeerQuery
 
-    with Peer(directory) as running:
+    with PeerQuery(directory) as running:
         running.stop()
         print(f"stopped peer {running.welcome.who.name} (pid {running.welcome.pid})")

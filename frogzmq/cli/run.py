@@ -1,57 +1,222 @@
-"""``frogzmq run``: the same command on each machine, in any order, and a job begins when all are there.
-
-The launchers meet by their machines' peers and speak to each other by the job's own store: ``failed`` has the
-first thing that went wrong anywhere, ``end/N/...`` what became of the ranks of launcher N.
-"""
+"""``frogzmq run``: the same command on each machine, in any order, and a job begins when all are there."""
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 import json
 import math
 import os
+import selectors
 import signal
 import socket
+import subprocess
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
+from typing import IO, Any, BinaryIO, NamedTuple
 
-from frogzmq.cli.ask import Peer
-from frogzmq.cli.waits import Late, own_shares, slowest
-from frogzmq.cli.workers import Workers
-from frogzmq.client import Client
+from frogzmq.cli.query import PeerQuery
+from frogzmq.client.client import Client
 from frogzmq.client.jobs import job_name
-from frogzmq.config import environment, store_variable
+from frogzmq.config import environment, locate_runtime_dir, store_variable
+from frogzmq.core.jobs.kv_store import owner_of
 from frogzmq.errors import FrogError
-from frogzmq.folders import locate_runtime_dir
-from frogzmq.proto.storing import owner_of
 from frogzmq.types import PeerId
-from frogzmq.wire.jobs import StoreCall, StoreOp
 from frogzmq.wire.limits import VALUE_BYTES
-from frogzmq.wire.rank_jobs import JobFormed, JobJoin, JobNews
+from frogzmq.wire.local import JobFormed, JobJoin, JobNews
+from frogzmq.wire.messages import StoreCall, StoreOp
 
-OWN_WORDS_S = 2.0
-"""When a rank fails, the others notice by themselves and say so; then they are ended."""
-TERM_S = 2.0
-"""Between an interrupt, SIGTERM and SIGKILL."""
+# ----------------------------------------------------------------------------------------------------
+# Who slowed a job down, in a line at its end: from what each machine's peer says of its own ranks.
+# Only a rank's own machine knows when it called; elsewhere its uplink looks like the rank
+# (``core.collectives.stragglers``).
+
+NOTABLE = 0.2  # a rank is named if it was waited for during so much more of the time than the median rank
+LEAST_S = 1.0  # less than this in all is not worth a word
+NAMED = 4
+
+
+class Straggler(NamedTuple):
+    """For which part of the time a rank, on ``machine``, was waited for."""
+
+    rank: int
+    machine: str
+    share: float
+
+
+def own_shares(
+    snapshot: Mapping[str, Any], job: str, ranks: Collection[int], world: int, since: float
+) -> dict[int, float]:
+    """For which part of the time each of ``ranks`` was waited for, by its own peer's snapshot.
+
+    Of the job's groups that began after ``since`` (monotonic clock) and have all ``world`` ranks, so that
+    numbers mean the same, the one with the most operations speaks for it.
+    """
+    groups = [
+        group
+        for group in [*snapshot["past_groups"], *snapshot["groups"]]
+        if group["job"] == job and group["size"] == world and (group["waits"]["began_at"] or 0.0) >= since
+    ]
+    return {
+        rank: round(row["share"], 3)
+        for busiest in sorted(groups, key=lambda group: -group["ops_done"])[:1]
+        for row in busiest["waits"]["for"]
+        for rank in row["ranks"]
+        if row["local"] and row["waited_s"] >= LEAST_S and rank in ranks
+    }
+
+
+def slowest(rows: Sequence[Straggler]) -> str:
+    """``the others waited for rank 1 on b during 71 % of the time``; empty where no rank stands out."""
+    ordered = sorted(rows, key=lambda row: (-row.share, row.rank))
+    late = [row for row in ordered if row.share >= ordered[len(ordered) // 2].share + NOTABLE]
+    if not late:
+        return ""
+    named = [f"rank {row.rank} on {row.machine} during {100 * row.share:.0f} %" for row in late[:NAMED]]
+    more = f" and for {len(late) - NAMED} more ranks" if len(late) > NAMED else ""
+    return f"the others waited for {', '.join([f'{named[0]} of the time', *named[1:]])}{more}"
+
+
+# ----------------------------------------------------------------------------------------------------
+# The ranks that a launcher has started on this machine: their output, line by line, and how they end.
+
+PR_SET_PDEATHSIG = 1
+MAX_LINE = 64 << 10  # a longer piece of output without an end of line is printed in parts
+_libc = ctypes.CDLL(None)
+
+
+def _die_with_launcher() -> None:
+    """In the child: the kernel ends it if the launcher dies, however that happens."""
+    _libc.prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+
+
+class RankProcess:
+    """One rank, in a process group of its own: a signal reaches what it has started, too."""
+
+    def __init__(self, rank: int, command: Sequence[str], env: Mapping[str, str]) -> None:
+        self.rank = rank
+        self.process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=dict(env),
+            process_group=0, preexec_fn=_die_with_launcher,  # noqa: PLW1509  # no threads run yet
+        )  # fmt: skip
+        self.ended_by_us = self._cleared = False
+
+    def code(self) -> int | None:
+        """Its exit code, minus the signal's number where one ended it; None while it runs.
+
+        A rank that failed takes what it had started with it.
+        """
+        code = self.process.poll()
+        if code and not self._cleared:
+            self.send(signal.SIGKILL)  # at once: later its number may be somebody else's
+        self._cleared = code is not None
+        return code
+
+    def send(self, number: int) -> None:
+        with suppress(ProcessLookupError):
+            os.killpg(self.process.pid, number)
+
+    def describe(self) -> str:
+        code = self.process.returncode
+        if not code:
+            return "still runs" if code is None else "done"
+        text = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
+        return f"{text} (ended by the launcher)" if self.ended_by_us else text
+
+
+class RankProcesses:
+    """All ranks of this machine; ``step`` prints what they say and waits for news of them."""
+
+    def __init__(self, prefix_width: int) -> None:
+        self.all: list[RankProcess] = []
+        self._selector = selectors.DefaultSelector()
+        self._rest: dict[int, bytes] = {}
+        self._width = prefix_width
+
+    def start(self, rank: int, command: Sequence[str], env: Mapping[str, str]) -> None:
+        self.all.append(RankProcess(rank, command, env))
+        process = self.all[-1].process
+        for pipe, target in ((process.stdout, sys.stdout), (process.stderr, sys.stderr)):
+            assert pipe is not None
+            os.set_blocking(pipe.fileno(), False)
+            prefix = f"[{rank:>{self._width}}] ".encode()
+            self._selector.register(pipe, selectors.EVENT_READ, (prefix, target.buffer))
+
+    @property
+    def running(self) -> list[RankProcess]:
+        return [one for one in self.all if one.code() is None]
+
+    def step(self, timeout_s: float) -> None:
+        if not self._selector.get_map():
+            time.sleep(timeout_s)
+            return
+        for key, _ in self._selector.select(timeout_s):
+            self._read(key.fileobj, *key.data)  # type: ignore[arg-type]  # a pipe
+        sys.stdout.flush()
+
+    def _read(self, pipe: IO[bytes], prefix: bytes, target: BinaryIO) -> None:
+        fd = pipe.fileno()
+        try:
+            data = os.read(fd, MAX_LINE)
+        except BlockingIOError:
+            return
+        text = self._rest.pop(fd, b"") + data
+        if not data:
+            self._selector.unregister(pipe)
+            pipe.close()
+            text += b"\n" if text else b""
+        *lines, rest = text.replace(b"\r\n", b"\n").replace(b"\r", b"\n").split(b"\n")
+        if len(rest) >= MAX_LINE:
+            lines, rest = [*lines, rest], b""
+        if rest:
+            self._rest[fd] = rest
+        target.write(b"".join(prefix + line + b"\n" for line in lines))
+        target.flush()
+
+    def drain(self, timeout_s: float) -> None:
+        """Print what ended ranks have left; a process that they left behind may hold a pipe open."""
+        until = time.monotonic() + timeout_s
+        while self._selector.get_map() and time.monotonic() < until:
+            self.step(0.05)
+
+    def signal(self, number: int, *, by_us: bool = False) -> None:
+        for one in self.running:
+            one.ended_by_us |= by_us
+            one.send(number)
+
+    def close(self) -> None:
+        self.signal(signal.SIGKILL, by_us=True)
+        for one in self.all:
+            one.process.wait()
+        self._selector.close()
+
+
+# ----------------------------------------------------------------------------------------------------
+# ``frogzmq run``: the same command on each machine, in any order, and a job begins when all are there.
+# The launchers meet by their machines' peers and speak to each other by the job's own store: ``failed`` has
+# the first thing that went wrong anywhere, ``end/N/...`` what became of the ranks of launcher N.
+
+OWN_WORDS_S = 2.0  # when a rank fails, the others notice by themselves and say so; then they are ended
+TERM_S = 2.0  # between an interrupt, SIGTERM and SIGKILL
 STEP_S = 0.1
 REPORT_S = 30.0
-OUTCOMES_S = 10.0
-"""How long to say what became of the ranks here may take."""
-GIVE_UP_S = 15.0
-"""How long after a failure to wait for what became of the others' ranks: they are ended in 5."""
+OUTCOMES_S = 10.0  # how long to say what became of the ranks here may take
+GIVE_UP_S = 15.0  # how long after a failure to wait for what became of the others' ranks: they are ended in 5
 INTERRUPTED = 130
 FAILED = "failed"
-Outcome = tuple[int, str, float]
-"""A rank, what became of it, and for which part of the time the others waited for it."""
+Outcome = tuple[int, str, float]  # a rank, what became of it, for which part of the time others waited for it
+_ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_SIGNALS = (*_ENDING, signal.SIGUSR1, signal.SIGUSR2)
 
 
 @dataclass(frozen=True, slots=True)
-class Order:
+class LaunchOrder:
     """What to start: ``command`` on ``nproc`` ranks of each of ``nnodes`` machines."""
 
     command: Sequence[str]
@@ -63,8 +228,48 @@ class Order:
 
 
 def say(text: str) -> None:
-    """A line for people, apart from the ranks' output."""
     print(f"frogzmq run: {text}", file=sys.stderr, flush=True)
+
+
+def _rank_environment(order: LaunchOrder, runtime: Path | None) -> dict[str, str]:
+    threads = max(1, (os.cpu_count() or 1) // order.nproc)
+    env = {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": str(threads)} | dict(environment())
+    env |= {"LOCAL_WORLD_SIZE": str(order.nproc), "TORCHELASTIC_RUN_ID": order.job}
+    if runtime is not None:
+        env["FROGZMQ_RUNTIME_DIR"] = os.fspath(runtime.absolute())
+    return env
+
+
+@contextmanager
+def _heeding(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
+    heeded = [number for number in _SIGNALS if signal.getsignal(number) != signal.SIG_IGN]  # as by nohup
+    before = {number: signal.signal(number, handler) for number in heeded}
+    try:
+        yield
+    finally:
+        for number, former in before.items():
+            signal.signal(number, former)
+
+
+def run_members(order: LaunchOrder, most: int, runtime: Path | None) -> int:
+    """Run this machine's members of a team. They meet the others by themselves, and each ends alone."""
+    env = _rank_environment(order, runtime) | {"FROGZMQ_NNODES": f"{order.nnodes}:{most}"}
+    ranks, kill_at = RankProcesses(prefix_width=len(str(order.nproc - 1))), math.inf
+    signals: deque[int] = deque()
+    with _heeding(lambda number, _: signals.append(number)), closing(ranks):
+        for local in range(order.nproc):
+            ranks.start(local, order.command, env | {"LOCAL_RANK": str(local)})
+        while ranks.running and time.monotonic() < kill_at:
+            ranks.step(STEP_S)
+            if signals:
+                ranks.signal(signals[0])
+                if signals.popleft() in _ENDING:
+                    kill_at = min(kill_at, time.monotonic() + GIVE_UP_S)
+        ranks.drain(1.0)
+    for one in ranks.all:
+        say(f"process {one.process.pid} of team {order.job!r}: {one.describe()}")
+    code = next((one.process.returncode for one in ranks.all if one.process.returncode), 0)
+    return INTERRUPTED if kill_at < math.inf else code if code >= 0 else 128 - code
 
 
 class Interrupted(BaseException):
@@ -72,48 +277,42 @@ class Interrupted(BaseException):
 
 
 class Launcher:
-    """One machine's part in a job."""
-
-    def __init__(self, order: Order, runtime: Path | None = None) -> None:
+    def __init__(self, order: LaunchOrder, runtime: Path | None = None) -> None:
         self.order, self.runtime = order, runtime
         self.client = Client(runtime)
         self.client.jobs.on_note = say
-        self.client.jobs.on_news = self._on_news
-        self._gone: dict[int, JobNews] = {}
-        """Launchers that have left, by seat."""
+        self._gone: dict[int, JobNews] = {}  # launchers that have left, by their place in the job
+        self.client.jobs.on_news = lambda news: self._gone.update({news.seat: news})
         self._signals: deque[int] = deque()
         self._waiting = True
         self._formed: JobFormed
-        self._heard: Callable[[], bytes | None]
-        """What the first thing was that went wrong anywhere, once something has."""
+        self._heard: Callable[[], bytes | None]  # the first thing that went wrong anywhere, if any
         self._cause = ""
         self._code = 0
         self._give_up_at = math.inf
 
     # ------------------------------------------------------------------------- whole
     def run(self) -> int:
-        """Wait for the others, run the ranks, say what became of them; return the exit code."""
-        minded = [number for number in _SIGNALS if signal.getsignal(number) != signal.SIG_IGN]  # as by nohup
-        before = {number: signal.signal(number, self._on_signal) for number in minded}
+        with _heeding(self._on_signal):
+            return self._run()
+
+    def _run(self) -> int:
         began = time.monotonic()
         try:
             self._join()
-            width = len(str(self._world - 1))
-            workers = Workers(width)
+            ranks = RankProcesses(prefix_width=len(str(self._world - 1)))
             try:
-                self._start(workers)
-                self._watch(workers)
+                self._start(ranks)
+                self._watch(ranks)
             finally:
-                workers.close()
-            self._report(workers, time.monotonic() - began)
+                ranks.close()
+            self._report(ranks, began)
         except Interrupted:
             say("interrupted while it waited")
             self._code = INTERRUPTED
         finally:
-            self.client.jobs.leave(not self._cause, self._cause or "done")
-            self.client.close(not self._cause, self._cause or "done")
-            for number, handler in before.items():
-                signal.signal(number, handler)
+            for end in (self.client.jobs.leave, self.client.close):
+                end(not self._cause, self._cause or "done")
         return self._code
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
@@ -122,110 +321,96 @@ class Launcher:
         elif number in _ENDING:
             raise Interrupted
 
-    def _on_news(self, news: JobNews) -> None:
-        self._gone[news.seat] = news
-
     def _join(self) -> None:
         order = self.order
-        self._formed = self.client.jobs.join(
-            JobJoin(
-                job=job_name(order.job), slots=order.nproc, place=order.node_rank, low=order.nnodes,
-                high=order.nnodes, last_call_s=0.0, timeout_s=order.timeout_s,
-            )
+        join = JobJoin(
+            job=job_name(order.job), slots=order.nproc, place=order.node_rank, low=order.nnodes,
+            high=order.nnodes, last_call_s=0.0, timeout_s=order.timeout_s,
         )  # fmt: skip
-        seats = self._formed.seats
-        self._first = sum(seat.slots for seat in seats[: self._formed.here])
-        self._world = sum(seat.slots for seat in seats)
-        self._machines = len({seat.peer for seat in seats})
-        if len(seats) > 1:
-            names = ", ".join(seat.name for seat in seats)
-            many = f"ranks {self._first} to {self._last} are" if order.nproc > 1 else f"rank {self._first} is"
+        self._formed = self.client.jobs.join(join)
+        machines = self._formed.seats
+        self._first = sum(machine.slots for machine in machines[: self._formed.here])
+        self._world = sum(machine.slots for machine in machines)
+        self._here = machines[self._formed.here].name
+        if len(machines) > 1:
+            names, last = ", ".join(machine.name for machine in machines), self._first + order.nproc - 1
+            many = f"ranks {self._first} to {last} are" if order.nproc > 1 else f"rank {self._first} is"
             say(f"job {order.job!r} begins on {names}; {many} here")
 
-    @property
-    def _last(self) -> int:
-        return self._first + self.order.nproc - 1
-
     # ------------------------------------------------------------------------- ranks
-    def _start(self, workers: Workers) -> None:
-        address = self._formed.seats[0].address.removeprefix("tcp://").rpartition(":")[0].strip("[]")
-        address = address or "127.0.0.1"
-        if self._formed.here == 0:
+    def _start(self, ranks: RankProcesses) -> None:
+        formed, nproc = self._formed, self.order.nproc
+        address = formed.seats[0].address.removeprefix("tcp://").rpartition(":")[0].strip("[]") or "127.0.0.1"
+        if formed.here == 0:
             self._call(StoreOp.SET, "master port", value=str(_free_port()).encode())
         port = int(self._call(StoreOp.GET, "master port"))
-        base = dict(environment())
-        base.setdefault("PYTHONUNBUFFERED", "1")
-        base.setdefault("OMP_NUM_THREADS", str(max(1, (os.cpu_count() or 1) // self.order.nproc)))
+        machines = len({machine.peer for machine in formed.seats})
         shared = {
-            "WORLD_SIZE": self._world, "LOCAL_WORLD_SIZE": self.order.nproc, "GROUP_RANK": self._formed.here,
-            "GROUP_WORLD_SIZE": len(self._formed.seats), "ROLE_WORLD_SIZE": self._world,
+            "WORLD_SIZE": self._world, "FROGZMQ_NNODES": machines, "GROUP_RANK": formed.here,
+            "GROUP_WORLD_SIZE": len(formed.seats), "ROLE_WORLD_SIZE": self._world,
             "ROLE_NAME": "default", "MASTER_ADDR": address, "MASTER_PORT": port,
             "TORCHELASTIC_RESTART_COUNT": 0, "TORCHELASTIC_MAX_RESTARTS": 0,
-            "TORCHELASTIC_RUN_ID": self.order.job, "TORCHELASTIC_USE_AGENT_STORE": False,
-            "FROGZMQ_STORE": store_variable(self._formed.round, self._machines, address, port),
+            "TORCHELASTIC_USE_AGENT_STORE": False,
+            "FROGZMQ_STORE": store_variable(formed.round, machines, address, port),
         }  # fmt: skip
-        base |= {name: str(value) for name, value in shared.items()}
-        if self.runtime is not None:
-            base["FROGZMQ_RUNTIME_DIR"] = os.fspath(self.runtime.absolute())
-        for local in range(self.order.nproc):
-            rank = str(self._first + local)
-            own = {"RANK": rank, "ROLE_RANK": rank, "LOCAL_RANK": str(local)}
-            workers.start(self._first + local, self.order.command, base | own)
+        env = _rank_environment(self.order, self.runtime)
+        env |= {name: str(value) for name, value in shared.items()}
+        for local in range(nproc):
+            rank = self._first + local
+            own = {"RANK": str(rank), "ROLE_RANK": str(rank), "LOCAL_RANK": str(local)}
+            ranks.start(rank, self.order.command, env | own)
         self._waiting = False
         self.client.connection.add_demand()  # news arrive while this thread minds the ranks
 
-    def _watch(self, workers: Workers) -> None:
+    def _watch(self, ranks: RankProcesses) -> None:
         """Until no rank runs here: forward signals, and end all where one fails, here or elsewhere."""
-        end_at = kill_at = float("inf")
+        end_at = kill_at = math.inf
         wait = StoreCall(op=StoreOp.GET, key=FAILED, wait_s=1e9)
         self._heard = self.client.jobs.start(self._formed.round, wait)
-        while workers.running:
-            workers.step(STEP_S)
+        while ranks.running:
+            ranks.step(STEP_S)
             now = time.monotonic()
-            if self._forward(workers) or (not self._cause and self._failed_here(workers)):
+            if self._forward(ranks) or (not self._cause and self._failed_here(ranks)):
                 end_at = min(end_at, now + OWN_WORDS_S)
             elif not self._cause and self._failed_elsewhere():
                 end_at = now + OWN_WORDS_S
             if now >= end_at:
-                workers.signal(signal.SIGTERM, by_us=True)
-                end_at, kill_at = float("inf"), now + TERM_S
+                ranks.signal(signal.SIGTERM, by_us=True)
+                end_at, kill_at = math.inf, now + TERM_S
             if now >= kill_at:
-                workers.signal(signal.SIGKILL, by_us=True)
-        workers.drain(1.0)
+                ranks.signal(signal.SIGKILL, by_us=True)
+        ranks.drain(1.0)
         if not self._cause:
-            self._failed_here(workers)
+            self._failed_here(ranks)
 
-    def _forward(self, workers: Workers) -> bool:
-        """Hand signals on; whether one of them is to end the job."""
+    def _forward(self, ranks: RankProcesses) -> bool:
         ends = False
         while self._signals:
             number = self._signals.popleft()
-            workers.signal(number)
+            ranks.signal(number)
             if number in _ENDING:
-                ends, self._code = True, INTERRUPTED
-                self._fail(f"{signal.Signals(number).name} on {self._here}")
+                ends = True
+                self._interrupted(number)
         return ends
 
-    @property
-    def _here(self) -> str:
-        return self._formed.seats[self._formed.here].name
+    def _interrupted(self, number: int) -> None:
+        self._code = INTERRUPTED
+        self._fail(f"{signal.Signals(number).name} on {self._here}")
 
-    def _failed_here(self, workers: Workers) -> bool:
-        for worker in workers.workers:
-            if not worker.runs() and worker.code:
-                self._code = worker.code if worker.code > 0 else 128 - worker.code
-                self._fail(f"rank {worker.rank} on {self._here} {worker.describe()}")
+    def _failed_here(self, ranks: RankProcesses) -> bool:
+        for one in ranks.all:
+            code = one.code()
+            if code:
+                self._code = code if code > 0 else 128 - code
+                self._fail(f"rank {one.rank} on {self._here} {one.describe()}")
                 return True
         return False
 
     def _fail(self, cause: str) -> None:
-        """Tell the others, unless something had failed before."""
         self._blame(self._cause or cause, self._code)
-        try:
+        with suppress(FrogError):  # they hear of it when this launcher leaves
             first = self._call(StoreOp.COMPARE_SET, FAILED, value=cause.encode()[:4096], wait_s=2.0)
             self._cause = first.decode("utf-8", "replace")
-        except FrogError:
-            pass  # they hear of it when this launcher leaves
         say(f"{self._cause}: the job ends")
 
     def _blame(self, cause: str, code: int) -> None:
@@ -234,99 +419,91 @@ class Launcher:
         self._give_up_at = min(self._give_up_at, time.monotonic() + GIVE_UP_S)
 
     def _failed_elsewhere(self) -> bool:
-        told = self._heard()
-        bad = [news for news in list(self._gone.values()) if not news.clean]
+        told = (self._heard() or b"").decode("utf-8", "replace")
+        bad = next((news for news in list(self._gone.values()) if not news.clean), None)
+        mine = f"{self._here} is gone: "
+        if told.startswith(mine):  # it has slept, or was cut off
+            told = f"the others went on without this machine: {told.removeprefix(mine)}"
+        elif not told and bad is not None:
+            told = f"{self._formed.seats[bad.seat].name} is gone: {bad.text}"
         if told:
-            self._blame(told.decode("utf-8", "replace"), 1)
-        elif bad:
-            self._blame(f"{self._formed.seats[bad[0].seat].name} is gone: {bad[0].text}", 1)
-        if self._cause:
-            say(f"{self._cause}: the job ends")
-        return bool(self._cause)
+            self._blame(told, 1)
+            say(f"{told}: the job ends")
+        return bool(told)
 
     # --------------------------------------------------------------------------- end
-    def _report(self, workers: Workers, seconds: float) -> None:
-        """Say what each rank did, here and elsewhere, and for whom the others waited."""
-        waits = self._waits(time.monotonic() - seconds)
-        rows = [(each.rank, each.describe(), waits.get(each.rank, 0.0)) for each in workers.workers]
-        try:
-            value = json.dumps(rows).encode()
-            self._call(StoreOp.SET, self._end_key(self._formed.here), value[:VALUE_BYTES], wait_s=OUTCOMES_S)
-        except FrogError:
-            pass
-        found = [self._outcome(seat, rows) for seat in range(len(self._formed.seats))]
+    def _report(self, ranks: RankProcesses, began: float) -> None:
+        took, shares = time.monotonic() - began, self._shares(began)
+        rows = [(one.rank, one.describe(), shares.get(one.rank, 0.0)) for one in ranks.all]
+        with suppress(FrogError):
+            value = json.dumps(rows).encode()[:VALUE_BYTES]
+            self._call(StoreOp.SET, self._end_key(self._formed.here), value=value, wait_s=OUTCOMES_S)
+        machines, here = self._formed.seats, self._formed.here
+        found = [rows if place == here else self._outcome(place) for place in range(len(machines))]
         if not self._cause:
             self._failed_elsewhere()
         how = f"failed ({self._cause})" if self._cause else "done"
-        say(f"job {self.order.job!r} {how} after {seconds:.0f} s")
+        say(f"job {self.order.job!r} {how} after {took:.0f} s")
         late = []
-        for seat, outcomes in zip(self._formed.seats, found, strict=True):
+        for machine, outcomes in zip(machines, found, strict=True):
             for rank, text, share in outcomes:
-                print(f"  rank {rank} on {seat.name}: {text}", file=sys.stderr)
-                late.append(Late(rank, seat.name, share))
+                print(f"  rank {rank} on {machine.name}: {text}", file=sys.stderr)
+                late.append(Straggler(rank, machine.name, share))
         sys.stderr.flush()
-        named = slowest(late)
-        if named:
+        if named := slowest(late):
             say(named)
 
-    def _waits(self, since: float) -> dict[int, float]:
+    def _shares(self, since: float) -> dict[int, float]:
         """For which part of the time each rank here was waited for, as far as this machine's peer knows."""
-        ranks = range(self._first, self._last + 1)
+        ranks = range(self._first, self._first + self.order.nproc)
         try:
-            with Peer(locate_runtime_dir(explicit=self.runtime)[0]) as peer:
+            with PeerQuery(locate_runtime_dir(explicit=self.runtime)[0]) as peer:
                 return own_shares(peer.snapshot(), self.order.job, ranks, self._world, since)
         except (FrogError, KeyError):  # a peer of another release may not keep the account
             return {}
 
-    def _outcome(self, seat: int, own: list[Outcome]) -> list[Outcome]:
-        """What became of a launcher's ranks; waits for it as long as that launcher lives."""
-        if seat == self._formed.here:
-            return own
-        report_at = time.monotonic() + OUTCOMES_S
-        unknown = ""
+    def _outcome(self, place: int) -> list[Outcome]:
+        """What became of another launcher's ranks; waits for it as long as that launcher lives."""
+        machine, report_at, unknown = self._formed.seats[place], time.monotonic() + OUTCOMES_S, ""
         while not unknown:
-            self._mind_signals()
+            self._heed_signals()
             try:
-                rows = json.loads(self._call(StoreOp.GET, self._end_key(seat), wait_s=1.0))
+                rows = json.loads(self._call(StoreOp.GET, self._end_key(place), wait_s=1.0))
                 return [(int(rank), str(text), float(share)) for rank, text, share in rows]
             except (FrogError, ValueError, TypeError) as error:
-                gone = self._gone.get(seat)
-                if gone is not None or "timeout" not in str(error):
-                    unknown = gone.text if gone is not None else str(error)
+                if place in self._gone:
+                    unknown = self._gone[place].text
+                elif "timeout" not in str(error):
+                    unknown = str(error)
             now = time.monotonic()
             if now >= self._give_up_at:
                 unknown = "nothing was heard of it in time"
             elif now >= report_at:
                 report_at = now + REPORT_S
-                say(f"the ranks here are done; {self._formed.seats[seat].name} still works")
+                say(f"the ranks here are done; {machine.name} still works")
         if not self._cause:
-            self._blame(f"{self._formed.seats[seat].name}: {unknown}", 1)
-        first = sum(other.slots for other in self._formed.seats[:seat])
-        return [(first + local, unknown, 0.0) for local in range(self._formed.seats[seat].slots)]
+            self._blame(f"{machine.name}: {unknown}", 1)
+        first = sum(other.slots for other in self._formed.seats[:place])
+        return [(rank, unknown, 0.0) for rank in range(first, first + machine.slots)]
 
-    def _mind_signals(self) -> None:
+    def _heed_signals(self) -> None:
         """While others still work: the first interrupt ends the job, the second the waiting."""
         while self._signals:
             number = self._signals.popleft()
             if number in _ENDING and self._cause:
                 self._give_up_at = 0.0
             elif number in _ENDING:
-                self._code = INTERRUPTED
-                self._fail(f"{signal.Signals(number).name} on {self._here}")
+                self._interrupted(number)
 
-    def _end_key(self, seat: int) -> str:
+    def _end_key(self, place: int) -> str:
         """Where a launcher says what became of its ranks: a key that its own machine has."""
-        peers = list(dict.fromkeys(PeerId(other.peer) for other in self._formed.seats))
-        names = (f"end/{seat}/{number}" for number in itertools.count())
-        return next(key for key in names if owner_of(key, peers) == self._formed.seats[seat].peer)
+        peers = list(dict.fromkeys(PeerId(machine.peer) for machine in self._formed.seats))
+        names = (f"end/{place}/{number}" for number in itertools.count())
+        return next(key for key in names if owner_of(key, peers) == self._formed.seats[place].peer)
 
     def _call(self, op: StoreOp, key: str, value: bytes = b"", wait_s: float = 60.0) -> bytes:
         call = StoreCall(op=op, key=key, value=value, wait_s=wait_s)
         return self.client.jobs.store(self._formed.round, call).value
-
-
-_ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_SIGNALS = (*_ENDING, signal.SIGUSR1, signal.SIGUSR2)
 
 
 def _free_port() -> int:

@@ -1,307 +1,365 @@
-"""A peer's snapshot as tables for a terminal. Pure: a dict in, rich renderables out.
+"""A peer's snapshot as text, in every detail; and the words for sizes, times and ranks.
 
-A snapshot may come from another release, so a key that is missing shows as ``-`` and is never an error.
+Pure: a dict in, rich renderables out. A snapshot may come from another release, so a key that is missing
+shows as ``-`` and is never an error (``Lenient``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
 from rich import box
 from rich.console import Group, RenderableType
-from rich.markup import escape
 from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-Row = Mapping[str, Any]
+from frogzmq.wire.reports import printable
 
-MAX_PEERS = 40
+Row = Mapping[str, Any]
+Names = Mapping[str, str]  # names for people by peer id
+Columns = Mapping[str, Callable[[Row], object]]  # title of each column, and what stands there in a row
+
+MAX_PEERS = 40  # rows of each that a view shows; what is left out is counted
 MAX_GROUPS = 12
 MAX_OPS = 8
 MAX_RECENT = 3
-"""How many rows of each a view shows; what is left out is counted."""
-MAX_WAITS = 3
-LEAST_SHARE = 0.05
-"""Ranks that were waited for during less of the time are not worth a word."""
-
-_STATES = {
+MAX_STRAGGLERS = 3
+LEAST_SHARE = 0.05  # ranks that were waited for during less of the time are not worth a word
+MAX_SKEW_S = 5.0  # clocks that are further apart than this are told of: logs and certificates go wrong by it
+BUGS = "internal_errors"  # counts the peer's own bugs: each has ended something, and is in its log
+_STYLES = {
     "up": "green", "running": "green", "self": "dim", "known": "dim",
     "slow": "yellow", "lost": "yellow", "forming": "yellow", "dialling": "yellow",
     "down": "red", "broken": "red", "alive": "green", "suspect": "yellow", "dead": "red", "left": "dim",
+    "training": "green", "silent": "yellow", "stopped": "red",
 }  # fmt: skip
 
 
-_SOFTWARE = (("torch", "torch"), ("python", "python"), ("release", "version"))
+class _Nothing:
+    """Stands where a snapshot has no value: false, empty, and written as ``-``."""
+
+    def __len__(self) -> int:
+        return 0
+
+    def __getitem__(self, key: object) -> _Nothing:
+        if isinstance(key, int):
+            raise IndexError  # it is an empty list, too
+        return self
+
+    def __str__(self) -> str:
+        return "-"
 
 
+class Lenient(dict[str, Any]):
+    """An object of a snapshot, in which every key can be asked for."""
+
+    def __missing__(self, key: str) -> _Nothing:
+        return _Nothing()
+
+    @staticmethod
+    def of(value: Any) -> Any:
+        if isinstance(value, Mapping):
+            return Lenient({key: Lenient.of(one) for key, one in value.items()})
+        if isinstance(value, list):
+            return [Lenient.of(one) for one in value]
+        if isinstance(value, str):
+            value = printable(value)
+        return _Nothing() if value is None or value == "" else value
+
+
+# ------------------------------------------------------------------------ whole
 def render(snapshot: Row) -> RenderableType:
-    """The whole view."""
-    names = peer_names(snapshot)
-    blocks: list[RenderableType] = [peer_panel(snapshot), peers_table(snapshot), members_table(snapshot)]
-    groups = _rows(snapshot, "groups")
-    blocks += [group_block(group, names) for group in groups[:MAX_GROUPS]]
+    snapshot = Lenient.of(snapshot)
+    names, groups = peer_names(snapshot), snapshot["groups"]
+    blocks = [_peer_panel(snapshot)]
+    for group in groups[:MAX_GROUPS] if groups else ():
+        blocks += _group_block(group, names)
     if len(groups) > MAX_GROUPS:
-        blocks.append(Text(f"... and {len(groups) - MAX_GROUPS} more groups", style="dim"))
-    if not groups:
-        blocks.append(Text("no job on this machine", style="dim"))
-    blocks += past_lines(_rows(snapshot, "past_groups"), names)
-    blocks += job_lines(_rows(snapshot, "jobs"))
-    blocks += [arena_line(_dict(snapshot, "arena")), counters_line(_dict(snapshot, "counters"))]
-    return Group(*blocks)
+        blocks.append(Text(f"... and {len(groups) - MAX_GROUPS} more groups", "dim"))
+    blocks += _idle(snapshot)
+    for group in list(snapshot["past_groups"])[-MAX_RECENT:]:
+        waited = stragglers(group, names)
+        if waited:
+            blocks.append(Text(f"over: group {group['name']}{_job_of(group)}, waited for {waited}", "dim"))
+    blocks += [*_jobs(snapshot), _peers_table(snapshot, names), _members_table(snapshot)]
+    return Group(*blocks, _arena(snapshot), _counters(snapshot))
 
 
-def past_lines(groups: Sequence[Row], names: Mapping[str, str]) -> list[RenderableType]:
-    """Of the last groups that are over, those in which somebody was waited for."""
-    told = [(group, waited_for(group, names)) for group in groups]
-    return [
-        Text(
-            f"over: group {_text(group, 'name')} of job {_text(group, 'job')}, waited for {text}", style="dim"
-        )
-        for group, text in told[-MAX_RECENT:]
-        if text
-    ]
+def _idle(snapshot: Row) -> Iterator[Text]:
+    if not snapshot["groups"]:
+        yield Text("its ranks form no group yet" if snapshot["jobs"] else "no job on this machine", "dim")
 
 
-def job_lines(rows: Sequence[Row]) -> list[RenderableType]:
+def _jobs(snapshot: Row) -> list[Text]:
     """Who takes part in which job: ``job digits: alpha running (2 ranks), beta waiting``."""
     jobs: dict[str, list[str]] = {}
-    for row in rows:
-        for party in _rows(row, "parties"):
-            ranks = party.get("ranks")
-            many = f" ({ranks} ranks)" if ranks != 1 else ""
-            jobs.setdefault(_text(row, "job"), []).append(
-                f"{escape(_text(row, 'machine'))} {_text(party, 'state')}{many}"
-            )
-    lines = [f"[bold]job {escape(job)}[/]: {', '.join(parties[:20])}" for job, parties in jobs.items()]
-    return [Text.from_markup(line) for line in lines[:MAX_GROUPS]]
+    for row in snapshot["jobs"]:
+        for one in row["parties"]:
+            many = f" ({one['ranks']} ranks)" if one["ranks"] != 1 else ""
+            jobs.setdefault(str(row["job"]), []).append(f"{row['machine']} {one['state']}{many}")
+    lines: list[Text] = []
+    for job, who in list(jobs.items())[:MAX_GROUPS]:
+        members = [row for row in snapshot["teams"] if row["job"] == job]
+        plain = Text.assemble((f"job {job}", "bold"), f": {', '.join(who[:20])}")
+        lines += _team(job, members) if members else [plain]
+    return lines
+
+
+def _team(job: str, members: list[Row]) -> Iterator[Text]:
+    """Who does how much, and the last who went."""
+    yield Text.assemble((job, "bold"), f": step {max(row['step'] for row in members)}")
+    gone = [row for row in members if row["phase"] in ("left", "lost")]
+    here = sorted((row for row in members if row not in gone), key=lambda row: (row["machine"], row["pid"]))
+    for row in [*here[:20], *gone[-3:]]:
+        does = f"{row['phase']} at step {row['step']}"
+        if row in gone:
+            does += f": {row['text']}"
+        elif row["heard_s_ago"] > 3:
+            does = f"silent for {row['heard_s_ago']:.0f} s"
+        elif row["phase"] == "training":
+            does = f"{row['share']} samples of each step, {row['speed']:.0f} a second"
+        yield Text(f"  {row['machine']} (pid {row['pid']}) {does}", "dim" if row in gone else "")
 
 
 def peer_names(snapshot: Row) -> dict[str, str]:
-    """Names for people by peer id: this peer, those it knows, and the machines of its groups."""
-    rows = [{"name": about(snapshot).get("name"), "peer": about(snapshot).get("id")}]
-    rows += _rows(snapshot, "peers")
-    groups = _rows(snapshot, "past_groups") + _rows(snapshot, "groups")
-    rows += [host for group in groups for host in _rows(group, "hosts")]
-    return {str(row["peer"]): str(row["name"]) for row in rows if row.get("peer") and row.get("name")}
+    snapshot = Lenient.of(snapshot)
+    rows = [snapshot["me"], *snapshot["peers"]]
+    for group in [*snapshot["past_groups"], *snapshot["groups"]]:
+        rows += group["hosts"]
+    return {str(row["peer"]): str(row["name"]) for row in rows if row["peer"] and row["name"]}
 
 
-def about(snapshot: Row) -> dict[str, Any]:
-    """The peer itself: its identity, what its process costs, and whatever is said of it under ``peer``."""
-    me, process = _dict(snapshot, "me"), _dict(snapshot, "process")
-    facts = {"id": me.get("peer"), **me, **process}
-    facts |= {key: snapshot[key] for key in ("protocol", "uptime_s", "runtime_dir") if key in snapshot}
-    return facts | _dict(snapshot, "peer")
+def _cost(snapshot: Row) -> tuple[str, str, str]:
+    process = snapshot["process"]
+    up, cpu = seconds(snapshot["uptime_s"]), seconds(process["cpu_s"])
+    return f"up {up}", size(process["rss_bytes"]), f"cpu {cpu}"
 
 
-def peer_panel(snapshot: Row) -> RenderableType:
-    """Who answers: name, process, addresses, age and cost."""
-    me = about(snapshot)
-    endpoints = me.get("endpoints") or []
+def _peer_panel(snapshot: Row) -> RenderableType:
+    me, (up, memory, cpu) = snapshot["me"], _cost(snapshot)
     lines = [
-        f"pid {_text(me, 'pid')} · release {_text(me, 'version')} · protocol {_text(me, 'protocol')} · "
-        f"up {seconds(me.get('uptime_s'))} · {size(me.get('rss_bytes'))} resident · "
-        f"cpu {seconds(me.get('cpu_s'))} · python {_text(me, 'python')}",
-        f"listens at {escape(', '.join(map(str, endpoints)) or '-')}",
+        f"pid {snapshot['process']['pid']} · release {me['version']} · protocol {snapshot['protocol']} · "
+        f"{up} · {memory} resident · {cpu} · python {me['python']}",
+        f"listens at {', '.join(me['endpoints']) or '-'}",
+        f"publishes at {snapshot['publishes']}",
+        *rank_lines(snapshot["processes"]),
     ]
-    if me.get("runtime_dir"):
-        lines.append(f"runtime dir {escape(_text(me, 'runtime_dir'))}")
-    lines += [escape(line) for line in rank_lines(_rows(snapshot, "processes"))]
-    title = f"[bold]peer {escape(_text(me, 'name'))}[/] {_text(me, 'id')}"
-    return Panel("\n".join(lines), title=title, title_align="left", expand=False)
+    title = Text.assemble((f"peer {me['name']}", "bold"), f" {me['peer']}")
+    return Panel(Text("\n".join(lines)), title=title, title_align="left", expand=False)
 
 
-def rank_lines(processes: list[dict[str, Any]]) -> list[str]:
-    """Local ranks by the releases that they run: ``2 rank processes: torch 2.13.0 · python 3.11.7 · ...``."""
-    alike: dict[str, int] = {}
+def rank_lines(processes: Iterable[Row]) -> list[str]:
+    """Local ranks by the releases that they run: ``2 rank processes: torch 2.13.0 · python 3.11.7 · ...``.
+
+    A process may have several connections, one of them for its job's store; launchers have neither torch nor
+    groups.
+    """
+    alike: dict[str, set[object]] = {}
     for row in processes:
-        if row.get("rank"):
-            said = " · ".join(f"{name} {_text(row, key)}" for name, key in _SOFTWARE)
-            alike[said] = alike.get(said, 0) + 1
-    return [f"{count} rank process{'es' * (count > 1)}: {said}" for said, count in alike.items()]
+        if row["rank"] and (row["torch"] or row["groups"]):
+            said = f"torch {row['torch']} · python {row['python']} · release {row['version']}"
+            alike.setdefault(said, set()).add(row["pid"])
+    return [f"{len(pids)} rank process{'es' * (len(pids) > 1)}: {said}" for said, pids in alike.items()]
 
 
-def peers_table(snapshot: Row) -> RenderableType:
-    """Other machines: state, path, round trip and rates."""
-    rows = _rows(snapshot, "peers")
-    if not rows:
-        return Text("no other peer known", style="dim")
-    table = _table(
-        "peers", "state", "endpoint", "RTT", "heard", "sent/s", "received/s", "release", title="peers"
-    )
-    for row in rows[:MAX_PEERS]:
-        table.add_row(
-            escape(str(row.get("name") or row.get("peer") or "?")),
-            _state(row),
-            escape(path(row, peer_names(snapshot))),
-            seconds(row.get("rtt_s")),
-            _ago(_first(row, "heard_s", "heard_s_ago")),
-            size(_first(row, "sent_bytes_s", "sent_bytes_per_s")),
-            size(_first(row, "received_bytes_s", "received_bytes_per_s")),
-            f"{_text(row, 'version')} (python {_text(row, 'python')})",
-        )
-        why = _why(row)
-        if why:
-            table.add_row("", Text(why, style="yellow"))
-    if len(rows) > MAX_PEERS:
-        table.caption = f"... and {len(rows) - MAX_PEERS} more"
-    return table
+def _peers_table(snapshot: Row, names: Names) -> RenderableType:
+    def way(row: Row) -> Text:
+        wrong = trouble(row)
+        return Text(way_to(row, names)).append(f"\n{wrong}" if wrong else "", "yellow")
+
+    columns: Columns = {
+        "peers": _name,
+        "state": state_text,
+        "way": way,
+        "RTT": lambda row: seconds(row["rtt_s"]),
+        "heard": lambda row: f"{seconds(row['heard_s_ago'])} ago".replace("- ago", "-"),
+        "sent/s": lambda row: size(row["sent_bytes_per_s"]),
+        "received/s": lambda row: size(row["received_bytes_per_s"]),
+        "release": lambda row: f"{row['version']} (python {row['python']})",
+    }
+    rows = snapshot["peers"]
+    return table(columns, rows, MAX_PEERS, title="peers") if rows else Text("no other peer known", "dim")
 
 
-def members_table(snapshot: Row) -> RenderableType:
+def _members_table(snapshot: Row) -> RenderableType:
     """Who is in the swarm, those that are gone first; round trips with ~ are estimated, not measured."""
-    swarm = _dict(snapshot, "swarm")
-    rows = [row for row in _rows(swarm, "members") if row.get("state") != "self"]
+
+    def rtt(row: Row) -> str:
+        measured, guess = seconds(row["rtt_s"]), seconds(row["estimated_rtt_s"])
+        return f"~{guess}" if measured == "-" != guess else measured
+
+    def started(row: Row) -> str:
+        at = row["started_s"] or 0
+        return datetime.fromtimestamp(at).strftime("%d %b %H:%M") if at > 1e9 else "-"
+
+    columns: Columns = {
+        "member": _name,
+        "state": state_text,
+        "watched": lambda row: "yes" if row["watched"] else "",
+        "RTT": rtt,
+        "started": started,
+        "refuted": lambda row: row["refuted"],
+        "why": lambda row: row["reason"] or "",
+    }
+    rows = [row for row in snapshot["swarm"]["members"] if row["state"] != "self"]
     if not rows:
-        return Text("no other member in the swarm", style="dim")
-    rows.sort(key=lambda row: (row.get("state") == "alive", str(row.get("name") or row.get("peer"))))
-    title = f"members: {_text(swarm, 'living')} living"
-    table = _table("member", "state", "watched", "RTT", "started", "refuted", "why", title=title)
-    for row in rows[:MAX_PEERS]:
-        measured, guess = row.get("rtt_s"), row.get("estimated_rtt_s")
-        table.add_row(
-            escape(str(row.get("name") or row.get("peer") or "?")),
-            _state(row),
-            "yes" if row.get("watched") else "",
-            seconds(measured) if measured is not None else f"~{seconds(guess)}" if guess is not None else "-",
-            _started(row.get("started_s")),
-            _text(row, "refuted"),
-            escape(str(row.get("reason") or "")),
-        )
-    if len(rows) > MAX_PEERS:
-        table.caption = f"... and {len(rows) - MAX_PEERS} more"
-    return table
+        return Text("no other machine in the swarm", "dim")
+    rows.sort(key=lambda row: (row["state"] == "alive", _name(row)))
+    return table(columns, rows, MAX_PEERS, title=f"members: {snapshot['swarm']['living']} living")
 
 
-def _started(value: object) -> str:
-    """When a process started, by its own clock."""
-    if not isinstance(value, (int, float)) or value < 1e9:
-        return "-"
-    return datetime.fromtimestamp(value).strftime("%d %b %H:%M")
+def _group_block(group: Row, names: Names) -> Iterator[RenderableType]:
+    yield Text("")
+    facts = f": {group['size']} ranks · mode {group['mode']} · order {group['order']}"
+    head = f"{_job_of(group)}{facts} · {group['ops_done']} ops done · "
+    yield Text.assemble((f"group {group['name']}", "bold"), head, state_text(group))
+    machines = " · ".join(f"{_name(host)} {ranks_text(host['ranks'])}" for host in group["hosts"])
+    yield Text(f"  ranks: {machines or '-'}", "dim")
+    yield from _group_trouble(group, names)
+    yield _ops_table(group, names)
+    if group["mail"]["waiting"]:
+        yield _messages_table(group["mail"])
+    for op in list(group["recent"])[: -MAX_RECENT - 1 : -1]:
+        yield Text(f"  done {op['seq']} {op['what']}: {arrivals(op, names)}", "dim")
 
 
-def group_block(group: Row, names: Mapping[str, str]) -> RenderableType:
-    """A process group, its ops in flight, and the last ones that completed."""
-    places = " · ".join(
-        f"{escape(str(host.get('name') or host.get('peer') or '?'))} {_ranks(host.get('ranks'))}"
-        for host in _rows(group, "hosts")
-    )
-    head = (
-        f"[bold]group {escape(_text(group, 'name'))}[/] of job {escape(_text(group, 'job'))}: "
-        f"{_text(group, 'size')} ranks · mode {_text(group, 'mode')} · order {_text(group, 'order')} · "
-        f"{_text(group, 'ops_done')} ops done · "
-    )
-    title = Text.from_markup(head).append_text(_state(group))
-    blocks: list[RenderableType] = [Text(""), title, Text(f"  ranks: {places or '-'}", style="dim")]
-    if group.get("error"):
-        blocks.append(Text(f"  {group['error']}", style="red"))
-    waited = waited_for(group, names)
+def _group_trouble(group: Row, names: Names) -> Iterator[Text]:
+    if group["error"]:
+        yield Text(f"  {group['error']}", "red")
+    waited = stragglers(group, names)
     if waited:
-        blocks.append(Text(f"  waited for: {waited}"))
-    blocks.append(ops_table(group, names))
-    mail = _rows(_dict(group, "mail"), "waiting")
-    if mail:
-        blocks.append(mail_table(mail, int(_dict(group, "mail").get("waits") or len(mail))))
-    recent = _rows(group, "recent")[-MAX_RECENT:]
-    for op in reversed(recent):
-        text = f"  done {op.get('seq', '-')} {op.get('what', '-')}: {arrivals(op, names)}"
-        blocks.append(Text(text, style="dim"))
-    return Group(*blocks)
+        yield Text(f"  waited for: {waited}")
 
 
-def waited_for(group: Row, names: Mapping[str, str]) -> str:
-    """``1 here 12.3s (71 %) > 2-3 beta 3.1s (18 %, with its line)``: who was waited for, longest first."""
+def _job_of(group: Row) -> str:
+    return f" of job {group['job']}" if group["job"] else ""
+
+
+def stragglers(group: Row, names: Names) -> str:
+    """``1 here 12.3s (71 %) > 2-3 beta 3.1s (18 %, with its uplink)``: who was waited for, longest first."""
     words = []
-    for row in _rows(_dict(group, "waits"), "for")[:MAX_WAITS]:
-        share, peer = row.get("share"), str(row.get("peer", "?"))
-        if isinstance(share, (int, float)) and share >= LEAST_SHARE:
-            where, line = ("here", "") if row.get("local") else (names.get(peer, peer), ", with its line")
-            who = f"{_ranks(row.get('ranks'))} {where}"
-            words.append(f"{who} {seconds(row.get('waited_s'))} ({100 * share:.0f} %{line})")
+    for row in list(Lenient.of(group)["waits"]["for"])[:MAX_STRAGGLERS]:
+        if (row["share"] or 0) >= LEAST_SHARE:
+            share = f"{100 * row['share']:.0f} %{'' if row['local'] else ', with its uplink'}"
+            words.append(f"{_whose(row, names)} {seconds(row['waited_s'])} ({share})")
     return " > ".join(words)
 
 
-def ops_table(group: Row, names: Mapping[str, str]) -> RenderableType:
-    """Ops in flight, oldest first, with the order in which contributions were observed."""
-    ops = _rows(group, "ops")
-    if not ops:
-        return Text("  no op in flight", style="dim")
-    table = _table("op", "what", "mode", "age", "pieces", "observed, in order of arrival", "missing")
-    for op in ops[:MAX_OPS]:
-        missing = op.get("missing")
-        table.add_row(
-            _text(op, "seq"),
-            escape(_text(op, "what")),
-            _text(op, "mode"),
-            seconds(op.get("age_s")),
-            f"{_text(op, 'pieces_done')}/{_text(op, 'pieces')}",
-            escape(arrivals(op, names)),
-            Text(_ranks(missing) if missing else "none", style="yellow" if missing else "green"),
-        )
-    total = int(group.get("ops_in_flight") or len(ops))
-    if total > MAX_OPS:
-        table.caption = f"... and {total - MAX_OPS} more in flight"
-    return table
-
-
-def mail_table(rows: list[dict[str, Any]], total: int) -> RenderableType:
-    """Messages between single ranks, and receives, that wait; oldest first."""
-    table = _table("rank", "waits", "tag", "size", "dtype", "since")
-    for row in rows[:MAX_OPS]:
-        other = row.get("peer_rank")
-        whom = "from any rank" if other == -1 else f"{'from' if row.get('what') == 'recv' else 'to'} {other}"
-        table.add_row(
-            _text(row, "rank"), f"{_text(row, 'what')} {whom}", _text(row, "tag"), size(row.get("bytes")),
-            escape(_text(row, "dtype")), seconds(row.get("age_s")),
-        )  # fmt: skip
-    if total > MAX_OPS:
-        table.caption = f"... and {total - MAX_OPS} more messages"
-    return table
-
-
-def arrivals(op: Row, names: Mapping[str, str]) -> str:
+def arrivals(op: Row, names: Names) -> str:
     """``0-1 here +0.2ms > 2-3 home-b +31ms``: whose contribution was observed when, earliest first."""
-    seen = sorted(_rows(op, "observed"), key=lambda row: float(row.get("at_s") or 0.0))
-    words = []
-    for row in seen:
-        peer = str(row.get("peer", "?"))
-        where = "here" if row.get("local") else names.get(peer, peer)
-        words.append(f"{_ranks(row.get('ranks'))} {where} +{seconds(row.get('at_s'))}")
-    return " > ".join(words) or "nothing yet"
+    seen = sorted(op["observed"], key=lambda row: row["at_s"] or 0.0)
+    return " > ".join(f"{_whose(row, names)} +{seconds(row['at_s'])}" for row in seen) or "nothing yet"
 
 
-def arena_line(arena: Row) -> RenderableType:
-    """How full the shared memory is."""
-    if not arena:
-        return Text("arena: -", style="dim")
-    places = _rows(arena, "segments") or _rows(arena, "places")
-    used = _first(arena, "used_bytes")
-    if used is None and places:
-        used = sum(int(_first(place, "bytes", "used_bytes") or 0) for place in places)
-    where = ", ".join(str(_first(place, "path", "directory") or "?") for place in places)
-    text = (
-        f"arena: {size(arena.get('leased_bytes'))} leased, {size(used)} used of at most "
-        f"{size(arena.get('max_bytes'))}" + (f" in {where}" if where else "")
-    )
-    line = Text(text)
-    if arena.get("fallback"):
-        line.append(" (fallback: shared memory was too small)", style="yellow")
-    return line
+def _whose(row: Row, names: Names) -> str:
+    peer = str(row["peer"])
+    return f"{ranks_text(row['ranks'])} {'here' if row['local'] else names.get(peer, peer)}"
 
 
-def counters_line(counters: Row) -> RenderableType:
-    """Counters that are not zero; bytes as sizes."""
-    words = []
-    for name, value in counters.items():
-        if not value:
-            continue
+def _ops_table(group: Row, names: Names) -> RenderableType:
+    def missing(op: Row) -> Text:
+        return Text(ranks_text(op["missing"]), "yellow") if op["missing"] else Text("none", "green")
+
+    columns: Columns = {
+        "op": lambda op: op["seq"],
+        "what": lambda op: op["what"],
+        "mode": lambda op: op["mode"],
+        "age": lambda op: seconds(op["age_s"]),
+        "pieces": lambda op: f"{op['pieces_done']}/{op['pieces']}",
+        "observed, in order of arrival": lambda op: arrivals(op, names),
+        "missing": missing,
+    }
+    if not group["ops"]:
+        return Text("  no op in flight", "dim")
+    return table(columns, group["ops"], MAX_OPS, total=group["ops_in_flight"], of=" in flight")
+
+
+def _messages_table(messages: Row) -> RenderableType:
+    def waits(row: Row) -> str:
+        if row["peer_rank"] == -1:
+            return f"{row['what']} from any rank"
+        return f"{row['what']} {'from' if row['what'] == 'recv' else 'to'} {row['peer_rank']}"
+
+    columns: Columns = {
+        "rank": lambda row: row["rank"],
+        "waits": waits,
+        "tag": lambda row: row["tag"],
+        "size": lambda row: size(row["bytes"]),
+        "dtype": lambda row: row["dtype"],
+        "since": lambda row: seconds(row["age_s"]),
+    }
+    return table(columns, messages["waiting"], MAX_OPS, total=messages["waits"], of=" messages")
+
+
+def _arena(snapshot: Row) -> Text:
+    arena = snapshot["arena"]
+    used = sum(place["used_bytes"] or 0 for place in arena["places"])
+    where = ", ".join(str(place["directory"]) for place in arena["places"])
+    line = Text(f"arena: {size(arena['leased_bytes'])} leased, {size(used)} used of at most ")
+    line.append(size(arena["max_bytes"]) + (f" in {where}" if where else ""))
+    return line.append(" (fallback: shared memory was too small)" if arena["fallback"] else "", "yellow")
+
+
+def _counters(snapshot: Row) -> Text:
+    told = []
+    for name, value in dict(snapshot["counters"] or {}).items():
         shown = size(value) if "bytes" in name else str(value)
         if isinstance(value, Mapping):
             shown = ", ".join(f"{key} {n}" for key, n in value.items())
-        words.append(f"{name.replace('_', ' ')} {shown}")
-    return Text("counters: " + (" · ".join(words) or "all zero"))
+        if value:
+            told.append(Text(f"{name.replace('_', ' ')} {shown}", "red" if name == BUGS else ""))
+    return Text("counters: ").append_text(Text(" · ").join(told) if told else Text("all zero"))
+
+
+# ------------------------------------------------------- the way to another machine
+def skew(row: Row) -> str:
+    """``its clock is 26h 00m behind``; empty where it is right enough."""
+    value = row.get("skew_s") or 0
+    if abs(value) <= MAX_SKEW_S:
+        return ""
+    return f"its clock is {seconds(round(abs(value)))} {'ahead' if value > 0 else 'behind'}"
+
+
+def path(row: Row, names: Names) -> str:
+    """How a machine is reached: its address, ``it called`` or ``relayed by NAME``."""
+    endpoint, bulk = str(row.get("endpoint") or "-"), row.get("bulk") or {}
+    if endpoint.startswith("via://"):
+        relay = endpoint.removeprefix("via://").partition("/")[0]
+        return f"relayed by {names.get(relay, relay)}"
+    if endpoint.startswith("from://"):
+        return "it called, relayed" if row.get("way") == "relayed" else "it called"
+    return f"{endpoint} (encrypted: control only)" if bulk.get("clear") and not bulk.get("why") else endpoint
+
+
+def way_to(row: Row, names: Names) -> str:
+    return path(row, names) + (f" ({row['why']})" if row.get("why") else "")
+
+
+def trouble(row: Row) -> str:
+    """What is wrong with a machine's clock, or went wrong with the path to it; mostly empty."""
+    if row.get("state") in ("up", "self"):
+        return skew(row)
+    words = [str(row["reason"])] if row.get("reason") else []
+    return "; ".join(words + [f"{at}: {why}" for at, why in (row.get("tried") or {}).items() if why])
+
+
+# ------------------------------------------------------------------------ words
+def table(
+    columns: Columns, rows: Sequence[Row], most: int, *, title: str = "", total: int = 0, of: str = ""
+) -> Table:
+    head = Text(title) if title else None
+    found = Table(box=box.SIMPLE_HEAD, title=head, title_justify="left", pad_edge=False)
+    for column in columns:
+        found.add_column(column, overflow="fold")
+    for row in rows[:most]:
+        cells = [cell(row) for cell in columns.values()]
+        found.add_row(*(cell if isinstance(cell, Text) else Text(str(cell)) for cell in cells))
+    left = (total or len(rows)) - most
+    found.caption = f"... and {left} more{of}" if left > 0 else None
+    return found
 
 
 def seconds(value: object) -> str:
@@ -312,75 +370,29 @@ def seconds(value: object) -> str:
         return f"{value * 1e3:.2f}ms" if value < 0.01 else f"{value * 1e3:.0f}ms"
     if value < 60:
         return f"{value:.1f}s"
-    if value < 3600:
-        return f"{int(value) // 60}m {int(value) % 60:02d}s"
-    return f"{int(value) // 3600}h {int(value) // 60 % 60:02d}m"
+    minutes = int(value) // 60
+    return f"{minutes}m {int(value) % 60:02d}s" if minutes < 60 else f"{minutes // 60}h {minutes % 60:02d}m"
 
 
 def size(value: object) -> str:
-    """A number of bytes with a binary unit."""
     if not isinstance(value, (int, float)):
         return "-"
-    amount = float(value)
-    for unit in ("B", "KiB", "MiB", "GiB"):
+    if abs(value) < 1024:
+        return f"{value:.0f} B"
+    amount = value / 1024
+    for unit in ("KiB", "MiB", "GiB"):
         if abs(amount) < 1024:
-            return f"{amount:.0f} {unit}" if unit == "B" else f"{amount:.1f} {unit}"
+            return f"{amount:.1f} {unit}"
         amount /= 1024
     return f"{amount:.1f} TiB"
 
 
-def _table(*columns: str, title: str | None = None) -> Table:
-    table = Table(box=box.SIMPLE_HEAD, title=title, title_justify="left", pad_edge=False)
-    for column in columns:
-        table.add_column(column, overflow="fold")
-    return table
+def state_text(row: Row) -> Text:
+    state = str(row["state"])
+    return Text(state, style=_STYLES.get(state, ""))
 
 
-def _ago(value: object) -> str:
-    return f"{seconds(value)} ago" if isinstance(value, (int, float)) else "-"
-
-
-def _state(row: Row) -> Text:
-    state = str(row.get("state", "-"))
-    return Text(state, style=_STATES.get(state, ""))
-
-
-MAX_SKEW_S = 5.0
-"""Clocks that are further apart than this are told of: logs and certificates go wrong by it."""
-
-
-def skew(row: Row) -> str:
-    """``its clock is 26h 00m behind``; empty where it is right enough."""
-    value = row.get("skew_s")
-    if not isinstance(value, (int, float)) or abs(value) <= MAX_SKEW_S:
-        return ""
-    return f"its clock is {seconds(round(abs(value)))} {'ahead' if value > 0 else 'behind'}"
-
-
-def path(row: Row, names: Mapping[str, str]) -> str:
-    """How a machine is reached: its address, ``it called`` or ``through NAME``."""
-    endpoint = _text(row, "endpoint")
-    if endpoint.startswith("via://"):
-        relay = endpoint.removeprefix("via://").partition("/")[0]
-        return f"relayed by {names.get(relay, relay)}"
-    if endpoint.startswith("from://"):
-        return "it called, relayed" if row.get("way") == "relayed" else "it called"
-    bulk = _dict(row, "bulk")
-    return f"{endpoint} (encrypted: control only)" if bulk.get("clear") and not bulk.get("why") else endpoint
-
-
-def _why(row: Row) -> str:
-    """What went wrong with the path, where something did."""
-    if row.get("state") in ("up", "self"):
-        return skew(row)
-    tried = row.get("tried")
-    words = [str(row["reason"])] if row.get("reason") else []
-    if isinstance(tried, Mapping):
-        words += [f"{endpoint}: {why}" for endpoint, why in tried.items() if why]
-    return "; ".join(words)
-
-
-def _ranks(ranks: object) -> str:
+def ranks_text(ranks: object) -> str:
     """``0-3,7``: ranks ascending, runs joined."""
     if not isinstance(ranks, Iterable) or isinstance(ranks, str):
         return "-"
@@ -393,20 +405,5 @@ def _ranks(ranks: object) -> str:
     return ",".join(str(a) if a == b else f"{a}-{b}" for a, b in runs) or "-"
 
 
-def _text(row: Row, key: str) -> str:
-    value = row.get(key)
-    return "-" if value is None or value == "" else str(value)
-
-
-def _first(row: Row, *keys: str) -> Any:
-    return next((row[key] for key in keys if row.get(key) is not None), None)
-
-
-def _dict(row: Row, key: str) -> dict[str, Any]:
-    value = row.get(key)
-    return dict(value) if isinstance(value, Mapping) else {}
-
-
-def _rows(row: Row, key: str) -> list[dict[str, Any]]:
-    value = row.get(key)
-    return [item for item in value if isinstance(item, dict)] if isinstance(value, list) else []
+def _name(row: Row) -> str:
+    return str(row["name"] or row["peer"] or "?")

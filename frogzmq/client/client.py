@@ -5,65 +5,49 @@ from __future__ import annotations
 import logging
 import os
 import sys
-import threading
 import time
-from collections import deque
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import frogzmq
-from frogzmq.client import direct, lifecycle
-from frogzmq.client.connection import Connection
+from frogzmq.client import lifecycle
+from frogzmq.client.connection import PeerConnection, PeerSession
 from frogzmq.client.group import GroupHandle
+from frogzmq.client.handles import PendingReply, again
+from frogzmq.client.intranode import IntranodeOps
 from frogzmq.client.jobs import JobCalls
-from frogzmq.client.launch import connect
-from frogzmq.client.leases import Block, LeasePool
-from frogzmq.client.letters import GivenBlocks, again
-from frogzmq.client.ops import Reply
-from frogzmq.errors import DeadlineExceeded, FrogError, PeerUnreachable, from_code
-from frogzmq.folders import runtime_dir as find_runtime_dir
-from frogzmq.store.map import ArenaMap
+from frogzmq.client.progress import progress
+from frogzmq.config import runtime_dir as find_runtime_dir
+from frogzmq.errors import DeadlineExceeded, FrogError, GroupBroken, PeerUnreachable, from_code
+from frogzmq.memory import shared_buffer
+from frogzmq.memory.arena import clear
+from frogzmq.memory.client import ArenaMap, BlocksInUse, LeasePool
+from frogzmq.wire import local
 from frogzmq.wire.limits import clip
-from frogzmq.wire.mail import MAIL_SEQ
 from frogzmq.wire.messages import PROTOCOL, JoinGroup
-from frogzmq.wire.ranks import (
-    Arrived,
-    Bye,
-    Datagram,
-    Error,
-    Explained,
-    Failed,
-    Freed,
-    Hello,
-    Join,
-    Joined,
-    Leased,
-    Leave,
-    MailAsked,
-    MailDone,
-    MailFailed,
-    Note,
-    Peek,
-    Peeked,
-    Result,
-    Verified,
-    Welcome,
-    encode_explain,
-)  # fmt: skip
 
 logger = logging.getLogger("frogzmq")
 
-GREETING_S = 10.0
-"""How long the peer may take to answer HELLO: it is on this machine, so only a stopped one takes longer."""
-HANGUP_S = 5.0
-"""How long a peer that hangs up before its greeting is tried again: one that ends takes no longer."""
+GREETING_S = 10.0  # for the answer to HELLO: only a peer that is stopped takes longer
+HANGUP_S = 20.0  # who hangs up before the greeting was about to end, which takes seconds on a busy machine
 HANGUP_PAUSE_S = 0.05
-JOIN_GRACE_S = 3.0
-"""Time beyond the group's own in which the peer's account of what is missing may arrive."""
+CLEAR_S = 0.2  # how long after the connection to it a dead peer may hold its shared memory
+JOIN_GRACE_S = 3.0  # time beyond the group's own in which the peer's account of what is missing may arrive
+
+_TO_GROUPS: dict[type, Callable[[GroupHandle, Any], None]] = {
+    local.Result: GroupHandle.on_result,
+    local.LocalVerified: lambda group, message: group.on_verified(message.seq),
+    local.Explained: GroupHandle.on_explained,
+    local.MessageArrived: lambda group, message: group.messages.on_arrived(message),
+    local.MessageAsked: lambda group, message: group.messages.on_asked(message),
+    local.MessageDone: lambda group, message: group.messages.on_done(message),
+    local.MessageFailed: lambda group, message: group.messages.on_failed(message),
+}
+"""What groups do with messages that are for them; those for a group that was left are dropped."""
 
 
-class Client:
+class Client(PeerSession):
     """Connects to the peer of ``runtime_dir`` (default: see ``frogzmq.config``), starting one if need be.
 
     Raises ``PeerUnreachable`` where there is none and none can be started, ``VersionMismatch`` where it
@@ -71,29 +55,18 @@ class Client:
     """
 
     def __init__(self, runtime_dir: Path | str | None = None, env: Mapping[str, str] | None = None) -> None:
-        self._pid = os.getpid()
+        super().__init__()
         self._closed = False
-        self.departed = False
-        """BYE has been said: nothing else is sent, and no exit handler waits for the peer any more."""
         folder = find_runtime_dir(env, Path(runtime_dir) if runtime_dir is not None else None)
-        self.lock = threading.Lock()
         self.jobs = JobCalls(self)
         self._groups: dict[int, GroupHandle] = {}
-        self._held: dict[tuple[int, int], Block] = {}
-        self._writing: dict[tuple[int, int], bool] = {}
-        """Blocks that are being written, and whether the peer has freed them meanwhile."""
-        self._writing_lock = threading.Lock()
-        self._joins: dict[int, Reply] = {}
-        self._explains: dict[tuple[int, int], list[Reply]] = {}
-        self._peeks: deque[Reply] = deque()
-        self._greeting = Reply()
+        self._joins: dict[int, PendingReply] = {}
         self._next_handle = 1
         self._handlers: dict[type, Callable[[Any], None]] = {
-            Leased: self._on_leased, Freed: self._on_freed, Joined: self._on_joined, Failed: self._on_failed,
-            Explained: self._on_explained, Note: self._on_note, Error: self._on_error,
-            Verified: self._on_verified,
-            Welcome: self._on_welcome, Peeked: self._on_peeked, Arrived: self._on_arrived,
-            MailAsked: self._on_mail_asked, MailDone: self._on_mail_done, MailFailed: self._on_mail_failed,
+            local.Leased: self._on_leased, local.Freed: self._on_freed, local.LocalJoined: self._on_joined,
+            local.Failed: self._on_failed, local.Explained: self._on_explained, local.Peeked: self._on_peeked,
+            local.LocalNote: self._on_note, local.Error: self._on_error,
+            local.MessageDone: lambda message: self.given.done(message.handle, (message.dst, message.n)),
             **self.jobs.handlers,
         }  # fmt: skip
         again_until = time.monotonic() + HANGUP_S
@@ -103,9 +76,13 @@ class Client:
 
     def _connected(self, folder: Path, env: Mapping[str, str] | None, again_until: float) -> bool:
         """Connect and greet; False to try again: the peer that was found was just about to end."""
-        self.connection = Connection(connect(folder, env), self._dispatch, self._tick, self._on_lost)
+        self._greeting = PendingReply()
+        self._handlers[local.LocalWelcome] = self._greeting.resolve
+        self.connection = PeerConnection(
+            lifecycle.connect(folder, env), self._dispatch, self._tick, self._on_lost, self._on_due
+        )
         self.leases = LeasePool(self.connection.send)
-        self.given = GivenBlocks(self.leases)
+        self.posted, self.given = (BlocksInUse(self.leases, self._start_queued) for _ in range(2))
         try:
             self.welcome = self._greet(folder)
             self.arena = ArenaMap([Path(path) for path in self.welcome.arena])
@@ -114,18 +91,16 @@ class Client:
             self.connection.close(PeerUnreachable("the greeting failed"))
             if not hung_up or time.monotonic() >= again_until:
                 raise
-            self._greeting = Reply()
             return False
         return True
 
-    def _greet(self, folder: Path) -> Welcome:
-        torch = getattr(
-            sys.modules.get("torch"), "__version__", "none"
-        )  # empty is how a command line tool says that it is no rank
+    def _greet(self, folder: Path) -> local.LocalWelcome:
+        # Empty is how a command line tool says that it is no rank.
+        torch = str(getattr(sys.modules.get("torch"), "__version__", "none"))
         python = ".".join(map(str, sys.version_info[:3]))
         self.connection.send_json(
-            Hello(
-                protocol=PROTOCOL, pid=self._pid, version=frogzmq.__version__, torch=str(torch), python=python
+            local.LocalHello(
+                protocol=PROTOCOL, pid=os.getpid(), version=frogzmq.__version__, torch=torch, python=python
             )
         )
         if not self.connection.wait_for(self._greeting, time.monotonic() + GREETING_S):
@@ -134,23 +109,38 @@ class Client:
             )
         if self._greeting.error is not None:
             raise self._greeting.error
-        assert isinstance(self._greeting.value, Welcome)
+        assert isinstance(self._greeting.value, local.LocalWelcome)
         return self._greeting.value
 
     # ------------------------------------------------------------------- groups
-    def join(self, request: JoinGroup) -> GroupHandle:
-        """Take part in a group; return when all its ranks on all machines do.
+    def offer(self, request: JoinGroup) -> GroupHandle:
+        """Say that this process takes part in a group, and do not wait for the others.
 
-        Raises what the peer says is wrong, or ``DeadlineExceeded`` after ``request.timeout_s``.
+        From here on they hear of it if it dies. Followed by ``join``, or by the group's ``leave``.
         """
         self.check_usable()
         with self.lock:
             handle, self._next_handle = self._next_handle, self._next_handle + 1
             group = self._groups[handle] = GroupHandle(self, handle, request)
-            reply = self._joins[handle] = Reply()
+            self._joins[handle] = PendingReply()
         fields = {name: getattr(request, name) for name in JoinGroup.model_fields}
         try:
-            self.connection.send_json(Join.model_construct(handle=handle, **fields))
+            self.connection.send_json(local.LocalJoin.model_construct(handle=handle, **fields))
+        except BaseException as error:
+            group.leave(False, lifecycle.reason_of(error))
+            raise
+        return group
+
+    def join(self, request: JoinGroup, offered: GroupHandle | None = None) -> GroupHandle:
+        """Take part in a group; return when all its ranks on all machines do.
+
+        Raises what the peer says is wrong, or ``DeadlineExceeded`` after ``request.timeout_s``.
+        """
+        group = offered or self.offer(request)
+        reply = self._joins.get(group.handle)
+        if reply is None:
+            raise GroupBroken(f"group {request.name!r} was left before it formed")
+        try:
             patience = time.monotonic() + request.timeout_s + JOIN_GRACE_S
             if not self.connection.wait_for(reply, patience):
                 raise self.connection.lost or DeadlineExceeded(
@@ -159,88 +149,32 @@ class Client:
                 )
             if reply.error is not None:
                 raise again(reply.error)
-            group.direct = direct.find(group)
+            buffer = shared_buffer.find(self.arena.directories, group.gid, group.size)
+            if buffer is not None:
+                send = self.connection.send
+                group.direct = IntranodeOps(
+                    buffer, group.rank, group.order,
+                    lambda seq: send(local.encode_met(group.handle, seq)), self.connection.pump,
+                )  # fmt: skip
         except BaseException as error:
             group.leave(False, lifecycle.reason_of(error))
             raise
-        finally:
-            self._joins.pop(handle, None)
+        self._joins.pop(group.handle, None)
+        progress.joined(self)
         return group
 
-    def leave(self, group: GroupHandle, clean: bool, reason: str) -> None:
-        """Tell the peer that this rank is out of ``group`` (``GroupHandle.leave`` does the rest)."""
-        self._groups.pop(group.handle, None)
-        if self.connection.lost is None and not self.departed:
-            try:
-                self.connection.send_json(Leave(handle=group.handle, clean=clean, reason=clip(reason)))
-            except FrogError:
-                pass
+    def leave(self, handle: int, clean: bool, reason: str) -> None:
+        self._groups.pop(handle, None)
+        reply = self._joins.pop(handle, None)
+        if reply is not None:  # another thread may wait for the group to form
+            reply.resolve(error=GroupBroken(reason))
+        super().leave(handle, clean, reason)
 
     def groups(self) -> list[GroupHandle]:
         """The groups that this process is in."""
         return list(self._groups.values())
 
-    def explain(self, group: GroupHandle, seq: int, timeout_s: float = 1.0) -> str:
-        """Ask what op ``seq`` waits for; empty where no answer comes in time."""
-        reply = Reply()
-        with self.lock:
-            self._explains.setdefault((group.handle, seq), []).append(reply)
-        self.connection.send(encode_explain(group.handle, seq))
-        self.connection.wait_for(reply, time.monotonic() + timeout_s)
-        return str(reply.value or "")
-
-    def peek(self, timeout_s: float = 5.0) -> dict[str, Any]:
-        """The peer's snapshot of everything it does."""
-        return self._ask(Peek(), timeout_s)
-
-    def receipts(self, gid: str = "", timeout_s: float = 5.0) -> list[dict[str, Any]]:
-        """The receipts that the peer keeps of one group (hex id) or of all, oldest first."""
-        rows = self._ask(Peek(receipts=True, gid=gid), timeout_s)["receipts"]
-        assert isinstance(rows, list)
-        return rows
-
-    def _ask(self, question: Peek, timeout_s: float) -> dict[str, Any]:
-        self.check_usable()
-        reply = Reply()
-        with self.lock:
-            self._peeks.append(reply)  # answers come in the order of the questions
-            self.connection.send_json(question)
-        if not self.connection.wait_for(reply, time.monotonic() + timeout_s):
-            raise self.connection.lost or DeadlineExceeded(f"the peer gave no snapshot in {timeout_s:g} s")
-        assert isinstance(reply.value, dict)
-        return reply.value
-
-    def hold(self, handle: int, seq: int, block: Block) -> None:
-        """Keep ``block`` for op ``seq`` until the peer says FREED and ``written`` was called."""
-        self._held[(handle, seq)] = block
-        with self._writing_lock:
-            self._writing[(handle, seq)] = False
-
-    def written(self, handle: int, seq: int) -> None:
-        """Nobody writes into the op's block any more."""
-        with self._writing_lock:
-            freed = self._writing.pop((handle, seq), False)
-        block = self._held.pop((handle, seq), None) if freed else None
-        if block is not None:
-            self.leases.give_back(block)
-            self._start_queued()
-
     # ------------------------------------------------------------------- ending
-    @property
-    def forked(self) -> bool:
-        """Whether this is a forked copy of the process that made the client."""
-        return lifecycle.process() != self._pid
-
-    def check_usable(self) -> None:
-        """Raise where this process must not, or cannot, use the connection."""
-        if lifecycle.process() != self._pid:
-            raise RuntimeError(
-                f"frogzmq was set up in process {self._pid} and cannot be used after fork (this is process "
-                f"{os.getpid()}); call init_process_group in the child itself, or start it with spawn"
-            )
-        if self.connection.lost is not None:
-            raise again(self.connection.lost)
-
     def close(self, clean: bool = True, reason: str = "closed") -> None:
         """Say goodbye, stop the background thread and close the socket; idempotent."""
         if self.forked:
@@ -255,121 +189,77 @@ class Client:
 
     def abandon(self) -> None:
         """Drop the connection without a word, as a process that is killed does; idempotent."""
-        if self.forked:
-            return
-        self.departed = True
-        self.close(False, "abandoned")
+        if not self.forked:
+            self.departed = True
+            self.close(False, "abandoned")
 
     def goodbye(self, clean: bool, reason: str) -> None:
         """Tell the peer, once, that this process is done with all its groups."""
-        if self.connection.lost is None and not self.departed and not self.forked:
+        if not self.departed and not self.forked and self.connection.lost is None:
+            for group in self.groups():
+                group.release(group.seq)  # the others may wait for it
+            self.say(local.LocalBye(clean=clean, reason=clip(reason)))
             self.departed = True
-            try:
-                self.connection.send_json(Bye(clean=clean, reason=clip(reason)))
-            except FrogError:
-                pass
 
     # ---------------------------------------------- messages (leader's thread)
-    def _dispatch(self, message: Datagram) -> None:
-        if type(message) is Result:
-            group = self._groups.get(message.handle)
+    def _dispatch(self, message: local.Datagram) -> None:
+        kind = type(message)
+        if kind is not local.Result:
+            handler = self._handlers.get(kind)
+            if handler is not None:
+                handler(message)
+        of_group = _TO_GROUPS.get(kind)
+        if of_group is not None:
+            group = self._groups.get(message.handle)  # type: ignore[union-attr]
             if group is not None:
-                group.on_result(message)
-            return
-        handler = self._handlers.get(type(message))
-        if handler is not None:
-            handler(message)
+                of_group(group, message)
 
-    def _on_welcome(self, message: Welcome) -> None:
-        self._greeting.resolve(message)
-
-    def _on_leased(self, message: Leased) -> None:
+    def _on_leased(self, message: local.Leased) -> None:
         self.leases.on_leased(message)
         self._start_queued()
 
-    def _on_freed(self, message: Freed) -> None:
-        key = (message.handle, message.seq)
+    def _on_freed(self, message: local.Freed) -> None:
         group = self._groups.get(message.handle)
         if group is not None:
             group.on_freed(message.seq)
-        with self._writing_lock:
-            if key in self._writing:  # the op failed while another thread copies: that thread gives it back
-                self._writing[key] = True
-                return
-        block = self._held.pop(key, None)
-        if block is not None:
-            self.leases.give_back(block)
-            self._start_queued()
+        self.posted.done(message.handle, message.seq)
 
     def _start_queued(self) -> None:
-        for group in list(self._groups.values()):
+        for group in self.groups():
             if not group.done:
                 group.start_queued()
-                group.mail.freed()
+                group.messages.freed()
 
-    def _on_arrived(self, message: Arrived) -> None:
-        group = self._groups.get(message.handle)
-        if group is not None:
-            group.mail.on_arrived(message)
-
-    def _on_mail_asked(self, message: MailAsked) -> None:
-        group = self._groups.get(message.handle)
-        if group is not None:
-            group.mail.on_asked(message)
-
-    def _on_mail_done(self, message: MailDone) -> None:
-        if self.given.done(message.handle, (message.dst, message.n)):
-            self._start_queued()
-        group = self._groups.get(message.handle)
-        if group is not None:
-            group.mail.on_done(message)
-
-    def _on_mail_failed(self, message: MailFailed) -> None:
-        group = self._groups.get(message.handle)
-        if group is not None:
-            group.mail.on_failed(message)
-
-    def _on_joined(self, message: Joined) -> None:
+    def _on_joined(self, message: local.LocalJoined) -> None:
         reply = self._joins.get(message.handle)
         if reply is not None:
             reply.resolve()
 
-    def _on_failed(self, message: Failed) -> None:
+    def _on_failed(self, message: local.Failed) -> None:
         error = from_code(message.code, message.text)
-        reply = self._joins.get(message.handle)
-        group = self._groups.get(message.handle)
+        reply, group = self._joins.get(message.handle), self._groups.get(message.handle)
         if group is not None:
             group.fail(message.seq, error)
         if reply is not None:
             reply.resolve(error=error)
 
-    def _on_explained(self, message: Explained) -> None:
+    def _on_explained(self, message: local.Explained) -> None:
         with self.lock:
             replies = self._explains.pop((message.handle, message.seq), [])
         for reply in replies:
-            reply.resolve(message.text)
-        group = self._groups.get(message.handle)
-        if group is not None and message.seq >= MAIL_SEQ:
-            group.mail.on_explained(message.seq, message.text)
-        elif group is not None:
-            group.on_explained(message.seq, message.text)
+            reply.resolve(message)
 
-    def _on_verified(self, message: Verified) -> None:
-        group = self._groups.get(message.handle)
-        if group is not None:
-            group.on_verified(message.seq)
-
-    def _on_note(self, message: Note) -> None:
+    def _on_note(self, message: local.LocalNote) -> None:
         group = self._groups.get(message.handle)
         logger.warning("group %r: %s", group.name if group else "?", message.text)
 
-    def _on_peeked(self, message: Peeked) -> None:
+    def _on_peeked(self, message: local.Peeked) -> None:
         with self.lock:
             reply = self._peeks.popleft() if self._peeks else None
         if reply is not None:
             reply.resolve(message.snapshot)
 
-    def _on_error(self, message: Error) -> None:
+    def _on_error(self, message: local.Error) -> None:
         error = from_code(message.code, message.text)
         if not self._greeting.done:
             self._greeting.resolve(error=error)
@@ -378,14 +268,25 @@ class Client:
         else:
             logger.error("this machine's peer refused a request: %s: %s", message.code, message.text)
 
+    # ------------------------------------------------------------- now and then
     def _tick(self, now: float) -> None:
-        for group in list(self._groups.values()):
+        ignored = lifecycle.interrupts.ignored(now)
+        for group in self.groups():
+            if ignored:
+                group.interrupt()
             group.tick(now)
+
+    def _on_due(self, now: float) -> None:
+        for group in self.groups():
+            if not group.done:
+                group.release_due(now)
 
     def _on_lost(self, error: FrogError) -> None:
         self._greeting.resolve(error=error)
         self.jobs.lost(error)
         for reply in list(self._joins.values()):
             reply.resolve(error=error)
-        for group in list(self._groups.values()):
+        for group in self.groups():
             group.fail(0, error)
+        for directory in self.arena.directories:  # shared memory outlives a peer that was killed
+            clear(directory, 0.0 if self._closed else CLEAR_S)

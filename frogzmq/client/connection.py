@@ -1,80 +1,80 @@
-"""The datagram connection to this machine's peer, shared by all threads of the rank.
-
-Sending is safe from any thread. Receiving belongs to one thread at a time, the *leader*:
-
-* a thread that waits for something takes the lead if it is free and reads the socket itself, so a small
-  op costs no hop between threads;
-* who waits while another leads is a *follower*, woken when what it waits for is there, or the lead is free;
-* a background thread takes the lead only while there is *demand*: somebody wants to be told (a future, a
-  queued op) and need not be waiting.
-
-The leader hands every message to ``dispatch``, which never blocks and never runs the user's code.
-"""
+"""A process's connection to its machine's peer: who reads it when, and what all who use it share."""
 
 from __future__ import annotations
 
-import logging
 import math
+import os
 import select
 import socket
 import struct
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from contextlib import suppress
+from typing import Any, Protocol, TypeVar
 
-from frogzmq.errors import FrogError, PeerUnreachable, WireError
-from frogzmq.wire import limits
-from frogzmq.wire.ranks import FROM_PEER, Assembler, Datagram, Json, encode_json
-
-logger = logging.getLogger("frogzmq")
+from frogzmq import forks
+from frogzmq.client.handles import PendingReply, again
+from frogzmq.errors import DeadlineExceeded, FrogError, PeerUnreachable, WireError
+from frogzmq.memory.client import ArenaMap, BlocksInUse, LeasePool
+from frogzmq.wire import limits, local
 
 T = TypeVar("T")
-TICK_S = 0.2
-"""How often a leader looks at deadlines while nothing arrives: a wake-up costs about 20 us."""
-SEND_TIMEOUT_S = 30
-"""How long the peer may leave its socket unread before it counts as gone."""
+TICK_S = 0.2  # how often a leader looks at deadlines while nothing arrives: a wake-up costs about 20 us
+LOOK_S = 0.02  # the same for the background thread of a process that wants to be reminded
+SEND_TIMEOUT_S = 30  # how long the peer may leave its socket unread before it counts as gone
 
 
 class Waitable(Protocol):
     """Anything that a thread can wait for: ``done`` turns true once, in the leader's thread."""
 
     @property
-    def done(self) -> bool:
-        """Whether there is nothing left to wait for."""
-        ...
+    def done(self) -> bool: ...
 
 
-class Connection:
-    """One ``SOCK_SEQPACKET`` connection: sends, and the lead."""
+class PeerConnection:
+    """One ``SOCK_SEQPACKET`` connection, shared by all threads of a process.
+
+    Sending is safe from any thread. Receiving belongs to one thread at a time, the *leader*:
+
+    * a thread that waits for something takes the lead if it is free and reads the socket itself, so a small
+      op costs no hop between threads;
+    * who waits while another leads is a *follower*, woken when what it waits for is there, or the lead is
+      free;
+    * a background thread takes the lead only while there is *demand*: somebody wants to be told (a future, a
+      queued op) and need not be waiting.
+
+    The leader hands every message to ``dispatch``, which never blocks and never runs the user's code, and
+    calls ``on_tick(now)`` a few times a second; ``on_due(now)`` follows what ``remind`` was told.
+    """
 
     def __init__(
         self,
         sock: socket.socket,
-        dispatch: Callable[[Datagram], None],
+        dispatch: Callable[[local.Datagram], None],
         on_tick: Callable[[float], None],
         on_lost: Callable[[FrogError], None],
+        on_due: Callable[[float], None],
     ) -> None:
         sock.settimeout(None)
-        timeval = "ll"
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack(timeval, 0, int(TICK_S * 1e6)))
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack(timeval, SEND_TIMEOUT_S, 0))
+        for option, seconds in ((socket.SO_RCVTIMEO, TICK_S), (socket.SO_SNDTIMEO, SEND_TIMEOUT_S)):
+            whole, part = divmod(int(seconds * 1e6), 10**6)
+            sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", whole, part))
         self._sock = sock
-        self._dispatch = dispatch
-        self._on_tick = on_tick
-        self._on_lost = on_lost
-        self._assembler = Assembler(FROM_PEER)
+        self._dispatch, self._on_tick, self._on_lost, self._on_due = dispatch, on_tick, on_lost, on_due
+        self._assembler = local.Assembler(local.FROM_PEER)
         self._buffer = memoryview(bytearray(limits.DATAGRAM_BYTES + 1))
-        self._json_lock = threading.Lock()
-        self._lead = threading.Lock()
-        self._turn = threading.Condition(threading.Lock())
+        self._json_lock = forks.lock()
+        self._lead = forks.lock()
+        self._turn = threading.Condition(forks.lock())
         self._followers = 0
         self._demand = 0
         self._thread: threading.Thread | None = None
         self._next_tick = time.monotonic() + TICK_S
+        self._due, self._look_s = math.inf, TICK_S
         self._closed = False
-        self.lost: FrogError | None = None
-        """Why nothing can be sent or received any more."""
+        self.lost: FrogError | None = None  # why nothing can be sent or received any more
 
     # ------------------------------------------------------------------ sending
     def send(self, datagram: bytes) -> None:
@@ -84,10 +84,9 @@ class Connection:
         except OSError as error:
             raise self._lose(_why(error, "sending")) from None
 
-    def send_json(self, message: Json) -> None:
-        """Send one JSON message, in as many datagrams as it needs."""
+    def send_json(self, message: local.Json) -> None:
         with self._json_lock:
-            for piece in encode_json(message):
+            for piece in local.encode_json(message):
                 self.send(piece)
 
     # ---------------------------------------------------------------- receiving
@@ -202,31 +201,42 @@ class Connection:
                 self._turn.notify_all()
 
     def drop_demand(self) -> None:
-        """Undo one ``add_demand``."""
         with self._turn:
             self._demand -= 1
+
+    def remind(self, at: float) -> None:
+        """Have ``on_due`` called soon after ``at`` (monotonic seconds), as long as there is demand."""
+        self._due, self._look_s = min(self._due, at), LOOK_S
 
     def _background(self) -> None:
         while True:
             with self._turn:
-                while not self._closed and (self._demand <= 0 or self._lead.locked()):
-                    self._turn.wait(None if self._demand <= 0 else TICK_S)
+                if not self._closed and (self._demand <= 0 or self._lead.locked()):
+                    self._turn.wait(None if self._demand <= 0 else self._look_s)
             if self._closed or self.lost is not None:
                 return
-            if not self._lead.acquire(blocking=False):
+            self._remind()
+            if self._demand <= 0 or not self._lead.acquire(blocking=False):
                 continue
             try:
                 # A waiting thread takes over after the current message: it then needs no hop for the next.
                 while self._demand > 0 and not self._followers and not self._closed and self.lost is None:
-                    self._receive(0)
+                    self._readable(self._look_s)
+                    self._receive(socket.MSG_DONTWAIT)
+                    self._remind()
             finally:
                 self._give_lead_back()
             if self._followers:
                 time.sleep(0)
 
+    def _remind(self) -> None:
+        now = time.monotonic()
+        if now >= self._due:
+            self._due = math.inf
+            self._unless_lost(self._on_due, now)
+
     # -------------------------------------------------------------------- ending
     def _lose(self, reason: str, error: FrogError | None = None) -> FrogError:
-        """Record that the connection is gone, once, and tell."""
         if self.lost is None:
             self.lost = error or PeerUnreachable(f"lost this machine's peer: {reason}")
             self._on_lost(self.lost)
@@ -237,10 +247,8 @@ class Connection:
         """Stop receiving, wake and join the background thread; idempotent."""
         self._closed = True
         self._lose("closed", why)
-        try:
+        with suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
-        except OSError:
-            pass
         self._wake()
         thread = self._thread
         if thread is not None and thread is not threading.current_thread():
@@ -252,3 +260,89 @@ def _why(error: OSError, doing: str) -> str:
     if isinstance(error, BlockingIOError):
         return f"it has not read its socket for {SEND_TIMEOUT_S} s"
     return f"{doing}: {error.strerror or error}"
+
+
+class PeerSession:
+    """What groups, messages and jobs of a process share: its ``Client``, as they see it."""
+
+    connection: PeerConnection
+    leases: LeasePool
+    posted: BlocksInUse  # blocks that hold what was given to ops
+    given: BlocksInUse  # the same for messages
+
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+        self.departed = False  # BYE was said: nothing else is sent, and no exit handler waits for the peer
+        self.patient_until = 0.0  # until when groups left in turn wait for who has yet to call their last ops
+        self.arena = ArenaMap([])
+        self.lock = forks.lock()
+        self._explains: dict[tuple[int, int], list[PendingReply]] = {}
+        self._peeks: deque[PendingReply] = deque()
+
+    @property
+    def forked(self) -> bool:
+        """Whether this is a forked copy of the process that made the client."""
+        return forks.process() != self._pid
+
+    def check_usable(self) -> None:
+        """Raise where this process must not, or cannot, use the connection."""
+        if forks.process() != self._pid:
+            raise RuntimeError(
+                f"frogzmq was set up in process {self._pid} and cannot be used after fork (this is process "
+                f"{os.getpid()}); call init_process_group in the child itself, or start it with spawn"
+            )
+        if self.connection.lost is not None:
+            raise again(self.connection.lost)
+
+    def say(self, message: local.Json) -> None:
+        """Send what matters only while the peer is there and has not heard BYE."""
+        if self.connection.lost is None and not self.departed and not self.forked:
+            with suppress(FrogError):
+                self.connection.send_json(message)
+
+    def leave(self, handle: int, clean: bool, reason: str) -> None:
+        """Tell the peer that this rank is out of a group (``GroupHandle.leave`` does the rest)."""
+        self.say(local.Leave(handle=handle, clean=clean, reason=limits.clip(reason)))
+
+    def explain(self, handle: int, seq: int, timeout_s: float = 1.0) -> str:
+        """Ask what op ``seq`` of a group waits for; empty where no answer comes in time."""
+        answer = self._explained(handle, seq, timeout_s)
+        return answer.text if answer is not None else ""
+
+    def is_past(self, handle: int, seq: int, timeout_s: float = 1.0) -> bool:
+        """Whether all ranks have called the same as op ``seq``, or have left; True: the peer is silent."""
+        answer = self._explained(handle, seq, timeout_s)
+        return answer is None or answer.past
+
+    def _explained(self, handle: int, seq: int, timeout_s: float) -> local.Explained | None:
+        reply = PendingReply()
+        with self.lock:
+            self._explains.setdefault((handle, seq), []).append(reply)
+        self.connection.send(local.encode_explain(handle, seq))
+        self.connection.wait_for(reply, time.monotonic() + timeout_s)
+        return reply.value if isinstance(reply.value, local.Explained) else None
+
+    def peek(self, timeout_s: float = 5.0) -> dict[str, Any]:
+        """The peer's snapshot of everything it does."""
+        return self._ask(local.Peek(), timeout_s)
+
+    def receipts(self, gid: str = "", timeout_s: float = 5.0) -> list[dict[str, Any]]:
+        """The receipts that the peer keeps of one group (hex id) or of all, oldest first."""
+        rows = self._ask(local.Peek(receipts=True, gid=gid), timeout_s)["receipts"]
+        assert isinstance(rows, list)
+        return rows
+
+    def request(self, question: local.Peek) -> PendingReply:
+        self.check_usable()
+        reply = PendingReply()
+        with self.lock:
+            self._peeks.append(reply)  # answers come in the order of the questions
+            self.connection.send_json(question)
+        return reply
+
+    def _ask(self, question: local.Peek, timeout_s: float) -> dict[str, Any]:
+        reply = self.request(question)
+        if not self.connection.wait_for(reply, time.monotonic() + timeout_s):
+            raise self.connection.lost or DeadlineExceeded(f"the peer gave no snapshot in {timeout_s:g} s")
+        assert isinstance(reply.value, dict)
+        return reply.value

@@ -1,73 +1,224 @@
-"""How a rank ends: whatever the way, its peer hears why before any other exit handler can hang.
+"""How a rank finds or starts its machine's peer, and how it ends.
 
-* an uncaught exception: BYE with its name and text, from ``sys.excepthook``;
-* a normal end without ``destroy_process_group``: BYE, clean;
-* the launcher (torchrun) dies: BYE, then this process ends too, so that no worker stays behind.
+Ranks of one machine start at the same time: whoever gets ``start.lock`` starts the peer, the others find it.
+They may come while the last job's peer ends, and must all end up at one that lives, as each tells the others
+where its own is. So:
 
-In a forked child nothing here does anything.
+* a peer ends only while it has no rank, and greets nobody once it has decided to: who was greeted may stay;
+* who is hung up on before its greeting looks for a peer again (``Client``);
+* a peer removes its socket before it gives its lock away, and makes it after it has got the lock: who finds a
+  socket that nobody listens on starts a peer, which waits for the last one's end.
+
+Whatever the way in which a rank ends, its peer hears why before any other exit handler can hang: BYE with the
+error's name and text after an uncaught exception, BYE in good order at a normal end without
+``destroy_process_group``. Where the launcher (torchrun) dies, this process says so and ends too, so that no
+worker stays behind. In a forked child nothing here does anything.
 """
 
 from __future__ import annotations
 
 import atexit
+import fcntl
 import logging
+import math
 import os
 import select
 import signal
+import socket
+import subprocess
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from frogzmq.config import environment
-
-if TYPE_CHECKING:
-    from frogzmq.client.client import Client
+import frogzmq
+from frogzmq import forks
+from frogzmq.config import SOCKET_NAME, environment
+from frogzmq.errors import PeerUnreachable, StoreFull
+from frogzmq.files import disk_of, follow, naming_full_disks
 
 logger = logging.getLogger("frogzmq")
 
-TERMINATE_S = 3.0
-"""Between asking this process to end (SIGTERM) and ending it, after its launcher has died."""
+START_S = 30.0  # how long a started peer may take to open its socket (0.3 to 0.7 s on two shared cores)
+LOG_LINES = 15
+POLL_S = 0.01
 
-_clients: list[Client] = []
-_pid = os.getpid()
-_lock = threading.Lock()
+_started: list[subprocess.Popen[bytes]] = []  # peers; kept, as Popen would complain about a running child
+
+
+def connect(folder: Path, env: Mapping[str, str] | None = None, *, lasting: bool = False) -> socket.socket:
+    """Return a connected socket to the peer of ``folder``; start the peer where none answers.
+
+    A peer that is started here ends with its last rank, unless it is to be ``lasting``.
+    ``PeerUnreachable`` quotes the last lines of the peer's log where it does not come up in ``START_S``;
+    ``StoreFull`` names the disk that has no room for them.
+    """
+    with naming_full_disks(folder):
+        return _connect(folder, env, lasting)
+
+
+def _connect(folder: Path, env: Mapping[str, str] | None, lasting: bool) -> socket.socket:
+    path = folder / SOCKET_NAME
+    sock = _try(path)
+    if sock is not None:
+        return sock
+    deadline = time.monotonic() + START_S
+    with _start_lock(folder, deadline):
+        sock = _try(path)
+        if sock is not None:
+            return sock
+        before = len(_started)
+        try:
+            # In a thread: an interrupt in the middle of Popen would leave a peer that nobody knows of.
+            with ThreadPoolExecutor(1, "frogzmq-start") as apart:
+                process = apart.submit(_spawn, folder, env, lasting).result()
+            while time.monotonic() < deadline:
+                sock = _try(path)
+                if sock is not None:
+                    return sock
+                if process.poll() is not None:
+                    break
+                time.sleep(POLL_S)
+        except BaseException:  # interrupted: nobody will come to that peer
+            for process in _started[before:]:
+                process.terminate()
+            raise
+    code = process.poll()
+    what = f"ended at once with code {code}" if code is not None else f"opened no socket in {START_S:g} s"
+    if code is None:
+        process.terminate()
+    disk = disk_of(folder)
+    if disk.full:  # the log has no room for the reason
+        raise StoreFull(f"no peer can start in {folder}: {disk}: make room there")
+    raise PeerUnreachable(
+        f"the peer that this rank started for {folder} {what}; its log {folder / 'peer.log'} ends:\n"
+        f"{_last_lines(folder / 'peer.log')}"
+    )
+
+
+def _try(path: Path) -> socket.socket | None:
+    """Connect to a peer that listens; None where there is none (no socket, or a dead one's)."""
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    try:
+        sock.settimeout(START_S)
+        sock.connect(os.fspath(path))
+    except (FileNotFoundError, ConnectionRefusedError):
+        sock.close()
+        return None
+    except OSError as error:
+        sock.close()
+        raise PeerUnreachable(f"cannot connect to this machine's peer at {path}: {error.strerror}") from None
+    return sock
+
+
+@contextmanager
+def _start_lock(folder: Path, deadline: float) -> Iterator[None]:
+    """Hold ``start.lock``; the kernel frees it if the holder dies."""
+    fd = os.open(folder / "start.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        while True:
+            try:
+                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                if time.monotonic() >= deadline:
+                    raise PeerUnreachable(
+                        f"another process has been starting the peer of {folder} for {START_S:g} s; "
+                        f"see {folder / 'peer.log'}"
+                    ) from None
+                time.sleep(POLL_S)
+        yield
+    finally:
+        os.close(fd)
+
+
+def _spawn(folder: Path, env: Mapping[str, str] | None, lasting: bool) -> subprocess.Popen[bytes]:
+    """Start ``python -m frogzmq.daemon``, in its own session: no signal of ours reaches it."""
+    child_env = dict(environment(env))
+    package = os.fspath(Path(frogzmq.__file__).resolve().parent.parent)
+    before = child_env.get("PYTHONPATH")
+    child_env["PYTHONPATH"] = f"{package}{os.pathsep}{before}" if before else package
+    child_env["FROGZMQ_RUNTIME_DIR"] = os.fspath(folder)
+    config = child_env.get("FROGZMQ_CONFIG")
+    if config:  # the peer runs in another folder, so a relative path would miss
+        child_env["FROGZMQ_CONFIG"] = os.path.abspath(follow(config, child_env, "FROGZMQ_CONFIG"))
+    with open(folder / "peer.log", "ab") as log:
+        process = subprocess.Popen(
+            # -P: a file named zmq.py or queue.py beside the user's script must not be imported.
+            [sys.executable, "-P", "-m", "frogzmq.daemon", *(() if lasting else ("--ephemeral",))],
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+            env=child_env,
+            cwd="/",
+        )
+    _started.append(process)
+    return process
+
+
+def _last_lines(log: Path) -> str:
+    try:
+        with open(log, "rb") as file:
+            file.seek(max(0, log.stat().st_size - 8192))
+            lines = file.read().decode("utf-8", "replace").splitlines()
+    except OSError as error:
+        return f"  (cannot be read: {error.strerror})"
+    return "\n".join(f"  {line}" for line in lines[-LOG_LINES:]) or "  (it is empty)"
+
+
+NOTICE_S = 0.15  # how long after Ctrl-C a main thread that has not moved is taken for one that cannot notice
+TERMINATE_S = 3.0  # between asking this process to end (SIGTERM) and ending it, after its launcher has died
+
+
+class Ending(Protocol):
+    """A ``Client``, as its end is seen here."""
+
+    def close(self, clean: bool, reason: str) -> None: ...
+    def goodbye(self, clean: bool, reason: str) -> None: ...
+
+
+_clients: list[Ending] = []
+_lock = forks.lock()
 _installed = False
 _previous_hook = sys.excepthook
 _watch: LauncherWatch | None = None
 
 
-def process() -> int:
-    """This process's number, without asking the kernel (1 us): noted anew in every forked child."""
-    return _pid
-
-
+@forks.in_child
 def _after_fork() -> None:
-    global _pid
-    _pid = os.getpid()
-
-
-os.register_at_fork(after_in_child=_after_fork)
-
-
-def add(client: Client, env: Mapping[str, str] | None) -> None:
-    """Look after ``client`` until ``remove``."""
+    """Nothing here concerns the child: its parent's clients are none of its own."""
     global _watch
+    _watch = None
+    _clients.clear()
+    interrupts.forget()
+
+
+def add(client: Ending, env: Mapping[str, str] | None) -> None:
+    """Look after ``client`` until ``remove``."""
+    global _watch, _installed, _previous_hook
     with _lock:
         _clients.append(client)
-        _install()
+        if not _installed:
+            _installed = True
+            atexit.register(_at_exit)
+            _previous_hook, sys.excepthook = sys.excepthook, _on_uncaught
         if _watch is None and environment(env).get("TORCHELASTIC_RUN_ID"):
             _watch = LauncherWatch(os.getppid())
 
 
-def remove(client: Client) -> None:
-    """Forget ``client``; the launcher is no longer watched when it was the last."""
+def remove(client: Ending) -> None:
     global _watch
     with _lock:
         if client in _clients:
             _clients.remove(client)
+        if not _clients:
+            interrupts.forget()
         watch = _watch
         if _clients or watch is None:
             return
@@ -84,15 +235,6 @@ def reason_of(error: BaseException) -> str:
     return f"{name}: {text}" if text else name
 
 
-def _install() -> None:
-    global _installed, _previous_hook
-    if not _installed:
-        _installed = True
-        atexit.register(_at_exit)
-        _previous_hook = sys.excepthook
-        sys.excepthook = _on_uncaught
-
-
 def _on_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     for client in tuple(_clients):
         client.goodbye(False, reason_of(error))
@@ -104,9 +246,67 @@ def _at_exit() -> None:
         client.close(True, "exited")
 
 
+class Interrupts:
+    """Notices a Ctrl-C that the main thread cannot notice, because it waits inside torch's C++.
+
+    DDP does so for its buckets. Python runs a signal's handler in the main thread only, between two of its
+    steps. The signal's number also goes to a pipe, where another thread finds it: if the main thread has not
+    moved since before, it has not noticed. Where the process has a handler of its own, or a use for that
+    pipe, all stays as it is.
+    """
+
+    def __init__(self) -> None:
+        self._read = self._write = -1
+        self._at: tuple[int, int] | None = None  # where the main thread was when somebody last looked
+        self._since = math.inf  # when the signal was found while it stood there
+
+    def watch(self) -> None:
+        if self._read >= 0 or threading.current_thread() is not threading.main_thread():
+            return
+        if signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+            return
+        read, write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        before = signal.set_wakeup_fd(write, warn_on_full_buffer=False)
+        self._read, self._write = read, write
+        if before != -1:
+            self.forget(before)
+
+    def forget(self, before: int = -1) -> None:
+        if self._read < 0 or threading.current_thread() is not threading.main_thread():
+            return
+        other = signal.set_wakeup_fd(before)
+        if other not in (-1, self._write):  # somebody has taken it over meanwhile
+            signal.set_wakeup_fd(other)
+        os.close(self._read)
+        os.close(self._write)
+        self._read = self._write = -1
+
+    def ignored(self, now: float) -> bool:
+        """Whether the main thread has not moved since Ctrl-C; asked a few times a second."""
+        if self._read < 0:
+            return False
+        main = threading.main_thread()
+        frame = sys._current_frames().get(main.ident or 0)
+        at = None
+        if frame is not None and main is not threading.current_thread():
+            at = id(frame), frame.f_lasti
+        stands, self._at = at is not None and at == self._at, at
+        try:
+            pressed = signal.SIGINT in os.read(self._read, 64)
+        except OSError:
+            pressed = False
+        if not stands:
+            self._since = math.inf
+        elif pressed:
+            self._since = min(self._since, now)
+        return now - self._since >= NOTICE_S
+
+
+interrupts = Interrupts()
+
+
 class LauncherWatch:
-    """A thread that waits for the launcher's death; a process that ends cannot be waited for by number,
-    so its pidfd is polled (and the parent's number, where the kernel has none)."""
+    """A thread that waits for the launcher's death: by its pidfd, or by its number where there is none."""
 
     def __init__(self, parent: int) -> None:
         self._parent = parent
@@ -120,7 +320,6 @@ class LauncherWatch:
         self._thread.start()
 
     def stop(self) -> None:
-        """End the thread."""
         if os.getpid() != self._pid or self._wake_write < 0:
             return
         os.write(self._wake_write, b"x")  # closing would not do: a forked child may hold its copy open

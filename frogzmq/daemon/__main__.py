@@ -1,27 +1,15 @@
-"""``python -m frogzmq.daemon``: run a peer in the foreground."""
-
-from __future__ import annotations
+"""``python -m frogzmq.daemon``: run a peer in the foreground, ready soon."""
 
 import gc
 import os
 import sys
 
-LEAN = {
-    "OPENBLAS_NUM_THREADS": "1",  # numpy's linear algebra, which a peer never uses, starts no threads: 0.15 s
-    "PYDANTIC_DISABLE_PLUGINS": "__all__",  # the installed packages are not searched for plugins: 0.03 s
-}
-"""Has to be in the environment before anything is loaded; what is there already is kept."""
-
-
-def start() -> int:
-    """Load what a peer needs, in a way that has it ready soon, and run it."""
+if __name__ == "__main__":
     gc.disable()  # nothing that is loaded here is garbage: 0.05 s; ``main`` switches it on again
-    for name, value in LEAN.items():
+    # Before anything is loaded: numpy's linear algebra, which a peer never uses, starts no threads (0.15 s),
+    # and the installed packages are not searched for plugins of pydantic (0.03 s).
+    for name, value in ("OPENBLAS_NUM_THREADS", "1"), ("PYDANTIC_DISABLE_PLUGINS", "__all__"):
         os.environ.setdefault(name, value)  # noqa: TID251
     from frogzmq.daemon.main import main
 
-    return main()
-
-
-if __name__ == "__main__":
-    sys.exit(start())
+    sys.exit(main())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import os
 import platform
@@ -12,45 +11,51 @@ import select
 import socket
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from frogzmq import __version__
 from frogzmq.addresses import as_endpoint, candidate_addresses, is_dialable, netns_id, tcp_endpoint
-from frogzmq.config import PeerConfig
-from frogzmq.daemon import seal
-from frogzmq.daemon.blackhole import BlackHoles
-from frogzmq.daemon.circle import Circle
+from frogzmq.config import SOCKET_NAME, PeerConfig, state_dir
+from frogzmq.core.peer import PeerCore
+from frogzmq.core.settings import CoreSettings, Counters
+from frogzmq.daemon.bandwidth.mtu import BlackHoles
+from frogzmq.daemon.bandwidth.path_check import PathCheck
+from frogzmq.daemon.discovery.known_hosts import KnownHostsSync
+from frogzmq.daemon.discovery.lan import AddressWatcher, LanDiscovery
 from frogzmq.daemon.driver import Driver
-from frogzmq.daemon.examine import Examiner
-from frogzmq.daemon.fabric import Fabric
-from frogzmq.daemon.link import Caller
-from frogzmq.daemon.listening import FabricSettings
-from frogzmq.daemon.loop import Chore, Loop
-from frogzmq.daemon.neighbours import Neighbours
-from frogzmq.daemon.peek import receipts_snapshot, snapshot
-from frogzmq.daemon.ranks import Hooks, RankService
-from frogzmq.daemon.sounding import Sounder
-from frogzmq.daemon.whereabouts import Whereabouts
-from frogzmq.daemon.workers import Workers
-from frogzmq.folders import SOCKET_NAME, state_dir
-from frogzmq.keys import Book, KeyPair, Known, load_or_create, peer_id_of, read_key
-from frogzmq.machine import Stats
-from frogzmq.proto.peer import PeerCore
-from frogzmq.proto.settings import CoreSettings
-from frogzmq.store.arena import Arena
+from frogzmq.daemon.loop import Loop, PeriodicTask
+from frogzmq.daemon.messages import MessageServer
+from frogzmq.daemon.rank_server import RankConnection, RankServer
+from frogzmq.daemon.transport import aes_port
+from frogzmq.daemon.transport.link import Caller
+from frogzmq.daemon.transport.sockets import TransportSettings
+from frogzmq.daemon.transport.transport import PeerNetwork, Transport
+from frogzmq.daemon.watch.event_file import EventFile
+from frogzmq.daemon.watch.event_log import EventLog
+from frogzmq.daemon.watch.load import LineTraffic
+from frogzmq.daemon.watch.publisher import Publisher
+from frogzmq.daemon.watch.reporter import Reporter
+from frogzmq.daemon.watch.status import receipts_snapshot, snapshot
+from frogzmq.daemon.workers import WorkerThreads
+from frogzmq.keys.keys import KeyPair, load_or_create, peer_id_of, read_key
+from frogzmq.keys.known_hosts import MAX_ADDRESSES, KnownHost, KnownHosts
+from frogzmq.memory.arena import SHARED_MEMORY, Arena, arena_directory
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import Identity
+from frogzmq.wire import local
+from frogzmq.wire.limits import clip
+from frogzmq.wire.messages import Bye, Identity
 
 log = logging.getLogger("frogzmq.peer")
 
-MAX_ADDRESSES = 16
 _LINGER_MS = 300
 
 
 class Peer:
     """All parts of a running peer. The constructor undoes what it did where it fails."""
 
-    def __init__(self, config: PeerConfig, runtime: Path, *, ephemeral: bool = False) -> None:
+    def __init__(self, config: PeerConfig, runtime: Path, ephemeral: bool) -> None:
         self._undo: list[Callable[[], object]] = []
         try:
             self._build(config, runtime, ephemeral)
@@ -59,79 +64,76 @@ class Peer:
             raise
 
     def _build(self, config: PeerConfig, runtime: Path, ephemeral: bool) -> None:
-        clock = time.monotonic
-        started_at = clock()
-        home = state_dir(runtime)
+        clock, home = time.monotonic, state_dir(runtime)
+        self._started_at = clock()
         keys = load_or_create(home)
         epoll = select.epoll()
         self._undo.append(epoll.close)
-        stats = Stats()
         # Begins with the time of the start, so that of two instances the older one can be told.
         instance = f"{time.time_ns():020d}-{secrets.token_hex(4)}"
         caller = Caller(peer_id_of(keys.public), instance, keys.public.encode(), keys.secret.encode())
-        fabric = Fabric(caller, _fabric_settings(config), stats, epoll, runtime)
-        self._undo.append(lambda: fabric.close(_LINGER_MS))
-        self._undo.append(fabric.relay.stop)
-        me = _identity(config, keys, caller, fabric)
-        core = PeerCore(me, CoreSettings(), random.Random(instance), sociable=True)
-        fabric.stats = fabric.outlet.stats = core.stats
+        workers = WorkerThreads.on(os.cpu_count() or 1, config.workers)
+        self._undo.append(workers.close)
+        stats = Counters()
+        transport = Transport(caller, _transport_settings(config), stats, epoll, runtime, workers)
+        self._undo += [partial(transport.close, _LINGER_MS), transport.relay.stop]
+        me = _identity(config, keys, caller, transport)
+        core = PeerCore(me, CoreSettings(), random.Random(instance), stats, sociable=True)
         arena = _arena(config, runtime)
         self._undo.append(arena.close)
-        workers = Workers.on(os.cpu_count() or 1, config.workers)
-        self._undo.append(workers.close)
-        service = RankService(runtime / SOCKET_NAME, me, arena, core.stats, epoll, ephemeral=ephemeral)
-        self._undo.append(service.close)
-        self.driver = Driver(core, fabric, service, workers, clock)
-        self._undo.append(self.driver.boards.close_all)
-        self.driver.line.steers = config.congestion == "auto"
+
+        self.driver = driver = Driver(core, workers, clock, arena)
+        self.network = driver.network = network = PeerNetwork(driver, transport, workers)
+        network.uplink.steers = config.congestion == "auto"
         # Others could change what travels in the clear: not to be opened before it has been checked.
-        self.driver.packer.allowed = config.packing and config.secrecy != "control"
+        network.compressor.allowed = config.packing and config.secrecy != "control"
+        self.ranks = driver.ranks = ranks = RankServer(driver, runtime / SOCKET_NAME, arena, epoll, ephemeral)
+        self._undo.append(ranks.close)
+        MessageServer(driver, ranks)
+        ranks.requests |= {local.Peek: self._peek, local.Stop: self._stop}
+
         listed, seeds = _listed(config)
-        self.circle = Circle(Book(home), fabric.gate, self.driver, listed)
-        place = Whereabouts(self.driver, lambda: _identity(config, keys, caller, fabric))
-        chores = self._chores(config, place)
-        self.loop = Loop(self.driver, epoll, clock, chores, ephemeral=ephemeral)
+        hosts = KnownHostsSync(KnownHosts(home), transport, driver, listed)
+        network.on_up, ranks.on_places, transport.listener.on_join = hosts.met, hosts.seek, hosts.redeem
+        addresses = AddressWatcher(driver, transport, lambda: _identity(config, keys, caller, transport))
+        tasks: list[PeriodicTask] = [
+            hosts, addresses, PathCheck(driver, transport, ranks), BlackHoles(network), transport.relay,
+        ]  # fmt: skip
+        if transport.aes_port.port:
+            tasks.append(transport.aes_port)
+        if config.discover and config.secrecy != "off":
+            lan = LanDiscovery(hosts, workers)
+            self._undo.append(lan.close)
+            tasks.append(lan)
+        self.loop = Loop(network, ranks, epoll, [*tasks, *self._watchers(runtime, home)])
         self._undo.append(self.loop.close)
-        service.hooks = Hooks(
-            feed=self.driver.feed,
-            expect=self.driver.expect,
-            called=self.driver.called,
-            gather=self.driver.boards.gather,
-            retire=self.driver.boards.retire,
-            put_input=lambda *given, leased: self.driver.plane.put_input(*given, leased=leased),
-            explain=lambda gid, seq: core.explain(gid, seq, clock()),
-            snapshot=lambda: snapshot(self.driver, started_at),
-            receipts=lambda gid: receipts_snapshot(core, gid),
-            stop=self.loop.stop,
-        )
-        fabric.sink, fabric.on_chunk = self.driver.feed, self.driver.on_chunk
-        fabric.bulk.deliver = self.driver.on_chunk
-        fabric.on_mismatch, fabric.on_join = self.driver.on_mismatch, self.circle.redeem
         for endpoint in seeds:
-            self.driver.seed(endpoint)
-        self.circle.run(clock())
+            driver.carry_out(core.seed(endpoint, clock()))
+        hosts.run(clock())
         log.info(
             "peer %s (%s) ready: %s, local %s", me.name, me.peer, ", ".join(me.endpoints), me.local_endpoint
         )
 
-    def _chores(self, config: PeerConfig, place: Whereabouts) -> list[Chore]:
-        """What the loop does now and then."""
-        driver, fabric = self.driver, self.driver.fabric
-        sounder = Sounder(driver)
-        driver.answers.on_joined = sounder.begin
-        chores: list[Chore] = [self.circle, place, sounder, Examiner(driver), BlackHoles(driver)]
-        if fabric.bulk_port:
-            chores.append(fabric.bulk)
-            # Later: it may be found out while chunks are being sent.
-            fabric.bulk_lanes.on_lost = lambda peer: driver.workers.hand_in((self._lost, peer), None)
-        if config.discover and config.secrecy != "off":
-            neighbours = Neighbours(self.circle)
-            self._undo.append(neighbours.close)
-            chores.append(neighbours)
-        return chores
+    def _watchers(self, runtime: Path, home: Path) -> list[PeriodicTask]:
+        self._traffic, self._events = LineTraffic(), EventFile(home, self.driver.core.me.name)
+        self._events.write("began", f"its peer, process {os.getpid()} of release {__version__}")
+        event_log = EventLog(self.driver, self._events)
+        self.ranks.on_lost = event_log.process_lost
+        reporter = Reporter(self.network, self.ranks, event_log, self._snapshot)
+        publisher = Publisher(self.network, runtime, self._snapshot, reporter)
+        self._undo.append(publisher.close)
+        return [event_log, publisher]
 
-    def _lost(self, peer: str, _: None) -> None:
-        self.driver.tell(lambda _: self.driver.core.lost(PeerId(peer)))
+    def _peek(self, conn: RankConnection, message: local.Peek) -> None:
+        core = self.driver.core
+        shown = receipts_snapshot(core, message.gid) if message.receipts else self._snapshot()
+        conn.send_json(local.Peeked(snapshot=shown))
+
+    def _snapshot(self) -> dict[str, Any]:
+        return snapshot(self.network, self.ranks, self._traffic, self._started_at)
+
+    def _stop(self, conn: RankConnection, message: local.Stop) -> None:
+        self.loop.stop(f"process {conn.pid} asked for it")
 
     def run(self) -> None:
         """Serve until stopped, then say goodbye. Raises what was our own bug."""
@@ -141,11 +143,21 @@ class Peer:
             self.loop.stop(f"internal error: {error!r}", failed=True)
             raise
         finally:
-            self.driver.farewell(self.loop.why)
+            self._say_goodbye(clip(self.loop.why))
             self.loop.flush()
 
+    def _say_goodbye(self, reason: str) -> None:
+        core, transport = self.driver.core, self.network.transport
+        self._events.write("ended", f"its peer: {reason}")
+        for whom, size in core.transfer.owed().items():
+            log.warning("%d bytes were not delivered to %s", size, self.network.name_of(whom))
+        for member in list(self.ranks.members.values()):
+            text = f"the peer of machine {core.me.name} stops: {reason}"
+            self.ranks.fail(member, 0, "PeerUnreachable", text)
+        for peer in list(transport.attached):
+            transport.send(peer, Bye(reason=reason))
+
     def close(self) -> None:
-        """Release everything, last thing first."""
         while self._undo:
             undo = self._undo.pop()
             try:
@@ -154,41 +166,41 @@ class Peer:
                 log.exception("while stopping")
 
 
-def _listed(config: PeerConfig) -> tuple[list[Known], list[str]]:
+def _listed(config: PeerConfig) -> tuple[list[KnownHost], list[str]]:
     """Machines that the configuration names with their keys, and addresses that it names without."""
-    rows: dict[str, Known] = {}
+    rows: dict[str, KnownHost] = {}
     seeds = []
     for entry in config.peers:
         endpoint, slash, key = entry.removeprefix("tcp://").partition("/")
         if slash:
-            row = rows.setdefault(key, Known(key=read_key(key), how="configuration"))
+            row = rows.setdefault(key, KnownHost(key=read_key(key), how="configuration"))
             row.addresses.append(f"tcp://{endpoint}")
         else:
             seeds.append(entry)
     return list(rows.values()), seeds
 
 
-def _fabric_settings(config: PeerConfig) -> FabricSettings:
-    return FabricSettings(
+def _transport_settings(config: PeerConfig) -> TransportSettings:
+    return TransportSettings(
         config.bind, config.port, config.pub_port, config.secrecy != "off", config.lanes, config.relay,
-        config.secrecy != "off" and seal.is_fast(), config.secrecy == "control", config.bulk_port,
+        config.secrecy != "off" and aes_port.is_fast(), config.secrecy == "control", config.bulk_port,
         config.segment,
     )  # fmt: skip
 
 
-def _identity(config: PeerConfig, keys: KeyPair, caller: Caller, fabric: Fabric) -> Identity:
+def _identity(config: PeerConfig, keys: KeyPair, caller: Caller, transport: Transport) -> Identity:
     hosts = (config.advertise or _reachable(config.bind))[:MAX_ADDRESSES]
-    endpoints = [as_endpoint(host, fabric.outer.port) for host in hosts]
+    endpoints = [as_endpoint(host, transport.listener.port) for host in hosts]
     pubs = []
-    if fabric.pub_port:
-        pubs = [f"{endpoint.rpartition(':')[0]}:{fabric.pub_port}" for endpoint in endpoints]
-        pubs.append(tcp_endpoint("127.0.0.1", fabric.local_pub_port))
+    if transport.listener.pub_port:
+        pubs = [f"{endpoint.rpartition(':')[0]}:{transport.listener.pub_port}" for endpoint in endpoints]
+        pubs.append(tcp_endpoint("127.0.0.1", transport.listener.local_pub_port))
     return Identity(
-        peer=caller.peer,
+        peer=PeerId(caller.peer),
         instance=caller.instance,
         name=config.name or socket.gethostname(),
         endpoints=endpoints,
-        local_endpoint=tcp_endpoint("127.0.0.1", fabric.inner.port),
+        local_endpoint=tcp_endpoint("127.0.0.1", transport.listener.local_port),
         pub_endpoints=pubs,
         key=keys.public if config.secrecy != "off" else "",
         netns=netns_id(),
@@ -196,9 +208,9 @@ def _identity(config: PeerConfig, keys: KeyPair, caller: Caller, fabric: Fabric)
         version=__version__,
         uplink=config.uplink,
         downlink=config.downlink,
-        bulk_port=fabric.bulk_port,
-        sealed=fabric.settings.sealed,
-        clear=fabric.settings.clear,
+        bulk_port=transport.aes_port.port,
+        sealed=transport.settings.sealed,
+        clear=transport.settings.clear,
     )
 
 
@@ -211,8 +223,7 @@ def _reachable(bind: str) -> list[str]:
 
 def _arena(config: PeerConfig, runtime: Path) -> Arena:
     """On /dev/shm under a name that belongs to the runtime directory; disk is the fallback."""
-    name = f"frogzmq-{os.getuid()}-{hashlib.sha256(os.fsencode(runtime.resolve())).hexdigest()[:12]}"
-    base = Path(config.arena_dir) if config.arena_dir else Path("/dev/shm")
-    fallback = runtime / "arena"
-    directory = base / name if base.is_dir() else fallback
+    base, fallback = Path(config.arena_dir or SHARED_MEMORY), runtime / "arena"
+    chosen = config.arena_dir or base.is_dir()  # a folder of choice is made
+    directory = arena_directory(runtime, base) if chosen else fallback
     return Arena(directory, max_bytes=config.arena_bytes, fallback=fallback, warn=log.warning)

@@ -1,144 +1,133 @@
-"""Carries the core's effects out: into sockets, the data plane, worker threads and local ranks.
+"""Carries out what the core decides: the same driver runs in a peer and in the simulator.
 
-One thread. Effects may cause events at once (a small fold is done on the spot); those wait their turn in
-a queue, so the core is never entered twice.
+It is one thread. What it talks to is handed in: a clock, workers for what takes long, the network and this
+machine's ranks. These two enter what they carry out by themselves in ``Driver.effects``, and tell ``feed``
+and ``on_chunk`` what happens.
 
-What goes wrong with the bytes of one op (no room, a chunk of another machine that does not fit) fails the
-op's group; any other exception is a bug of ours and leaves the loop.
+Effects may cause events at once (a small reduction is done on the spot); those wait their turn in a queue,
+so the core is never entered twice. What goes wrong with the bytes of one op or message (no room, a chunk that
+does not fit) fails its group. Any other exception is a bug of ours: it ends what it had to do with, and the
+rest goes on.
 """
 
 from __future__ import annotations
 
 import gc
 import logging
-import math
+import traceback
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol
 
-from frogzmq.content.chunks import matches
-from frogzmq.daemon.answers import Answers
-from frogzmq.daemon.boards import Boards
-from frogzmq.daemon.fabric import Fabric
-from frogzmq.daemon.jobs import JobDesk
-from frogzmq.daemon.linkdesk import LinkDesk
-from frogzmq.daemon.mail import MailDesk
-from frogzmq.daemon.packer import Packer, is_thin
-from frogzmq.daemon.rankconn import Seat
-from frogzmq.daemon.ranks import RankService
-from frogzmq.daemon.workers import WORTH_BYTES, Workers
-from frogzmq.descriptor import Descriptor
-from frogzmq.effects import (
-    CloseGroup,
-    CloseOp,
-    Effect,
-    Fold,
-    FoldSolo,
-    MakePart,
-    OpenOp,
-    SendChunk,
-    Witness,
-)
+from frogzmq.core import effects, events
+from frogzmq.core.collectives.group import Group
+from frogzmq.core.peer import PeerCore
+from frogzmq.daemon.workers import Outcome
+from frogzmq.digests import matches
 from frogzmq.errors import FrogError, StoreFull, WireError
-from frogzmq.events import (
-    ChunkReceived,
-    ChunkRejected,
-    Event,
-    Folded,
-    LineSample,
-    PartMade,
-    RankJoined,
-    RankPosted,
-    Received,
-    Witnessed,
-)
-from frogzmq.proto.group import Group
-from frogzmq.proto.peer import PeerCore
-from frogzmq.proto.view import BRIEF_BYTES
+from frogzmq.memory.arena import Arena
 from frogzmq.types import Digest, GroupId, PeerId, Role
-from frogzmq.wire.frames import encode_chunk
-from frogzmq.wire.limits import clip
-from frogzmq.wire.messages import PROTOCOL, Bye, ChunkHeader, Control
+from frogzmq.wire.messages import ChunkHeader, Control
 
-if TYPE_CHECKING:
-    from frogzmq.dataplane.brief import BriefOps
-    from frogzmq.dataplane.plane import DataPlane
+if TYPE_CHECKING:  # both need numpy
+    from frogzmq.memory.message_buffers import MessageBuffers
+    from frogzmq.memory.op_buffers import DataPlane
 
 log = logging.getLogger("frogzmq.peer")
 
-UNMEASURED_BYTES = 1024
-"""Chunks of so little say nothing about the line, and reading it costs as much as sending some."""
-RECEIPT_LATER = 1 << 62
-"""Receipts that nobody waits for are hashed when the workers have nothing else to do."""
+RECEIPT_LATER = 1 << 62  # receipts that nobody waits for: hashed when the workers have nothing else to do
+# What says that the bytes of an op or message are not here, or that there is no room for them.
+_LACKS: dict[type, tuple[type[Exception], ...]] = {
+    effects.OpenOp: (StoreFull,), events.OpenMessage: (StoreFull,), events.DeliverMessage: (StoreFull,),
+    effects.ReducePart: (LookupError, WireError), effects.ReducePiece: (LookupError, WireError),
+}  # fmt: skip
+# What small ops are made of: only their group's deadline may be another one afterwards.
+_STEPS = (events.RankPosted, events.ChunkReceived, events.PartReduced, events.PieceReduced)
 
-Key: TypeAlias = tuple[GroupId, int]
+
+class Workers(Protocol):
+    """Do what takes long, while the driver goes on. It takes the outcomes when ``work_done`` is called."""
+
+    worth: int  # work on more than so many bytes is better done by them than on the spot
+
+    def submit(self, priority: int, tag: tuple[Any, Any], task: Callable[[], Any]) -> None: ...
+    def finished(self) -> Iterable[Outcome]: ...
+
+
+class DriverNetwork(Protocol):
+    def send_chunk(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
+        """Send bytes, which stay as they are until then. ``dtype``: None for messages between ranks."""
+
+    def drop_chunks(self, gid: GroupId, seq: int | None) -> Iterable[tuple[PeerId, int]]:
+        """Drop what waits to leave of an op, or of a group: for whom, and what it took of their windows."""
+
+    def rejected(self, peer: PeerId, error: Exception) -> None: ...
+
+
+class DriverRanks(Protocol):
+    def deliver(self, effect: effects.Deliver) -> None: ...  # its result is in ``Driver.plane``
+    def freed(self, gid: GroupId, seq: int, ranks: Iterable[int]) -> None: ...  # what they gave to an op
+    def forget(self, gid: GroupId) -> None: ...
+    def disconnect(self, fault: effects.Fault) -> None: ...
 
 
 class Driver:
-    """``clock`` gives the seconds that the core sees."""
+    """``clock`` gives the seconds that the core sees; ``arena``: None where ranks read from the heap."""
+
+    network: DriverNetwork
+    ranks: DriverRanks
 
     def __init__(
-        self,
-        core: PeerCore,
-        fabric: Fabric,
-        service: RankService,
-        workers: Workers,
-        clock: Callable[[], float],
+        self, core: PeerCore, workers: Workers, clock: Callable[[], float], arena: Arena | None
     ) -> None:
-        self.core, self.fabric = core, fabric
-        self.service, self.workers, self.clock = service, workers, clock
-        self.line, self.packer = fabric.outlet.line, Packer()
-        fabric.outlet.line_rate = lambda: core.me.uplink or core.line_rate
-        self.ops: dict[Key, OpenOp] = {}
-        self.desks: dict[type[Control], Callable[[Received], None]] = {}
-        """Who takes messages that are none of the core's affair."""
-        self._pending: deque[Event] = deque()
+        self.core, self.workers, self.clock, self.arena = core, workers, clock, arena
+        self.ops: dict[tuple[GroupId, int], effects.OpenOp] = {}
+        self.handlers: dict[type[Control], Callable[[events.Received], None]] = {}  # not the core's affair
+        self.effects: dict[type, Callable[[Any], None]] = {  # who carries out each kind
+            effects.OpenOp: self._open_op,
+            effects.ReducePart: self._reduce_part,
+            effects.ReducePiece: self._reduce_piece,
+            effects.SendChunk: self._send_chunk,
+            effects.HashResult: self._hash_result,
+            effects.Deliver: self._deliver,
+            effects.CloseOp: self._close_op,
+            effects.CloseGroup: self._close_group,
+            events.HashMessage: self._hash_message,
+            events.OpenMessage: lambda told: self.messages.open(told.key, told.size, told.chunk_bytes),
+            effects.Fault: self._fault,
+        }
+        self.stirred = True  # the core's deadline may have changed since the loop last set this to False
+        self.touched: dict[GroupId, Group] = {}  # where it is not: their deadlines may have come nearer
+        self._pending: deque[events.Event] = deque()
         self._handling = False
-        self.links = LinkDesk(core, fabric, workers)
-        self.stirred = True
-        """Whether the core's deadline may be another one than when the loop last set this to False."""
+        self._faults: dict[str, int] = {}  # how often a bug was met at each line of ours
         self._trace = log.isEnabledFor(logging.DEBUG)
-        self._do: dict[type, Callable[[Any], None]] = {
-            OpenOp: self._open, MakePart: self._make_part, Fold: self._fold, FoldSolo: self._fold_solo,
-            SendChunk: self._send_chunk, Witness: self._witness, CloseOp: self._close,
-            CloseGroup: self._close_group,
-        }  # fmt: skip
-        self.mail = MailDesk(core, service, workers, self.feed, self._carry_out, clock)
-        self.boards = Boards(core, service, self._shown)
-        self.answers = Answers(service, self.boards, self.ops, lambda: self.plane)
-        self.touched: dict[GroupId, Group] = {}
-        """Groups whose deadline may have come nearer, where it is not ``stirred``."""
-        self._do |= self.mail.effects | self.links.effects | self.answers.effects
-        self.jobs = jobs = JobDesk(service, fabric, self.feed)
-        self._do |= jobs.effects
-        service.serve({**self.mail.requests, **jobs.requests, **self.boards.requests})
 
+    # ------------------------------------------------------------------- buffers
+    # Made for the first rank: a peer that only knows others does without numpy (13 MB, 0.05 s).
     @cached_property
     def plane(self) -> DataPlane:
-        """Made for the first rank: a peer that only knows others does without numpy (13 MB, 0.05 s)."""
-        from frogzmq.dataplane.plane import DataPlane
+        from frogzmq.memory.op_buffers import DataPlane
 
-        return DataPlane(self.service.arena)
+        return DataPlane(self.arena)
 
     @cached_property
-    def brief(self) -> BriefOps:
-        """Made for the first rank, for the same reason."""
-        from frogzmq.dataplane.brief import BriefOps
+    def messages(self) -> MessageBuffers:
+        from frogzmq.memory.message_buffers import MessageBuffers
 
-        push, answer = self.fabric.push, self.answers.brief
-        return BriefOps(self.core, self.ops, push, answer, self._do_all, self.touched)
+        return MessageBuffers(self.arena)
 
     def expect(self) -> None:
         """A rank has come: load what its ops need now, while it meets the others."""
         if "plane" not in vars(self):
             gc.disable()  # as at the start, see ``__main__``
-            _ = self.plane, self.brief, self.mail.buffers
+            _ = self.plane, self.messages
             gc.freeze()
             gc.enable()
 
     # -------------------------------------------------------------------- events
-    def feed(self, event: Event) -> None:
+    def feed(self, event: events.Event) -> None:
         """Give the core an event, now or after the one that is being handled."""
         self._pending.append(event)
         if self._handling:
@@ -146,303 +135,244 @@ class Driver:
         self._handling = True
         try:
             while self._pending:
-                self._handle(self._pending.popleft())
+                event = self._pending.popleft()
+                try:
+                    self._handle(event)
+                except Exception as error:
+                    self.fault(event, error)
         finally:
             self._handling = False
             self._pending.clear()
 
-    def called(self, seat: Seat, seq: int, descriptor: Descriptor) -> bool:
-        """A rank called an op with all that it gives; False: not one to be cut short, feed the event."""
+    def _handle(self, event: events.Event) -> None:
+        if isinstance(event, _STEPS):
+            gid = event.header.gid if isinstance(event, events.ChunkReceived) else event.gid
+            if gid in self.core.groups:
+                self.touched[gid] = self.core.groups[gid]
+        else:
+            self.stirred = True
+            if isinstance(event, events.Received) and type(event.message) in self.handlers:
+                self.handlers[type(event.message)](event)
+                return
+        wanted = self.core.handle(event, self.clock())
         if self._trace:
-            return False  # the log is to have every event
-        group = self.core.groups.get(seat.gid)
-        if group is not None and len(group.hosts) > 1:
-            gid, rank, now = seat.gid, seat.rank, self.clock()
-            return self.brief.called(self.plane, gid, rank, seq, descriptor, now)
-        plan = self.core.called(seat.gid, seat.rank, seq, descriptor, self.clock())
-        if plan is False:
-            return False
-        if plan is not True:
-            self._fold_solo(FoldSolo(seat.gid, seq, plan))
-        return True
+            log.debug("%r -> %r", event, wanted)
+        self._do_all(wanted)
 
-    def _shown(self, gid: GroupId, rank: int, seq: int, data: bytes) -> None:
-        """A rank gave ``data`` to an op that it has done without this peer, and that others have posted."""
-        descriptor = self.core.groups[gid].ops[seq].descriptor
-        assert descriptor is not None
-        if data:
-            self.plane.put_input(gid, seq, rank, data, leased=False)
-        self.feed(RankPosted(gid, rank, seq, descriptor, len(data)))
-
-    def _handle(self, event: Event) -> None:
+    def carry_out(self, wanted: list[effects.Effect]) -> None:
+        """Do what the core answered to a call that was no event."""
         self.stirred = True
-        if type(event) is Received and type(event.message) in self.desks:
-            self.desks[type(event.message)](event)
+        self._do_all(wanted)
+
+    def _do_all(self, wanted: list[effects.Effect]) -> None:
+        do, left = self.effects, iter(wanted)
+        while True:
+            try:
+                for effect in left:
+                    do[type(effect)](effect)
+                return
+            except Exception as error:
+                if isinstance(effect, effects.Fault):
+                    log.exception("while an internal error was dealt with")
+                else:
+                    self._failed(effect, error)
+
+    # -------------------------------------------------------------------- errors
+    def _failed(self, about: Any, error: Exception) -> None:
+        if not isinstance(error, _LACKS.get(type(about), ())):
+            self.fault(about, error)
             return
-        if type(event) is RankJoined:
-            for member in event.join.members:  # a local rank vouches for the machines of its job
-                self.fabric.gate.allow(member.who.key)
-        try:
-            effects = self.core.handle(event, self.clock())
-        except FrogError as error:
-            if type(event) is not Received:
-                raise
-            self.fabric.rejected(event.peer, error)
-            return
-        if self._trace:
-            log.debug("%r -> %r", event, effects)
-        self._do_all(effects)
+        message = isinstance(about, (events.OpenMessage, events.DeliverMessage))
+        group = self.core.groups.get(about.key.gid if message else about.gid)
+        if group is not None:
+            code = type(error).__name__ if isinstance(error, FrogError) else "IntegrityError"
+            seq = group.next_op if message else about.seq
+            what = f"message from rank {about.key.src}" if message else f"op {seq}"
+            wanted: list[effects.Effect] = []
+            text = f"machine {self.core.me.name}, {what}: {error}"
+            group.fail(seq, code, text, self.clock(), wanted)
+            self.carry_out(wanted)
 
-    def _carry_out(self, effects: list[Effect]) -> None:
-        self.stirred = True
-        self._do_all(effects)
+    def fault(self, about: object, error: Exception) -> None:
+        """A bug of ours was met while something was done about ``about``: end what it belongs to."""
+        self.carry_out(self.core.fault(about, error, self.clock()))
 
-    def _do_all(self, effects: list[Effect]) -> None:
-        do = self._do
-        for effect in effects:
-            do[type(effect)](effect)
+    def _fault(self, effect: effects.Fault) -> None:
+        place = traceback.extract_tb(effect.error.__traceback__)[-1:]
+        count = self._faults[str(place)] = self._faults.get(str(place), 0) + 1
+        if count.bit_count() == 1:  # the 1st, 2nd, 4th ... of its kind
+            text = "internal error (%d times at that line), met about %s"
+            log.error(text, count, effect.what, exc_info=effect.error)
+        self.ranks.disconnect(effect)
 
-    def on_mismatch(self, where: str, theirs: int) -> None:
-        """Somebody at ``where`` speaks protocol version ``theirs``."""
-        log.warning("the peer at %s speaks protocol version %d, this one %d", where, theirs, PROTOCOL)
-        self._carry_out(self.core.mismatch(where, theirs, self.clock()))
+    # ---------------------------------------------------------------------- work
+    def _work(
+        self, size: int, priority: int, task: Callable[[], Any], done: Callable[[Any, Any], None], about: Any
+    ) -> None:
+        """Call ``done`` with ``about`` and what ``task`` returns: now, or when a worker has done it."""
+        if size > self.workers.worth:
+            self.workers.submit(priority, (done, about), task)
+        else:
+            done(about, task())
 
-    def measure(self, now: float) -> None:
-        """Take a reading of the line, if it is time."""
-        if now >= min(self.fabric.outlet.due, self.line.due):  # what waits in a reading has found no room
-            self.fabric.outlet.let_go(now)
-        if now >= self.line.due:
-            rate = self.line.read(now)
-            self.fabric.outlet.steer(now)
-            self.fabric.widen(self.line.rough)
-            for peer in self.fabric.behind(self.line.moving | self.fabric.outlet.waits()):
-                self.core.transfer.moving(PeerId(peer), now)
-            if rate is not None:
-                self.measured(rate)
-
-    def measured(self, rate: float) -> None:
-        """This machine's line took ``rate`` bits per second; infinity: it has never been the limit."""
-        own = self.fabric.outlet.pace.was_limit(rate / 8)
-        self.feed(LineSample(rate, self.line.full, own))
-        self.service.line_rate = self.core.line_rate
-
-    def seed(self, endpoint: str) -> None:
-        """Dial a configured address from now on."""
-        self._carry_out(self.core.seed(endpoint, self.clock()))
-
-    def tell(self, change: Callable[[float], list[Effect]]) -> None:
-        """Change what the core knows of other machines; ``change`` is given the time."""
-        self._carry_out(change(self.clock()))
+    def work_done(self) -> None:
+        for (done, about), value, error in self.workers.finished():
+            try:
+                if error is not None:
+                    raise error
+                done(about, value)
+            except Exception as problem:
+                self._failed(about, problem)
 
     # -------------------------------------------------------------------- chunks
     def on_chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
-        """A chunk came in: check it, here or in a thread, before the core hears of it."""
-        small = header.size <= BRIEF_BYTES and bool(self.ops)
-        if small and self.brief.arrived(peer, header, payload, self.clock()):
-            return
-        if not self.core.accepts(peer, header):
-            self.feed(ChunkReceived(peer, header))
-        elif header.role == Role.MAIL:
-            self.mail.arrived(peer, header, payload)
-        elif header.size < self.workers.worth:
-            self._checked(peer, header, payload, matches(payload, header.digest))
-        else:
-            tag = (self._checked_later, (peer, header, payload))
-            self.workers.submit(header.seq, tag, lambda: matches(payload, header.digest))
-
-    def _checked_later(self, chunk: tuple[PeerId, ChunkHeader, memoryview], good: bool) -> None:
-        peer, header, payload = chunk
-        if good and not self.core.accepts(peer, header):  # a copy was faster, or the op is over
-            self.feed(ChunkReceived(peer, header))
-        else:
-            self._checked(peer, header, payload, good)
-
-    def _checked(self, peer: PeerId, header: ChunkHeader, payload: memoryview, good: bool) -> None:
-        if not good:
-            log.warning("a chunk of op %d from %s does not match its digest: dropped", header.seq, peer)
-            self.feed(ChunkRejected(peer, header))
-            return
-        opened = self.ops.get((header.gid, header.seq))
-        if opened is not None and opened.plan.descriptor.digest(header.seq)[:8] != header.descriptor:
-            self.feed(ChunkReceived(peer, header))  # of another op than ours: only to be heard of
-            return
         try:
-            kept = self.plane.put_chunk(
+            if not self.core.accepts(peer, header):
+                self.feed(events.ChunkReceived(peer, header))
+                return
+            if header.role != Role.MESSAGE and header.size <= self.workers.worth:
+                good = matches(payload, header.digest)
+                self._checked((peer, header, payload, False), good, accepted=not self._handling)
+                return
+            target = self.messages.target(header) if header.role == Role.MESSAGE else None
+
+            def check() -> bool:
+                good = matches(payload, header.digest)
+                if good and target is not None:  # while it is in the cache
+                    self.messages.write(target, payload)
+                return good
+
+            about = peer, header, payload, target is not None
+            self._work(header.size, header.seq, check, self._checked, about)
+        except Exception as error:
+            self.fault(header, error)
+
+    def _checked(
+        self, chunk: tuple[PeerId, ChunkHeader, memoryview, bool], good: bool, accepted: bool = False
+    ) -> None:
+        """``accepted``: the core has just agreed to the chunk; else a copy may have been faster."""
+        peer, header, payload, written = chunk
+        if written:
+            self.messages.settled(header)
+        if not good:
+            log.warning("a chunk from %s does not match its digest: dropped", peer)
+            self.feed(events.ChunkRejected(peer, header))
+        elif written or not (accepted or self.core.accepts(peer, header)):
+            self.feed(events.ChunkReceived(peer, header))
+        elif self._keep(peer, header, payload):
+            self.feed(events.ChunkReceived(peer, header, accepted))
+        else:  # never received, as far as ops go; but it has left the link
+            self.core.stats.drops += 1
+            wanted: list[effects.Effect] = []
+            self.core.transfer.took(peer, header, wanted)
+            self.carry_out(wanted)
+
+    def _keep(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> bool:
+        """Put a chunk where it belongs; False: there is no room, or no such place."""
+        if header.role == Role.MESSAGE:
+            self.messages.place(header, payload)
+            return True
+        op = self.ops.get((header.gid, header.seq))
+        if op is not None and op.tag != header.descriptor:
+            return True  # of another op than ours: only to be heard of
+        try:
+            return self.plane.put_chunk(
                 header.gid, header.seq, header.role, header.part, header.index, payload
             )
         except WireError as error:
-            self.fabric.rejected(peer, error)
-            kept = False
-        if kept:
-            self.feed(ChunkReceived(peer, header))
-        else:  # never received, as far as ops go; but it has left the link
-            self.core.stats.drops += 1
-            effects: list[Effect] = []
-            self.core.transfer.took(peer, header, effects)
-            self._carry_out(effects)
+            self.network.rejected(peer, error)
+            return False
 
-    def _send_chunk(self, effect: SendChunk) -> None:
+    def _send_chunk(self, effect: effects.SendChunk) -> None:
+        header = effect.header
+        op = self.ops.get((header.gid, header.seq))
         try:
-            if effect.header.role == Role.MAIL:
-                payload = self.mail.buffers.payload(effect.header, self.core.settings.chunk_bytes)
+            if header.role == Role.MESSAGE:
+                payload = self.messages.payload(header, self.core.settings.chunk_bytes)
             else:
-                payload = self.plane.payload(effect.header)
+                payload = self.plane.payload(header)
         except LookupError:  # the op failed a moment ago, in the same list of effects
             self.core.stats.drops += 1
-            return
-        if self.line.due == math.inf and effect.header.size > UNMEASURED_BYTES:
-            self.line.sending(self.clock())
-        opened = self.ops.get((effect.header.gid, effect.header.seq))
-        dtype = None if opened is None else opened.plan.descriptor.dtype
-        if self._thin:
-            self.fabric.send_chunk(effect.peer, effect.header, *self._pack(effect.header, payload, dtype))
-        else:  # while it waits, the line may turn out to be
-            late = partial(self._late, effect.header, payload, dtype)
-            self.fabric.send_chunk(effect.peer, effect.header, payload, late=late)
-
-    @property
-    def _thin(self) -> bool:
-        return is_thin(self.core.me.uplink or self.core.line_rate)
-
-    def _pack(self, header: ChunkHeader, payload: Any, dtype: str | None) -> tuple[Any, int]:
-        packed, width = self.packer.pack(header, payload, dtype)
-        if width:
-            self.core.stats.bytes_saved += header.size - len(packed)
-        return packed, width
-
-    def _late(self, header: ChunkHeader, payload: Any, dtype: str | None) -> tuple[bytes, Any]:
-        """Both frames of a chunk that has waited, by what is known of the line now."""
-        sent, width = self._pack(header, payload, dtype) if self._thin else (payload, 0)
-        return encode_chunk(header, width), sent
+        else:
+            dtype = None if op is None else op.local.plan.descriptor.dtype
+            self.network.send_chunk(effect.peer, header, payload, dtype)
 
     # ----------------------------------------------------------------------- ops
-    def _open(self, effect: OpenOp) -> None:
-        try:
-            self.plane.open(effect.gid, effect.seq, effect.plan, effect.host)
-        except StoreFull as error:
-            self._break(effect.gid, effect.seq, error)
-        else:
+    def _open_op(self, effect: effects.OpenOp) -> None:
+        if effect.gid in self.core.groups:  # else a bug of ours has ended it, earlier in the same list
+            self.plane.open(effect.gid, effect.seq, effect.local)
             self.ops[effect.gid, effect.seq] = effect
 
-    def _make_part(self, effect: MakePart) -> None:
-        opened = self.ops.get((effect.gid, effect.seq))
-        if opened is None:
-            return
-        plan = opened.plan
-        span = plan.cuts[effect.part][effect.span]
-        work = (span.stop - span.start) * len(plan.parts[effect.part].ranks)
-        plane = self.plane
-        self._work(
-            effect,
-            work,
-            lambda: plane.make_part(effect.gid, effect.seq, effect.part, effect.span),
-        )
+    def _reduce_part(self, effect: effects.ReducePart) -> None:
+        op = self.ops.get((effect.gid, effect.seq))
+        if op is not None:
+            span = op.local.plan.cuts[effect.part][effect.span]
+            size = (span.stop - span.start) * len(op.local.plan.parts[effect.part].ranks)
+            task = partial(self.plane.reduce_part, effect.gid, effect.seq, effect.part, effect.span)
+            self._work(size, effect.seq, task, self._reduced, effect)
 
-    def _fold(self, effect: Fold) -> None:
-        opened = self.ops.get((effect.gid, effect.seq))
-        if opened is None:
-            return
-        plan = opened.plan
-        start, stop = plan.bounds(effect.piece)
-        plane = self.plane
-        ranks = len(plan.hosts[opened.host].ranks)  # perhaps to be folded first
-        work = (stop - start) * (plan.fan_in + ranks - 1)
-        if not effect.leaves and plane.stands(effect.gid, effect.seq):
-            work = 0
-        self._work(effect, work, lambda: plane.fold(effect.gid, effect.seq, effect.piece, effect.leaves))
+    def _reduce_piece(self, effect: effects.ReducePiece) -> None:
+        op = self.ops.get((effect.gid, effect.seq))
+        if op is not None and effect.at_once:
+            del self.ops[effect.gid, effect.seq]  # where this fails, no rank is told of a result
+            self.plane.reduce(effect.gid, effect.seq, effect.piece, effect.leaves)
+            self.ops[effect.gid, effect.seq] = op
+        elif op is not None:
+            start, stop = op.local.plan.bounds(effect.piece)
+            ranks = len(op.local.plan.hosts[op.local.here].ranks)  # perhaps to be reduced first
+            size = (stop - start) * (op.local.plan.fan_in + ranks - 1)
+            if not effect.leaves and self.plane.stands(effect.gid, effect.seq):
+                size = 0
+            task = partial(self.plane.reduce, effect.gid, effect.seq, effect.piece, effect.leaves)
+            self._work(size, effect.seq, task, self._reduced, effect)
 
-    def _work(self, effect: MakePart | Fold, size: int, task: Callable[[], Digest | None]) -> None:
-        if size > self.workers.worth:
-            self.workers.submit(effect.seq, (self._worked, effect), task)
-            return
-        try:
-            digest = task()
-        except (LookupError, WireError) as error:
-            self._break(effect.gid, effect.seq, error)
-        else:
-            self._worked(effect, digest)
-
-    def _worked(self, effect: MakePart | Fold, digest: Digest | None) -> None:
+    def _reduced(self, effect: effects.ReducePart | effects.ReducePiece, digest: Digest | None) -> None:
         if (effect.gid, effect.seq) not in self.ops:
             return  # closed meanwhile: nothing was done
-        if isinstance(effect, MakePart):
+        if isinstance(effect, effects.ReducePart):
             assert digest is not None
-            self.feed(PartMade(effect.gid, effect.seq, effect.part, effect.span, digest))
+            self.feed(events.PartReduced(effect.gid, effect.seq, effect.part, effect.span, digest))
         else:
-            self.feed(Folded(effect.gid, effect.seq, effect.piece, digest))
+            self.feed(events.PieceReduced(effect.gid, effect.seq, effect.piece, digest))
 
-    def work_done(self) -> None:
-        """Take what the workers have finished."""
-        for (done, subject), value, error in self.workers.finished():
-            if error is None:
-                done(subject, value)
-            elif isinstance(error, (LookupError, WireError)) and isinstance(subject, (MakePart, Fold)):
-                self._break(subject.gid, subject.seq, error)
-            else:
-                raise error
+    def _deliver(self, effect: effects.Deliver) -> None:
+        # Else it could not be opened, or broke, earlier in the same list.
+        if effect.upto < 0 or (effect.gid, effect.seq) in self.ops:
+            self.ranks.deliver(effect)
 
-    def _break(self, gid: GroupId, seq: int, error: Exception) -> None:
-        """An op cannot be carried out with the bytes that are here: its group ends."""
-        group = self.core.groups.get(gid)
-        if group is None:
-            return
-        code = type(error).__name__ if isinstance(error, FrogError) else "IntegrityError"
-        effects: list[Effect] = []
-        group.fail(seq, code, f"machine {self.core.me.name}, op {seq}: {error}", self.clock(), effects)
-        self._carry_out(effects)
-
-    def _fold_solo(self, effect: FoldSolo) -> None:
-        gid, seq, plan = effect.gid, effect.seq, effect.plan
-        try:
-            results = self.plane.fold_solo(gid, seq, plan)
-        except (LookupError, WireError) as error:
-            self._break(gid, seq, error)
-        else:
-            self.answers.solo(gid, seq, plan, results)
-
-    def _witness(self, effect: Witness) -> None:
-        plane, size = self.plane, sum(stop - start for start, stop in effect.intervals)
-        if size <= WORTH_BYTES:
-            self._witnessed(effect, plane.witness(effect.gid, effect.seq, effect.intervals))
-            return
+    def _hash_result(self, effect: effects.HashResult) -> None:
+        size = sum(stop - start for start, stop in effect.intervals)
         priority = effect.seq if effect.urgent else effect.seq + RECEIPT_LATER
-        task = partial(plane.witness, effect.gid, effect.seq, effect.intervals)
-        self.workers.submit(priority, (self._witnessed, effect), task)
+        task = partial(self.plane.hash_result, effect.gid, effect.seq, effect.intervals)
+        self._work(size, priority, task, self._result_hashed, effect)
 
-    def _witnessed(self, effect: Witness, roots: list[Digest] | None) -> None:
-        if roots is not None:
-            self.feed(Witnessed(effect.gid, effect.seq, roots))
+    def _result_hashed(self, effect: effects.HashResult, roots: list[Digest] | None) -> None:
+        if roots is not None:  # else it was closed meanwhile
+            self.feed(events.ResultHashed(effect.gid, effect.seq, roots))
 
-    def _close(self, effect: CloseOp) -> None:
+    def _close_op(self, effect: effects.CloseOp) -> None:
         self.ops.pop((effect.gid, effect.seq), None)
         self._forget_chunks(effect.gid, effect.seq)
-        for rank in self.plane.close(effect.gid, effect.seq):
-            self.service.freed(effect.gid, effect.seq, rank)
+        self.ranks.freed(effect.gid, effect.seq, self.plane.close(effect.gid, effect.seq))
 
-    def _forget_chunks(self, gid: GroupId, seq: int | None = None) -> None:
-        """Drop what waits to leave of an op, or of a group; what that took of the window is free again."""
-        if not self.fabric.outlet.forget(gid, seq):
-            return
-        for peer, cost in self.fabric.lost():
-            self._carry_out(self.core.unsent(PeerId(peer), cost))
-
-    def _close_group(self, effect: CloseGroup) -> None:
-        for seq, freed in self.plane.close_group(effect.gid).items():
+    def _close_group(self, effect: effects.CloseGroup) -> None:
+        for seq, ranks in self.plane.close_group(effect.gid).items():
             self.ops.pop((effect.gid, seq), None)
-            for rank in freed:
-                self.service.freed(effect.gid, seq, rank)
-        self.mail.forget(effect.gid)
-        self.boards.close(effect.gid)
+            self.ranks.freed(effect.gid, seq, ranks)
+        self.ranks.forget(effect.gid)
         self._forget_chunks(effect.gid)
-        self.packer.forget()
         log.info("group %s is over here", effect.gid.hex()[:8])
 
-    # -------------------------------------------------------------------- ending
-    def farewell(self, reason: str) -> None:
-        """Tell peers and ranks that this peer stops."""
-        for whom, size in self.core.transfer.owed().items():
-            log.warning("%d bytes were not delivered to %s", size, self.links.name_of(whom))
-        text = clip(f"the peer of machine {self.core.me.name} stops: {reason}")
-        self.service.fail_all(text)
-        for peer in list(self.fabric.attached):
-            self.fabric.send(peer, Bye(reason=clip(reason)))
+    def _forget_chunks(self, gid: GroupId, seq: int | None = None) -> None:
+        """Drop what waits to leave; what that took of the windows is free again."""
+        for peer, cost in self.network.drop_chunks(gid, seq):
+            self.carry_out(self.core.unsent(peer, cost))
+
+    # ------------------------------------------------------------------ messages
+    def _hash_message(self, effect: events.HashMessage) -> None:
+        task = partial(self.messages.digest, effect.key, effect.start, effect.stop)
+        self._work(effect.stop - effect.start, effect.key.n, task, self._message_hashed, effect)
+
+    def _message_hashed(self, effect: events.HashMessage, digest: Digest | None) -> None:
+        if digest is not None:  # else it was closed meanwhile
+            self.feed(events.MessageHashed(effect.key, effect.index, digest))

@@ -10,102 +10,103 @@ import logging
 import math
 import os
 import select
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Protocol
 
-from frogzmq.daemon.driver import Driver
-from frogzmq.daemon.memory import give_back
-from frogzmq.events import Tick
+from frogzmq.core.events import Tick
+from frogzmq.daemon.rank_server import RankServer
+from frogzmq.daemon.transport.sockets import give_back
+from frogzmq.daemon.transport.transport import PeerNetwork
 
 log = logging.getLogger("frogzmq.peer")
 
-EPHEMERAL_GRACE_S = 1.0
-"""An ephemeral peer ends this long after its last rank has gone."""
-EPHEMERAL_FIRST_S = 10.0
-"""... or this long after its start, if no rank ever came."""
-REST_AFTER_S = 5.0
-"""A peer without groups gives memory that it kept for the next op back after this long."""
-CHORE_SLACK_S = 0.5
-"""Chores wait so long for something else to wake the loop: a wake-up costs more than most of them do."""
-FLUSH_S = 0.5
-"""How long a stopping peer tries to get its last words out."""
+EPHEMERAL_GRACE_S = 1.0  # an ephemeral peer ends this long after its last rank has gone
+EPHEMERAL_FIRST_S = 10.0  # ... or this long after its start, if no rank ever came.
+REST_AFTER_S = 5.0  # a peer without groups gives memory that it kept for the next op back after this long
+TASK_REST_S = 5.0  # a task that has failed is tried again after this long
+FAULTS, FAULTS_S = 20, 1.0  # more bugs than that in so many s, of no group, job or process, end the peer
+COUNT_S = 0.25  # how often it is counted what has left for each peer, while the loop is awake
+TASK_SLACK_S = 0.5  # tasks wait so long for something else to wake the loop: that costs more than most do
+FLUSH_S = 0.5  # how long a stopping peer tries to get its last words out
 LULL_S = 0.004
 """While ops run, what is not urgent waits until nothing has come for this long, or for twice as long in all:
 small ops are paid by the microsecond, and the next message is often near."""
 
 
-class Chore(Protocol):
-    """Something small that is done now and then between events."""
+class PeriodicTask(Protocol):
+    """Something small that ``run`` does between events; it sets the next ``deadline`` (loop's clock)."""
 
     deadline: float
-    """When to call ``run`` next, on the loop's clock."""
 
-    def run(self, now: float) -> None:
-        """Do it, and set the next deadline."""
-        ...
+    def run(self, now: float) -> None: ...
 
 
 class Loop:
-    """Runs a ``Driver`` until ``stop``. ``why`` is the reason, ``failed`` whether it is an error."""
+    """Runs a driver until ``stop``. ``why`` is the reason, ``failed`` whether it is an error."""
 
     def __init__(
-        self,
-        driver: Driver,
-        epoll: select.epoll,
-        clock: Callable[[], float],
-        chores: Sequence[Chore] = (),
-        *,
-        ephemeral: bool,
+        self, network: PeerNetwork, ranks: RankServer, epoll: select.epoll, tasks: Sequence[PeriodicTask]
     ) -> None:
-        self.driver, self.clock = driver, clock
-        self.why = ""
-        self.failed = False
+        self.network, self.ranks, self.driver = network, ranks, network.driver
+        self.clock, self.why, self.failed = self.driver.clock, "", False
         self._epoll = epoll
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         epoll.register(self._wake, select.EPOLLIN)
-        epoll.register(driver.workers.fd, select.EPOLLIN)
-        self._end_at = clock() + EPHEMERAL_FIRST_S if ephemeral else math.inf
-        self._ephemeral, self._ranks_seen = ephemeral, 0
+        epoll.register(network.workers.fd, select.EPOLLIN)
+        self._end_at = self.clock() + EPHEMERAL_FIRST_S if ranks.ephemeral else math.inf
+        self._ranks_seen = 0
         self._worked, self._rest_at = True, math.inf  # starting took memory, too
-        self._chores = chores
-        self._chore_at = min((chore.deadline for chore in chores), default=math.inf)
+        self._faults: list[float] = []
+        self._tasks = [*tasks, ranks]
+        self._count_at = self._task_at = 0.0
 
     def stop(self, why: str, *, failed: bool = False) -> None:
         """End soon; safe in signal handlers and other threads."""
         if not self.why:
             self.why, self.failed = why, failed
+            self.ranks.closing = True
             os.eventfd_write(self._wake, 1)
 
     def run(self) -> None:
-        """Serve until stopped. Exceptions of our own bugs leave this method."""
-        driver, clock = self.driver, self.clock
-        core, fabric = driver.core, driver.fabric
-        fabric.drain()
+        """Serve until stopped. A bug of ours leaves this method only where it comes again and again."""
+        while not self.why:
+            try:
+                self._run()
+            except Exception as error:
+                now = self.clock()
+                self._faults = [at for at in self._faults if now - at < FAULTS_S] + [now]
+                if isinstance(error, MemoryError) or len(self._faults) > FAULTS:
+                    raise
+                self.driver.fault(self, error)
+
+    def _run(self) -> None:
+        driver, network, clock = self.driver, self.network, self.clock
+        core, sockets = driver.core, network.transport.sockets
+        sockets.drain()
         now = busy_since = clock()
         due, lull = core.deadline, True
         while not self.why:
             if lull:
                 self._tend(now)
-                fabric.read_late()
-                for group in driver.touched.values():
-                    due = min(due, group.deadline, core.peers.deadline)
-                driver.touched.clear()
+                sockets.read_late()
+                while driver.touched:  # one at which a bug is met here ends at the next tick
+                    due = min(due, driver.touched.popitem()[1].deadline, core.peers.deadline)
                 if driver.stirred:  # asking everybody costs more than a small op may
                     driver.stirred, due = False, core.deadline
-                    self._chore_at = min((chore.deadline for chore in self._chores), default=math.inf)
-            deadline = min(due, driver.line.due, fabric.outlet.due)
-            if fabric.unread:
+                    self._task_at = min(task.deadline for task in self._tasks)
+            deadline = min(due, network.due)
+            if sockets.unread:
                 timeout = 0.0
             elif not lull:
                 timeout = max(0.0, min(LULL_S, deadline - clock()))
             else:
-                deadline = min(deadline, self._end_at, self._rest_at, self._chore_at + CHORE_SLACK_S)
+                deadline = min(deadline, self._end_at, self._rest_at, self._task_at + TASK_SLACK_S)
                 timeout = -1.0 if deadline == math.inf else max(0.0, deadline - clock())
             came = self._serve(timeout)
-            fabric.drain()
+            sockets.drain()
             now = clock()
-            if now >= driver.line.due or now >= fabric.outlet.due:
-                driver.measure(now)
+            if now >= network.due:
+                network.measure(now)
             if lull:
                 busy_since = now
             lull = (timeout and not came) or now - busy_since > 2 * LULL_S or not core.groups
@@ -113,43 +114,49 @@ class Loop:
                 driver.feed(Tick())
                 lull = True  # else it would be due until the next one
 
-    def _tend(self, now: float) -> None:
-        """What need not be done after each message."""
-        core = self.driver.core
-        if now >= self._chore_at:
-            self._do_chores(now)
-        if core.peers.fatal:
-            self.stop(core.peers.fatal, failed=True)
-        if self._ephemeral:
-            self._watch_end(now)
-        self._rest(now, busy=core.busy)
-
-    def _do_chores(self, now: float) -> None:
-        for chore in self._chores:
-            if now >= chore.deadline:
-                chore.run(now)
-        self._chore_at = min(chore.deadline for chore in self._chores)
-
     def _serve(self, timeout: float) -> bool:
         """Wait for what comes and deal with it; False: nothing did."""
-        driver = self.driver
-        service, fabric = driver.service, driver.fabric
+        ranks, sockets, workers = self.ranks, self.network.transport.sockets, self.network.workers
         callers = False
         came = self._epoll.poll(timeout)
         for fd, mask in came:
-            if service.ready(fd, mask) or fabric.touch(fd):
+            if ranks.ready(fd, mask) or sockets.touch(fd):
                 continue
-            if fd == driver.workers.fd:
-                driver.work_done()
-            elif fd == service.fd:
+            if fd == workers.fd:
+                self.driver.work_done()
+            elif fd == ranks.fd:
                 callers = True
             elif fd == self._wake:
                 os.eventfd_read(fd)
         if callers:  # last: a new connection may get the number of one that has just ended, with news to come
-            service.accept()
+            ranks.accept(self.clock())
         return bool(came)
 
-    def _rest(self, now: float, *, busy: bool) -> None:
+    def _tend(self, now: float) -> None:
+        """What need not be done after each message."""
+        core = self.driver.core
+        if now >= self._count_at:
+            self._count_at = now + COUNT_S
+            self.network.count_sent(now)
+        if now >= self._task_at:
+            self._do_tasks(now)
+        if core.peers.fatal:
+            self.stop(core.peers.fatal, failed=True)
+        if self.ranks.ephemeral:
+            self._watch_end(now)
+        self._rest(now, core.busy)
+
+    def _do_tasks(self, now: float) -> None:
+        for task in self._tasks:
+            if now >= task.deadline:
+                try:
+                    task.run(now)
+                except Exception as error:
+                    task.deadline = now + TASK_REST_S
+                    self.driver.fault(task, error)
+        self._task_at = min(task.deadline for task in self._tasks)
+
+    def _rest(self, now: float, busy: bool) -> None:
         """Where nothing lives any more, soon give back what was kept for reuse."""
         if busy or not self._worked:
             self._worked, self._rest_at = busy, math.inf
@@ -157,32 +164,29 @@ class Loop:
             self._rest_at = now + REST_AFTER_S
         elif now >= self._rest_at:
             self._worked, self._rest_at = False, math.inf
-            self.driver.service.arena.trim()
+            self.ranks.arena.trim()
             give_back()
 
     def _watch_end(self, now: float) -> None:
-        service = self.driver.service
-        if service.living:
+        ranks = self.ranks
+        if ranks.living:
             self._end_at = math.inf
-        elif service.ever and (self._end_at == math.inf or service.ever != self._ranks_seen):
+        elif ranks.ever and (self._end_at == math.inf or ranks.ever != self._ranks_seen):
             self._end_at = now + EPHEMERAL_GRACE_S
         elif now >= self._end_at:
-            if service.ever and self.driver.core.busy:
+            if ranks.ever and self.driver.core.busy:
                 self._end_at = now + EPHEMERAL_GRACE_S  # other machines may still ask for bytes
             else:
-                self.stop("no rank is left" if service.ever else "no rank ever came")
-        self._ranks_seen = service.ever
+                self.stop("no rank is left" if ranks.ever else "no rank ever came")
+        self._ranks_seen = ranks.ever
 
     def flush(self) -> None:
-        """Let last words leave, for a bounded time."""
         until = self.clock() + FLUSH_S
-        service = self.driver.service
-        while any(conn.waiting for conn in service.conns.values()) and self.clock() < until:
+        conns = self.ranks.conns
+        while any(conn.outbox for conn in conns.values()) and self.clock() < until:
             for fd, mask in self._epoll.poll(0.05):
-                conn = service.conns.get(fd)
-                if conn is not None and mask & select.EPOLLOUT:
-                    conn.flush()
+                if fd in conns and mask & select.EPOLLOUT:
+                    conns[fd].flush()
 
     def close(self) -> None:
-        """Release the loop's own descriptor."""
         os.close(self._wake)

@@ -1,23 +1,74 @@
-"""The command line of the peer process: configuration, lock, logging, signals, exit status."""
+"""The command line of the peer process: configuration, lock, limits, signals, exit status."""
 
 from __future__ import annotations
 
 import argparse
+import fcntl
 import gc
 import logging
+import os
 import signal
+import socket
 import sys
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from frogzmq.config import load_config, warn_unknown_variables
+from frogzmq.config import SOCKET_NAME, PeerConfig, load_config, runtime_dir, warn_unknown_variables
 from frogzmq.daemon.build import Peer
-from frogzmq.daemon.lock import HANDOVER_S, PATIENCE_S, PeerLock
-from frogzmq.daemon.memory import keep_freed_buffers
-from frogzmq.errors import FrogError
-from frogzmq.folders import runtime_dir
+from frogzmq.daemon.transport.sockets import keep_freed_buffers, raise_limit
+from frogzmq.errors import DuplicateIdentity, FrogError
+from frogzmq.files import naming_full_disks
 
 log = logging.getLogger("frogzmq.peer")
+
+PATIENCE_S = 1.0  # of a peer that finds another one: that may just be stopping
+HANDOVER_S = 20.0
+"""... where a rank has started it: the last one does not listen any more, and takes its time to end on a busy
+machine. Less than the rank's own patience (``client.lifecycle``), which quotes what this one says."""
+
+
+class PeerLock:
+    """One living peer per runtime directory: held as long as the process lives, whatever ends it.
+
+    ``DuplicateIdentity`` where another one holds it for over ``PATIENCE_S``, or ``patience_s`` if it is
+    stopping and does not listen any more.
+    """
+
+    def __init__(self, directory: Path, patience_s: float) -> None:
+        self._fd = os.open(directory / "peer.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        began = time.monotonic()
+        while True:
+            try:
+                fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                waited = time.monotonic() - began
+                if waited >= patience_s or (waited >= PATIENCE_S and _listens(directory)):
+                    holder = os.pread(self._fd, 32, 0).decode(errors="replace").strip() or "unknown"
+                    os.close(self._fd)
+                    raise DuplicateIdentity(
+                        f"a peer runs already in {directory}: process {holder}; stop it, or set "
+                        "FROGZMQ_RUNTIME_DIR to another folder for a second one"
+                    ) from None
+                time.sleep(0.05)
+        os.ftruncate(self._fd, 0)
+        os.pwrite(self._fd, f"{os.getpid()}\n".encode(), 0)
+
+    def release(self) -> None:
+        """Let another peer start; the file stays, so that no two lock different ones."""
+        os.ftruncate(self._fd, 0)
+        os.close(self._fd)
+
+
+def _listens(directory: Path) -> bool:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
+        sock.setblocking(False)
+        try:
+            sock.connect(os.fspath(directory / SOCKET_NAME))
+        except OSError as error:
+            return isinstance(error, BlockingIOError)  # many wait there
+    return True
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -37,6 +88,11 @@ def run(config_path: Path | None = None, *, ephemeral: bool = False, directory: 
     """Start a peer in this process's main thread and serve until it is stopped."""
     config = load_config(config_path)
     directory = runtime_dir(explicit=directory)
+    with naming_full_disks(directory):
+        return _serve(config, directory, ephemeral)
+
+
+def _serve(config: PeerConfig, directory: Path, ephemeral: bool) -> int:
     logging.basicConfig(
         stream=sys.stderr, level=config.log_level.upper(),
         format="%(asctime)s %(levelname)s %(name)s: %(message)s",
@@ -44,13 +100,17 @@ def run(config_path: Path | None = None, *, ephemeral: bool = False, directory: 
     logging.captureWarnings(True)
     warn_unknown_variables()
     keep_freed_buffers()
+    raise_limit()
     lock = PeerLock(directory, HANDOVER_S if ephemeral else PATIENCE_S)
     try:
-        signals = _Signals()
-        peer = Peer(config, directory, ephemeral=ephemeral)
+        early: list[str] = []  # signals while it is being built
+        _stop_on_signals(early.append)
+        peer = Peer(config, directory, ephemeral)
         try:
             _tune()
-            signals.stop_with(peer.loop.stop)
+            _stop_on_signals(peer.loop.stop)
+            for name in early:
+                peer.loop.stop(name)
             peer.run()
         finally:
             peer.close()
@@ -60,33 +120,17 @@ def run(config_path: Path | None = None, *, ephemeral: bool = False, directory: 
     return 1 if peer.loop.failed else 0
 
 
-class _Signals:
-    """SIGTERM and SIGINT stop the peer, also while it is being built; a terminal that goes away does not."""
-
-    def __init__(self) -> None:
-        self._got = ""
-        self._stop: Callable[[str], None] | None = None
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, self._on_signal)
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)
-
-    def _on_signal(self, number: int, frame: object) -> None:
-        self._got = signal.Signals(number).name
-        if self._stop is not None:
-            self._stop(self._got)
-
-    def stop_with(self, stop: Callable[[str], None]) -> None:
-        """From now on a signal calls ``stop``; one that came before does so now."""
-        self._stop = stop
-        if self._got:
-            stop(self._got)
+def _stop_on_signals(stop: Callable[[str], None]) -> None:
+    """SIGTERM and SIGINT stop the peer; a terminal that goes away does not."""
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda number, _: stop(signal.Signals(number).name))
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
 
 def _tune() -> None:
-    """What was made at the start lives for ever: keep the collector from looking at it, now or ever again."""
-    gc.freeze()
+    gc.freeze()  # what was made at the start lives for ever: the collector never looks at it
     gc.set_threshold(10_000, 50, 50)
     # Worker threads give the interpreter lock away at every numpy call; the default has them wait up to 5 ms
-    # to get it back from the loop, which costs a pipeline of half-millisecond folds more than the folds.
+    # to get it back from the loop, which costs a pipeline of half-millisecond reductions more than they take.
     sys.setswitchinterval(0.0005)
     gc.enable()

@@ -1,4 +1,4 @@
-"""Threads for hashing and folding, and their completion queue.
+"""Threads for hashing and reducing, and their completion queue.
 
 Only numpy and BLAKE3 run in them (both release the GIL); what to do with an outcome is the loop's
 business. Work of a lower op number goes first, so that the op everybody waits for is not held up by
@@ -17,61 +17,47 @@ from itertools import count
 from typing import Any, NamedTuple
 
 Task = Callable[[], Any]
-AT_ONCE = 16
-"""What follows from an outcome may take the loop milliseconds (packing), and others wait for it meanwhile."""
+AT_ONCE = 16  # what follows from an outcome may take the loop milliseconds, and others wait meanwhile
 WORTH_BYTES = 1 << 20
-"""Folding or hashing fewer operand bytes takes less time (0.2 ms) than handing them to a thread and back."""
-CROWDED_BYTES = 8 << 20
-"""The same on a machine of at most ``CROWDED_CORES``, which ranks and the loop fill already."""
-CROWDED_CORES = 2
+"""Reducing or hashing fewer operand bytes takes less time (0.2 ms) than handing them to a thread and back."""
+CROWDED_BYTES, CROWDED_CORES = 8 << 20, 2  # the same where ranks and the loop fill these few cores already
 MAX_THREADS = 8
 
 
 class Outcome(NamedTuple):
-    """What became of a task: ``value``, or ``error`` if it raised. ``tag`` is the submitter's own."""
-
-    tag: Any
+    tag: Any  # the submitter's own
     value: Any
-    error: BaseException | None
+    error: BaseException | None  # that the task raised
 
 
-class Workers:
-    """A pool of ``threads`` threads; ``fd`` becomes readable when ``finished`` has something.
-
-    Work on more than ``worth`` bytes of operands is better done here than by the loop.
-    """
+class WorkerThreads:
+    """A pool of ``threads`` threads; ``fd`` becomes readable when ``finished`` has something."""
 
     def __init__(self, threads: int, worth: int = WORTH_BYTES) -> None:
-        self.worth = worth
+        self.worth = worth  # work on more bytes of operands is better done here than by the loop
         self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._queue: list[tuple[int, int, Any, Task]] = []
         self._done: deque[Outcome] = deque()
         self._number = count()
         self._changed = threading.Condition()
         self._closing = False
-        self.submitted = 0
+        self.submitted, self.size = 0, threads
         self._threads = [
             threading.Thread(target=self._run, name=f"frogzmq-worker-{i}", daemon=True)
-            for i in range(max(1, threads))
+            for i in range(threads)
         ]
         for thread in self._threads:
             thread.start()
 
     @classmethod
-    def on(cls, cores: int, wanted: int) -> Workers:
+    def on(cls, cores: int, wanted: int) -> WorkerThreads:
         """The pool for a machine of so many cores; ``wanted``: threads that its user asks for, 0: as fits."""
         if wanted:
             return cls(wanted)
         return cls(min(MAX_THREADS, cores), WORTH_BYTES if cores > CROWDED_CORES else CROWDED_BYTES)
 
     @property
-    def size(self) -> int:
-        """Number of threads."""
-        return len(self._threads)
-
-    @property
     def waiting(self) -> int:
-        """Tasks that no thread has taken yet."""
         return len(self._queue)
 
     def submit(self, priority: int, tag: Any, task: Task) -> None:

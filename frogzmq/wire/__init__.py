@@ -1,10 +1,9 @@
-"""Bytes on the wire and back: what is said (``messages``), how it is framed, and how large it may be.
+"""Bytes on the wire and back: what is said, how it is framed, and how large it may be.
 
-``limits``     one table of every bound on what another process may send
-``messages``   what peers say to each other, as models; the protocol's version
-``frames``     peer <-> peer: ZeroMQ frames <-> messages and chunks
-``ranks``      rank <-> peer: datagrams of the machine-local socket <-> named tuples and models
-``rank_binary``, ``rank_json``  the two sorts of datagrams, re-exported by ``ranks``
+``limits``    every bound on what another process may send
+``messages``  what peers say to each other, as models; the protocol's version
+``frames``    peer <-> peer: ZeroMQ frames to messages and chunks, and back
+``local``     rank <-> peer: datagrams of the machine-local socket to values, and back
 
 Pure functions: nothing here has a socket, a clock or a thread. Whatever bytes come in, the decoders
 return a valid value or raise ``WireError``; they look at sizes before they parse, and no number that a

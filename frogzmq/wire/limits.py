@@ -6,183 +6,78 @@ in characters, the rest are counts.
 
 from __future__ import annotations
 
-HEAD_BYTES = 4
-"""Head of every peer-to-peer frame 1: magic, protocol version, kind."""
-
-FRAMES = 2
-"""Frames in one peer-to-peer message: a control message has one, a chunk has two, or one if it is small."""
-
-WHOLE_BYTES = 1 << 10
-"""Chunks up to this size may stand in one frame with their header."""
-
-CHUNK_BYTES = 4 << 20
-"""Largest payload of one chunk, whatever chunk size is configured."""
-
-CONTROL_BYTES = 256 << 10
-"""Largest control message with its head; every message that its model allows stays below."""
-
-FRAME_BYTES = CHUNK_BYTES
-"""Largest single frame: the value of ``ZMQ_MAXMSGSIZE``; libzmq cuts off a sender of a larger one."""
-
-DATAGRAM_BYTES = 64 << 10
-"""Largest rank-to-peer datagram. Receive with one byte more, so that a longer one is seen as such."""
-
-INLINE_BYTES = 32 << 10
-"""Contributions and results up to this size ride inside the datagram; larger ones use the arena."""
-
-RUNS = 1 << 10
-"""Places of the arena where one result may stand: on one machine ranks read each other's contributions."""
-
-JSON_PIECE_BYTES = 48 << 10
-"""JSON in one datagram; longer JSON is split over several."""
-
-JSON_BYTES = 16 << 20
-"""Largest JSON message on the local socket, all pieces together."""
-
-DESCRIPTOR_BYTES = 48 << 10
-"""Canonical bytes of one op descriptor: uneven splits are in it."""
-
-POST_ROOM = DATAGRAM_BYTES - 64
-"""Descriptor and inline payload of one Post together; a longer payload uses the arena."""
-
-DIMS = 64
-"""Dimensions of one tensor."""
-
-TENSOR_BYTES = 1 << 48
-"""Largest contribution, result or lease that can be named."""
-
-WINDOW = 64
-"""Ops of one group that a rank may have posted and not finished."""
-
-MEMBERS = 4096
-"""Ranks listed in one message: the largest group."""
-
-RANKS = 1 << 16
-"""Rank and part numbers are below this."""
-
-ENDPOINTS = 32
-"""Endpoints in one list of a peer's identity."""
-
-ENDPOINT_CHARS = 128
-"""One endpoint."""
-
-NAME_CHARS = 256
-"""Names, versions, keys, error codes."""
-
-TEXT_CHARS = 4096
-"""A reason or a group's options."""
-
-EXPLAIN_CHARS = 64 << 10
-"""A text from the peer to its own rank: failures, notes, explanations."""
-
-PATH_CHARS = 4096
-"""One file path."""
-
-SEGMENTS = 1024
-"""Files of one arena."""
-
-WANT_ITEMS = 256
-"""Chunks asked for in one ``Want``."""
-
-MAIL_ITEMS = 256
-"""Messages named in one ``MailSeen`` or ``MailAsk``."""
-
-MAIL_WINDOW = 1 << 16
-"""Messages that a rank may have announced to one other rank and not seen taken; its receives in a group."""
-
-MAIL_UNREAD = 64
-"""Messages inside datagrams on their way to a rank that it has not said it read."""
-
-MAIL_NUMBER = 1 << 40
-"""Messages between two ranks are numbered below this."""
-
-DTYPE_CHARS = 24
-"""Name of a message's element type."""
-
-PIECE_BYTES = 64 << 10
-"""Bytes of a relayed connection in one message."""
-
-PIECE_WINDOW = 2 << 20
-"""Bytes of one relayed connection and direction that may be on the way."""
-
-FILLER_CHARS = 96 << 10
-"""Filler in one ``Filler``."""
-
-FILLER_BYTES = 8 << 20
-"""Filler that one measurement sends each way."""
-
-INTRODUCED = 32
-"""Machines in one ``Introduce``."""
-
-INTRODUCED_ENDPOINTS = 8
-"""Addresses of one of them."""
-
-LINE_ROWS = 1024
-"""Machines in a table of line rates; larger groups follow what was declared."""
-
-
-RECEIPT_ROWS = 1024
-"""Parts that a machine gave, or ranks that got something else, in one ``OpReceipt``."""
-
-MEMBERS_KNOWN = 1 << 15
-"""Members that a peer keeps in its list."""
-
-MEMBER_ROWS = 512
-"""Sayings about members in one message of their own."""
-
-MEMBER_RIDERS = 16
-"""Sayings about members that ride along on a probe."""
-
-MEMBER_BUCKETS = 64
-"""Parts of the member list that are compared by themselves."""
-
-MEMBER_CARDS = 64
-"""Members whose identity is asked for in one message."""
-
-WHY_CHARS = 160
-"""Why somebody says that a member is gone."""
-
-ANNOUNCEMENTS = 64
-"""Announcements named in one message."""
-
-DOUBT = 8
-"""Highest score of a peer that doubts itself (Lifeguard)."""
-
-DELAY_S = 100
-"""Largest distance in the space of delays, in seconds."""
-
-KEY_CHARS = 1024
-"""One key of a job's store."""
-
-VALUE_BYTES = 64 << 10
-"""One value of a job's store."""
-
-STORE_KEYS = 1 << 16
-"""Keys, waiting reads, and entries of queues that one machine holds for one round of a job."""
-
-STORE_BYTES = 64 << 20
-"""All values that one machine holds for one round of a job."""
-
-STORE_KEYS_PAGE = 16
-"""Keys listed in one answer."""
-
-STORE_CALLS = 256
-"""Calls of one local process to the store that may wait for an answer."""
-
-PARTIES = 128
-"""Processes of one machine that take part in one job: launchers, or ranks that have none."""
-
-PLACES = 8
-"""Addresses at which a launcher says that other machines may be."""
-
-PARTY_CHARS = 160
-"""Why one of them left."""
-
-ROUND_PEERS = 1024
-"""Machines in one round of a job."""
-
-JOB_ROWS = 1024
-"""Pairs of job and machine that a peer knows of."""
+HEAD_BYTES = 4  #: Head of every peer-to-peer frame 1: magic, protocol version, kind.
+FRAMES = 2  #: Frames in one peer-to-peer message; a control message or a small chunk has one.
+WHOLE_BYTES = 1 << 10  #: Chunks up to this size may stand in one frame with their header.
+CHUNK_BYTES = 4 << 20  #: Largest payload of one chunk, whatever chunk size is configured.
+CONTROL_BYTES = 256 << 10  #: Largest control message with its head; none that its model allows is larger.
+CURVE_BYTES = 33  #: What encryption adds to a frame: command name, nonce, tag and flags (RFC 26).
+FRAME_BYTES = CHUNK_BYTES + CURVE_BYTES
+"""Largest single frame: the value of ``ZMQ_MAXMSGSIZE``, which counts bytes as they travel; libzmq cuts off a
+sender of a larger one."""
+DATAGRAM_BYTES = 64 << 10  #: Largest rank-to-peer datagram; one byte more is read, to see a longer one.
+INLINE_BYTES = 32 << 10  #: Largest contribution or result inside a datagram; larger ones use the arena.
+RUNS = 1 << 10  #: Places of the arena where one result may stand: ranks read each other's contributions.
+JSON_PIECE_BYTES = 48 << 10  #: JSON in one datagram; longer JSON is split over several.
+JSON_BYTES = 16 << 20  #: Largest JSON message on the local socket, all pieces together.
+DESCRIPTOR_BYTES = 48 << 10  #: Canonical bytes of one op descriptor: uneven splits are in it.
+POST_ROOM = DATAGRAM_BYTES - 64  #: Descriptor and inline payload of one Post together.
+DIMS = 64  #: Dimensions of one tensor.
+TENSOR_BYTES = 1 << 48  #: Largest contribution, result or lease that can be named.
+WINDOW = 64  #: Ops of one group that a rank may have posted and not finished.
+MEMBERS = 4096  #: Ranks listed in one message: the largest group.
+RANKS = 1 << 16  #: Rank and part numbers are below this.
+ENDPOINTS = 32  #: Endpoints in one list of a peer's identity.
+ENDPOINT_CHARS = 128  #: One endpoint.
+NAME_CHARS = 256  #: Names, versions, keys, error codes.
+TEXT_CHARS = 4096  #: A reason or a group's options.
+EXPLAIN_CHARS = 64 << 10  #: A text from the peer to its own rank: failures, notes, explanations.
+PATH_CHARS = 4096  #: One file path.
+SEGMENTS = 1024  #: Files of one arena.
+WANT_ITEMS = 256  #: Chunks asked for in one ``Want``.
+MESSAGE_ITEMS = 256  #: Messages named in one ``MessageSeen`` or ``MessageAsk``.
+MESSAGE_WINDOW = 1 << 16  #: Messages announced from rank to rank and not taken yet; a rank's receives.
+MESSAGES_UNREAD = 64  #: Messages inside datagrams on their way to a rank that it has not said it read.
+MESSAGE_NUMBER = 1 << 40  #: Messages between two ranks are numbered below this.
+DTYPE_CHARS = 24  #: Name of a message's element type.
+PIECE_BYTES = 64 << 10  #: Bytes of a relayed connection in one message.
+PIECE_WINDOW = 2 << 20  #: Bytes of one relayed connection and direction that may be on the way.
+FILLER_CHARS = 96 << 10  #: Filler in one ``Filler``.
+FILLER_BYTES = 8 << 20  #: Filler that one measurement sends each way.
+INTRODUCED = 32  #: Machines in one ``Introduce``.
+INTRODUCED_ENDPOINTS = 8  #: Addresses of one of them.
+LINE_ROWS = 1024  #: Machines in a table of line rates; larger groups follow what was declared.
+RECEIPT_ROWS = 1024  #: Parts that a machine gave, or ranks that got something else, in one ``OpReceipt``.
+MEMBERS_KNOWN = 1 << 15  #: Members that a peer keeps in its list.
+MEMBER_ROWS = 512  #: Claims about members in one message of their own.
+MEMBER_RIDERS = 16  #: Claims about members that ride along on a probe.
+MEMBER_BUCKETS = 64  #: Parts of the member list that are compared by themselves.
+MEMBER_CARDS = 64  #: Members whose identity is asked for in one message.
+WHY_CHARS = 160  #: Why somebody says that a member is gone.
+DOUBT = 8  #: Highest score of a peer that doubts itself (Lifeguard).
+DELAY_S = 100  #: Largest distance in the space of delays, in seconds.
+KEY_CHARS = 1024  #: One key of a job's store.
+VALUE_BYTES = 64 << 10  #: One value of a job's store.
+STORE_KEYS = 1 << 16  #: Keys, waiting reads and queue entries that one machine holds for one round.
+STORE_BYTES = 64 << 20  #: All values that one machine holds for one round of a job.
+STORE_KEYS_PAGE = 16  #: Keys listed in one answer.
+STORE_CALLS = 256  #: Calls of one local process to the store that may wait for an answer.
+PARTICIPANTS = 128  #: Processes of one machine that take part in one job: launchers, or ranks that have none.
+PLACES = 8  #: Addresses at which a launcher says that other machines may be.
+PARTICIPANT_CHARS = 160  #: Why one of them left.
+ROUND_PEERS = 1024  #: Machines in one round of a job.
+JOB_ROWS = 1024  #: Pairs of job and machine that a peer knows of.
+TEAM_MEMBERS = 256  #: Processes of one team that a peer or a member knows of.
+TEAM_DONORS = 8  #: Members that one which catches up fetches from.
+TEAM_LOSSES = 4  #: Lost members that a heartbeat tells of.
+TEAM_SPANS = 1024  #: Runs of samples in one member's batch, or that are left of an epoch.
+TEAM_VIEWS = 64  #: Last memberships that a team's position remembers, to tell where two parts went apart.
+TEAM_OFFER_BYTES = 64 << 20  #: Manifests in one answer of a donor.
+WATCHED = 64  #: Other machines that a peer asks for reports while somebody looks.
+NEWS_BYTES = 128 << 10  #: One machine's report and events, compressed.
+NEWS_JSON_BYTES = 1 << 20  #: The same as JSON.
+EVENTS_TOLD = 200  #: The last lines of its event log that a machine tells.
+EVENT_CHARS = 400  #: Any text in a report or an event.
 
 
 def clip(text: str, limit: int = TEXT_CHARS) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from support.fleet import Fleet
 from support.ranks import machine_dirs
 
 
@@ -22,3 +23,10 @@ def machines() -> Iterator[Callable[[int], list[Path]]]:
     yield make
     for folder in made:
         shutil.rmtree(folder, ignore_errors=True)
+
+
+@pytest.fixture
+def fleet(tmp_path: Path) -> Iterator[Fleet]:
+    """Real peers below the test's folder; none is left at its end."""
+    with Fleet(tmp_path) as fleet:
+        yield fleet

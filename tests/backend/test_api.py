@@ -104,12 +104,12 @@ def failing_futures(rank: int, size: int) -> list[str]:
 
 @pytest.mark.parametrize("count", [3, 50_000])
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1, 0]])
-def test_c039_every_collective_has_a_future(pool: Pool, placement: list[int], count: int) -> None:
+def test_every_collective_has_a_future(pool: Pool, placement: list[int], count: int) -> None:
     pool.run(futures, placement, count)
 
 
 @pytest.mark.parametrize("placement", [[0, 0, 0], [0, 1, 2]])
-def test_c039_failures_reach_futures(pool: Pool, placement: list[int]) -> None:
+def test_failures_reach_futures(pool: Pool, placement: list[int]) -> None:
     first, second, _ = pool.run(failing_futures, placement)
     assert first == ["all_reduce", "avg", "broadcast", "reduce", "all_gather", "into", "barrier"]
     assert set(first) - set(second) == {"reduce"}
@@ -145,7 +145,7 @@ def zero_and_hook(rank: int, size: int) -> float:
 
 
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1]])
-def test_c039_ddp_hook_and_zero_optimizer_equal_gloo(pool: Pool, placement: list[int]) -> None:
+def test_ddp_hook_and_zero_optimizer_equal_gloo(pool: Pool, placement: list[int]) -> None:
     sums = pool.run(zero_and_hook, placement)
     assert sums[0] == sums[1]
 
@@ -186,7 +186,7 @@ def named(rank: int, size: int, backend: str, delay_s: float) -> float:
 
 @pytest.mark.parametrize("backend", ["frogzmq", "cpu:frogzmq", "cpu:frogzmq,cuda:frogzmq"])
 @pytest.mark.parametrize("placement", [[0, 0, 0], [0, 1, 0]])
-def test_c041_names_maps_and_a_barrier_that_waits(pool: Pool, backend: str, placement: list[int]) -> None:
+def test_names_maps_and_a_barrier_that_waits(pool: Pool, backend: str, placement: list[int]) -> None:
     delay_s = 5.0 if backend == "frogzmq" else 1.0
     first, _, third = pool.run(named, placement, backend, delay_s, backend=backend)
     assert min(first, third) >= delay_s - 0.05  # rank 1 may have left the barrier before a little earlier
@@ -204,7 +204,7 @@ def misnamed(rank: int, size: int, folder: str) -> list[str]:
     return texts
 
 
-def test_c041_a_typo_in_the_name_is_a_clear_error(pool: Pool, tmp_path) -> None:
+def test_a_typo_in_the_name_is_a_clear_error(pool: Pool, tmp_path) -> None:
     for texts in pool.run(misnamed, [0, 0], str(tmp_path), init=False):
         assert all("frogzmk" in text for text in texts), texts
 
@@ -217,7 +217,7 @@ def mixed(rank: int, size: int, folder: str) -> str:
     return str(caught.value)
 
 
-def test_c041_a_map_with_other_backends_is_refused_with_what_to_do(pool: Pool, tmp_path) -> None:
+def test_a_map_with_other_backends_is_refused_with_what_to_do(pool: Pool, tmp_path) -> None:
     (text,) = pool.run(mixed, [0], str(tmp_path), init=False)
     assert "cpu:gloo,cuda:frogzmq" in text
     assert "new_group(backend=" in text

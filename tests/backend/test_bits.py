@@ -137,13 +137,14 @@ def one_hash(pool: Pool, size: int, dtype: str, runs: int, longest_s: float) -> 
 
 @pytest.mark.parametrize("size", [2, 3, 4, 5])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_c079_one_hash_over_ranks_runs_and_arrival_orders(pool: Pool, dtype: str, size: int) -> None:
+def test_one_hash_over_ranks_runs_and_arrival_orders(pool: Pool, dtype: str, size: int) -> None:
     one_hash(pool, size, dtype, runs=8, longest_s=0.05)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "size"), [("float32", 5), ("bfloat16", 4)])
-def test_c079_twenty_runs_with_long_delays(pool: Pool, dtype: str, size: int) -> None:
+@pytest.mark.soak
+def test_twenty_runs_with_long_delays(pool: Pool, dtype: str, size: int) -> None:
     one_hash(pool, size, dtype, runs=20, longest_s=0.5)
 
 

@@ -28,7 +28,9 @@ def every_kind(rank: int, size: int) -> None:  # noqa: C901, PLR0915 - one start
         if op == R.SUM:
             return sum(tensors[1:], tensors[0])
         if op == R.AVG:
-            return sum(tensors[1:], tensors[0]) / len(tensors)
+            total = sum(tensors[1:], tensors[0])
+            whole = not total.is_floating_point()
+            return total.div(len(tensors), rounding_mode="trunc") if whole else total / len(tensors)
         if op == R.PRODUCT:
             return torch.prod(stack.double() if stack.is_floating_point() else stack, 0).to(stack.dtype)
         if op == R.MIN:
@@ -44,7 +46,7 @@ def every_kind(rank: int, size: int) -> None:  # noqa: C901, PLR0915 - one start
     ints = [torch.int8, torch.uint8, torch.int16, torch.int32, torch.int64]
     for dtype in floats + ints:
         ops = [R.SUM, R.PRODUCT, R.MIN, R.MAX]
-        ops += [R.AVG] if dtype in floats else [R.BAND, R.BOR, R.BXOR]
+        ops += [R.AVG] if dtype in floats else [R.AVG, R.BAND, R.BOR, R.BXOR]
         for op in ops:
             t = of(rank, dtype=dtype)
             dist.all_reduce(t, op=op)
@@ -182,7 +184,7 @@ def strides(rank: int, size: int) -> None:
 def refusals(rank: int, size: int) -> list[str]:
     R = dist.ReduceOp
     calls = {
-        "avg of ints": lambda: dist.all_reduce(torch.ones(2, dtype=torch.int32), op=R.AVG),
+        "avg of bools": lambda: dist.all_reduce(torch.ones(2, dtype=torch.bool), op=R.AVG),
         "bits of floats": lambda: dist.all_reduce(torch.ones(2), op=R.BAND),
         "float8": lambda: dist.all_reduce(torch.ones(2).to(torch.float8_e8m0fnu)),
         "sparse": lambda: dist.all_reduce(torch.eye(2).to_sparse_csr()),
@@ -222,7 +224,7 @@ def test_refusals_come_before_anything_is_sent(tmp_path: Path, machines: Machine
     texts, _ = run_ranks(tmp_path, refusals, 2, machines(1))
     text = "\n".join(texts)
     for part in (
-        "avg of ints: UnsupportedType: all_reduce: AVG is not supported for int32",
+        "avg of bools: UnsupportedType: all_reduce: AVG is not supported for bool",
         "bits of floats: UnsupportedType",
         "float8: UnsupportedType: all_reduce: ",
         "sparse: UnsupportedType: all_reduce(SUM): torch.sparse_csr",

@@ -75,12 +75,12 @@ def locally(op: str, tensors: list[torch.Tensor]) -> torch.Tensor:
     """torch's own result without any ranks."""
     if tensors[0].dtype in (torch.uint16, torch.uint32, torch.uint64):
         # torch cannot add or compare these on a CPU; numpy can.
-        kinds = {"SUM": np.add, "PRODUCT": np.multiply, "MIN": np.minimum, "MAX": np.maximum}
+        kinds = {"SUM": np.add, "AVG": np.add, "PRODUCT": np.multiply, "MIN": np.minimum, "MAX": np.maximum}
         kinds |= {"BAND": np.bitwise_and, "BOR": np.bitwise_or, "BXOR": np.bitwise_xor}
         total = tensors[0].numpy()
         for tensor in tensors[1:]:
             total = kinds[op](total, tensor.numpy())
-        return torch.from_numpy(total)
+        return cut(torch.from_numpy(total), len(tensors)) if op == "AVG" else torch.from_numpy(total)
     own = tensors[0].dtype
     halves = own.is_complex and own.itemsize == 4
     wider = torch.complex64 if halves else torch.float32
@@ -97,7 +97,15 @@ def locally(op: str, tensors: list[torch.Tensor]) -> torch.Tensor:
     total = tensors[0]
     for tensor in tensors[1:]:
         total = fold[op](total, tensor)
-    return total / len(tensors) if op == "AVG" else total
+    if op == "AVG":
+        whole = not (total.is_floating_point() or total.is_complex())
+        return cut(total, len(tensors)) if whole else total / len(tensors)
+    return total
+
+
+def cut(total: torch.Tensor, by: int) -> torch.Tensor:
+    """Integers divided toward zero."""
+    return torch.from_numpy(np.trunc(total.numpy() / by).astype(total.numpy().dtype))
 
 
 def same(a: torch.Tensor, b: torch.Tensor) -> bool:
@@ -208,7 +216,7 @@ def table(pool: Pool) -> dict[Cell, str]:
     return first
 
 
-def test_c060_every_cell_equals_torch_or_is_refused_by_name(table: dict[Cell, str]) -> None:
+def test_every_cell_equals_torch_or_is_refused_by_name(table: dict[Cell, str]) -> None:
     assert [cell for cell, seen in table.items() if seen == "wrong"] == []
     for (dtype, what, op), seen in table.items():
         if seen != "right":
@@ -218,7 +226,7 @@ def test_c060_every_cell_equals_torch_or_is_refused_by_name(table: dict[Cell, st
             assert re.search(rf"\b{family(what)}", seen), cell
 
 
-def test_c060_what_must_be_right_is(table: dict[Cell, str]) -> None:
+def test_what_must_be_right_is(table: dict[Cell, str]) -> None:
     for dtype in ("float32", "float64", "float16", "bfloat16", *QUARTERS):
         for what in REDUCERS:
             assert all(table[dtype, what, op] == "right" for op in (*OPS[:5], "PREMUL_SUM")), (dtype, what)
@@ -228,8 +236,11 @@ def test_c060_what_must_be_right_is(table: dict[Cell, str]) -> None:
     for dtype in ("int8", "uint8", "int16", "uint16", "int32", "uint32", "int64", "uint64", "bool"):
         for what in REDUCERS:
             assert all(table[dtype, what, op] == "right" for op in OPS[2:8]), (dtype, what)
-            for op in ("AVG", "PREMUL_SUM"):
-                assert f"{op} is not supported" in table[dtype, what, op]
+            assert "PREMUL_SUM is not supported" in table[dtype, what, "PREMUL_SUM"]
+            if dtype == "bool":
+                assert "AVG is not supported" in table[dtype, what, "AVG"]
+            else:
+                assert table[dtype, what, "AVG"] == "right"
     for dtype in dict.fromkeys(dtype for dtype, _, _ in table):
         quantised = dtype.startswith(("qint", "quint"))
         assert all(("quantised" in table[dtype, what, ""]) == quantised for what in MOVERS), dtype
@@ -286,8 +297,8 @@ def document(table: dict[Cell, str]) -> str:
         "error before anything is sent, with text n below. Calls that differ from the others are named.",
         "",
         "- Integers wrap around as torch's addition does: uint8 200 + 100 = 44, int8 120 + 100 = -36.",
-        "- AVG is for floats. For integers torch has no one rule (Gloo fails, NCCL truncates): convert, or",
-        "  use SUM and divide as you mean it.",
+        "- AVG of integers is cut toward zero, as NCCL does (Gloo refuses it): of 3 and 4 it is 3, of -3",
+        "  and -4 it is -3. The sum is taken first, and wraps as any other. bool has no average.",
         "- PREMUL_SUM (`torch.distributed._make_nccl_premul_sum(factor)`, a number or a tensor of one",
         "  element): each rank multiplies its tensor by its own factor before it gives it, as with NCCL. The",
         "  factor is rounded to the dtype, the product once; then it is a SUM.",
@@ -323,7 +334,7 @@ def document(table: dict[Cell, str]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def test_c060_the_document_is_up_to_date(table: dict[Cell, str], rewrite: bool) -> None:
+def test_the_document_is_up_to_date(table: dict[Cell, str], rewrite: bool) -> None:
     text = document(table)
     if rewrite:
         DOCUMENT.parent.mkdir(exist_ok=True)

@@ -39,7 +39,7 @@ def layouts(rank: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("placement", [[0, 0, 0], [0, 1, 1]], ids=str)
-def test_c045_stacked_and_concatenated_outputs(pool: Pool, placement: list[int]) -> None:
+def test_stacked_and_concatenated_outputs(pool: Pool, placement: list[int]) -> None:
     pool.run(layouts, placement)
 
 
@@ -79,7 +79,7 @@ def everything(rank: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("placement", [[0, 1, 1, 2, 2, 2], [2, 1, 2, 0, 1, 2]], ids=str)
-def test_c035_one_two_and_three_ranks_a_machine(pool: Pool, placement: list[int]) -> None:
+def test_one_two_and_three_ranks_a_machine(pool: Pool, placement: list[int]) -> None:
     pool.run(everything, placement)
 
 
@@ -111,14 +111,14 @@ def objects(rank: int, size: int, count: int) -> tuple[float, float, int]:
 
 
 @pytest.mark.parametrize("placement", [[0, 0, 0], [0, 1, 2]], ids=str)
-def test_c082_large_objects(pool: Pool, placement: list[int]) -> None:
+def test_large_objects(pool: Pool, placement: list[int]) -> None:
     pool.run(objects, placement, 20_000_000)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("exhaustive")
-def test_c082_half_a_gigabyte_takes_no_more_than_with_gloo() -> None:
+def test_half_a_gigabyte_takes_no_more_than_with_gloo() -> None:
     most = {}
     for backend in ("gloo", "frogzmq"):
         pool = Pool()  # the most that a process ever held is asked for: it must be new

@@ -38,7 +38,7 @@ def overlapping(rank: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS, ids=str)
-def test_c071_ten_overlapping_groups(pool: Pool, placement: list[int]) -> None:
+def test_ten_overlapping_groups(pool: Pool, placement: list[int]) -> None:
     pool.run(overlapping, placement)
 
 
@@ -55,7 +55,7 @@ def swapped(rank: int, size: int, wanted: list[list[int]]) -> tuple[float, str]:
     return time.monotonic() - begin, text
 
 
-def test_c071_another_order_is_an_error_that_says_what_each_asked_for(pool: Pool) -> None:
+def test_another_order_is_an_error_that_says_what_each_asked_for(pool: Pool) -> None:
     values = pool.run(swapped, [0, 1, 0, 1], [[0, 1], [2, 3]])
     assert all(seconds < 30 for seconds, _ in values)
     assert [text for _, text in values[:2]] == ["", ""]
@@ -134,7 +134,7 @@ def not_a_member(rank: int, size: int) -> None:
 
 @pytest.mark.parametrize("placement", PLACEMENTS, ids=str)
 @pytest.mark.parametrize("what", [rooted, not_a_member])
-def test_c073_both_numberings_of_every_rooted_call(pool: Pool, what, placement: list[int]) -> None:
+def test_both_numberings_of_every_rooted_call(pool: Pool, what, placement: list[int]) -> None:
     pool.run(what, placement)
 
 

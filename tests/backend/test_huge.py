@@ -1,4 +1,4 @@
-"""C064: beyond 2 and 4 GiB, with peers that may use 1 GiB: right to the last byte, in bounded memory."""
+"""Beyond 2 and 4 GiB, with peers that may use 1 GiB: right to the last byte, in bounded memory."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from support.pool import Pool
 
-from frogzmq.backend.scattering import _joined
+from frogzmq.backend.tensors import joined
 
 pytestmark = pytest.mark.torch
 
@@ -25,14 +25,14 @@ def bytes_of(tensors: list[torch.Tensor]) -> bytes:
 def test_neighbours_are_lent(dtype: torch.dtype, counts: list[int]) -> None:
     whole = torch.arange(8).to(dtype)
     views = list(torch.split(whole[1:7], counts))
-    lent = _joined(views, torch.empty(2, dtype=dtype))
+    lent = joined(views, torch.empty(2, dtype=dtype))
     assert address(lent) == views[0].data_ptr()
     assert lent.tobytes() == bytes_of(views)
 
 
 def test_parameters_are_lent_and_kept() -> None:
     views = list(torch.arange(6.0, requires_grad=True).reshape(3, 2).unbind())
-    expected, lent = bytes_of([view.detach() for view in views]), _joined(views, torch.empty(2))
+    expected, lent = bytes_of([view.detach() for view in views]), joined(views, torch.empty(2))
     del views
     assert lent.tobytes() == expected
 
@@ -52,22 +52,22 @@ def test_parameters_are_lent_and_kept() -> None:
 def test_others_are_copied(pick: object) -> None:
     whole = torch.arange(8.0)
     tensors = pick(whole)  # type: ignore[operator]
-    joined = _joined(tensors, torch.empty(2))
-    assert joined.tobytes() == bytes_of([t.resolve_conj() for t in tensors])
-    assert address(joined) not in {t.data_ptr() for t in tensors}
+    data = joined(tensors, torch.empty(2))
+    assert data.tobytes() == bytes_of([t.resolve_conj() for t in tensors])
+    assert address(data) not in {t.data_ptr() for t in tensors}
 
 
 def test_an_output_among_the_inputs_means_a_copy() -> None:
     whole = torch.arange(6.0)
     views = list(whole.chunk(3))
     expected = bytes_of(views)
-    joined = _joined(views, views[2])
+    data = joined(views, views[2])
     views[2].zero_()
-    assert joined.tobytes() == expected
-    assert address(_joined(list(whole.split([3, 3, 0])), whole[4:])) != whole.data_ptr()
+    assert data.tobytes() == expected
+    assert address(joined(list(whole.split([3, 3, 0])), whole[4:])) != whole.data_ptr()
     # The same memory under another storage.
     other = torch.from_numpy(whole.numpy()[1:])
-    assert address(_joined(views, other)) != whole.data_ptr()
+    assert address(joined(views, other)) != whole.data_ptr()
 
 
 def in_place(rank: int, size: int) -> None:

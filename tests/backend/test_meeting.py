@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import socket
 import time
 from datetime import timedelta
 
@@ -9,6 +11,9 @@ import pytest
 import torch
 import torch.distributed as dist
 from support.pool import Pool
+
+from frogzmq.backend import init_method as meeting
+from frogzmq.backend.init_method import open_store
 
 pytestmark = pytest.mark.torch
 
@@ -54,7 +59,7 @@ def claims(rank: int, size: int, url: str) -> tuple[str, str, float]:
     raise AssertionError("it began")
 
 
-def test_c012_the_second_claimant_of_a_rank_is_refused_and_the_others_hear_who_is_missing(
+def test_the_second_claimant_of_a_rank_is_refused_and_the_others_hear_who_is_missing(
     pool: Pool,
 ) -> None:
     pool.run(nothing, [0, 1, 0, 1])
@@ -82,3 +87,39 @@ def test_a_wrong_url_says_what_is_wrong(pool: Pool) -> None:
     (texts,) = pool.run(url_errors, [0], init=False)
     for text, want in zip(texts, ["cannot name a job", "size=4", "not a number", "known: size"], strict=True):
         assert want in text
+
+
+def test_rank_0_serves_at_an_address_that_is_not_the_launchers(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"USE_AGENT_STORE": "True", "RESTART_COUNT": "0"}.items():
+        monkeypatch.setenv(f"TORCHELASTIC_{name}", value)
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+    monkeypatch.setenv("MASTER_PORT", "29500")
+    store = open_store("127.0.0.1", 0, 0, 1, timedelta(seconds=3))
+    assert store.add("count", 1) == 1
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_port_that_cannot_be_is_refused(rank: int) -> None:
+    with pytest.raises(ValueError, match="not 70000"):
+        open_store("127.0.0.1", 70000, rank, 2, timedelta(seconds=3))
+
+
+def test_a_master_whose_answer_takes_seconds_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+    connection = socket.socket()
+
+    def slow(address: tuple[str, int], timeout: float) -> socket.socket:
+        time.sleep(min(timeout, 1.5))
+        if timeout < 1.5:
+            raise TimeoutError("timed out")
+        return connection
+
+    monkeypatch.setattr(socket, "create_connection", slow)
+    meeting._await_master("127.0.0.1", 29500, 20.0)
+    assert connection.fileno() == -1
+
+
+def test_who_left_the_job_of_a_parent_process_is_none_of_its_childs(monkeypatch: pytest.MonkeyPatch) -> None:
+    for pid, gone in ((os.getppid(), {1: "gone"}), (os.getpid(), {2: "gone"})):
+        monkeypatch.setitem(meeting._clients, (pid, "job"), None)
+        monkeypatch.setitem(meeting._gone, (pid, "job"), gone)
+    assert meeting.departed() == {2: "gone"}

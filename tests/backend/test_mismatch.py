@@ -87,7 +87,7 @@ def disagree(rank: int, size: int, mode: str) -> dict[str, str]:
 
 @pytest.mark.parametrize("mode", ["faithful", "shard", "auto"])
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1], [0, 1, 0], [0, 0, 1, 2]])
-def test_c027_ranks_that_differ_are_named_on_every_rank(pool: Pool, placement: list[int], mode: str) -> None:
+def test_ranks_that_differ_are_named_on_every_rank(pool: Pool, placement: list[int], mode: str) -> None:
     last = len(placement) - 1
     sides = {
         "shapes": ("float32[100, 2560]", "float32[200, 2560]"),
@@ -129,7 +129,7 @@ def disagree_then_live(rank: int, size: int) -> str:
 
 
 @pytest.mark.parametrize("placement", [[0, 0, 0], [0, 1, 2]])
-def test_c027_what_came_before_still_completes(pool: Pool, placement: list[int]) -> None:
+def test_what_came_before_still_completes(pool: Pool, placement: list[int]) -> None:
     for text in pool.run(disagree_then_live, placement):
         assert "float32[10]" in text
         assert "rank 2 called all_reduce(SUM) of float32[11]" in text
@@ -157,7 +157,80 @@ def late_receiver(rank: int, size: int, count: int) -> str:
 
 @pytest.mark.parametrize("count", [5, 100_000])
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1], [0, 1, 2]])
-def test_c027_a_broadcast_that_is_over_at_its_source(pool: Pool, placement: list[int], count: int) -> None:
+def test_a_broadcast_that_is_over_at_its_source(pool: Pool, placement: list[int], count: int) -> None:
     for text in pool.run(late_receiver, placement, count, timeout_s=12.0):
         assert f"broadcast of float32[{count}] root 0" in text
         assert f"rank {len(placement) - 1} called broadcast of float32[{count + 1}] root 0" in text
+
+
+def gives_and_leaves(rank: int, size: int) -> dict[str, str]:
+    """Rank 0 only gives, and leaves at once; the others call something else a moment later."""
+    t, parts = torch.ones(1000), [torch.ones(1000) for _ in range(size)]
+    gifts = {
+        "broadcast": lambda group: dist.broadcast(t, 0, group=group),
+        "reduce": lambda group: dist.reduce(t, 1, group=group),
+        "gather": lambda group: dist.gather(t, None, 1, group=group),
+        "scatter": lambda group: dist.scatter(t, parts, 0, group=group),
+    }
+    texts = {}
+    for name, give in gifts.items():
+        group = dist.new_group()
+        if rank == 0:
+            give(group)
+            with pytest.raises(frogzmq.Mismatch) as caught:
+                dist.destroy_process_group(group)
+        else:
+            time.sleep(0.5)
+            with pytest.raises(frogzmq.Mismatch) as caught:
+                dist.all_reduce(t, group=group)
+        texts[name] = str(caught.value)
+        dist.barrier()
+    return texts
+
+
+@pytest.mark.parametrize("placement", [[0, 0], [0, 1]], ids=str)
+def test_who_only_gave_hears_of_it_as_it_leaves(pool: Pool, placement: list[int]) -> None:
+    giver, other = pool.run(gives_and_leaves, placement)
+    assert giver == other
+    for name, text in giver.items():
+        assert f"rank 0 called {name}" in text
+        assert "rank 1 called all_reduce" in text
+
+
+def gives_and_leaves_well(rank: int, size: int, late_s: float) -> float:
+    groups = [dist.new_group() for _ in range(4)]
+    dist.barrier()
+    begin = time.monotonic()
+    if rank:
+        time.sleep(late_s)
+    t = torch.full((1000,), float(rank))
+    for group in groups:
+        dist.broadcast(t, 0, group=group)
+    for group in groups:
+        dist.destroy_process_group(group)
+    assert not t.any()
+    return time.monotonic() - begin
+
+
+@pytest.mark.parametrize("placement", [[0, 0], [0, 1]], ids=str)
+def test_leaving_is_quick_and_never_waits_long_for_who_is_late(pool: Pool, placement: list[int]) -> None:
+    assert max(pool.run(gives_and_leaves_well, placement, 0.0)) < 2.0
+    assert pool.run(gives_and_leaves_well, placement, 8.0)[0] < 6.0
+
+
+def leaves_with_one_open(rank: int, size: int) -> None:
+    """Rank 0 leaves while an operation waits for rank 1, which then calls that and what came before it."""
+    group, t = dist.new_group(), torch.ones(1000)
+    if rank:
+        time.sleep(0.5)
+    dist.broadcast(t, 0, group=group)
+    future = dist.all_reduce(t, group=group, async_op=True).get_future()  # so another thread hears of its end
+    if rank:
+        future.wait()
+    dist.destroy_process_group(group)
+    dist.barrier()
+
+
+@pytest.mark.parametrize("placement", [[0, 0], [0, 1]], ids=str)
+def test_what_ends_while_a_rank_leaves_ends_nothing_else(pool: Pool, placement: list[int]) -> None:
+    pool.run(leaves_with_one_open, placement)

@@ -21,17 +21,17 @@ VERIFY: dict[str, object] = {"verify": True}
 
 def flip_one_bit(seq_to_flip: int) -> Any:
     """Have this process copy one bit of one op's result wrongly; returns how to undo it."""
-    from frogzmq.client.ops import Op
+    from frogzmq.client.handles import OpHandle
 
-    put = Op.put
+    put = OpHandle.put
 
-    def faulty(self: Op, data: Any, start: int = 0) -> None:
+    def faulty(self: OpHandle, data: Any, start: int = 0) -> None:
         put(self, data, start)
         if self.seq == seq_to_flip and self.taken:
             self.sinks[0][0] ^= 1
 
-    Op.put = faulty  # type: ignore[method-assign]
-    return lambda: setattr(Op, "put", put)
+    OpHandle.put = faulty  # type: ignore[method-assign]
+    return lambda: setattr(OpHandle, "put", put)
 
 
 def many(rank: int, size: int) -> None:
@@ -174,7 +174,7 @@ def halves(rank: int, size: int, machines: int) -> list[str]:
 
 
 @pytest.mark.parametrize("placement", [(0, 0, 0), (0, 0, 1)], ids=["one", "two"])
-def test_c068_halves_are_near_the_exact_sum_and_have_one_hash(pool: Pool, placement: tuple[int, ...]) -> None:
+def test_halves_are_near_the_exact_sum_and_have_one_hash(pool: Pool, placement: tuple[int, ...]) -> None:
     first, *others = pool.run(halves, placement, len(set(placement)), options=RECEIPTS)
     assert all(other == first for other in others)
     assert len(set(first)) == 8
@@ -193,7 +193,7 @@ def test_a_group_without_receipts_says_how_to_get_them(pool: Pool) -> None:
 
 
 def groups(rank: int, size: int) -> bool:
-    """C071: ten overlapping groups at the same time, each with its own log."""
+    """Ten overlapping groups at the same time, each with its own log."""
     made = [dist.new_group(ranks) for ranks in ([0, 1], [1, 2], [0, 2], [0, 1, 2], [2, 1])]
     mine = [group for group in made if group is not dist.GroupMember.NON_GROUP_MEMBER]
     for number in range(5):
@@ -206,7 +206,7 @@ def groups(rank: int, size: int) -> bool:
     return True
 
 
-def test_c071_overlapping_groups_keep_receipts_apart(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overlapping_groups_keep_receipts_apart(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
     assert pool.run(by_variable, (0, 0, 1), options=RECEIPTS) == [True] * 3
 
 
@@ -227,7 +227,8 @@ def test_peers_can_be_compared_from_outside(pool: Pool, tmp_path: Any) -> None:
 
     pool.run(flipped, (0, 0, 1), 1000, options=RECEIPTS)
     dirs = [str(pool.machine(index)) for index in (0, 1)]
-    time.sleep(0.2)
-    done = CliRunner().invoke(app, ["peek", "--receipts", *dirs])
-    assert done.exit_code == 1, done.output
+    until = time.monotonic() + 20  # receipts are taken when there is nothing else to do
+    while (done := CliRunner().invoke(app, ["peek", "--receipts", *dirs])).exit_code != 1:
+        assert time.monotonic() < until, done.output
+        time.sleep(0.1)
     assert "rank 1 got other bytes" in done.output

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from support.pool import Pool
 
 import frogzmq
-from frogzmq.client import series
+from frogzmq.client import group as series
 
 pytestmark = pytest.mark.torch
 

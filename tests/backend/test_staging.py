@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from frogzmq.backend import staging
+from frogzmq.backend import tensors
 from frogzmq.backend.tensors import read, write_into
 
 pytestmark = pytest.mark.torch
@@ -59,7 +59,7 @@ class Queue:
 def test_a_contribution_is_on_the_host_before_the_call_goes_on() -> None:
     tensor = torch.arange(1.0, 7.0).reshape(2, 3).t()
     gpu = Recorder(tensor)
-    staged = staging.fetch(tensor, gpu)
+    staged = tensors.fetch(tensor, gpu)
     assert torch.equal(staged, tensor)
     assert staged.is_contiguous()
     assert gpu.log == ["pinned 1", "mark 1", "host waits for event 1"]
@@ -67,7 +67,7 @@ def test_a_contribution_is_on_the_host_before_the_call_goes_on() -> None:
 
 def test_conjugation_happens_before_the_transfer() -> None:
     tensor = torch.tensor([1 + 2j, 3 - 1j]).conj()
-    staged = staging.fetch(tensor, Recorder(torch.zeros(1)))
+    staged = tensors.fetch(tensor, Recorder(torch.zeros(1)))
     assert not staged.is_conj()
     assert torch.equal(staged, tensor)
 
@@ -75,7 +75,7 @@ def test_conjugation_happens_before_the_transfer() -> None:
 def test_a_result_lands_after_what_the_caller_queued_and_before_the_op_is_done() -> None:
     tensor = torch.ones(3, 2).t()
     gpu = Recorder(tensor)
-    landing = staging.Landing(tensor, gpu)
+    landing = tensors.Landing(tensor, gpu)
     landing.staged.fill_(5.0)
     assert tensor[0, 0] == 1
     landing.put()
@@ -94,7 +94,7 @@ def test_through_a_real_gpu() -> None:
         for _ in range(100):
             tensor += 1
         given = read(tensor)  # waits for all additions
-        sinks, finish = write_into([tensor.view(1024, 1024).t()], "all_reduce")
+        sinks, finish = write_into([tensor.view(1024, 1024).t()])
         tensor += 1  # queued before the result comes
     assert (given.view("float32") == 100).all()
     sinks[0][:] = given

@@ -20,7 +20,7 @@ from frogzmq.backend.errors import ConfigError
 from frogzmq.backend.store import FrogStore
 from frogzmq.client import Client
 from frogzmq.wire.limits import VALUE_BYTES
-from frogzmq.wire.rank_jobs import JobFormed, JobJoin
+from frogzmq.wire.local import JobFormed, JobJoin
 
 pytestmark = pytest.mark.torch
 

@@ -5,8 +5,10 @@ Each machine of these jobs has a peer of its own; where it is of another release
 
 from __future__ import annotations
 
+import json
 import logging
 import os
+import socket
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,11 +20,12 @@ import torch
 import torch.distributed as dist
 from support.fleet import Fleet
 from support.pool import Pool
+from torch._C._distributed_c10d import HashStore
 
-from frogzmq.backend import releases
+from frogzmq.backend import rendezvous
 from frogzmq.client import client
 from frogzmq.errors import VersionMismatch
-from frogzmq.wire import messages, rank_json
+from frogzmq.wire import local, messages
 from frogzmq.wire.messages import PROTOCOL
 
 pytestmark = pytest.mark.torch
@@ -34,7 +37,7 @@ BEFORE = f"import frogzmq.wire.messages as m; m.PROTOCOL = {NEXT}"
 @contextmanager
 def speaking(number: int) -> Iterator[None]:
     """This rank speaks another protocol number, towards its peer and the other ranks."""
-    rooms: list[Any] = [messages, rank_json, client]
+    rooms: list[Any] = [messages, local, client]
     for room in rooms:
         room.PROTOCOL = number
     try:
@@ -62,7 +65,7 @@ def joins(rank: int, size: int, url: str, newer: str) -> tuple[str, str, float, 
     return refused(rank, size, url, newer if rank == 1 else "", [1])
 
 
-def test_c037_a_machine_of_another_protocol_is_refused_on_both_sides(pool: Pool, tmp_path: Path) -> None:
+def test_a_machine_of_another_protocol_is_refused_on_both_sides(pool: Pool, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         newer = fleet.start(before=BEFORE)
         said = pool.run(joins, [0, 1], f"file://{tmp_path}/store", str(newer.runtime_dir), init=False)
@@ -76,7 +79,7 @@ def test_c037_a_machine_of_another_protocol_is_refused_on_both_sides(pool: Pool,
         assert end - both_here < REFUSED_S
 
 
-def test_c037_a_rank_of_another_protocol_than_its_peer_is_refused(pool: Pool, tmp_path: Path) -> None:
+def test_a_rank_of_another_protocol_than_its_peer_is_refused(pool: Pool, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         newer = fleet.start(before=BEFORE)
         url = f"file://{tmp_path}/store"
@@ -94,9 +97,9 @@ def released(rank: int, size: int, folder: str) -> list[str]:
     handler = logging.Handler()
     handler.emit = lambda record: lines.append(record.getMessage())  # type: ignore[method-assign]
     logging.getLogger("frogzmq").addHandler(handler)
-    own, version = releases.own, torch.__version__
+    own, version = rendezvous.own, torch.__version__
     if rank == 1:
-        releases.own = lambda: own() | {"torch": "2.99.1"}
+        rendezvous.own = lambda: own() | {"torch": "2.99.1"}
         torch.__version__ = "2.99.1"  # what the rank tells its peer
     try:
         dist.init_process_group("frogzmq", init_method=f"file://{folder}/store", rank=rank, world_size=size)
@@ -111,11 +114,11 @@ def released(rank: int, size: int, folder: str) -> list[str]:
         dist.destroy_process_group()
     finally:
         logging.getLogger("frogzmq").removeHandler(handler)
-        releases.own, torch.__version__ = own, version
+        rendezvous.own, torch.__version__ = own, version
     return lines
 
 
-def test_c037_releases_are_exchanged_and_shown(pool: Pool, tmp_path: Path) -> None:
+def test_releases_are_exchanged_and_shown(pool: Pool, tmp_path: Path) -> None:
     from concurrent.futures import ThreadPoolExecutor
 
     with ThreadPoolExecutor(1) as beside:
@@ -131,9 +134,9 @@ def test_c037_releases_are_exchanged_and_shown(pool: Pool, tmp_path: Path) -> No
         lines = job.result()
     ranks = [row for row in snapshot["processes"] if row["rank"]]
     assert sorted(row["torch"] for row in ranks) == sorted([torch.__version__, "2.99.1"])
-    assert all(row["python"] == releases.own()["python"] and row["version"] for row in ranks)
+    assert all(row["python"] == rendezvous.own()["python"] and row["version"] for row in ranks)
     me = snapshot["me"]
-    assert me["python"] == releases.own()["python"]
+    assert me["python"] == rendezvous.own()["python"]
     others = {row["name"]: row for row in snapshot["peers"] if row["state"] == "up"}
     assert (others["machine0"]["version"], others["machine0"]["python"]) == (me["version"], me["python"])
     told = [line for line in lines[0] if "different releases" in line]
@@ -145,10 +148,23 @@ def test_c037_releases_are_exchanged_and_shown(pool: Pool, tmp_path: Path) -> No
     assert not [line for line in lines[1] + lines[2] if "different releases" in line]
 
 
-def test_c037_a_release_that_says_nothing_of_itself_is_another_protocol() -> None:
-    here = {"software": releases.own()}
-    releases.compare("default", 0, {0: here, 1: here})
+def test_ranks_of_the_first_release_that_wait_elsewhere_in_the_store_are_refused() -> None:
+    store, gone = HashStore(), 1 << 22  # no process has such a number
+    member = {"pid": os.getpid(), "host": socket.gethostname()}
+    theirs = {"member": member, "software": rendezvous.own() | {"protocol": 1, "frogzmq": "0.1.0"}}
+    store.set("rank/1/1", json.dumps(theirs))
+    store.set("rank/2/1", json.dumps(theirs | {"member": member | {"pid": gone}}))  # left by a crash
+    former = rendezvous.FirstReleaseCheck(store, "0", [], 0, {"member": member, "software": rendezvous.own()})
+    former.look([2, 3])
+    assert json.loads(store.get("rank/0/1"))["software"]["protocol"] > 1  # by which it refuses us
+    with pytest.raises(VersionMismatch, match=r"rank 1 of group '0' on host .*frogzmq 0\.1\.0.* speaks 1;"):
+        former.look([1, 3])
+
+
+def test_a_release_that_says_nothing_of_itself_is_another_protocol() -> None:
+    here = {"software": rendezvous.own()}
+    rendezvous.compare("default", 0, {0: here, 1: here})
     with pytest.raises(
         VersionMismatch, match=r"rank 1 of group 'default' on host far .*torch \?.* speaks 0;"
     ):
-        releases.compare("default", 0, {0: here, 1: {"member": {"host": "far"}}})
+        rendezvous.compare("default", 0, {0: here, 1: {"member": {"host": "far"}}})

@@ -34,7 +34,7 @@ def skips(rank: int, size: int, barriers: int) -> tuple[float, list[str]]:
 
 @pytest.mark.parametrize("placement", FOUR, ids=str)
 @pytest.mark.parametrize("barriers", [1, 2])
-def test_c077_a_rank_that_left_is_named_at_the_barrier_it_skipped(
+def test_a_rank_that_left_is_named_at_the_barrier_it_skipped(
     pool: Pool, placement: list[int], barriers: int
 ) -> None:
     values = pool.run(skips, placement, barriers)
@@ -55,7 +55,7 @@ def barrier_after(rank: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("placement", FOUR, ids=str)
-def test_c077_a_barrier_waits_for_what_was_called_before(pool: Pool, placement: list[int]) -> None:
+def test_a_barrier_waits_for_what_was_called_before(pool: Pool, placement: list[int]) -> None:
     pool.run(barrier_after, placement)
 
 
@@ -86,7 +86,7 @@ def late(rank: int, size: int) -> tuple[float, str]:
 
 
 @pytest.mark.parametrize("placement", [[0, 0, 0], [0, 1, 2]], ids=str)
-def test_c084_a_late_rank_is_named_as_alive(pool: Pool, placement: list[int]) -> None:
+def test_a_late_rank_is_named_as_alive(pool: Pool, placement: list[int]) -> None:
     for seconds, text in pool.run(late, placement)[1:]:
         assert 1.9 < seconds < 4.0
         assert "rank 0" in text
@@ -106,6 +106,6 @@ def leaves(rank: int, size: int, order: tuple[int, ...], count: int) -> None:
 
 
 @pytest.mark.parametrize("placement", [[0, 1, 2], [0, 0, 1]], ids=str)
-def test_c023_ranks_leave_in_any_order_once_all_is_given(pool: Pool, placement: list[int]) -> None:
+def test_ranks_leave_in_any_order_once_all_is_given(pool: Pool, placement: list[int]) -> None:
     for order in itertools.permutations(range(3)):
         pool.run(leaves, placement, order, 500_000)

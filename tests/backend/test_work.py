@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import queue
 import time
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
+from threading import Semaphore
 
 import pytest
 import torch
@@ -13,6 +15,7 @@ import torch.distributed as dist
 from support.ranks import run_ranks
 
 import frogzmq
+from frogzmq.backend.work import Completer
 
 pytestmark = pytest.mark.torch
 Machines = Callable[[int], list[Path]]
@@ -194,3 +197,29 @@ def test_ddp_equals_gloo(tmp_path: Path, machines: Machines) -> None:
 
 def test_functional_collectives_and_profiles(tmp_path: Path, machines: Machines) -> None:
     assert run_ranks(tmp_path, compiled, 2, machines(1)) == [4.0, 4.0]
+
+
+class SlowJobs(queue.SimpleQueue[Callable[[], None] | None]):
+    """Who takes a job is slow to say so."""
+
+    def get(self, block: bool = True, timeout: float | None = None) -> Callable[[], None] | None:
+        job = super().get(block, timeout)
+        if job is not None:
+            time.sleep(0.2)
+        return job
+
+
+def test_a_thread_that_is_told_to_end_ends_while_another_takes_a_job() -> None:
+    completer, done = Completer(), Semaphore(0)
+    completer._jobs = SlowJobs()
+    for _ in range(2):
+        completer.submit(done.release)
+    for _ in range(2):
+        assert done.acquire(timeout=20)
+    time.sleep(0.2)  # both threads are idle
+    completer.submit(done.release)
+    time.sleep(0.05)
+    begin = time.monotonic()
+    completer.stop()
+    assert time.monotonic() - begin < 4.0
+    assert done.acquire(timeout=0)

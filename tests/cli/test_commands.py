@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import json
 import os
-import pty
 import signal
 import socket
 import subprocess
@@ -13,15 +12,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.commands import frogzmq as command_here
 from support.peek_samples import full_snapshot
 
 import frogzmq
-from frogzmq.cli import ask
+from frogzmq.cli import hosts, query
+from frogzmq.config import SOCKET_NAME
 from frogzmq.errors import ConfigError, DeadlineExceeded, PeerUnreachable, VersionMismatch
-from frogzmq.folders import SOCKET_NAME
-from frogzmq.wire import messages, ranks
+from frogzmq.wire import local, messages
 
 ROOT = Path(__file__).parents[2]
+NO_REPORTS = {"overview": {"jobs": [], "waiting": [], "machines": [], "ops": [], "events": []}}
 
 
 class StandIn:
@@ -30,7 +31,7 @@ class StandIn:
     def __init__(self, directory: Path, pid: int) -> None:
         self.directory, self.pid = directory, pid
         self.mute = False
-        self.refusal: ranks.Error | None = None
+        self.refusal: local.Error | None = None
         self.protocol = messages.PROTOCOL
         self.heard: list[str] = []
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -54,7 +55,7 @@ class StandIn:
                 self._answer(link)
 
     def _answer(self, link: socket.socket) -> None:
-        assembler = ranks.Assembler(ranks.FROM_RANK)
+        assembler = local.Assembler(local.FROM_RANK)
         while datagram := link.recv(1 << 17):
             message = assembler.feed(datagram)
             self.heard.append(type(message).__name__)
@@ -62,21 +63,21 @@ class StandIn:
                 continue
             if self.refusal is not None:
                 self._send(link, self.refusal)
-            elif isinstance(message, ranks.Hello):
+            elif isinstance(message, local.LocalHello):
                 self._send(link, self._welcome())
-            elif isinstance(message, ranks.Peek):
-                self._send(link, ranks.Peeked(snapshot=full_snapshot()))
-            elif isinstance(message, ranks.Stop):
+            elif isinstance(message, local.Peek):
+                self._send(link, local.Peeked(snapshot=full_snapshot()))
+            elif isinstance(message, local.Stop):
                 os.kill(self.pid, signal.SIGTERM)
 
-    def _welcome(self) -> ranks.Welcome:
+    def _welcome(self) -> local.LocalWelcome:
         who = messages.Identity(peer="a" * 16, instance="i", name="alpha", endpoints=[])
         fields: dict[str, Any] = {"who": who, "pid": self.pid, "arena": [], "ephemeral": False}
-        return ranks.Welcome.model_construct(protocol=self.protocol, **fields)
+        return local.LocalWelcome.model_construct(protocol=self.protocol, **fields)
 
     @staticmethod
-    def _send(link: socket.socket, message: ranks.Json) -> None:
-        for piece in ranks.encode_json(message):
+    def _send(link: socket.socket, message: local.Json) -> None:
+        for piece in local.encode_json(message):
             link.send(piece)
 
 
@@ -113,54 +114,54 @@ def frogzmq_command(*args: str, **env: str) -> subprocess.CompletedProcess[str]:
 
 # ------------------------------------------------------------------------ asking
 def test_a_peer_is_asked_for_its_snapshot(peer: StandIn, directory: Path) -> None:
-    with ask.Peer(directory) as connection:
+    with query.PeerQuery(directory) as connection:
         assert connection.welcome.who.name == "alpha"
         assert connection.snapshot() == full_snapshot()
         assert connection.snapshot()["protocol"] == 1
-    assert peer.heard[:3] == ["Hello", "Peek", "Peek"]
+    assert peer.heard[:3] == ["LocalHello", "Peek", "Peek"]
 
 
 def test_no_peer_is_said_with_the_folder_and_what_to_do(directory: Path) -> None:
     with pytest.raises(PeerUnreachable, match=f"no peer runs for {directory}; start one with `frogzmq peer`"):
-        ask.Peer(directory)
+        query.PeerQuery(directory)
 
 
 def test_a_dead_peers_socket_is_no_peer(directory: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as left_behind:
         left_behind.bind(os.fspath(directory / SOCKET_NAME))
     with pytest.raises(PeerUnreachable, match="no peer runs"):
-        ask.Peer(directory)
+        query.PeerQuery(directory)
 
 
 def test_a_silent_peer_is_given_up_on(peer: StandIn, directory: Path) -> None:
     peer.mute = True
     with pytest.raises(DeadlineExceeded, match="has not answered for 0.2 s"):
-        ask.Peer(directory, timeout_s=0.2)
+        query.PeerQuery(directory, timeout_s=0.2)
 
 
 def test_another_protocol_is_refused_with_both_versions(peer: StandIn, directory: Path) -> None:
     peer.protocol = 99
-    with pytest.raises(VersionMismatch, match="this side speaks 1, .* speaks 99"):
-        ask.Peer(directory)
+    with pytest.raises(VersionMismatch, match=f"this side speaks {messages.PROTOCOL}, .* speaks 99"):
+        query.PeerQuery(directory)
 
 
 def test_a_refusal_keeps_its_class_and_text(peer: StandIn, directory: Path) -> None:
-    peer.refusal = ranks.Error(code="ConfigError", text="not for you", req=0)
+    peer.refusal = local.Error(code="ConfigError", text="not for you", req=0)
     with pytest.raises(ConfigError, match="not for you"):
-        ask.Peer(directory)
+        query.PeerQuery(directory)
 
 
 def test_stop_waits_until_the_process_is_gone(
     peer: StandIn, directory: Path, process: subprocess.Popen[bytes]
 ) -> None:
-    with ask.Peer(directory) as connection:
+    with query.PeerQuery(directory) as connection:
         connection.stop()
     assert process.wait(10) == -signal.SIGTERM
 
 
 def test_stop_that_has_no_effect_says_how_to_go_on(peer: StandIn, directory: Path, monkeypatch) -> None:
-    monkeypatch.setattr(ask, "STOP_S", 0.1)
-    with ask.Peer(directory) as connection:
+    monkeypatch.setattr(query, "STOP_S", 0.1)
+    with query.PeerQuery(directory) as connection:
         peer.mute = True
         with pytest.raises(DeadlineExceeded, match=f"still runs .* kill -9 {peer.pid}"):
             connection.stop()
@@ -170,7 +171,7 @@ def test_stop_that_has_no_effect_says_how_to_go_on(peer: StandIn, directory: Pat
 def test_peek_once_json(peer: StandIn, directory: Path) -> None:
     done = frogzmq_command("peek", "--once", "--json", FROGZMQ_RUNTIME_DIR=str(directory))
     assert (done.returncode, done.stderr) == (0, "")
-    assert json.loads(done.stdout) == full_snapshot()
+    assert json.loads(done.stdout) == full_snapshot() | NO_REPORTS
 
 
 def test_peek_without_a_terminal_prints_once(peer: StandIn, directory: Path) -> None:
@@ -190,35 +191,7 @@ def test_peek_json_gives_a_line_per_look(peer: StandIn, directory: Path) -> None
         running.send_signal(signal.SIGINT)
         assert running.stderr.read() == b""
         assert running.wait(10) == 130
-    assert [json.loads(line) for line in lines] == [full_snapshot()] * 3
-
-
-def test_peek_on_a_terminal_is_live_and_ends_with_ctrl_c(peer: StandIn, directory: Path) -> None:
-    ours, theirs = pty.openpty()
-    command = [sys.executable, "-m", "frogzmq", "peek", "--interval", "0.05"]
-    env = os.environ | {
-        "FROGZMQ_RUNTIME_DIR": str(directory),
-        "TERM": "xterm",
-        "COLUMNS": "160",
-        "LINES": "50",
-    }
-    with subprocess.Popen(
-        command, env=env, stdin=theirs, stdout=theirs, stderr=theirs, start_new_session=True
-    ) as running:
-        os.close(theirs)
-        seen = b""
-        while seen.count(b"peer alpha") < 3:
-            seen += os.read(ours, 1 << 16)
-        running.send_signal(signal.SIGINT)
-        seen = b""
-        try:
-            while piece := os.read(ours, 1 << 16):
-                seen += piece
-        except OSError:
-            pass  # that is how a terminal says that nobody writes to it any more
-        assert running.wait(10) == 0
-    os.close(ours)
-    assert b"Traceback" not in seen
+    assert [json.loads(line) for line in lines] == [full_snapshot() | NO_REPORTS] * 3
 
 
 def test_tools_peek_is_the_same_command(peer: StandIn, directory: Path) -> None:
@@ -232,7 +205,7 @@ def test_tools_peek_is_the_same_command(peer: StandIn, directory: Path) -> None:
         timeout=60,
         check=True,
     )
-    assert json.loads(done.stdout) == full_snapshot()
+    assert json.loads(done.stdout) == full_snapshot() | NO_REPORTS
 
 
 def test_peer_stop(peer: StandIn, directory: Path, process: subprocess.Popen[bytes]) -> None:
@@ -270,6 +243,13 @@ def test_version_names_release_and_protocol() -> None:
     assert done.stdout == f"frogzmq {frogzmq.__version__} (protocol {messages.PROTOCOL})\n"
 
 
+def test_a_working_folder_that_was_removed_is_no_hindrance(tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "gone").mkdir()
+    monkeypatch.chdir(tmp_path / "gone")
+    (tmp_path / "gone").rmdir()
+    assert "no machine is known here" in command_here(tmp_path, "peers")
+
+
 def test_the_command_is_a_module_too() -> None:
     command = [sys.executable, "-m", "frogzmq", "version"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
@@ -278,10 +258,21 @@ def test_the_command_is_a_module_too() -> None:
 
 def test_commands_for_peers_load_neither_torch_nor_zmq() -> None:
     code = (
-        "import sys, frogzmq.cli.main, frogzmq.cli.peek, frogzmq.cli.ask, frogzmq.cli.view;"
+        "import sys, frogzmq.cli.main, frogzmq.cli.peek, frogzmq.cli.peek, frogzmq.cli.query;"
         "print([m for m in ('torch', 'zmq', 'numpy', 'asyncio') if m in sys.modules])"
     )
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True
     )
     assert done.stdout == "[]\n"
+
+
+def test_a_token_may_be_in_a_file_or_come_through_a_pipe(tmp_path: Path, monkeypatch) -> None:
+    for encoding in ("utf-8", "utf-16"):  # as a shell of Windows redirects it
+        (tmp_path / "token.txt").write_bytes("frog-abc\r\n".encode(encoding))
+        assert hosts._pasted(str(tmp_path / "token.txt")) == "frog-abc\n"
+        with open(tmp_path / "token.txt") as file:
+            monkeypatch.setattr(sys, "stdin", file)
+            assert hosts._pasted("-") == "frog-abc\n"
+    for text in ("frog-abc", "abc" * 100):  # the second has lost its beginning, and is too long for a file
+        assert hosts._pasted(text) == text

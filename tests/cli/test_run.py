@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import subprocess
@@ -9,11 +10,14 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from support.fleet import ROOT, Fleet
 from support.leftovers import living, wait_gone
 from support.torchrun import free_port
+
+from frogzmq.cli.run import Launcher
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -116,7 +120,7 @@ def test_one_rank_that_fails_ends_the_job_on_all_machines(pair: Pair) -> None:
     pair.clean()
 
 
-def test_c021_an_interrupt_ends_all_ranks_and_names_itself(pair: Pair) -> None:
+def test_an_interrupt_ends_all_ranks_and_names_itself(pair: Pair) -> None:
     launchers = pair.launch("idle")
     pair.running("idle")
     launchers[0].send_signal(signal.SIGINT)
@@ -149,7 +153,7 @@ def test_who_is_done_waits_for_the_others_and_may_end_them(pair: Pair) -> None:
     pair.clean()
 
 
-def test_c004_a_launcher_that_is_killed_leaves_nothing_and_may_start_at_once(pair: Pair) -> None:
+def test_a_launcher_that_is_killed_leaves_nothing_and_may_start_at_once(pair: Pair) -> None:
     launchers = pair.launch("idle")
     pair.running("idle")
     launchers[1].kill()
@@ -158,3 +162,17 @@ def test_c004_a_launcher_that_is_killed_leaves_nothing_and_may_start_at_once(pai
     assert "b is gone" in pair.text()[0]
     assert [launcher.wait(90) for launcher in pair.launch("ends")] == [0, 0], pair.text()
     pair.clean()
+
+
+def test_a_launcher_that_slept_does_not_read_that_it_is_gone_itself(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    launcher = object.__new__(Launcher)
+    launcher._formed = SimpleNamespace(
+        here=1, seats=[SimpleNamespace(name="alpha"), SimpleNamespace(name="beta")]
+    )
+    launcher._here = "beta"
+    launcher._gone, launcher._cause, launcher._give_up_at = {}, "", math.inf
+    launcher._heard = lambda: b"beta is gone: silent for 10 s"
+    assert launcher._failed_elsewhere()
+    assert "the others went on without this machine: silent for 10 s: the job ends" in capfd.readouterr().err

@@ -44,7 +44,7 @@ def test_a_far_contribution_that_came_first_stands_first() -> None:
 
 def test_who_was_waited_for_is_shown_while_a_group_runs_and_after_it() -> None:
     snapshot = full_snapshot()
-    waited = "1 here 14.2s (71 %) > 2-3 beta 3.6s (18 %, with its line)\n"
+    waited = "1 here 14.2s (71 %) > 2-3 beta 3.6s (18 %, with its uplink)\n"
     assert f"waited for: {waited}" in drawn(snapshot).replace(" \n", "\n")
     over = {"groups": [], "past_groups": snapshot["groups"]}
     assert f"over: group default of job run-7, waited for {waited}" in drawn(snapshot | over)
@@ -63,12 +63,6 @@ def test_a_peer_without_anything_says_so() -> None:
     text = drawn({"me": {"name": "lonely"}, "peers": [], "groups": [], "counters": {"drops": 0}})
     for part in ["peer lonely", "no other peer known", "no job on this machine", "counters: all zero"]:
         assert part in text
-
-
-def test_what_is_said_under_peer_is_shown_too() -> None:
-    text = drawn({"peer": {"id": "d" * 16, "name": "delta", "pid": 7, "runtime_dir": "/run/frogzmq"}})
-    assert "peer delta" in text
-    assert "runtime dir /run/frogzmq" in text
 
 
 def test_long_lists_are_cut_and_counted() -> None:
@@ -127,3 +121,18 @@ def test_durations(value: float | None, text: str) -> None:
 )
 def test_sizes(value: int | None, text: str) -> None:
     assert view.size(value) == text
+
+
+def test_the_peers_own_bugs_and_the_reason_of_a_way_are_shown_where_they_are_told() -> None:
+    snapshot = full_snapshot()
+    assert "internal" not in drawn(snapshot)
+    snapshot["counters"]["internal_errors"] = 2
+    snapshot["peers"][0] |= {"way": "direct", "why": "it carries more"}
+    assert "internal errors 2" in drawn(snapshot)
+    assert "tcp://192.0.2.2:29650 (it carries more)" in drawn(snapshot)
+
+
+def test_a_rank_with_two_connections_is_one_process_and_a_launcher_is_none() -> None:
+    software = {"rank": True, "torch": "2.13.0", "python": "3.11.7", "version": "0.2.0", "groups": 0}
+    rows = [{**software, "pid": pid} for pid in (1, 1, 2, 2)] + [{**software, "pid": 3, "torch": ""}]
+    assert view.rank_lines(rows) == ["2 rank processes: torch 2.13.0 · python 3.11.7 · release 0.2.0"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -19,11 +20,11 @@ import pytest
 from support.fakepeer import FakePeer, join_request
 from support.ranks import ROOT, machine_dirs
 
-from frogzmq.client import Client, GroupHandle, series
-from frogzmq.client.connection import Connection
-from frogzmq.client.handing import SEGMENT_BYTES
+from frogzmq.client import Client, GroupHandle
+from frogzmq.client import group as series
+from frogzmq.client.connection import PeerConnection
+from frogzmq.client.group import COPY_BYTES
 from frogzmq.client.options import Options, options_from
-from frogzmq.descriptor import Descriptor
 from frogzmq.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -33,8 +34,8 @@ from frogzmq.errors import (
     RankLost,
     StoreFull,
 )
-from frogzmq.types import OpKind, Order, ReduceOp
-from frogzmq.wire import ranks as w
+from frogzmq.types import Descriptor, OpKind, Order, ReduceOp
+from frogzmq.wire import local as w
 from frogzmq.wire.limits import WINDOW
 
 
@@ -42,9 +43,7 @@ from frogzmq.wire.limits import WINDOW
 def folder() -> Iterator[Path]:
     (path,) = machine_dirs(1)
     yield path
-    for file in path.iterdir():
-        file.unlink()
-    path.rmdir()
+    shutil.rmtree(path, ignore_errors=True)  # its arena stands in it, and may have been cleared with it
 
 
 @pytest.fixture
@@ -99,8 +98,8 @@ def test_large_contribution_is_announced_while_it_is_copied(folder: Path, peer: 
     op, _ = give(groups[0], 5_000_000, 1.0)
     op.wait(20)
     post = peer.said(w.Post)[0]
-    assert (post.nbytes, post.ready) == (20_000_000, SEGMENT_BYTES)
-    steps = [*range(2 * SEGMENT_BYTES, 20_000_000, SEGMENT_BYTES), 20_000_000]
+    assert (post.nbytes, post.ready) == (20_000_000, COPY_BYTES)
+    steps = [*range(2 * COPY_BYTES, 20_000_000, COPY_BYTES), 20_000_000]
     assert [m.ready for m in peer.said(w.Ready)] == steps
     assert peer.said(w.Consumed) == [w.Consumed(1, 1)]
     close_all(groups)
@@ -129,6 +128,19 @@ def test_ops_beyond_the_window_queue_and_complete(folder: Path, peer: FakePeer) 
         op.wait(20)
         assert out[0] == i
     assert [m.seq for m in peer.said(w.Post)] == list(range(1, 3 * WINDOW + 1))
+    close_all(groups)
+
+
+def test_ctrl_c_while_a_rank_leaves_does_not_keep_it_in_the_group(folder: Path, peer: FakePeer) -> None:
+    groups = join_all(folder, 2)
+    for value in (1.0, 2.0):  # the second waits for the first, and that for the other rank
+        give(groups[0], 4, value, fence=True)
+    main = threading.main_thread().ident
+    assert main is not None
+    threading.Timer(0.3, signal.pthread_kill, (main, signal.SIGINT)).start()
+    with pytest.raises(KeyboardInterrupt):
+        groups[0].close()
+    assert groups[0].left
     close_all(groups)
 
 
@@ -337,7 +349,7 @@ def test_closing_leaves_no_thread_and_says_goodbye(folder: Path, peer: FakePeer)
     assert not [t for t in threading.enumerate() if t.name.startswith("frogzmq")]
     time.sleep(0.1)
     assert peer.said(w.Leave)[0].clean
-    assert peer.said(w.Bye)[0].clean
+    assert peer.said(w.LocalBye)[0].clean
 
 
 def test_forked_child_is_refused_and_parent_goes_on(folder: Path, peer: FakePeer) -> None:
@@ -395,7 +407,7 @@ def test_uncaught_error_is_told_before_exit_handlers(folder: Path, peer: FakePee
     _, stderr = process.communicate(timeout=20)
     assert process.returncode == 1
     assert "bad batch" in stderr
-    assert [(m.clean, m.reason) for m in peer.said(w.Bye)] == [(False, "ValueError: bad batch")]
+    assert [(m.clean, m.reason) for m in peer.said(w.LocalBye)] == [(False, "ValueError: bad batch")]
 
 
 def test_interrupt_is_told(folder: Path, peer: FakePeer) -> None:
@@ -404,14 +416,14 @@ def test_interrupt_is_told(folder: Path, peer: FakePeer) -> None:
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=20)
     assert process.returncode != 0
-    assert [(m.clean, m.reason) for m in peer.said(w.Bye)] == [(False, "interrupted")]
+    assert [(m.clean, m.reason) for m in peer.said(w.LocalBye)] == [(False, "interrupted")]
 
 
 def test_normal_end_without_close_is_clean(folder: Path, peer: FakePeer) -> None:
     process = start_script(folder, "pass")
     process.communicate(timeout=20)
     assert process.returncode == 0
-    assert [(m.clean, m.reason) for m in peer.said(w.Bye)] == [(True, "exited")]
+    assert [(m.clean, m.reason) for m in peer.said(w.LocalBye)] == [(True, "exited")]
 
 
 def test_rank_ends_when_its_launcher_dies(folder: Path, peer: FakePeer) -> None:
@@ -444,8 +456,8 @@ time.sleep(60)
     while Path(f"/proc/{pid}/exe").exists() and time.monotonic() < deadline:
         time.sleep(0.05)
     process.stdout.close()
-    assert [m.clean for m in peer.said(w.Bye)] == [False]
-    assert "launcher" in peer.said(w.Bye)[0].reason
+    assert [m.clean for m in peer.said(w.LocalBye)] == [False]
+    assert "launcher" in peer.said(w.LocalBye)[0].reason
 
 
 def test_peer_that_does_not_come_up_is_quoted(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -483,7 +495,7 @@ def test_a_connection_that_ends_while_a_message_is_handled_raises_nothing_in_who
         connection.close(PeerUnreachable("closed"))
         connection.send(w.encode_consumed(1, 1))
 
-    connection = Connection(ours, answer, lambda now: None, lost.append)
+    connection = PeerConnection(ours, answer, lambda now: None, lost.append, lambda now: None)
     theirs.send(w.encode_freed(1, 1))
     connection.pump()
     assert [str(error) for error in lost] == ["closed"]

@@ -14,11 +14,10 @@ from support.fleet import Fleet
 from support.light import LightJob, LightRank
 
 from frogzmq.client import Client
-from frogzmq.descriptor import Descriptor
 from frogzmq.errors import Mismatch, WireError
-from frogzmq.types import OpKind, ReduceOp
+from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import limits
-from frogzmq.wire import ranks as w
+from frogzmq.wire import local as w
 
 
 @pytest.fixture(scope="module")
@@ -36,8 +35,7 @@ def peers(request: pytest.FixtureRequest, fleet: Fleet) -> list[Any]:
 
 def exchange(me: LightRank, count: int) -> list[str]:
     """Every kind once, even and uneven; returns what went wrong."""
-    from frogzmq.descriptor import Descriptor
-    from frogzmq.types import OpKind, ReduceOp
+    from frogzmq.types import Descriptor, OpKind, ReduceOp
 
     group, rank, world = me.join(timeout_s=60), me.rank, me.size
     wrong: list[str] = []

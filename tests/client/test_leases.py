@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.client.leases import COARSE, KEEP_BYTES, MIN_BLOCK, LeasePool, block_size
 from frogzmq.errors import StoreFull
-from frogzmq.wire.ranks import Lease, Leased, Unlease, decode
+from frogzmq.memory.client import COARSE, KEEP_BYTES, MIN_BLOCK, LeasePool, block_size
+from frogzmq.wire.local import Lease, Leased, Unlease, decode
 
 
 class Peer:

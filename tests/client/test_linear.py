@@ -20,8 +20,8 @@ WORKER = """
 import json, os, random, sys, time
 from frogzmq.client import Client
 from frogzmq.errors import FrogError
-from frogzmq.wire.jobs import StoreCall, StoreOp
-from frogzmq.wire.rank_jobs import JobJoin
+from frogzmq.wire.messages import StoreCall, StoreOp
+from frogzmq.wire.local import JobJoin
 
 out, number = sys.argv[1], int(sys.argv[2])
 client, rng = Client(), random.Random(number)

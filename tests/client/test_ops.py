@@ -8,9 +8,8 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.client.ops import Op
-from frogzmq.descriptor import Descriptor
-from frogzmq.types import OpKind, ReduceOp
+from frogzmq.client.handles import OpHandle
+from frogzmq.types import Descriptor, OpKind, ReduceOp
 
 SIZES = st.lists(st.integers(0, 7), min_size=1, max_size=5)
 
@@ -49,7 +48,7 @@ def test_prefixes_of_runs_fill_the_sinks(runs: list[int], cuts: list[int], data:
         left -= len(sinks[-1])
     sinks.append(np.zeros(left, np.uint8))
     group: Any = Group()
-    op = Op(group, Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,), -1), None, sinks, 1.0)
+    op = OpHandle(group, Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,), -1), None, sinks, 1.0)
     if data.draw(st.booleans()):
         first = data.draw(st.integers(0, total))
         last = data.draw(st.integers(first, total))
@@ -69,7 +68,9 @@ def test_own_bytes_are_found_in_an_inline_result() -> None:
     sink = np.zeros(6, np.uint8)
     src = np.arange(10, 22, dtype=np.uint8)
     splits = (0, 1, 0, 4, 2, 6, 0, 3, 0)  # rank 1 gives 4, 2 and 6 bytes and gets 1, 2 and 3
-    op = Op(group, Descriptor(OpKind.ALL_TO_ALL, ReduceOp.NONE, "uint8", (16,), -1, splits), src, [sink], 1.0)
+    op = OpHandle(
+        group, Descriptor(OpKind.ALL_TO_ALL, ReduceOp.NONE, "uint8", (16,), -1, splits), src, [sink], 1.0
+    )
     assert op.keep_own() == (4, 6)
     op.put(np.array([1, 0, 0, 3, 3, 3], np.uint8))
     assert sink.tolist() == [1, 14, 15, 3, 3, 3]

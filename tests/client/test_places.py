@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from frogzmq.client import places as module
-from frogzmq.client.places import look_up, places
+from frogzmq.client import jobs as module
+from frogzmq.client.jobs import look_up, places
 from frogzmq.errors import ConfigError, PeerUnreachable
 
 

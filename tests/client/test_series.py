@@ -9,14 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.client import series
-from frogzmq.descriptor import Descriptor, decode_descriptor
-from frogzmq.dtypes import dtype_of
+from frogzmq.client import group
 from frogzmq.errors import WireError
-from frogzmq.types import OpKind, Order, ReduceOp
+from frogzmq.types import Descriptor, OpKind, Order, ReduceOp, decode_descriptor, dtype_of
 
 MIB = 1 << 20
-LIMIT = series.SEGMENT_BYTES
+LIMIT = group.SEGMENT_BYTES
 
 
 def all_reduce(*shape: int, dtype: str = "uint8") -> Descriptor:
@@ -28,7 +26,7 @@ def all_reduce(*shape: int, dtype: str = "uint8") -> Descriptor:
 )
 def test_segments_cover_the_tensor_once_and_are_about_equal(nbytes: int, rows: int, dtype: str) -> None:
     whole = all_reduce(rows, nbytes // rows // dtype_of(dtype).itemsize + 1, dtype=dtype)
-    cut = list(series.segments(whole))
+    cut = list(group.segments(whole))
     at = 0
     for each in cut:
         assert each.segment[0] == at
@@ -43,12 +41,12 @@ def test_segments_cover_the_tensor_once_and_are_about_equal(nbytes: int, rows: i
 
 def test_which_ops_are_cut() -> None:
     large = all_reduce(LIMIT + 1)
-    assert series.is_cut(large, Order.MACHINE)
-    assert series.is_cut(large, Order.RANK)
-    assert not series.is_cut(large, Order.GLOO)
-    assert not series.is_cut(all_reduce(LIMIT), Order.MACHINE)
-    assert not series.is_cut(next(series.segments(large)), Order.MACHINE)
-    assert not series.is_cut(Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (LIMIT + 1,)), Order.RANK)
+    assert group.is_cut(large, Order.MACHINE)
+    assert group.is_cut(large, Order.RANK)
+    assert not group.is_cut(large, Order.GLOO)
+    assert not group.is_cut(all_reduce(LIMIT), Order.MACHINE)
+    assert not group.is_cut(next(group.segments(large)), Order.MACHINE)
+    assert not group.is_cut(Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (LIMIT + 1,)), Order.RANK)
 
 
 @given(st.lists(st.integers(0, 9), max_size=6), st.data())
@@ -58,7 +56,7 @@ def test_sinks_are_cut_into_views_of_themselves(lengths: list[int], data: st.Dat
     while sum(sizes) < total:
         sizes.append(data.draw(st.integers(1, total - sum(sizes))))
     number = 0
-    for views, size in zip(series.cut_sinks(sinks, sizes), sizes, strict=True):
+    for views, size in zip(group.cut_sinks(sinks, sizes), sizes, strict=True):
         assert sum(map(len, views)) == size
         for view in views:
             view[:] = np.arange(number, number + len(view))

@@ -10,10 +10,9 @@ from support.fabrics import Fabric, SimFabric, ZmqFabric
 from support.fleet import Fleet, PeerProcess
 from support.reference import reference, results
 
-from frogzmq.descriptor import Descriptor
+from frogzmq.core.plan import make_hosts
 from frogzmq.errors import Mismatch, RankLost
-from frogzmq.plan.plan import make_hosts
-from frogzmq.types import Mode, OpKind, Order, PeerId, ReduceOp
+from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 
 Make = Callable[[list[int], Mode, Order], Fabric]
 PLACEMENTS = [[0, 0], [0, 1], [0, 0, 1, 1], [0, 1, 0, 2]]

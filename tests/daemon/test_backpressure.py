@@ -20,7 +20,7 @@ RANK = """
 import json, os, sys
 import numpy as np
 from frogzmq.client import Client
-from frogzmq.descriptor import Descriptor
+from frogzmq.types import Descriptor
 from frogzmq.types import OpKind, ReduceOp
 from frogzmq.wire.messages import GroupOptions, Identity, JoinGroup, Member
 

@@ -15,23 +15,23 @@ import zmq
 from support.fabrics import ZmqFabric
 from support.fleet import Fleet, PeerProcess
 
-from frogzmq.descriptor import Descriptor
 from frogzmq.errors import IntegrityError
-from frogzmq.types import Mode, OpKind, Order, ReduceOp
-from frogzmq.wire import frames, limits, ranks
+from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.wire import frames, limits
+from frogzmq.wire import local as ranks
 from frogzmq.wire.messages import PROTOCOL, Hello, Identity, Refuse, Welcome
 
 ME = Identity(peer="00000000000000aa", instance="1-x", name="tester", endpoints=[])
 
 FLIP = """
-import frogzmq.daemon.fabric as fabric
-real = fabric.Fabric.send_chunk
+import frogzmq.daemon.transport.transport as fabric
+real = fabric.Transport.send_chunk
 def send_chunk(self, peer, header, payload, width=0, late=None):
     if peer in {victims!r} or not {victims!r}:
         payload = bytearray(payload)
         payload[len(payload) // 2] ^= 1
     return real(self, peer, header, payload)
-fabric.Fabric.send_chunk = send_chunk
+fabric.Transport.send_chunk = send_chunk
 """
 
 
@@ -200,7 +200,7 @@ def test_a_message_that_is_too_large_is_cut_off(fleet: Fleet, context: zmq.Conte
     assert after["process"]["rss_bytes"] - before["process"]["rss_bytes"] < 4 * limits.FRAME_BYTES
     a = peer.local()
     a.join(0, [a.welcome.who])
-    a.expect(ranks.Joined)
+    a.expect(ranks.LocalJoined)
 
 
 def test_a_job_with_a_machine_of_another_version_fails_and_shows_both(

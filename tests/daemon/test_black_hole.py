@@ -10,19 +10,26 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.fleet import Fleet
 
-from frogzmq.daemon.blackhole import CALM_S, IDLE_S, LOST, Judge, Key, Probe, Reading, Verdict
-from frogzmq.daemon.segments import limit_segments
+from frogzmq.daemon.bandwidth.mtu import CALM_S, IDLE_S, LEFT_S, LOST, REPEATS, Judge, Key, MtuProbe, Verdict
+from frogzmq.daemon.transport.sockets import TcpInfo, limit_segments
 
 BOB = "10.0.0.2"
 BULK, OTHER = (BOB, 29650, 5001), ("10.0.0.3", 29650, 5002)
 BACKLOG = 80_000
 
 
+def reading(acked: int, waiting: int, repeats: int, silent_s: float, rtt_s: float) -> TcpInfo:
+    silent_ms, least_rtt_us = round(silent_s * 1e3), round(rtt_s * 1e6)
+    return TcpInfo(
+        acked=acked, waiting=waiting, repeats=repeats, silent_ms=silent_ms, least_rtt_us=least_rtt_us
+    )  # fmt: skip
+
+
 def stands_still(judge: Judge, seconds: int, *, arrived: bool | None, silent_s: float = 0.0) -> list[Verdict]:
     """Readings of a connection that stands still, with two probes after each; None: they do not open."""
     said = []
     for now in range(seconds):
-        said.append(judge.read({BULK: Reading(619, BACKLOG, min(now, 5), silent_s + now, 0.02)}, float(now)))
+        said.append(judge.read({BULK: reading(619, BACKLOG, min(now, 5), silent_s + now, 0.02)}, float(now)))
         for _ in range(2 if arrived is not None and said[-1].suspects else 0):
             judge.probed(BOB, arrived=arrived is True)
     return said
@@ -32,6 +39,37 @@ def test_where_no_full_packet_arrives_it_is_the_path() -> None:
     said = stands_still(Judge(), 12, arrived=False)
     assert said[-1] == Verdict({BOB: CALM_S + 0.0225}, set(), {BOB})
     assert not any(verdict.lost for verdict in said[: LOST // 2])
+
+
+def replaced(judge: Judge, seconds: int, *, arrived: bool | None) -> list[Verdict]:
+    """Connections that stand still and are replaced every three seconds, with three probes a second."""
+    said = []
+    for now in range(seconds):
+        key, age = (BOB, 29650, 5001 + now // 3), now % 3
+        readings = {key: reading(900 + now // 3, BACKLOG if age else 0, age, 0.1 + age, 0.02)}
+        said.append(judge.read(readings, float(now)))
+        for _ in range(3 if arrived is not None and said[-1].suspects else 0):
+            judge.probed(BOB, arrived=arrived)
+    return said
+
+
+def test_a_path_is_judged_though_its_connections_are_replaced_meanwhile() -> None:
+    said = replaced(Judge(), 12, arrived=False)
+    assert said[-1].lost == {BOB}
+    assert not any(verdict.lost for verdict in said[:7])
+
+
+@pytest.mark.parametrize("arrived", [None, True])
+def test_an_outage_in_which_connections_are_replaced_is_no_black_hole(arrived: bool | None) -> None:
+    assert all(not said.lost and not said.stale for said in replaced(Judge(), 60, arrived=arrived))
+
+
+def test_what_is_known_of_a_path_ends_with_time() -> None:
+    judge = Judge()
+    assert replaced(judge, 12, arrived=False)[-1].lost
+    later = 12 + LEFT_S
+    assert not judge.read({}, later).lost
+    assert not judge.read({BULK: reading(619, BACKLOG, REPEATS, 0.1, 0.02)}, later + 1).lost
 
 
 def test_a_machine_that_is_gone_is_no_black_hole() -> None:
@@ -50,8 +88,8 @@ def test_a_thin_line_is_no_black_hole(steps: list[tuple[int, bool]], gap: int) -
     for step, (repeats, which) in enumerate(steps):
         if step % gap == 0:
             acked[BULK if which else OTHER] += 1448
-        readings: dict[Key, Reading] = {
-            key: Reading(count, BACKLOG, 3 + repeats, 1.0, 0.02) for key, count in acked.items()
+        readings: dict[Key, TcpInfo] = {
+            key: reading(count, BACKLOG, 3 + repeats, 1.0, 0.02) for key, count in acked.items()
         }
         said = judge.read(readings, float(step))
         assert not said.lost
@@ -63,7 +101,7 @@ def test_a_thin_line_is_no_black_hole(steps: list[tuple[int, bool]], gap: int) -
 @pytest.mark.parametrize("secrecy", ["full", "off"])
 def test_a_peer_takes_a_full_packet_of_a_probe_and_stays_well(fleet: Fleet, secrecy: str) -> None:
     peer = fleet.start(config=f'secrecy = "{secrecy}"\nport = 0')
-    probe = Probe("127.0.0.1", peer.peek()["fabric"]["port"], 10.0, time.monotonic())
+    probe = MtuProbe("127.0.0.1", peer.peek()["fabric"]["port"], 10.0, time.monotonic())
     try:
         outcome, until = None, time.monotonic() + 20
         while outcome is None and time.monotonic() < until:

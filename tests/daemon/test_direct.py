@@ -14,29 +14,29 @@ import numpy as np
 import pytest
 from support.fleet import Fleet, PeerProcess
 
-from frogzmq.client import Client, direct
-from frogzmq.client.budget import MOST_S
-from frogzmq.client.direct import PATIENCE_S, Direct
+from frogzmq.client import Client, intranode
+from frogzmq.client import group as group_module
 from frogzmq.client.group import GroupHandle
-from frogzmq.client.ops import Op
-from frogzmq.client.rounds import Rounds
-from frogzmq.descriptor import Descriptor
+from frogzmq.client.handles import OpHandle
+from frogzmq.client.intranode import MOST_S, PATIENCE_S, IntranodeOps
+from frogzmq.core.plan import Plan
 from frogzmq.errors import DeadlineExceeded, FrogError, Mismatch, RankLost
-from frogzmq.fold.small import PartFold
-from frogzmq.plan.plan import Plan
-from frogzmq.store import board
-from frogzmq.types import OpKind, Order, ReduceOp
+from frogzmq.memory import shared_buffer
+from frogzmq.reduce.kernels import PartFold
+from frogzmq.types import Descriptor, OpKind, Order, ReduceOp
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 
-pytestmark = pytest.mark.skipif(not board.supported(), reason="boards are for x86-64")
+pytestmark = pytest.mark.skipif(not shared_buffer.supported(), reason="shared buffers are for x86-64")
 
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
 BARRIER = Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))
+LARGE = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (2 << 20,))
 KINDS = [
     SUM,
     BARRIER,
     Descriptor(OpKind.ALL_REDUCE, ReduceOp.AVG, "bfloat16", (8192,)),
     Descriptor(OpKind.ALL_REDUCE, ReduceOp.MAX, "int64", (3, 5)),
+    Descriptor(OpKind.ALL_REDUCE, ReduceOp.AVG, "int64", (3, 5)),
     Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (0,)),
     Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "float32", (7,)),
     Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "int16", (6,), splits=(1, 0, 5)),
@@ -52,6 +52,7 @@ KINDS = [
     Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "float32", (300_001,)),
     Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "int16", (700_001,), splits=(1, 0, 700_000)),
     Descriptor(OpKind.REDUCE_SCATTER, ReduceOp.AVG, "float32", (600_000,)),
+    Descriptor(OpKind.REDUCE_SCATTER, ReduceOp.AVG, "int16", (600_000,)),
     Descriptor(OpKind.REDUCE_SCATTER, ReduceOp.SUM, "bfloat16", (90_000,), splits=(70_000, 20_000, 0)),
     Descriptor(OpKind.ALL_TO_ALL, ReduceOp.NONE, "uint8", (3_000_003,)),
     Descriptor(OpKind.ALL_TO_ALL, ReduceOp.NONE, "int32", (45,), splits=(0, 1, 2, 3, 4, 5, 6, 7, 17)),
@@ -62,6 +63,7 @@ KINDS = [
     Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 1),
     Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (700_001,), 0),
     Descriptor(OpKind.REDUCE, ReduceOp.AVG, "float32", (5,), 2),
+    Descriptor(OpKind.REDUCE, ReduceOp.AVG, "int32", (5,), 2),
     Descriptor(OpKind.REDUCE, ReduceOp.SUM, "bfloat16", (800_001,), 1),
     Descriptor(OpKind.GATHER, ReduceOp.NONE, "int16", (6,), 0, splits=(1, 0, 5)),
     Descriptor(OpKind.GATHER, ReduceOp.NONE, "float32", (300_001,), 2),
@@ -107,12 +109,17 @@ class Ranks:
             assert not thread.is_alive(), "a rank hangs"
         return got
 
-    def call(self, rank: int, what: Descriptor, seed: int, *, waits: bool = True) -> bytes:
+    def call(self, rank: int, what: Descriptor, seed: int, *, waits: bool | None = True) -> bytes:
         """Call an op with bytes that depend on rank and seed, and return what comes out."""
         return self.post(rank, what, seed, waits=waits)()
 
-    def post(self, rank: int, what: Descriptor, seed: int, *, waits: bool = False) -> Callable[[], bytes]:
-        """Call it, and return what waits for the outcome."""
+    def post(
+        self, rank: int, what: Descriptor, seed: int, *, waits: bool | None = False
+    ) -> Callable[[], bytes]:
+        """Call it, and return what waits for the outcome.
+
+        ``waits``: at once; False: never, so that it goes to the peer; None: perhaps later.
+        """
         world = len(self.clients)
         given, gets = what.gives(rank, world), what.gets(rank, world)
         values = np.random.default_rng([rank, seed]).integers(1, 100, 1 + given // what.itemsize)
@@ -124,7 +131,10 @@ class Ranks:
         )
         fence = what.kind == OpKind.BARRIER
         group = self.groups[rank]
-        op = group.post(what, None if silent else raw, [out] if gets >= 0 else (), fence=fence, waits=waits)
+        given, sinks = None if silent else raw, [out] if gets >= 0 else ()
+        op = group.post(what, given, sinks, fence=fence, waits=bool(waits))
+        if waits is False:
+            group.release(group.seq)
 
         def outcome() -> bytes:
             op.wait()
@@ -146,9 +156,9 @@ def suppressed(call: Callable[..., object], *arguments: object) -> None:
 def test_the_bits_are_those_of_the_peer(fleet: Fleet, order: Order) -> None:
     ranks = Ranks(fleet.start(), 3, GroupOptions(order=order))
     for seed, what in enumerate(KINDS):
-        direct = ranks.each(lambda rank, what=what, seed=seed: ranks.call(rank, what, seed))
+        intranode = ranks.each(lambda rank, what=what, seed=seed: ranks.call(rank, what, seed))
         posted = ranks.each(lambda rank, what=what, seed=seed: ranks.call(rank, what, seed, waits=False))
-        assert direct == posted, what.describe()
+        assert intranode == posted, what.describe()
     ranks.close()
 
 
@@ -179,7 +189,7 @@ def test_a_root_that_is_ahead_waits_for_nobody(fleet: Fleet) -> None:
     ranks.close()
 
 
-def stalling(side: Direct | Rounds, name: str, pause_s: Callable[[], float]) -> None:
+def stalling(side: IntranodeOps, name: str, pause_s: Callable[[], float]) -> None:
     """Have the rank of ``side`` preempted before and after its calls of one method."""
     real = getattr(side, name)
 
@@ -238,7 +248,7 @@ def test_who_is_ahead_is_not_taken_for_who_is_here(fleet: Fleet) -> None:
     side = ranks.groups[1].direct
     assert side is not None
     pauses = iter([5 * PATIENCE_S])
-    stalling(side.rounds, "_all_at", lambda: next(pauses, 0.0))
+    stalling(side, "_all_at", lambda: next(pauses, 0.0))
     what = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
 
     def run(rank: int) -> list[bytes]:
@@ -258,7 +268,7 @@ def test_a_wait_that_ends_because_another_posts_is_counted(fleet: Fleet) -> None
     assert side is not None
 
     def run(rank: int) -> float:
-        time.sleep(rank * MOST_S / 2)
+        time.sleep(rank * MOST_S * 0.8)  # less than it may wait; what starts late here waits shorter
         ranks.call(rank, what, 0, waits=rank == 0)
         return side._budget.left(time.monotonic())
 
@@ -268,6 +278,7 @@ def test_a_wait_that_ends_because_another_posts_is_counted(fleet: Fleet) -> None
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.soak
 def test_any_mixture_of_late_and_absent_minded_ranks_ends_well(fleet: Fleet, seed: int) -> None:
     """Ranks choose for themselves whether they wait at once, and are late, some by more than the patience."""
     peer = fleet.start()
@@ -284,7 +295,7 @@ def test_any_mixture_of_late_and_absent_minded_ranks_ends_well(fleet: Fleet, see
         for number, what in enumerate(whats):
             if own.random() < 0.15:
                 time.sleep(own.choice((0.2, 0.9, 1.0, 1.1, 2.0)) * PATIENCE_S)
-            got.append(ranks.post(rank, what, number, waits=own.random() < 0.7))
+            got.append(ranks.post(rank, what, number, waits=own.choice((True, True, None, None, False))))
             if own.random() < 0.7:  # else they go on, some of them for long
                 got[-1]()
         return [outcome() for outcome in got]
@@ -298,6 +309,127 @@ def test_any_mixture_of_late_and_absent_minded_ranks_ends_well(fleet: Fleet, see
     )
     assert mixed == posted
     again.close()
+
+
+def test_who_waits_for_several_does_them_without_the_peer(fleet: Fleet) -> None:
+    """As DDP does: a few calls that do not wait, and then waits for all."""
+    peer = fleet.start()
+    ranks = Ranks(peer, 3)
+    for group in ranks.groups:
+        group._ddp_s = 20.0  # on a busy machine one may come late
+
+    def run(rank: int) -> list[bytes]:
+        got = []
+        for number in range(0, 60, 3):
+            outcomes = [ranks.post(rank, KINDS[(number + n) % 12], number + n, waits=None) for n in range(3)]
+            for op in ranks.groups[rank]._queue:
+                op.held += 20.0
+            got += [outcome() for outcome in outcomes[:: -1 if number % 2 else 1]]
+        return got
+
+    first, second, third = ranks.each(run)
+    assert len(first) == len(second) == len(third) == 60
+    (group,) = peer.peek()["groups"]
+    assert group["ops_done"] == 60
+    assert group["ops_direct"] > 40
+    ranks.close()
+
+
+def test_an_op_that_nobody_waits_for_is_done(fleet: Fleet) -> None:
+    """Its callback runs; so does one that was added while somebody was to wait for it later."""
+    ranks = Ranks(fleet.start(), 2)
+    for waited in (False, True):
+        done = [threading.Event() for _ in ranks.groups]
+
+        def run(rank: int, waited: bool = waited, done: list[threading.Event] = done) -> float:
+            tensor = np.full(50_000, rank + 1, np.float32)
+            raw, group = tensor.view(np.uint8), ranks.groups[rank]
+            what = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (50_000,))
+            op = group.post(what, raw, [raw])
+            op.add_done_callback(lambda _: done[rank].set(), waited=waited)
+            assert done[rank].wait(20)
+            return float(tensor[-1])
+
+        assert ranks.each(run) == [3.0, 3.0]
+    ranks.close()
+
+
+@pytest.mark.parametrize("asks", ["wait", "wait for a time", "poll", "callback"])
+def test_who_asks_for_an_op_behind_a_held_one_gets_it(fleet: Fleet, asks: str) -> None:
+    """DDP's buckets are held for long, and the pass may call something in between that is not."""
+    ranks = Ranks(fleet.start(), 2)
+
+    def run(rank: int) -> float:
+        group, began = ranks.groups[rank], time.monotonic()
+        assert group.direct is not None
+        ranks.post(rank, SUM, 0, waits=None)
+        with group._lock:
+            for op in group._queue:
+                op.held += 15.0
+        group.direct.wants = lambda *_: False  # type: ignore[method-assign]
+        raw = np.ones(4, np.float32).view(np.uint8)
+        op = group.post(SUM, raw, [raw])
+        if asks == "poll":
+            while not op.is_done():
+                time.sleep(0.001)
+        elif asks == "callback":
+            done = threading.Event()
+            op.add_done_callback(lambda _: done.set())
+            assert done.wait(20)
+        op.wait(None if asks == "wait" else 20.0)
+        return time.monotonic() - began
+
+    assert max(ranks.each(run)) < 10
+    ranks.close()
+
+
+def test_what_was_held_is_given_before_a_rank_ends(fleet: Fleet) -> None:
+    ranks = Ranks(fleet.start(), 2)
+
+    def run(rank: int) -> bytes | None:
+        outcome = ranks.post(rank, SUM, 0, waits=None)
+        if rank == 0:
+            ranks.clients[0].close()
+            return None
+        time.sleep(3 * PATIENCE_S)
+        return outcome()
+
+    _, got = ranks.each(run)
+    assert isinstance(got, bytes)
+    ranks.close()
+
+
+def test_who_never_waits_in_time_gives_its_ops_at_once(fleet: Fleet) -> None:
+    """After a few trials; and it tries again now and then, at the same calls as the others."""
+    ranks = Ranks(fleet.start(), 2)
+
+    def run(rank: int) -> list[bool]:
+        held = []
+        for number in range(12):
+            outcome = ranks.post(rank, SUM, number, waits=None)
+            held.append(bool(ranks.groups[rank]._queue))
+            while ranks.groups[rank]._queue:
+                time.sleep(PATIENCE_S / 4)
+            outcome()
+        return held
+
+    first, second = ranks.each(run)
+    assert first == second
+    assert [number for number, held in enumerate(first, 1) if held] == [1, 2, 4, 8]
+    ranks.close()
+
+
+def test_segments_of_a_large_tensor_need_no_peer(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(group_module, "SEGMENT_BYTES", 1 << 20)
+    monkeypatch.setattr(intranode, "PATIENCE_S", 20.0)
+    peer = fleet.start()
+    ranks = Ranks(peer, 3)
+    first, second, third = ranks.each(lambda rank: ranks.call(rank, LARGE, 1))
+    assert first == second == third
+    (group,) = peer.peek()["groups"]
+    assert group["ops_direct"] == 8
+    assert first == ranks.each(lambda rank: ranks.call(rank, LARGE, 1, waits=False))[0]
+    ranks.close()
 
 
 def test_a_posted_op_leaves_nothing_behind(fleet: Fleet) -> None:
@@ -369,18 +501,15 @@ def test_ranks_that_call_different_things_are_told(fleet: Fleet) -> None:
     ranks.close()
 
 
-def test_groups_that_keep_receipts_have_no_board(fleet: Fleet) -> None:
+def test_groups_that_keep_receipts_have_no_shared_buffer(fleet: Fleet) -> None:
     ranks = Ranks(fleet.start(), 2, GroupOptions(receipts=True))
     assert [group.direct for group in ranks.groups] == [None, None]
     ranks.close()
 
 
-LARGE = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (1 << 20,))
-
-
 def hooked(monkeypatch: pytest.MonkeyPatch, hook: Callable[[int], None]) -> None:
     """Call ``hook(n)`` before fold n of a rank whose thread has the name "odd"."""
-    real, count = direct.share_fold, [0]
+    real, count = intranode.share_fold, [0]
 
     def share_fold(plan: Plan) -> PartFold:
         fold = real(plan)
@@ -393,8 +522,10 @@ def hooked(monkeypatch: pytest.MonkeyPatch, hook: Callable[[int], None]) -> None
 
         return folding
 
-    monkeypatch.setattr(direct, "share_fold", share_fold)
-    monkeypatch.setattr(direct, "PATIENCE_S", 20.0)  # on a busy machine one may begin late; none is to post
+    monkeypatch.setattr(intranode, "share_fold", share_fold)
+    monkeypatch.setattr(
+        intranode, "PATIENCE_S", 20.0
+    )  # on a busy machine one may begin late; none is to post
 
 
 def interrupts(fold: int) -> Callable[[int], None]:
@@ -496,7 +627,7 @@ def test_threads_that_call_at_the_same_time_take_turns(fleet: Fleet) -> None:
     group = ranks.groups[0]
     number = group._number
 
-    def late(ops: Sequence[Op]) -> None:
+    def late(ops: Sequence[OpHandle]) -> None:
         group._number = number  # type: ignore[method-assign]
         other = threading.Thread(target=lambda: got.append(ranks.post(0, SUM, 1)))
         other.start()
@@ -523,12 +654,15 @@ def test_who_is_preempted_does_not_take_the_next_op_for_this_one(fleet: Fleet) -
     first_side, second_side = (group.direct for group in ranks.groups)
     assert first_side is not None
     assert second_side is not None
-    shared, run_second = first_side._board, second_side.rounds.run
-    real, second_row = shared.words, board.ROW
+    shared, run_second = first_side._buffer, second_side._run
+    real, second_row = shared.words, shared_buffer.ROW
 
     class Slow:
         def __getitem__(self, at: int) -> int:
-            if at == second_row + board.POSTED and real[board.STEP] > real[second_row + board.STEP]:
+            if (
+                at == second_row + shared_buffer.POSTED
+                and real[shared_buffer.STEP] > real[second_row + shared_buffer.STEP]
+            ):
                 time.sleep(10 * PATIENCE_S)
             return real[at]
 
@@ -540,7 +674,7 @@ def test_who_is_preempted_does_not_take_the_next_op_for_this_one(fleet: Fleet) -
         return run_second(*given)
 
     shared.words = Slow()  # type: ignore[assignment]
-    second_side.rounds.run = late  # type: ignore[method-assign]
+    second_side._run = late  # type: ignore[method-assign]
     one_chunk = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (20_000,))
 
     def run(rank: int) -> list[bytes]:

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import os
 import secrets
+import signal
+import threading
+import time
 
 import pytest
 from support.fleet import Fleet
 
 from frogzmq.client import Client
-from frogzmq.descriptor import Descriptor
 from frogzmq.errors import PeerUnreachable
-from frogzmq.types import OpKind, ReduceOp
-from frogzmq.wire import ranks
+from frogzmq.types import Descriptor, OpKind, ReduceOp
+from frogzmq.wire import local as ranks
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
@@ -23,9 +25,9 @@ def test_a_goodbye_counts_though_the_rank_had_not_read_everything(fleet: Fleet) 
     other, local = peer.local(), peer.local()
     for rank, conn in enumerate((other, local)):
         conn.join(rank, [conn.welcome.who] * 2)
-    other.expect(ranks.Joined)
+    other.expect(ranks.LocalJoined)
     other.peek()  # Joined went to both: what local does not read makes the kernel report a reset
-    local.say(ranks.Bye(clean=False, reason="ValueError: boom"))
+    local.say(ranks.LocalBye(clean=False, reason="ValueError: boom"))
     local.close()
     other.post(1, SUM, bytes(16))
     assert "ValueError: boom" in other.expect(ranks.Failed).text
@@ -61,3 +63,24 @@ def test_a_client_that_is_abandoned_says_nothing(fleet: Fleet) -> None:
     with pytest.raises(PeerUnreachable):
         client.peek()
     assert peer.wait_for(lambda now: len(now["processes"]) == 1)
+
+
+def test_ctrl_c_ends_the_wait_for_a_group(fleet: Fleet) -> None:
+    peer = fleet.start()
+    client = Client(peer.runtime_dir)
+    members = [Member(rank=r, pid=os.getpid(), host="test", who=client.welcome.who) for r in range(2)]
+    request = JoinGroup(
+        gid=secrets.token_hex(16), job="", name="default", rank=0, size=2, timeout_s=60.0,
+        options=GroupOptions(), members=members,
+    )  # fmt: skip
+    pressed: list[float] = []
+
+    def press() -> None:
+        pressed.append(time.monotonic())
+        os.kill(os.getpid(), signal.SIGINT)
+
+    threading.Timer(0.5, press).start()
+    with pytest.raises(KeyboardInterrupt):
+        client.join(request)
+    assert time.monotonic() - pressed[0] < 1.0
+    client.close()

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import threading
+from pathlib import Path
 
 import numpy as np
 from blake3 import blake3
 from support.fleet import Fleet
 
 from frogzmq.client import Client
-from frogzmq.descriptor import Descriptor
 from frogzmq.errors import FrogError
-from frogzmq.types import Mode, OpKind, ReduceOp
+from frogzmq.types import Descriptor, Mode, OpKind, ReduceOp
+from frogzmq.wire import local as ranks
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 
 SIZE = 16 << 20
@@ -59,3 +60,12 @@ def test_no_room_for_a_result_of_which_chunks_are_here_already(fleet: Fleet) -> 
     for client in clients:
         client.close()
     peers[2].wait_for(lambda snapshot: not snapshot["groups"])
+
+
+def test_a_folder_for_the_arena_that_is_missing_is_made(fleet: Fleet, tmp_path: Path) -> None:
+    folder = tmp_path / "new" / "folder"
+    peer = fleet.start(config=f'arena_dir = "{folder}"')
+    with peer.local() as local:
+        local.send(ranks.encode_lease(1, 1 << 20))
+        local.expect(ranks.Leased)
+        assert list(folder.glob("*/*"))

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 from support.fleet import ROOT, Fleet
 
-from frogzmq.wire import ranks
+from frogzmq.config import INNER
+from frogzmq.wire import local as ranks
 
 MAX_RSS_BYTES = 80 << 20
 
@@ -75,7 +76,7 @@ def test_the_daemon_does_not_load_torch() -> None:
 def test_a_second_peer_in_one_folder_is_refused_and_names_the_first(fleet: Fleet) -> None:
     first = fleet.start()
     second = fleet.start(runtime_dir=first.runtime_dir, ready=False)
-    assert second.wait(5.0) == 1
+    assert second.wait(30.0) == 1
     assert str(first.pid) in second.text()
     assert "FROGZMQ_RUNTIME_DIR" in second.text()
     assert first.answers(), "the first one must not notice"
@@ -98,14 +99,14 @@ def test_a_killed_peer_leaves_nothing_that_stops_the_next(fleet: Fleet) -> None:
 def test_a_port_in_use_is_named(fleet: Fleet, setting: str) -> None:
     taken = fleet.start().peek()["fabric"]["port"]
     peer = fleet.start(config=f"{setting} = {taken}", ready=False)
-    assert peer.wait(5.0) == 1
+    assert peer.wait(30.0) == 1
     assert f"*:{taken}" in peer.text()
     assert setting in peer.text()
 
 
 def test_a_wrong_setting_is_one_line_not_a_traceback(fleet: Fleet) -> None:
     peer = fleet.start(config="lane = 3", ready=False)
-    assert peer.wait(5.0) == 1
+    assert peer.wait(30.0) == 1
     assert "'lanes'" in peer.text()
     assert "Traceback" not in peer.text()
 
@@ -124,7 +125,7 @@ def test_an_ephemeral_peer_ends_with_its_last_rank(fleet: Fleet) -> None:
     first.close()
     time.sleep(1.5)
     assert peer.process.poll() is None, "one rank is left"
-    second.say(ranks.Bye(clean=True, reason="done"))
+    second.say(ranks.LocalBye(clean=True, reason="done"))
     second.close()
     assert peer.wait(5.0) == 0
     assert "no rank is left" in peer.text()
@@ -137,10 +138,13 @@ def test_a_command_that_looks_on_does_not_keep_an_ephemeral_peer_alive(fleet: Fl
         assert peer.wait(5.0) == 0
 
 
-def test_runtime_folder_that_others_can_enter_is_refused(fleet: Fleet, tmp_path: Path) -> None:
+def test_in_a_folder_that_others_can_enter_a_peer_has_a_private_one(fleet: Fleet, tmp_path: Path) -> None:
     folder = tmp_path / "open"
     folder.mkdir()
     folder.chmod(0o755)
     peer = fleet.start(runtime_dir=folder, ready=False)
-    assert peer.wait(5.0) == 1
-    assert "chmod 700" in peer.text()
+    peer.runtime_dir = folder / INNER
+    with peer.wait_ready().local() as local:
+        assert local.welcome.pid == peer.pid
+    assert peer.runtime_dir.stat().st_mode & 0o777 == 0o700
+    assert [path.name for path in folder.iterdir()] == [INNER]

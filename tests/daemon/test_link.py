@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from frogzmq.daemon.link import Caller, Link
-from frogzmq.daemon.sockets import ZmqContext, ZmqSocket
+from frogzmq.daemon.transport.link import Caller, Link
+from frogzmq.daemon.transport.sockets import ZmqContext, ZmqSocket
 
 LANES = 2
 

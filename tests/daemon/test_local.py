@@ -13,11 +13,11 @@ import numpy as np
 from support.fleet import ROOT, Fleet, PeerProcess
 from support.local import Local
 
-from frogzmq.daemon.rankconn import Connection
-from frogzmq.descriptor import Descriptor
-from frogzmq.store.map import ArenaMap
-from frogzmq.types import OpKind, ReduceOp
-from frogzmq.wire import limits, ranks
+from frogzmq.daemon.rank_server import RankConnection
+from frogzmq.memory.client import ArenaMap
+from frogzmq.types import Descriptor, OpKind, ReduceOp
+from frogzmq.wire import limits
+from frogzmq.wire import local as ranks
 from frogzmq.wire.messages import PROTOCOL
 
 SUM4 = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
@@ -33,7 +33,7 @@ def pair(peer: PeerProcess, gid: str = "ab" * 16) -> tuple[Local, Local]:
     for rank, local in enumerate(both):
         local.join(rank, [local.welcome.who] * 2, gid=gid)
     for local in both:
-        local.expect(ranks.Joined)
+        local.expect(ranks.LocalJoined)
     return both
 
 
@@ -71,8 +71,6 @@ def test_large_contributions_go_through_the_arena_and_are_freed(fleet: Fleet) ->
         local.send(ranks.encode_consumed(1, 1))
     for local in both:
         assert local.expect(ranks.Freed).seq == 1
-    for arena in arenas:
-        arena.close()
     for local in both:
         local.close()
     assert peer.wait_for(lambda snapshot: snapshot["arena"]["leased_bytes"] == 0)["arena"]["idle_bytes"] > 0
@@ -95,7 +93,7 @@ def test_a_rank_that_is_killed_gives_its_leases_back(fleet: Fleet) -> None:
     peer = fleet.start()
     code = (
         "import os, signal, sys; sys.path.insert(0, sys.argv[1] + '/tests'); "
-        "from pathlib import Path; from support.local import Local; from frogzmq.wire import ranks; "
+        "from pathlib import Path; from support.local import Local; from frogzmq.wire import local as ranks; "
         "l = Local(Path(sys.argv[2]), torch='2'); l.send(ranks.encode_lease(1, 8 << 20)); "
         "l.expect(ranks.Leased); print('leased', flush=True); os.kill(os.getpid(), signal.SIGKILL)"
     )
@@ -112,9 +110,9 @@ def test_a_killed_rank_is_noticed_though_its_child_holds_the_socket_open(fleet: 
     peer = fleet.start(name="alpha")
     code = (
         "import os, signal, sys, time; sys.path.insert(0, sys.argv[1] + '/tests'); "
-        "from pathlib import Path; from support.local import Local; from frogzmq.wire import ranks; "
+        "from pathlib import Path; from support.local import Local; from frogzmq.wire import local as ranks; "
         "l = Local(Path(sys.argv[2]), torch='2'); "
-        "l.join(1, [l.welcome.who] * 2, pid=1); l.expect(ranks.Joined); "
+        "l.join(1, [l.welcome.who] * 2, pid=1); l.expect(ranks.LocalJoined); "
         "child = os.fork(); child or time.sleep(60); print(child, flush=True); "
         "os.kill(os.getpid(), signal.SIGKILL)"
     )
@@ -123,7 +121,7 @@ def test_a_killed_rank_is_noticed_though_its_child_holds_the_socket_open(fleet: 
     rank = subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True)
     a = peer.local()
     a.join(0, [a.welcome.who] * 2, pid=1)
-    a.expect(ranks.Joined)
+    a.expect(ranks.LocalJoined)
     assert rank.stdout is not None
     child = int(rank.stdout.readline())
     try:
@@ -137,12 +135,12 @@ def test_a_killed_rank_is_noticed_though_its_child_holds_the_socket_open(fleet: 
 
 def test_bye_with_a_reason_is_passed_on(fleet: Fleet) -> None:
     a, b = pair(fleet.start())
-    b.say(ranks.Bye(clean=False, reason="ValueError: bad batch"))
+    b.say(ranks.LocalBye(clean=False, reason="ValueError: bad batch"))
     assert "ValueError: bad batch" in a.expect(ranks.Failed).text
 
 
 GARBAGE = {
-    "empty json": bytes([ranks.JSON[0].KIND, 0]),
+    "empty json": bytes([ranks.KINDS[ranks.LocalHello], 0]),
     "unknown kind": b"\xc8hello",
     "short struct": bytes([3, 1]),
     "peer's own kind": ranks.encode_freed(1, 1),
@@ -174,7 +172,9 @@ def test_whoever_does_not_greet_is_disconnected(fleet: Fleet) -> None:
 def test_another_protocol_version_is_shown_both_versions(fleet: Fleet) -> None:
     peer = fleet.start()
     with peer.local(hello=False) as local:
-        hello = ranks.Hello.model_construct(protocol=PROTOCOL + 1, pid=1, version="9", torch="2", python="3")
+        hello = ranks.LocalHello.model_construct(
+            protocol=PROTOCOL + 1, pid=1, version="9", torch="2", python="3"
+        )
         local.say(hello)
         error = local.expect(ranks.Error)
         assert error.code == "VersionMismatch"
@@ -219,6 +219,8 @@ def test_one_rank_twice_is_refused(fleet: Fleet) -> None:
     failed = second.expect(ranks.Failed)
     assert (failed.code, failed.seq) == ("DuplicateIdentity", 0)
     assert f"process {os.getpid()}" in failed.text
+    second.send(*ranks.encode_json(ranks.Leave(handle=failed.handle, clean=False, reason="refused")))
+    assert len(second.peek()["groups"]) == 1  # it is still connected
 
 
 def test_a_lease_that_is_too_large_is_refused_with_numbers(fleet: Fleet) -> None:
@@ -272,7 +274,7 @@ def test_who_connects_while_another_process_ends_is_not_taken_for_it(fleet: Flee
     )
     env = os.environ | {"PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'tests'}"}
     command = [sys.executable, "-c", code, os.fspath(peer.socket_path)]
-    hello = ranks.Hello(protocol=PROTOCOL, pid=os.getpid(), version="test", torch="", python="3.11")
+    hello = ranks.LocalHello(protocol=PROTOCOL, pid=os.getpid(), version="test", torch="", python="3.11")
     for _ in range(3):
         with subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as rank:
             assert rank.stdin is not None
@@ -290,14 +292,14 @@ def test_who_connects_while_another_process_ends_is_not_taken_for_it(fleet: Flee
                 os.kill(peer.pid, signal.SIGCONT)
         for caller in callers:
             caller.say(hello)
-            caller.expect(ranks.Welcome)
+            caller.expect(ranks.LocalWelcome)
             assert caller.peek()["me"]["name"]
 
 
 def test_a_process_that_has_just_ended_is_not_said_to_read_nothing() -> None:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with select.epoll() as epoll:
-        conn = Connection(1, ours, epoll)
+        conn = RankConnection(1, ours, epoll)
         theirs.close()
         assert conn.send(b"too late")
         conn.close()

@@ -11,7 +11,7 @@ import sys
 import pytest
 from support.fleet import ROOT, Fleet
 
-from frogzmq.proto.brief import LINGERING
+from frogzmq.core.collectives.group import LINGERING
 
 MEGABYTE = 1 << 20
 
@@ -19,7 +19,7 @@ RANK = """
 import json, os, sys, time
 import numpy as np
 from frogzmq.client import Client
-from frogzmq.descriptor import Descriptor
+from frogzmq.types import Descriptor
 from frogzmq.types import OpKind, ReduceOp
 from frogzmq.wire.messages import GroupOptions, Identity, JoinGroup, Member
 

@@ -12,8 +12,7 @@ import pytest
 from support.fabrics import ZmqFabric
 from support.fleet import START_S, Fleet, PeerProcess
 
-from frogzmq.descriptor import Descriptor
-from frogzmq.types import Mode, OpKind, Order, ReduceOp
+from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (100_000,))
 BOTH_WAYS_S = 5.0

@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 from support.fleet import Fleet
 from frogzmq.client import Client
-from frogzmq.descriptor import Descriptor
+from frogzmq.types import Descriptor
 from frogzmq.types import OpKind, ReduceOp
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 

@@ -11,14 +11,13 @@ import pytest
 from support.fabrics import ZmqFabric
 from support.fleet import Fleet
 
-from frogzmq.daemon.workers import AT_ONCE, CROWDED_BYTES, WORTH_BYTES, Outcome, Workers
-from frogzmq.descriptor import Descriptor
-from frogzmq.types import Mode, OpKind, Order, ReduceOp
+from frogzmq.daemon.workers import AT_ONCE, CROWDED_BYTES, WORTH_BYTES, Outcome, WorkerThreads
+from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 WAIT_S = 10.0
 
 
-def collect(workers: Workers, count: int) -> list[Outcome]:
+def collect(workers: WorkerThreads, count: int) -> list[Outcome]:
     """Wait for ``count`` outcomes as the loop does: by the descriptor."""
     poller = select.poll()
     poller.register(workers.fd, select.POLLIN)
@@ -30,7 +29,7 @@ def collect(workers: Workers, count: int) -> list[Outcome]:
 
 
 def test_what_is_done_is_handed_over_in_small_numbers() -> None:
-    workers = Workers(1)
+    workers = WorkerThreads(1)
     for number in range(3 * AT_ONCE):
         workers.hand_in(number, None)
     poller = select.poll()
@@ -43,15 +42,15 @@ def test_what_is_done_is_handed_over_in_small_numbers() -> None:
 
 
 @pytest.fixture
-def single() -> Iterator[Workers]:
+def single() -> Iterator[WorkerThreads]:
     """A pool of one thread."""
-    workers = Workers(1)
+    workers = WorkerThreads(1)
     yield workers
     assert workers.close()
 
 
 def test_every_task_has_one_outcome() -> None:
-    workers = Workers(3)
+    workers = WorkerThreads(3)
     for number in range(200):
         workers.submit(number % 7, number, lambda n=number: n * n)
     outcomes = collect(workers, 200)
@@ -61,7 +60,7 @@ def test_every_task_has_one_outcome() -> None:
     assert workers.close()
 
 
-def test_lower_numbers_go_first_and_equal_ones_in_order(single: Workers) -> None:
+def test_lower_numbers_go_first_and_equal_ones_in_order(single: WorkerThreads) -> None:
     gate = threading.Event()
     single.submit(0, "first", gate.wait)
     while single.waiting:
@@ -72,7 +71,7 @@ def test_lower_numbers_go_first_and_equal_ones_in_order(single: Workers) -> None
     assert [o.tag for o in collect(single, 6)] == ["first", "a", "b", "c", "e", "f"]
 
 
-def test_what_a_task_raises_is_its_outcome_and_the_thread_goes_on(single: Workers) -> None:
+def test_what_a_task_raises_is_its_outcome_and_the_thread_goes_on(single: WorkerThreads) -> None:
     single.submit(1, "bad", lambda: 1 // 0)
     single.submit(2, "good", lambda: 7)
     bad, good = collect(single, 2)
@@ -82,7 +81,7 @@ def test_what_a_task_raises_is_its_outcome_and_the_thread_goes_on(single: Worker
 
 def test_close_drops_what_waits_and_tells_of_a_task_that_hangs() -> None:
     gate = threading.Event()
-    workers = Workers(1)
+    workers = WorkerThreads(1)
     ran: list[int] = []
     workers.submit(0, 0, gate.wait)
     while workers.waiting:
@@ -107,7 +106,7 @@ def test_close_drops_what_waits_and_tells_of_a_task_that_hangs() -> None:
 def test_where_all_cores_are_busy_only_large_work_is_handed_over(
     cores: int, wanted: int, threads: int, worth: int
 ) -> None:
-    workers = Workers.on(cores, wanted)
+    workers = WorkerThreads.on(cores, wanted)
     assert (workers.size, workers.worth) == (threads, worth)
     assert workers.close()
 

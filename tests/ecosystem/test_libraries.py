@@ -1,4 +1,8 @@
-"""Accelerate, Lightning and Ray Train, started with the backend's name; skipped where not installed."""
+"""Accelerate, the Hugging Face Trainer, Lightning and Ray Train, started as docs/FRAMEWORKS.md says.
+
+The same script runs over Gloo and over the fabric, with two ranks, and ends with the same numbers. A library
+that is not installed is a skip; `make soak` installs all but Ray.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +13,18 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.torch, pytest.mark.ecosystem, pytest.mark.timeout(300)]
-ROOT = Path(__file__).resolve().parents[2]
+pytestmark = [pytest.mark.torch, pytest.mark.ecosystem, pytest.mark.soak, pytest.mark.timeout(400)]
 
+FIRST = """
+import sys, torch, torch.distributed as dist
+if sys.argv[1] == "frogzmq":
+    dist.init_process_group("frogzmq")
+"""
+"""What a script begins with where the library takes no name of its own, but any group that is there."""
 ACCELERATE = """
-import sys, torch
-from accelerate import Accelerator, InitProcessGroupKwargs
+from accelerate import Accelerator
 from torch import nn
-accelerator = Accelerator(cpu=True, kwargs_handlers=[InitProcessGroupKwargs(backend=sys.argv[1])])
+accelerator = Accelerator(cpu=True)
 torch.manual_seed(0)
 model, data = nn.Linear(10, 1), torch.randn(64, 10)
 pairs = torch.utils.data.TensorDataset(data, data.sum(1, keepdim=True))
@@ -29,21 +37,43 @@ for x, y in loader:
     optimizer.step()
 loss = accelerator.gather(nn.functional.mse_loss(model(data), data.sum(1, keepdim=True)).reshape(1)).mean()
 if accelerator.is_main_process:
-    group = torch.distributed.group.WORLD
-    print("loss", f"{loss.item():.5f}", type(group).__name__, accelerator.num_processes)
+    print("loss", loss.item(), type(dist.group.WORLD).__name__, accelerator.num_processes)
 accelerator.end_training()
 """
+TRAINER = """
+import tempfile
+from transformers import AutoModelForCausalLM, GPT2Config, Trainer, TrainingArguments
+args = TrainingArguments(
+    output_dir=tempfile.mkdtemp(), use_cpu=True, max_steps=3, per_device_train_batch_size=2,
+    learning_rate=1e-2, report_to=[], disable_tqdm=True, save_strategy="no", logging_strategy="no",
+)
+torch.manual_seed(0)
+tiny = GPT2Config(n_layer=1, n_embd=16, n_head=2, vocab_size=32, n_positions=8)
+tiny.resid_pdrop = tiny.attn_pdrop = tiny.embd_pdrop = 0.0
+model = AutoModelForCausalLM.from_config(tiny)
+rows = torch.randint(0, 32, (24, 8))
+trainer = Trainer(model=model, args=args, train_dataset=[{"input_ids": row, "labels": row} for row in rows])
+trainer.train()
+total = sum(p.double().abs().sum().item() for p in model.parameters())
+if args.process_index == 0:
+    print("loss", total, type(dist.group.WORLD).__name__, args.world_size)
+dist.destroy_process_group()
+"""
 LIGHTNING = """
-import sys, torch, lightning, logging, warnings
-from lightning.pytorch.strategies import DDPStrategy
+import sys, torch, pytorch_lightning as lightning, logging, warnings
+from pytorch_lightning.strategies import DDPStrategy
 from torch import nn
-warnings.simplefilter("ignore"); logging.getLogger("lightning").setLevel(logging.ERROR)
+warnings.simplefilter("ignore"); logging.getLogger("pytorch_lightning").setLevel(logging.ERROR)
 class Model(lightning.LightningModule):
     def __init__(self):
         super().__init__(); self.net = nn.Linear(10, 1)
-    def training_step(self, batch, index):
+    def step(self, batch, name):
         loss = nn.functional.mse_loss(self.net(batch), batch.sum(1, keepdim=True))
-        self.log("loss", loss, sync_dist=True); return loss
+        self.log(name, loss, sync_dist=True, on_epoch=True); return loss
+    def training_step(self, batch, index):
+        return self.step(batch, "loss")
+    def validation_step(self, batch, index):
+        self.step(batch, "held_out")
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=0.05)
 torch.manual_seed(0)
@@ -51,12 +81,12 @@ data = torch.randn(64, 10)
 names = ("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary")
 quiet = dict.fromkeys(names, False)
 strategy = DDPStrategy(process_group_backend=sys.argv[1])
-trainer = lightning.Trainer(accelerator="cpu", devices=2, max_epochs=2, strategy=strategy, **quiet)
-model = Model()
-trainer.fit(model, torch.utils.data.DataLoader(data, batch_size=4))
+trainer = lightning.Trainer(accelerator="cpu", devices=2, max_epochs=1, strategy=strategy, **quiet)
+loader = torch.utils.data.DataLoader(data, batch_size=8)
+trainer.fit(Model(), loader, loader)
 if trainer.is_global_zero:
-    loss = trainer.callback_metrics["loss"].item()
-    print("loss", f"{loss:.5f}", type(torch.distributed.group.WORLD).__name__, trainer.world_size)
+    losses = "/".join(str(trainer.callback_metrics[name].item()) for name in ("loss_epoch", "held_out"))
+    print("loss", losses, type(torch.distributed.group.WORLD).__name__, trainer.world_size)
 """
 RAY = """
 import sys, tempfile, ray, torch
@@ -78,7 +108,7 @@ def train(config):
     ray.train.report({"loss": loss})
     if ray.train.get_context().get_world_rank() == 0:
         with open(config["out"], "w") as out:
-            out.write(f"loss {loss:.5f} {kind} {torch.distributed.get_world_size()}")
+            out.write(f"loss {loss} {kind} {torch.distributed.get_world_size()}")
 folder = tempfile.mkdtemp(prefix="ray-")  # short: the path of a unix socket holds 107 bytes
 ray.init(num_cpus=4, include_dashboard=False, _temp_dir=folder, log_to_driver=False)
 trainer = TorchTrainer(
@@ -90,46 +120,42 @@ print(open(folder + "/out").read())
 ray.shutdown()
 """
 
+TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
+OURS = (sys.executable, "-m", "frogzmq", "run", "--nproc-per-node", "2")
+ITSELF = (sys.executable,)
+"""The library starts the ranks."""
 
-TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
 
-
-def run(
-    tmp_path: Path, script: str, backend: str, launcher: tuple[str, ...] = TORCHRUN, **variables: str
-) -> list[str]:
-    """The words of the line that begins with ``loss``."""
+def run(tmp_path: Path, script: str, name: str, launcher: tuple[str, ...], **variables: str) -> list[str]:
+    """The words of the line with ``loss``: the losses, the kind of group and its size."""
     path = tmp_path / "script.py"
     path.write_text(script)
+    (tmp_path / "peer").mkdir(mode=0o700, exist_ok=True)
     env = {k: v for k, v in os.environ.items() if not k.startswith("FROGZMQ_")}
     env |= {"FROGZMQ_RUNTIME_DIR": str(tmp_path / "peer"), "OMP_NUM_THREADS": "1", **variables}
-    command = [sys.executable, *launcher, str(path), backend]
-    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=200, check=False)
+    command = [*launcher, str(path), name]
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=150, check=False)
     assert done.returncode == 0, done.stderr[-4000:]
-    return next(line for line in done.stdout.splitlines() if line.startswith("loss ")).split()
+    line = next(line for line in done.stdout.splitlines() if "loss " in line)
+    return line[line.index("loss ") :].split()[1:]
 
 
-def compare(
-    tmp_path: Path, script: str, name: str, launcher: tuple[str, ...] = TORCHRUN, **variables: str
+@pytest.mark.parametrize(("library", "script"), [("accelerate", ACCELERATE), ("transformers", TRAINER)])
+def test_hugging_face_takes_the_group_that_is_there_or_the_name_gloo(
+    tmp_path: Path, library: str, script: str
 ) -> None:
-    (tmp_path / "peer").mkdir(mode=0o700)
-    ours = run(tmp_path, script, name, launcher, **variables)
-    theirs = run(tmp_path, script, "gloo", launcher)
-    assert ours[2:] == ["FrogProcessGroup", "2"]
-    assert theirs[2:] == ["ProcessGroup", "2"]
-    assert ours[1] == theirs[1]
+    """On a CPU they know the name gloo only."""
+    pytest.importorskip(library)
+    numbers, *theirs = run(tmp_path, FIRST + script, "gloo", TORCHRUN)
+    assert theirs == ["ProcessGroup", "2"]
+    want = [numbers, "FrogProcessGroup", "2"]
+    assert run(tmp_path, FIRST + script, "frogzmq", OURS) == want
+    assert run(tmp_path, FIRST + script, "gloo", TORCHRUN, FROGZMQ_AS_GLOO="1") == want
 
 
-def test_lightning_changes_the_name_only(tmp_path: Path):
-    pytest.importorskip("lightning")
-    compare(tmp_path, LIGHTNING, "frogzmq")
-
-
-def test_accelerate_knows_only_names_of_its_own(tmp_path: Path):
-    """On a CPU it takes "gloo" and nothing else, so we stand behind that."""
-    pytest.importorskip("accelerate")
-    compare(tmp_path, ACCELERATE, "gloo", FROGZMQ_AS_GLOO="1")
-
-
-def test_ray_train_changes_the_name_only(tmp_path: Path):
-    pytest.importorskip("ray.train")
-    compare(tmp_path, RAY, "frogzmq", ())
+@pytest.mark.parametrize(("library", "script"), [("pytorch_lightning", LIGHTNING), ("ray.train", RAY)])
+def test_others_take_the_name(tmp_path: Path, library: str, script: str) -> None:
+    pytest.importorskip(library)
+    numbers, *theirs = run(tmp_path, script, "gloo", ITSELF)
+    assert theirs == ["ProcessGroup", "2"]
+    assert run(tmp_path, script, "frogzmq", ITSELF) == [numbers, "FrogProcessGroup", "2"]

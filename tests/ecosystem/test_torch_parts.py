@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -93,9 +94,7 @@ def reference(pool: Pool) -> list[float]:
 @pytest.mark.parametrize(
     "train", [with_ddp, with_fully_shard, with_fsdp1, with_zero], ids=lambda f: f.__name__
 )
-def test_c043_sharded_training_equals_ddp(
-    pool: Pool, reference: list[float], train: Callable[..., list[float]]
-):
+def test_sharded_training_equals_ddp(pool: Pool, reference: list[float], train: Callable[..., list[float]]):
     for values in pool.run(train, [0, 1, 1], deadline_s=200.0):
         torch.testing.assert_close(torch.tensor(values), torch.tensor(reference), atol=1e-5, rtol=1e-5)
 
@@ -125,14 +124,14 @@ def uneven_batches(rank: int, size: int, join: bool) -> str | list[float]:
     return ""
 
 
-def test_c015_uneven_batches_join(pool: Pool):
+def test_uneven_batches_join(pool: Pool):
     ours = pool.run(uneven_batches, [0, 1], True)
     theirs = pool.run(uneven_batches, [0, 1], True, backend="gloo")
     assert ours[0] == ours[1]
     torch.testing.assert_close(torch.tensor(ours[0]), torch.tensor(theirs[0]), atol=1e-6, rtol=1e-5)
 
 
-def test_c015_without_join_the_waiting_rank_hears_who_left(pool: Pool):
+def test_without_join_the_waiting_rank_hears_who_left(pool: Pool):
     texts = pool.run(uneven_batches, [0, 1], False, timeout_s=20.0)
     assert texts[0] == ""
     assert "rank 0" in texts[1]
@@ -140,7 +139,7 @@ def test_c015_without_join_the_waiting_rank_hears_who_left(pool: Pool):
 
 
 def unused(rank: int, size: int, detect: bool) -> list[float] | str:
-    """C025: a branch that is used on odd steps only, and on rank 1 only."""
+    """A branch that is used on odd steps only, and on rank 1 only."""
     torch.manual_seed(1)
     one, two = nn.Linear(4, 2), nn.Linear(4, 2)
 
@@ -166,7 +165,7 @@ def unused(rank: int, size: int, detect: bool) -> list[float] | str:
 
 
 @pytest.mark.parametrize("detect", [True, False])
-def test_c025_parameters_without_gradient(pool: Pool, detect: bool):
+def test_parameters_without_gradient(pool: Pool, detect: bool):
     ours = pool.run(unused, [0, 1], detect)
     theirs = pool.run(unused, [0, 1], detect, backend="gloo")
     if detect:
@@ -198,13 +197,124 @@ def checkpoint(rank: int, size: int, folder: str, write: bool) -> list[float]:
     return flat(p.full_tensor() for p in net.parameters())
 
 
-def test_c043_a_checkpoint_of_three_ranks_is_read_by_two(pool: Pool):
+def test_a_checkpoint_of_three_ranks_is_read_by_two(pool: Pool):
     with tempfile.TemporaryDirectory() as folder:
         written = pool.run(checkpoint, [0, 1, 1], folder, True, deadline_s=120.0)
         assert list(Path(folder).glob("*.distcp"))
         read = pool.run(checkpoint, [0, 1], folder, False, deadline_s=120.0)
     assert read == [written[0]] * 2
     assert written[0] == flat(model().parameters())
+
+
+def few_rows(rank: int, size: int) -> int:
+    from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
+    from torch.distributed.fsdp import FullyShardedDataParallel
+
+    net = FullyShardedDataParallel(nn.Linear(32, 1), device_id=torch.device("cpu"), use_orig_params=True)
+    return len(get_model_state_dict(net, options=StateDictOptions(cpu_offload=True)))
+
+
+def test_a_rank_without_rows_of_a_parameter_asks_for_no_gpu(pool: Pool):
+    assert pool.run(few_rows, [0, 1]) == [2, 2]
+
+
+def sharded(generation: int) -> nn.Module:
+    """A model whose last layer has fewer rows than there are ranks."""
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+
+    torch.manual_seed(3)
+    net = nn.Sequential(nn.Linear(32, 9), nn.GELU(), nn.Linear(9, 1))
+    if generation == 1:
+        return FullyShardedDataParallel(net, device_id=torch.device("cpu"), use_orig_params=True)
+    return fully_shard(net, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+
+
+def stopped_and_resumed(rank: int, size: int, generation: int, folder: str) -> dict[str, list[float]]:
+    """Three steps, a checkpoint by each way of saving, and from each of them three steps more."""
+    import torch.distributed.checkpoint as dcp
+    from torch.distributed.checkpoint.state_dict import (
+        StateDictOptions,
+        get_state_dict,
+        set_model_state_dict,
+        set_optimizer_state_dict,
+    )
+
+    def steps(net: nn.Module, optimizer: torch.optim.Optimizer, first: int) -> None:
+        for step in range(first, first + 3):
+            optimizer.zero_grad()
+            x = torch.randn(8, 32, generator=torch.Generator().manual_seed(97 * step + rank))
+            nn.functional.mse_loss(net(x), x[:, :1].sin()).backward()
+            optimizer.step()
+
+    def states(net: nn.Module, optimizer: torch.optim.Optimizer, **options: bool) -> dict[str, dict]:
+        parts = get_state_dict(net, optimizer, options=StateDictOptions(**options))
+        return {"net": parts[0], "optimizer": parts[1]}
+
+    def fresh() -> tuple[nn.Module, torch.optim.Optimizer]:
+        net = sharded(generation)
+        return net, torch.optim.AdamW(net.parameters(), lr=1e-2)
+
+    flattened = {"flatten_optimizer_state_dict": True}  # else torch cannot load the first generation's
+    trained = fresh()
+    steps(*trained, 0)
+    # With the first generation on a CPU, torch 2.13 ends in a segmentation fault there, whatever the backend.
+    whole = copy.deepcopy(states(*trained, full_state_dict=True, cpu_offload=generation == 2))
+    dcp.save(states(*trained, **flattened), checkpoint_id=f"{folder}/now")
+    if generation == 2:  # torch cannot do it with the first one's tensors
+        offloaded = states(*trained, cpu_offload=True, **flattened)
+        dcp.async_save(offloaded, checkpoint_id=f"{folder}/later").result()
+    ends = {}
+    for name in ("none", "now", "whole", *(["later"] if generation == 2 else [])):
+        net, optimizer = trained if name == "none" else fresh()
+        if name == "whole":
+            # One by one: given both, ranks that hold nothing would leave torch's broadcast out.
+            options = StateDictOptions(full_state_dict=True, broadcast_from_rank0=True)
+            set_model_state_dict(net, whole["net"], options=options)
+            set_optimizer_state_dict(net, optimizer, whole["optimizer"], options=options)
+        elif name != "none":
+            state = states(net, optimizer, **flattened)
+            dcp.load(state, checkpoint_id=f"{folder}/{name}")
+            set_model_state_dict(net, state["net"])
+            set_optimizer_state_dict(
+                net, optimizer, state["optimizer"], options=StateDictOptions(**flattened)
+            )
+        steps(net, optimizer, 3)
+        full = states(net, optimizer, full_state_dict=True)["net"]
+        ends[name] = flat(full.values()) if rank == 0 else []
+    return ends
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("generation", [1, 2])
+def test_fsdp_goes_on_from_every_kind_of_checkpoint_as_with_gloo(pool: Pool, tmp_path: Path, generation: int):
+    (tmp_path / "gloo").mkdir()
+    (tmp_path / "ours").mkdir()
+    theirs = pool.run(
+        stopped_and_resumed, [0, 1], generation, f"{tmp_path}/gloo", backend="gloo", deadline_s=100.0
+    )[0]
+    ours = pool.run(stopped_and_resumed, [0, 1], generation, f"{tmp_path}/ours", deadline_s=100.0)[0]
+    assert ours == theirs
+    assert all(end == ours["none"] for end in ours.values())
+
+
+def compiled_ddp(rank: int, size: int, backend: str) -> list[float]:
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Linear(32, 64), nn.GELU(), nn.Linear(64, 3))
+    ddp = torch.compile(DistributedDataParallel(net), backend=backend)
+    optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
+    for step in range(4):
+        optimizer.zero_grad()
+        loss_of(ddp, rank, step).backward()
+        optimizer.step()
+    return flat(net.parameters())
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("backend", ["aot_eager", "inductor"])
+def test_compiled_ddp_equals_gloo(pool: Pool, backend: str):
+    theirs = pool.run(compiled_ddp, [0, 1], backend, backend="gloo", deadline_s=200.0)
+    assert pool.run(compiled_ddp, [0, 1], backend, deadline_s=200.0) == theirs
 
 
 def tensor_parallel(rank: int, size: int) -> list[float]:
@@ -261,7 +371,7 @@ def embeddings(rank: int, size: int, sparse: bool, disjoint: bool) -> list[float
 
 
 @pytest.mark.parametrize("disjoint", [False, True])
-def test_c066_sparse_gradients_equal_dense_ones(pool: Pool, disjoint: bool):
+def test_sparse_gradients_equal_dense_ones(pool: Pool, disjoint: bool):
     dense = pool.run(embeddings, [0, 1], False, disjoint)
     sparse = pool.run(embeddings, [0, 1], True, disjoint)
     assert sparse[0] == sparse[1]

@@ -91,6 +91,7 @@ def test_a_snapshot_without_groups_is_fine(demo: ModuleType) -> None:
 @pytest.mark.torch
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.soak
 def test_the_demo_ends_well() -> None:
     command = [sys.executable, str(TOOL), "--epochs", "1"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)

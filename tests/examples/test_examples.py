@@ -12,15 +12,15 @@ from typing import Any
 
 import pytest
 
-from frogzmq.bench.launch import Ranks
-from frogzmq.bench.spec import Layout
+from frogzmq.workbench.bench.launch import Ranks
+from frogzmq.workbench.bench.spec import RankLayout
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 DEADLINE_S = 100
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
 
 
-def allreduce(layout: Layout, *arguments: str) -> list[str]:
+def allreduce(layout: RankLayout, *arguments: str) -> list[str]:
     lines: list[str] = []
     command = [sys.executable, str(EXAMPLES / "allreduce.py"), "--elements", "100003", *arguments]
     with Ranks(layout, command, on_line=lambda rank, line: lines.append(line)) as ranks:
@@ -28,7 +28,7 @@ def allreduce(layout: Layout, *arguments: str) -> list[str]:
     return sorted(line for line in lines if line.startswith("rank "))
 
 
-def train(tmp_path: Path, layout: Layout, *arguments: str) -> list[dict[str, Any]]:
+def train(tmp_path: Path, layout: RankLayout, *arguments: str) -> list[dict[str, Any]]:
     """What every rank wrote."""
     out = tmp_path / "rank-{rank}.json"
     script = str(EXAMPLES / "train_ddp.py")
@@ -51,22 +51,23 @@ def check_ranks_agree(outcomes: list[dict[str, Any]]) -> None:
 
 @pytest.mark.parametrize("backend", ["gloo", "frogzmq"])
 def test_allreduce_sums_on_every_rank(backend: str) -> None:
-    lines = allreduce(Layout(2, 1), "--backend", backend)
+    lines = allreduce(RankLayout(2, 1), "--backend", backend)
     assert [line.split(",")[0] for line in lines] == [f"rank {r}/2: 100003 elements" for r in range(2)]
     assert all("sum 3.0 ok" in line for line in lines)
 
 
 @pytest.fixture(scope="module")
 def over_gloo(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
-    outcomes = train(tmp_path_factory.mktemp("gloo"), Layout(4, 2), "--backend", "gloo")
+    outcomes = train(tmp_path_factory.mktemp("gloo"), RankLayout(4, 2), "--backend", "gloo")
     check_ranks_agree(outcomes)
     return outcomes[0]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("view", ["--bucket-view", "--no-bucket-view"])
+@pytest.mark.soak
 def test_training_over_frogzmq_equals_gloo(tmp_path: Path, over_gloo: dict[str, Any], view: str) -> None:
-    outcomes = train(tmp_path, Layout(4, 2), "--backend", "frogzmq", view)
+    outcomes = train(tmp_path, RankLayout(4, 2), "--backend", "frogzmq", view)
     check_ranks_agree(outcomes)
     assert outcomes[0]["backend"] == "frogzmq"
     assert outcomes[0]["bucket_view"] is (view == "--bucket-view")
@@ -74,8 +75,11 @@ def test_training_over_frogzmq_equals_gloo(tmp_path: Path, over_gloo: dict[str, 
     assert outcomes[0]["steps"] == over_gloo["steps"] == 36
 
 
+@pytest.mark.soak
 def test_training_with_a_file_for_rendezvous(tmp_path: Path) -> None:
-    outcomes = train(tmp_path, Layout(2, 1), "--backend", "gloo", "--init", f"file://{tmp_path}/rendezvous")
+    outcomes = train(
+        tmp_path, RankLayout(2, 1), "--backend", "gloo", "--init", f"file://{tmp_path}/rendezvous"
+    )
     check_ranks_agree(outcomes)
     assert [outcome["rank"] for outcome in outcomes] == [0, 1]
 
@@ -92,6 +96,7 @@ def test_allreduce_is_short_enough_to_read() -> None:
     assert len((EXAMPLES / "allreduce.py").read_text().splitlines()) < 60
 
 
+@pytest.mark.soak
 def test_the_variants_report_what_they_left_out() -> None:
     lines: list[str] = []
     command = [
@@ -104,8 +109,9 @@ def test_the_variants_report_what_they_left_out() -> None:
         "--every",
         "8",
     ]
-    with Ranks(Layout(2, 1), command, on_line=lambda rank, line: lines.append(line)) as ranks:
+    with Ranks(RankLayout(2, 1), command, on_line=lambda rank, line: lines.append(line)) as ranks:
         ranks.wait(DEADLINE_S)
+    assert not [line for line in lines if "warning" in line.lower()]
     rows = {line.split(" ")[0]: line for line in lines}
     assert "24 steps" in rows["fresh_only"]
     assert rows["every_k(4)"].endswith("24 steps: 48 contributions used (100.0%), 0 skipped")

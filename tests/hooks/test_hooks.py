@@ -273,4 +273,54 @@ def test_bad_settings_are_refused_by_value():
     with pytest.raises(ValueError, match=r"not -1 and 4"):
         FreshState(object(), grace_s=-1)
     with pytest.raises(ValueError, match=r"not 0, 0\.7 and 0\.9"):
-        DiLoCo(nn.Linear(1, 1), every=0)
+        DiLoCo(nn.Linear(1, 1), every=0, outer_lr=0.7)
+
+
+def test_names_of_the_first_release_are_there() -> None:
+    from frogzmq import diloco, hooks
+
+    names = ["EveryKState", "FreshState", "QuantizedState", "Report", "StepReport"]
+    names += ["every_k", "fresh_only", "quantized"]
+    assert sorted(hooks.__all__) == sorted(names)
+    assert all(hasattr(hooks, name) for name in names)
+    assert diloco.Report is hooks.Report
+
+
+def checkpointed_steps(rank: int, size: int, name: str, inner: bool) -> list[list[float]]:
+    """Gradients of five steps where layers, all but the first, are computed anew in the backward pass."""
+    from torch.utils.checkpoint import checkpoint
+
+    from frogzmq import hooks
+
+    class Net(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.layers = nn.ModuleList([nn.Linear(4, 4) for _ in range(4)])
+
+        def forward(self, x: torch.Tensor) -> torch.Tensor:
+            for number, layer in enumerate(self.layers):
+                x = checkpoint(layer, x, use_reentrant=inner) if number else layer(x)
+            return x
+
+    torch.manual_seed(0)
+    ddp = DistributedDataParallel(Net(), bucket_cap_mb=1e-5)
+    state, hook = {
+        "every_k": (hooks.EveryKState(2), hooks.every_k),
+        "fresh_only": (hooks.FreshState(grace_s=20.0), hooks.fresh_only),
+        "quantized": (hooks.QuantizedState(), hooks.quantized),
+    }[name]
+    ddp.register_comm_hook(state, hook)  # type: ignore[arg-type]
+    seen = []
+    for _ in range(5):
+        ddp.zero_grad()
+        ddp(torch.full((2, 4), 1.0 + rank)).square().sum().backward()
+        gradients = [parameter.grad for parameter in ddp.parameters() if parameter.grad is not None]
+        seen.append(torch.cat([gradient.reshape(-1) for gradient in gradients]).tolist())
+    return seen
+
+
+@pytest.mark.parametrize("name", ["every_k", "fresh_only", "quantized"])
+def test_a_pass_with_inner_ones_is_one_pass(pool: Pool, name: str) -> None:
+    inner = pool.run(checkpointed_steps, [0, 0], name, True)
+    assert inner == pool.run(checkpointed_steps, [0, 0], name, False)
+    assert any(inner[0][1])

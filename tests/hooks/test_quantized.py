@@ -13,7 +13,7 @@ from support.pool import Pool
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from frogzmq.hooks.quantized import BLOCK, LEVELS, _read, _round
+from frogzmq.quantize import BLOCK, CACHED_BLOCKS, LEVELS, decode, decode_into, encode
 
 SIZES = (3 * BLOCK + 7, 11)
 LARGE, SMALL = 100.0, 0.1
@@ -37,11 +37,11 @@ def _gradients(rank: int) -> list[torch.Tensor]:
     return [a, torch.arange(SIZES[1], dtype=torch.float32) * (rank + 1)]
 
 
-def sums_run(rank: int, size: int, steps: int, view: bool) -> tuple[list[float], bool]:
+def sums_run(rank: int, size: int, steps: int, view: bool, bits: int) -> tuple[list[float], bool]:
     from frogzmq.hooks import QuantizedState, quantized
 
     ddp = DistributedDataParallel(_Given(), bucket_cap_mb=0.0001, gradient_as_bucket_view=view)
-    ddp.register_comm_hook(QuantizedState(), quantized)
+    ddp.register_comm_hook(QuantizedState(bits=bits), quantized)
     total, same = torch.zeros(sum(SIZES)), True
     for _ in range(steps):
         ddp.zero_grad()
@@ -56,23 +56,26 @@ def sums_run(rank: int, size: int, steps: int, view: bool) -> tuple[list[float],
 
 @pytest.mark.torch
 @pytest.mark.parametrize(("placement", "view"), [([0, 0, 1], True), ([0, 1], False), ([0], True)])
-def test_what_a_step_rounds_away_comes_with_the_next_ones(pool: Pool, placement: list[int], view: bool):
-    steps, size = 60, len(placement)
+@pytest.mark.parametrize(("bits", "levels", "steps"), [(8, LEVELS, 60), (4, 12, 340)])
+def test_what_a_step_rounds_away_comes_with_the_next_ones(
+    pool: Pool, placement: list[int], view: bool, bits: int, levels: int, steps: int
+):
+    size = len(placement)
     mean = torch.stack([torch.cat(_gradients(rank)) for rank in range(size)]).mean(0)
-    step = LARGE / LEVELS
+    step = LARGE / levels
     assert step / 2 > SMALL * size, "else nothing would be lost without feedback"
-    for total, same in pool.run(sums_run, placement, steps, view):
+    for total, same in pool.run(sums_run, placement, steps, view, bits):
         assert same
         # At most half a level is kept back at either end, and as much was lost when DDP cut its buckets anew.
         assert (torch.tensor(total) - steps * mean).abs().max() <= 2 * step
         assert steps * SMALL > 4 * step
 
 
-def infinite_run(rank: int, size: int) -> list[list[bool]]:
+def infinite_run(rank: int, size: int, bits: int) -> list[list[bool]]:
     from frogzmq.hooks import QuantizedState, quantized
 
     ddp = DistributedDataParallel(_Given())
-    ddp.register_comm_hook(QuantizedState(), quantized)
+    ddp.register_comm_hook(QuantizedState(bits=bits), quantized)
     finite = []
     for step in range(5):
         ddp.zero_grad()
@@ -85,9 +88,10 @@ def infinite_run(rank: int, size: int) -> list[list[bool]]:
 
 
 @pytest.mark.torch
-def test_an_infinite_gradient_is_seen_on_all_ranks_and_forgotten(pool: Pool):
+@pytest.mark.parametrize("bits", [8, 4])
+def test_an_infinite_gradient_is_seen_on_all_ranks_and_forgotten(pool: Pool, bits: int):
     """A loss scaler skips such a step, and goes on."""
-    for finite in pool.run(infinite_run, [0, 1]):
+    for finite in pool.run(infinite_run, [0, 1], bits):
         assert [all(row) for row in finite] == [True, True, True, False, True]
 
 
@@ -135,10 +139,22 @@ FLOATS = st.floats(-(2.0**126), 2.0**126, width=32)
 
 @given(st.lists(FLOATS, min_size=BLOCK, max_size=BLOCK))
 def test_rounding_is_off_by_half_a_level_at_most_and_says_by_how_much(numbers: list[float]):
-    values, rest = torch.tensor([numbers]), torch.empty(1, BLOCK)
-    read = _read(_round(values.clone(), rest))
+    values, rest = torch.tensor([numbers]), torch.tensor([numbers])
+    read = decode(encode(rest, 8), 8)
     level = values.abs().max().double() / LEVELS
     assert ((values.double() - read.double()).abs() <= level * 0.5001 + 1e-44).all()
     torch.testing.assert_close(
         read.double() + rest.double(), values.double(), rtol=1e-5, atol=float(level) * 1e-4
     )
+
+
+def test_four_bits_are_the_nearest_float_and_half_of_the_bytes():
+    values = torch.randn(CACHED_BLOCKS + 3, BLOCK, generator=torch.Generator().manual_seed(1))
+    values[1] = 0
+    rest, read = values.clone(), torch.empty_like(values)
+    rows = encode(rest, 4)
+    decode_into(read.view(-1), rows, 4)
+    levels = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6]) * values.abs().amax(1)[:, None, None] / 6
+    torch.testing.assert_close((values - read).abs(), (values.abs()[..., None] - levels).abs().amin(2))
+    assert torch.equal(rest, values - read)
+    assert rows.nbytes == len(values) * 132

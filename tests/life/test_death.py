@@ -95,7 +95,7 @@ def check(ranks: list[Any], killed: float) -> None:
 
 @repeated(20)
 @pytest.mark.parametrize("pause", [0.0, 0.5])
-def test_c017_killed_between_ops(job: LightJob, peers: list[PeerProcess], pause: float, run: int) -> None:
+def test_killed_between_ops(job: LightJob, peers: list[PeerProcess], pause: float, run: int) -> None:
     ranks = job.start(between_ops, 3, peers, processes={1})
     for rank in ranks:
         rank.expect("idle")
@@ -107,7 +107,7 @@ def test_c017_killed_between_ops(job: LightJob, peers: list[PeerProcess], pause:
 
 
 @repeated(20)
-def test_c017_killed_in_the_middle_of_an_op(job: LightJob, peers: list[PeerProcess], run: int) -> None:
+def test_killed_in_the_middle_of_an_op(job: LightJob, peers: list[PeerProcess], run: int) -> None:
     ranks = job.start(in_the_middle, 3, peers, 32 << 20, processes={1})
     for rank in ranks:
         rank.expect("posted")
@@ -116,7 +116,7 @@ def test_c017_killed_in_the_middle_of_an_op(job: LightJob, peers: list[PeerProce
 
 
 @repeated(20, 3)
-def test_c017_killed_at_any_time(job: LightJob, peers: list[PeerProcess], run: int) -> None:
+def test_killed_at_any_time(job: LightJob, peers: list[PeerProcess], run: int) -> None:
     ranks = job.start(while_running, 3, peers, [16 << 20, 1 << 20, 4096][run % 3], processes={1})
     for rank in ranks:
         rank.expect("running")
@@ -126,7 +126,7 @@ def test_c017_killed_at_any_time(job: LightJob, peers: list[PeerProcess], run: i
 
 @repeated(20)
 @pytest.mark.parametrize("pause", [0.0, 0.5])
-def test_c017_killed_before_a_groups_first_use(
+def test_killed_before_a_groups_first_use(
     job: LightJob, peers: list[PeerProcess], pause: float, run: int
 ) -> None:
     ranks = job.start(before_first_use, 3, peers, processes={1})
@@ -140,7 +140,7 @@ def test_c017_killed_before_a_groups_first_use(
 
 
 @repeated(20)
-def test_c017_killed_while_a_group_forms(job: LightJob, peers: list[PeerProcess], run: int) -> None:
+def test_killed_while_a_group_forms(job: LightJob, peers: list[PeerProcess], run: int) -> None:
     ranks = job.start(while_a_group_forms, 3, peers, processes={1})
     for rank in ranks:
         rank.expect("idle")

@@ -61,7 +61,7 @@ def told(ranks: list[Any], since: float) -> list[str]:
 
 @repeated(20)
 @pytest.mark.parametrize("how", ["plain", "exit handler"])
-def test_c019_an_uncaught_error_reaches_all_ranks(
+def test_an_uncaught_error_reaches_all_ranks(
     job: LightJob, peers: list[PeerProcess], how: str, run: int
 ) -> None:
     ranks = job.start(wait_for_the_last, 4, peers, how, processes={3})
@@ -77,7 +77,7 @@ def test_c019_an_uncaught_error_reaches_all_ranks(
 
 @repeated(20)
 @pytest.mark.parametrize("how", ["interrupt", "in the op"])
-def test_c021_an_interrupt_reaches_remote_ranks(
+def test_an_interrupt_reaches_remote_ranks(
     job: LightJob, peers: list[PeerProcess], how: str, run: int
 ) -> None:
     ranks = job.start(wait_for_the_last, 2, peers, how, processes={1})
@@ -100,7 +100,7 @@ def forms_a_group(me: LightRank) -> tuple[str, str, float]:
 
 
 @repeated(20)
-def test_c021_interrupted_while_a_group_forms(job: LightJob, peers: list[PeerProcess], run: int) -> None:
+def test_interrupted_while_a_group_forms(job: LightJob, peers: list[PeerProcess], run: int) -> None:
     ranks = job.start(forms_a_group, 3, peers, processes={0})
     ranks[0].expect("joining")
     ranks[1].expect("late")
@@ -160,7 +160,7 @@ def launch(tmp: Path, folder: Path, steps: int) -> tuple[subprocess.Popen[bytes]
 
 
 @repeated(20)
-def test_c004_ranks_end_with_their_launcher_and_the_next_start_works(
+def test_ranks_end_with_their_launcher_and_the_next_start_works(
     tmp_path: Path, machines: Machines, run: int
 ) -> None:
     (folder,) = machines(1)
@@ -184,7 +184,7 @@ def test_c004_ranks_end_with_their_launcher_and_the_next_start_works(
     wait_gone([folder], 5.0)
 
 
-def test_c004_a_rank_that_meets_a_peer_about_to_end_gets_the_next_one(machines: Machines) -> None:
+def test_a_rank_that_meets_a_peer_about_to_end_gets_the_next_one(machines: Machines) -> None:
     (folder,) = machines(1)
     with_rank = Client(folder)
     old = with_rank.welcome.pid
@@ -212,7 +212,7 @@ def test_c004_a_rank_that_meets_a_peer_about_to_end_gets_the_next_one(machines: 
     os.kill(new, signal.SIGTERM)  # no rank ever came to it: it would wait for one
 
 
-def test_c021_interrupted_while_it_starts_its_peer(tmp_path: Path, machines: Machines) -> None:
+def test_interrupted_while_it_starts_its_peer(tmp_path: Path, machines: Machines) -> None:
     (folder,) = machines(1)
     env = {k: v for k, v in os.environ.items() if not k.startswith("FROGZMQ_")}
     env |= {"PYTHONPATH": str(ROOT), "FROGZMQ_RUNTIME_DIR": str(folder)}

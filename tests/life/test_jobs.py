@@ -29,7 +29,7 @@ def many_ops(me: LightRank, count: int, nbytes: int, base: int) -> int:
 
 
 @repeated(3)
-def test_c005_one_of_two_jobs_is_killed(
+def test_one_of_two_jobs_is_killed(
     job: LightJob, peers: list[PeerProcess], caplog: pytest.LogCaptureFixture, run: int,
     pytestconfig: pytest.Config,
 ) -> None:  # fmt: skip
@@ -49,7 +49,7 @@ def test_c005_one_of_two_jobs_is_killed(
     assert not caplog.records, caplog.text
 
 
-def test_c005_one_job_ends_the_other_goes_on(job: LightJob, peers: list[PeerProcess]) -> None:
+def test_one_job_ends_the_other_goes_on(job: LightJob, peers: list[PeerProcess]) -> None:
     long = job.start(many_ops, 2, peers, 60, 100_000, 7)
     short = job.start(many_ops, 2, peers, 5, 100_000, 70)
     assert [rank.finish() for rank in short] == [5, 5]
@@ -86,7 +86,7 @@ def threads_with_groups(me: LightRank, ops: int, churns: int) -> int:
 
 @repeated(3)
 @pytest.mark.parametrize("machines", [1, 2])
-def test_c054_eight_threads_with_their_own_groups(
+def test_eight_threads_with_their_own_groups(
     job: LightJob, peers: list[PeerProcess], machines: int, run: int, pytestconfig: pytest.Config
 ) -> None:
     ops, churns = (1000, 100) if pytestconfig.getoption("--repeats") else (25, 10)

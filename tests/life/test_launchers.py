@@ -38,7 +38,7 @@ def wait_ranks_gone(job: Torchrun, seconds: float) -> None:
 
 
 @repeated(20, 0)
-def test_c004_launchers_are_killed_and_the_next_start_works(
+def test_launchers_are_killed_and_the_next_start_works(
     tmp_path: Path, machines: Machines, nproc: int, run: int
 ) -> None:
     folders, port = machines(2), free_port()
@@ -56,9 +56,7 @@ def test_c004_launchers_are_killed_and_the_next_start_works(
 
 
 @repeated(20)
-def test_c021_interrupted_in_the_middle_of_an_op(
-    tmp_path: Path, machines: Machines, nproc: int, run: int
-) -> None:
+def test_interrupted_in_the_middle_of_an_op(tmp_path: Path, machines: Machines, nproc: int, run: int) -> None:
     folders = machines(2)
     with Torchrun(tmp_path, folders, nproc, free_port(), "large") as job:
         job.wait("running")
@@ -72,7 +70,7 @@ def test_c021_interrupted_in_the_middle_of_an_op(
 
 
 @repeated(20, 0)
-def test_c021_interrupted_while_it_waits_to_start(tmp_path: Path, machines: Machines, run: int) -> None:
+def test_interrupted_while_it_waits_to_start(tmp_path: Path, machines: Machines, run: int) -> None:
     folders = machines(1)
     with Torchrun(tmp_path, folders, 2, free_port(), "startup") as job:
         job.wait("begun")
@@ -82,7 +80,7 @@ def test_c021_interrupted_while_it_waits_to_start(tmp_path: Path, machines: Mach
 
 
 @repeated(20, 0)
-def test_c021_interrupted_while_idle(tmp_path: Path, machines: Machines, nproc: int, run: int) -> None:
+def test_interrupted_while_idle(tmp_path: Path, machines: Machines, nproc: int, run: int) -> None:
     folders = machines(2)
     with Torchrun(tmp_path, folders, nproc, free_port(), "idle", 21) as job:
         job.wait("idle")

@@ -13,7 +13,7 @@ import pytest
 from support.fleet import ROOT, Fleet
 from support.torchrun import free_port
 
-from frogzmq.cli.view import waited_for
+from frogzmq.cli.view import stragglers
 
 pytestmark = pytest.mark.torch
 
@@ -77,7 +77,7 @@ told = {"free": free, "braked": braked, "weights": hashlib.sha256(weights).hexdi
 @pytest.mark.skipif(
     not Path("/proc/self/schedstat").exists(), reason="this kernel does not count CPU exactly"
 )
-def test_c033_the_rank_that_all_wait_for_is_named_and_waiting_costs_nothing(tmp_path: Path) -> None:
+def test_the_rank_that_all_wait_for_is_named_and_waiting_costs_nothing(tmp_path: Path) -> None:
     script, port, launchers = tmp_path / "train.py", free_port(), []
     script.write_text(SCRIPT)
     with Fleet(tmp_path) as fleet:
@@ -107,7 +107,7 @@ def test_c033_the_rank_that_all_wait_for_is_named_and_waiting_costs_nothing(tmp_
         assert found, text
         assert int(found[1]) > 30
     for group in past:
-        print(waited_for(group, {}))
+        print(stragglers(group, {}))
         assert group["waits"]["for"][0]["ranks"] == [1]
     # What the same steps cost while nobody waits is the rank's own work.
     waited_s, cpu_s = first["braked"][0], first["braked"][1] - first["free"][1]

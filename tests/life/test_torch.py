@@ -49,7 +49,7 @@ def claim(rank: int, size: int, url: str) -> dict[str, object]:
 
 
 @repeated(20)
-def test_c012_two_processes_claim_the_same_rank(tmp_path: Path, machines: Machines, run: int) -> None:
+def test_two_processes_claim_the_same_rank(tmp_path: Path, machines: Machines, run: int) -> None:
     url = f"file://{tmp_path}/claims"
     with Ranks(tmp_path) as ranks:
         ranks.start(claim, 4, machines(2), url, url="none", numbers=[0, 1, 0, 1])
@@ -85,7 +85,7 @@ def raise_before_finally(rank: int, size: int) -> None:
 
 
 @repeated(20)
-def test_c019_an_error_on_its_way_through_a_finally(
+def test_an_error_on_its_way_through_a_finally(
     tmp_path: Path, machines: Machines, run: int, pytestconfig: pytest.Config
 ) -> None:
     size = 4 if pytestconfig.getoption("--repeats") else 2
@@ -135,7 +135,7 @@ def load_with_workers(rank: int, size: int, epochs: int) -> tuple[int, float]:
 
 
 @repeated(30)
-def test_c048_forked_workers_of_a_data_loader(tmp_path: Path, machines: Machines, run: int) -> None:
+def test_forked_workers_of_a_data_loader(tmp_path: Path, machines: Machines, run: int) -> None:
     with Ranks(tmp_path) as ranks:
         env = {"TORCHELASTIC_RUN_ID": "none"}  # as under torchrun, the launcher is watched
         ranks.start(load_with_workers, 2, machines(2), 3, env=env)

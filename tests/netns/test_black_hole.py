@@ -1,4 +1,4 @@
-"""C031: a router that swallows large packets without a word, as a VPN with a smaller MTU does."""
+"""A router that swallows large packets without a word, as a VPN with a smaller MTU does."""
 
 from __future__ import annotations
 
@@ -15,9 +15,8 @@ from support.fleet import Fleet, PeerProcess
 from support.machines import check_sum, start
 from support.nets import Net, no_nets
 
-from frogzmq.descriptor import Descriptor
 from frogzmq.errors import PeerUnreachable
-from frogzmq.types import Mode, OpKind, Order, ReduceOp
+from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 pytestmark = pytest.mark.netns
 
@@ -54,6 +53,7 @@ def reduce(peers: list[PeerProcess], count: int, got: list[Result]) -> None:
         fabric.close()
 
 
+@pytest.mark.soak
 def test_large_packets_vanish_until_segments_are_smaller(net: Net, tmp_path: Path) -> None:
     """1 MB by the connections for chunks, and 20 KB, which take the one of small messages."""
     with Fleet(tmp_path) as fleet:
@@ -80,7 +80,7 @@ def test_connections_that_a_router_has_forgotten_are_opened_anew(net: Net, tmp_p
     """Those for chunks idle between two tensors; the one with pings stays known."""
     net.nft("r", "flush chain ip m f")
     with Fleet(tmp_path) as fleet:
-        soon = "\nimport frogzmq.daemon.blackhole as hole\nhole.IDLE_S = 2.5"
+        soon = "\nimport frogzmq.daemon.bandwidth.mtu as hole\nhole.IDLE_S = 2.5"
         a, b = start(fleet, net, {"a": "", "b": ""}, soon)
         fabric = ZmqFabric([0, 1], Mode.AUTO, Order.MACHINE, [a, b])
         try:

@@ -14,8 +14,7 @@ from support.fleet import Fleet
 from support.machines import check_sum, start
 from support.nets import Net, no_nets
 
-from frogzmq.descriptor import Descriptor
-from frogzmq.types import Mode, OpKind, Order, ReduceOp
+from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 pytestmark = pytest.mark.netns
 
@@ -39,11 +38,11 @@ FLOOD = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (25_000_000,), 0)
 
 
 def test_the_way_between_two_machines_with_clocks_a_day_apart(net: Net, tmp_path: Path) -> None:
-    """C108: jobs do not care; people are told."""
+    """Jobs do not care; people are told."""
     wrong = "\nimport time\nreal, real_ns = time.time, time.time_ns\ntime.time = lambda: real() - 93600\n"
     wrong += "time.time_ns = lambda: real_ns() - 93600 * 10**9"
     with Fleet(tmp_path) as fleet:
-        hasty = "\nimport frogzmq.daemon.examine as examine\nexamine.PATIENCE_S = 3.0"
+        hasty = "\nimport frogzmq.daemon.bandwidth.path_check as examine\nexamine.PATIENCE_S = 3.0"
         a = start(fleet, net, {"a": ""}, hasty)[0]
         b = start(fleet, net, {"b": ""}, wrong)[0]
         check_sum([a, b], 100_000)
@@ -66,7 +65,7 @@ def test_the_way_between_two_machines_with_clocks_a_day_apart(net: Net, tmp_path
         assert "segment = 1180" in said
 
 
-def test_c110_a_stop_does_not_wait_for_who_cannot_be_reached(net: Net, tmp_path: Path) -> None:
+def test_a_stop_does_not_wait_for_who_cannot_be_reached(net: Net, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         a, b = start(fleet, net, {"a": "", "b": ""})
         fabric = ZmqFabric([0, 1], Mode.AUTO, Order.MACHINE, [a, b])
@@ -88,7 +87,8 @@ def test_c110_a_stop_does_not_wait_for_who_cannot_be_reached(net: Net, tmp_path:
             fabric.close()
 
 
-def test_c103_fifty_machines_that_are_gone_cost_next_to_nothing(net: Net, tmp_path: Path) -> None:
+@pytest.mark.soak
+def test_fifty_machines_that_are_gone_cost_next_to_nothing(net: Net, tmp_path: Path) -> None:
     """Half of them refuse, half are black holes. How often each is dialled, ``proto`` tests say."""
     addresses = [f"10.6.2.1:{4000 + n}" for n in range(24)] + [f"10.99.9.{n}:29650" for n in range(1, 25)]
     net.nft("r", "add table ip m; add chain ip m f { type filter hook forward priority 0; }")

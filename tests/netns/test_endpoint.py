@@ -62,7 +62,7 @@ def begins(lan: Lan, folder: Path, endpoint: str) -> float:
             machine.cut_power()
 
 
-def test_c008_a_name_in_upper_case_and_one_that_leads_nowhere(lan: Lan, tmp_path: Path) -> None:
+def test_a_name_in_upper_case_and_one_that_leads_nowhere(lan: Lan, tmp_path: Path) -> None:
     begins(lan, tmp_path / "upper", SPELLINGS["upper case"])
     (tmp_path / "nowhere").mkdir()
     lost = Machine(lan, tmp_path / "nowhere", 0, [])
@@ -73,7 +73,7 @@ def test_c008_a_name_in_upper_case_and_one_that_leads_nowhere(lan: Lan, tmp_path
 
 @pytest.mark.usefixtures("exhaustive")
 @pytest.mark.timeout(600)
-def test_c008_every_spelling_starts_a_job(lan: Lan, tmp_path: Path) -> None:
+def test_every_spelling_starts_a_job(lan: Lan, tmp_path: Path) -> None:
     took = {}
     for number, (name, endpoint) in enumerate(SPELLINGS.items()):
         took[name] = round(begins(lan, tmp_path / str(number), endpoint), 1)

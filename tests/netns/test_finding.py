@@ -13,7 +13,7 @@ from support.fleet import Fleet, PeerProcess
 from support.machines import start
 from support.nets import Net, no_nets
 
-from frogzmq.wire.rank_jobs import JobJoin
+from frogzmq.wire.local import JobJoin
 
 pytestmark = pytest.mark.netns
 
@@ -46,7 +46,7 @@ def wait_up(peer: PeerProcess, seconds: float) -> str:
     return str(rows[0]["endpoint"])
 
 
-def test_c094_machines_are_found_on_the_network_that_they_share(net: Net, tmp_path: Path) -> None:
+def test_machines_are_found_on_the_network_that_they_share(net: Net, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         a, b = start(fleet, net, {"a": "", "b": ""})
         acquaint([a, b])
@@ -55,11 +55,12 @@ def test_c094_machines_are_found_on_the_network_that_they_share(net: Net, tmp_pa
         assert time.monotonic() - started < 30
 
 
-def test_c094_without_multicast_the_list_does_and_the_log_has_a_hint(net: Net, tmp_path: Path) -> None:
+@pytest.mark.soak
+def test_without_multicast_the_list_does_and_the_log_has_a_hint(net: Net, tmp_path: Path) -> None:
     for name in "ab":  # else the one still hears the other's announcement, if it comes late enough
         net.nft(name, "add table inet m; add chain inet m in { type filter hook input priority 0; }")
         net.nft(name, "add rule inet m in udp dport 5353 drop")
-    hasty = "\nimport frogzmq.daemon.neighbours as n\nn.QUIET_S = 1.0"
+    hasty = "\nimport frogzmq.daemon.discovery.lan as n\nn.QUIET_S = 1.0"
     with Fleet(tmp_path) as fleet:
         a, b = start(fleet, net, {"a": "", "b": ""}, hasty)
         acquaint([a, b])
@@ -86,6 +87,7 @@ def test_a_known_machine_is_looked_for_where_a_launcher_says(net: Net, tmp_path:
             assert wait_up(a, 30) == "tcp://10.5.9.2:29650"
 
 
+@pytest.mark.soak
 def test_a_token_whose_address_is_wrong_is_good_on_the_lan(net: Net, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         a, b = start(fleet, net, {"a": 'advertise = ["127.0.0.9"]', "b": ""})

@@ -17,9 +17,8 @@ from support.fleet import ROOT, Fleet
 from support.netns import Lan, refusal
 from support.reference import reference
 
-from frogzmq.descriptor import Descriptor
-from frogzmq.types import Mode, OpKind, Order, ReduceOp
-from frogzmq.wire import ranks
+from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.wire import local as ranks
 
 pytestmark = pytest.mark.netns
 
@@ -156,12 +155,11 @@ print("right", flush=True)
 """
 
 
+@pytest.mark.soak
 @pytest.mark.torch
 @pytest.mark.slow
 @pytest.mark.parametrize("places", [[0, 1, 1, 2, 2, 2], [2, 1, 2, 0, 1, 2]], ids=str)
-def test_c035_one_two_and_three_ranks_on_machines_of_a_lan(
-    lan: Lan, tmp_path: Path, places: list[int]
-) -> None:
+def test_one_two_and_three_ranks_on_machines_of_a_lan(lan: Lan, tmp_path: Path, places: list[int]) -> None:
     job = Job(lan, tmp_path, places, EVERYTHING)
     for text in job.finish(90):
         assert text.splitlines()[-1] == "right"
@@ -265,6 +263,7 @@ def test_secrecy_off_is_a_choice_of_all_machines(lan: Lan, tmp_path: Path) -> No
         assert "(plain)" in plain[0].text()
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 def test_an_address_that_cannot_be_reached_is_named(lan: Lan, tmp_path: Path) -> None:
     nowhere = "10.77.3.99"

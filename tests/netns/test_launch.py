@@ -12,7 +12,7 @@ from support.launchers import Machine, until
 from support.leftovers import wait_gone
 from support.netns import Lan
 
-pytestmark = [pytest.mark.netns, pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.netns, pytest.mark.torch, pytest.mark.soak, pytest.mark.timeout(400)]
 
 TRAIN = """
 import os, sys, time
@@ -151,7 +151,7 @@ def elastic(lan: Lan, tmp_path: Path) -> Iterator[Elastic]:
         machine.cut_power()
 
 
-def test_c086_under_torchrun_a_machine_that_died_comes_back(elastic: Elastic, tmp_path: Path) -> None:
+def test_under_torchrun_a_machine_that_died_comes_back(elastic: Elastic, tmp_path: Path) -> None:
     elastic.start(0)
     elastic.start(1)
     elastic.goes_on(2, 150)
@@ -168,7 +168,7 @@ def test_c086_under_torchrun_a_machine_that_died_comes_back(elastic: Elastic, tm
 
 @pytest.mark.usefixtures("exhaustive")
 @pytest.mark.timeout(3600)
-def test_c086_ten_times_by_every_kind_of_end(elastic: Elastic, tmp_path: Path) -> None:
+def test_ten_times_by_every_kind_of_end(elastic: Elastic, tmp_path: Path) -> None:
     elastic.start(0)
     elastic.start(1)
     elastic.goes_on(2, 150)

@@ -17,7 +17,7 @@ from support.fleet import ROOT, Fleet
 from support.machines import HASTY, check_sum, refusals, start, ways
 from support.nets import Net, lan_of_three
 
-from frogzmq.keys import read_token
+from frogzmq.keys.keys import read_token
 
 pytestmark = pytest.mark.netns
 
@@ -27,7 +27,7 @@ def net() -> Iterator[Net]:
     yield from lan_of_three("10.4.0")
 
 
-def test_c104_a_wrong_key_is_said_on_both_sides_and_the_right_one_works_meanwhile(
+def test_a_wrong_key_is_said_on_both_sides_and_the_right_one_works_meanwhile(
     net: Net, tmp_path: Path
 ) -> None:
     with Fleet(tmp_path) as fleet:
@@ -49,9 +49,9 @@ def test_c104_a_wrong_key_is_said_on_both_sides_and_the_right_one_works_meanwhil
 
 ATTACK = """
 import os, pickle, socket, sys, time, zmq
-from frogzmq.keys import read_token
+from frogzmq.keys.keys import read_token
 from frogzmq.wire import frames
-from frogzmq.wire.meeting import Join
+from frogzmq.wire.messages import TokenJoin
 from frogzmq.wire.messages import Hello, Identity
 address, token, proof = sys.argv[1], read_token(sys.argv[2]), sys.argv[3]
 
@@ -78,7 +78,7 @@ def caller(name, pair):
         sock.curve_publickey, sock.curve_secretkey = pair
         sock.curve_serverkey = token.key.encode()
     sock.connect(f"tcp://{address}:29650")
-    for message in (Hello(who=me), Join(who=me)):
+    for message in (Hello(who=me), TokenJoin(who=me)):
         say(sock, frames.encode(message))
     return sock
 
@@ -100,7 +100,7 @@ context.destroy(linger=0)
 """
 
 
-def test_c106_strangers_with_noise_pickles_and_old_tokens_reach_no_handler(net: Net, tmp_path: Path) -> None:
+def test_strangers_with_noise_pickles_and_old_tokens_reach_no_handler(net: Net, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         a, b = start(fleet, net, {"a": "", "b": ""})
         token = frogzmq(a.runtime_dir, "invite").strip()

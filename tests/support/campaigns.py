@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from frogzmq.campaign.record import Record, Run, Shard, Versions
-from frogzmq.campaign.systems import Settings, Turn
-from frogzmq.lab.layout import Layout
+from frogzmq.workbench.campaign.record import DataShard, Record, Run, Versions
+from frogzmq.workbench.campaign.systems import Settings, Turn
+from frogzmq.workbench.lab.layout import Layout
 
 LAYOUT = Layout.model_validate(
     {"about": "Two houses", "hosts": [{"name": name, "up": "8Mbit", "down": "80Mbit"} for name in "ab"]}
@@ -33,7 +33,7 @@ def run(
 ) -> Run:
     """How a turn ended: seconds of each rank."""
     shards = [
-        Shard(
+        DataShard(
             rank=rank, host=rank // turn.ranks_per_host, setup_s=1, elapsed_s=seconds, held_out_loss=loss,
             accuracy=0.9, parameter_hash=digest, used=used, skipped=used // 3,
         )

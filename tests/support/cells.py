@@ -14,10 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from blake3 import blake3
 
-from frogzmq.descriptor import Descriptor
-from frogzmq.dtypes import DTYPES
-from frogzmq.fold.support import refusal
-from frogzmq.types import OpKind, Order, ReduceOp
+from frogzmq.reduce.support import refusal
+from frogzmq.types import DTYPES, Descriptor, OpKind, Order, ReduceOp
 
 MODES = ("faithful", "shard", "auto")
 SPECIALS = (np.nan, np.inf, -np.inf, -0.0, 0.0, 1e-42, -1e-42, 65504.0, 3.3e38)

@@ -16,11 +16,10 @@ import numpy as np
 from support.fleet import PeerProcess
 
 from frogzmq.client import Client
-from frogzmq.descriptor import Descriptor
 from frogzmq.errors import FrogError
-from frogzmq.sim.cluster import Cluster
-from frogzmq.types import Mode, Order
+from frogzmq.types import Descriptor, Mode, Order
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
+from frogzmq.workbench.simulator.cluster import Cluster
 
 WAIT_S = 30.0
 Result = bytes | None | FrogError

@@ -15,10 +15,9 @@ from pathlib import Path
 
 import numpy as np
 
-from frogzmq.descriptor import Descriptor, decode_descriptor
-from frogzmq.types import OpKind, ReduceOp
+from frogzmq.types import Descriptor, OpKind, ReduceOp, decode_descriptor
 from frogzmq.wire import limits
-from frogzmq.wire import ranks as w
+from frogzmq.wire import local as w
 from frogzmq.wire.messages import PROTOCOL, Identity, JoinGroup, Member
 
 ARENA_BYTES = 1 << 30
@@ -71,7 +70,7 @@ class FakePeer:
         self.free: dict[int, list[int]] = {}
         self.conns: dict[socket.socket, w.Assembler] = {}
         self.groups: dict[str, dict[int, tuple[socket.socket, int]]] = {}
-        self.joins: dict[tuple[socket.socket, int], w.Join] = {}
+        self.joins: dict[tuple[socket.socket, int], w.LocalJoin] = {}
         self.ops: dict[tuple[str, int], _Op] = {}
         self.held: list[tuple[str, int]] = []
         self.selector = selectors.DefaultSelector()
@@ -137,7 +136,7 @@ class FakePeer:
         message = self.conns[conn].feed(data)
         if message is not None:
             self.log.append(message)
-            handler = getattr(self, f"_on_{type(message).__name__.lower()}", None)
+            handler = getattr(self, f"_on_{type(message).__name__.removeprefix('Local').lower()}", None)
             if handler is not None:
                 handler(conn, message)
 
@@ -150,21 +149,21 @@ class FakePeer:
         for piece in w.encode_json(message):
             conn.send(piece)
 
-    def _on_hello(self, conn: socket.socket, message: w.Hello) -> None:
+    def _on_hello(self, conn: socket.socket, message: w.LocalHello) -> None:
         arena = [os.fspath(self.path)]
         self._json(
             conn,
-            w.Welcome(who=IDENTITY, pid=os.getpid(), arena=arena, protocol=PROTOCOL, ephemeral=False),
+            w.LocalWelcome(who=IDENTITY, pid=os.getpid(), arena=arena, protocol=PROTOCOL, ephemeral=False),
         )
 
-    def _on_join(self, conn: socket.socket, message: w.Join) -> None:
+    def _on_join(self, conn: socket.socket, message: w.LocalJoin) -> None:
         group = self.groups.setdefault(message.gid, {})
         group[message.rank] = (conn, message.handle)
         self.joins[conn, message.handle] = message
-        self._json(conn, w.Note(handle=message.handle, text=f"rank {message.rank} is here"))
+        self._json(conn, w.LocalNote(handle=message.handle, text=f"rank {message.rank} is here"))
         if len(group) == message.size:
             for where, handle in group.values():
-                self._json(where, w.Joined(handle=handle))
+                self._json(where, w.LocalJoined(handle=handle))
 
     def _on_leave(self, conn: socket.socket, message: w.Leave) -> None:
         self.joins.pop((conn, message.handle), None)
@@ -214,7 +213,7 @@ class FakePeer:
         self.ops[join.gid, message.seq].ready[join.rank] = message.ready
         self._settle(join, message.seq)
 
-    def _settle(self, join: w.Join, seq: int) -> None:
+    def _settle(self, join: w.LocalJoin, seq: int) -> None:
         op = self.ops[join.gid, seq]
         complete = len(op.posts) == join.size
         if not complete or any(op.ready[r] < post.nbytes for r, post in op.posts.items()):
@@ -265,5 +264,5 @@ def _fold(op: _Op) -> np.ndarray:
     for more in typed[1:]:
         total = FOLDS[ReduceOp.SUM if d.reduce == ReduceOp.AVG else d.reduce](total, more)
     if d.reduce == ReduceOp.AVG:
-        total /= len(typed)
+        total = np.trunc(total / len(typed)) if total.dtype.kind in "iu" else total / len(typed)
     return total.astype(d.dtype).view(np.uint8)

@@ -29,6 +29,8 @@ class PeerProcess:
     process: subprocess.Popen[bytes]
     runtime_dir: Path
     log: Path
+    spoilt: bool = False
+    """Whether the test has put bugs into it. Any other peer has none to outlive."""
     opened: list[Local] = field(default_factory=list)
 
     @property
@@ -123,6 +125,7 @@ class Fleet:
         runtime_dir: Path | None = None,
         ready: bool = True,
         before: str = "pass",
+        spoilt: bool = False,
     ) -> PeerProcess:
         """Start a peer; ``config`` is the text of its TOML file. ``ready``: wait until it accepts ranks.
 
@@ -146,7 +149,7 @@ class Fleet:
                 env=_environment(directory) | dict(env or {}),
                 cwd=self.folder,
             )
-        peer = PeerProcess(process, directory, log)
+        peer = PeerProcess(process, directory, log, spoilt)
         self.peers.append(peer)
         return peer.wait_ready() if ready else peer
 
@@ -179,6 +182,8 @@ class Fleet:
                 peer.shared_memory.rmdir()
         allowed = {peer.shared_memory for peer in killed}
         assert not stuck, f"peers {stuck} did not end on SIGTERM"
+        bugs = [peer.text() for peer in self.peers if not peer.spoilt and "internal error (" in peer.text()]
+        assert not bugs, f"a peer has met a bug of its own:\n{bugs[0][-4000:]}"
         assert not [path for path in left if path not in allowed], f"shared memory is left: {left}"
 
     def __enter__(self) -> Fleet:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from frogzmq.effects import Tell
-from frogzmq.events import JobAsked, JobClosed
-from frogzmq.sim.cluster import Cluster
-from frogzmq.sim.driver import SimPeer
+from frogzmq.core.effects import TellProcess
+from frogzmq.core.events import JobAsked, JobClosed
 from frogzmq.types import ConnId
-from frogzmq.wire.jobs import StoreCall, StoreOp, StoreOutcome
-from frogzmq.wire.rank_jobs import JobFormed, JobJoin, JobJson, StoreReply, StoreRequest
+from frogzmq.wire.local import JobClose, JobFormed, JobJoin, JobJson, JobOver, StoreReply, StoreRequest
+from frogzmq.wire.messages import StoreCall, StoreOp, StoreOutcome
+from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 
 
 class Gathered:
@@ -26,22 +25,34 @@ class Gathered:
         for who, whom in knows:
             self.introduce(who, whom)
 
-    def _told(self, peer: SimPeer, effect: Tell) -> None:
+    def _told(self, peer: SimPeer, effect: TellProcess) -> None:
         self.told.setdefault((peer.name, effect.conn), []).append(effect.message)
 
     def introduce(self, who: str, whom: str) -> None:
         """``who`` dials the configured address of ``whom``."""
-        peer = self.peers[who]
-        for effect in peer.core.seed(self.peers[whom].endpoint, self.world.now):
-            peer._calls[type(effect)](effect)
-        peer._sleep()
+        self.peers[who].seed(self.peers[whom].endpoint)
 
     def join(
-        self, name: str, conn: int = 1, *, low: int, high: int, place: int = -1, timeout_s: float = 1000.0
+        self,
+        name: str,
+        conn: int = 1,
+        *,
+        low: int,
+        high: int,
+        place: int = -1,
+        timeout_s: float = 1000.0,
+        stays: bool = False,
     ) -> None:
         """A process on a machine joins the job."""
         join = JobJoin(
-            job="job", slots=1, place=place, low=low, high=high, last_call_s=2.0, timeout_s=timeout_s
+            job="job",
+            slots=1,
+            place=place,
+            low=low,
+            high=high,
+            last_call_s=2.0,
+            timeout_s=timeout_s,
+            stays=stays,
         )
         self.peers[name].event(JobAsked(ConnId(conn), 100 + conn, join))
 
@@ -49,13 +60,21 @@ class Gathered:
         """A process ends."""
         self.peers[name].event(JobClosed(ConnId(conn), clean, "ended"))
 
+    def close(self, name: str, conn: int = 1) -> None:
+        """A process closes the job."""
+        self.peers[name].event(JobAsked(ConnId(conn), 100 + conn, JobClose(job="job", reason="done")))
+
+    def over(self, name: str, conn: int = 1) -> JobOver | None:
+        """What a process was told of the end of its job."""
+        return next((m for m in self.told.get((name, conn), []) if isinstance(m, JobOver)), None)
+
     def restart(self, name: str) -> None:
         """A machine that was killed is started again, with its configuration."""
         self.peers[name].start()
         for key in [key for key in self.told if key[0] == name]:
             del self.told[key]
         for other in self.peers.values():
-            other._try(self.peers[name].endpoint)
+            other.dial_again(self.peers[name].endpoint)
         for who, whom in self.knows:
             if who == name:
                 self.introduce(who, whom)

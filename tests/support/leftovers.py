@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-PERSISTENT = {"start.lock", "peer.lock", "peer.log", "keys"}
+PERSISTENT = {"start.lock", "peer.lock", "peer.log", "events.jsonl", "events.1.jsonl", "keys"}
 """Files of a runtime folder that outlive its peer."""
 
 
@@ -58,7 +58,10 @@ def shared_memory(folder: Path) -> Path:
 
 
 def nothing_left(folder: Path) -> None:
-    """Fail where a peer that has ended left a socket, an arena or anything else behind."""
+    """Fail where a peer that has ended left anything behind, or has met a bug of its own."""
+    log = folder / "peer.log"
+    text = log.read_text(errors="replace") if log.exists() else ""
+    assert "internal error (" not in text, text[-4000:]
     assert not shared_memory(folder).exists()
     files = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
     files |= {path.name for path in folder.iterdir() if path.is_socket()}

@@ -25,10 +25,9 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from frogzmq.client import Client, GroupHandle, Op
-from frogzmq.descriptor import Descriptor
+from frogzmq.client import Client, GroupHandle, OpHandle
 from frogzmq.errors import FrogError
-from frogzmq.types import OpKind, ReduceOp
+from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire.messages import GroupOptions, Identity, JoinGroup, Member
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -61,7 +60,7 @@ class LightRank:
             )
         )  # fmt: skip
 
-    def all_reduce(self, group: GroupHandle, data: np.ndarray) -> Op:
+    def all_reduce(self, group: GroupHandle, data: np.ndarray) -> OpHandle:
         """Post an in-place SUM of ``data``."""
         descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, data.dtype.name, data.shape)
         flat = data.reshape(-1).view(np.uint8)

@@ -7,8 +7,8 @@ import socket
 from pathlib import Path
 from typing import Any
 
-from frogzmq.descriptor import Descriptor
-from frogzmq.wire import limits, ranks
+from frogzmq.types import Descriptor
+from frogzmq.wire import limits, local
 from frogzmq.wire.messages import PROTOCOL, GroupOptions, Identity, Member
 
 WAIT_S = 20.0
@@ -21,24 +21,26 @@ class Local:
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.sock.settimeout(WAIT_S)
         self.sock.connect(os.fspath(path))
-        self._assembler = ranks.Assembler(ranks.FROM_PEER)
-        self.seen: list[ranks.Datagram] = []
+        self._assembler = local.Assembler(local.FROM_PEER)
+        self.seen: list[local.Datagram] = []
         if hello:
             self.say(
-                ranks.Hello(protocol=PROTOCOL, pid=os.getpid(), version="test", torch=torch, python="3.11")
+                local.LocalHello(
+                    protocol=PROTOCOL, pid=os.getpid(), version="test", torch=torch, python="3.11"
+                )
             )
-            self.welcome = self.expect(ranks.Welcome)
+            self.welcome = self.expect(local.LocalWelcome)
 
     def say(self, message: Any) -> None:
         """Send a JSON message."""
-        for datagram in ranks.encode_json(message):
+        for datagram in local.encode_json(message):
             self.sock.send(datagram)
 
     def send(self, datagram: bytes) -> None:
         """Send raw bytes as one datagram."""
         self.sock.send(datagram)
 
-    def receive(self) -> ranks.Datagram | None:
+    def receive(self) -> local.Datagram | None:
         """The next message; None at the end of the connection."""
         while True:
             try:
@@ -70,8 +72,8 @@ class Local:
 
     def peek(self) -> dict[str, Any]:
         """The peer's snapshot."""
-        self.say(ranks.Peek())
-        snapshot: dict[str, Any] = self.expect(ranks.Peeked).snapshot
+        self.say(local.Peek())
+        snapshot: dict[str, Any] = self.expect(local.Peeked).snapshot
         return snapshot
 
     def join(
@@ -80,7 +82,7 @@ class Local:
         """Ask to be ``rank`` of a group whose rank i lives at ``who[i]``; the answer is not awaited."""
         members = [Member(rank=i, pid=pid or os.getpid(), host=w.name, who=w) for i, w in enumerate(who)]
         self.say(
-            ranks.Join(
+            local.LocalJoin(
                 handle=handle, gid=gid, job="test", name="default", rank=rank, size=len(who), timeout_s=30.0,
                 options=GroupOptions(), members=members,
             )
@@ -89,7 +91,7 @@ class Local:
     def post(self, seq: int, descriptor: Descriptor, data: bytes, *, handle: int = 1) -> None:
         """Call an op with its bytes inline."""
         self.send(
-            ranks.encode_post(handle, seq, ranks.INLINE, 0, 0, len(data), len(data), descriptor.encoded, data)
+            local.encode_post(handle, seq, local.INLINE, 0, 0, len(data), len(data), descriptor.encoded, data)
         )
 
     def close(self) -> None:

@@ -12,9 +12,8 @@ from support.fleet import Fleet, PeerProcess
 from support.nets import Net
 from support.reference import reference
 
-from frogzmq.descriptor import Descriptor
-from frogzmq.types import Mode, OpKind, Order, ReduceOp
-from frogzmq.wire import ranks
+from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
+from frogzmq.wire import local as ranks
 from frogzmq.wire.messages import Identity
 
 HASTY = """
@@ -22,6 +21,12 @@ import functools, frogzmq.daemon.build as build
 build.CoreSettings = functools.partial(build.CoreSettings, reach_timeout_s=6.0)
 """
 """Has a peer give up in 6 s what it gives up in 20: tests of what it says then need not wait so long."""
+
+IMPATIENT = """
+import functools, frogzmq.daemon.build as build
+build.CoreSettings = functools.partial(build.CoreSettings, slow_after_s=1.5, silent_dead_after_s=3.0)
+"""
+"""Has a peer take another one for dead after 3 s of silence instead of 12."""
 
 
 def start(fleet: Fleet, net: Net, machines: dict[str, str], before: str = "") -> list[PeerProcess]:

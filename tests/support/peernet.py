@@ -8,10 +8,11 @@ from collections import Counter
 from collections.abc import Callable
 from random import Random
 
-from frogzmq.effects import Dial, Effect, Hangup, Reply, SendLink
-from frogzmq.events import Event, LinkDown, LinkReceived, LinkUp, PeerDown, PeerUp, Received, Tick
-from frogzmq.proto.peers import PeerTable
-from frogzmq.proto.settings import CoreSettings
+from frogzmq.core.connections.contact import address_of
+from frogzmq.core.connections.table import PeerTable
+from frogzmq.core.effects import Dial, Effect, Hangup, ReplyOn, SendLink
+from frogzmq.core.events import Event, LinkDown, LinkReceived, LinkUp, PeerDown, PeerUp, Received, Tick
+from frogzmq.core.settings import CoreSettings
 from frogzmq.types import PeerId
 from frogzmq.wire.messages import Identity, Message
 
@@ -50,7 +51,7 @@ class Node:
                     self.links.pop(effect.endpoint, None)
                 case SendLink():
                     self.net.on_link(self, effect.endpoint, effect.message)
-                case Reply():
+                case ReplyOn():
                     self.net.on_route(self, effect.route, effect.message)
                 case PeerUp() | PeerDown():
                     self.notices.append(effect)
@@ -89,6 +90,9 @@ class Network:
         """Endpoints that swallow every packet."""
         self.silent: set[frozenset[str]] = set()
         """Pairs of node names between which nothing moves, with connections left open."""
+        self.healed_at = -1.0
+        self._stalled: dict[tuple[str, str], float] = {}
+        """Connections (caller's instance, endpoint) on which something was lost, and since when."""
         self.nodes: list[Node] = []
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._count = itertools.count()
@@ -123,9 +127,11 @@ class Network:
         def attempt() -> None:
             if not node.alive or node.links.get(endpoint, node) is not None:
                 return
-            far = self.listening.get(endpoint)
-            if endpoint in self.holes:
+            far = self.listening.get(address_of(endpoint))
+            if address_of(endpoint) in self.holes:
                 self.after(0.2, attempt)
+            elif far is not None and self._hushed(node, far):
+                self.after(1.0, attempt)
             elif far is not None:
                 node.links[endpoint] = far
                 node.event(LinkUp(endpoint))
@@ -136,13 +142,31 @@ class Network:
 
         self.after(2 * self.delay_s, attempt)
 
-    def _moves(self, a: Node, b: Node, message: Message) -> bool:
+    def heal(self) -> None:
+        """End every silence. Connections that lost something go on when TCP tries them again."""
+        self.silent.clear()
+        self.healed_at = self.now
+
+    def _hushed(self, a: Node, b: Node) -> bool:
+        return frozenset((a.who.name, b.who.name)) in self.silent
+
+    def _moves(self, a: Node, b: Node, link: tuple[str, str]) -> bool:
         # Hello and Welcome go over TCP as everything does; loss here stands for a stalled connection.
-        return frozenset((a.who.name, b.who.name)) not in self.silent and self.rng.random() >= self.loss
+        if self._hushed(a, b):
+            self._stalled.setdefault(link, self.now)
+            return False
+        if link in self._stalled:
+            since, pause = self._stalled[link], 0.2
+            while since < self.healed_at:  # tried again after 0.2, 0.4, 0.8 ... s
+                since, pause = since + pause, 2 * pause
+            if self.now < since:
+                return False
+            del self._stalled[link]
+        return self.rng.random() >= self.loss
 
     def on_link(self, node: Node, endpoint: str, message: Message) -> None:
         far = node.links.get(endpoint)
-        if far is None or not self._moves(node, far, message):
+        if far is None or not self._moves(node, far, (node.who.instance + node.who.name, endpoint)):
             return
         route = f"{self.nodes.index(node)}|{node.who.instance}|{endpoint}".encode()
         self.later(far, Received(PeerId(node.who.peer), node.who.instance, route, message))
@@ -151,7 +175,7 @@ class Network:
         _, instance, endpoint = route.decode().split("|")
         for caller in self.nodes:
             if caller.who.instance == instance and caller.links.get(endpoint) is node:
-                if self._moves(node, caller, message):
+                if self._moves(node, caller, (instance + caller.who.name, endpoint)):
                     self.later(caller, LinkReceived(endpoint, message))
                 return
 

@@ -9,11 +9,8 @@ from collections.abc import Callable, Sequence
 import numpy as np
 from hypothesis import strategies as st
 
-from frogzmq.descriptor import ROOTED, SPLIT, Descriptor
-from frogzmq.dtypes import dtype_of
-from frogzmq.plan.plan import FOLDING, Plan, make_hosts
-from frogzmq.plan.strategy import make_plan
-from frogzmq.types import Mode, OpKind, Order, PeerId, ReduceOp
+from frogzmq.core.plan import REDUCING, Plan, make_hosts, make_plan
+from frogzmq.types import ROOTED, SPLIT, Descriptor, Mode, OpKind, Order, PeerId, ReduceOp, dtype_of
 
 Fold = Callable[[Sequence[np.ndarray], int], np.ndarray]
 """``fold(inputs, divide_by)``: one level of folding."""
@@ -23,8 +20,8 @@ Fold = Callable[[Sequence[np.ndarray], int], np.ndarray]
 def descriptors(draw: st.DrawFn, kind: OpKind, size: int, dtype: str = "float32") -> Descriptor:
     """Any call of ``kind`` in a group of ``size`` ranks, even or uneven."""
     root = draw(st.integers(0, size - 1)) if kind in ROOTED else -1
-    average = [ReduceOp.AVG] if dtype_of(dtype).kind in ("float", "half") else []
-    reduce = draw(st.sampled_from([ReduceOp.SUM, *average])) if kind in FOLDING else ReduceOp.NONE
+    average = [ReduceOp.AVG] if dtype_of(dtype).kind in ("float", "half", "int") else []
+    reduce = draw(st.sampled_from([ReduceOp.SUM, *average])) if kind in REDUCING else ReduceOp.NONE
     most = 3000 if size <= 8 else 20
     if kind in SPLIT and draw(st.booleans()):
         count = size * size if kind == OpKind.ALL_TO_ALL else size
@@ -106,7 +103,7 @@ class Paper:
         plan = self.plan
         divide_by = plan.size if plan.descriptor.reduce == ReduceOp.AVG else 0
         for piece in range(plan.pieces):
-            for host in plan.folders(piece):
+            for host in plan.reducers(piece):
                 sources = [self._parts[host, part, span] for part, span in plan.sources(piece)]
                 self._results[host, piece] = self.fold(sources, divide_by)
             for target in plan.receivers(piece):

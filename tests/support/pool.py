@@ -101,7 +101,11 @@ class Pool:
         ranks = self._ranks[:size]
         for index, rank in enumerate(ranks):
             send(rank.sock, {**job, "rank": index, "machine": os.fspath(self.machine(placement[index]))})
-        values = self._collect(ranks, deadline_s)
+        try:
+            values = self._collect(ranks, deadline_s)
+        except BaseException:  # a test's own time is over: what these still answer is not for the next one
+            self._replace(ranks)
+            raise
         bad = {index: value for index, (good, value) in values.items() if not good}
         if bad:
             texts = [

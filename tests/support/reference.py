@@ -13,9 +13,7 @@ from itertools import pairwise
 
 import numpy as np
 
-from frogzmq.descriptor import Descriptor
-from frogzmq.dtypes import DType, dtype_of
-from frogzmq.types import OpKind, Order, ReduceOp
+from frogzmq.types import Descriptor, DType, OpKind, Order, ReduceOp, dtype_of
 
 
 def reference(
@@ -229,6 +227,8 @@ def larger(a: np.ndarray, b: np.ndarray) -> np.ndarray:
 
 
 def divide(total: np.ndarray, by: int) -> np.ndarray:
-    """Divide in the dtype itself; complex numbers part by part."""
+    """Divide in the dtype itself; complex numbers part by part, integers toward zero."""
+    if total.dtype.kind in "iu":
+        return np.array([abs(x) // by * (-1 if x < 0 else 1) for x in total.tolist()], total.dtype)
     real = total.view(total.real.dtype)
     return (real / real.dtype.type(by)).view(total.dtype)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from frogzmq.dtypes import DTYPES, DType
-from frogzmq.fold.support import CELLS
-from frogzmq.types import ReduceOp
+from frogzmq.reduce.support import CELLS
+from frogzmq.types import DTYPES, DType, ReduceOp
 
 SPECIAL = (
     0.0,

@@ -32,71 +32,38 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from random import Random
+from typing import Any
 
-from frogzmq.descriptor import Descriptor
-from frogzmq.effects import (
-    Attach,
-    CloseGroup,
-    CloseOp,
-    Deliver,
-    Dial,
-    Effect,
-    Fail,
-    Fold,
-    FoldSolo,
-    Hangup,
-    Joined,
-    MakePart,
-    Note,
-    OpenOp,
-    Reply,
-    Send,
-    SendChunk,
-    SendLink,
-)
-from frogzmq.events import (
-    ChunkReceived,
-    ChunkRejected,
-    Event,
-    Folded,
-    LinkDown,
-    LinkReceived,
-    LinkUp,
-    PartMade,
-    PeerDown,
-    PeerUp,
-    RankConsumed,
-    RankJoined,
-    RankLeft,
-    RankPosted,
-    RankReady,
-    Received,
-    Tick,
-)
-from frogzmq.mailing import (
-    ANY_RANK,
-    AskBytes,
-    CloseMail,
-    DeliverMail,
-    FailMail,
-    FailReceive,
-    MailKey,
-    MailMade,
-    MailPosted,
-    MailReady,
-    MailTaken,
-    MakeMail,
-    OpenMail,
-    ReceivePosted,
-)
-from frogzmq.proto.peer import PeerCore
-from frogzmq.proto.settings import CoreSettings
-from frogzmq.types import ConnId, Digest, GroupId, OpKind, PeerId, ReduceOp, Role
+from frogzmq.core import effects, events
+from frogzmq.core.connections.contact import address_of
+from frogzmq.core.peer import PeerCore
+from frogzmq.core.settings import CoreSettings
+from frogzmq.types import ConnId, Descriptor, Digest, GroupId, OpKind, PeerId, ReduceOp, Role
+from frogzmq.wire.frames import split_seq
 from frogzmq.wire.limits import INLINE_BYTES
-from frogzmq.wire.mail import split_seq
 from frogzmq.wire.messages import ChunkHeader, Credit, GroupOptions, Identity, JoinGroup, Member, Message
 
 MAX_STEPS = 100_000
+SAID: dict[type, str] = {
+    effects.OpenOp: "op {e.seq} opens: {what}, {e.local.plan.mode}, {e.local.plan.pieces} pieces",
+    effects.ReducePart: "op {e.seq}: make part {e.part} span {e.span}",
+    effects.ReducePiece: "op {e.seq}: fold piece {e.piece}",
+    effects.Deliver: "rank {e.rank}: op {e.seq} {grows}",
+    effects.CloseOp: "op {e.seq} closes",
+    effects.TellJoined: "rank {e.rank} joined",
+    effects.TellNote: "rank {e.rank} note: {e.text}",
+    effects.Fail: "rank {e.rank} fails from op {e.seq}: {e.code}: {e.text}",
+    effects.CloseGroup: "group closes",
+    events.AskBytes: "rank {e.key.src}: give message {e.key.n} to {e.key.dst}",
+    events.OpenMessage: "room for message {e.key.n} from {e.key.src} to {e.key.dst}, {e.size} bytes",
+    events.DeliverMessage: "rank {e.key.dst}: receive {e.n} has {e.upto} of {e.size} bytes from {e.key.src}",
+    events.CloseMessage: "message {e.key.n} from {e.key.src} to {e.key.dst} is over",
+    events.FailReceive: "rank {e.rank}: receive {e.n} fails: {e.code}: {e.text}",
+    events.FailMessage: "rank {e.key.src}: message {e.key.n} to {e.key.dst} fails: {e.code}: {e.text}",
+    events.PeerUp: "{peer} is up, epoch {e.epoch}",
+    events.PeerDown: "{peer} is down: {e.reason}",
+}
+"""What is recorded of each effect ``e``."""
 
 
 def hashed(*what: object) -> Digest:
@@ -109,7 +76,7 @@ class Machine:
     def __init__(self, name: str, number: int, settings: CoreSettings, start: int = 1) -> None:
         self.number, self.start = number, start
         self.name, self.endpoint, self.alive = name, f"tcp://{name}:1", True
-        self.hung_up: set[str] = set()
+        self.attached: dict[str, str] = {}
         self.id = PeerId(f"{number:016x}")
         self.who = Identity(peer=self.id, instance=f"{name}{start}", name=name, endpoints=[self.endpoint])
         self.core = PeerCore(self.who, settings, Random(name))
@@ -124,15 +91,15 @@ class Script:
         self.machines: dict[str, Machine] = {}
         self.queues: dict[tuple[str, str], deque[Message | ChunkHeader]] = {}
         self.cut: set[frozenset[str]] = set()
-        self.swallowed: list[tuple[Machine, Machine]] = []
+        self.swallowed: list[tuple[Machine, Machine, str]] = []
         self.join: JoinGroup | None = None
         self.home: dict[int, Machine] = {}
         self.next_seq: dict[int, int] = {}
         self.lines: list[str] = []
-        self.pending: deque[tuple[Machine, Event]] = deque()
-        self.stopped: dict[str, list[Event]] = {}
+        self.pending: deque[tuple[Machine, events.Event]] = deque()
+        self.stopped: dict[str, list[events.Event]] = {}
         self.mail_count: dict[tuple[int, int], int] = {}
-        self.withheld: dict[MailKey, int] = {}
+        self.withheld: dict[events.MessageKey, int] = {}
 
     # -------------------------------------------------------------------- driving
     def run(self, text: str) -> str:
@@ -151,7 +118,7 @@ class Script:
                 kept.append(line)
         return "\n".join(kept) + "\n"
 
-    def _event(self, machine: Machine, event: Event) -> None:
+    def _event(self, machine: Machine, event: events.Event) -> None:
         self.pending.append((machine, event))
 
     def _drain(self) -> None:
@@ -162,15 +129,15 @@ class Script:
             if machine.name in self.stopped:
                 self.stopped[machine.name].append(event)
             elif machine.alive:
-                effects = machine.core.handle(event, self.now)
+                wanted = machine.core.handle(event, self.now)
                 machine.core.check()
                 machine.core.peers.check()
-                for effect in effects:
+                for effect in wanted:
                     self._effect(machine, effect)
         raise AssertionError("the machines never come to rest")
 
     def _at(self, endpoint: str) -> Machine:
-        return next(m for m in self.machines.values() if m.endpoint == endpoint)
+        return next(m for m in self.machines.values() if m.endpoint == address_of(endpoint))
 
     def _name(self, peer: str) -> str:
         return next(m.name for m in self.machines.values() if m.id == peer)
@@ -179,67 +146,64 @@ class Script:
         return a.alive and b.alive and frozenset((a.name, b.name)) not in self.cut
 
     # -------------------------------------------------------------------- effects
-    def _effect(self, m: Machine, effect: Effect) -> None:  # noqa: C901, PLR0912 - one case per effect
+    def _effect(self, m: Machine, effect: effects.Effect) -> None:  # noqa: C901, PLR0912 - one case per effect
+        self._say(m, effect)
         match effect:
-            case Dial():
+            case effects.Fault():  # real peers outlive a bug; here it is to be found
+                raise effect.error
+            case effects.Dial():
                 there = self._at(effect.endpoint)
                 if self._open(m, there):
-                    self._event(m, LinkUp(effect.endpoint))
+                    self._event(m, events.LinkUp(effect.endpoint))
                 elif there.alive:
-                    self.swallowed.append((m, there))
+                    self.swallowed.append((m, there, effect.endpoint))
                 else:
-                    self._event(m, LinkDown(effect.endpoint, "connection refused"))
-            case Attach():
-                m.hung_up.discard(effect.endpoint)
-            case Hangup():
-                m.hung_up.add(effect.endpoint)
-            case SendLink():
+                    self._event(m, events.LinkDown(effect.endpoint, "connection refused"))
+            case effects.Attach():
+                m.attached[self._at(effect.endpoint).endpoint] = effect.endpoint
+            case effects.Hangup():
+                m.attached = {at: link for at, link in m.attached.items() if link != effect.endpoint}
+            case effects.SendLink():
                 there = self._at(effect.endpoint)
                 if self._open(m, there):
-                    event = Received(m.id, m.who.instance, m.name.encode(), effect.message)
-                    self._event(there, event)
-            case Reply():
-                back = self.machines[effect.route.decode()]
-                if self._open(m, back):
-                    self._event(back, LinkReceived(m.endpoint, effect.message))
-            case Send():
+                    route = f"{m.name} {effect.endpoint}".encode()
+                    self._event(there, events.Received(m.id, m.who.instance, route, effect.message))
+            case effects.ReplyOn():
+                name, _, link = effect.route.decode().partition(" ")
+                if self._open(m, self.machines[name]):
+                    self._event(self.machines[name], events.LinkReceived(link, effect.message))
+            case effects.Send():
                 self._enqueue(m, effect.peer, effect.message)
-            case SendChunk():
+            case effects.SendChunk():
                 self._enqueue(m, effect.peer, effect.header)
-            case MakePart():
+            case effects.ReducePart():
                 digest = hashed(effect.gid, effect.seq, effect.part, effect.span)
-                self._say(m, effect)
-                self._event(m, PartMade(effect.gid, effect.seq, effect.part, effect.span, digest))
-            case Fold():
+                self._event(m, events.PartReduced(effect.gid, effect.seq, effect.part, effect.span, digest))
+            case effects.ReducePiece():
                 digest = hashed(effect.gid, effect.seq, "result", effect.piece) if effect.leaves else None
-                self._say(m, effect)
-                self._event(m, Folded(effect.gid, effect.seq, effect.piece, digest))
-            case MakeMail():
+                if not effect.at_once:
+                    self._event(m, events.PieceReduced(effect.gid, effect.seq, effect.piece, digest))
+            case events.HashMessage():
                 digest = hashed(effect.key, effect.index)
-                self._event(m, MailMade(effect.key, effect.index, digest))
-            case AskBytes():
-                self._say(m, effect)
-                self._event(m, MailReady(effect.key, self.withheld[effect.key]))
-            case DeliverMail():
-                self._say(m, effect)
+                self._event(m, events.MessageHashed(effect.key, effect.index, digest))
+            case events.AskBytes():
+                self._event(m, events.MessageReady(effect.key, self.withheld[effect.key]))
+            case events.DeliverMessage():
                 if effect.upto == effect.size and not effect.inline:
-                    self._event(m, MailTaken(effect.key.gid, effect.key.dst, effect.n))
-            case Deliver():
-                self._say(m, effect)
+                    self._event(m, events.MessageCopied(effect.key.gid, effect.key.dst, effect.n))
+            case effects.Deliver():
                 if effect.final and effect.upto > INLINE_BYTES:
-                    self._event(m, RankConsumed(effect.gid, effect.rank, effect.seq))
-            case _:
-                self._say(m, effect)
+                    self._event(m, events.RankConsumed(effect.gid, effect.rank, effect.seq))
 
     def _enqueue(self, m: Machine, peer: PeerId, what: Message | ChunkHeader) -> None:
         there = self.machines[self._name(peer)]
         if not isinstance(what, Credit):
             self.lines.append(f"{m.name}->{there.name} {self._text(what)}")
-        if self._open(m, there) and there.endpoint not in m.hung_up:
+        if self._open(m, there) and there.endpoint in m.attached:
             self.queues.setdefault((m.name, there.name), deque()).append(what)
 
     def _text(self, what: Message | ChunkHeader) -> str:
-        if isinstance(what, ChunkHeader) and what.role == Role.MAIL:
+        if isinstance(what, ChunkHeader) and what.role == Role.MESSAGE:
             dst, n = split_seq(what.seq)
             return f"chunk: message {n} from {what.part} to {dst}, chunk {what.index}, {what.size} bytes"
         if isinstance(what, ChunkHeader):
@@ -250,54 +214,15 @@ class Script:
             del fields["mail"]
         return f"{type(what).__name__} " + " ".join(f"{k}={v}" for k, v in fields.items())
 
-    def _say(self, m: Machine, effect: Effect) -> None:  # noqa: C901, PLR0912 - one case per effect
-        match effect:
-            case OpenOp():
-                plan = effect.plan
-                text = (
-                    f"op {effect.seq} opens: {plan.descriptor.describe()}, {plan.mode}, {plan.pieces} pieces"
-                )
-            case MakePart():
-                text = f"op {effect.seq}: make part {effect.part} span {effect.span}"
-            case Fold():
-                text = f"op {effect.seq}: fold piece {effect.piece}"
-            case FoldSolo():
-                text = f"op {effect.seq}: {effect.plan.descriptor.describe()} folded for all ranks at once"
-            case Deliver(upto=-1):
-                text = f"rank {effect.rank}: op {effect.seq} done, no data"
-            case Deliver():
-                final = "done" if effect.final else "grows"
-                text = f"rank {effect.rank}: op {effect.seq} {final}, {effect.upto} bytes"
-            case CloseOp():
-                text = f"op {effect.seq} closes"
-            case Joined():
-                text = f"rank {effect.rank} joined"
-            case Note():
-                text = f"rank {effect.rank} note: {effect.text}"
-            case Fail():
-                text = f"rank {effect.rank} fails from op {effect.seq}: {effect.code}: {effect.text}"
-            case CloseGroup():
-                text = "group closes"
-            case AskBytes(key):
-                text = f"rank {key.src}: give message {key.n} to {key.dst}"
-            case OpenMail(key):
-                text = f"room for message {key.n} from {key.src} to {key.dst}, {effect.size} bytes"
-            case DeliverMail(key):
-                part = f"{effect.upto} of {effect.size} bytes from {key.src}"
-                text = f"rank {key.dst}: receive {effect.n} has {part}"
-            case CloseMail(key):
-                text = f"message {key.n} from {key.src} to {key.dst} is over"
-            case FailReceive():
-                text = f"rank {effect.rank}: receive {effect.n} fails: {effect.code}: {effect.text}"
-            case FailMail(key):
-                text = f"rank {key.src}: message {key.n} to {key.dst} fails: {effect.code}: {effect.text}"
-            case PeerUp():
-                text = f"{self._name(effect.peer)} is up, epoch {effect.epoch}"
-            case PeerDown():
-                text = f"{self._name(effect.peer)} is down: {effect.reason}"
-            case _:
-                return  # Publish: nothing that a script waits for
-        self.lines.append(f"{m.name} {text}")
+    def _say(self, m: Machine, e: Any) -> None:
+        text = SAID.get(type(e))
+        if text is not None:
+            what = e.local.plan.descriptor.describe() if isinstance(e, effects.OpenOp) else ""
+            grows = ""
+            if isinstance(e, effects.Deliver):
+                grows = f"{'done' if e.final else 'grows'}, {'no data' if e.upto < 0 else f'{e.upto} bytes'}"
+            peer = self._name(e.peer) if isinstance(e, (events.PeerUp, events.PeerDown)) else ""
+            self.lines.append(f"{m.name} {text.format(e=e, what=what, grows=grows, peer=peer)}")
 
     # ------------------------------------------------------------------- commands
     def do_set(self, *pairs: str) -> None:
@@ -333,7 +258,7 @@ class Script:
             for rank in map(int, place.split(":")[1].split(",")):
                 self.next_seq.setdefault(rank, 1)
                 mine = self.join.model_copy(update={"rank": rank})
-                self._event(self.home[rank], RankJoined(ConnId(rank), mine))
+                self._event(self.home[rank], events.RankJoined(ConnId(rank), mine))
         self._drain()
 
     def do_group(self, name: str, *words: str) -> None:
@@ -359,28 +284,30 @@ class Script:
             self.next_seq[rank] += 1
             assert self.join is not None, "no group yet"
             ready = int(options.get("ready", called.gives(rank, self.join.size)))
-            self._event(self.home[rank], RankPosted(self.gid, rank, seq, called, ready))
+            self._event(self.home[rank], events.RankPosted(self.gid, rank, seq, called, ready))
             self._drain()
 
     def do_send(self, path: str, size: str, *words: str) -> None:
         options = dict(word.split("=") for word in words if "=" in word)
         src, dst = map(int, path.split("->"))
         n = self.mail_count[src, dst] = self.mail_count.get((src, dst), 0) + 1
-        key = MailKey(self.gid, src, dst, n)
+        key = events.MessageKey(self.gid, src, dst, n)
         self.withheld[key] = int(size)
         given, dtype = "withhold" not in words, options.get("dtype", "uint8")
-        self._event(self.home[src], MailPosted(key, int(options.get("tag", 0)), dtype, int(size), given))
+        self._event(
+            self.home[src], events.MessagePosted(key, int(options.get("tag", 0)), dtype, int(size), given)
+        )
 
     def do_recv(self, path: str, size: str, *words: str) -> None:
         options = dict(word.split("=") for word in words if "=" in word)
         rank, source = path.split("<-")
-        dst, src = int(rank), ANY_RANK if source == "any" else int(source)
-        n = self.mail_count[dst, ANY_RANK] = self.mail_count.get((dst, ANY_RANK), 0) + 1
+        dst, src = int(rank), events.ANY_RANK if source == "any" else int(source)
+        n = self.mail_count[dst, events.ANY_RANK] = self.mail_count.get((dst, events.ANY_RANK), 0) + 1
         tag, dtype = int(options.get("tag", 0)), options.get("dtype", "uint8")
-        self._event(self.home[dst], ReceivePosted(self.gid, dst, n, src, tag, dtype, int(size)))
+        self._event(self.home[dst], events.ReceivePosted(self.gid, dst, n, src, tag, dtype, int(size)))
 
     def do_ready(self, rank: str, seq: str, nbytes: str) -> None:
-        self._event(self.home[int(rank)], RankReady(self.gid, int(rank), int(seq), int(nbytes)))
+        self._event(self.home[int(rank)], events.RankReady(self.gid, int(rank), int(seq), int(nbytes)))
 
     def _pull(self, path: str, count: str) -> list[Message | ChunkHeader]:
         queue = self.queues.get(tuple(path.split("->")), deque())  # type: ignore[arg-type]
@@ -389,9 +316,9 @@ class Script:
     def _hand_over(self, path: str, what: Message | ChunkHeader) -> None:
         source, target = (self.machines[name] for name in path.split("->"))
         if isinstance(what, ChunkHeader):
-            self._event(target, ChunkReceived(source.id, what))
+            self._event(target, events.ChunkReceived(source.id, what))
         else:
-            self._event(target, Received(source.id, source.who.instance, b"", what))
+            self._event(target, events.Received(source.id, source.who.instance, b"", what))
         self._drain()
 
     def do_deliver(self, path: str, count: str = "1000") -> None:
@@ -406,7 +333,7 @@ class Script:
         for what in self._pull(path, "1"):
             assert isinstance(what, ChunkHeader), "only chunks can be damaged"
             target = self.machines[path.split("->")[1]]
-            self._event(target, ChunkRejected(self.machines[path.split("->", maxsplit=1)[0]].id, what))
+            self._event(target, events.ChunkRejected(self.machines[path.split("->", maxsplit=1)[0]].id, what))
 
     def do_queue(self) -> None:
         for (a, b), queue in sorted(self.queues.items()):
@@ -424,7 +351,7 @@ class Script:
     def do_leave(self, rank: str, *words: str) -> None:
         clean = bool(words) and words[0] == "clean"
         reason = " ".join(words[1:] if clean else words)
-        self._event(self.home[int(rank)], RankLeft(self.gid, int(rank), clean, reason))
+        self._event(self.home[int(rank)], events.RankLeft(self.gid, int(rank), clean, reason))
 
     def do_kill(self, name: str) -> None:
         dead = self.machines[name]
@@ -432,14 +359,14 @@ class Script:
         for path in [path for path in self.queues if name in path]:
             del self.queues[path]
         for machine in self.machines.values():
-            self._event(machine, LinkDown(dead.endpoint, "connection closed"))
+            self._event(machine, events.LinkDown(dead.endpoint, "connection closed"))
 
     def do_start(self, name: str) -> None:
         old = self.machines[name]
         self.machines[name] = Machine(name, old.number, self.settings, old.start + 1)
         for machine in self.machines.values():  # whoever still has a link: its transport reconnects
             if machine.name != name:
-                self._event(machine, LinkUp(old.endpoint))
+                self._event(machine, events.LinkUp(old.endpoint))
 
     def do_cut(self, pair: str) -> None:
         a, b = pair.split("-")
@@ -450,9 +377,9 @@ class Script:
     def do_heal(self, pair: str) -> None:
         self.cut.discard(frozenset(pair.split("-")))
         dials, self.swallowed = self.swallowed, []
-        for machine, there in dials:
+        for machine, there, link in dials:
             if self._open(machine, there):
-                self._event(machine, LinkUp(there.endpoint))
+                self._event(machine, events.LinkUp(link))
 
     def do_hole(self, way: str) -> None:
         here, there = (self.machines[name] for name in way.split("->"))
@@ -463,9 +390,9 @@ class Script:
         self.stopped[name] = []
 
     def do_continue(self, name: str) -> None:
-        events = self.stopped.pop(name)
-        self._event(self.machines[name], Tick())
-        for event in events:
+        waiting = self.stopped.pop(name)
+        self._event(self.machines[name], events.Tick())
+        for event in waiting:
             self._event(self.machines[name], event)
 
     def do_advance(self, duration: str) -> None:
@@ -477,7 +404,7 @@ class Script:
                 self.now = until
                 return
             self.now = max(self.now, first.core.deadline)
-            self._event(first, Tick())
+            self._event(first, events.Tick())
             self._drain()
         raise AssertionError("time does not pass")
 

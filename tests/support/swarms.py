@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from frogzmq.membership.desk import Notice
-from frogzmq.sim.scenario import Links
-from frogzmq.sim.swarm import Node, Swarm
+from frogzmq.core.gossip.runtime import Notice
+from frogzmq.workbench.simulator.scenario import Links
+from frogzmq.workbench.simulator.swarm import Node, Swarm
 
 
 class Watched(Swarm):
@@ -18,7 +18,7 @@ class Watched(Swarm):
         self.notify = lambda node, notice, now: self.said.append((now, node, notice))
         for node in self.nodes:
             self.begin(node)
-        self.acquaint()
+        self.introduce_all()
 
     def told(self, kind: type, node: Node | None = None) -> list[Any]:
         """Notices of one kind, to everyone or to one peer."""

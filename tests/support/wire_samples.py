@@ -6,7 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from frogzmq.types import Digest, GroupId, Role
-from frogzmq.wire import frames, jobs, limits, meeting, messages, rank_jobs, ranks, swarm
+from frogzmq.wire import frames, limits, local, messages
+from frogzmq.wire import messages as jobs
+from frogzmq.wire import messages as meeting
+from frogzmq.wire import messages as swarm
 from frogzmq.wire.messages import PROTOCOL, ChunkHeader
 
 VECTORS = Path(__file__).resolve().parents[1] / "wire" / "vectors"
@@ -42,10 +45,12 @@ CHUNK = ChunkHeader(
     done=6,
 )
 
-PARTY = jobs.Party(
-    id=5, pid=4711, slots=2, place=-1, low=2, high=3, state=jobs.PartyState.RUNNING, round=GID, waited_s=1.5,
+PARTY = jobs.Participant(
+    id=5, pid=4711, slots=2, place=-1, low=2, high=3, state=jobs.ParticipantState.RUNNING, round=GID,
+    waited_s=1.5,
     text="",
 )  # fmt: skip
+BEAT = jobs.Heartbeat(id=WHO.peer, pid=4711, setup="digits", step=3, lineage=GID, held=[(64, 96)])
 CALL = jobs.StoreCall(
     op=jobs.StoreOp.COMPARE_SET, key="lock", value=PAYLOAD, expected=b"\xff", amount=-1, wait_s=300.0
 )
@@ -65,23 +70,24 @@ CONTROLS: tuple[messages.Message, ...] = (
     messages.Manifest(gid=GID, seq=7, part=1, root=DIGEST, observed=[(0, 0.0), (1, 0.125)]),
     messages.Want(gid=GID, seq=7, items=[(0, 1, 2), (1, 0, 9)], arrived=True),
     messages.Coming(gid=GID, seq=7),
+    messages.Late(gid=GID, seq=7, ranks=[1, 3]),
     messages.Have(peer=WHO.peer, gid=GID, seq=7, parts=[0, 1], results=True),
     messages.OpDone(gid=GID, upto=8),
     messages.Credit(cost=64),
-    messages.LineReport(gid=GID, rate=2e7),
-    messages.LineOffer(gid=GID, version=3, rates=[2e7, 0.0, 1e8]),
-    messages.LineHold(gid=GID, version=3, first=17),
-    messages.LineStart(gid=GID, version=3, first=21),
-    messages.MailOffer(gid=GID, src=1, dst=3, n=7, tag=5, size=1 << 26, dtype="float32"),
-    messages.MailWant(gid=GID, src=1, dst=3, n=7, chunks=[0, 63]),
-    messages.MailSeen(gid=GID, src=1, dst=3, known=8, numbers=[6, 7], answers=9),
-    messages.MailAsk(gid=GID, src=1, dst=3, upto=9, numbers=[6, 7]),
-    messages.MailLost(gid=GID, src=1, dst=3, n=7, text="rank 1 left before it gave the bytes"),
-    meeting.Join(who=WHO),
-    meeting.Joined(who=WHO),
+    messages.BandwidthReport(gid=GID, rate=2e7),
+    messages.BandwidthOffer(gid=GID, version=3, rates=[2e7, 0.0, 1e8]),
+    messages.BandwidthHold(gid=GID, version=3, first=17),
+    messages.BandwidthStart(gid=GID, version=3, first=21),
+    messages.MessageOffer(gid=GID, src=1, dst=3, n=7, tag=5, size=1 << 26, dtype="float32"),
+    messages.MessageWant(gid=GID, src=1, dst=3, n=7, chunks=[0, 63]),
+    messages.MessageSeen(gid=GID, src=1, dst=3, known=8, numbers=[6, 7], answers=9),
+    messages.MessageAsk(gid=GID, src=1, dst=3, upto=9, numbers=[6, 7]),
+    messages.MessageLost(gid=GID, src=1, dst=3, n=7, text="rank 1 left before it gave the bytes"),
+    meeting.TokenJoin(who=WHO),
+    meeting.TokenJoined(who=WHO),
     meeting.Introduce(
         digest=DIGEST,
-        machines=[meeting.Acquaintance(key=WHO.key, name="node-b", endpoints=["tcp://10.0.0.2:7000"])],
+        machines=[meeting.HostRecord(key=WHO.key, name="node-b", endpoints=["tcp://10.0.0.2:7000"])],
     ),
     meeting.Filler(nonce=5, total=7, back=False, filler="frogfro"),
     meeting.Filled(nonce=5, size=7, rate=1e6, way="direct", endpoint="tcp://10.0.0.2:7000"),
@@ -90,6 +96,9 @@ CONTROLS: tuple[messages.Message, ...] = (
     ),
     jobs.JobRow(job="digits", who=WHO, version=9, parties=[PARTY]),
     jobs.JobDigest(rows=[("digits", WHO.peer, 9)], ask=True),
+    jobs.ReportAsk(after=1.5),
+    jobs.ReportAnswer(after=1.5, news=b"packed"),
+    jobs.TeamBeat(job="team digits", instance=WHO.instance, beat=BEAT),
     jobs.RoundPropose(job="digits", round=GID, peers=[WHO.peer], seats=[(0, 5, 2)]),
     jobs.RoundVote(job="digits", round=GID, yes=False, text="node-b does not reach node-c yet"),
     jobs.RoundDecide(job="digits", round=GID, go=True),
@@ -109,15 +118,11 @@ CONTROLS += (
     swarm.Share(living=2, doubt=1, buckets=[3, 63], rows=[ROW], more=False, answer=True),
     swarm.AskCards(peers=[OTHER]),
     swarm.Card(incarnation=111_411_200_000_000_000, who=WHO),
-    swarm.Tell(origin=OTHER, number=7, hops=2, topic="note", text="the line is back"),
-    swarm.Told(items=[(OTHER, 7, 2)]),
-    swarm.Graft(items=[(OTHER, 7)]),
-    swarm.Prune(origin=OTHER),
-    swarm.Part(agreed=True),
+    swarm.CloseLink(agreed=True),
 )
-RANKS: tuple[ranks.Datagram, ...] = (
-    ranks.Hello(protocol=PROTOCOL, pid=4711, version="0.1.0", torch="2.13.0", python="3.11.7"),
-    ranks.Join(
+RANKS: tuple[local.Datagram, ...] = (
+    local.LocalHello(protocol=PROTOCOL, pid=4711, version="0.1.0", torch="2.13.0", python="3.11.7"),
+    local.LocalJoin(
         gid=GID,
         job="job",
         name="default_pg",
@@ -128,83 +133,90 @@ RANKS: tuple[ranks.Datagram, ...] = (
         members=[messages.Member(rank=1, pid=4711, host="node-a", who=WHO)],
         handle=9,
     ),
-    ranks.Lease(1, 1 << 20),
-    ranks.Post(9, 7, ranks.INLINE, 0, 0, len(PAYLOAD), len(PAYLOAD), DESCRIPTOR, PAYLOAD),
-    ranks.Ready(9, 7, 4096),
-    ranks.Consumed(9, 7),
-    ranks.Leave(handle=9, clean=True, reason=""),
-    ranks.Explain(9, 7),
-    ranks.Bye(clean=False, reason="SystemExit"),
-    ranks.Peek(),
-    ranks.Stop(),
-    ranks.Unlease(1, 1 << 30),
-    ranks.Got(9, 7, bytes(range(32))),
-    ranks.Met(9, 7),
-    ranks.Welcome(protocol=PROTOCOL, who=WHO, pid=42, arena=["/dev/shm/frogzmq/arena.0"], ephemeral=True),
-    ranks.Joined(handle=9),
-    ranks.Leased(1, 0, 1 << 21, 1 << 20),
-    ranks.Result(9, 7, ranks.FINAL, 1, 1 << 21, 1024000, 1024000),
-    ranks.Failed(handle=9, seq=7, code="RankLost", text="rank 3 on node-b died"),
-    ranks.Freed(9, 7),
-    ranks.Explained(handle=9, seq=7, text="waits for rank 3 on node-b"),
-    ranks.Peeked(snapshot={"peer": "0123456789abcdef", "groups": [{"seq": 7, "waits": None}], "load": 0.5}),
-    ranks.Examine(peer="0123456789abcdef", size=1024),
-    ranks.Examined(report={"there": {"bytes": 1024, "way": "direct"}, "back": {"bytes": 1024}}),
-    ranks.Error(code="StoreFull", text="no room for 1048576 bytes", req=1),
-    ranks.Verified(9, 7),
-    ranks.Note(handle=9, text="node-b is slow: 120 ms"),
-    ranks.Mail(9, 7, ranks.INLINE, 3, 5, len(PAYLOAD), "float32", PAYLOAD),
-    ranks.MailBytes(9, 8, 0, 3, 1, 1 << 21, 4096),
-    ranks.Receive(9, 4, 1, 5, 1 << 26, "bfloat16"),
-    ranks.MailTaken(9, 4),
-    ranks.MailRead(9, 48),
-    ranks.Arrived(9, 4, ranks.FINAL, 1, 1, 1 << 21, 1024000, 1024000),
-    ranks.MailAsked(9, 8, 3),
-    ranks.MailDone(9, 8, 3),
-    ranks.MailFailed(handle=9, n=4, dst=-1, code="RankLost", text="rank 1 has left the group"),
-    rank_jobs.JobJoin(job="digits", slots=2, place=-1, low=2, high=3, last_call_s=5.0, timeout_s=600.0),
-    rank_jobs.JobLeave(clean=False, reason="interrupted"),
-    rank_jobs.JobLook(req=1),
-    rank_jobs.StoreRequest(req=2, round=GID, call=CALL),
-    rank_jobs.JobFormed(
+    local.Lease(1, 1 << 20),
+    local.Post(9, 7, local.INLINE, 0, 0, len(PAYLOAD), len(PAYLOAD), DESCRIPTOR, PAYLOAD),
+    local.Ready(9, 7, 4096),
+    local.Consumed(9, 7),
+    local.Leave(handle=9, clean=True, reason=""),
+    local.Explain(9, 7),
+    local.LocalBye(clean=False, reason="SystemExit"),
+    local.Peek(),
+    local.Stop(),
+    local.Unlease(1, 1 << 30),
+    local.Got(9, 7, bytes(range(32))),
+    local.Met(9, 7),
+    local.LocalWelcome(
+        protocol=PROTOCOL, who=WHO, pid=42, arena=["/dev/shm/frogzmq/arena.0"], ephemeral=True
+    ),
+    local.LocalJoined(handle=9),
+    local.Leased(1, 0, 1 << 21, 1 << 20),
+    local.Result(9, 7, local.FINAL, 1, 1 << 21, 1024000, 1024000),
+    local.Failed(handle=9, seq=7, code="RankLost", text="rank 3 on node-b died"),
+    local.Freed(9, 7),
+    local.Explained(handle=9, seq=7, text="waits for rank 3 on node-b"),
+    local.Peeked(snapshot={"peer": "0123456789abcdef", "groups": [{"seq": 7, "waits": None}], "load": 0.5}),
+    local.Examine(peer="0123456789abcdef", size=1024),
+    local.Examined(report={"there": {"bytes": 1024, "way": "direct"}, "back": {"bytes": 1024}}),
+    local.Error(code="StoreFull", text="no room for 1048576 bytes", req=1),
+    local.LocalVerified(9, 7),
+    local.LocalNote(handle=9, text="node-b is slow: 120 ms"),
+    local.SendMessage(9, 7, local.INLINE, 3, 5, len(PAYLOAD), "float32", PAYLOAD),
+    local.MessageBytes(9, 8, 0, 3, 1, 1 << 21, 4096),
+    local.ReceiveMessage(9, 4, 1, 5, 1 << 26, "bfloat16"),
+    local.MessageTaken(9, 4),
+    local.MessagesCounted(9, 48),
+    local.MessageArrived(9, 4, local.FINAL, 1, 1, 1 << 21, 1024000, 1024000),
+    local.MessageAsked(9, 8, 3),
+    local.MessageDone(9, 8, 3),
+    local.MessageFailed(handle=9, n=4, dst=-1, code="RankLost", text="rank 1 has left the group"),
+    local.JobJoin(job="digits", slots=2, place=-1, low=2, high=3, last_call_s=5.0, timeout_s=600.0),
+    local.JobLeave(clean=False, reason="interrupted"),
+    local.JobLook(req=1),
+    local.Stepped(steps=7, steps_per_s=2.0, elapsed_s=3.0, left_s=0.0, waiting_share=0.25),
+    local.TeamSay(beat=BEAT),
+    local.TeamHeard(who=WHO, beat=BEAT),
+    local.JobClose(job="digits", reason="done"),
+    local.StoreRequest(req=2, round=GID, call=CALL),
+    local.JobFormed(
         round=GID,
         here=0,
-        seats=[rank_jobs.JobSeat(peer=WHO.peer, name="node-a", address=WHO.endpoints[0], slots=2, pid=4711)],
+        seats=[local.JobSeat(peer=WHO.peer, name="node-a", address=WHO.endpoints[0], slots=2, pid=4711)],
     ),
-    rank_jobs.JobNote(text="1 of 2 here: node-a"),
-    rank_jobs.JobFailed(code="DuplicateIdentity", text="place 1 belongs to process 4711 on node-a"),
-    rank_jobs.JobNews(seat=1, clean=False, text="killed"),
-    rank_jobs.JobSeen(req=1, waiting=1),
-    rank_jobs.StoreReply(req=2, outcome=OUTCOME),
+    local.JobNote(text="1 of 2 here: node-a"),
+    local.JobFailed(code="DuplicateIdentity", text="place 1 belongs to process 4711 on node-a"),
+    local.JobNews(seat=1, clean=False, text="killed"),
+    local.JobSeen(req=1, waiting=1),
+    local.JobOver(job="digits", spare=False, text="process 4711 on node-a has closed job 'digits': done"),
+    local.StoreReply(req=2, outcome=OUTCOME),
 )
 _ENCODERS: dict[type, Any] = {
-    ranks.Lease: ranks.encode_lease,
-    ranks.Post: ranks.encode_post,
-    ranks.Ready: ranks.encode_ready,
-    ranks.Consumed: ranks.encode_consumed,
-    ranks.Explain: ranks.encode_explain,
-    ranks.Unlease: ranks.encode_unlease,
-    ranks.Leased: ranks.encode_leased,
-    ranks.Result: ranks.encode_result,
-    ranks.Freed: ranks.encode_freed,
-    ranks.Mail: ranks.encode_mail,
-    ranks.MailBytes: ranks.encode_mail_bytes,
-    ranks.Receive: ranks.encode_receive,
-    ranks.MailTaken: ranks.encode_mail_taken,
-    ranks.MailRead: ranks.encode_mail_read,
-    ranks.Arrived: ranks.encode_arrived,
-    ranks.MailAsked: ranks.encode_mail_asked,
-    ranks.MailDone: ranks.encode_mail_done,
-    ranks.Got: ranks.encode_got,
-    ranks.Met: ranks.encode_met,
-    ranks.Verified: ranks.encode_verified,
+    local.Lease: local.encode_lease,
+    local.Post: local.encode_post,
+    local.Ready: local.encode_ready,
+    local.Consumed: local.encode_consumed,
+    local.Explain: local.encode_explain,
+    local.Unlease: local.encode_unlease,
+    local.Leased: local.encode_leased,
+    local.Result: local.encode_result,
+    local.Freed: local.encode_freed,
+    local.SendMessage: local.encode_send_message,
+    local.MessageBytes: local.encode_message_bytes,
+    local.ReceiveMessage: local.encode_receive_message,
+    local.MessageTaken: local.encode_message_taken,
+    local.MessagesCounted: local.encode_messages_counted,
+    local.MessageArrived: local.encode_message_arrived,
+    local.MessageAsked: local.encode_message_asked,
+    local.MessageDone: local.encode_message_done,
+    local.Got: local.encode_got,
+    local.Met: local.encode_met,
+    local.LocalVerified: local.encode_verified,
 }
 
 
-def encode_datagrams(message: ranks.Datagram) -> list[bytes]:
+def encode_datagrams(message: local.Datagram) -> list[bytes]:
     """Encode any message of the local socket."""
     encoder = _ENCODERS.get(type(message))
-    return [encoder(*message)] if encoder else ranks.encode_json(message)  # type: ignore[arg-type]
+    return [encoder(*message)] if encoder else local.encode_json(message)  # type: ignore[arg-type]
 
 
 def vectors() -> dict[str, bytes]:

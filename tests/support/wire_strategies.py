@@ -15,9 +15,8 @@ from pydantic import BaseModel, JsonValue
 from pydantic.fields import FieldInfo
 
 from frogzmq.types import Digest, GroupId, Role
-from frogzmq.wire import limits, ranks
-from frogzmq.wire.frames import CONTROL
-from frogzmq.wire.messages import PROTOCOL, ChunkHeader
+from frogzmq.wire import limits, local
+from frogzmq.wire.messages import CONTROL, PROTOCOL, ChunkHeader
 
 TEXT = st.characters(codec="utf-8")
 JSON_VALUES = st.recursive(
@@ -41,6 +40,7 @@ def model(cls: type[BaseModel]) -> st.SearchStrategy[Any]:
 
 
 def _annotation(kind: Any, metadata: list[Any]) -> st.SearchStrategy[Any]:
+    kind = getattr(kind, "__supertype__", kind)  # of a NewType
     origin, args = typing.get_origin(kind), typing.get_args(kind)
     if origin is typing.Annotated:
         flat: list[Any] = []
@@ -93,13 +93,15 @@ def _integers(metadata: list[Any]) -> st.SearchStrategy[int]:
 
 
 CONTROLS: st.SearchStrategy[Any] = st.one_of(*map(model, CONTROL))
-RANK_JSON: st.SearchStrategy[Any] = st.one_of(*map(model, ranks.JSON))
+RANK_JSON: st.SearchStrategy[Any] = st.one_of(
+    *(model(cls) for cls in local.KINDS if not issubclass(cls, tuple))
+)
 
 _u16, _u32 = st.integers(0, (1 << 16) - 1), st.integers(0, (1 << 32) - 1)
 _u63 = st.integers(0, (1 << 63) - 1)
 _seq = st.integers(1, (1 << 63) - 1)
 _size = st.integers(0, limits.TENSOR_BYTES)
-_number = st.integers(1, limits.MAIL_NUMBER - 1)
+_number = st.integers(1, limits.MESSAGE_NUMBER - 1)
 _dtype = st.sampled_from(["float32", "bool", "float8_e4m3fnuz", "x" * limits.DTYPE_CHARS])
 _inline = st.binary(max_size=300) | st.just(bytes(limits.INLINE_BYTES))
 
@@ -123,66 +125,66 @@ def chunks(draw: st.DrawFn) -> tuple[ChunkHeader, bytes]:
 
 
 @st.composite
-def posts(draw: st.DrawFn) -> ranks.Post:
+def posts(draw: st.DrawFn) -> local.Post:
     """Return a valid Post: inline, without data, or in the arena."""
     handle, seq, descriptor = draw(_u32), draw(_seq), draw(st.binary(max_size=1024))
-    flags = draw(st.sampled_from([0, ranks.INLINE, ranks.NODATA]))
+    flags = draw(st.sampled_from([0, local.INLINE, local.NODATA]))
     seg, off = draw(_u16), draw(_u63)
-    if flags == ranks.INLINE:
+    if flags == local.INLINE:
         payload = draw(_inline)
-        return ranks.Post(handle, seq, flags, seg, off, len(payload), len(payload), descriptor, payload)
+        return local.Post(handle, seq, flags, seg, off, len(payload), len(payload), descriptor, payload)
     nbytes = draw(_size)
-    return ranks.Post(handle, seq, flags, seg, off, nbytes, draw(st.integers(0, nbytes)), descriptor)
+    return local.Post(handle, seq, flags, seg, off, nbytes, draw(st.integers(0, nbytes)), descriptor)
 
 
 @st.composite
-def results(draw: st.DrawFn) -> ranks.Result:
+def results(draw: st.DrawFn) -> local.Result:
     """Return a valid Result: inline, without data, partly or fully in the arena."""
     handle, seq, seg, off = draw(_u32), draw(_seq), draw(_u16), draw(_u63)
-    flags = draw(st.sampled_from([0, ranks.FINAL, ranks.FINAL | ranks.INLINE, ranks.FINAL | ranks.NODATA]))
-    if flags & ranks.INLINE:
+    flags = draw(st.sampled_from([0, local.FINAL, local.FINAL | local.INLINE, local.FINAL | local.NODATA]))
+    if flags & local.INLINE:
         payload = draw(_inline)
-        return ranks.Result(handle, seq, flags, seg, off, len(payload), len(payload), payload)
+        return local.Result(handle, seq, flags, seg, off, len(payload), len(payload), payload)
     total = draw(_size)
-    ready = total if flags == ranks.FINAL else draw(st.integers(0, total))
-    return ranks.Result(handle, seq, flags, seg, off, ready, total)
+    ready = total if flags == local.FINAL else draw(st.integers(0, total))
+    return local.Result(handle, seq, flags, seg, off, ready, total)
 
 
 @st.composite
-def mails(draw: st.DrawFn) -> ranks.Mail | ranks.MailBytes | ranks.Arrived:
-    """Return a valid Mail, MailBytes or Arrived: inline, or in the arena."""
+def messages(draw: st.DrawFn) -> local.SendMessage | local.MessageBytes | local.MessageArrived:
+    """Return a valid SendMessage, MessageBytes or MessageArrived: inline, or in the arena."""
     handle, n, seg, off, rank = draw(_u32), draw(_number), draw(_u16), draw(_u63), draw(st.integers(0, 65534))
     payload = draw(_inline)
     size, inline = draw(_size), draw(st.booleans())
     size, payload = (len(payload), payload) if inline else (size, b"")
-    kind = draw(st.sampled_from([ranks.Mail, ranks.MailBytes, ranks.Arrived]))
-    if kind is ranks.Mail:
-        return ranks.Mail(handle, n, int(inline), rank, draw(_u32), size, draw(_dtype), payload)
-    if kind is ranks.MailBytes:
-        return ranks.MailBytes(handle, n, int(inline), rank, seg, off, size, payload)
+    kind = draw(st.sampled_from([local.SendMessage, local.MessageBytes, local.MessageArrived]))
+    if kind is local.SendMessage:
+        return local.SendMessage(handle, n, int(inline), rank, draw(_u32), size, draw(_dtype), payload)
+    if kind is local.MessageBytes:
+        return local.MessageBytes(handle, n, int(inline), rank, seg, off, size, payload)
     final = inline or draw(st.booleans())
-    flags = (ranks.INLINE if inline else 0) | (ranks.FINAL if final else 0)
+    flags = (local.INLINE if inline else 0) | (local.FINAL if final else 0)
     ready = size if final else draw(st.integers(0, size))
-    return ranks.Arrived(handle, n, flags, rank, seg, off, ready, size, payload)
+    return local.MessageArrived(handle, n, flags, rank, seg, off, ready, size, payload)
 
 
 BINARIES: st.SearchStrategy[Any] = st.one_of(
     posts(),
     results(),
-    st.builds(ranks.Lease, _u32, _size),
-    st.builds(ranks.Leased, _u32, _u16, _u63, _size),
-    st.builds(ranks.Unlease, _u16, _u63),
-    st.builds(ranks.Ready, _u32, _seq, _size),
-    st.builds(ranks.Consumed, _u32, _seq),
-    st.builds(ranks.Explain, _u32, _seq),
-    st.builds(ranks.Freed, _u32, _seq),
-    mails(),
-    st.builds(ranks.Receive, _u32, _number, _u16, _u32, _size, _dtype),
-    st.builds(ranks.MailTaken, _u32, _number),
-    st.builds(ranks.MailRead, _u32, _number),
-    st.builds(ranks.MailAsked, _u32, _number, _u16),
-    st.builds(ranks.MailDone, _u32, _number, _u16),
-    st.builds(ranks.Got, _u32, _seq, st.binary(min_size=32, max_size=32)),
-    st.builds(ranks.Verified, _u32, _seq),
-    st.builds(ranks.Met, _u32, _seq),
+    st.builds(local.Lease, _u32, _size),
+    st.builds(local.Leased, _u32, _u16, _u63, _size),
+    st.builds(local.Unlease, _u16, _u63),
+    st.builds(local.Ready, _u32, _seq, _size),
+    st.builds(local.Consumed, _u32, _seq),
+    st.builds(local.Explain, _u32, _seq),
+    st.builds(local.Freed, _u32, _seq),
+    messages(),
+    st.builds(local.ReceiveMessage, _u32, _number, _u16, _u32, _size, _dtype),
+    st.builds(local.MessageTaken, _u32, _number),
+    st.builds(local.MessagesCounted, _u32, _number),
+    st.builds(local.MessageAsked, _u32, _number, _u16),
+    st.builds(local.MessageDone, _u32, _number, _u16),
+    st.builds(local.Got, _u32, _seq, st.binary(min_size=32, max_size=32)),
+    st.builds(local.LocalVerified, _u32, _seq),
+    st.builds(local.Met, _u32, _seq),
 )

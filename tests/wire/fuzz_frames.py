@@ -24,12 +24,12 @@ if __name__ == "__main__":
         import atheris
 
         with atheris.instrument_imports(include=["frogzmq"]):
-            importlib.import_module("frogzmq.wire.ranks")
+            importlib.import_module("frogzmq.wire.local")
 
 from support.wire_samples import VECTORS, encode_datagrams
 
 from frogzmq.errors import WireError
-from frogzmq.wire import frames, ranks
+from frogzmq.wire import frames, local
 
 LOCAL, PEER, SPLIT = 0, 1, 2
 """First byte of an input: datagram, one frame, or two frames (then two bytes say where frame 1 ends)."""
@@ -69,11 +69,11 @@ def check(data: bytes) -> bool:
 
 
 def _check_datagram(body: bytes) -> bool:
-    message = ranks.decode(body)
+    message = local.decode(body)
     again = encode_datagrams(message)
     if isinstance(message, tuple):
         assert again == [body]
-        assert ranks.Assembler().feed(body) == message
+        assert local.Assembler().feed(body) == message
     return True
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib.util
 from pathlib import Path
 
-from frogzmq.wire import frames, limits, ranks
+from frogzmq.wire import frames, limits, local
 
 ROOT = Path(__file__).resolve().parents[2]
 _spec = importlib.util.spec_from_file_location("wiredoc", ROOT / "tools" / "wiredoc.py")
@@ -20,8 +20,8 @@ def test_it_is_up_to_date() -> None:
 
 def test_it_names_every_kind_and_every_limit() -> None:
     text = wiredoc.document()
-    kinds = [(cls.KIND, cls.__name__) for cls in (*frames.CONTROL, *ranks.JSON)]
-    kinds += [(kind, cls.__name__) for kind, cls, _ in ranks.BINARY]
+    kinds = [(cls.KIND, cls.__name__) for cls in frames.CONTROL]
+    kinds += [(kind, cls.__name__) for kind, cls in local.DATAGRAMS.items()]
     for kind, name in kinds:
         assert f"### {kind} {name}" in text
     for name in vars(limits):

@@ -11,7 +11,10 @@ from support import wire_strategies as ws
 from support.wire_samples import CHUNK, CONTROLS, DIGEST, GID, PAYLOAD, WHO
 
 from frogzmq.errors import VersionMismatch, WireError
-from frogzmq.wire import frames, jobs, limits, meeting, messages, swarm
+from frogzmq.wire import frames, limits, messages
+from frogzmq.wire import messages as jobs
+from frogzmq.wire import messages as meeting
+from frogzmq.wire import messages as swarm
 from frogzmq.wire.messages import CHUNK_KIND, PROTOCOL, ChunkHeader
 
 HEAD = frames.encode_chunk(CHUNK)
@@ -123,11 +126,13 @@ def longest(cls: type[messages.Control]) -> messages.Control:
     who |= dict.fromkeys(("instance", "name", "key", "netns", "python", "version"), name)
     who |= dict.fromkeys(("uplink", "downlink"), 1.2345678901234567e-300)
     u63, rank, u32 = (1 << 63) - 1, limits.RANKS - 1, (1 << 32) - 1
-    acquaintance = meeting.Acquaintance(
+    acquaintance = meeting.HostRecord(
         key='"' * 40, name="\0" * 64, endpoints=["\0" * limits.ENDPOINT_CHARS] * limits.INTRODUCED_ENDPOINTS
     )
     values = {
         "arrived": True,
+        "after": number,
+        "news": b"x" * limits.NEWS_BYTES,
         "who": messages.Identity(**who),
         "code": name,
         "text": text,
@@ -166,7 +171,7 @@ def longest(cls: type[messages.Control]) -> messages.Control:
         "dtype": name,
         "known": u63,
         "answers": u63,
-        "numbers": [u63] * limits.MAIL_ITEMS,
+        "numbers": [u63] * limits.MESSAGE_ITEMS,
         "chunks": [u32] * limits.WANT_ITEMS,
         "mail": [(rank, u63)] * limits.MEMBERS,
         "given": [(rank, DIGEST)] * limits.RECEIPT_ROWS,
@@ -195,7 +200,6 @@ def longest_of_members(cls: type[messages.Control]) -> dict[str, object]:
     u63, u32, tiny = (1 << 63) - 1, (1 << 32) - 1, 1.2345678901234567e-300
     row = (WHO.peer, u63, 3, WHO.peer, "x" * limits.WHY_CHARS)
     riding = cls in (swarm.Probe, swarm.Alive)
-    item = (WHO.peer, u63) if cls is swarm.Graft else (WHO.peer, u63, u32)
     return {
         "digest": u63,
         "spot": (tiny, tiny, tiny, tiny),
@@ -204,13 +208,8 @@ def longest_of_members(cls: type[messages.Control]) -> dict[str, object]:
         "marks": [u63] * limits.MEMBER_BUCKETS,
         "buckets": [limits.MEMBER_BUCKETS - 1] * limits.MEMBER_BUCKETS,
         "peers": [WHO.peer] * limits.MEMBER_CARDS,
-        "items": [item] * limits.ANNOUNCEMENTS,
-        "topic": "\0" * limits.NAME_CHARS,
         "target": WHO.peer,
-        "origin": WHO.peer,
-        "number": u63,
         "incarnation": u63,
-        "hops": u32,
         "alive": False,
         "more": False,
         "answer": False,
@@ -223,10 +222,10 @@ def longest_of_members(cls: type[messages.Control]) -> dict[str, object]:
 def longest_of_jobs(cls: type[messages.Control], text: str, who: object) -> dict[str, object]:
     """The same for messages about jobs, whose fields are other things by the same names."""
     u63, u32, job, seconds = (1 << 63) - 1, (1 << 32) - 1, '"' * 64, 123456789.12345678
-    party = jobs.Party(
+    party = jobs.Participant(
         id=u32, pid=u32, slots=limits.MEMBERS, place=limits.MEMBERS - 1, low=limits.MEMBERS,
-        high=limits.MEMBERS, state=jobs.PartyState.WAITING, round=GID, waited_s=seconds,
-        text="\0" * limits.PARTY_CHARS,
+        high=limits.MEMBERS, state=jobs.ParticipantState.WAITING, round=GID, waited_s=seconds,
+        text="\0" * limits.PARTICIPANT_CHARS,
     )  # fmt: skip
     key, value = "\0" * limits.KEY_CHARS, b"x" * limits.VALUE_BYTES
     call = jobs.StoreCall(
@@ -238,11 +237,18 @@ def longest_of_jobs(cls: type[messages.Control], text: str, who: object) -> dict
     )  # fmt: skip
     common: dict[str, object] = {"job": job, "round": GID, "call": call, "outcome": outcome, "n": u63}
     common |= {"who": who, "once": u63, "version": u63, "yes": False, "go": False}
-    common |= {"parties": [party] * limits.PARTIES, "peers": [WHO.peer] * limits.ROUND_PEERS}
+    common |= {"parties": [party] * limits.PARTICIPANTS, "peers": [WHO.peer] * limits.ROUND_PEERS}
     common |= {"seats": [(limits.ROUND_PEERS, u32, limits.MEMBERS)] * limits.MEMBERS}
     if cls is jobs.JobDigest:
         common["rows"] = [(job, WHO.peer, u63)] * limits.JOB_ROWS
-    return common if issubclass(cls, messages.JobControl) else {}
+    name = common["instance"] = "\0" * limits.NAME_CHARS
+    common["beat"] = jobs.Heartbeat(
+        id=WHO.peer, pid=u32, setup=name, serial=u63, step=u63, lineage=GID, attempt=u63, view=GID,
+        last_view=GID, size=limits.MEMBERS, since=u63, held=[(u63, u63)] * limits.TEAM_SPANS, share=u32,
+        speed=seconds, uplink=seconds, fetch=GID, donors=[WHO.peer] * limits.TEAM_DONORS,
+        lost=[(WHO.peer, u63)] * limits.TEAM_LOSSES, dropped=u63, text=name,
+    )  # fmt: skip
+    return common if 48 <= cls.KIND <= 55 else {}
 
 
 @pytest.mark.parametrize("cls", frames.CONTROL, ids=lambda cls: cls.__name__)

@@ -15,7 +15,7 @@ from support import wire_strategies as ws
 from support.wire_samples import encode_datagrams
 
 from frogzmq.errors import WireError
-from frogzmq.wire import frames, ranks
+from frogzmq.wire import frames, local
 from frogzmq.wire.messages import PROTOCOL, ChunkHeader, Message
 
 FUZZ = Path(__file__).with_name("fuzz_frames.py")
@@ -58,7 +58,7 @@ def take_frames(parts: list[bytes]) -> None:
 
 def take_datagram(datagram: bytes) -> None:
     try:
-        message = ranks.decode(datagram)
+        message = local.decode(datagram)
     except WireError:
         return
     if isinstance(message, tuple):
@@ -101,7 +101,7 @@ def test_random_datagrams(kind: int, rest: bytes) -> None:
 
 
 @given(ws.BINARIES | ws.RANK_JSON, edits)
-def test_mutated_datagrams(message: ranks.Datagram, changes: list[tuple[str, int, int]]) -> None:
+def test_mutated_datagrams(message: local.Datagram, changes: list[tuple[str, int, int]]) -> None:
     take_datagram(edited(encode_datagrams(message)[0], changes))
 
 
@@ -109,7 +109,7 @@ def test_mutated_datagrams(message: ranks.Datagram, changes: list[tuple[str, int
     st.lists(st.tuples(st.sampled_from([0, 3, 4, 10, 65, 71, 71, 200]), st.binary(max_size=20)), max_size=12)
 )
 def test_any_sequence_into_an_assembler(stream: list[tuple[int, bytes]]) -> None:
-    assembler = ranks.Assembler()
+    assembler = local.Assembler()
     for kind, rest in stream:
         try:
             assembler.feed(bytes([kind]) + rest)
@@ -119,7 +119,7 @@ def test_any_sequence_into_an_assembler(stream: list[tuple[int, bytes]]) -> None
         assembler.feed(b"\x00")  # an error drops what is held, so the next message is read as such
     except WireError:
         pass
-    assert assembler.feed(ranks.encode_json(ranks.Peek())[0]) == ranks.Peek()
+    assert assembler.feed(local.encode_json(local.Peek())[0]) == local.Peek()
 
 
 def test_the_fuzz_corpus_is_made_of_messages() -> None:

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from frogzmq.errors import WireError
-from frogzmq.wire.packing import WIDTHS, pack, unpack
+from frogzmq.wire.frames import WIDTHS, pack, unpack
 
 
 def noise(dtype: str, count: int = 20_000) -> bytes:

@@ -5,9 +5,17 @@ from __future__ import annotations
 import pytest
 from support.wire_samples import CHUNK, CONTROLS, PAYLOAD, RANKS, VECTORS, encode_datagrams, vectors
 
-from frogzmq.wire import frames, messages, ranks
-from frogzmq.wire.relay import RELAY_KIND
-from frogzmq.wire.vouch import SEAL_KIND, VOUCH_KIND, Vouch, seal, vouch, vouched
+from frogzmq.wire import frames, messages
+from frogzmq.wire import local as ranks
+from frogzmq.wire.frames import (
+    ANNOUNCE_KIND,
+    RELAY_KIND,
+    SEALED_KIND,
+    ChunkAnnouncement,
+    announce,
+    announce_sealed,
+    announced,
+)
 
 HINT = "the wire format changed; if on purpose: raise PROTOCOL and run tools/wirevectors.py"
 
@@ -18,7 +26,7 @@ def name_of(message: object) -> str:
 
 def test_there_is_one_vector_per_kind() -> None:
     assert {type(message) for message in CONTROLS} == set(frames.CONTROL)
-    assert {type(message) for message in RANKS} == {*ranks.JSON, *(row[1] for row in ranks.BINARY)}
+    assert {type(message) for message in RANKS} == set(ranks.KINDS)
     assert {path.name for path in VECTORS.iterdir()} == set(vectors())
 
 
@@ -36,13 +44,13 @@ def test_chunk() -> None:
     assert frames.decode([head, payload]) == frames.ChunkFrame(CHUNK, PAYLOAD)
 
 
-def test_vouch() -> None:
+def test_announcement_of_a_chunk() -> None:
     head = frames.encode_chunk(CHUNK)
-    assert vouch(head) == b"FZ\x01\x22" + head[4:], HINT
-    assert vouched(vouch(head)) == Vouch(head, head)
+    assert announce(head) == b"FZ\x02\x22" + head[4:], HINT
+    assert announced(announce(head)) == ChunkAnnouncement(head, head)
     name, key = bytes(range(16)), bytes(range(32))
-    assert seal(name, key, head) == b"FZ\x01\x23" + name + key + head[4:], HINT
-    assert vouched(seal(name, key, head)) == Vouch(name, head, key)
+    assert announce_sealed(name, key, head) == b"FZ\x02\x23" + name + key + head[4:], HINT
+    assert announced(announce_sealed(name, key, head)) == ChunkAnnouncement(name, head, key)
 
 
 @pytest.mark.parametrize("message", RANKS, ids=name_of)
@@ -55,8 +63,11 @@ def test_datagram(message: ranks.Datagram) -> None:
 
 
 def test_kind_numbers_are_unique() -> None:
-    peer = [cls.KIND for cls in frames.CONTROL] + [messages.CHUNK_KIND, RELAY_KIND, VOUCH_KIND, SEAL_KIND]
-    local = [cls.KIND for cls in ranks.JSON] + [row[0] for row in ranks.BINARY]
+    peer = [cls.KIND for cls in frames.CONTROL] + [
+        messages.CHUNK_KIND,
+        RELAY_KIND,
+        ANNOUNCE_KIND,
+        SEALED_KIND,
+    ]
     assert len(set(peer)) == len(peer)
-    assert len(set(local)) == len(local)
-    assert set(local) == ranks.FROM_RANK | ranks.FROM_PEER
+    assert len(ranks.KINDS) == len(ranks.DATAGRAMS) == len(ranks.FROM_RANK) + len(ranks.FROM_PEER)

@@ -1,0 +1,52 @@
+"""Train a classifier on the UCI digits (scikit-learn ships them) with a team whose members come and go.
+
+::
+
+    python examples/team.py
+
+Start it again in other terminals, or on machines that know this one, and kill whichever you like. All that
+are there at the end print the same parameters. The model is tiny, so each step pauses a little: that leaves a
+minute and more to try things, and ``--slow`` plays a weaker machine.
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+from train_ddp import load_data, make_model, parameter_hash
+
+import frogzmq
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
+    parser.add_argument("--epochs", type=int, default=50)
+    parser.add_argument("--slow", type=float, default=1.0, help="play a machine that is so many times slower")
+    parser.add_argument("--checkpoint", metavar="FOLDER", help="keep the state there, and go on from it")
+    args = parser.parse_args()
+    torch.set_num_threads(1)
+    train_x, train_y, test_x, test_y = load_data(seed=0)
+    model = make_model(hidden=256, seed=0)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    checkpoint = frogzmq.Checkpoint(args.checkpoint, seconds=5) if args.checkpoint else None
+
+    team = frogzmq.Team(model, optimizer, checkpoint=checkpoint)
+    for x, y in team.batches(TensorDataset(train_x, train_y), batch=128, epochs=args.epochs):
+        time.sleep(len(x) * args.slow * 2e-4)
+        nn.functional.cross_entropy(team.model(x), y).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if team.shares:  # not while it catches up
+            time.sleep(0.1)
+        if team.epoch_ends and (team.epoch + 1) % 5 == 0:
+            accuracy = (model(test_x).argmax(1) == test_y).float().mean()
+            print(f"epoch {team.epoch + 1}/{args.epochs}  held-out accuracy {accuracy:.4f}", flush=True)
+    print(f"parameters {parameter_hash(model)}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""All machines at a glance: in a terminal, in a browser, as metrics."""

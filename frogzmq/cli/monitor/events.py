@@ -1,0 +1,81 @@
+"""``frogzmq events``: the event log of this machine, or of all that answer."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+from frogzmq.cli.monitor.feed import FabricFeed
+from frogzmq.cli.monitor.text import event_line
+from frogzmq.cli.query import PeerQuery
+from frogzmq.commands import console
+from frogzmq.config import state_dir
+from frogzmq.daemon.watch.event_file import NEWER, OLDER, read_log
+from frogzmq.errors import ConfigError
+from frogzmq.files import reason
+from frogzmq.wire.reports import LogEntry
+
+FOLLOW_S = 0.3
+
+
+def show_events(directory: Path, *, follow: bool, everywhere: bool, machine: str, as_json: bool) -> None:
+    out, shown = console(), set[LogEntry]()
+    looks = (
+        _of_fabric(directory, machine) if everywhere or machine else _of_file(state_dir(directory), follow)
+    )
+    for entries in looks:
+        for entry in sorted(entries - shown, key=lambda entry: entry.at):
+            if as_json:
+                print(entry.model_dump_json(), flush=True)
+            else:
+                out.print(event_line(entry.model_dump(), "%Y-%m-%d %H:%M:%S"), soft_wrap=True)
+        if not follow:
+            return
+        shown = entries
+
+
+def _read(folder: Path) -> set[LogEntry]:
+    try:
+        return set(read_log(folder))
+    except OSError as error:
+        raise ConfigError(f"{folder / NEWER}: cannot read the event log: {reason(error, folder)}") from None
+
+
+def _of_file(folder: Path, follow: bool) -> Iterator[set[LogEntry]]:
+    """Needs no peer: it is read after a crash."""
+    entries, size = _read(folder), -1
+    if not entries and not follow and not any((folder / name).exists() for name in (NEWER, OLDER)):
+        raise ConfigError(
+            f"no peer has written an event log in {folder}; name its folder with --runtime-dir or "
+            "FROGZMQ_RUNTIME_DIR"
+        )
+    yield entries
+    while True:
+        time.sleep(FOLLOW_S)
+        before, size = size, 0
+        with suppress(OSError):
+            size = (folder / NEWER).stat().st_size
+        if size != before:
+            yield _read(folder)
+
+
+def _of_fabric(directory: Path, machine: str) -> Iterator[set[LogEntry]]:
+    with PeerQuery(directory) as peer, closing(FabricFeed(directory)) as feed:
+        machines, own = feed.read_whole().overview()["machines"], _read(state_dir(directory))
+        chosen = [row for row in machines if machine in ("", row["name"])]
+        if machine and not chosen:
+            known = ", ".join(row["name"] for row in machines)
+            raise ConfigError(f"--machine: no machine is called {machine!r}; known: {known}")
+        for row in chosen:
+            if machine and not row["answers"]:
+                raise ConfigError(f"--machine: {machine} is {row['state']}; --all has what the others saw")
+            if not row["answers"]:
+                print(f"frogzmq: no events of {row['name']}, which is {row['state']}", file=sys.stderr)
+        while True:
+            yield {entry for entry in (*own, *feed.state.events) if machine in ("", entry.machine)}
+            feed.read(FOLLOW_S)
+            if peer.pause(0):
+                peer.snapshot()  # it has gone, and this says so

@@ -1,1 +1,0 @@
-"""Names for bytes: chunk digests, manifests and roots, receipts. Pure functions, no I/O."""

@@ -1,0 +1,209 @@
+"""Making links to other peers: racing their addresses, pausing, and beginning anew beside a silent link.
+
+Addresses of one peer are raced, best first, in rounds with growing pauses; the first that leads to a Welcome
+is the link. If none does and the peer has called us, its own connection is used both ways. Who lives and
+which links are wanted is decided in ``core.connections.table``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from random import Random
+
+from frogzmq.core.connections.contact import (
+    REACHABLE,
+    RETURN,
+    VIA,
+    Attempt,
+    Contact,
+    Seed,
+    State,
+    address_of,
+    called,
+    way_of,
+)
+from frogzmq.core.connections.routes import Route
+from frogzmq.core.effects import Dial, Effect, Hangup, SendLink
+from frogzmq.core.events import AUTH_FAILED
+from frogzmq.core.settings import CoreSettings
+from frogzmq.wire.messages import Hello, Identity
+
+STAGGER_S = 0.25  # head start of one address before the next is tried as well (RFC 8305, section 5)
+REFUSED_REDIAL_S = 0.5
+REFUSED_GROWTH = 2.5  # pauses after a key was refused: 0.5, 1.2, 3, 8, 20, 30 s
+RELAYS = 2  # other peers that are asked in one round to pass a connection on
+EAGER_REDIAL_S = 0.25
+EAGER_REDIAL_MAX_S = 2.0  # pauses between rounds while somebody waits to reach a peer
+MAX_PATIENCE = 4  # ``hello_timeout_s`` is multiplied by the number of the round, up to this
+AGAIN_S = 1.0  # time between two connections that are begun beside a silent link; it grows where that lasts
+RENEWALS = 20  # a link that speaks again is kept after so many of them in vain
+IN_TURN = 3  # after so many of them, every other address of the peer has been tried as well
+
+
+class Dialer:
+    """All links of one peer, dialled and connected; what is to be done is appended to ``out``."""
+
+    def __init__(self, me: Identity, settings: CoreSettings, rng: Random) -> None:
+        self.me, self.settings = me, settings
+        self.links: dict[str, Contact | Seed] = {}  # who uses the link to an endpoint
+        self.out: list[Effect] = []
+        self.route: Callable[[str], Route] = lambda endpoint: Route()  # the kernel's word on the way there
+        self._rng, self._others = rng, 0
+
+    def dial(self, owner: Contact | Seed, endpoint: str, key: str) -> None:
+        """Begin to make a link; ``key``: encrypt to its holder."""
+        self.links[endpoint] = owner
+        self.out.append(Dial(endpoint, key))
+
+    def dial_beside(self, contact: Contact, address: str, key: str) -> str:
+        """Dial an address while there is a link, perhaps to the same one; returns the new link's name."""
+        self._others += 1
+        endpoint = f"{address}#{self._others}"
+        self.dial(contact, endpoint, key)
+        return endpoint
+
+    def hang_up(self, endpoint: str) -> None:
+        del self.links[endpoint]
+        self.out.append(Hangup(endpoint))
+
+    def greet(self, endpoint: str) -> None:
+        self.out.append(SendLink(endpoint, Hello(who=self.me)))
+
+    # ------------------------------------------------------------------- rounds
+    def begin_round(self, contact: Contact, others: Iterable[Contact], now: float) -> bool:
+        """Try every address once, then ways through ``others``; see ``next`` for what is returned.
+
+        The peer's own connection to us comes last: two machines that leaned on each other's connections at
+        the same moment would both hang up.
+        """
+        contact.queue = [endpoint for endpoint, _ in contact.candidates(self.me)]
+        contact.queue.sort(key=lambda endpoint: not self.route(endpoint).direct)
+        contact.round_at, contact.deadline = now, math.inf
+        contact.spare = [RETURN + contact.peer, *self._relays(contact, others)]
+        # Where nobody listened, its peer may only have started later: a second refusal costs no time.
+        closed = all("refused" in contact.tried.get(endpoint, "").lower() for endpoint in contact.queue)
+        in_vain = contact.rounds and not contact.refusals and not closed
+        if in_vain and contact.calls(now, self.settings.slow_after_s):
+            contact.queue.insert(0, contact.spare.pop(0))
+        return self.next(contact, now)
+
+    def next(self, contact: Contact, now: float) -> bool:
+        """Begin with the next address, whether the last has failed or not. False: the round was in vain."""
+        keys = dict(contact.candidates(self.me))
+        while contact.queue or (contact.spare and not contact.trying):
+            if not contact.queue:
+                contact.queue, contact.spare = contact.spare, []
+            endpoint = contact.queue.pop(0)
+            other = self.links.get(endpoint)
+            if endpoint.startswith(RETURN):
+                if not contact.calls(now, self.settings.silent_dead_after_s):
+                    continue
+            elif endpoint.startswith(VIA):
+                keys[endpoint] = contact.who.key
+            elif other is not None or endpoint not in keys:
+                user = called(other.who) if isinstance(other, Contact) else "a configured peer"
+                contact.tried[endpoint] = f"in use for {user}"
+                continue
+            patience = min(contact.rounds + 1, MAX_PATIENCE)
+            contact.trying[endpoint] = Attempt(now + self.settings.hello_timeout_s * patience)
+            contact.next_at = now + STAGGER_S if contact.queue else math.inf
+            self.dial(contact, endpoint, keys.get(endpoint, ""))
+            return True
+        contact.next_at = math.inf
+        return bool(contact.trying)
+
+    @staticmethod
+    def _relays(contact: Contact, others: Iterable[Contact]) -> list[str]:
+        """Ways through others: the nearest ones, other ones in every round.
+
+        Not in the first one: a slow path deserves a second chance before a long way round is taken for good.
+        """
+        if not contact.rounds:
+            return []
+        near = [
+            other
+            for other in others
+            if other.state in REACHABLE and other is not contact and not other.endpoint.startswith(VIA)
+        ]
+        near.sort(key=lambda other: other.rtt.smoothed)
+        first = contact.rounds * RELAYS % max(len(near), 1)
+        return [f"{VIA}{other.peer}/{contact.peer}" for other in (near[first:] + near[:first])[:RELAYS]]
+
+    def pause_after(self, contact: Contact) -> float:
+        """How long to leave a peer alone after a round in vain."""
+        if any(why.startswith(AUTH_FAILED) for why in contact.tried.values()):
+            # Only a person, or a job that begins there too, can change that: 6 attempts a minute at most.
+            contact.refusals += 1
+            pause = REFUSED_REDIAL_S * REFUSED_GROWTH ** min(contact.refusals - 1, 16)
+            return min(pause, self.settings.redial_max_s) * self._rng.uniform(0.9, 1.0)
+        return self.pause(contact.rounds, eager=contact.state == State.DIALLING)
+
+    def pause(self, rounds: int, *, eager: bool = False) -> float:
+        """Exponential back-off with jitter, so that many peers do not dial in step."""
+        first, longest = self.settings.redial_min_s, self.settings.redial_max_s
+        if eager:
+            first, longest = EAGER_REDIAL_S, EAGER_REDIAL_MAX_S
+        return min(longest, first * float(2 ** min(rounds, 16))) * self._rng.uniform(0.8, 1.0)
+
+    def drop_attempts(self, contact: Contact) -> None:
+        for endpoint in contact.trying:
+            self.hang_up(endpoint)
+        contact.trying.clear()
+        contact.queue, contact.spare, contact.next_at = [], [], math.inf
+
+    # ------------------------------------------------------- beside a silent link
+    # After an outage TCP sends again only after a pause as long as that was, so fresh connections are begun
+    # beside a silent link every second. The first that gets a Welcome takes its place, though it may speak
+    # again: the connections for chunks beside it may have to wait on.
+
+    def keep(self, contact: Contact) -> None:
+        """The link of a contact need not be replaced."""
+        contact.stale = False
+        if contact.trying:
+            self.drop_attempts(contact)
+            contact.tried.clear()
+        contact.rounds = 0
+
+    def again_at(self, contact: Contact) -> float:
+        """When to begin one more connection beside the link."""
+        if address_of(contact.endpoint) == contact.who.local_endpoint:
+            return math.inf  # no line between us that could be down
+        silent_at = contact.answered_at + self.settings.slow_after_s
+        return contact.again_at if contact.stale else max(silent_at, contact.again_at)
+
+    def begin_beside(self, contact: Contact, now: float) -> None:
+        """Dial where the silent link leads, and some of the other addresses in turn.
+
+        Who goes on calling us though none of them answers is reached by its own connection.
+        """
+        contact.again_at, contact.stale = now + AGAIN_S * (1 + contact.rounds // RENEWALS), True
+        if contact.rounds >= RENEWALS and now < contact.answered_at + self.settings.slow_after_s:
+            self.keep(contact)
+            return
+        used, keys = address_of(contact.endpoint), dict(contact.candidates(self.me))
+        others = [address for address in keys if address != used]
+        addresses = [used] if way_of(used) != "called" else []  # its caller must call again
+        addresses += others[contact.rounds % IN_TURN :: IN_TURN]
+        calls = contact.rounds > 0 and contact.calls(now, self.settings.slow_after_s)
+        contact.calling = contact.calling + 1 if calls else 0
+        contact.rounds += 1
+        until = now + 2 * self.settings.hello_timeout_s
+        for address in addresses:
+            endpoint = self.dial_beside(contact, address, keys.get(address, contact.who.key))
+            contact.trying[endpoint] = Attempt(until)
+        back = RETURN + contact.peer
+        if contact.calling >= IN_TURN and back not in self.links:
+            contact.trying[back] = Attempt(until)
+            self.dial(contact, back, "")
+
+    def greet_beside(self, contact: Contact) -> None:
+        """Say Hello on one of the connections beside the link, once that is up.
+
+        Not on several: who uses our connection as its own changes to each that greets it, and all but one of
+        them are closed.
+        """
+        ready = [endpoint for endpoint, attempt in contact.trying.items() if attempt.connected]
+        if ready and not any(attempt.greeted for attempt in contact.trying.values()):
+            contact.trying[ready[-1]].greeted = True
+            self.greet(ready[-1])

@@ -1,0 +1,9 @@
+"""Sets of records that all peers share, and the first of them: who is in the swarm.
+
+``record_set``        what the three sets have in common: members, participants of jobs, known hosts
+``members``           the member list, and who watches whom
+``failure_detector``  who is asked whether it lives, and what follows from silence
+``dissemination``     claims about members: applied, answered, passed on
+``anti_entropy``      lists that differ are compared; the dead are tried again
+``swim``              these parts as one machine without links; ``membership``: with the links of a real peer
+"""

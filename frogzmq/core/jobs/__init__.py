@@ -1,0 +1,1 @@
+"""Jobs: who takes part, how a round begins, and the keys that its processes share."""

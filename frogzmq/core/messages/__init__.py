@@ -1,0 +1,1 @@
+"""Messages between single ranks: ``send`` and ``recv``."""

@@ -1,0 +1,1 @@
+"""What this machine's uplink takes, and which chunk leaves when."""

@@ -1,0 +1,130 @@
+"""What ``frogzmq doctor PEER`` asks for: filler sent there and back on the connections that chunks take.
+
+Small messages pass where large ones do not (a tunnel with a smaller MTU whose routers stay silent), so a path
+is only known to work once something large has arrived, in both directions.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from dataclasses import dataclass, field
+from typing import Any
+
+from frogzmq.core.events import Received
+from frogzmq.daemon.driver import Driver
+from frogzmq.daemon.rank_server import RankConnection, RankServer
+from frogzmq.daemon.transport.transport import Transport
+from frogzmq.types import PeerId
+from frogzmq.wire import limits, local
+from frogzmq.wire.messages import Filled, Filler
+
+PATIENCE_S = 12.0  # what has not come after this long does not come
+MAX_RUNS = 16
+_FILLER = "frog" * (limits.FILLER_CHARS // 4)
+
+
+@dataclass(slots=True)
+class FillerStream:
+    total: int
+    got: int = 0
+    first: int = 0
+    began: float = 0.0
+    seconds: float = 0.0  # from the first piece to the last
+
+    def add(self, size: int) -> bool:
+        """Take a piece; whether that was the last."""
+        now = time.monotonic()
+        if not self.got:
+            self.first, self.began = size, now
+        self.got += size
+        self.seconds = now - self.began
+        return self.got >= self.total
+
+    def row(self) -> dict[str, Any]:
+        """Bytes, and bytes per second where there was more than one piece."""
+        rate = (self.got - self.first) / self.seconds if self.seconds > 0 else None
+        return {"bytes": self.got, "bytes_per_s": rate}
+
+
+@dataclass(slots=True)
+class Measurement:
+    """One question of a command."""
+
+    conn: RankConnection
+    peer: PeerId
+    until: float
+    back: FillerStream
+    there: dict[str, Any] = field(default_factory=dict)
+
+
+class PathCheck:
+    """Measures the way to a peer for a command, and answers other peers' measurements."""
+
+    def __init__(self, driver: Driver, transport: Transport, ranks: RankServer) -> None:
+        self.driver, self.transport = driver, transport
+        self.deadline = float("inf")
+        self._runs: dict[int, Measurement] = {}
+        self._streams: dict[tuple[PeerId, int], FillerStream] = {}
+        driver.handlers |= {Filler: self._probe, Filled: self._probed}
+        ranks.requests[local.Examine] = self._asked
+
+    def _asked(self, conn: RankConnection, message: local.Examine) -> None:
+        peer = PeerId(message.peer)
+        if not self.driver.core.peers.is_up(peer) or len(self._runs) >= MAX_RUNS:
+            conn.send_json(local.Examined(report={}))
+            return
+        nonce, until = secrets.randbits(62), self.driver.clock() + PATIENCE_S
+        self._runs[nonce] = Measurement(conn, peer, until, FillerStream(message.size))
+        self.deadline = min(self.deadline, until)
+        self._send(peer, nonce, message.size, back=False)
+
+    def _send(self, peer: PeerId, nonce: int, size: int, *, back: bool) -> None:
+        for start in range(0, size, limits.FILLER_CHARS):
+            filler = _FILLER[: min(limits.FILLER_CHARS, size - start)]
+            self.transport.send(peer, Filler(nonce=nonce, total=size, back=back, filler=filler), bulk=True)
+
+    def _probe(self, event: Received) -> None:
+        probe, peer = event.message, event.peer
+        assert isinstance(probe, Filler)
+        if probe.back:
+            run = self._runs.get(probe.nonce)
+            if run is not None and run.peer == peer and run.back.add(len(probe.filler)) and run.there:
+                self._finish(probe.nonce)
+            return
+        if len(self._streams) >= MAX_RUNS:
+            self._streams.pop(next(iter(self._streams)))
+        stream = self._streams.setdefault((peer, probe.nonce), FillerStream(probe.total))
+        if not stream.add(len(probe.filler)):
+            return
+        del self._streams[peer, probe.nonce]
+        rows = self.driver.core.peers.snapshot(self.driver.clock())
+        row = next((row for row in rows if row["peer"] == peer), {})
+        way, endpoint = str(row.get("way", "")), str(row.get("endpoint", ""))
+        rate = stream.row()["bytes_per_s"] or 0.0
+        answer = Filled(nonce=probe.nonce, size=stream.got, rate=rate, way=way, endpoint=endpoint)
+        self.transport.send(peer, answer)
+        self._send(peer, probe.nonce, stream.got, back=True)
+
+    def _probed(self, event: Received) -> None:
+        answer = event.message
+        assert isinstance(answer, Filled)
+        run = self._runs.get(answer.nonce)
+        if run is not None and run.peer == event.peer:
+            run.there = {
+                "bytes": answer.size, "bytes_per_s": answer.rate or None,
+                "way": answer.way, "endpoint": answer.endpoint,
+            }  # fmt: skip
+            if run.back.got >= run.back.total:
+                self._finish(answer.nonce)
+
+    def run(self, now: float) -> None:
+        """Answer commands whose filler is lost."""
+        for nonce in [nonce for nonce, run in self._runs.items() if now >= run.until]:
+            self._finish(nonce)
+        self.deadline = min((run.until for run in self._runs.values()), default=float("inf"))
+
+    def _finish(self, nonce: int) -> None:
+        run = self._runs.pop(nonce)
+        if run.conn.open:
+            run.conn.send_json(local.Examined(report={"there": run.there, "back": run.back.row()}))

@@ -1,0 +1,1 @@
+"""Which machines are known, and where they are."""

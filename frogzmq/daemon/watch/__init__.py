@@ -1,0 +1,1 @@
+"""What a peer tells whoever looks. Training needs none of it."""

@@ -1,0 +1,117 @@
+"""What is worth a line in the event log: who came, who went and why, slow lines, failed operations."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable
+from functools import partial
+from typing import Any
+
+from frogzmq.core import effects, events
+from frogzmq.core.connections.contact import PLENTY_BPS, State
+from frogzmq.daemon.driver import Driver
+from frogzmq.daemon.watch.event_file import EventFile
+from frogzmq.wire import local
+from frogzmq.wire.messages import TeamPhase
+
+LINES_S = 2.0  # how often lines are looked at, while there is a group
+CHANGED = 2.0  # an uplink that takes so many times less, or more, is told of
+KEPT = 4096  # subjects whose last word is remembered
+
+
+class EventLog:
+    """A ``PeriodicTask``, which also sees rare effects before the driver carries them out."""
+
+    def __init__(self, driver: Driver, file: EventFile) -> None:
+        self.deadline = math.inf
+        self._core, self.file = driver.core, file
+        self._last: dict[Hashable, tuple[str, str]] = {}
+        self._slow: set[str] = set()
+        self._rate = 0.0
+        seers: dict[type, Callable[[Any], None]] = {
+            events.PeerUp: self._peer_up, events.PeerDown: self._peer_down, effects.Fail: self._failed,
+            effects.CloseGroup: self._closed,
+            effects.TellJoined: self._formed, effects.TellProcess: self._told, effects.Fault: self._fault,
+        }  # fmt: skip
+        for kind, see in seers.items():
+            driver.effects[kind] = partial(_both, see, driver.effects[kind])
+
+    def _once(self, subject: Hashable, kind: str, text: str) -> None:
+        """Unless the same kind was the last word on that subject."""
+        last = self._last.pop(subject, ("", ""))
+        if last[0] != kind:
+            last = kind, text
+            self.file.write(kind, text)
+        self._last[subject] = last
+        if len(self._last) > KEPT:
+            del self._last[next(iter(self._last))]
+
+    def departure(self, peer: str) -> dict[str, str]:
+        """How a machine went, if it has; the peer table only knows how the latest dialling failed."""
+        kind, text = self._last.get(peer, ("joined", ""))
+        return {} if kind == "joined" else {"state": "down" if kind == "lost" else kind, "reason": text}
+
+    def _peer_up(self, effect: events.PeerUp) -> None:
+        who = self._core.peers.who(effect.peer)
+        self._once(effect.peer, "joined", f"machine {who.name if who else effect.peer} is reached")
+
+    def _peer_down(self, effect: events.PeerDown) -> None:
+        self._once(effect.peer, "left" if effect.said_bye else "lost", effect.reason)
+
+    def _formed(self, effect: effects.TellJoined) -> None:
+        group, self.deadline = self._core.groups.get(effect.gid), 0.0
+        if group is not None and not self._core.jobs.teams.runs(group.job):
+            names = ", ".join(group.members[host.ranks[0]].who.name for host in group.hosts)
+            job = f" of job {group.job}" if group.job else ""
+            self._once(effect.gid, "began", f"group {group.name}{job}: {group.size} ranks on {names}")
+
+    def _closed(self, effect: effects.CloseGroup) -> None:
+        kind, text = self._last.pop(effect.gid, ("", ""))
+        if kind == "began":
+            self.file.write("ended", text)
+
+    def _failed(self, effect: effects.Fail) -> None:
+        group = self._core.groups.get(effect.gid)
+        if group is None:
+            self._once(effect.gid, "failed", f"{effect.code}: {effect.text}")
+        elif effect.code != "RankLost" or not self._core.jobs.teams.runs(group.job):  # else it goes on
+            text = f"group {group.name} from op {effect.seq} on: {effect.code}: {effect.text}"
+            self._once(effect.gid, "failed", text)
+
+    def process_lost(self, pid: int, reason: str) -> None:
+        self._once(pid, "lost", reason if str(pid) in reason else f"process {pid}: {reason}")
+
+    def _told(self, effect: effects.TellProcess) -> None:
+        heard, one = effect.message, self._core.jobs.participants.get(effect.conn)
+        if one is not None and isinstance(heard, local.TeamHeard):
+            beat = heard.beat
+            kind = "joined" if beat.phase == TeamPhase.TRAINING else str(beat.phase)
+            if kind in ("joined", "left", "lost"):
+                text = f"{heard.who.name} (pid {beat.pid}) in {one.join.job} at step {beat.step}"
+                self._once(beat.id, kind, f"{text}: {beat.text}" if beat.text else text)
+
+    def _fault(self, effect: effects.Fault) -> None:
+        self._once(repr(effect.error), "failed", f"internal error about {effect.what}: {effect.error!r}")
+
+    def run(self, now: float) -> None:
+        core, write = self._core, self.file.write
+        self.deadline = now + LINES_S if core.groups else math.inf
+        before, self._slow = self._slow, set()
+        for peer, contact in core.peers.contacts.items():
+            if contact.state == State.SLOW:
+                self._slow.add(peer)
+                if peer not in before:
+                    write("slow", f"machine {contact.who.name} is silent for {now - contact.heard_at:.0f} s")
+            elif peer in before and contact.state == State.UP:
+                write("line", f"machine {contact.who.name} answers again")
+        rate, old = core.line_rate, self._rate
+        if 0 < rate < PLENTY_BPS and not old / CHANGED < rate < old * CHANGED:
+            self._rate, took = rate, f", and took {old / 1e6:,.1f}" if old else ""
+            write("slow" if rate < old else "line", f"the uplink takes {rate / 1e6:,.1f} Mbit/s{took}")
+
+
+def _both(see: Callable[[Any], None], do: Callable[[Any], None], effect: object) -> None:
+    try:
+        see(effect)
+    finally:
+        do(effect)

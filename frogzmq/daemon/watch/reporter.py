@@ -1,0 +1,139 @@
+"""This machine's report, and those of the others. Each is asked for: nothing is left to end when looks do."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+from frogzmq.core.connections.contact import PLENTY_BPS
+from frogzmq.core.effects import Effect
+from frogzmq.core.events import Received
+from frogzmq.daemon.rank_server import RankServer
+from frogzmq.daemon.transport.transport import PeerNetwork
+from frogzmq.daemon.watch.event_log import EventLog
+from frogzmq.daemon.watch.load import FRESH_S, ComputeLoad, is_stopped
+from frogzmq.errors import WireError
+from frogzmq.types import PeerId
+from frogzmq.wire import limits
+from frogzmq.wire.messages import ReportAnswer, ReportAsk
+from frogzmq.wire.reports import MachineNews, MachineReport, printable
+
+MOST_GROUPS, MOST_PROCESSES, MOST_OPS = 16, 128, 4  # the last: of a group, done and not done each
+Row = dict[str, Any]
+
+
+class Reporter:
+    """``on_news(peer, name, news)`` gets what ``ask`` brings, this machine's at once."""
+
+    def __init__(
+        self, network: PeerNetwork, ranks: RankServer, log: EventLog, read_state: Callable[[], Row]
+    ) -> None:
+        self._network, self._driver, self._core = network, network.driver, network.core
+        self._ranks, self._log, self._read_state = ranks, log, read_state
+        self.on_news: Callable[[str, str, MachineNews], None]
+        self.told_upto: dict[PeerId, float] = {}  # of each machine that is asked, its last event that came
+        self._load = ComputeLoad()
+        self._made: MachineReport
+        self._made_at = -math.inf
+        self._driver.handlers |= {ReportAsk: self._asked, ReportAnswer: self._answered}
+
+    def ask(self, now: float) -> None:
+        core, out = self._core, list[Effect]()
+        peers = sorted(core.peers.reachable(), key=lambda peer: core.peers.contacts[peer].idle)
+        peers = peers[: limits.WATCHED]
+        if core.swarm is not None:
+            core.swarm.link_up(limits.WATCHED, now, out)
+        self._driver.carry_out(core.gate(out) + core.peers.ping_idle(peers, now))
+        self.told_upto = {peer: self.told_upto.get(peer, 0.0) for peer in (core.id, *peers)}
+        self._take(core.id, self._news(self.told_upto[core.id]))
+        for peer in peers:
+            self._network.transport.send(peer, ReportAsk(after=self.told_upto[peer]))
+
+    def _asked(self, event: Received) -> None:
+        assert isinstance(event.message, ReportAsk)
+        after = event.message.after
+        self._network.transport.send(event.peer, ReportAnswer(after=after, news=self._news(after).packed()))
+
+    def _answered(self, event: Received) -> None:
+        assert isinstance(event.message, ReportAnswer)
+        if self.told_upto.get(event.peer) == event.message.after:  # else events would come twice, or never
+            try:
+                self._take(event.peer, MachineNews.unpack(event.message.news))
+            except WireError as error:
+                self._network.rejected(event.peer, error)
+
+    def _take(self, peer: PeerId, news: MachineNews) -> None:
+        who = self._core.peers.who(peer)
+        if news.events:
+            self.told_upto[peer] = news.events[-1].at
+        self.on_news(peer, printable(who.name) if who else peer, news)
+
+    # ------------------------------------------------------------------------- this machine's
+    def _news(self, after: float) -> MachineNews:
+        now = self._driver.clock()
+        if now >= self._made_at + FRESH_S:
+            self._made, self._made_at = MachineReport.model_validate(self._report(now)), now
+        return MachineNews(report=self._made, events=self._log.file.after(after))
+
+    def _report(self, now: float) -> Row:
+        state, me = self._read_state(), self._core.me
+        uplink = me.uplink or (self._core.line_rate if self._core.line_rate < PLENTY_BPS else 0.0)
+        processes = self._processes(state, now)
+        groups = sorted(state["groups"], key=lambda group: not group["ops"])[:MOST_GROUPS]
+        teams = {row["job"] for row in state["teams"]}
+        return {
+            "load": self._load.read(now) | state["traffic"] | {"uplink": uplink, "downlink": me.downlink},
+            "counters": {name: count for name, count in state["counters"].items() if isinstance(count, int)},
+            "links": [row | self._log.departure(row["peer"]) for row in _links(state)],
+            "processes": list(processes.values())[:MOST_PROCESSES],
+            "groups": [_group(group, processes, group["job"] in teams, now) for group in groups],
+        }
+
+    def _processes(self, state: Row, now: float) -> dict[int, Row]:
+        """A process belongs to the job of its first group; a job without a name is called by that."""
+        found: dict[int, Row] = {}
+        for group in state["groups"]:
+            job = group["gid"][:6] if group["job"] in ("", "none") else group["job"]
+            for pid in [rank["pid"] for rank in group["ranks"] if rank["alive"]]:
+                found.setdefault(pid, {"pid": pid, "job": job, "state": group["state"]})
+        for one in self._core.jobs.participants.values():
+            if one.state in ("waiting", "member"):
+                found.setdefault(one.pid, {"pid": one.pid, "job": one.join.job, "state": "waiting"})
+        for row in state["teams"]:
+            if row["machine"] == state["me"]["name"] and row["pid"] in found:
+                found[row["pid"]]["state"] = row["phase"]
+        for conn in self._ranks.conns.values():
+            process = found.get(conn.said_pid)
+            if process is not None and conn.stepped is not None:
+                process |= conn.stepped[0].model_dump() | {"told_s_ago": now - conn.stepped[1]}
+            if process is not None and is_stopped(conn.pid):
+                process["state"] = "stopped"
+        return found
+
+
+def _links(state: Row) -> list[Row]:
+    links = {row["peer"]: row for row in state["peers"] if row["peer"]}
+    members = state["swarm"].get("members", ())
+    others = [row for row in members if row["peer"] not in links and row["state"] != "self"]
+    return [*links.values(), *others][: limits.WATCHED]
+
+
+def _group(group: Row, processes: dict[int, Row], of_team: bool, now: float) -> Row:
+    waited = {rank: row["waited_s"] for row in group["waits"]["for"] for rank in row["ranks"]}
+    jobs = (processes[rank["pid"]]["job"] for rank in group["ranks"] if rank["pid"] in processes)
+    receives = [
+        {"seq": 0, "what": f"recv of rank {row['rank']} with tag {row['tag']}", "complete": False,
+         "age_s": row["age_s"], "missing": [row["peer_rank"]]}
+        for row in group["mail"]["waiting"]
+        if row["what"] == "recv" and row["peer_rank"] >= 0 and not of_team  # members always listen
+    ]  # fmt: skip
+    called = [op for op in group["ops"] if op["mode"] and not op["complete"]]
+    done = {op["seq"]: op for op in [*group["recent"], *group["ops"]] if op.get("complete", True)}
+    return group | {
+        "job": next(jobs, group["job"] or group["gid"][:6]),
+        "error": group["error"] if group["state"] == "broken" and not of_team else "",
+        "elapsed_s": now - (group["waits"]["began_at"] or now),
+        "waited_for_s": waited,
+        "ops": [done[seq] for seq in sorted(done)[-MOST_OPS:]] + (called + receives)[:MOST_OPS],
+    }

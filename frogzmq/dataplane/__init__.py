@@ -1,1 +1,0 @@
-"""The bytes of ops in flight: contributions, parts, received chunks, results."""

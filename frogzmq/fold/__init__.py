@@ -1,1 +1,0 @@
-"""Reducing contributions in a fixed order: kernels over byte arrays, and which cells exist."""

@@ -1,1 +1,0 @@
-"""Who folds which bytes and who sends what to whom: pure functions."""

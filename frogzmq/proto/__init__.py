@@ -1,1 +1,0 @@
-"""The sans-IO machines: peers, groups, ops, transfer. Events in, effects out; no clock, no sockets."""

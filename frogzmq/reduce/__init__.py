@@ -1,0 +1,1 @@
+"""The arithmetic: reducing contributions in a fixed order, the same bits everywhere."""

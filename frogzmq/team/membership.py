@@ -1,0 +1,278 @@
+"""Who trains together, and whose state counts. Heartbeats and time go in, decisions come out; no I/O.
+
+Members step together in a *view*. When somebody comes or goes they leave it and are *ready*. Who is behind
+the others then catches up first. Once all ready members have one lineage, each proposes the digest of their
+heartbeats as the next view, and begins it when all propose the same (as Totem's members do, Amir et al.
+1995). There is no leader to lose. A view that not everybody begins does no harm: its group never forms, and
+the next heartbeat tells that it is broken.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from frogzmq.errors import Mismatch, RankLost
+from frogzmq.team.schedule import name_of
+from frogzmq.wire.limits import TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS
+from frogzmq.wire.messages import GONE, Heartbeat, Identity, TeamPhase
+
+BEAT_S = 0.5
+SILENT_S = 10.0  # then the others go on; sooner than for a fixed job, as a mistake costs only a catching up
+RETURN_S = 5.0  # a rank that is needed has so much longer to come back: as long as in any fixed job
+LISTEN_S = 2.0  # how long a process listens for others before it begins a team
+ASLEEP_S = 2.0  # woken so much later than asked, this process itself stood still
+ACTIVE = (TeamPhase.READY, TeamPhase.TRAINING)
+
+
+class Mate(NamedTuple):
+    """A member as it was last heard."""
+
+    who: Identity
+    beat: Heartbeat
+
+    def __str__(self) -> str:
+        return f"{self.who.name} (pid {self.beat.pid})"
+
+
+@dataclass(frozen=True)
+class TeamView:
+    """Decision: train with these, in the order of their ranks."""
+
+    id: str
+    mates: list[Mate]
+
+
+@dataclass(frozen=True)
+class CatchUp:
+    """Decision: fetch from ``donors``. Those in ``ahead`` are known to have what counts."""
+
+    donors: list[Mate]
+    ahead: set[str]
+
+
+@dataclass(frozen=True)
+class KeepWaiting:
+    """Decision: nothing yet."""
+
+    why: str
+
+
+class AllDone:
+    """Decision: everybody has the last state."""
+
+
+def _seniority(mate: Mate) -> tuple[bool, int, str, int, str]:
+    return mate.beat.since < 0, mate.beat.since, mate.who.peer, mate.beat.pid, mate.beat.id
+
+
+def _names(mates: list[Mate]) -> str:
+    return ", ".join(map(str, mates))
+
+
+class TeamMembership:
+    """One member's knowledge. Whoever drives it sends ``me.beat`` on, and prints and empties ``news``.
+
+    ``machines``: least and most. ``majority``: go on only with more than half of the last step's members.
+    ``ranks``: where members are a fixed job's and no others can come, how many must stay and how many begin.
+    """
+
+    def __init__(
+        self, me: Mate, machines: tuple[int, int], majority: bool, now: float,
+        ranks: tuple[int, int] | None = None,
+    ) -> None:  # fmt: skip
+        self.me, self._machines, self._majority, self._ranks = me, machines, majority, ranks
+        self.others: dict[str, Mate] = {}
+        self.news: list[str] = []
+        self._heard_at: dict[str, float] = {}
+        self._listen_until, self._ticked_at = now + (0.0 if ranks else LISTEN_S), now
+
+    def update(self, **changes: Any) -> None:
+        self.me = Mate(self.me.who, self.me.beat.model_copy(update=changes))
+
+    def leave_view(self, **changes: Any) -> None:
+        self.update(phase=TeamPhase.READY, view="", attempt=self.me.beat.attempt + 1, **changes)
+
+    # ------------------------------------------------------------------------ what is heard
+    def heard(self, mate: Mate, now: float) -> None:
+        beat, before = mate.beat, self.others.get(mate.beat.id)
+        if before is not None:
+            if (beat.serial, beat.phase in GONE) <= (before.beat.serial, before.beat.phase in GONE):
+                return
+            if beat.phase in GONE and before.beat.phase not in GONE and not beat.done:
+                how = "left" if beat.phase == TeamPhase.LEFT else "is lost"
+                self.news.append(f"{mate} {how} at step {self.me.beat.step}: {beat.text}")
+            if beat.dropped > before.beat.dropped:
+                self.news.append(dropped_text(str(mate), beat.dropped - before.beat.dropped))
+        self.others[beat.id], self._heard_at[beat.id] = mate, now
+        if beat.phase == TeamPhase.LOST:
+            self.update(lost=[*self.me.beat.lost, (beat.id, beat.serial)][-TEAM_LOSSES:])
+        for member, serial in beat.lost:  # the first to notice is believed, until the member speaks again
+            other = self.others.get(member)
+            if other is not None and other.beat.serial <= serial:
+                self._lose(other, f"{mate.who.name} has lost the connection to it", now)
+        if len(self.others) > TEAM_MEMBERS:
+            oldest = min(self._heard_at, key=self._heard_at.__getitem__)
+            del self.others[oldest], self._heard_at[oldest]
+
+    def tick(self, now: float) -> None:
+        """To be called with every heartbeat of this member."""
+        if now - self._ticked_at > ASLEEP_S:  # who could not hear blames nobody
+            self._heard_at = dict.fromkeys(self._heard_at, now)
+        self._ticked_at = now
+        for mate in self._living():
+            if now - self._heard_at[mate.beat.id] > SILENT_S:
+                self._lose(mate, f"silent for {SILENT_S:g} s: it sleeps, or the network between is down", now)
+
+    def _lose(self, mate: Mate, why: str, now: float) -> None:
+        self.heard(Mate(mate.who, mate.beat.model_copy(update={"phase": TeamPhase.LOST, "text": why})), now)
+
+    def _living(self) -> list[Mate]:
+        return [mate for mate in self.others.values() if mate.beat.phase not in GONE]
+
+    def mates(self, *phases: TeamPhase) -> list[Mate]:
+        """The others that train the same, and are in one of these phases."""
+        setup = self.me.beat.setup
+        return [
+            mate for mate in self.others.values() if mate.beat.phase in phases and mate.beat.setup == setup
+        ]
+
+    # --------------------------------------------------------------------- while in a view
+    def broken(self, view: TeamView) -> str:
+        """Why this member's step cannot end in ``view``; empty: it can."""
+        for then in view.mates:
+            mate = self.me if then.beat.id == self.me.beat.id else self.others.get(then.beat.id)
+            if mate is None or mate.beat.phase == TeamPhase.LOST or mate.who.instance != then.who.instance:
+                return f"{then} is lost"
+            gave = mate.beat.last_view == view.id and mate.beat.step > self.me.beat.step
+            if not gave and (mate.beat.view != view.id or mate.beat.phase == TeamPhase.LEFT):
+                return f"{then} has left the view"
+        return ""
+
+    def wanted(self, view: TeamView) -> bool:
+        """Whether somebody waits to be taken in, or another part of the team is within reach."""
+        return any(mate.beat.view != view.id for mate in self.mates(*ACTIVE))
+
+    # --------------------------------------------------------------------- between two views
+    def decide(self, now: float) -> TeamView | CatchUp | KeepWaiting | AllDone:
+        """What to do now; this member's heartbeat changes with it. ``Mismatch``: it is in the wrong team."""
+        self._check_setup()
+        self.update(view="")
+        active = self.mates(*ACTIVE)
+        if now < self._listen_until and not 0 < max((m.beat.size for m in active), default=0) <= len(active):
+            return KeepWaiting("listens for others")
+        self._listen_until = now
+        outside = self._unreached(active) or self._no_place(active)
+        if outside:
+            self.update(phase=TeamPhase.SPARE, since=-1)
+            return KeepWaiting(outside)
+        behind = self._behind(active)
+        if behind is not None:
+            if self.me.beat.phase == TeamPhase.SPARE:
+                self.update(phase=TeamPhase.JOINING)
+            return behind
+        self.update(phase=TeamPhase.READY)
+        return self._gather(sorted([self.me, *active], key=_seniority))
+
+    def _check_setup(self) -> None:
+        mine, senior = self.me.beat, min([self.me, *self._living()], key=_seniority)
+        if senior.beat.setup != mine.setup and mine.since < 0:
+            raise Mismatch(
+                f"{senior} trains {senior.beat.setup}; this process {mine.setup}. Start all members with "
+                "the same script, data and arguments, or give this training a name of its own (--job)"
+            )
+
+    def _unreached(self, active: list[Mate]) -> str:
+        """A newcomer that hears only some members would stop them all, as no view could be agreed on."""
+        mine, best = self.me.beat, max((mate.beat for mate in active), key=lambda b: b.step, default=None)
+        if best is None or mine.since >= 0 or mine.fetch or not best.view or best.view != best.last_view:
+            return ""
+        heard = [mate for mate in [*active, self.me] if mate.beat.last_view == best.last_view]
+        if len(heard) >= best.size:
+            return ""
+        return f"hears only {_names(heard)} of {best.size} members; see frogzmq peers, and frogzmq doctor"
+
+    def _no_place(self, active: list[Mate]) -> str:
+        everybody = sorted([self.me, *active], key=_seniority)
+        seated = list(dict.fromkeys(mate.who.peer for mate in everybody))[: self._machines[1]]
+        further = all(mate.beat.step < self.me.beat.step for mate in active)  # that is handed over first
+        if self.me.who.peer in seated or further or any(mate.beat.done for mate in everybody):
+            return ""
+        return f"waits for a place: the team has its {self._machines[1]} machines"
+
+    def _behind(self, active: list[Mate]) -> CatchUp | None:
+        mine, everybody = self.me.beat, [self.me, *active]
+        if mine.done and not all(mate.beat.done for mate in active):
+            return None  # the bytes that most end with will count
+        ended = Counter(mate.beat.lineage for mate in everybody if mate.beat.done)
+
+        def standing(mate: Mate) -> tuple[int, int, int, str]:
+            """The state that has come further counts; of two that are level, the larger part's."""
+            return mate.beat.step, ended[mate.beat.lineage], mate.beat.size, mate.beat.lineage
+
+        best = max(everybody, key=standing).beat
+        if best.lineage == mine.lineage:
+            return None
+
+        def goes_with_best(beat: Heartbeat) -> bool:  # heartbeats of those who train are some steps old
+            return beat.lineage == best.lineage or (
+                beat.phase == TeamPhase.TRAINING and beat.view == best.view
+            )
+
+        donors = [mate for mate in active if goes_with_best(mate.beat)]
+        ahead = {mate.beat.id for mate in donors if standing(mate) > standing(self.me)}
+        donors.sort(key=lambda m: (m.beat.id != best.id, m.who.peer != self.me.who.peer, -m.beat.uplink))
+        return CatchUp(donors[:TEAM_DONORS], ahead)
+
+    def _gather(self, mates: list[Mate]) -> TeamView | KeepWaiting | AllDone:
+        mine = self.me.beat
+        late = [mate for mate in mates if mate.beat.lineage != mine.lineage]
+        if mine.done or all(mate.beat.since < 0 for mate in mates):  # all begin and end together
+            late += self.mates(TeamPhase.JOINING) + (self.mates(TeamPhase.SPARE) if mine.done else [])
+        if late:
+            return KeepWaiting(f"waits for {_names(late)} to reach step {mine.step}")
+        if mine.done:
+            return AllDone()
+        too_few = self._ranks_lack(mates, *self._ranks) if self._ranks else self._too_few(mates)
+        if too_few:
+            return KeepWaiting(too_few)
+        rows = [(who.instance, b.id, b.attempt, b.held, b.speed, b.uplink) for who, b in mates]
+        view = name_of(mine.lineage, rows)
+        self.update(view=view)
+        late = [mate for mate in mates if mate.beat.id != mine.id and mate.beat.view != view]
+        if late:
+            return KeepWaiting(f"waits for {_names(late)} to end a step, and to reach all other members")
+        self.update(phase=TeamPhase.TRAINING)
+        return TeamView(view, mates)
+
+    def _ranks_lack(self, mates: list[Mate], needed: int, size: int) -> str:
+        gone = [mate for mate in self.others.values() if mate.beat.phase in GONE]
+        if any(mate.beat.done and mate.beat.phase == TeamPhase.LEFT for mate in gone):
+            raise RankLost("DiLoCo: the others have finished while this rank was away; take their model")
+        for_good = [mate for mate in gone if self._ticked_at - self._heard_at[mate.beat.id] > RETURN_S]
+        if size - len(for_good) < needed:
+            whys = "; ".join(f"{mate} is gone: {mate.beat.text}" for mate in for_good)
+            raise RankLost(f"DiLoCo needs {needed} of its {size} ranks (quorum); {whys}")
+        enough = len(mates) >= needed and (self.me.beat.step or len(mates) + len(gone) >= size)
+        return "" if enough else f"waits for more of its {size} ranks; here: {_names(mates)}"
+
+    def _too_few(self, mates: list[Mate]) -> str:
+        machines = len({mate.who.peer for mate in mates})
+        if machines < self._machines[0]:
+            return (
+                f"waits for machines: {machines} of at least {self._machines[0]} are here. Start it on "
+                "others that know this one (frogzmq invite, frogzmq join)"
+            )
+        mine = self.me.beat
+        were = mine.size - sum(mate.beat.last_view == mine.last_view for mate in self.mates(TeamPhase.LEFT))
+        if self._majority and 2 * len(mates) <= were:
+            return f'waits for more than half of its {were} members (alone="wait"); here: {_names(mates)}'
+        return ""
+
+
+def dropped_text(who: str, steps: int) -> str:
+    return (
+        f"{who} had gone on apart and drops {steps} step{'s' * (steps != 1)}: the state that has come "
+        "further counts, and their samples go back into the pool"
+    )

@@ -1,0 +1,1 @@
+"""Streaming DiLoCo: a team whose steps are exchanges of fragments, made beside the training."""

@@ -1,0 +1,1 @@
+"""Tools to try and to measure frogzmq: a simulator, a lab of emulated lines, benchmarks, campaigns."""

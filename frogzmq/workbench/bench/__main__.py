@@ -1,0 +1,7 @@
+"""``python -m frogzmq.workbench.bench``."""
+
+from __future__ import annotations
+
+from frogzmq.workbench.bench.main import app
+
+app()

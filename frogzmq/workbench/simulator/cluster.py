@@ -1,0 +1,488 @@
+"""A simulated fleet with ranks: what a test or a scenario talks to.
+
+::
+
+    cluster = Cluster([2, 1], seed="7")         # two machines with two ranks and one rank
+    cluster.join()
+    cluster.post_all(descriptor, [bytes(4)] * 3)
+    cluster.run()
+    cluster.results[0][1]                       # rank 0, op 1
+
+Every machine runs the driver and the core of a real one. Real bytes are reduced and hashed, so results can be
+compared bit for bit; only time, links and ranks are played here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, get_args
+
+import numpy as np
+from blake3 import blake3
+
+from frogzmq.core import effects, events
+from frogzmq.core.connections.contact import address_of
+from frogzmq.core.peer import PeerCore
+from frogzmq.core.settings import CoreSettings
+from frogzmq.daemon.driver import Driver
+from frogzmq.daemon.workers import Outcome
+from frogzmq.digests import tensor_root
+from frogzmq.errors import FrogError, from_code
+from frogzmq.memory.op_buffers import DataPlane
+from frogzmq.types import ConnId, Descriptor, GroupId, Mode, Order, PeerId
+from frogzmq.wire.frames import encode
+from frogzmq.wire.limits import INLINE_BYTES
+from frogzmq.wire.messages import ChunkHeader, GroupOptions, Identity, JoinGroup, Member, Message
+from frogzmq.workbench.simulator.network import LinkModel, SimNetwork
+from frogzmq.workbench.simulator.world import World
+
+CHUNK_HEAD_BYTES = 128
+WORK_S = 2e-5  # virtual time that reducing or hashing one chunk takes
+RETRY_S = 0.2  # how long a link that broke waits until it is dialled again
+
+
+class SimPeer:
+    """One machine. To its driver, this is the workers, the network and the ranks."""
+
+    worth = 0
+
+    def __init__(self, cluster: Cluster, name: str, peer: PeerId, settings: CoreSettings) -> None:
+        self.cluster, self.world, self.network = cluster, cluster.world, cluster.network
+        self.name, self.id, self.endpoint = name, peer, f"tcp://{name}:1"
+        self.starts = 0
+        self.settings = settings
+        self.start()
+
+    def start(self, endpoints: list[str] | None = None) -> None:
+        """Start, or start again with a new instance; ``endpoints``: where it says that it can be dialled."""
+        self.starts += 1
+        instance = f"{self.name}.{self.starts}"
+        self.me = Identity(
+            peer=self.id, instance=instance, name=self.name,
+            endpoints=[self.endpoint] if endpoints is None else endpoints,
+        )  # fmt: skip
+        rng = self.world.rng(f"peer {instance}")
+        self.core = PeerCore(self.me, self.settings, rng, sociable=self.cluster.sociable)
+        self.driver = Driver(self.core, self, lambda: self.world.now, None)
+        self.driver.network = self.driver.ranks = self
+        cluster, messages = self.cluster, self.cluster.messages
+        self.driver.effects |= {
+            effects.Dial: self._dial,
+            effects.Hangup: self._hangup,
+            effects.Attach: self._attach,
+            effects.SendLink: self._send_link,
+            effects.ReplyOn: self._reply,
+            effects.Send: self._send,
+            effects.Publish: self._publish,
+            events.PeerUp: self._ignore,
+            events.PeerDown: self._ignore,
+            effects.AuthoriseKey: self._ignore,
+            effects.TellProcess: lambda effect: cluster.on_tell(self, effect),
+        }
+        for told in (effects.TellJoined, effects.TellNote, effects.TellVerified, effects.Fail):
+            self.driver.effects[told] = partial(cluster.told, self)
+        for told in get_args(events.MessageEffect):
+            self.driver.effects.setdefault(told, partial(messages.told, self))
+        self.attached: dict[PeerId, str] = {}
+        self.dialled: dict[str, bool] = {}
+        self.alive = True
+        self._wake_at = float("inf")
+        self._done: list[Outcome] = []
+        self._bug: Exception | None = None
+
+    def kill(self) -> None:
+        """Stop without a word; other ends of its links see them go down."""
+        self.alive = False
+        for other in self.cluster.peers.values():
+            other.lost(self.endpoint, "connection closed")
+
+    # -------------------------------------------------------------------- events
+    def event(self, event: events.Event) -> None:
+        self.world.note(f"{self.name} {event!r}"[:400])
+        self.do(lambda: self.driver.feed(event))
+
+    def seed(self, endpoint: str) -> None:
+        self.do(lambda: self.driver.carry_out(self.core.seed(endpoint, self.world.now)))
+
+    def do(self, action: Callable[[], None]) -> None:
+        """Have the driver do something, if the machine lives; then see when to wake it."""
+        if not self.alive:
+            return
+        action()
+        if self._bug is not None:
+            raise self._bug
+        if self.cluster.checks:
+            self.core.check()
+        deadline = self.core.deadline
+        if deadline < self._wake_at:
+            self._wake_at = deadline
+            self.soon(deadline - self.world.now, lambda: self.do(self._wake))
+
+    def _wake(self) -> None:
+        self._wake_at = float("inf")
+        if self.core.deadline <= self.world.now:
+            self.driver.feed(events.Tick())
+
+    def soon(self, delay_s: float, action: Callable[[], None]) -> None:
+        """Have something happen later, unless another instance has begun by then."""
+        starts = self.starts
+        self.world.after(delay_s, lambda: action() if starts == self.starts else None)
+
+    # --------------------------------------------------------------------- links
+    def _dial(self, effect: effects.Dial) -> None:
+        self.dialled[effect.endpoint] = False
+        self.dial_again(effect.endpoint)
+
+    def dial_again(self, endpoint: str) -> None:
+        """Try to connect, if that is wanted."""
+        if not self.alive or self.dialled.get(endpoint, True):
+            return
+        other = self.cluster.at(endpoint)
+        delay, cut = 2 * self.network.default.delay_s, False
+        if other is not None:
+            cut = self.network.is_cut(self.name, other.name)
+            if other.alive and not cut:
+                self.dialled[endpoint] = True
+                self.soon(delay, lambda: self.event(events.LinkUp(endpoint)))
+                return
+        if not cut:  # a cut answers nothing at all
+            self.soon(delay, lambda: self.event(events.LinkDown(endpoint, "connection refused")))
+        self.world.after(RETRY_S, lambda: self.dial_again(endpoint))
+
+    def lost(self, endpoint: str, reason: str) -> None:
+        """Our link to an endpoint broke; the transport reconnects by itself."""
+        for link in [link for link, up in self.dialled.items() if up and address_of(link) == endpoint]:
+            if self.alive:
+                self.dialled[link] = False
+                self.soon(0.001, partial(self.event, events.LinkDown(link, reason)))
+                self.world.after(RETRY_S, partial(self.dial_again, link))
+
+    def _hangup(self, effect: effects.Hangup) -> None:
+        self.dialled.pop(effect.endpoint, None)
+
+    def _attach(self, effect: effects.Attach) -> None:
+        self.attached[effect.peer] = effect.endpoint
+
+    def post(self, endpoint: str, message: Message, *, back: str = "") -> None:
+        """Send a control message. ``back``: the caller's name of the link that it answers on."""
+        other = self.cluster.at(endpoint)
+        if other is None:
+            return
+        starts, mine = other.starts, self.starts
+
+        def arrive(_: bool) -> None:
+            if other.starts != starts:
+                return
+            if back:
+                other.event(events.LinkReceived(back, message))
+            else:
+                route = f"{self.endpoint} {endpoint} {mine}".encode()
+                other.event(events.Received(self.id, self.me.instance, route, message))
+
+        self.network.send(self.name, other.name, len(encode(message)), arrive, lossy=False)
+
+    def _send_link(self, effect: effects.SendLink) -> None:
+        self.post(effect.endpoint, effect.message)
+
+    def _reply(self, effect: effects.ReplyOn) -> None:
+        caller, link, _ = effect.route.decode().split(" ")
+        self.post(caller, effect.message, back=link)
+
+    def _send(self, effect: effects.Send) -> None:
+        if effect.peer in self.attached:
+            self.post(self.attached[effect.peer], effect.message)
+
+    def _publish(self, effect: effects.Publish) -> None:
+        for endpoint in self.attached.values():
+            self.post(endpoint, effect.message)
+
+    def _ignore(self, _: effects.Effect) -> None:
+        """For people, and for real links only."""
+
+    # ------------------------------------------------- what the driver asks of its network
+    def send_chunk(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
+        """See ``daemon.driver.Network``. It may arrive damaged."""
+        other = self.cluster.at(self.attached.get(peer, ""))
+        if other is None:
+            return
+        data, starts = bytes(payload), other.starts
+
+        def arrive(damaged: bool) -> None:
+            got = bytearray(data)
+            if damaged and got:
+                got[len(got) // 2] ^= 1
+            if other.starts == starts:
+                other.do(lambda: other.driver.on_chunk(self.id, header, memoryview(got)))
+
+        self.network.send(self.name, other.name, header.size + CHUNK_HEAD_BYTES, arrive, lossy=True)
+
+    def drop_chunks(self, gid: GroupId, seq: int | None) -> Iterable[tuple[PeerId, int]]:
+        """Nothing ever waits here."""
+        return ()
+
+    def rejected(self, peer: PeerId, error: Exception) -> None:
+        """Simulated machines are all of one kind."""
+        self._bug = error
+
+    # ------------------------------------------------------------------- ... its workers
+    def submit(self, priority: int, tag: tuple[Any, Any], task: Callable[[], Any]) -> None:
+        """Work is done at once, and known to be a little later."""
+        try:
+            outcome = Outcome(tag, task(), None)
+        except Exception as error:
+            outcome = Outcome(tag, None, error)
+        self.soon(WORK_S, lambda: self._worked(outcome))
+
+    def _worked(self, outcome: Outcome) -> None:
+        self._done.append(outcome)
+        self.do(self.driver.work_done)
+
+    def finished(self) -> Iterable[Outcome]:
+        done, self._done = self._done, []
+        return done
+
+    # --------------------------------------------------------------------- ... and its ranks
+    @property
+    def plane(self) -> DataPlane:
+        return self.driver.plane
+
+    def deliver(self, effect: effects.Deliver) -> None:
+        if effect.final:
+            data, plane = None, self.plane
+            if effect.upto >= 0:
+                result = plane.result(effect.gid, effect.seq, effect.rank)
+                data = result.inline
+                if data is None:
+                    whole = plane.result_bytes(effect.gid, effect.seq)
+                    data = bytes(whole[result.off : result.off + result.total])
+            self.cluster.delivered(self, effect.gid, effect.rank, effect.seq, data)
+
+    def freed(self, gid: GroupId, seq: int, ranks: Iterable[int]) -> None:
+        """Ranks here do not use what they gave again."""
+
+    def forget(self, gid: GroupId) -> None:
+        """Nothing is kept here."""
+
+    def disconnect(self, fault: effects.Fault) -> None:
+        """Real peers outlive a bug; here it is to be found."""
+        self._bug = fault.error
+
+
+class Cluster:
+    """Peers ``A``, ``B``, ... with ranks numbered through, in one group."""
+
+    sociable = False  # whether the peers are members of a swarm, as real ones are
+
+    def __init__(
+        self,
+        ranks_per_host: Sequence[int],
+        *,
+        seed: str = "0",
+        link: LinkModel | None = None,
+        settings: CoreSettings | None = None,
+        mode: Mode = Mode.AUTO,
+        order: Order = Order.MACHINE,
+        receipts: bool = False,
+        verify: bool = False,
+        placement: Sequence[int] | None = None,
+    ) -> None:
+        self.world = World(seed)
+        self.network = SimNetwork(self.world, link)
+        self.checks = True
+        self.consume_s = 1e-5  # how long a rank takes to copy a large result out
+        self.options = GroupOptions(mode=mode, order=order, receipts=receipts, verify=verify)
+        self.messages = SimMessages(self)
+        self.peers: dict[str, SimPeer] = {}
+        for index in range(len(ranks_per_host)):
+            name = chr(ord("A") + index)
+            peer = PeerId(blake3(name.encode()).hexdigest()[:16])
+            self.peers[name] = SimPeer(self, name, peer, settings or CoreSettings())
+        hosts = list(self.peers.values())
+        if placement is None:
+            placement = [h for h, count in enumerate(ranks_per_host) for _ in range(count)]
+        self.host_of = {rank: hosts[host] for rank, host in enumerate(placement)}
+        self.size = len(placement)
+        self.gid = GroupId(blake3(f"group {seed}".encode()).digest()[:16])
+        self.results: dict[int, dict[int, bytes | None]] = {rank: {} for rank in self.host_of}
+        self.verified: dict[int, list[int]] = {}
+        """Ops of each rank that all machines were seen to agree on."""
+        self.errors: dict[int, FrogError] = {}
+        self.joined: dict[int, bool] = {}
+        self.notes: list[str] = []
+        self.seq = dict.fromkeys(self.host_of, 0)
+        self.on_tell: Callable[[SimPeer, effects.TellProcess], None] = lambda peer, effect: None
+        """Told of what processes that take part in jobs are sent."""
+
+    def at(self, endpoint: str) -> SimPeer | None:
+        return self.peers.get(endpoint.removeprefix("tcp://").partition(":")[0])
+
+    # ---------------------------------------------------------------------- ranks
+    def join_request(self, rank: int, options: GroupOptions | None = None) -> JoinGroup:
+        """What a rank tells its peer to take part."""
+        members = [
+            Member(rank=r, pid=1000 + r, host=peer.name, who=peer.me) for r, peer in self.host_of.items()
+        ]
+        return JoinGroup(
+            gid=self.gid.hex(), job="sim", name="default", rank=rank, size=self.size, timeout_s=30.0,
+            options=options or self.options, members=members,
+        )  # fmt: skip
+
+    def join(self, *, options: dict[int, GroupOptions] | None = None) -> None:
+        """All ranks join; returns when the group is settled or has failed."""
+        for rank, peer in self.host_of.items():
+            join = self.join_request(rank, (options or {}).get(rank))
+            peer.event(events.RankJoined(ConnId(rank), join))
+        self.world.run(lambda: len(self.joined) + len(self.errors) >= self.size)
+
+    def post(self, rank: int, descriptor: Descriptor, data: bytes, ready: int | None = None) -> int:
+        """A rank calls its next op with ``data`` (ignored where it only receives); returns its number.
+
+        ``ready``: how much of it can be read now (default: all; see ``more``).
+        """
+        self.seq[rank] += 1
+        seq, peer = self.seq[rank], self.host_of[rank]
+        size = 0 if descriptor.misfit(range(self.size)) else descriptor.gives(rank, self.size)
+        if size:
+            peer.plane.put_input(self.gid, seq, rank, np.frombuffer(bytearray(data), np.uint8))
+        given = size if ready is None else ready
+        peer.event(events.RankPosted(self.gid, rank, seq, descriptor, given))
+        return seq
+
+    def more(self, rank: int, seq: int, ready: int) -> None:
+        """The first ``ready`` bytes of what a rank gives can be read."""
+        self.host_of[rank].event(events.RankReady(self.gid, rank, seq, ready))
+
+    def post_all(
+        self, descriptor: Descriptor, data: Sequence[bytes], delays_s: Sequence[float] | None = None
+    ) -> int:
+        for rank in self.host_of:
+            delay = delays_s[rank] if delays_s else 0.0
+            self.world.after(delay, partial(self._call, rank, descriptor, data[rank]))
+        return self.seq[0] + 1
+
+    def _call(self, rank: int, descriptor: Descriptor, data: bytes) -> None:
+        self.post(rank, descriptor, data)
+
+    def leave(self, rank: int, *, clean: bool = True, reason: str = "exited") -> None:
+        self.host_of[rank].event(events.RankLeft(self.gid, rank, clean, reason))
+
+    def run(self, seq: int | None = None, limit_s: float = 60.0) -> None:
+        """Run until every rank has the result of ``seq`` (default: its latest) or an error."""
+
+        def done() -> bool:
+            if any(self.seq[r] < (seq or 0) and r not in self.errors for r in self.host_of):
+                return False
+            return all((seq or self.seq[r]) in self.results[r] or r in self.errors for r in self.host_of)
+
+        self.world.run(done, limit_s)
+
+    def idle(self, limit_s: float = 30.0) -> None:
+        """Run until no peer holds an op."""
+        alive = [peer for peer in self.peers.values() if peer.alive]
+        self.world.run(lambda: not any(g.ops for p in alive for g in p.core.groups.values()), limit_s)
+
+    def read(self, rank: int, seq: int, data: bytes) -> bytes:
+        """What a rank has after it copied its result out; tests put faults here."""
+        return data
+
+    # ------------------------------------------------------------- what peers say
+    def delivered(self, peer: SimPeer, gid: GroupId, rank: int, seq: int, data: bytes | None) -> None:
+        """A rank has a result, perhaps one that it must copy out."""
+        if data is not None:
+            data = self.read(rank, seq, data)
+            if self.options.witness:
+                got = events.RankGot(gid, rank, seq, tensor_root(np.frombuffer(data, np.uint8)))
+                peer.soon(self.consume_s, lambda: peer.event(got))
+            elif len(data) > INLINE_BYTES:
+                peer.soon(self.consume_s, lambda: peer.event(events.RankConsumed(gid, rank, seq)))
+        self.results[rank][seq] = data
+
+    def told(
+        self,
+        peer: SimPeer,
+        effect: effects.TellJoined | effects.TellNote | effects.TellVerified | effects.Fail,
+    ) -> None:
+        match effect:
+            case effects.TellJoined():
+                self.joined[effect.rank] = True
+            case effects.TellNote():
+                self.notes.append(effect.text)
+            case effects.TellVerified():
+                self.verified.setdefault(effect.rank, []).append(effect.seq)
+            case effects.Fail():
+                self.errors.setdefault(effect.rank, from_code(effect.code, effect.text))
+
+
+class SimMessages:
+    """What simulated ranks send and receive: ``send``, ``receive``, and what came of it."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self._sent: dict[tuple[int, int], int] = {}
+        self._received: dict[int, int] = {}
+        self._read: dict[int, int] = {}
+        self._withheld: dict[events.MessageKey, bytes] = {}
+        self.read_small_s = self.read_s = 1e-5
+        """How long a rank takes to read a small and a large message."""
+        self.received: dict[tuple[int, int], tuple[int, bytes]] = {}
+        """(rank, receive) -> (source, bytes)."""
+        self.failed: dict[tuple[int, int], FrogError] = {}
+        self.unsent: dict[events.MessageKey, FrogError] = {}
+        self.done: dict[events.MessageKey, bool] = {}
+        """Messages whose bytes nobody needs any more, on either machine."""
+
+    def send(
+        self, src: int, dst: int, data: bytes, tag: int = 0, dtype: str = "uint8", *, withhold: bool = False
+    ) -> events.MessageKey:
+        """A rank sends; with ``withhold`` it gives the bytes only when asked."""
+        n = self._sent[src, dst] = self._sent.get((src, dst), 0) + 1
+        key = events.MessageKey(self.cluster.gid, src, dst, n)
+        peer = self.cluster.host_of[src]
+        if withhold:
+            self._withheld[key] = data
+        else:
+            peer.driver.messages.put(key, data)
+        peer.event(events.MessagePosted(key, tag, dtype, len(data), not withhold))
+        return key
+
+    def give(self, key: events.MessageKey) -> None:
+        """A rank is asked for bytes that it withheld."""
+        data = self._withheld.pop(key, None)
+        if data is not None and key not in self.done:
+            peer = self.cluster.host_of[key.src]
+            peer.driver.messages.put(key, data)
+            peer.event(events.MessageReady(key, len(data)))
+
+    def receive(self, rank: int, src: int, size: int, tag: int = 0, dtype: str = "uint8") -> tuple[int, int]:
+        """A rank receives (``src`` -1: from whomever); the result names its entry of ``received``."""
+        n = self._received[rank] = self._received.get(rank, 0) + 1
+        self.cluster.host_of[rank].event(
+            events.ReceivePosted(self.cluster.gid, rank, n, src, tag, dtype, size)
+        )
+        return rank, n
+
+    def told(self, peer: SimPeer, effect: events.MessageEffect) -> None:
+        """What a peer does about messages of its ranks."""
+        match effect:
+            case events.AskBytes():
+                peer.soon(WORK_S, lambda: self.give(effect.key))
+            case events.DeliverMessage() if effect.upto == effect.size:
+                self._got(peer, effect, bytes(peer.driver.messages.whole(effect.key)))
+            case events.CloseMessage():
+                peer.driver.messages.close(effect.key)
+                self.done[effect.key] = True
+            case events.FailReceive():
+                self.failed[effect.rank, effect.n] = from_code(effect.code, effect.text)
+            case events.FailMessage():
+                self.unsent[effect.key] = from_code(effect.code, effect.text)
+
+    def _got(self, peer: SimPeer, effect: events.DeliverMessage, data: bytes) -> None:
+        gid, rank, n = self.cluster.gid, effect.key.dst, effect.n
+        assert (rank, n) not in self.received, "a receive gets one message"
+        self.received[rank, n] = (effect.key.src, data)
+        if effect.inline:
+            count = self._read[rank] = self._read.get(rank, 0) + 1
+            peer.soon(self.read_small_s, lambda: peer.event(events.MessagesRead(gid, rank, count)))
+        else:
+            peer.soon(self.read_s, lambda: peer.event(events.MessageCopied(gid, rank, n)))

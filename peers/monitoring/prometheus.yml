@@ -1,0 +1,6 @@
+# One target tells of all machines.
+scrape_configs:
+  - job_name: frogzmq
+    scrape_interval: 5s
+    static_configs:
+      - targets: ["127.0.0.1:29660"]

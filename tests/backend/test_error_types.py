@@ -1,0 +1,222 @@
+"""An error has one type by whatever way it reaches a script: DDP, futures, functional collectives, FSDP."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from support.pool import Pool
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import frogzmq
+from frogzmq.backend.errors import RankLost
+from frogzmq.backend.work import FrogWork
+
+pytestmark = pytest.mark.torch
+
+
+def hooks() -> dict[str, tuple[Any, Any]]:
+    from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+
+    state = powerSGD_hook.PowerSGDState(
+        None, matrix_approximation_rank=1, start_powerSGD_iter=2, min_compression_rate=0.1
+    )
+    return {
+        "none": (None, None),
+        "fp16": (None, default_hooks.fp16_compress_hook),
+        "powersgd": (state, powerSGD_hook.powerSGD_hook),
+    }
+
+
+def text_of(error: frogzmq.RankLost) -> str:
+    return str(error) if isinstance(error, dist.DistBackendError) else "not a DistBackendError"
+
+
+def late_failures(rank: int, size: int, options: dict[str, bool]) -> dict[str, list[str]]:
+    """What DDP raises where the first, second or third of a pass's operations fails after it was called."""
+    left = 0
+    dist.barrier()  # the first collective marks the class for Dynamo: as it is, not as it is changed here
+    finish = FrogWork._finish
+
+    def failing(self: FrogWork) -> list[torch.Tensor]:
+        nonlocal left
+        left -= 1
+        if left == 0:
+            raise RankLost("rank 7 died")
+        return finish(self)
+
+    seen = {}
+    FrogWork._finish = failing  # type: ignore[method-assign]
+    for name, (state, hook) in hooks().items():
+        sparse = options.get("sparse", False)
+        layers = [nn.Embedding(9, 4, sparse=True)] if sparse else [nn.Linear(4, 4)]
+        flags = {key: value for key, value in options.items() if key != "sparse"}
+        ddp = DistributedDataParallel(nn.Sequential(*layers, nn.Linear(4, 4)), bucket_cap_mb=1e-5, **flags)
+        if hook is not None and not sparse:
+            ddp.register_comm_hook(state, hook)
+        seen[name] = []
+        for left in (0, 0, 0, 1, 0, 2, 3, 0):  # noqa: B007 - `failing` reads it
+            x = torch.tensor([1, 2]) if sparse else torch.ones(2, 4)
+            try:
+                ddp(x).sum().backward()
+                seen[name].append("ok")
+            except frogzmq.RankLost as error:
+                seen[name].append(text_of(error))
+    FrogWork._finish = finish  # type: ignore[method-assign]
+    return seen
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"gradient_as_bucket_view": True}, {"static_graph": True}, {"sparse": True}], ids=str
+)
+def test_ddp_raises_the_error_of_an_operation_and_goes_on(pool: Pool, options: dict[str, bool]) -> None:
+    lost = "rank 7 died"
+    for name, seen in pool.run(late_failures, [0], options)[0].items():
+        # The third operation of a pass is there with PowerSGD only.
+        assert seen[:6] == ["ok", "ok", "ok", lost, "ok", lost], name
+        assert seen[7] == "ok", name
+
+
+def futures(rank: int, size: int) -> None:
+    from frogzmq.backend.work import FrogFuture
+
+    def fail() -> None:
+        raise RankLost("rank 7 died")
+
+    failed, other = FrogFuture(), FrogFuture()
+    chained = failed.then(lambda f: f.value()[0] + 1).then(lambda f: f.wait() + 1)
+    all_of_them = torch.futures.collect_all([other, failed])
+    failed.settle(fail)
+    other.settle(lambda: 5)
+    for ask in (failed.wait, failed.value, chained.wait, chained.value, all_of_them.wait):
+        with pytest.raises(frogzmq.RankLost, match="rank 7 died"):
+            ask()
+    with pytest.raises(frogzmq.RankLost):
+        torch.futures.wait_all([other, failed])
+    assert other.then(lambda f: f.value() + 1).wait() == 6
+    with pytest.raises(RuntimeError, match="when running the callback: ZeroDivisionError"):
+        other.then(lambda f: f.value() / 0).then(lambda f: f.value()).wait()
+
+
+def test_a_value_that_torch_refuses_fails_the_future() -> None:
+    from frogzmq.backend.work import FrogFuture
+
+    class OfOneGpu(FrogFuture):
+        def set_result(self, result: object) -> None:
+            if result == "on another one":
+                raise ValueError("not among the expected devices")
+            super().set_result(result)
+
+    future = OfOneGpu()
+    future.settle(lambda: "on another one")
+    assert future.done()
+    with pytest.raises(ValueError, match="expected devices"):
+        future.wait()
+
+
+def test_a_future_raises_it_through_callbacks(pool: Pool) -> None:
+    pool.run(futures, [0])
+
+
+def ways() -> dict[str, Callable[[], object]]:
+    import torch.distributed._functional_collectives as functional
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+
+    ddp = DistributedDataParallel(nn.Linear(4, 4))
+    one = FullyShardedDataParallel(nn.Linear(4, 4), device_id=torch.device("cpu"))
+    two = nn.Linear(4, 4)
+    fully_shard(two, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+    x = torch.ones(2, 4)
+    return {
+        "call": lambda: dist.all_reduce(x.clone()),
+        "future": lambda: dist.all_reduce(x.clone(), async_op=True).get_future().wait(),
+        "functional": lambda: functional.all_reduce(x, "sum", dist.group.WORLD) + 0,
+        "ddp": lambda: ddp(x).sum().backward(),
+        "fsdp1": lambda: one(x).sum().backward(),
+        "fsdp2": lambda: two(x).sum().backward(),
+    }
+
+
+def lost(rank: int, size: int, way: str) -> str:
+    """Rank 1 leaves while the others wait for it."""
+    call = ways()[way]
+    call()
+    if rank == 1:
+        time.sleep(0.3)
+        dist.group.WORLD.abort()
+        return ""
+    try:
+        for _ in range(3):
+            call()
+    except frogzmq.RankLost as error:
+        return text_of(error)
+    return "nothing raised"
+
+
+@pytest.mark.parametrize("way", ["call", "future", "functional", "ddp", "fsdp1", "fsdp2"])
+@pytest.mark.parametrize("placement", [[0, 0], [0, 1]], ids=str)
+def test_a_lost_rank_is_a_rank_lost(pool: Pool, placement: list[int], way: str) -> None:
+    assert "rank 1" in pool.run(lost, placement, way)[0]
+
+
+def interrupted(rank: int, size: int) -> str:
+    """Ctrl-C while DDP waits for a rank that comes only after that."""
+    import signal
+    import threading
+
+    store = dist.distributed_c10d._get_default_store()
+    ddp = DistributedDataParallel(nn.Linear(4, 4))
+    ddp(torch.ones(2, 4)).sum().backward()
+    if rank == 1:
+        store.wait(["interrupted"])
+        ddp(torch.ones(2, 4)).sum().backward()
+        return "done"
+    threading.Timer(0.5, signal.pthread_kill, (threading.main_thread().ident, signal.SIGINT)).start()
+    try:
+        ddp(torch.ones(2, 4)).sum().backward()
+    except KeyboardInterrupt:
+        store.set("interrupted", "")
+        return "interrupted"
+    return "nothing raised"
+
+
+def test_ctrl_c_ends_the_wait_of_a_backward_pass(pool: Pool) -> None:
+    assert pool.run(interrupted, [0, 0]) == ["interrupted", "done"]
+
+
+def checkpointed(rank: int, size: int) -> None:
+    """Rank 1 gives its part for the last layer once rank 0 is at the first one."""
+    from torch.utils.checkpoint import checkpoint
+
+    store = dist.distributed_c10d._get_default_store()
+
+    class Net(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.layers = nn.ModuleList([nn.Linear(4, 4), nn.Linear(4, 4)])
+
+        def forward(self, x: torch.Tensor) -> torch.Tensor:
+            for layer in self.layers:
+                x = checkpoint(layer, x, use_reentrant=True)
+            return x
+
+    net = Net()
+    ddp = DistributedDataParallel(net, bucket_cap_mb=1e-5)
+    ddp(torch.ones(2, 4, requires_grad=True)).sum().backward()
+    first, last = (layer.weight for layer in net.layers)
+    if rank == 0:
+        first.register_hook(lambda _: store.set("at the first", ""))
+    else:
+        last.register_hook(lambda _: store.wait(["at the first"], timedelta(seconds=20)))
+    ddp(torch.ones(2, 4, requires_grad=True)).sum().backward()
+
+
+def test_ddp_goes_on_while_checkpointed_layers_exchange(pool: Pool) -> None:
+    pool.run(checkpointed, [0, 0])

@@ -1,0 +1,223 @@
+"""Looking at real peers: keys, the event log, who may ask for the page, and that texts stay texts."""
+
+from __future__ import annotations
+
+import json
+import secrets
+import signal
+import subprocess
+import sys
+import time
+import zlib
+from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pynvml
+import pytest
+from rich.console import Console
+from support.commands import frogzmq
+from support.fleet import Fleet, PeerProcess
+from support.light import LightJob, LightRank
+from support.pool import Pool
+from support.screens import Terminal, serving
+
+from frogzmq.cli.monitor.feed import look_once
+from frogzmq.cli.monitor.text import ViewChoice, draw
+from frogzmq.daemon.watch import event_file
+from frogzmq.daemon.watch.load import ComputeLoad
+from frogzmq.errors import WireError
+from frogzmq.wire import limits
+from frogzmq.wire.reports import LogEntry, MachineNews
+
+BETA = "[red]<b>"
+
+
+def one_is_missing(me: LightRank) -> None:
+    group = me.join(timeout_s=100)
+    me.all_reduce(group, np.zeros(10, np.float32)).wait()
+    me.say("ready")
+    if me.rank:
+        me.pause()
+    me.error_of(lambda: me.all_reduce(group, np.zeros(1000, np.float32)).wait())
+
+
+@pytest.fixture
+def stuck(tmp_path: Path) -> Iterator[tuple[list[PeerProcess], Any]]:
+    """Two peers, and the rank on the second that the other waits for."""
+    with Fleet(tmp_path) as fleet, LightJob(tmp_path) as job:
+        peers = [fleet.start(name="alpha"), fleet.start(name=BETA)]
+        ranks = job.start(one_is_missing, 2, peers, processes=[1])
+        ranks[1].expect("ready")
+        peers[0].wait_for(lambda now: any(op["age_s"] > 1.5 for op in now["groups"][0]["ops"]))
+        yield peers, ranks[1]
+
+
+def test_the_terminal_has_keys_and_ends_with_its_peer(stuck: Any) -> None:
+    peers, _ = stuck
+    with closing(Terminal(peers[1].runtime_dir)) as one, closing(Terminal(peers[0].runtime_dir)) as two:
+        one.shows(
+            r"for rank 1 on \[red\]<b>: it has not called it.*in op 2 all_reduce\(SUM\) of float32\[1000\]"
+        )
+        one.press("s").shows("machines, by CPU")
+        one.press("jmm").shows(r"links of alpha.*as alpha observed.*misses 1")
+        one.press("\x1b[F").shows(r"alpha \| began: its peer")
+        one.press("?").shows("sort machines by the next column")
+        one.press("d").shows("publishes at")
+        assert one.press("\x03").code() == 0
+        two.shows("for rank 1")
+        peers[0].stop()
+        assert two.code() == 2
+        assert "has gone" in two.text().replace("\n", "")
+
+
+def test_events_tell_who_went_and_why_also_without_a_peer(stuck: Any) -> None:
+    peers, late = stuck
+    folder = peers[0].runtime_dir
+    command = [sys.executable, "-m", "frogzmq", "events", "--follow", "--json", "--runtime-dir", folder]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as following:
+        try:
+            entries = map(json.loads, following.stdout or ())
+            assert [next(entries)["kind"] for _ in range(3)] == ["began", "joined", "began"]
+            late.kill()
+            assert (
+                "from op 2 on: RankLost" in next(each for each in entries if each["kind"] == "failed")["text"]
+            )
+        finally:
+            following.kill()
+    everywhere = frogzmq(folder, "events", "--all").splitlines()
+    assert len(set(everywhere)) == len(everywhere)
+    assert f"{BETA} | lost: process {late.pid}" in "".join(everywhere)
+    assert "alpha |" not in frogzmq(folder, "events", "--machine", BETA)
+    assert f"known: {BETA}, alpha" in frogzmq(folder, "events", "--machine", "gamma", code=2)
+    peers[1].stop()
+    peers[0].wait_for(lambda now: now["peers"][0]["state"] == "down")
+    peers[0].stop(signal.SIGKILL)
+    assert f"alpha | left: peer {BETA}" in frogzmq(folder, "events")
+    assert "--runtime-dir" in frogzmq(folder / "none", "events", code=2)
+
+
+def test_the_page_answers_to_its_own_names_and_changes_nothing(stuck: Any) -> None:
+    folder = stuck[0][0].runtime_dir
+    with serving(folder, "--host", "Desk.example", "--bind", "127.0.0.1") as address:
+
+        def ask(path: str, host: str = "localhost", method: str = "GET") -> tuple[int, str]:
+            with closing(HTTPConnection(address.split("/")[2], timeout=30)) as connection:
+                connection.request(method, path, headers={"Host": host})
+                answer = connection.getresponse()
+                return answer.status, answer.read().decode()
+
+        assert {ask("/", host)[0] for host in ("localhost:1", "[::1]:1", "127.0.0.1", "desk.EXAMPLE:80")} == {
+            200
+        }
+        for host in ("other.example", "localhost.other.example", "x@localhost", "[", ""):
+            assert {ask(path, host)[0] for path in ("/", "/live", "/metrics")} == {403}
+        assert (ask("/../web.py")[0], ask("/", method="POST")[0]) == (404, 501)
+        assert f'frogzmq_machine_up{{machine="{BETA}"' in ask("/metrics")[1]
+        assert "innerHTML" not in ask("/page.js")[1]
+        assert "--port" in frogzmq(folder, "peek", "--web", "--port", address.split(":")[2][:-1], code=2)
+
+
+def test_the_widest_row_fits_80_columns(stuck: Any) -> None:
+    overview = look_once(stuck[0][0].runtime_dir).overview()
+    overview["machines"][0] |= {
+        "name": "workstation-of-the-second-floor-07", "cpu": 1.0, "sent_bytes_per_s": 3e9, "rtt_s": 0.00123,
+        "gpus": [{"busy": 1.0}], "counters": {"internal_errors": 2}, "state": "dialling",
+    }  # fmt: skip
+    console = Console(width=79, record=True)
+    console.print(draw(overview, ViewChoice(), 79))
+    text = console.export_text()
+    assert text.count("…") == 1
+    assert all(part in text for part in ("-07", "GPU", "24000", "1.23ms", "internal errors: 2"))
+
+
+def test_the_log_is_bounded_and_outlives_a_torn_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(event_file, "FILE_BYTES", 2000)
+    log = event_file.EventFile(tmp_path, "alpha")
+    for number in range(100):
+        log.write("line", str(number))
+    with (tmp_path / "events.jsonl").open("a") as file:
+        file.write('{"at": 1')
+    log.write("lost", "\x1b[2J\ud800\n" + "x" * 1000)
+    *_, before, last = entries = event_file.read_log(tmp_path)
+    assert (before.text, last.text[:7], len(last.text)) == ("99", " [2J  x", limits.EVENT_CHARS)
+    assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 4600
+    assert (log.after(0), log.after(before.at), log.after(last.at)) == (entries, [last], [])
+
+
+def test_news_fit_one_message_and_others_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "NEWS_BYTES", 5000)
+    rates = ("sent_bytes", "received_bytes", "sent_bytes_per_s", "received_bytes_per_s", "uplink", "downlink")
+    report = {
+        "load": ComputeLoad().read(0) | dict.fromkeys(rates, 0),
+        "counters": {},
+        "links": [],
+        "processes": [],
+        "groups": [],
+    }
+    events = [LogEntry(at=n, machine="a", kind="line", text=secrets.token_hex(100)) for n in range(200)]
+    packed = MachineNews(report=report, events=events).packed()
+    assert len(packed) <= 5000
+    assert MachineNews.unpack(packed).events[-9:] == events[-9:]
+    for wrong in (b"", packed[:99], zlib.compress(b" " * limits.NEWS_JSON_BYTES + zlib.decompress(packed))):
+        with pytest.raises(WireError):
+            MachineNews.unpack(wrong)
+
+
+def test_gpus_are_read_from_their_driver(monkeypatch: pytest.MonkeyPatch) -> None:
+    said = SimpleNamespace(used=1, total=8, gpu=40)
+    monkeypatch.setattr(pynvml, "nvmlInit", lambda: None)
+    for name, value in {
+        "Count": 1,
+        "HandleByIndex": 0,
+        "Name": "T4",
+        "MemoryInfo": said,
+        "UtilizationRates": said,
+    }.items():
+        monkeypatch.setattr(pynvml, f"nvmlDeviceGet{name}", lambda *_, value=value: value)
+    load = ComputeLoad()
+    while not (gpus := load.read(0)["gpus"]):
+        time.sleep(0.01)
+    assert gpus == [{"name": "T4", "busy": 0.4, "memory_bytes": 1, "memory_total_bytes": 8}]
+
+
+def count_steps(rank: int, size: int) -> list[dict[str, float]]:
+    import torch
+
+    from frogzmq import stats
+
+    layers = torch.nn.Sequential(*(torch.nn.Linear(64, 64) for _ in range(4)))  # buckets that look alike
+    model, found = torch.nn.parallel.DistributedDataParallel(layers, bucket_cap_mb=0.01), []
+    while len(found) < 16:
+        time.sleep(0.1 * rank)
+        with model.no_sync():
+            model(torch.ones(64)).sum().backward()
+        model(torch.ones(64)).sum().backward()
+        found.append(stats())
+    return found
+
+
+@pytest.mark.torch
+@pytest.mark.parametrize("placement", [[0, 0], [0, 1]])
+def test_stats_count_steps_and_waits(pool: Pool, placement: list[int]) -> None:
+    fast, slow = (
+        {key[8:]: rows[-1][key] - rows[0][key] for key in rows[-1]}
+        for rows in pool.run(count_steps, placement)
+    )
+    assert fast["steps"] == slow["steps"] == 15
+    assert fast["waited_s"] > slow["waited_s"] + 0.5
+    page = (Path(__file__).parents[2] / "docs" / "LOOKING_INSIDE.md").read_text()
+    assert [key for key in fast if f"`{key}`" not in page] == []
+
+
+def test_a_machine_without_a_job_keeps_its_round_trips_current(tmp_path: Path) -> None:
+    with Fleet(tmp_path) as fleet:
+        address = fleet.start().peek()["me"]["local_endpoint"]
+        peer = fleet.start(config=f'peers = ["{address}"]')
+        first = peer.wait_for(lambda now: now["peers"][0].get("rtt_s"))["peers"][0]["rtt_s"]
+        look_once(peer.runtime_dir)
+        peer.wait_for(lambda now: now["peers"][0]["rtt_s"] != first)

@@ -1,0 +1,40 @@
+"""``frogzmq plan``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from support.commands import frogzmq
+
+from frogzmq.cli.plan import MachineLine, ways
+
+
+def test_it_says_what_is_measured_on_homes() -> None:
+    gloo, plain, *_ = ways(64_000_000, [MachineLine("", up * 1e6, up * 5e6) for up in (20, 30, 40, 50)], 1.0)
+    assert (gloo.line_s, plain.line_s) == pytest.approx((41.5, 22.7), rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("words", "fits"),
+    [
+        ("100MB --machines 10Gbit,10Gbit", "DDP,"),
+        ("25M --machines 1Gbit,1Gbit", "QuantizedState(bits=8)"),
+        ("25m --machines 1Gbit:500Mbit,1Gbit", "QuantizedState(bits=4)"),
+        ("100MB --machines homes", "DiLoCo(every=30, fragments=4, bits=4)"),
+        ("1.3B --machines homes --step 2", "DiLoCo(every=320, fragments=4, bits=4)"),
+    ],
+)
+def test_the_way_nearest_to_ddp_fits(tmp_path: Path, words: str, fits: str) -> None:
+    assert f"Fits: {fits}" in frogzmq(tmp_path, "plan", *words.split())
+
+
+@pytest.mark.parametrize(
+    ("words", "named"),
+    [
+        ("100", "MODEL-SIZE"), ("0MB", "MODEL-SIZE"), ("1GB", "--machines"), ("1GB --step 0", "--step"),
+        ("1GB --machines 20,30", "UP:DOWN"), ("1GB --machines 20Mbit", "two lines"),
+    ],
+)  # fmt: skip
+def test_what_is_wrong_is_named(tmp_path: Path, words: str, named: str) -> None:
+    assert named in frogzmq(tmp_path, "plan", *words.split(), code=2)

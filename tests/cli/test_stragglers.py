@@ -1,0 +1,39 @@
+"""Which ranks a launcher names at the end of a job."""
+
+from __future__ import annotations
+
+import pytest
+from support.peek_samples import full_snapshot
+
+from frogzmq.cli.run import Straggler, own_shares, slowest
+
+
+@pytest.mark.parametrize(
+    ("shares", "text"),
+    [
+        ([], ""),
+        ([0.9], ""),
+        ([0.04, 0.71], "the others waited for rank 1 on b during 71 % of the time"),
+        ([0.3, 0.35], ""),  # now this one, now that one
+        ([0.1, 0.7, 0.1, 0.65], "rank 1 on b during 70 % of the time, rank 3 on b during 65 %"),
+        ([0.0] * 7 + [0.5] * 6, "rank 10 on a during 50 % and for 2 more ranks"),
+    ],
+    ids=str,
+)
+def test_ranks_that_stand_out_are_named(shares: list[float], text: str) -> None:
+    said = slowest([Straggler(rank, "ab"[rank % 2], share) for rank, share in enumerate(shares)])
+    assert said.endswith(text)
+    assert bool(said) == bool(text)
+
+
+def test_a_launcher_speaks_for_its_own_ranks_and_its_own_job() -> None:
+    snapshot = full_snapshot() | {"past_groups": []}
+
+    def shares(job: str = "run-7", world: int = 4, since: float = 5.0) -> dict[int, float]:
+        return own_shares(snapshot, job, range(2), world, since)
+
+    assert shares() == {1: 0.71}  # rank 0 was waited for for a moment only, 2 and 3 are elsewhere
+    assert shares("run-8") == shares(world=2) == {}
+    assert shares(since=11.0) == {}  # an earlier job of the same name
+    snapshot["past_groups"], snapshot["groups"] = snapshot["groups"], []
+    assert shares() == {1: 0.71}

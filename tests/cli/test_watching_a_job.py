@@ -1,0 +1,229 @@
+"""A job on four emulated machines, seen on terminals, by Prometheus and in a browser.
+
+With ``--rewrite`` the pictures in docs/ are taken anew.
+"""
+
+from __future__ import annotations
+
+import html
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import urlencode
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+from playwright.sync_api import Page, expect, sync_playwright
+from support.commands import frogzmq
+from support.labs import lab_name
+from support.screens import Terminal, serving
+from support.torchrun import free_port
+
+from frogzmq.memory.arena import SHARED_MEMORY, arena_directory, clear
+from frogzmq.workbench.lab.lab import Lab, refusal
+from frogzmq.workbench.lab.layout import load_layout
+from frogzmq.workbench.lab.run import common_environment
+
+pytestmark = [pytest.mark.netns, pytest.mark.torch, pytest.mark.soak, pytest.mark.timeout(300)]
+ROOT = Path(__file__).parents[2]
+PICTURES, MONITORING = ROOT / "docs" / "pictures", ROOT / "peers" / "monitoring"
+fetch = build_opener(ProxyHandler({})).open
+
+
+class Job(NamedTuple):
+    lab: Lab
+    folders: list[Path]
+    ranks: list[subprocess.Popen[bytes]]
+
+    @contextmanager
+    def stopped(self, rank: int) -> Iterator[None]:
+        self.ranks[rank].send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.ranks[rank].send_signal(signal.SIGCONT)
+
+
+@pytest.fixture(scope="module")
+def job() -> Iterator[Job]:
+    if refusal():
+        pytest.skip(refusal())
+    with ExitStack() as stack:
+        base = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        job = Job(stack.enter_context(Lab(load_layout("homes"), lab_name())), [], [])
+
+        def start(host: int, *words: Any) -> subprocess.Popen[bytes]:
+            env = common_environment(job.lab) | {"RANK": str(host), "WORLD_SIZE": "4"}
+            env |= {"FROGZMQ_RUNTIME_DIR": str(job.folders[host]), "TORCHELASTIC_RUN_ID": "stats.py"}
+            process = stack.enter_context(
+                subprocess.Popen(job.lab.command(host, [sys.executable, *words]), env=env)
+            )
+            stack.callback(process.kill)
+            return process
+
+        for host in range(4):
+            job.folders.append(base / str(host))
+            stack.callback(clear, arena_directory(job.folders[host], Path(SHARED_MEMORY)), 1.0)
+            start(host, "-m", "frogzmq", "peer")
+            job.ranks.append(start(host, ROOT / "examples" / "stats.py", "--steps", "100000"))
+        while not (job.folders[0] / "pub.sock").exists():
+            time.sleep(0.1)
+        with closing(Terminal(job.folders[0])) as terminal:
+            terminal.shows(r"step \d\d", 150)
+        yield job
+
+
+@contextmanager
+def browsing() -> Iterator[Page]:
+    chromium = shutil.which("chromium") or shutil.which("google-chrome") or pytest.skip("needs chromium")
+    with sync_playwright() as playwright:
+        only_here = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
+        browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu", only_here])
+        expect.set_options(timeout=40_000)
+        yield browser.new_page(viewport={"width": 1060, "height": 800}, locale="en-GB")
+        browser.close()
+
+
+def photograph(terminal: Terminal) -> None:
+    rows = ([terminal.screen.buffer[y][x] for x in range(80)] for y in range(24))
+    cells = "\n".join(
+        "".join(f'<span style="color:#{c.fg};background:#{c.bg}">{html.escape(c.data)}</span>' for c in row)
+        for row in rows
+    )
+    with browsing() as page:
+        page.set_content(
+            f'<pre style="float:left;padding:8px;background:#121212;font-size:15px">{cells}</pre>'
+        )
+        page.locator("pre").screenshot(path=PICTURES / "terminal.png")
+
+
+def rates_are_off(job: Job, terminal: Terminal) -> float:
+    """The most by which a rate on the screen differs from what the lines count meanwhile."""
+    began, before = time.monotonic(), job.lab.emulator.stats()
+    while time.monotonic() < began + 5.5:
+        terminal.text()
+    seconds, after = time.monotonic() - began, job.lab.emulator.stats()
+    shown = re.findall(r"^home-\d\*? +up +\S+ +\S+ +([\d.]+) +([\d.]+)", terminal.text(), re.MULTILINE)
+    assert len(shown) == 4, terminal.text()
+    return max(
+        abs(float(rate) * 1e6 * seconds / (8 * (new[host].bytes - old[host].bytes)) - 1)
+        for host, rates in enumerate(shown)
+        for rate, old, new in zip(rates, (before.up, before.down), (after.up, after.down), strict=True)
+    )
+
+
+@pytest.mark.parametrize(("host", "size"), [(0, (80, 24)), (1, (160, 60)), (2, (80, 24)), (3, (110, 35))])
+def test_every_machine_shows_all_and_names_a_stopped_rank(
+    job: Job, host: int, size: tuple[int, int], rewrite: bool
+) -> None:
+    with closing(Terminal(job.folders[host], *size)) as terminal:
+        terminal.shows(rf"^job stats.py: step \d+ · [\d.]+ steps/s · 4 machines.*^home-{host + 1}\*")
+        tries = [rates_are_off(job, terminal)]
+        while tries[-1] > 0.1:  # the two count different seconds, and other work may change the pace
+            assert len(tries) < 6, (tries, terminal.text())
+            tries.append(rates_are_off(job, terminal))
+        with job.stopped(2):
+            began = time.monotonic()
+            named = terminal.shows(r"for rank 2 on home-3: process \d+ is stopped.*? in op (\d+) all_reduce")
+            print(f"rates are off by {tries}; named after {time.monotonic() - began:.1f} s")
+            (row,) = json.loads(frogzmq(job.folders[host], "peek", "--once", "--json"))["overview"]["waiting"]
+            assert (row["rank"], row["op"], row["for_s"] > 1) == (2, int(named[1]), True)
+    if rewrite and host == 0:
+        photograph(terminal)
+
+
+def test_plan_knows_the_measured_lines(job: Job) -> None:
+    said = frogzmq(job.folders[3], "plan", "100MB")
+    assert "4 machines; the thinnest line: home-" in said
+    assert "Fits: DiLoCo(" in said
+
+
+def test_prometheus_takes_the_metrics_and_every_panel_finds_something(job: Job, tmp_path: Path) -> None:
+    if not shutil.which("promtool") or not shutil.which("prometheus"):
+        pytest.skip("needs prometheus")
+    panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
+    empty, where = {each["expr"] for panel in panels for each in panel["targets"]}, f"127.0.0.1:{free_port()}"
+
+    def finds(query: str) -> bool:
+        asked = urlencode({"query": query.replace("$__rate_interval", "1m")})
+        with suppress(OSError), fetch(f"http://{where}/api/v1/query?{asked}", timeout=10) as answer:
+            return bool(json.load(answer)["data"]["result"])
+        return False
+
+    with (
+        serving(job.folders[1]) as address,
+        fetch(f"{address}metrics", timeout=30) as answer,
+        ExitStack() as stack,
+    ):
+        subprocess.run(["promtool", "check", "metrics"], input=answer.read(), check=True, timeout=60)
+        config = (MONITORING / "prometheus.yml").read_text()
+        (tmp_path / "prometheus.yml").write_text(config.replace("127.0.0.1:29660", address.split("/")[2]))
+        server = subprocess.Popen(
+            [
+                "prometheus",
+                "--config.file=prometheus.yml",
+                "--storage.tsdb.path=data",
+                f"--web.listen-address={where}",
+            ],
+            cwd=tmp_path,
+        )
+        stack.callback(stack.enter_context(server).kill)
+        until = time.monotonic() + 90
+        while empty := {query for query in empty if not finds(query)}:
+            assert time.monotonic() < until, empty
+            time.sleep(2)
+
+
+def test_a_browser_sees_a_contribution_come_and_a_machine_die(job: Job, rewrite: bool) -> None:
+    """The last one here: the job ends in it."""
+    with serving(job.folders[0]) as address, browsing() as page:
+        asked, wrong = [], []
+        page.on("request", lambda request: asked.append(request.url))
+        page.on("pageerror", lambda error: wrong.append(error))  # noqa: PLW0108
+        page.on("console", lambda message: wrong.append(message.text))
+        page.goto(address)
+        names = page.locator("tbody td:first-child")
+        expect(names).to_have_text(["home-1", "home-2", "home-3", "home-4"])
+        page.get_by_label("When each arrived on").select_option(label="home-4")
+        page.wait_for_timeout(20_000 * rewrite)
+        with job.stopped(1):
+            expect(page.locator("#jobs")).to_contain_text("for rank 1 on home-2")
+            page.wait_for_timeout(2000)
+            late = page.locator(".op").filter(has_text="misses rank").first.inner_text()
+            assert late.count("home-") < 4
+            job.ranks[0].send_signal(signal.SIGSTOP)  # so that this operation stays among the latest
+        expect(
+            page.locator(".op").filter(has_text=late.split("all_reduce")[0]).locator(".bar")
+        ).to_have_count(4)
+        job.ranks[0].send_signal(signal.SIGCONT)
+        if rewrite:
+            page.wait_for_timeout(12_000)
+            page.screenshot(path=PICTURES / "page.png", full_page=True)
+
+        page.get_by_role("button", name="Light or dark").focus()
+        for key in ("Enter", "Tab", "Tab", "Enter"):
+            page.keyboard.press(key)
+        expect(page.locator("body")).to_have_css("background-color", "rgb(17, 22, 20)")
+        expect(names).to_have_text(["home-4", "home-3", "home-2", "home-1"])
+
+        for pid in job.lab.pids(2):
+            os.kill(pid, signal.SIGKILL)
+        expect(page.locator("#reasons")).to_contain_text(re.compile("home-3 is down: .* has stopped"))
+        expect(page.locator("#events")).to_contain_text("home-4 | lost: peer home-3")
+        expect(page.locator("[aria-sort=descending] button")).to_be_focused()
+        page.set_viewport_size({"width": 375, "height": 860})
+        assert page.locator("html").evaluate("root => root.scrollWidth") == 375
+        if rewrite:
+            page.screenshot(path=PICTURES / "phone.png")
+        assert not wrong
+        assert all(url.startswith(address) for url in asked)

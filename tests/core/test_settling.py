@@ -1,0 +1,60 @@
+"""A group is settled, and its ops may run, only when each of its machines can be sent to."""
+
+from __future__ import annotations
+
+import random
+
+from support.peernet import identity
+
+from frogzmq.core.collectives.forming import agreed, members_digests
+from frogzmq.core.effects import Fail, TellJoined
+from frogzmq.core.events import LinkReceived, LinkUp, RankJoined, Received
+from frogzmq.core.peer import PeerCore
+from frogzmq.core.plan import RULES
+from frogzmq.core.settings import CoreSettings
+from frogzmq.types import ConnId, PeerId
+from frogzmq.wire.messages import GroupOptions, GroupReady, Hello, Identity, JoinGroup, Member, Welcome
+
+
+def joining() -> tuple[Identity, PeerCore, JoinGroup, GroupReady]:
+    """Machine b, the core of machine a, what a's rank says to join, and what b says of its own."""
+    settings = CoreSettings()
+    a, b = identity(1, "a"), identity(2, "b")
+    core = PeerCore(a, settings, random.Random(1))
+    members = [Member(rank=rank, pid=rank + 1, host=who.name, who=who) for rank, who in enumerate((a, b))]
+    join = JoinGroup(
+        gid="ab" * 16, job="", name="default", rank=0, size=2, timeout_s=30.0, options=GroupOptions(),
+        members=members,
+    )  # fmt: skip
+    ready = GroupReady(
+        gid=join.gid,
+        ranks=[1],
+        members=members_digests(join)[-1],
+        options=agreed(join, settings),
+        settled=False,
+    )
+    return b, core, join, ready
+
+
+def test_a_machine_that_cuts_tensors_by_other_rules_is_refused_at_once() -> None:
+    b, core, join, ready = joining()
+    theirs = ready.options.replace(f"rules={RULES}", f"rules={RULES + 1}")
+    ready = ready.model_copy(update={"options": theirs})
+    effects = core.handle(RankJoined(ConnId(1), join), 0.0)
+    for message in (Hello(who=b), ready):
+        effects += core.handle(Received(PeerId(b.peer), b.instance, b"route", message), 0.1)
+    (failed,) = [effect for effect in effects if isinstance(effect, Fail)]
+    assert failed.code == "Mismatch"
+    assert "all machines the same release" in failed.text
+
+
+def test_who_is_heard_before_it_can_be_reached_does_not_settle_the_group() -> None:
+    b, core, join, ready = joining()
+    endpoint = b.endpoints[0]
+    effects = core.handle(RankJoined(ConnId(1), join), 0.0)
+    for message in (Hello(who=b), ready):  # b reaches us first
+        effects += core.handle(Received(PeerId(b.peer), b.instance, b"route", message), 0.1)
+    assert not any(isinstance(effect, TellJoined) for effect in effects)
+    effects = core.handle(LinkUp(endpoint), 0.2)
+    effects += core.handle(LinkReceived(endpoint, Welcome(who=b)), 0.3)
+    assert [effect.rank for effect in effects if isinstance(effect, TellJoined)] == [0]

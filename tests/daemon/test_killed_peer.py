@@ -1,0 +1,33 @@
+"""What a killed peer leaves in shared memory goes with its ranks, not with the next start."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from support.fabrics import ZmqFabric
+from support.fleet import Fleet
+from support.leftovers import shared_memory
+
+from frogzmq.errors import PeerUnreachable
+from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
+
+
+@pytest.mark.parametrize("calls", [True, False])
+def test_the_ranks_of_a_killed_peer_remove_its_arena(fleet: Fleet, calls: bool) -> None:
+    """Whether they notice at their next call, or when they end."""
+    peer = fleet.start()
+    fabric = ZmqFabric([0, 0], Mode.AUTO, Order.MACHINE, [peer])
+    data = np.ones(1 << 18, np.float32)
+    descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (len(data),))
+    assert fabric.run([(descriptor, data.tobytes())] * 2) == [(2 * data).tobytes()] * 2
+    arena = shared_memory(peer.runtime_dir)
+    assert list(arena.glob("arena.*"))
+    peer.process.kill()
+    peer.process.wait()
+    if calls:
+        errors = fabric.run([(descriptor, data.tobytes())] * 2)
+        assert [type(error) for error in errors] == [PeerUnreachable] * 2
+    else:
+        fabric.close()
+    assert not arena.exists()
+    fabric.close()

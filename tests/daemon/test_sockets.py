@@ -1,0 +1,36 @@
+"""Reading what has arrived, whatever goes wrong with one socket."""
+
+from __future__ import annotations
+
+import select
+
+import pytest
+
+from frogzmq.core.settings import Counters
+from frogzmq.daemon.transport.sockets import Sockets
+
+
+def test_an_error_in_reading_one_socket_silences_none() -> None:
+    with select.epoll() as epoll:
+        sockets = Sockets(Counters(), epoll)
+        pairs = [sockets.context.socket(0) for _ in range(3)]
+        read: list[int] = []
+        faults = [1, 1, 1]
+
+        def drain(number: int) -> bool:
+            if faults[number]:
+                faults[number] = 0
+                raise LookupError(number)
+            read.append(number)
+            return False
+
+        for number, pair in enumerate(pairs):
+            sockets.watch(pair, lambda number=number: drain(number))
+        for _ in pairs:
+            with pytest.raises(LookupError):
+                sockets.drain()
+        assert sockets.unread
+        sockets.drain()
+        assert sorted(read) == [0, 1, 2]
+        assert not sockets.unread
+        sockets.context.destroy(linger=0)

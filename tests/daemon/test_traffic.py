@@ -1,0 +1,50 @@
+"""What ``peek`` says of the traffic with each peer is what has left and arrived."""
+
+from __future__ import annotations
+
+import numpy as np
+from support.fleet import Fleet
+from support.local import Local
+
+from frogzmq.memory.client import ArenaMap
+from frogzmq.types import Descriptor, OpKind, ReduceOp
+from frogzmq.wire import local as ranks
+
+OPS, COUNT = 6, 1 << 20
+SIZE = 4 * COUNT
+SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (COUNT,))
+
+
+def post(local: Local, seq: int) -> None:
+    """Call an op with new bytes, which cannot be packed."""
+    local.send(ranks.encode_lease(seq, SIZE))
+    lease = local.expect(ranks.Leased)
+    arena = ArenaMap(local.welcome.arena)
+    arena.view(lease.seg, lease.off, SIZE)[:] = np.random.default_rng(seq).integers(0, 256, SIZE, np.uint8)
+    local.send(ranks.encode_post(1, seq, 0, lease.seg, lease.off, SIZE, SIZE, SUM.encoded))
+
+
+def finish(local: Local, seq: int) -> None:
+    """Take the result, unread."""
+    while not local.expect(ranks.Result).flags & ranks.FINAL:
+        pass
+    local.send(ranks.encode_consumed(1, seq))
+
+
+def test_rates_and_totals_of_each_peer_are_fed(fleet: Fleet) -> None:
+    peers = [fleet.start() for _ in range(2)]
+    both = [peer.local() for peer in peers]
+    for rank, local in enumerate(both):
+        local.join(rank, [other.welcome.who for other in both])
+    for local in both:
+        local.expect(ranks.LocalJoined)
+    for seq in range(1, OPS + 1):
+        for local in both:
+            post(local, seq)
+        for local in both:
+            finish(local, seq)
+    for peer in peers:
+        row = peer.wait_for(lambda now: now["peers"][0]["sent_bytes"] >= OPS * SIZE)["peers"][0]
+        for way in ("sent", "received"):
+            assert row[f"{way}_bytes_per_s"] > 0
+            assert OPS * SIZE <= row[f"{way}_bytes"] <= 1.2 * OPS * SIZE

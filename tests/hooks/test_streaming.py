@@ -1,0 +1,231 @@
+"""Streaming DiLoCo in a plain script: it is its definition, and with a quorum nobody is waited for."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from support.pool import Pool
+from support.ranks import Ranks
+from torch import nn
+from torch.nn.utils import parameters_to_vector
+
+import frogzmq
+from frogzmq.diloco import DiLoCo
+from frogzmq.team.outer import rules
+from frogzmq.team.outer.state import cut
+from frogzmq.wire.team import ENDLESS, LEASE_SPANS, REPORT_BYTES, OuterReport, Readiness
+
+pytestmark = pytest.mark.torch
+COUNT = 1200
+
+
+def _model() -> nn.Module:
+    return nn.ParameterList([torch.zeros(10, 100).t(), torch.zeros(()), torch.zeros(199)])
+
+
+def _flat(model: nn.Module) -> torch.Tensor:
+    return torch.cat([each.detach().reshape(-1) for each in model.parameters()])
+
+
+def _target(rank: int) -> torch.Tensor:
+    return torch.randn(COUNT, generator=torch.Generator().manual_seed(rank))
+
+
+def descend(rank: int, size: int, options: dict[str, Any], *epochs: list[int]) -> list[float]:
+    model = _model()
+    outer = DiLoCo(model, **options)
+    for steps in epochs:
+        for _ in range(steps[rank]):
+            for each, target in zip(model.parameters(), _target(rank).split([1000, 1, 199]), strict=True):
+                each.data.lerp_(target.view(each.shape), 0.1)
+            outer.step()
+        outer.finish()
+    return _flat(model).tolist()
+
+
+def definition(size: int, steps: int, delay: int) -> torch.Tensor:
+    """Three fragments, each once in six steps."""
+    own, anchor, velocity = torch.zeros(size, COUNT), torch.zeros(COUNT), torch.zeros(COUNT)
+    targets, lands = torch.stack([_target(rank) for rank in range(size)]), {}
+    for step in range(1, steps + 1 + delay):
+        if step <= steps:
+            own.lerp_(targets, 0.1)
+        if step <= steps and step % 2 == 0:
+            first = (step // 2 - 1) % 3 * 400
+            part = lands[step + delay] = slice(first, first + 400)
+            gradient = anchor[part] - own[:, part].mean(0)
+            velocity[part] = 0.9 * velocity[part] + gradient
+            anchor[part] -= 0.4 * (gradient + 0.9 * velocity[part])
+        if step in lands:
+            own[:, lands[step]] = (own[:, lands[step]] + anchor[lands[step]]) / 2
+    return own.mean(0)
+
+
+@pytest.mark.parametrize(
+    ("placement", "bits", "delay", "error"),
+    [
+        ([0, 1, 1], 32, 1, 1e-6),
+        ([0, 0], 32, 0, 1e-6),
+        ([0], 32, 5, 1e-6),
+        ([0, 1], 8, 3, 4e-3),
+        ([0, 1, 1], 4, 1, 0.06),
+    ],
+)
+def test_it_is_its_definition(pool: Pool, placement: list[int], bits: int, delay: int, error: float) -> None:
+    options, size = {"every": 6, "fragments": 3, "bits": bits, "delay": delay}, len(placement)
+    first, *others = pool.run(descend, placement, options, [25] * size)
+    assert (torch.tensor(first) - definition(size, 25, delay)).abs().mean() < error
+    if bits == 4:  # and a fixed delay gives the same bits wherever ranks are
+        others += pool.run(descend, placement[::-1], options, [25] * size)
+    assert all(other == first for other in others)
+
+
+@pytest.mark.parametrize("more", [{}, {"delay": 2}, {"quorum": 3}, {"fragments": 1}])
+def test_ranks_may_make_unequal_steps_and_go_on_after_finish(pool: Pool, more: dict[str, Any]) -> None:
+    options = {"every": 5, "fragments": 4, "bits": 4} | more
+    a, b, c = pool.run(descend, [0, 1, 1], options, [7, 0, 21], [0, 0, 0], [80, 80, 80])
+    assert a == b == c
+    assert any(a)
+    if "delay" in more:  # else the clock decides whose steps are in which exchange
+        assert (torch.tensor(a) - sum(map(_target, range(3))) / 3).abs().mean() < 0.2
+
+
+def one_is_late(rank: int, size: int) -> tuple[Any, ...]:
+    """Each rank moves its own column; the last does so once, and takes many exchanges for it."""
+    model = nn.ParameterList([torch.zeros(2, size)])
+    outer = DiLoCo(model, every=4, fragments=2, quorum=2, outer_lr=1.0, outer_momentum=0.0, mixing=0.0)
+    waited_s, end = frogzmq.stats()["frogzmq/waited_s"], time.monotonic() + 30
+    while not outer.over and time.monotonic() < end and (rank == 2 or not model[0][:, 2].all()):
+        model[0].data[:, rank] += rank < 2 or not outer.inner_steps
+        time.sleep(0.01)
+        while rank == 2 and outer.report.count < 6 and time.monotonic() < end:
+            time.sleep(0.01)
+        outer.step()
+    waited_s = frogzmq.stats()["frogzmq/waited_s"] - waited_s
+    outer.finish()
+    return (
+        parameters_to_vector(model.parameters()).tolist(),
+        waited_s,
+        [s.missing for s in outer.report.steps],
+    )
+
+
+def test_who_is_late_delays_nobody_and_is_counted_later(pool: Pool) -> None:
+    a, b, c = pool.run(one_is_late, [0, 1, 1])
+    assert a == b == c
+    values, waited_s, missing = a
+    assert min(values) > 0
+    assert waited_s == 0
+    assert missing[:6] == [(2,)] * 6
+
+
+def one_dies(rank: int, size: int) -> tuple[object, str]:
+    import os
+
+    from frogzmq.diloco import DiLoCo
+
+    model, ended = torch.nn.Linear(40, 40), ""
+    strict = DiLoCo(torch.nn.Linear(4, 4), every=4, bits=8)
+    outer = DiLoCo(model, every=4, fragments=4, bits=4, quorum=2)
+    while outer.report.count < 20 and not outer.over:
+        if rank == 0 and outer.report.count >= 5:
+            os.kill(os.getpid(), 9)
+        model.weight.data += torch.randn(40, 40)
+        time.sleep(0.01)
+        outer.step()
+    outer.finish()
+    try:
+        strict.finish()
+    except frogzmq.RankLost as error:
+        ended = str(error)
+    return model.weight.tolist(), ended
+
+
+def test_a_quorum_outlives_a_death_which_is_named_without_one(pool: Pool, tmp_path: Path) -> None:
+    with Ranks(tmp_path) as ranks:
+        ranks.start(one_dies, 3, [pool.machine(0), pool.machine(1)])
+        dead, a, b = ranks.finish()
+    assert (dead.code, a.code, b.code) == (-9, 0, 0), a.stderr + b.stderr
+    assert a.value[0] == b.value[0]
+    assert "needs 3 of its 3 ranks" in a.value[1]
+    assert f"(pid {dead.process.pid}) is gone" in a.value[1]
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"fragments": 7},
+        {"fragments": 2.0},
+        {"bits": 16},
+        {"quorum": 0},
+        {"delay": 7},
+        {"mixing": 1},
+        {"quorum": 2, "delay": 1},
+    ],
+    ids=str,
+)
+def test_bad_settings_are_named(wrong: dict[str, Any]) -> None:
+    with pytest.raises(ValueError, match=next(iter(wrong))):
+        DiLoCo(_model(), every=6, **wrong)
+
+
+def test_without_a_group_it_says_what_is_missing() -> None:
+    with pytest.raises(ValueError, match="init_process_group"):
+        DiLoCo(_model(), every=6).step()
+
+
+@given(st.lists(st.lists(st.integers(1, 9), max_size=3), min_size=1, max_size=5), st.integers(1, 9))
+def test_fragments_hold_every_number_once_and_in_order(shapes: list[list[int]], fragments: int) -> None:
+    parameters = [torch.rand(shape) for shape in shapes]
+    parts = [
+        torch.atleast_1d(p)[start:stop] for each in cut(parameters, fragments) for p, start, stop in each
+    ]
+    assert torch.equal(parameters_to_vector(parts), parameters_to_vector(parameters))
+
+
+def _report(held: Any, wants: int) -> OuterReport:
+    return OuterReport(
+        place=255, readiness=Readiness.DUE, steps=ENDLESS, speed=1 / 3, done=held, held=held, wants=wants
+    )
+
+
+SPANS = st.sets(st.integers(0, 60)).map(lambda numbers: rules.joined([(n, n + 1) for n in numbers]))
+
+
+@given(SPANS, st.lists(st.builds(_report, SPANS, st.integers(1, 30)), min_size=1, max_size=4))
+def test_no_batch_is_leased_twice(pool: Any, reports: list[OuterReport]) -> None:
+    leases = rules.lease(pool, reports)
+    numbers = [number for lease in leases for span in lease for number in range(*span)]
+    assert len(set(numbers)) == len(numbers) >= bool(pool)
+    assert set(numbers) <= {number for span in pool for number in range(*span)}
+    assert max(map(len, leases)) <= LEASE_SPANS
+
+
+def test_the_longest_report_fits() -> None:
+    assert len(_report([(ENDLESS, ENDLESS)] * (LEASE_SPANS + 2), ENDLESS).model_dump_json()) <= REPORT_BYTES
+
+
+def one_diverges(rank: int, size: int) -> list[float] | str:
+    model = nn.ParameterList([torch.zeros(4)])
+    outer = DiLoCo(model, every=2, quorum=1)
+    model[0].data += float("nan") if rank else 1.0
+    try:
+        while rank or not outer.report.steps or outer.report.steps[-1].skipped:
+            time.sleep(0.01)
+            outer.step()
+        outer.finish()
+    except frogzmq.FrogError as error:
+        return str(error)
+    return model[0].tolist()
+
+
+def test_who_diverges_leaves_and_spoils_nobody(pool: Pool) -> None:
+    good, bad = pool.run(one_diverges, [0, 1])
+    assert all(0 < value < 9 for value in good)
+    assert "not finite" in bad

@@ -1,0 +1,113 @@
+"""The list of known machines on disk."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+
+import pytest
+import zmq
+
+from frogzmq.config import state_dir
+from frogzmq.errors import ConfigError
+from frogzmq.keys.keys import peer_id_of, read_key, show_key
+from frogzmq.keys.known_hosts import KnownHosts
+
+
+def key() -> str:
+    return zmq.curve_keypair()[0].decode()
+
+
+def test_what_is_written_is_read_and_private(tmp_path: Path) -> None:
+    book, bob = KnownHosts(tmp_path), key()
+    assert book.mark() is None
+    assert book.read().machines == []
+    with book.edit() as contents:
+        contents.allow(bob, "bob", ["tcp://10.0.0.2:29650"], "by hand")
+    first = book.mark()
+    assert book.path.stat().st_mode & 0o777 == 0o600
+    with book.edit() as contents:
+        contents.allow(bob)
+    assert book.mark() == first
+    row = book.read().named("bob")
+    assert (row.key, row.peer, row.addresses) == (bob, peer_id_of(bob), ["tcp://10.0.0.2:29650"])
+
+
+def test_a_machine_is_named_by_name_id_or_key_and_never_by_half(tmp_path: Path) -> None:
+    book, keys = KnownHosts(tmp_path), [key() for _ in range(3)]
+    with book.edit() as contents:
+        for number, one in enumerate(keys):
+            contents.allow(one, f"m{number}")
+        for number, one in enumerate(keys):
+            for text in (f"m{number}", one, show_key(one), peer_id_of(one), peer_id_of(one)[:12]):
+                assert contents.named(text).key == one
+        with pytest.raises(ConfigError, match="is no known machine: m0"):
+            contents.named("nobody")
+        contents.allow(key(), "m0")
+        with pytest.raises(ConfigError, match="several machines"):
+            contents.named("m0")
+
+
+def test_an_edit_that_fails_changes_nothing(tmp_path: Path) -> None:
+    book = KnownHosts(tmp_path)
+
+    def half() -> None:
+        with book.edit() as contents:
+            contents.allow(key())
+            contents.named("nobody")
+
+    with pytest.raises(ConfigError):
+        half()
+    assert book.mark() is None
+
+
+def test_edits_at_the_same_time_are_all_kept(tmp_path: Path) -> None:
+    def add() -> None:
+        for _ in range(5):
+            with KnownHosts(tmp_path).edit() as contents:
+                contents.allow(key())
+
+    threads = [threading.Thread(target=add) for _ in range(4)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(30)
+    assert len(KnownHosts(tmp_path).read().machines) == 20
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"machines": [{"key": "short"}]}', '{"machnes": []}'])
+def test_a_damaged_file_is_refused_by_its_name(tmp_path: Path, text: str) -> None:
+    book = KnownHosts(tmp_path)
+    with book.edit() as contents:
+        contents.allow(key())
+    book.path.write_text(text)
+    with pytest.raises(ConfigError, match=r"known\.json: not a list of known machines"):
+        book.read()
+
+
+def test_a_file_that_others_can_read_is_refused(tmp_path: Path) -> None:
+    book = KnownHosts(tmp_path)
+    with book.edit() as contents:
+        contents.allow(key())
+    book.path.chmod(0o644)
+    with pytest.raises(ConfigError, match="others can get at this file"):
+        book.read()
+
+
+def test_keys_for_people_are_hex() -> None:
+    one = key()
+    assert len(show_key(one)) == 64
+    assert read_key(show_key(one)) == read_key(one) == one
+    with pytest.raises(ConfigError, match="64 hex digits"):
+        read_key("abc")
+
+
+def test_the_state_outlives_a_default_runtime_folder_only(tmp_path: Path) -> None:
+    env = {"XDG_RUNTIME_DIR": str(tmp_path), "HOME": str(tmp_path)}
+    kept = state_dir(tmp_path / "frogzmq", env)
+    assert kept.parent == tmp_path / ".local/state/frogzmq"
+    assert state_dir(tmp_path / "frogzmq", env | {"FROGZMQ_RUNTIME_DIR": str(tmp_path / "frogzmq")}) == kept
+    assert state_dir(tmp_path / "other", env) == tmp_path / "other"
+    assert state_dir(tmp_path / "frogzmq", env | {"HOME": "/nowhere"}) == tmp_path / "frogzmq"
+    state = env | {"XDG_STATE_HOME": str(tmp_path)}
+    assert state_dir(tmp_path / "frogzmq", state).parent == tmp_path / "frogzmq"

@@ -1,0 +1,140 @@
+"""A job that does everything right, on a peer where others start wrongly, end early and are killed."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.pool import Pool, Rank
+from support.rankserver import send
+
+pytestmark = pytest.mark.torch
+AT_ONCE = 4
+"""Jobs that go wrong at the same time, of two processes each."""
+PATIENCE_S = 2.0
+SIZES = (1, 1000, 100_000)
+
+
+def steady(rank: int, size: int, folder: str) -> int:
+    """Add numbers up until the file ``stop`` is there; every result must be right to the last bit."""
+    import torch
+    import torch.distributed as dist
+
+    rounds = 0
+    while True:
+        for count in SIZES:
+            numbers = [torch.arange(count, dtype=torch.float32) * (r + 0.1) + rounds for r in range(size)]
+            mine = numbers[rank].clone()
+            dist.all_reduce(mine)
+            assert torch.equal(mine, sum(numbers[1:], start=numbers[0])), f"round {rounds}, {count} numbers"
+        flag = torch.tensor([float(os.path.exists(f"{folder}/stop"))])
+        dist.broadcast(flag, 0)
+        rounds += 1
+        if flag.item():
+            return rounds
+        if rank == 0 and rounds == 1:
+            Path(f"{folder}/began").touch()
+
+
+def go_wrong(rank: int, size: int, seed: int, number: int, store: str) -> None:
+    """One of two processes of a job in which something is wrong; never returns."""
+    import torch
+    import torch.distributed as dist
+
+    import frogzmq
+
+    job, mine = random.Random(seed), random.Random(f"{seed} {number}")
+    what = job.choice(["size", "mode", "killed", "killed", "exits", "ops", "leaves", "twice"])
+    if what == "killed" and (number == 1 or mine.random() < 0.5):
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)  # which ends it at once, whatever it is at
+        signal.setitimer(signal.ITIMER_REAL, mine.uniform(0.001, 0.4))
+    try:
+        dist.init_process_group(
+            "frogzmq",
+            init_method=f"file://{store}",
+            rank=0 if what == "twice" else number,
+            world_size=1 if what == "size" and number == 0 else 2,
+            timeout=timedelta(seconds=PATIENCE_S),
+            pg_options=frogzmq.Options(mode="shard" if what == "mode" and number else "auto"),
+        )
+        for turn in range(20):
+            if what == "exits" and number == turn % 2 and mine.random() < 0.3:
+                os._exit(1)
+            count = job.choice(SIZES) + (what == "ops" and number)
+            dist.all_reduce(torch.ones(count), async_op=what == "leaves" and number == 1)
+    except RuntimeError:
+        pass  # that is what they are for
+    os._exit(0)
+
+
+def a_wrong_job(pool: Pool, fork: threading.Lock, machine: str, seed: int, folder: Path) -> None:
+    """Start it and see both its processes end."""
+    job = {
+        "file": __file__, "name": "go_wrong", "size": 2, "url": "", "backend": "", "options": None,
+        "timeout_s": 0.0, "rank": 0, "machine": machine,
+    }  # fmt: skip
+    ranks = []
+    for number in range(2):
+        with fork:
+            ranks.append(Rank(pool._control, folder / "wrong.log"))
+        send(ranks[-1].sock, {**job, "args": (seed, number, f"{folder}/store{seed}")})
+    try:
+        for rank in ranks:
+            rank.sock.settimeout(60)
+            assert rank.sock.recv(1) == b"", f"job {seed} went on"
+    except ConnectionResetError:
+        pass
+    finally:
+        for rank in ranks:
+            rank.kill()
+
+
+def play(pool: Pool, folder: Path, jobs: int) -> None:
+    machine, fork = os.fspath(pool.machine(0)), threading.Lock()
+    peer = pool.fleet.peers[0]
+    others = [group["gid"] for group in peer.peek()["groups"]]  # of tests before this one: torch keeps some
+    with ThreadPoolExecutor(AT_ONCE + 1) as apart:
+        well = apart.submit(pool.run, steady, [0, 0], os.fspath(folder), deadline_s=1200.0)
+        try:
+            until = time.monotonic() + 60
+            while not (folder / "began").exists():
+                assert not well.done(), well.result()
+                assert time.monotonic() < until
+                time.sleep(0.01)
+            before = peer.peek()
+            todo = [apart.submit(a_wrong_job, pool, fork, machine, seed, folder) for seed in range(jobs // 2)]
+            for each in todo:
+                each.result()
+        finally:
+            (folder / "stop").touch()
+        rounds = well.result()
+    after: dict[str, Any] = peer.wait_for(
+        lambda now: (
+            {group["gid"] for group in now["groups"]} <= set(others)
+            and len(now["processes"]) <= 3 + 2 * len(others)
+        )
+    )
+    print(f"{jobs} processes went wrong during {rounds[0]} rounds")
+    assert rounds[0] == rounds[1] > 1
+    assert after["counters"]["internal_errors"] == 0, peer.text()[-4000:]
+    assert "Traceback" not in peer.text()
+    assert after["plane"]["ops"] == 0
+    assert after["process"]["descriptors"] <= before["process"]["descriptors"]
+
+
+def test_a_job_goes_on_while_a_hundred_processes_go_wrong(pool: Pool, tmp_path: Path) -> None:
+    play(pool, tmp_path, 100)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1500)
+def test_a_job_goes_on_while_a_thousand_processes_go_wrong(pool: Pool, tmp_path: Path) -> None:
+    play(pool, tmp_path, 1000)

@@ -1,0 +1,67 @@
+"""A team under both launchers, on machines that come, lose their peer and their power."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from support.launchers import Machine, until
+from support.netns import Lan
+
+pytestmark = [pytest.mark.netns, pytest.mark.torch, pytest.mark.soak, pytest.mark.timeout(400)]
+
+TRAIN = """
+import os, sys, time
+import torch, frogzmq
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+team = frogzmq.Team(model, optimizer)
+print("started")
+for x in team.batches(torch.linspace(0, 1, 600).unsqueeze(1), batch=6, epochs=10):
+    (model(x) - x.sin()).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    if team.shares and not os.path.exists(sys.argv[0] + ".hurry"):
+        print("members", len(team.shares))
+        time.sleep(0.3)
+print("parameters", model.weight.item().hex())
+"""
+LAUNCHERS = {
+    "frogzmq run": "frogzmq run --nnodes 2:3",
+    "torchrun": "torch.distributed.run --nnodes 2:3 --rdzv-backend frogzmq --rdzv-id sines",
+}
+
+
+@pytest.fixture
+def machines(lan: Lan, tmp_path: Path) -> Iterator[list[Machine]]:
+    made = [Machine(lan, tmp_path, number, knows) for number, knows in enumerate([[1], [0], [1]])]
+    yield made
+    for machine in made:
+        machine.cut_power()
+
+
+@pytest.mark.parametrize("launcher", LAUNCHERS)
+def test_nobody_is_restarted_for_who_comes_or_goes(
+    machines: list[Machine], tmp_path: Path, launcher: str
+) -> None:
+    alpha, beta, gamma = machines
+    (tmp_path / "train.py").write_text(TRAIN)
+    command = [*LAUNCHERS[launcher].split(), os.fspath(tmp_path / "train.py")]
+    alpha.start(*command)
+    beta.start(*command)
+    until("two train", 120, lambda: "members 2" in beta.text, machines[:2])
+    gamma.start(*command)
+    until("three train", 120, lambda: "members 3" in gamma.text, machines)
+    os.kill(int((beta.runtime / "peer.lock").read_text()), signal.SIGKILL)
+    until("beta is back", 60, lambda: "members 3" in beta.text.partition("with a new one")[2], machines)
+    alpha.cut_power()
+    (tmp_path / "train.py.hurry").touch()
+    assert [machine.launchers[0].wait(120) for machine in (beta, gamma)] == [0, 0], beta.story + gamma.story
+    assert [machine.text.count("started\n") for machine in machines] == [1, 1, 1]
+    (first,), (second,) = (re.findall(r"parameters \S+", machine.text) for machine in (beta, gamma))
+    assert first == second
+    assert "Traceback" not in beta.text + gamma.text

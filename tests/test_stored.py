@@ -1,0 +1,62 @@
+"""What release 0.1.0 has written, and what was written for it, is read as that release read it.
+
+``stored/read.json`` has what it made of each file beside it. A later release may know more keys, none less.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from frogzmq.config import load_config
+from frogzmq.keys.keys import load, read_token
+from frogzmq.keys.known_hosts import KnownHosts
+from frogzmq.workbench.campaign.record import read_record
+from frogzmq.workbench.lab.layout import load_layout
+from frogzmq.workbench.simulator.scenario import read
+
+STORED = Path(__file__).with_name("stored")
+MODELS: dict[str, Callable[[Path], Any]] = {
+    "peer.toml": lambda path: load_config(path, {}),
+    "layout.toml": load_layout,
+    "scenario.toml": lambda path: read(str(path)),
+    "record.json": read_record,
+}
+
+
+def kept(old: Any, new: Any) -> Any:
+    """``new`` without the keys that ``old`` has not."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        return {key: kept(old[key], new[key]) for key in new if key in old}
+    if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        return [kept(*pair) for pair in zip(old, new, strict=True)]
+    return new
+
+
+@pytest.fixture(scope="module")
+def before() -> dict[str, Any]:
+    return dict(json.loads((STORED / "read.json").read_text()))
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_files_of_people_mean_what_they_meant(name: str, before: dict[str, Any]) -> None:
+    now = MODELS[name](STORED / name).model_dump(mode="json")
+    assert kept(before[name], now) == before[name]
+
+
+def test_a_machine_is_who_it_was_and_knows_whom_it_knew(tmp_path: Path, before: dict[str, Any]) -> None:
+    (tmp_path / "keys").mkdir(mode=0o700)
+    for name in ("peer.key", "known.json"):
+        path = tmp_path / "keys" / name
+        path.touch(mode=0o600)
+        path.write_bytes((STORED / name).read_bytes())
+    assert list(load(tmp_path / "keys" / "peer.key")) == before["peer.key"]
+    contents = KnownHosts(tmp_path).read()
+    assert kept(before["known.json"], contents.model_dump(mode="json")) == before["known.json"]
+    token = read_token((STORED / "token.txt").read_text())
+    assert [token.key, token.secret.hex(), list(token.endpoints)] == before["token.txt"]
+    assert contents.invites[0].key == token.pair().public

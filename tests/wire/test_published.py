@@ -1,0 +1,54 @@
+"""docs/EVENTS.md says what ``frogzmq.wire.published`` does, and its example runs."""
+
+from __future__ import annotations
+
+import importlib.util
+import inspect
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from support.fleet import Fleet
+
+from frogzmq.wire import published
+
+ROOT = Path(__file__).resolve().parents[2]
+PAGE = (ROOT / "docs" / "EVENTS.md").read_text()
+_spec = importlib.util.spec_from_file_location("wiredoc", ROOT / "tools" / "wiredoc.py")
+assert _spec is not None
+assert _spec.loader is not None
+wiredoc = importlib.util.module_from_spec(_spec)
+_spec.loader.exec_module(wiredoc)
+
+
+def tables() -> str:
+    """The part of the page that follows from the models."""
+    docs = wiredoc.docs_of(inspect.getsource(published))
+    lines = []
+    for topic, model in published.TOPICS.items():
+        lines += [f"### `{topic}`", "", inspect.cleandoc(model.__doc__ or ""), ""]
+        own = [name for name in model.model_fields if name not in published.Published.model_fields]
+        rows = [(f"`{name}`", docs[f"{model.__name__}.{name}"]) for name in own]
+        lines += wiredoc.table(("field", "meaning"), *rows)
+    return "\n".join(lines)
+
+
+def test_the_page_has_every_topic_and_field() -> None:
+    assert tables() in PAGE, f"write this into docs/EVENTS.md:\n{tables()}"
+
+
+def test_the_example_prints_what_a_peer_tells(tmp_path: Path) -> None:
+    (example,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+    assert len(example.splitlines()) <= 10
+    with Fleet(tmp_path) as fleet:
+        peer = fleet.start()
+        path = str(peer.runtime_dir / "pub.sock")
+        (tmp_path / "example.py").write_text(example.replace("/run/user/1000/frogzmq/pub.sock", path))
+        with subprocess.Popen(
+            [sys.executable, "-u", tmp_path / "example.py"], stdout=subprocess.PIPE, text=True
+        ) as running:
+            assert running.stdout is not None
+            seen = [running.stdout.readline().split()[0] for _ in range(8)]
+            running.kill()
+    assert {"member", "counters"} <= set(seen)

@@ -1,0 +1,34 @@
+"""What campaigns train."""
+
+from __future__ import annotations
+
+import pytest
+
+from frogzmq.workbench.campaign.systems import TrainingName
+
+pytestmark = pytest.mark.torch
+
+
+@pytest.mark.parametrize(("name", "least"), [("digits", 50_000), ("text", 10_000_000)])
+def test_sizes(name: TrainingName, least: int) -> None:
+    from frogzmq.workbench.campaign.trainings import make_model, size_of
+
+    parameters, nbytes = size_of(name)
+    assert parameters == sum(p.numel() for p in make_model(name, 0).parameters()) >= least
+    assert nbytes == 4 * parameters
+
+
+def test_the_text_is_english_and_its_held_out_part_is_apart() -> None:
+    from frogzmq.workbench.campaign.trainings import CONTEXT, HELD_OUT, load_text
+
+    train_x, train_y, test_x, test_y = load_text()
+    assert train_x.shape == (len(train_y), CONTEXT)
+    assert test_x.shape == (HELD_OUT, CONTEXT)
+    assert len(test_y) == HELD_OUT
+    assert len(train_y) > 100_000
+    for x, y in ((train_x, train_y), (test_x, test_y)):
+        assert int(x.max()) < 256
+        assert 0 <= int(y.min()) <= int(y.max()) < 256
+    text = bytes(train_x[:, 0].tolist())
+    assert text.count(b" the ") > 1000
+    assert bytes(test_x[500].tolist()) + bytes([int(test_y[500])]) not in text

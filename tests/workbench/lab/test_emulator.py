@@ -1,0 +1,385 @@
+"""What the links do against what was asked of them, measured by plain sockets on both ends."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import Result
+from typer.testing import CliRunner
+
+from frogzmq.errors import ConfigError
+from frogzmq.workbench.lab.emulator import LabError
+from frogzmq.workbench.lab.lab import Lab, notes, refusal, take_down
+from frogzmq.workbench.lab.layout import Layout
+from frogzmq.workbench.lab.main import app
+
+pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
+ROOT = Path(__file__).resolve().parents[3]
+NAME = f"test-{os.getpid()}"
+HEADERS = 28
+"""Bytes of IPv4 and UDP headers, which the links carry too."""
+
+PROBE = """
+import json, socket, sys, time
+what, peer = sys.argv[1], sys.argv[2]
+sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+sock.setsockopt(socket.SOL_SOCKET, 33, 8 << 20)  # SO_RCVBUFFORCE: a busy machine reads late
+if what == "echo":
+    sock.bind(("", 7))
+    print("listening", flush=True)
+    while True:
+        data, sender = sock.recvfrom(2048)
+        sock.sendto(data, sender)
+elif what == "rtt":
+    count, gap, out = int(sys.argv[3]), float(sys.argv[4]), []
+    sock.settimeout(2)
+    for _ in range(count):
+        began = time.perf_counter()
+        sock.sendto(b"x" * 64, (peer, 7))
+        try:
+            sock.recv(2048)
+            out.append(time.perf_counter() - began)
+        except TimeoutError:
+            pass
+        time.sleep(gap)
+    print(json.dumps(out))
+elif what == "sink":
+    sock.bind(("", 9))
+    sock.settimeout(20)
+    print("listening", flush=True)
+    first = last = total = count = 0
+    gaps = []
+    while True:
+        data = sock.recv(2048)
+        if data == b"end":
+            break
+        now = time.perf_counter()
+        if count == 0:
+            first, total = now, 0
+        else:
+            total += len(data) + 28
+        last = now
+        count += 1
+        sock.settimeout(2)
+        if len(sys.argv) > 3 and count >= int(sys.argv[3]):
+            break
+    print(json.dumps([count, total * 8 / (last - first) if last > first else 0]))
+elif what == "flood":
+    rate, seconds, size = float(sys.argv[3]), float(sys.argv[4]), int(sys.argv[5])
+    began = time.perf_counter()
+    n = 0
+    while True:
+        now = time.perf_counter() - began
+        if now >= seconds:
+            break
+        while n * (size + 28) * 8 < now * rate:
+            sock.sendto(b"x" * size, (peer, 9))
+            n += 1
+        time.sleep(0.0005)
+    time.sleep(0.5)
+    for _ in range(50):
+        sock.sendto(b"end", (peer, 9))
+        time.sleep(0.02)
+    print(json.dumps(n))
+elif what == "burst":
+    n, size = int(sys.argv[3]), int(sys.argv[4])
+    for _ in range(n):
+        sock.sendto(b"x" * size, (peer, 9))
+    time.sleep(2)
+    for _ in range(50):
+        sock.sendto(b"end", (peer, 9))
+        time.sleep(0.02)
+    print(json.dumps(n))
+"""
+
+
+def command(*words: str) -> Result:
+    """Run ``frogzmq lab`` here."""
+    return CliRunner().invoke(app, list(words))
+
+
+def refused(*words: str) -> str:
+    """What a command says that cannot do what it is asked for."""
+    result = command(*words)
+    assert result.exit_code == 2
+    return result.output
+
+
+@pytest.fixture(autouse=True)
+def _permitted() -> None:
+    if refusal():
+        pytest.skip(refusal())
+
+
+def layout(**path: object) -> Layout:
+    """Two hosts, 20 Mbit/s up and 10 down for the first, 40 and 30 for the second."""
+    hosts = [
+        {"name": "a", "up": "20Mbit", "down": "10Mbit", "queue": "64KiB"},
+        {"name": "b", "up": "40Mbit", "down": "30Mbit", "queue": "64KiB"},
+    ]
+    return Layout.model_validate(
+        {"hosts": hosts, "delay": "10ms", "paths": [{"between": ["a", "b"], **path}]}
+    )
+
+
+@pytest.fixture
+def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
+    with Lab(layout(**getattr(request, "param", {"delay": "10ms"})), NAME) as lab:
+        yield lab
+
+
+class Hosts:
+    """Probes on the two hosts of a lab."""
+
+    def __init__(self, lab: Lab) -> None:
+        self.lab = lab
+
+    def start(self, host: int, *words: object) -> subprocess.Popen[str]:
+        command = [sys.executable, "-c", PROBE, *map(str, words)]
+        process = subprocess.Popen(self.lab.command(host, command), stdout=subprocess.PIPE, text=True)
+        if words[0] in ("echo", "sink"):
+            assert process.stdout is not None
+            assert process.stdout.readline() == "listening\n"
+        return process
+
+    def ask(self, host: int, *words: object) -> Any:
+        process = self.start(host, *words)
+        return json.loads(process.communicate(timeout=60)[0])
+
+    def rtts(self, count: int = 40, gap: float = 0.01, network: str | None = None) -> list[float]:
+        """Sorted round trips from a to b."""
+        echo = self.start(1, "echo", "-")
+        try:
+            return sorted(self.ask(0, "rtt", self.lab.address(1, network), count, gap))
+        finally:
+            echo.kill()
+            echo.communicate()
+
+    def rate(self, source: int, offered: float) -> float:
+        """Bits per second that come through when ``offered`` are sent for two seconds."""
+        sink = self.start(1 - source, "sink", "-")
+        self.ask(source, "flood", self.lab.address(1 - source), offered, 2.0, 1200)
+        count, rate = json.loads(sink.communicate(timeout=30)[0])
+        assert count > 100
+        return float(rate)
+
+
+@pytest.mark.parametrize("lab", [{"delay": "10ms"}, {"delay": "300us"}], indirect=True)
+def test_round_trips_take_the_delay_both_ways(lab: Lab) -> None:
+    asked = 2 * lab.layout.path(0, 1).delay
+    rtts = Hosts(lab).rtts()
+    assert len(rtts) == 40
+    assert asked <= rtts[0]
+    assert rtts[10] <= asked * 1.05 + 1e-3  # the rest may have waited for this machine
+
+
+@pytest.mark.parametrize("lab", [{"delay": "5ms", "jitter": "8ms"}], indirect=True)
+def test_jitter_spreads_round_trips(lab: Lab) -> None:
+    rtts = Hosts(lab).rtts(80)
+    assert 0.010 <= rtts[0] <= 0.016
+    assert 0.004 <= rtts[70] - rtts[10] <= 0.016  # two sums of up to 8 ms
+    assert 0.016 <= rtts[40] <= 0.021
+
+
+def test_each_direction_has_the_rate_of_its_narrowest_line(lab: Lab) -> None:
+    hosts = Hosts(lab)
+    assert hosts.rate(0, 60e6) == pytest.approx(20e6, rel=0.05)  # a's uplink
+    assert hosts.rate(1, 60e6) == pytest.approx(10e6, rel=0.05)  # a's downlink
+    stats = lab.emulator.stats()
+    assert stats.up[0].dropped > 0
+    assert stats.down[0].dropped > 0
+    assert stats.down[1].dropped == 0
+    assert stats.overflow == 0
+    lab.emulator.reset()
+    assert lab.emulator.stats().up[0].bytes == 0
+
+
+@pytest.mark.parametrize("lab", [{"delay": "1ms", "loss": "2%"}], indirect=True)
+def test_packets_are_lost_at_random_and_in_that_number(lab: Lab) -> None:
+    hosts = Hosts(lab)
+    sink = hosts.start(1, "sink", "-")
+    sent = hosts.ask(0, "flood", lab.address(1), 10e6, 3.0, 300)
+    count, _ = json.loads(sink.communicate(timeout=30)[0])
+    assert sent > 5000
+    lost = lab.emulator.stats().paths[0][1].lost
+    assert 0.01 < lost / sent < 0.03  # four standard deviations around 2 % of 10,000 packets
+    assert sent - count == pytest.approx(lost, abs=3)  # some of the "end" packets are lost too
+
+
+def test_a_queue_holds_its_bytes_and_drops_the_rest(lab: Lab) -> None:
+    hosts = Hosts(lab)
+    sink = hosts.start(1, "sink", "-")
+    hosts.ask(0, "burst", lab.address(1), 400, 1000)
+    count, _ = json.loads(sink.communicate(timeout=30)[0])
+    # 64 KiB wait; more gets in while the burst itself takes its time (400 us for each packet that has left)
+    assert 65536 / (1000 + HEADERS) - 1 <= count <= 200
+    assert lab.emulator.stats().up[0].dropped == 400 - count
+
+
+def test_links_change_while_in_use(lab: Lab) -> None:
+    hosts = Hosts(lab)
+    assert hosts.rate(0, 40e6) == pytest.approx(20e6, rel=0.05)
+    slow = layout(delay="30ms")
+    slow = slow.model_copy(update={"hosts": [slow.hosts[0].model_copy(update={"up": 2e6}), slow.hosts[1]]})
+    lab.emulator.apply(slow)
+    assert hosts.rate(0, 8e6) == pytest.approx(2e6, rel=0.05)
+    assert 0.060 <= hosts.rtts()[0] <= 0.064  # others wait for this machine, not for the link
+
+
+def test_one_line_or_path_is_set_by_command(lab: Lab) -> None:
+    assert command("set", NAME, "a", "up=4Mbit").exit_code == 0
+    assert command("set", NAME, "a:b", "delay=25ms").exit_code == 0
+    hosts = Hosts(lab)
+    assert hosts.rate(0, 12e6) == pytest.approx(4e6, rel=0.05)
+    assert 0.050 <= hosts.rtts()[0] <= 0.054
+    assert "'up': each change is KEY=VALUE" in refused("set", NAME, "a", "up")
+    assert "no host is called 'c'; the layout has a, b" in refused("set", NAME, "c", "up=1Mbit")
+    assert f"4 hosts are too many or few: lab {NAME} has 2" in refused("set", NAME, "homes")
+    assert json.loads(command("stats", NAME).output)["overflow"] == 0
+
+
+def test_machines_have_names_and_a_second_network() -> None:
+    vpn = {"name": "vpn", "up": "20Mbit", "down": "20Mbit", "delay": "15ms", "mtu": 1280}
+    both = Layout.model_validate(layout(delay="1ms").written() | {"networks": [vpn], "master": "vpn"})
+    with Lab(both, NAME) as lab:
+        hosts = Hosts(lab)
+        assert 0.002 <= hosts.rtts()[0] < 0.015
+        assert 0.030 <= hosts.rtts(network="vpn")[0] < 0.040
+        said = subprocess.run(
+            lab.command(1, ["sh", "-c", "hostname; getent hosts a a.vpn; cat /sys/class/net/frog*/mtu"]),
+            capture_output=True, text=True, check=True, timeout=30,
+        ).stdout  # fmt: skip
+        assert said.split() == ["b", "10.77.0.1", "a", "10.77.1.1", "a.vpn", "1500", "1280"]
+        assert command("set", NAME, "vpn", "loss=100%").exit_code == 0
+        assert hosts.rtts(1, network="vpn") == []  # cut, and the other one is not
+        assert len(hosts.rtts(5)) == 5
+        counted = json.loads(command("stats", NAME).output)
+        assert counted["networks"]["vpn"]["paths"][0]["1"]["lost"] > 0
+        pids = [pid for _, pid in lab.note.emulators]
+        with pytest.raises(ConfigError, match=f"lab {NAME} has other networks: vpn"):
+            lab.note.become(layout())
+    assert not any(Path(f"/proc/{pid}").exists() for pid in pids)
+    assert not any((Path("/etc/netns") / space).exists() for space in lab.note.namespaces)
+
+
+def test_a_detached_lab_stays_until_it_is_taken_down() -> None:
+    name = f"{NAME}-detached"
+    words = [sys.executable, "-m", "frogzmq", "lab", "up", "lan", "--name", name, "--detach"]
+    done = subprocess.run(words, capture_output=True, text=True, cwd=ROOT, timeout=60, check=False)
+    try:
+        assert done.returncode == 0, done.stderr
+        assert f"`frogzmq lab down {name}` takes it down" in done.stdout
+        (note,) = [note for note in notes() if note.name == name]
+        assert all((Path("/run/netns") / space).exists() for space in note.namespaces)
+        ping = ["ip", "netns", "exec", note.namespaces[0], sys.executable, "-c", PROBE]
+        echo = subprocess.Popen(
+            ["ip", "netns", "exec", note.namespaces[3], sys.executable, "-c", PROBE, "echo", "-"],
+            stdout=subprocess.PIPE, text=True,
+        )  # fmt: skip
+        assert echo.stdout is not None
+        assert echo.stdout.readline() == "listening\n"
+        asked = subprocess.run(
+            [*ping, "rtt", "10.77.0.4", "5", "0"], capture_output=True, timeout=30, check=True
+        )
+        assert len(json.loads(asked.stdout)) == 5
+    finally:
+        assert command("down", name).output == f"{name} is down\n"
+    assert echo.wait(10) != 0
+    echo.stdout.close()
+    assert name not in [note.name for note in notes()]
+    assert f"no lab called '{name}' is up" in refused("down", name)
+
+
+def test_a_refused_command_says_so(lab: Lab) -> None:
+    for line in (
+        "host 5 up 1 down 1 upq 1 downq 1",
+        "path 0 0 delay 1 jitter 0 loss 0",
+        "path 0 1",
+        "x" * 2000,
+    ):
+        with pytest.raises(LabError, match="refuses|does not answer"):
+            lab.emulator.say(line)
+    assert lab.emulator.stats().overflow == 0
+
+
+def test_a_name_is_taken_once_and_everything_goes(lab: Lab) -> None:
+    with pytest.raises(ConfigError, match=f"a lab called '{NAME}' is up already"), Lab(lab.layout, NAME):
+        pass
+    spaces, pid = lab.note.namespaces, lab.note.emulator
+    sleeper = Hosts(lab).start(0, "echo", "-")
+    lab.close()
+    sleeper.communicate(timeout=10)
+    assert sleeper.returncode != 0
+    assert not any((Path("/run/netns") / space).exists() for space in spaces)
+    assert not Path(f"/proc/{pid}").exists() or "Z" in Path(f"/proc/{pid}/stat").read_text()
+    assert NAME not in [note.name for note in notes()]
+
+
+def test_what_a_killed_command_left_is_taken_down() -> None:
+    name = f"{NAME}-killed"
+    process = subprocess.Popen(
+        [sys.executable, "-m", "frogzmq", "lab", "up", "lan", "--name", name],
+        stdout=subprocess.PIPE, text=True, cwd=ROOT,
+    )  # fmt: skip
+    assert process.stdout is not None
+    for line in process.stdout:
+        if line.startswith("up;"):
+            break
+    process.send_signal(signal.SIGKILL)
+    process.communicate()
+    (note,) = [note for note in notes() if note.name == name]
+    assert all((Path("/run/netns") / space).exists() for space in note.namespaces)
+    take_down(note)
+    assert not any((Path("/run/netns") / space).exists() for space in note.namespaces)
+    assert name not in [note.name for note in notes()]
+
+
+RANK = """
+import os, sys, time
+assert os.environ["MASTER_ADDR"] == "10.77.0.1"
+print(os.environ["RANK"], os.environ["LOCAL_RANK"], os.environ["WORLD_SIZE"], flush=True)
+if os.environ["RANK"] == sys.argv[1]:
+    sys.exit(7)
+time.sleep(float(sys.argv[2]))
+"""
+
+
+def lab_run(*words: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
+    command = [
+        sys.executable,
+        "-m",
+        "frogzmq",
+        "lab",
+        "run",
+        "seattle-newyork",
+        "--name",
+        NAME,
+        *words,
+    ]
+    return subprocess.run(command, capture_output=True, text=True, cwd=ROOT, timeout=timeout, check=False)
+
+
+def test_run_starts_every_rank_and_says_who_printed_what() -> None:
+    done = lab_run("--ranks-per-host", "2", "--", sys.executable, "-c", RANK, "-", "0")
+    assert done.returncode == 0, done.stderr
+    assert sorted(done.stdout.splitlines()) == [
+        "newyork.4 | 4 0 6", "newyork.5 | 5 1 6", "seattle-1.0 | 0 0 6", "seattle-1.1 | 1 1 6",
+        "seattle-2.2 | 2 0 6", "seattle-2.3 | 3 1 6",
+    ]  # fmt: skip
+
+
+def test_run_ends_all_when_one_fails_or_time_is_over() -> None:
+    done = lab_run("--", sys.executable, "-c", RANK, "1", "300")
+    assert done.returncode == 7
+    done = lab_run("--timeout", "1", "--", sys.executable, "-c", RANK, "-", "300")
+    assert done.returncode == 124
+    assert "not done after 1 s" in done.stderr
+    assert NAME not in [note.name for note in notes()]
