@@ -81,3 +81,11 @@ def pool() -> Iterator[Pool]:
     pool = Pool()
     yield pool
     pool.close()
+
+
+@pytest.fixture
+def own_pool() -> Iterator[Pool]:
+    """For a test that reads its peers' logs or receipts: shared peers remember the tests before it."""
+    pool = Pool()
+    yield pool
+    pool.close()

@@ -220,13 +220,13 @@ def by_variable(rank: int, size: int) -> bool:
         del os.environ["FROGZMQ_RECEIPTS"]
 
 
-def test_peers_can_be_compared_from_outside(pool: Pool, tmp_path: Any) -> None:
+def test_peers_can_be_compared_from_outside(own_pool: Pool) -> None:
     from typer.testing import CliRunner
 
     from frogzmq.cli.main import app
 
-    pool.run(flipped, (0, 0, 1), 1000, options=RECEIPTS)
-    dirs = [str(pool.machine(index)) for index in (0, 1)]
+    own_pool.run(flipped, (0, 0, 1), 1000, options=RECEIPTS)
+    dirs = [str(own_pool.machine(index)) for index in (0, 1)]
     until = time.monotonic() + 20  # receipts are taken when there is nothing else to do
     while (done := CliRunner().invoke(app, ["peek", "--receipts", *dirs])).exit_code != 1:
         assert time.monotonic() < until, done.output

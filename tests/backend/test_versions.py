@@ -118,17 +118,17 @@ def released(rank: int, size: int, folder: str) -> list[str]:
     return lines
 
 
-def test_releases_are_exchanged_and_shown(pool: Pool, tmp_path: Path) -> None:
+def test_releases_are_exchanged_and_shown(own_pool: Pool, tmp_path: Path) -> None:
     from concurrent.futures import ThreadPoolExecutor
 
     with ThreadPoolExecutor(1) as beside:
-        job = beside.submit(pool.run, released, [0, 1, 1], os.fspath(tmp_path), init=False)
+        job = beside.submit(own_pool.run, released, [0, 1, 1], os.fspath(tmp_path), init=False)
         until = time.monotonic() + 30
         while not (tmp_path / "joined").exists():
             assert time.monotonic() < until
             assert not job.done(), job.result()
             time.sleep(0.02)
-        peer = pool.fleet.peers[1]
+        peer = own_pool.fleet.peers[1]
         snapshot = peer.peek()
         (tmp_path / "seen").touch()
         lines = job.result()

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import faulthandler
 import os
 import random
 import signal
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +22,7 @@ pytestmark = pytest.mark.torch
 AT_ONCE = 4
 """Jobs that go wrong at the same time, of two processes each."""
 PATIENCE_S = 2.0
+DEADLINE_S = 45.0
 SIZES = (1, 1000, 100_000)
 
 
@@ -51,6 +54,7 @@ def go_wrong(rank: int, size: int, seed: int, number: int, store: str) -> None:
 
     import frogzmq
 
+    faulthandler.dump_traceback_later(DEADLINE_S - 5)
     job, mine = random.Random(seed), random.Random(f"{seed} {number}")
     what = job.choice(["size", "mode", "killed", "killed", "exits", "ops", "leaves", "twice"])
     if what == "killed" and (number == 1 or mine.random() < 0.5):
@@ -75,6 +79,15 @@ def go_wrong(rank: int, size: int, seed: int, number: int, store: str) -> None:
     os._exit(0)
 
 
+def is_torn(store: Path) -> bool:
+    """Whether a writer ended within a record. torch's FileStore waits for the rest without a deadline."""
+    data, at, fields = store.read_bytes(), 0, 0
+    while at < len(data):  # keys and values, each behind its length
+        at += 4 + int.from_bytes(data[at : at + 4], sys.byteorder)
+        fields += 1
+    return at != len(data) or fields % 2 == 1
+
+
 def a_wrong_job(pool: Pool, fork: threading.Lock, machine: str, seed: int, folder: Path) -> None:
     """Start it and see both its processes end."""
     job = {
@@ -88,10 +101,13 @@ def a_wrong_job(pool: Pool, fork: threading.Lock, machine: str, seed: int, folde
         send(ranks[-1].sock, {**job, "args": (seed, number, f"{folder}/store{seed}")})
     try:
         for rank in ranks:
-            rank.sock.settimeout(60)
+            rank.sock.settimeout(DEADLINE_S)
             assert rank.sock.recv(1) == b"", f"job {seed} went on"
     except ConnectionResetError:
         pass
+    except TimeoutError:
+        assert is_torn(folder / f"store{seed}"), f"job {seed} hangs:\n{ranks[0].log.read_text()[-4000:]}"
+        print(f"job {seed} hangs in torch's FileStore")
     finally:
         for rank in ranks:
             rank.kill()
@@ -100,7 +116,6 @@ def a_wrong_job(pool: Pool, fork: threading.Lock, machine: str, seed: int, folde
 def play(pool: Pool, folder: Path, jobs: int) -> None:
     machine, fork = os.fspath(pool.machine(0)), threading.Lock()
     peer = pool.fleet.peers[0]
-    others = [group["gid"] for group in peer.peek()["groups"]]  # of tests before this one: torch keeps some
     with ThreadPoolExecutor(AT_ONCE + 1) as apart:
         well = apart.submit(pool.run, steady, [0, 0], os.fspath(folder), deadline_s=1200.0)
         try:
@@ -116,12 +131,7 @@ def play(pool: Pool, folder: Path, jobs: int) -> None:
         finally:
             (folder / "stop").touch()
         rounds = well.result()
-    after: dict[str, Any] = peer.wait_for(
-        lambda now: (
-            {group["gid"] for group in now["groups"]} <= set(others)
-            and len(now["processes"]) <= 3 + 2 * len(others)
-        )
-    )
+    after: dict[str, Any] = peer.wait_for(lambda now: not now["groups"] and len(now["processes"]) <= 3)
     print(f"{jobs} processes went wrong during {rounds[0]} rounds")
     assert rounds[0] == rounds[1] > 1
     assert after["counters"]["internal_errors"] == 0, peer.text()[-4000:]
@@ -130,11 +140,11 @@ def play(pool: Pool, folder: Path, jobs: int) -> None:
     assert after["process"]["descriptors"] <= before["process"]["descriptors"]
 
 
-def test_a_job_goes_on_while_a_hundred_processes_go_wrong(pool: Pool, tmp_path: Path) -> None:
-    play(pool, tmp_path, 100)
+def test_a_job_goes_on_while_a_hundred_processes_go_wrong(own_pool: Pool, tmp_path: Path) -> None:
+    play(own_pool, tmp_path, 100)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(1500)
-def test_a_job_goes_on_while_a_thousand_processes_go_wrong(pool: Pool, tmp_path: Path) -> None:
-    play(pool, tmp_path, 1000)
+def test_a_job_goes_on_while_a_thousand_processes_go_wrong(own_pool: Pool, tmp_path: Path) -> None:
+    play(own_pool, tmp_path, 1000)
