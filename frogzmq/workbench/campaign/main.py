@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,7 +15,16 @@ from frogzmq.config import environment
 from frogzmq.errors import ConfigError
 from frogzmq.files import check_folder, follow
 from frogzmq.workbench.campaign.record import Record, go_on, read_record, versions
-from frogzmq.workbench.campaign.systems import MODES, ORDERS, USUAL, VARIANTS, Settings, TrainingName, system
+from frogzmq.workbench.campaign.systems import (
+    MODES,
+    ORDERS,
+    TORCHFT,
+    USUAL,
+    VARIANTS,
+    Settings,
+    TrainingName,
+    system,
+)
 from frogzmq.workbench.lab.emulator import build
 from frogzmq.workbench.lab.lab import end_on_signals, refusal
 from frogzmq.workbench.lab.layout import Layout, load_layout
@@ -88,10 +98,7 @@ def run(  # noqa: PLR0913  what can be chosen
         ranks_per_host=_numbers(ranks_per_host), bucket_view=_switches(bucket_view), repeats=repeats,
         declare=declare, pace=pace,
     )  # fmt: skip
-    if "every_k" in settings.systems and settings.steps % settings.k:
-        raise ConfigError(
-            f"--steps: {settings.steps} is not allowed; every_k needs a multiple of {settings.k}"
-        )
+    _check_systems(settings)
     refused = refusal()
     if refused:
         raise ConfigError(f"a campaign needs a lab, and none can be made here: {refused}")
@@ -121,6 +128,18 @@ def report(
     from frogzmq.workbench.campaign.report import write_report
 
     print(write_report(read, follow(out, env, "--out"), plots=plots))
+
+
+def _check_systems(settings: Settings) -> None:
+    if "every_k" in settings.systems and settings.steps % settings.k:
+        raise ConfigError(
+            f"--steps: {settings.steps} is not allowed; every_k needs a multiple of {settings.k}"
+        )
+    if TORCHFT in settings.systems and find_spec(TORCHFT) is None:
+        raise ConfigError(
+            "--systems: torchft is not installed: "
+            "pip install torchft==0.2.0 opentelemetry-exporter-otlp-proto-http==1.39.0"
+        )
 
 
 def _training(name: str) -> TrainingName:

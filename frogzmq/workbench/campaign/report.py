@@ -26,7 +26,8 @@ VARIANTS = (
     "Another algorithm than DDP, on purpose, and not to be compared with the tables above: `fresh_only` "
     "steps with the gradients that have arrived, `every_k` exchanges once in {k} steps, `quantized` "
     "sends 8 or 4 bits. `diloco` exchanges once in {every} steps; `streaming` does so beside the steps, in "
-    "four fragments of 4 bits; `quorum` is that without waiting for the last rank. `alone` exchanges nothing."
+    "four fragments of 4 bits; `quorum` is that without waiting for the last rank. `torchft` is that "
+    "library's streaming DiLoCo, in 32 bits. `alone` exchanges nothing."
 )
 CAPTIONS = {
     "elapsed": (

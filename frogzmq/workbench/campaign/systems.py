@@ -11,9 +11,9 @@ from frogzmq.errors import ConfigError
 from frogzmq.types import Mode, Order
 from frogzmq.workbench.lab.layout import Congestion
 
-GLOO = "gloo"
+GLOO, TORCHFT = "gloo", "torchft"
 APART = ("diloco", "streaming", "quorum", "alone")  # without DistributedDataParallel
-VARIANTS = ("fresh_only", "every_k", "quantized", "quantized:4", *APART)
+VARIANTS = ("fresh_only", "every_k", "quantized", "quantized:4", *APART, TORCHFT)
 """Training that changes what a step computes: never compared with what keeps DDP's meaning."""
 MODES = tuple(str(mode) for mode in Mode)
 ORDERS = tuple(str(order) for order in Order)
@@ -58,6 +58,8 @@ def system(name: str) -> System:
     """Read a system's name; ``ConfigError`` says what is allowed."""
     if name == GLOO:
         return System(name=name)
+    if name == TORCHFT:
+        return System(name=name, variant=name)
     if name in VARIANTS:
         return System(name=name, mode="auto", order="machine", variant=name)
     mode, _, order = name.partition(":")

@@ -22,7 +22,7 @@ from frogzmq.config import locate_runtime_dir
 from frogzmq.diloco import DiLoCo
 from frogzmq.workbench.bench.probes import ask_peer
 from frogzmq.workbench.campaign.play import MARK
-from frogzmq.workbench.campaign.systems import APART, Settings, Turn, system
+from frogzmq.workbench.campaign.systems import APART, TORCHFT, Settings, Turn, system
 from frogzmq.workbench.campaign.trainings import Training, example, make
 from frogzmq.workbench.lab.emulator import Emulator
 
@@ -46,6 +46,11 @@ class GradientExchange:
 
 
 def exchange(variant: str, model: nn.Module, settings: Settings, bucket_view: bool) -> GradientExchange:
+    if variant == TORCHFT:
+        from frogzmq.workbench.campaign.rival import TorchftDiLoCo
+
+        rival = TorchftDiLoCo(model, settings.every)
+        return GradientExchange(model, _step, rival.finish, between=rival.step)
     if variant in APART:
         return (
             GradientExchange(model, _step) if variant == "alone" else _diloco(variant, model, settings.every)

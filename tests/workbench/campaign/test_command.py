@@ -47,6 +47,11 @@ def test_without_root_it_says_how(monkeypatch: pytest.MonkeyPatch) -> None:
     assert re.search("a campaign needs a lab.*need root; run it with sudo", refused("run", "lan"))
 
 
+def test_without_torchft_it_says_how(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "torchft", None)
+    assert "not installed: pip install torchft" in refused("run", "lan", "--systems", "gloo,torchft")
+
+
 def test_without_matplotlib_it_says_how(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     monkeypatch.delitem(sys.modules, "frogzmq.workbench.campaign.plots", raising=False)

@@ -41,6 +41,7 @@ def test_systems_alternate_and_every_second_repeat_goes_backwards() -> None:
     ("name", "backend", "mode", "order", "variant"),
     [
         ("gloo", "gloo", "", "", ""),
+        ("torchft", "gloo", "", "", "torchft"),
         ("shard", "frogzmq", "shard", "machine", ""),
         ("faithful:gloo", "frogzmq", "faithful", "gloo", ""),
         ("every_k", "frogzmq", "auto", "machine", "every_k"),

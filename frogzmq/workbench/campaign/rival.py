@@ -1,0 +1,69 @@
+"""torchft's streaming DiLoCo as a system of a campaign."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import torch.distributed as dist
+import torchft
+from torch import nn
+from torch.optim import SGD
+from torchft.coordination import LighthouseServer
+from torchft.local_sgd import DiLoCo
+
+from frogzmq.addresses import source_addresses
+from frogzmq.config import environment
+
+LIGHTHOUSE_PORT = 29510
+PATIENCE = timedelta(minutes=10)  # its own messages queue behind the tensors on a thin line
+
+
+class TorchftDiLoCo:
+    """With the outer optimizer and mixing of ``streaming``, and the longest delay that it allows.
+
+    It sends float32 by Gloo: its quantization needs a GPU.
+    """
+
+    def __init__(self, model: nn.Module, every: int) -> None:
+        rank, size, master = dist.get_rank(), dist.get_world_size(), environment()["MASTER_ADDR"]
+        here, lighthouse = source_addresses(master)[0], f"{master}:{LIGHTHOUSE_PORT}"
+        if rank == 0:
+            self._lighthouse = LighthouseServer(lighthouse, min_replicas=size, heartbeat_timeout_ms=60_000)
+        dist.barrier()
+        self._model, self._store = model, dist.TCPStore(here, 0, is_master=True, wait_for_workers=False)
+        self._manager = torchft.Manager(
+            torchft.ProcessGroupGloo(timeout=PATIENCE), model.load_state_dict, model.state_dict,
+            min_replica_size=size, use_async_quorum=False, timeout=PATIENCE, quorum_timeout=PATIENCE, rank=0,
+            world_size=1, store_addr=here, store_port=self._store.port, replica_id=f"rank{rank}",
+            hostname=here, lighthouse_addr=f"http://{lighthouse}", init_sync=False,  # all have the same seed
+        )  # fmt: skip
+        fragments = _fragments(model, next(count for count in (4, 3, 2, 1) if every % count == 0))
+        self._steps, self._period = 0, every // len(fragments)
+        self._clock = SGD([nn.Parameter()])  # it counts the steps of an optimizer
+        outer = [SGD(each.parameters(), lr=0.4, momentum=0.9, nesterov=True) for each in fragments]
+        DiLoCo(
+            self._manager, fragments, self._clock, outer, every, fragment_sync_delay=self._period - 1,
+            fragment_update_alpha=0.5,
+        ).__enter__()  # fmt: skip
+
+    def step(self) -> None:
+        self._steps += 1
+        self._clock.step()
+
+    def finish(self) -> None:
+        """End at the ranks' mean, as ``streaming`` does."""
+        while self._steps % self._period:  # a fragment is on its way
+            self.step()
+        if lost := self._steps // self._period - self._manager.current_step():
+            raise RuntimeError(f"torchft threw {lost} exchanges away")
+        for parameter in self._model.parameters():
+            dist.all_reduce(parameter.detach().div_(dist.get_world_size()))
+        self._manager.shutdown()
+
+
+def _fragments(model: nn.Module, count: int) -> list[nn.ParameterList]:
+    """As equal as whole tensors allow."""
+    fragments = [nn.ParameterList() for _ in range(count)]
+    for parameter in sorted(model.parameters(), key=lambda each: -each.numel()):
+        min(fragments, key=lambda fragment: sum(each.numel() for each in fragment)).append(parameter)
+    return fragments
