@@ -24,7 +24,7 @@ from frogzmq.memory import shared_buffer
 from frogzmq.memory.client import Bytes
 from frogzmq.memory.op_buffers import share_fold, solo_results
 from frogzmq.memory.shared_buffer import AWAY, CHUNK_BYTES, COUNT, EVENT, MET, PAGES, POSTED, ROW, STEP
-from frogzmq.reduce.kernels import PartFold, SmallFold, small_fold
+from frogzmq.reduce.kernels import PartFold, part_fold
 from frogzmq.types import ROOTED, Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 
 PATIENCE_S = 0.02  # to wait for others here; after that, going to the peer costs little beside the wait
@@ -200,7 +200,7 @@ class _Known:
     plan: Plan | None = None
     tag: int = 0
     gives: tuple[int, ...] = ()
-    fold: SmallFold | None = None
+    fold: PartFold | None = None
     algorithm: Algorithm | None = None  # if it is large, or not every rank waits for every other
     needed: Rows = ()  # the others without whom this rank cannot go on
     rest: Rows = ()  # waited for as well, as nobody may begin while one is at an earlier op
@@ -271,7 +271,7 @@ class IntranodeOps:
                 gives = tuple(descriptor.gives(rank, world) for rank in self._ranks)
                 divide_by = world if descriptor.reduce == ReduceOp.AVG else 0
                 plain = descriptor.kind == OpKind.ALL_REDUCE and descriptor.nbytes and not plan.turns
-                fold = small_fold(descriptor.dtype, descriptor.reduce, divide_by) if plain else None
+                fold = part_fold(descriptor.dtype, descriptor.reduce, divide_by) if plain else None
                 known = _Known(plan, shared_buffer.tag_of(descriptor), gives, fold, needed=self._others)
             elif descriptor.nbytes and not plan.turns:
                 algorithm = algorithm_of(descriptor, self._rank, world, share_fold(plan))
@@ -303,13 +303,16 @@ class IntranodeOps:
             given = self._exchange(op, known)
             if given is None:
                 return False
-            if known.fold is not None:
-                result = known.fold(given)
+            sinks = op.sinks
+            if known.fold is not None and len(sinks) == 1:
+                op.committed = True
+                with np.errstate(all="ignore"):
+                    known.fold(sinks[0], given)
             else:
                 (result,) = solo_results(known.plan, dict(enumerate(given)), (self._rank,))
-            op.committed = True
-            if result:
-                op.put(np.frombuffer(result, np.uint8))
+                op.committed = True
+                if result:
+                    op.put(np.frombuffer(result, np.uint8))
         if not op.done:
             known.level = 0
             self._through(op.seq)
