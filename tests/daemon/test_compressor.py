@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from support.wire_samples import CHUNK
 
+from frogzmq.core.connections.contact import PLENTY_BPS
 from frogzmq.daemon.bandwidth.scheduler import REST, THIN_BPS, Compressor, is_thin
 from frogzmq.types import Role
 from frogzmq.wire.frames import address, unpack
@@ -39,8 +40,15 @@ def test_integers_and_few_bytes_go_as_they_are(dtype: str, size: int) -> None:
     assert width == 0
 
 
-def test_lines_that_are_fast_or_not_known_are_not_worth_it() -> None:
+def test_on_a_lan_lines_that_are_fast_or_not_known_are_not_worth_it() -> None:
     assert [is_thin(rate) for rate in (0.0, 20e6, THIN_BPS)] == [False, True, False]
+
+
+def test_until_an_uplink_is_measured_what_leaves_the_lan_is_packed() -> None:
+    assert [is_thin(0.0, rtt_s) for rtt_s in (0.0003, 0.03)] == [False, True]
+    assert [is_thin(PLENTY_BPS, 0.08, rough=rough) for rough in (False, True)] == [False, True]
+    assert not is_thin(PLENTY_BPS, 0.0003, rough=True)
+    assert not is_thin(THIN_BPS, 0.08, rough=True)
 
 
 def test_what_did_not_get_shorter_is_not_tried_again_for_a_while() -> None:

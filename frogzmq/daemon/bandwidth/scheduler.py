@@ -12,7 +12,7 @@ import zmq
 
 from frogzmq.core.connections.contact import PLENTY_BPS
 from frogzmq.core.settings import Counters
-from frogzmq.daemon.bandwidth.meter import FIRST_MARK, QUEUE_S, SOME, UplinkMeter
+from frogzmq.daemon.bandwidth.meter import CLOSE_S, FIRST_MARK, QUEUE_S, SOME, UplinkMeter
 from frogzmq.daemon.transport.sockets import AND_MORE, ZmqSocket, first, tcp_info
 from frogzmq.types import DTYPES
 from frogzmq.wire.frames import WIDTHS, mark_of, pack
@@ -227,9 +227,15 @@ RECENT = 64  # packed chunks that are remembered: an outcome goes to all machine
 REST = 32  # chunks of numbers as wide that go as they are after one that packing did not make shorter
 
 
-def is_thin(rate: float) -> bool:
-    """Whether an uplink of ``rate`` bits per second (0: not known) is worth packing for."""
-    return 0 < rate < THIN_BPS
+def is_thin(rate: float, rtt_s: float = 0.0, *, rough: bool = False) -> bool:
+    """Whether a path from an uplink of ``rate`` bits per second (0: not known) is worth packing for.
+
+    To measure an uplink takes seconds, and small tensors never tell: until then a path that leaves the LAN
+    counts as thin. So it does where long and lossy paths (``rough``) have kept the uplink from filling.
+    """
+    if not rate or (rough and rate == PLENTY_BPS):
+        return rtt_s >= CLOSE_S
+    return rate < THIN_BPS
 
 
 def _width(name: str) -> int:

@@ -436,15 +436,17 @@ class PeerNetwork:
             return
         if self.uplink.due == math.inf:
             self.uplink.sending(self.driver.clock())
-        if self._thin:
+        if self._is_thin(peer):
             self.transport.send_chunk(peer, header, *self._pack(header, payload, dtype))
         else:  # while it waits, the uplink may turn out to be
-            late = partial(self._late, header, payload, dtype)
+            late = partial(self._late, peer, header, payload, dtype)
             self.transport.send_chunk(peer, header, payload, late=late)
 
-    @property
-    def _thin(self) -> bool:
-        return is_thin(self.core.me.uplink or self.core.line_rate)
+    def _is_thin(self, peer: PeerId) -> bool:
+        link = self.transport.attached.get(peer)
+        host = link.bulk.host if link is not None else ""
+        rate = self.core.me.uplink or self.core.line_rate
+        return is_thin(rate, self.uplink.rtt_s.get(host, 0.0), rough=bool(self.uplink.rough))
 
     def _pack(self, header: ChunkHeader, payload: Any, dtype: str | None) -> tuple[Any, int]:
         packed, width = self.compressor.pack(header, payload, dtype)
@@ -452,9 +454,9 @@ class PeerNetwork:
             self.core.stats.bytes_saved += header.size - len(packed)
         return packed, width
 
-    def _late(self, header: ChunkHeader, payload: Any, dtype: str | None) -> tuple[bytes, Any]:
+    def _late(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> tuple[bytes, Any]:
         """Both frames of a chunk that has waited, by what is known of the uplink now."""
-        sent, width = self._pack(header, payload, dtype) if self._thin else (payload, 0)
+        sent, width = self._pack(header, payload, dtype) if self._is_thin(peer) else (payload, 0)
         return codec.encode_chunk(header, width), sent
 
     def drop_chunks(self, gid: GroupId, seq: int | None) -> Iterable[tuple[PeerId, int]]:

@@ -23,7 +23,7 @@ from frogzmq.workbench.lab.emulator import Emulator
 TIMEOUT = timedelta(seconds=600)
 SMALL_BYTES = 64 << 10
 SETTLE_S = 4.0
-"""frogzmq measures the lines when its first job begins: nobody's operations are to run beside that."""
+"""Peers are still opening connections when their first job begins: no operation is to run beside that."""
 
 
 class PathRank:
