@@ -7,6 +7,7 @@ from datetime import timedelta
 import torch.distributed as dist
 import torchft
 from torch import nn
+from torch._C._distributed_c10d import TCPStore
 from torch.optim import SGD
 from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo
@@ -30,7 +31,7 @@ class TorchftDiLoCo:
         if rank == 0:
             self._lighthouse = LighthouseServer(lighthouse, min_replicas=size, heartbeat_timeout_ms=60_000)
         dist.barrier()
-        self._model, self._store = model, dist.TCPStore(here, 0, is_master=True, wait_for_workers=False)
+        self._model, self._store = model, TCPStore(here, 0, is_master=True, wait_for_workers=False)
         self._manager = torchft.Manager(
             torchft.ProcessGroupGloo(timeout=PATIENCE), model.load_state_dict, model.state_dict,
             min_replica_size=size, use_async_quorum=False, timeout=PATIENCE, quorum_timeout=PATIENCE, rank=0,
