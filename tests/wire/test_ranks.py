@@ -286,6 +286,7 @@ def test_the_table_of_limits_is_consistent() -> None:
     assert types.MAX_DESCRIPTOR_BYTES == limits.DESCRIPTOR_BYTES
     assert types.MAX_DIMS == limits.DIMS
     assert types.MAX_NBYTES == limits.TENSOR_BYTES
+    assert types.MAX_RANKS == limits.RANKS
     assert limits.JSON_PIECE_BYTES + 2 <= limits.DATAGRAM_BYTES
     assert max(limits.CHUNK_BYTES, limits.CONTROL_BYTES) <= limits.FRAME_BYTES
     assert limits.clip("x" * limits.TEXT_CHARS) == "x" * limits.TEXT_CHARS
