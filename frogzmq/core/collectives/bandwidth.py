@@ -105,6 +105,7 @@ class GroupPlans:
         self._told, self._told_at = 0.0, -math.inf
         self._rest_until = -math.inf
         self._first_at = self._worth_at = math.inf  # First line heard of; new table worth it since.
+        self._last_at = -math.inf  # Last line heard of.
 
     def local_plan(self, seq: int, descriptor: Descriptor) -> LocalPlan:
         """The plan of op ``seq`` as seen from here. ``Mismatch`` where this group cannot run the op."""
@@ -164,15 +165,19 @@ class GroupPlans:
         """Only uplinks can be measured: a declared downlink goes on counting."""
         group = self.group
         self.known[host] = _slower(rate, group.members[group.hosts[host].ranks[0]].who.downlink)
-        self._first_at = min(self._first_at, now)
+        self._first_at, self._last_at = min(self._first_at, now), now
         if self._offer is None:  # else again when that table has started: see ``_begin``
             self.deadline = min(self.deadline, max(now + GATHER_S, self._rest_until))
 
     def _consider(self, now: float, out: list[Effect]) -> None:
-        """Offer the rates that are known by now, if a plan by them is worth it."""
+        """Offer the rates that are known by now, if a plan by them is worth it.
+
+        A line that was measured first is not thin for that. One that keeps filling is, beside lines that
+        carry as much and never do: small tensors leave these too soon for a reading.
+        """
         self.deadline = math.inf
-        if not all(self.known):
-            return  # one that was measured first is not thin for that
+        if not all(self.known) and self._last_at < self._first_at + FIRST_S:
+            return
         rates = self._comparable()
         if self.group.limit is not None or not self._is_worth(rates):
             self._worth_at = math.inf
@@ -186,10 +191,10 @@ class GroupPlans:
             self.deadline = self._worth_at + PERSIST_S
 
     def _comparable(self) -> list[float]:
-        """The rates that are known, with lines that have plenty a little above the others."""
-        measured = [rate for rate in self.known if rate < PLENTY_BPS]
+        """The rates that are known, with lines that have plenty, or never filled, a little above the rest."""
+        measured = [rate for rate in self.known if 0 < rate < PLENTY_BPS]
         most = max(PLENTY_LEAST_BPS, BETTER * max(measured, default=PLENTY_BPS))
-        return [min(rate, most) for rate in self.known]
+        return [min(rate or most, most) for rate in self.known]
 
     def _is_worth(self, rates: list[float]) -> bool:
         present = self.tables[-1]

@@ -24,7 +24,7 @@ rank = dist.get_rank()
 command = [sys.executable, "-m", "frogzmq", "peek", "--once", "--json"]
 lines = {"shares": None}
 for op in range(1, 25):
-    tensor = torch.full((250_001,), float(rank + op))
+    tensor = torch.full((250_001,), rank + op, dtype=torch.int32)  # equal floats would be packed
     tensor[-1] = lines["shares"] is not None
     dist.all_reduce(tensor)
     assert (tensor[:-1] == 3 + 3 * op).all()
@@ -127,7 +127,7 @@ import torch, torch.distributed as dist
 torch.set_num_threads(1)
 dist.init_process_group("frogzmq")
 for op in range(1, 60):
-    tensor = torch.full((250_000,), float(dist.get_rank() + op))
+    tensor = torch.full((250_000,), dist.get_rank() + op, dtype=torch.int32)  # equal floats would be packed
     tensor[-1] = " bbr " in subprocess.run(["ss", "-Htin"], capture_output=True, text=True, check=True).stdout
     dist.all_reduce(tensor)
     assert (tensor[:-1] == 1 + 2 * op).all()

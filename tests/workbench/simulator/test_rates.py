@@ -79,6 +79,20 @@ def test_lines_of_which_nothing_is_known_are_not_taken_for_fast_ones() -> None:
     assert tables(cluster)[0][2] == [PLENTY_LEAST_BPS, 60e6, PLENTY_LEAST_BPS]
 
 
+def test_lines_that_never_fill_beside_one_that_keeps_filling_have_plenty() -> None:
+    """Small tensors leave a fast line too soon for any reading."""
+    cluster = Cluster([1, 1, 1])
+    cluster.join()
+    for _ in range(4):
+        sample(cluster, {"C": 4e6})
+        cluster.world.advance(4.0)
+    assert [rates for _, _, rates in tables(cluster)] == [[PLENTY_LEAST_BPS, PLENTY_LEAST_BPS, 4e6]] * 3
+    for _ in range(2):  # with a larger share, one of them fills after all
+        sample(cluster, {"B": 4e6})
+        cluster.world.advance(4.0)
+    assert [rates for _, _, rates in tables(cluster)] == [[PLENTY_LEAST_BPS, 4e6, 4e6]] * 3
+
+
 def test_small_ops_never_wait_and_large_ones_two_round_trips() -> None:
     cluster = Cluster([1, 1, 1], link=LinkModel(delay_s=0.5))
     cluster.join()
