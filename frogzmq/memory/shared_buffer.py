@@ -50,7 +50,7 @@ EVENT, POSTED, MET, COUNT, STEP, FIRST, UNDER, PAGES = 0, 1, 2, 3, 4, 5, 6, 8
 without the peer, and how many were; how far a large one is, where its first chunk stands, and which was the
 latest that was begun (``client.intranode``); for each of two pages the op that it belongs to and its tag."""
 ROW = 16
-PLACES, CHUNK_BYTES = 4, 2 << 20  # for a rank's large ops; so small that those of all ranks stay in caches
+PLACES, CHUNK_BYTES = 4, 1 << 20  # for a rank's large ops; so small that those of all ranks stay in caches
 AWAY = 1 << 62  # `POSTED` of a rank that shows nothing: it has not come here yet, or has left
 _SYS_FUTEX, _WAIT, _WAKE = 202, 0, 1
 _ALL = 1 << 30
