@@ -96,8 +96,8 @@ def test_peers_on_other_machines_talk_encrypted(fleet: Fleet) -> None:
     a.post(1, descriptor, bytes(range(16)))
     b.send(ranks.encode_post(1, 1, ranks.NODATA, 0, 0, 0, 0, descriptor.encoded))
     assert bytes(b.expect(ranks.Result).payload) == bytes(range(16))
-    links = one.peek()["fabric"]["links"]
-    assert [link["encrypted"] for link in links if link["up"]] == [True]
+    links = one.peek()["fabric"]["links"]  # after a second, the search for a better way adds one of no peer's
+    assert [link["encrypted"] for link in links if link["up"] and link["peers"]] == [True]
 
 
 def test_a_key_that_nobody_named_is_not_let_in(fleet: Fleet, callers: Callers) -> None:
