@@ -23,6 +23,18 @@ def test_talk_beside_a_silent_machine_is_not_what_the_uplink_takes(taken: int, r
     assert {round(rate / 1e6) for rate in readings if rate is not None} == rates
 
 
+def test_an_uplink_that_is_full_for_less_than_a_second_is_measured() -> None:
+    """With equal shares the fastest line of a group is no longer busy, and a new plan waits for its rate."""
+    meter = UplinkMeter()
+    meter.rtt_s = {"home": 0.01}
+    meter._read_all = lambda now: {
+        (1, ("home",)): TcpInfo(acked=int(now * 5e6), waiting=1 << 20, busy_us=int(now * 1e6))
+    }
+    meter.sending(0.0)
+    readings = [meter.read(tenth / 10) for tenth in range(1, 9)]
+    assert [round(rate / 1e6) for rate in readings if rate is not None] == [40]
+
+
 def test_a_connection_may_close_while_it_is_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as closed:
         pass

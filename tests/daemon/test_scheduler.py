@@ -238,7 +238,7 @@ def test_an_outage_says_nothing_of_what_a_line_takes(monkeypatch: pytest.MonkeyP
         rate = meter.read(now)
         rates += [rate] if rate is not None else []
     assert len(rates) >= 6
-    assert min(rates) > 0.4 * max(rates)
+    assert min(rates) > 0.99 * max(rates)
 
 
 def test_bytes_that_arrive_behind_a_router_speak_for_all_machines_there() -> None:

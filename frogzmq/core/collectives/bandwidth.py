@@ -32,7 +32,7 @@ REPEAT_S = 1.0  # After this long without an answer, words are repeated: a conne
 REST_S = 2.0  # Time between two tables, at least.
 GATHER_S = 0.3  # What one machine says is heard together with what the others say soon after.
 FIRST_S, PERSIST_S = 4.0, 3.0
-"""Later than so long after the first word of any line, a new table must have been worth it for ``PERSIST_S``:
+"""Later than so long after the last line became known, a new table must have been worth it for ``PERSIST_S``:
 in the course of a job measurements are too low now and then."""
 BETTER = 1.25  # A line that has plenty counts as so much faster than the fastest that was measured.
 MAX_PLANS = 256
@@ -104,8 +104,8 @@ class GroupPlans:
         self._held: BandwidthOffer | None = None
         self._told, self._told_at = 0.0, -math.inf
         self._rest_until = -math.inf
-        self._first_at = self._worth_at = math.inf  # First line heard of; new table worth it since.
-        self._last_at = -math.inf  # Last line heard of.
+        self._first_at = self._worth_at = math.inf  # Latest first word of a line; new table worth it since.
+        self._last_at = -math.inf  # Latest word of any.
 
     def local_plan(self, seq: int, descriptor: Descriptor) -> LocalPlan:
         """The plan of op ``seq`` as seen from here. ``Mismatch`` where this group cannot run the op."""
@@ -164,8 +164,8 @@ class GroupPlans:
     def _learn(self, host: int, rate: float, now: float) -> None:
         """Only uplinks can be measured: a declared downlink goes on counting."""
         group = self.group
+        self._first_at, self._last_at = min(self._first_at, now) if self.known[host] else now, now
         self.known[host] = _slower(rate, group.members[group.hosts[host].ranks[0]].who.downlink)
-        self._first_at, self._last_at = min(self._first_at, now), now
         if self._offer is None:  # else again when that table has started: see ``_begin``
             self.deadline = min(self.deadline, max(now + GATHER_S, self._rest_until))
 

@@ -19,6 +19,7 @@ FIRST_MARK = 10_000  # ``TCP_KEEPIDLE`` (seconds) from here on tells connections
 EVERY_S = 0.1  # between two readings; long against the round trips of a LAN and one burst
 LOOK_S = 1.0  # how long the list of connections is taken to be right
 SPAN_S = 1.0  # busy time that makes one measurement: acknowledgements come in lumps, and some of them late
+FIRST_SPAN_S = 0.4  # ... and the first: plans wait for all lines, and fast ones are busy for a moment only
 SETTLED = 2  # readings that a backlog must last to count: how a transfer begins tells of round trips
 SLACK, SLACK_READINGS = 0.3, 15  # an uplink that was the limit in fewer of so many readings has slack
 BUSY = 0.8  # part of the time for which a connection must have had bytes under way
@@ -67,6 +68,7 @@ class UplinkMeter:
         self._queue_s = math.inf  # the shortest in this one
         self._acked, self._spent = 0, 0.0  # bytes that left in busy time, and that time
         self._little, self._still_s = 0, 0.0  # the same since bytes worth speaking of arrived anywhere
+        self._span_s = FIRST_SPAN_S  # how much of it is needed
         self._full = 0  # readings in a row with a backlog
         self._readings = self._limits = 0  # before the first rate; and those at the limit
 
@@ -101,9 +103,9 @@ class UplinkMeter:
         self._acked += took
         self._spent += passed
         self._queue_s = min(self._queue_s, *self.queues.values()) if self.queues else 0.0
-        if self._spent < SPAN_S or not self._acked:
+        if self._spent < self._span_s or self._still_s:  # ... or an outage may have begun
             return None
-        self._readings = SLACK_READINGS
+        self._readings, self._span_s = SLACK_READINGS, SPAN_S
         rate, self._acked, self._spent = self._acked * 8 / self._spent, 0, 0.0
         self.full, self._queue_s = self._queue_s >= QUEUE_S, math.inf
         return rate

@@ -93,6 +93,16 @@ def test_lines_that_never_fill_beside_one_that_keeps_filling_have_plenty() -> No
     assert [rates for _, _, rates in tables(cluster)] == [[PLENTY_LEAST_BPS, 4e6, 4e6]] * 3
 
 
+def test_the_first_table_comes_as_soon_as_the_last_line_is_known() -> None:
+    cluster = Cluster([1, 1, 1])
+    cluster.join()
+    sample(cluster, {"B": 20e6, "C": 50e6})
+    cluster.world.advance(5.0)
+    sample(cluster, {"A": 100e6})
+    cluster.world.advance(1.0)
+    assert [rates for _, _, rates in tables(cluster)] == [list(HOMES.values())] * 3
+
+
 def test_small_ops_never_wait_and_large_ones_two_round_trips() -> None:
     cluster = Cluster([1, 1, 1], link=LinkModel(delay_s=0.5))
     cluster.join()
