@@ -26,6 +26,7 @@ Word: TypeAlias = BandwidthReport | BandwidthOffer | BandwidthHold | BandwidthSt
 
 WORTH = 0.8  # A new table is offered for so much of the most that shares can gain; measuring is no better.
 EVEN = 1.05  # ... or where equal shares are so much better than the present ones, which are by a mistake.
+REFUTED = 2  # ... or any shares are, and a line takes so many times more or less than the table says.
 COARSER = 4  # ... or where owners should take turns that are so many times longer or shorter.
 CHANGED = 1.1  # A machine says what its line takes when it is so many times more or less than it last said.
 REPEAT_S = 1.0  # After this long without an answer, words are repeated: a connection may have broken.
@@ -201,9 +202,11 @@ class GroupPlans:
         now_turn, best_turn = present.turn_bytes or 1, turn_bytes(rates) or 1
         if not now_turn / COARSER < best_turn < now_turn * COARSER:
             return True
-        if slowest(rates, present.shares) > EVEN * slowest(rates, None):
+        shares, pairs = worthy_shares(rates), zip(present.rates, rates, strict=True)
+        refuted = any(then and not then / REFUTED < rate < then * REFUTED for then, rate in pairs)
+        if slowest(rates, present.shares) > EVEN * slowest(rates, shares if refuted else None):
             return True
-        return frees(rates, present.shares, worthy_shares(rates))
+        return frees(rates, present.shares, shares)
 
     def _hold(self) -> int:
         self.hold_from = first = max(self.group.next_post.values(), default=1)

@@ -103,6 +103,17 @@ def test_the_first_table_comes_as_soon_as_the_last_line_is_known() -> None:
     assert [rates for _, _, rates in tables(cluster)] == [list(HOMES.values())] * 3
 
 
+def test_a_line_that_was_taken_for_far_faster_loses_its_share_for_a_small_gain_too() -> None:
+    """On a busy machine a line may not fill, and seems to have plenty until it gets most of the work."""
+    cluster = Cluster([1, 1, 1, 1])
+    cluster.join()
+    sample(cluster, {"A": 20e6, "B": 30e6, "C": math.inf, "D": 50e6})
+    cluster.world.advance(5.0)
+    sample(cluster, {"C": 40e6})
+    cluster.world.advance(5.0)
+    assert [(version, rates) for version, _, rates in tables(cluster)] == [(2, [20e6, 30e6, 40e6, 50e6])] * 4
+
+
 def test_small_ops_never_wait_and_large_ones_two_round_trips() -> None:
     cluster = Cluster([1, 1, 1], link=LinkModel(delay_s=0.5))
     cluster.join()
