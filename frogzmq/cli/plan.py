@@ -123,6 +123,7 @@ def _given(text: str) -> list[MachineLine]:
         if not all(1 <= rate < 1e15 for rate in rates):
             raise ConfigError(
                 f"--machines: {word!r} is not allowed; write UP or UP:DOWN of each, as 20Mbit:100Mbit,50Mbit"
+                " (rates above 0, with a unit)"
             )
         lines.append(MachineLine(f"machine {number}", *rates))
     return lines

@@ -146,7 +146,7 @@ def _ops(ops: list[Row]) -> Iterator[Text]:
         seen = (f"{ranks_text(x['ranks'])} {x['machine']} +{seconds(x['at_s'])}" for x in op["observed"])
         yield Text(f"  {' > '.join(seen) or 'nothing yet'}", "dim")
     if not ops:
-        yield Text("none has passed through its peer", "dim")
+        yield Text("none has passed through its peer since its groups formed", "dim")
 
 
 PROCESSES: Columns = {

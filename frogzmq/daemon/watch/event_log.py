@@ -87,7 +87,8 @@ class EventLog:
             beat = heard.beat
             kind = "joined" if beat.phase == TeamPhase.TRAINING else str(beat.phase)
             if kind in ("joined", "left", "lost"):
-                text = f"{heard.who.name} (pid {beat.pid}) in {one.join.job} at step {beat.step}"
+                when = ", last heard" if kind == "lost" else ""
+                text = f"{heard.who.name} (pid {beat.pid}) in {one.join.job}{when} at step {beat.step}"
                 self._once(beat.id, kind, f"{text}: {beat.text}" if beat.text else text)
 
     def _fault(self, effect: effects.Fault) -> None:
