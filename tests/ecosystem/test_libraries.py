@@ -21,6 +21,14 @@ if sys.argv[1] == "frogzmq":
     dist.init_process_group("frogzmq")
 """
 """What a script begins with where the library takes no name of its own, but any group that is there."""
+LAST = """
+import os, sys, torch.distributed as dist
+if dist.is_initialized() and dist.get_backend() == "gloo" and type(dist.group.WORLD) is dist.ProcessGroup:
+    sys.stdout.flush()
+    dist.barrier()
+    os._exit(0)
+"""
+"""Gloo's own threads outlive Python, and now and then abort a finished job. Ours end as any script does."""
 ACCELERATE = """
 from accelerate import Accelerator
 from torch import nn
@@ -129,7 +137,7 @@ ITSELF = (sys.executable,)
 def run(tmp_path: Path, script: str, name: str, launcher: tuple[str, ...], **variables: str) -> list[str]:
     """The words of the line with ``loss``: the losses, the kind of group and its size."""
     path = tmp_path / "script.py"
-    path.write_text(script)
+    path.write_text(script + LAST)
     (tmp_path / "peer").mkdir(mode=0o700, exist_ok=True)
     env = {k: v for k, v in os.environ.items() if not k.startswith("FROGZMQ_")}
     env |= {"FROGZMQ_RUNTIME_DIR": str(tmp_path / "peer"), "OMP_NUM_THREADS": "1", **variables}
