@@ -17,12 +17,12 @@ IDLE_S = 10.0
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Tests marked by ``repeated`` get their ``run``; with ``least=0``, one in the soak."""
+    """Tests marked by ``repeated`` get their ``run``."""
     least, most = getattr(metafunc.function, "repeats", (1, 1))
     if "run" in metafunc.fixturenames:
         more = range(least, most) if metafunc.config.getoption("--repeats") else ()
         runs = [*range(least), *(pytest.param(run, marks=pytest.mark.slow) for run in more)]
-        metafunc.parametrize("run", runs or [pytest.param(0, marks=pytest.mark.soak)])
+        metafunc.parametrize("run", runs)
 
 
 @pytest.fixture(scope="package")

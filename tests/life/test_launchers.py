@@ -1,7 +1,7 @@
 """torchrun dies or is interrupted: no process of the job stays, and the next start works at once.
 
-One test by default, the others in the soak: each starts six programs that import torch. What they show of
-frogzmq alone is shown without torch in ``test_ends``.
+One test by default, the others with ``--repeats``: each starts six programs that import torch. What they
+show of frogzmq alone is shown without torch in ``test_ends``.
 """
 
 from __future__ import annotations
