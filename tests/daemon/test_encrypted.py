@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -51,7 +52,8 @@ def test_the_largest_message_and_announcement_arrive(ends: tuple[End, End]) -> N
     until(lambda: bye in two.heard, one, two)
 
     def announced() -> bool:
-        two.fabric.listener.pub.send(padded(have))  # who has just subscribed may miss the first
+        time.sleep(0.05)  # the subscription comes meanwhile, and sending takes the word of it
+        two.fabric.sockets.publish(two.fabric.listener.pub, padded(have))
         return have in one.heard
 
     until(announced, one, two)

@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import pytest
 import zmq
+from support.encrypted import End
 from support.fleet import Fleet
 from support.light import LightJob, LightRank
 from support.peek_samples import full_snapshot
@@ -112,9 +113,8 @@ class Stage:
     """A publisher without a peer."""
 
     def __init__(self, folder: Path) -> None:
-        self.context: zmq.Context[Any] = zmq.Context()
-        sockets = SimpleNamespace(context=self.context, watch=lambda socket, drain: None)
-        transport = SimpleNamespace(sockets=sockets, listener=SimpleNamespace(pub=None))
+        self.machine = End(folder)
+        transport = self.machine.fabric
         driver = SimpleNamespace(core=SimpleNamespace(groups={}), stirred=False)
         network: Any = SimpleNamespace(driver=driver, transport=transport)
         self.looks = 0
@@ -133,6 +133,7 @@ class Stage:
         end = time.monotonic() + 30
         while not until():
             assert time.monotonic() < end
+            self.machine.turn(0)
             self.publisher.run(self.looks)  # a second for each
 
 
@@ -141,7 +142,7 @@ def stage(tmp_path: Path) -> Iterator[Stage]:
     stage = Stage(tmp_path)
     yield stage
     stage.publisher.close()
-    stage.context.destroy(linger=0)
+    stage.machine.close()
 
 
 def test_without_subscribers_nothing_is_looked_at(stage: Stage) -> None:
@@ -153,6 +154,17 @@ def test_without_subscribers_nothing_is_looked_at(stage: Stage) -> None:
     looks = stage.looks
     stage.publisher.run(1e9)
     assert stage.looks == looks
+
+
+def test_who_subscribes_on_the_tcp_port_while_others_are_told_is_not_missed(stage: Stage) -> None:
+    with closing(Subscriber(stage.folder)), zmq.Context() as context, context.socket(zmq.SUB) as late:
+        stage.run(lambda: stage.looks > 0)
+        late.setsockopt(zmq.LINGER, 0)
+        late.setsockopt(zmq.SUBSCRIBE, b"counters")
+        late.connect(f"tcp://127.0.0.1:{stage.machine.fabric.listener.local_pub_port}")
+        time.sleep(0.3)
+        stage.publisher.run(stage.looks)  # sending takes the word of it, before the loop has looked
+        stage.run(lambda: bool(late.poll(10)))
 
 
 def test_a_reader_that_is_too_slow_can_tell(stage: Stage) -> None:

@@ -66,9 +66,9 @@ class End:
     def _chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
         self.chunks.append((header, bytes(payload)))
 
-    def turn(self) -> None:
+    def turn(self, timeout: float = 0.01) -> None:
         """Read what has come."""
-        for fd, _ in self.epoll.poll(0.01):
+        for fd, _ in self.epoll.poll(timeout):
             self.fabric.sockets.touch(fd)
         self.fabric.sockets.drain()
         for (done, subject), value, _ in self.workers.finished():

@@ -248,6 +248,11 @@ class Sockets:
         if fd is not None:
             self._dirty.add(fd)
 
+    def publish(self, socket: ZmqSocket, *frames: bytes) -> None:
+        """Send on a PUB that is watched, missing no subscriber. A full queue drops, and never blocks."""
+        self.used(socket)
+        socket.send_multipart(frames, zmq.NOBLOCK)
+
     def used_later(self, socket: ZmqSocket) -> None:
         """The same where hardly anything comes: that may be read in a lull."""
         self._read_later.add(self._fds[socket])

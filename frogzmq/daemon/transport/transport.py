@@ -295,8 +295,7 @@ class Transport:
         """Announce to all; may be lost."""
         frame, pub = codec.encode(message), self.listener.pub
         if pub is not None:
-            self.sockets.used(pub)
-            pub.send(frame, zmq.NOBLOCK)
+            self.sockets.publish(pub, frame)
             return
         for link in self.attached.values():
             self._send(link, frame)

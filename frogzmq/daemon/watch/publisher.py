@@ -101,7 +101,6 @@ class Publisher:
         self._driver.stirred = True  # the loop is to look at deadlines again
 
     def run(self, now: float) -> None:
-        self._drain()  # to send may have used up the word that somebody subscribes
         wanted = {topic for topic, count in self._subscribers.items() if count > 0}
         ops = wanted & {"op", "contribution"}
         if ops:
@@ -126,8 +125,8 @@ class Publisher:
         self._numbers[topic] += 1
         body = json.dumps({"n": self._numbers[topic], "at": at, **fields}, separators=(",", ":")).encode()
         for socket in (self._local, self._transport.listener.pub):
-            if socket is not None:  # a full queue drops, and never blocks
-                socket.send_multipart((topic.encode(), body), zmq.NOBLOCK)
+            if socket is not None:
+                self._transport.sockets.publish(socket, topic.encode(), body)
 
     def _tell_news(self, peer: str, name: str, news: MachineNews) -> None:
         for entry in news.events:
