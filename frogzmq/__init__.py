@@ -13,11 +13,11 @@ import warnings
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from frogzmq.backend.init_method import waiting
     from frogzmq.backend.receipts import compare_fingerprints, compare_receipts, fingerprint, receipts
+    from frogzmq.backend.rendezvous.init_method import waiting
     from frogzmq.client.client import Client
-    from frogzmq.client.options import Options
     from frogzmq.client.progress import stats
+    from frogzmq.config import Options
     from frogzmq.errors import (
         ConfigError,
         DeadlineExceeded,
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
         VersionMismatch,
         WireError,
     )
-    from frogzmq.team.checkpoint import Checkpoint
+    from frogzmq.team.state.checkpoint import Checkpoint
     from frogzmq.team.team import Team
 
 __version__ = "0.2.0"
@@ -68,16 +68,16 @@ __all__ = [
 ]
 
 _HOMES = {
-    "Checkpoint": "frogzmq.team.checkpoint",
+    "Checkpoint": "frogzmq.team.state.checkpoint",
     "Client": "frogzmq.client",
-    "Options": "frogzmq.client.options",
+    "Options": "frogzmq.config",
     "Team": "frogzmq.team.team",
     "compare_fingerprints": "frogzmq.backend.receipts",
     "compare_receipts": "frogzmq.backend.receipts",
     "fingerprint": "frogzmq.backend.receipts",
     "receipts": "frogzmq.backend.receipts",
     "stats": "frogzmq.client.progress",
-    "waiting": "frogzmq.backend.init_method",
+    "waiting": "frogzmq.backend.rendezvous.init_method",
 }
 
 
@@ -112,7 +112,7 @@ def _register_backend() -> None:
 
 def _torchrun_handler() -> Any:
     """Entry point ``torchrun.handlers``: the maker of rendezvous handlers."""
-    from frogzmq.backend.torchrun import FrogRendezvous
+    from frogzmq.backend.rendezvous.torchrun import FrogRendezvous
 
     return FrogRendezvous
 

@@ -17,8 +17,8 @@ import pytest
 from typer.main import get_command
 
 from frogzmq.cli.main import app
+from frogzmq.workbench.bench.lab.main import bench as lab_bench
 from frogzmq.workbench.bench.main import app as bench
-from frogzmq.workbench.bench.paths import bench as lab_bench
 from frogzmq.workbench.campaign.main import app as campaign
 from frogzmq.workbench.drills.main import team as lab_team
 from frogzmq.workbench.lab.main import app as lab

@@ -11,16 +11,15 @@ import torch.distributed as dist
 from frogzmq import forks
 from frogzmq.backend import NAME, names, seen_in
 from frogzmq.backend.errors import surfaced
-from frogzmq.backend.init_method import departed, world_ended, world_failed
 from frogzmq.backend.process_group import FrogProcessGroup
 from frogzmq.backend.reconfigure import GroupSeat, unformed
-from frogzmq.backend.rendezvous import Liveness, Meeting, meet
+from frogzmq.backend.rendezvous.init_method import departed, world_ended, world_failed
+from frogzmq.backend.rendezvous.new_group import Liveness, Meeting, meet
 from frogzmq.backend.work import completer
 from frogzmq.client.client import Client
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.lifecycle import reason_of
-from frogzmq.client.options import options_from
-from frogzmq.config import environment, warn_unknown_variables
+from frogzmq.config import environment, options_from, warn_unknown_variables
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.wire.messages import Identity, JoinGroup
 

@@ -54,8 +54,7 @@ from frogzmq.client.lifecycle import reason_of
 from frogzmq.core.events import ANY_RANK
 from frogzmq.errors import DeadlineExceeded, Mismatch
 from frogzmq.errors import FrogError as PlainError
-from frogzmq.reduce.support import refusal
-from frogzmq.types import DTYPES, Descriptor, OpKind, ReduceOp
+from frogzmq.types import DTYPES, Descriptor, OpKind, ReduceOp, refusal
 
 Tensor: TypeAlias = torch.Tensor
 Tensors: TypeAlias = Sequence[torch.Tensor]

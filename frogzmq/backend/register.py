@@ -91,7 +91,7 @@ def _register_meeting() -> None:
 
 
 def _meet_by_name(url: str, **more: Any) -> Any:
-    from frogzmq.backend.init_method import meet_by_name
+    from frogzmq.backend.rendezvous.init_method import meet_by_name
 
     return meet_by_name(url, **more)
 
@@ -100,7 +100,7 @@ def _meet_by_environment(original: Any, url: str, **more: Any) -> Any:
     # Only then are our modules needed; reading `config` would load pydantic.
     if "FROGZMQ_STORE" not in os.environ and "FROGZMQ_NNODES" not in os.environ:  # noqa: TID251
         return original(url, **more)
-    from frogzmq.backend.init_method import meet_by_environment
+    from frogzmq.backend.rendezvous.init_method import meet_by_environment
 
     return meet_by_environment(original, url, **more)
 
@@ -110,7 +110,7 @@ def _open_store(original: Any, *args: Any, **more: Any) -> Any:
     backend = str(seen_in("init_process_group", "backend"))
     if not any(name in backend for name in names):
         return original(*args, **more)
-    from frogzmq.backend.init_method import open_store
+    from frogzmq.backend.rendezvous.init_method import open_store
 
     return open_store(*args, **more)
 

@@ -269,7 +269,7 @@ def bench(ctx: typer.Context) -> None:
 @app.command(context_settings=OTHERS)
 def lab(ctx: typer.Context) -> None:
     """Run things on machines that stand apart, on this one: namespaces joined by emulated links."""
-    from frogzmq.workbench.bench.paths import bench as measure
+    from frogzmq.workbench.bench.lab.main import bench as measure
     from frogzmq.workbench.drills.main import team
     from frogzmq.workbench.lab.main import app as command
 

@@ -27,7 +27,7 @@ from frogzmq.core.events import (
     Received,
     Tick,
 )
-from frogzmq.core.gossip.membership import Membership
+from frogzmq.core.gossip.swim import Membership
 from frogzmq.core.jobs.rendezvous import Jobs
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.errors import WireError

@@ -26,18 +26,16 @@ from frogzmq.daemon.discovery.known_hosts import KnownHostsSync
 from frogzmq.daemon.discovery.lan import AddressWatcher, LanDiscovery
 from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.loop import Loop, PeriodicTask
-from frogzmq.daemon.messages import MessageServer
-from frogzmq.daemon.rank_server import RankConnection, RankServer
+from frogzmq.daemon.ranks.messages import MessageServer
+from frogzmq.daemon.ranks.server import RankConnection, RankServer
 from frogzmq.daemon.transport import aes_port
 from frogzmq.daemon.transport.link import Caller
 from frogzmq.daemon.transport.sockets import TransportSettings
 from frogzmq.daemon.transport.transport import PeerNetwork, Transport
-from frogzmq.daemon.watch.event_file import EventFile
-from frogzmq.daemon.watch.event_log import EventLog
-from frogzmq.daemon.watch.load import LineTraffic
+from frogzmq.daemon.watch.event_log import EventFile, EventLog
 from frogzmq.daemon.watch.publisher import Publisher
 from frogzmq.daemon.watch.reporter import Reporter
-from frogzmq.daemon.watch.status import receipts_snapshot, snapshot
+from frogzmq.daemon.watch.status import LineTraffic, receipts_snapshot, snapshot
 from frogzmq.daemon.workers import WorkerThreads
 from frogzmq.keys.keys import KeyPair, load_or_create, peer_id_of, read_key
 from frogzmq.keys.known_hosts import MAX_ADDRESSES, KnownHost, KnownHosts

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from frogzmq.core.events import Tick
-from frogzmq.daemon.rank_server import RankServer
+from frogzmq.daemon.ranks.server import RankServer
 from frogzmq.daemon.transport.sockets import give_back
 from frogzmq.daemon.transport.transport import PeerNetwork
 

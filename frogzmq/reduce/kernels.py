@@ -10,8 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from frogzmq.errors import WireError
-from frogzmq.reduce.support import reduce_refusal
-from frogzmq.types import DType, ReduceOp, dtype_of
+from frogzmq.types import DType, ReduceOp, dtype_of, reduce_refusal
 
 # One step of a fold over numpy arrays of one type, with what would depend on place or processor settled.
 # Which of two NaNs an addition hands on, and which of two zeros a minimum does, depends on where an element

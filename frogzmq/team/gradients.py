@@ -7,7 +7,7 @@ member's own until the whole step has an outcome.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -21,9 +21,8 @@ from frogzmq.backend.tensors import Bytes, as_bytes, dtype_name
 from frogzmq.client.group import GroupHandle, Series
 from frogzmq.client.handles import OpHandle
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.quantize import decode_into
-from frogzmq.team.content import host_copy
-from frogzmq.team.rounding import RoundedSum
+from frogzmq.quantize import BLOCK, blocks_of, decode, decode_into, encode, row_bytes, runs
+from frogzmq.team.state.content import host_copy
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 
 BUCKET_BYTES = 25 << 20  # DDP's
@@ -265,3 +264,50 @@ class StepExchange:
                 self._ops.append(self._group.post(descriptor, given, sinks))
         except FrogError as error:
             self._error = error
+
+
+# ----------------------------------------------------------------------------------------------------
+# A weighted sum in few bits: each member adds up one share in float32, rounds it, and hands it out.
+
+SHARE_TAG = 1
+
+
+class RoundedSum:
+    """Of ``count`` numbers, again and again. Add to ``owed`` what is to be given: rounding leaves a rest."""
+
+    def __init__(self, count: int, bits: int) -> None:
+        self.bits = bits
+        self._owed = torch.zeros(blocks_of(count), BLOCK, dtype=torch.float32, device="cpu")
+        self.owed = self._owed.view(-1)[:count]
+        self._share, self._summed = slice(0, 0), self._owed[:0]
+
+    def round(self) -> Tensor:
+        return encode(self._owed, self.bits)
+
+    def exchange(self, group: GroupHandle, rows: Tensor | None, weights: Mapping[int, float]) -> Tensor:
+        """The rows of the sum, the same on all. ``weights``: of the ranks that give, in the order to add."""
+        blocks, width = len(self._owed), row_bytes(self.bits)
+        shares = [slice(blocks * n // group.size, blocks * (n + 1) // group.size) for n in range(group.size)]
+        mine, whole = shares[group.rank], self._owed.new_empty((blocks, width), dtype=torch.uint8)
+        if mine != self._share:  # the last rounding of another share is lost
+            self._share, self._summed = mine, torch.zeros_like(self._owed[mine])
+        given = {rank: torch.empty_like(whole[mine]) for rank in weights if rank != group.rank}
+        messages = [
+            group.messages.receive(rank, SHARE_TAG, "uint8", [as_bytes(room)]) for rank, room in given.items()
+        ]
+        if rows is not None:
+            given[group.rank] = rows[mine]
+            messages += [
+                group.messages.send(rank, SHARE_TAG, "uint8", as_bytes(rows[share]))
+                for rank, share in enumerate(shares)
+                if rank != group.rank
+            ]
+        for message in messages:
+            message.wait()
+        for run in runs(self._summed):
+            for rank, weight in weights.items():
+                self._summed[run].add_(decode(given[rank][run], self.bits).mul_(weight))
+        splits = tuple((share.stop - share.start) * width for share in shares)
+        descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (sum(splits),), splits=splits)
+        group.post(descriptor, as_bytes(encode(self._summed, self.bits)), [as_bytes(whole)]).wait()
+        return whole

@@ -19,12 +19,12 @@ from frogzmq.client.group import GroupHandle
 from frogzmq.client.lifecycle import reason_of
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, IntegrityError, InternalError, Mismatch
 from frogzmq.team import schedule
-from frogzmq.team.checkpoint import Checkpoint
-from frogzmq.team.content import Content
 from frogzmq.team.membership import AllDone, CatchUp, KeepWaiting, TeamMembership, TeamView, dropped_text
 from frogzmq.team.schedule import Spans
 from frogzmq.team.session import LOOK_S, TeamSession, outlive
-from frogzmq.team.transfer import Donor, Fetcher
+from frogzmq.team.state.checkpoint import Checkpoint
+from frogzmq.team.state.content import Content
+from frogzmq.team.state.transfer import Donor, Fetcher
 from frogzmq.wire.limits import NAME_CHARS, clip
 from frogzmq.wire.messages import TeamPhase
 from frogzmq.wire.team import ENDLESS, Position
@@ -117,7 +117,7 @@ class TeamMember(ABC):
             return
         state, source = content.value, f"the checkpoint in {checkpoint.folder}"
         if not content.position.data:
-            from frogzmq.team.dcp import restore_keys
+            from frogzmq.team.state.dcp import restore_keys
 
             self._state.load(restore_keys(state, self._state.read()), source)
             self._imported = True

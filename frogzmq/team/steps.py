@@ -18,12 +18,11 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from frogzmq.client.progress import progress
 from frogzmq.errors import ConfigError, FrogError, Mismatch
 from frogzmq.team import schedule
-from frogzmq.team.content import Content
 from frogzmq.team.data import Batch, IndexedSource, StreamSource
 from frogzmq.team.gradients import Exchanged, Replica, RoundedGradients, StepExchange, strays
 from frogzmq.team.member import Crew, TeamMember, TeamSettings
 from frogzmq.team.schedule import Spans, count
-from frogzmq.team.state import SharedState
+from frogzmq.team.state.content import Content, SharedState
 from frogzmq.wire.team import ENDLESS, Position
 
 TIMED_STEPS = 3  # a speed is the median of so many: one slow step moves no share, two do

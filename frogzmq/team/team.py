@@ -16,13 +16,13 @@ from frogzmq.client.jobs import job_of
 from frogzmq.config import as_range, environment
 from frogzmq.errors import ConfigError
 from frogzmq.hooks import QuantizedState, Report
-from frogzmq.team.checkpoint import Checkpoint
 from frogzmq.team.data import source_of
 from frogzmq.team.member import TeamSettings
 from frogzmq.team.outer.batches import LeasedBatches
 from frogzmq.team.outer.rules import OuterSettings
 from frogzmq.team.outer.state import OuterState
-from frogzmq.team.state import SharedState
+from frogzmq.team.state.checkpoint import Checkpoint
+from frogzmq.team.state.content import SharedState
 from frogzmq.team.steps import GradientSteps
 from frogzmq.wire.limits import TEAM_MEMBERS
 

@@ -60,7 +60,7 @@ class TensorEntry(WireModel):
 
 
 class StateManifest(WireModel):
-    """A state at ``position``, or the outcome of the step that led there. ``tree``: see ``team.content``."""
+    """A state at ``position``, or the outcome of the step to there. ``tree``: see ``team.state.content``."""
 
     format: Literal[1] = 1
     position: Position

@@ -28,8 +28,8 @@ from support.screens import Terminal, serving
 
 from frogzmq.cli.monitor.feed import look_once
 from frogzmq.cli.monitor.text import ViewChoice, draw
-from frogzmq.daemon.watch import event_file
-from frogzmq.daemon.watch.load import ComputeLoad
+from frogzmq.daemon.watch import event_log
+from frogzmq.daemon.watch.status import ComputeLoad
 from frogzmq.errors import WireError
 from frogzmq.wire import limits
 from frogzmq.wire.reports import LogEntry, MachineNews
@@ -136,14 +136,14 @@ def test_the_widest_row_fits_80_columns(stuck: Any) -> None:
 
 
 def test_the_log_is_bounded_and_outlives_a_torn_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(event_file, "FILE_BYTES", 2000)
-    log = event_file.EventFile(tmp_path, "alpha")
+    monkeypatch.setattr(event_log, "FILE_BYTES", 2000)
+    log = event_log.EventFile(tmp_path, "alpha")
     for number in range(100):
         log.write("line", str(number))
     with (tmp_path / "events.jsonl").open("a") as file:
         file.write('{"at": 1')
     log.write("lost", "\x1b[2J\ud800\n" + "x" * 1000)
-    *_, before, last = entries = event_file.read_log(tmp_path)
+    *_, before, last = entries = event_log.read_log(tmp_path)
     assert (before.text, last.text[:7], len(last.text)) == ("99", " [2J  x", limits.EVENT_CHARS)
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 4600
     assert (log.after(0), log.after(before.at), log.after(last.at)) == (entries, [last], [])

@@ -31,7 +31,7 @@ from frogzmq.core.events import (
     ReceivePosted,
 )
 from frogzmq.core.messages.matching import MatchingQueue, Message, PostedReceive
-from frogzmq.core.messages.pairs import EARLY_BYTES, PAIR_BYTES, early_room
+from frogzmq.core.messages.transfer import EARLY_BYTES, PAIR_BYTES, early_room
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.types import Digest, GroupId, PeerId, Role
 from frogzmq.wire.frames import address, mark_of, message_seq, read_address, split_seq

@@ -19,7 +19,7 @@ from frogzmq.wire import local as ranks
 from frogzmq.wire.messages import PROTOCOL
 
 BUGS = """
-from frogzmq.daemon import rank_server
+from frogzmq.daemon.ranks import server
 from frogzmq.daemon.discovery import known_hosts
 from frogzmq.memory.op_buffers import DataPlane
 from frogzmq.core.collectives import groups

@@ -139,7 +139,7 @@ def test_machines_whose_own_name_is_loopback_need_no_setting(lan: Lan, tmp_path:
         assert "127.0.1.1" not in log
 
 
-EXTENTS = os.fspath(ROOT / "tests/backend/test_extents.py")
+EXTENTS = os.fspath(ROOT / "tests/backend/tensors/test_extents.py")
 EVERYTHING = f"""
 import importlib.util, sys
 import torch, torch.distributed as dist

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from frogzmq.reduce.support import CELLS, refusal
-from frogzmq.types import DTYPES, OpKind, ReduceOp, dtype_of
+from frogzmq.types import CELLS, DTYPES, OpKind, ReduceOp, dtype_of, refusal
 
 
 @pytest.mark.parametrize("dtype", DTYPES.values(), ids=lambda dtype: dtype.name)

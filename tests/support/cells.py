@@ -14,8 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from blake3 import blake3
 
-from frogzmq.reduce.support import refusal
-from frogzmq.types import DTYPES, Descriptor, OpKind, Order, ReduceOp
+from frogzmq.types import DTYPES, Descriptor, OpKind, Order, ReduceOp, refusal
 
 MODES = ("faithful", "shard", "auto")
 SPECIALS = (np.nan, np.inf, -np.inf, -0.0, 0.0, 1e-42, -1e-42, 65504.0, 3.3e38)
@@ -37,7 +36,7 @@ class Call(NamedTuple):
 
 
 NEWER = ("bcomplex32",)
-"""Not in every torch that we run on; ``tests/backend/test_dtypes.py`` tries what is there."""
+"""Not in every torch that we run on; ``tests/backend/collectives/test_dtypes.py`` tries what is there."""
 
 
 def cells(kind: OpKind = OpKind.ALL_REDUCE) -> Iterator[tuple[str, ReduceOp]]:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from frogzmq.reduce.support import CELLS
-from frogzmq.types import DTYPES, DType, ReduceOp
+from frogzmq.types import CELLS, DTYPES, DType, ReduceOp
 
 SPECIAL = (
     0.0,

@@ -8,7 +8,6 @@ from typing import Any
 from frogzmq.types import Digest, GroupId, Role
 from frogzmq.wire import frames, limits, local, messages
 from frogzmq.wire import messages as jobs
-from frogzmq.wire import messages as meeting
 from frogzmq.wire import messages as swarm
 from frogzmq.wire.messages import PROTOCOL, ChunkHeader
 
@@ -83,14 +82,14 @@ CONTROLS: tuple[messages.Message, ...] = (
     messages.MessageSeen(gid=GID, src=1, dst=3, known=8, numbers=[6, 7], answers=9),
     messages.MessageAsk(gid=GID, src=1, dst=3, upto=9, numbers=[6, 7]),
     messages.MessageLost(gid=GID, src=1, dst=3, n=7, text="rank 1 left before it gave the bytes"),
-    meeting.TokenJoin(who=WHO),
-    meeting.TokenJoined(who=WHO),
-    meeting.Introduce(
+    messages.TokenJoin(who=WHO),
+    messages.TokenJoined(who=WHO),
+    messages.Introduce(
         digest=DIGEST,
-        machines=[meeting.HostRecord(key=WHO.key, name="node-b", endpoints=["tcp://10.0.0.2:7000"])],
+        machines=[messages.HostRecord(key=WHO.key, name="node-b", endpoints=["tcp://10.0.0.2:7000"])],
     ),
-    meeting.Filler(nonce=5, total=7, back=False, filler="frogfro"),
-    meeting.Filled(nonce=5, size=7, rate=1e6, way="direct", endpoint="tcp://10.0.0.2:7000"),
+    messages.Filler(nonce=5, total=7, back=False, filler="frogfro"),
+    messages.Filled(nonce=5, size=7, rate=1e6, way="direct", endpoint="tcp://10.0.0.2:7000"),
     messages.OpReceipt(
         gid=GID, seq=7, op=DIGEST, given=[(1, DIGEST)], held="", result=DIGEST, odd=[(3, DIGEST)]
     ),

@@ -16,9 +16,8 @@ from torch import nn
 
 from frogzmq import Checkpoint, ConfigError, IntegrityError, Team
 from frogzmq.team import membership
-from frogzmq.team.content import Assembly, Content
 from frogzmq.team.gradients import strays
-from frogzmq.team.state import SharedState
+from frogzmq.team.state.content import Assembly, Content, SharedState
 from frogzmq.wire.team import Position, StateManifest
 
 pytestmark = pytest.mark.torch

@@ -13,7 +13,6 @@ from support.wire_samples import CHUNK, CONTROLS, DIGEST, GID, PAYLOAD, WHO
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.wire import frames, limits, messages
 from frogzmq.wire import messages as jobs
-from frogzmq.wire import messages as meeting
 from frogzmq.wire import messages as swarm
 from frogzmq.wire.messages import CHUNK_KIND, PROTOCOL, ChunkHeader
 
@@ -126,7 +125,7 @@ def longest(cls: type[messages.Control]) -> messages.Control:
     who |= dict.fromkeys(("instance", "name", "key", "netns", "python", "version"), name)
     who |= dict.fromkeys(("uplink", "downlink"), 1.2345678901234567e-300)
     u63, rank, u32 = (1 << 63) - 1, limits.RANKS - 1, (1 << 32) - 1
-    acquaintance = meeting.HostRecord(
+    acquaintance = messages.HostRecord(
         key='"' * 40, name="\0" * 64, endpoints=["\0" * limits.ENDPOINT_CHARS] * limits.INTRODUCED_ENDPOINTS
     )
     values = {

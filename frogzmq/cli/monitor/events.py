@@ -13,7 +13,7 @@ from frogzmq.cli.monitor.text import event_line
 from frogzmq.cli.query import PeerQuery
 from frogzmq.commands import console
 from frogzmq.config import state_dir
-from frogzmq.daemon.watch.event_file import NEWER, OLDER, read_log
+from frogzmq.daemon.watch.event_log import NEWER, OLDER, read_log
 from frogzmq.errors import ConfigError
 from frogzmq.files import reason
 from frogzmq.wire.reports import LogEntry

@@ -105,7 +105,8 @@ class GroupPlans:
         self._held: BandwidthOffer | None = None
         self._told, self._told_at = 0.0, -math.inf
         self._rest_until = -math.inf
-        self._first_at = self._worth_at = math.inf  # Latest first word of a line; new table worth it since.
+        self._new_line_at = math.inf  # When a line was last heard of for the first time.
+        self._worth_at = math.inf  # Since when a new table has been worth it.
         self._last_at = -math.inf  # Latest word of any.
 
     def local_plan(self, seq: int, descriptor: Descriptor) -> LocalPlan:
@@ -165,7 +166,8 @@ class GroupPlans:
     def _learn(self, host: int, rate: float, now: float) -> None:
         """Only uplinks can be measured: a declared downlink goes on counting."""
         group = self.group
-        self._first_at, self._last_at = min(self._first_at, now) if self.known[host] else now, now
+        self._new_line_at = min(self._new_line_at, now) if self.known[host] else now
+        self._last_at = now
         self.known[host] = _slower(rate, group.members[group.hosts[host].ranks[0]].who.downlink)
         if self._offer is None:  # else again when that table has started: see ``_begin``
             self.deadline = min(self.deadline, max(now + GATHER_S, self._rest_until))
@@ -177,14 +179,14 @@ class GroupPlans:
         carry as much and never do: small tensors leave these too soon for a reading.
         """
         self.deadline = math.inf
-        if not all(self.known) and self._last_at < self._first_at + FIRST_S:
+        if not all(self.known) and self._last_at < self._new_line_at + FIRST_S:
             return
         rates = self._comparable()
         if self.group.limit is not None or not self._is_worth(rates):
             self._worth_at = math.inf
             return
         self._worth_at = min(self._worth_at, now)
-        if now < self._first_at + FIRST_S or now >= self._worth_at + PERSIST_S:
+        if now < self._new_line_at + FIRST_S or now >= self._worth_at + PERSIST_S:
             self._worth_at = math.inf
             self._offer = TableOffer(self.tables[-1].version + 1, rates, {0: self._hold()})
             self._repeat(now, out)

@@ -135,7 +135,7 @@ class Attempt:
 
 @dataclass(slots=True)
 class PathTrial:
-    """An address that is compared with the link in use: see ``core.connections.path_search``."""
+    """An address that is compared with the link in use: see ``core.connections.dialer``."""
 
     deadline: float
     ping_at: float = math.inf

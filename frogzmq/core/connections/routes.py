@@ -1,7 +1,7 @@
 """Which of several paths to another machine its bytes had better take. Pure.
 
 Where a job is joined says nothing about where bytes go: a VPN's address always works, and a LAN beside it
-may carry fifty times as much. ``core.connections.path_search`` finds out what is asked for here.
+may carry fifty times as much. ``core.connections.dialer`` finds out what is asked for here.
 """
 
 from __future__ import annotations

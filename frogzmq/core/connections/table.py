@@ -28,8 +28,7 @@ from frogzmq.core.connections.contact import (
     superseded_text,
     unreachable_text,
 )
-from frogzmq.core.connections.dialer import MAX_PATIENCE, Dialer
-from frogzmq.core.connections.path_search import PathSearch
+from frogzmq.core.connections.dialer import MAX_PATIENCE, Dialer, PathSearch
 from frogzmq.core.connections.routes import SAME_NETWORK, Route
 from frogzmq.core.effects import Attach, Effect, ReplyOn, SendLink
 from frogzmq.core.events import OWN_ADDRESS, Event, LinkDown, LinkReceived, LinkUp, PeerDown, PeerUp, Received

@@ -22,8 +22,7 @@ from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.effects import Effect
 from frogzmq.core.members import GroupMembers
 from frogzmq.core.messages.matching import MatchingQueue, Message, PostedReceive
-from frogzmq.core.messages.receiver import MessageReceiver
-from frogzmq.core.messages.sender import MessageSender
+from frogzmq.core.messages.transfer import MessageReceiver, MessageSender
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import INLINE_BYTES
 from frogzmq.wire.messages import MessageAsk, MessageLost, MessageOffer, MessageSeen, MessageWant

@@ -13,7 +13,7 @@ from typing import Any
 
 from frogzmq.core.events import Received
 from frogzmq.daemon.driver import Driver
-from frogzmq.daemon.rank_server import RankConnection, RankServer
+from frogzmq.daemon.ranks.server import RankConnection, RankServer
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.types import PeerId
 from frogzmq.wire import limits, local

@@ -9,10 +9,10 @@ from typing import Any
 from frogzmq.core.connections.contact import PLENTY_BPS
 from frogzmq.core.effects import Effect
 from frogzmq.core.events import Received
-from frogzmq.daemon.rank_server import RankServer
+from frogzmq.daemon.ranks.server import RankServer
 from frogzmq.daemon.transport.transport import PeerNetwork
 from frogzmq.daemon.watch.event_log import EventLog
-from frogzmq.daemon.watch.load import FRESH_S, ComputeLoad, is_stopped
+from frogzmq.daemon.watch.status import FRESH_S, ComputeLoad, is_stopped
 from frogzmq.errors import WireError
 from frogzmq.types import PeerId
 from frogzmq.wire import limits

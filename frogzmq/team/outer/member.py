@@ -24,7 +24,6 @@ from frogzmq.client.progress import progress
 from frogzmq.errors import FrogError
 from frogzmq.hooks import Report
 from frogzmq.team import schedule
-from frogzmq.team.content import Content
 from frogzmq.team.gradients import share_buffers
 from frogzmq.team.member import Crew, TeamMember, TeamSettings
 from frogzmq.team.outer import rules
@@ -32,6 +31,7 @@ from frogzmq.team.outer.learner import Learner
 from frogzmq.team.outer.state import OuterState
 from frogzmq.team.schedule import Spans, count, first, without
 from frogzmq.team.session import FORMING_S, LOOK_S
+from frogzmq.team.state.content import Content
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire.team import ENDLESS, LEASE_SPANS, REPORT_BYTES, OuterReport, Readiness
 

@@ -13,10 +13,10 @@ from torch import Tensor, nn
 
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.quantize import BLOCK, decode, runs
-from frogzmq.team.content import host_copy
+from frogzmq.team.gradients import RoundedSum
 from frogzmq.team.outer.rules import OuterSettings
-from frogzmq.team.rounding import RoundedSum
 from frogzmq.team.schedule import name_of
+from frogzmq.team.state.content import host_copy
 
 Rows = tuple[Tensor, int, int]  # a parameter, its first row, behind its last
 

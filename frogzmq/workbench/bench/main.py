@@ -19,7 +19,7 @@ from frogzmq.config import environment
 from frogzmq.errors import FrogError
 from frogzmq.files import check_folder, follow, write_whole
 from frogzmq.workbench.bench import report
-from frogzmq.workbench.bench.collect import LayoutOutcome, run_layout
+from frogzmq.workbench.bench.launch import LayoutOutcome, run_layout
 from frogzmq.workbench.bench.spec import (
     COLLECTIVES,
     COLLECTIVES_SIZE,

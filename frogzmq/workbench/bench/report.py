@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from frogzmq import __version__
-from frogzmq.workbench.bench.collect import LayoutOutcome
+from frogzmq.workbench.bench.launch import LayoutOutcome
 from frogzmq.workbench.bench.measure import ratio
 from frogzmq.workbench.bench.spec import Spec, format_size
 

@@ -17,7 +17,7 @@ from torch.utils.data import TensorDataset
 
 from frogzmq.client.progress import progress
 from frogzmq.diloco import DiLoCo
-from frogzmq.team.checkpoint import Checkpoint
+from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.team import Team
 from frogzmq.workbench.campaign import trainings
 from frogzmq.workbench.drills.log import Exercise, InnerStep, StepRecord

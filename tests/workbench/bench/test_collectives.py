@@ -12,7 +12,7 @@ import typer
 from rich.console import Console
 from typer.testing import CliRunner
 
-from frogzmq.workbench.bench.collect import LayoutOutcome
+from frogzmq.workbench.bench.launch import LayoutOutcome
 from frogzmq.workbench.bench.main import app, check_parts, make_spec
 from frogzmq.workbench.bench.measure import Figures
 from frogzmq.workbench.bench.report import as_json, layout_table

@@ -13,7 +13,7 @@ import pytest
 from support.fleet import ROOT
 
 from frogzmq.errors import ConfigError
-from frogzmq.workbench.bench.paths import RIVALS, check
+from frogzmq.workbench.bench.lab.main import RIVALS, check
 
 LAYOUT = """
 delay = "1ms"

@@ -1,0 +1,1 @@
+"""How ranks meet, by every way that torch has for it."""

@@ -1,0 +1,1 @@
+"""What a team keeps equal: named by content, handed to newcomers, kept on disk."""

@@ -1,0 +1,215 @@
+"""A team's state on this machine's disk, by content: ``chunks/DIGEST``, and manifests ``step-N.json``.
+
+Chunks reach the disk before the manifest that names them, and the one before stays, so a power cut at any
+moment leaves a whole state.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import re
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+from pydantic import ValidationError
+
+from frogzmq.backend.tensors import Bytes
+from frogzmq.config import environment
+from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, IntegrityError
+from frogzmq.files import follow, reason, write_whole
+from frogzmq.team.state.content import Assembly, Content
+from frogzmq.wire.team import StateManifest
+
+if TYPE_CHECKING:
+    from frogzmq.team.state.dcp import CheckpointReader, CheckpointWriter
+
+logger = logging.getLogger("frogzmq")
+
+KEPT = 2
+DEFAULT_S = 60.0
+DISK_S = 600.0  # for one writing, by this process or another that shares the folder
+_MANIFEST, _CHUNK = re.compile(r"step-\d{12}\.json"), re.compile(r"[0-9a-f]{64}")
+
+
+class Checkpoint:
+    """Where a ``Team`` keeps its state, and how often: every so many ``steps`` or ``seconds`` (default 60).
+
+    Each machine needs the folder on its own disk only; its processes may share one.
+    """
+
+    def __init__(
+        self, folder: str | os.PathLike[str], *, steps: int | None = None, seconds: float | None = None
+    ) -> None:
+        for name, value in (("steps", steps), ("seconds", seconds)):
+            if value is not None and not (isinstance(value, int | float) and value > 0):
+                raise ConfigError(f"Checkpoint: {name}={value!r} is not allowed; it must be a number above 0")
+        self.folder = follow(os.fspath(folder), environment(), "checkpoint").absolute()
+        self.steps, self.seconds = steps, seconds or (None if steps else DEFAULT_S)
+        self._chunks = self.folder / "chunks"
+        self._verified: set[str] = set()  # chunks that this process has written or read whole
+        self._damaged: list[Path] = []  # put aside by the next writing: they would push whole ones out
+        self._writing: threading.Thread | None = None
+        self._step, self._at = 0, time.monotonic()
+
+    def reader(self) -> CheckpointReader:
+        """The newest state, as ``storage_reader`` of ``torch.distributed.checkpoint.load``."""
+        from frogzmq.team.state.dcp import CheckpointReader
+
+        content = self.load() if self.folder.is_dir() else None
+        if content is None:
+            raise ConfigError(f"{self.folder} holds no checkpoint; name the folder that the Team was given")
+        return CheckpointReader(content)
+
+    def writer(self) -> CheckpointWriter:
+        """A ``storage_writer`` for ``torch.distributed.checkpoint.save``: a team begins with that state."""
+        from frogzmq.team.state.dcp import CheckpointWriter
+
+        if self._manifests():
+            raise ConfigError(f"{self.folder} holds a training already; write to a new folder")
+        return CheckpointWriter(self.save)
+
+    # ------------------------------------------------------------------------------ reading
+    def load(self) -> Content | None:
+        """The newest whole state; None where there never was one. ``IntegrityError``: all are damaged."""
+        with self._locked():
+            paths = self._manifests()
+            for path in paths:
+                manifest = _read(path)
+                if manifest is not None:
+                    assembly = Assembly([manifest])
+                    assembly.fill(self.chunk)
+                    if not assembly.missing:
+                        self._verified, self._step = set(assembly.found), manifest.position.step
+                        return assembly.contents()[0]
+                self._damaged.append(path)
+                logger.warning("checkpoint %s is damaged, or of a later release", path)
+        if paths:
+            raise IntegrityError(
+                f"no checkpoint in {self.folder} is whole. Start another machine that has one first, or move "
+                "the folder away to begin anew"
+            )
+        return None
+
+    def chunk(self, digest: str) -> Bytes | None:
+        """What stands under that name, not verified."""
+        try:
+            return np.fromfile(self._chunks / digest, np.uint8)
+        except OSError:
+            return None
+
+    def _manifests(self) -> list[Path]:
+        return sorted(
+            (path for path in self.folder.glob("*") if _MANIFEST.fullmatch(path.name)), reverse=True
+        )
+
+    # ------------------------------------------------------------------------------ writing
+    def is_due(self, step: int) -> bool:
+        if self.steps and step // self.steps > self._step // self.steps:
+            return True
+        return self.seconds is not None and step != self._step and time.monotonic() - self._at >= self.seconds
+
+    def save_behind(self, content: Content) -> None:
+        """Write beside the training, once the last writing is over. A full disk ends no training."""
+
+        def write() -> None:
+            try:
+                self.save(content)
+            except FrogError as error:
+                logger.warning("step %d is not kept: %s", content.position.step, error)
+
+        self.wait()
+        self._step, self._at = content.position.step, time.monotonic()
+        self._writing = threading.Thread(target=write, name="frogzmq-checkpoint", daemon=True)
+        self._writing.start()
+
+    def wait(self) -> None:
+        if self._writing is not None:
+            self._writing.join(DISK_S)
+            if self._writing.is_alive():
+                raise DeadlineExceeded(f"writing to {self.folder} has taken {DISK_S:g} s; check its disk")
+
+    def save(self, content: Content) -> None:
+        """Write the chunks that are not there yet, then the manifest; drop what is older."""
+        text, path = (
+            content.manifest.model_dump_json(),
+            self.folder / f"step-{content.position.step:012}.json",
+        )
+        with self._locked():
+            try:
+                new = [
+                    digest for digest, chunk in content.chunks.items() if not self._has(digest, chunk.data)
+                ]
+                for digest in new:
+                    (self._chunks / digest).write_bytes(content.chunks[digest].data.data)
+                for digest in {*new, *(content.chunks.keys() - self._verified)}:
+                    _sync(self._chunks / digest)
+                _sync(self._chunks)
+                while self._damaged:
+                    with suppress(FileNotFoundError):
+                        damaged = self._damaged.pop()
+                        damaged.replace(damaged.with_suffix(".damaged"))
+                write_whole(path, text, "checkpoint")
+                _sync(self.folder)
+                self._verified = set(content.chunks)
+            finally:
+                self._prune()
+
+    def _has(self, digest: str, data: Bytes) -> bool:
+        if digest in self._verified:
+            return (self._chunks / digest).exists()
+        found = self.chunk(digest)
+        return found is not None and np.array_equal(found, data)
+
+    def _prune(self) -> None:
+        paths = self._manifests()
+        for path in paths[KEPT:]:
+            path.unlink()
+        kept = filter(None, map(_read, paths[:KEPT]))
+        needed = {digest for manifest in kept for entry in manifest.tensors for digest in entry.chunks}
+        for path in self._chunks.iterdir():
+            if _CHUNK.fullmatch(path.name) and path.name not in needed:
+                path.unlink()
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        """Have the folder alone. A record lock: a loader's forked workers would inherit ``flock``'s."""
+        try:
+            self._chunks.mkdir(parents=True, exist_ok=True)
+            with open(self.folder / "lock", "ab") as lock:
+                until = time.monotonic() + DISK_S
+                while True:
+                    with suppress(BlockingIOError, PermissionError):
+                        fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                        break
+                    if time.monotonic() > until:
+                        raise DeadlineExceeded(
+                            f"another process has held {lock.name} for {DISK_S:g} s; end it"
+                        )
+                    time.sleep(0.02)
+                yield
+        except OSError as error:
+            raise ConfigError(
+                f"cannot keep checkpoints in {self.folder}: {reason(error, self.folder)}"
+            ) from None
+
+
+def _read(path: Path) -> StateManifest | None:
+    try:
+        return StateManifest.model_validate_json(path.read_bytes())
+    except ValidationError:
+        return None
+
+
+def _sync(path: Path) -> None:
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)

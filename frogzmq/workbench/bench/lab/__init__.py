@@ -1,0 +1,1 @@
+"""``frogzmq lab bench``: the benchmark over a lab's lines."""
