@@ -1,4 +1,4 @@
-"""Settings of a peer and of a group, and the folders on disk. The only module that reads the environment.
+"""Settings of a peer and of a group (``Options``), and folders on disk. The one way to the environment.
 
 A setting is wrong in one way only: ``ConfigError``, whose text names where it was written (a file and its
 key, or a variable), what was found, what is allowed, and the nearest known name where one is unknown.
@@ -525,8 +525,8 @@ NAMES = ("mode", "order", "receipts", "verify")
 class Options:
     """Options of one process group, as ``pg_options`` of ``init_process_group`` or ``new_group``.
 
-    ``mode``: who folds (``auto``, ``shard``, ``faithful``; default FROGZMQ_MODE, else ``auto``).
-    ``order``: association of the fold (``machine``, ``rank``; default FROGZMQ_ORDER, else ``machine``).
+    ``mode``: who reduces (``auto``, ``shard``, ``faithful``; default FROGZMQ_MODE, else ``auto``).
+    ``order``: of the additions (``machine``, ``rank``, ``gloo``; default FROGZMQ_ORDER, else ``machine``).
     ``receipts``: keep a receipt of every operation (default FROGZMQ_RECEIPTS, else no).
     ``verify``: compare receipts before a rank goes on (default FROGZMQ_VERIFY, else no).
     All ranks of the group must give the same. ``ConfigError`` names what is allowed.

@@ -1,4 +1,4 @@
-"""Small values that every layer shares: ids, element types, what a rank says of its collective."""
+"""Small values that every layer shares: ids, dtypes and their reduce ops, a collective's descriptor."""
 
 from __future__ import annotations
 
@@ -117,6 +117,7 @@ def dtype_of(name: str) -> DType:
         raise WireError(f"unknown dtype {name!r}; known: {', '.join(DTYPES)}") from None
 
 
+# Four rows of ``wire.limits``, which lies a layer above; a test keeps them equal.
 MAX_DESCRIPTOR_BYTES = 48 << 10
 MAX_DIMS = 64
 MAX_NBYTES = 1 << 48

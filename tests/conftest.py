@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import compileall
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -30,6 +31,13 @@ def pytest_configure(config: pytest.Config) -> None:
     """
     if not hasattr(config, "workerinput"):
         compileall.compile_dir(Path(__file__).parents[1] / "frogzmq", quiet=2)
+
+
+def pytest_sessionstart() -> None:
+    """Under ``nohup`` or ``&`` signals are ignored, also by all children; tests of Ctrl-C need them heard."""
+    for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, lambda *_: None)):
+        if signal.getsignal(number) == signal.SIG_IGN:
+            signal.signal(number, handler)
 
 
 def pytest_assertrepr_compare(op: str, left: object, right: object) -> list[str] | None:

@@ -1,4 +1,4 @@
-"""Every number that the core goes by, with its reason; and its counters."""
+"""Sizes and times that a driver may choose for the core, with their reasons; and its counters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One table of every bound on what another process may send or ask for.
+"""One table of the bounds on each message that another process may send.
 
 A remote number is compared with its row here before it sizes anything. Sizes are in bytes, ``*_CHARS``
 in characters, the rest are counts.

@@ -1,4 +1,4 @@
-"""Making links to other peers: racing their addresses, pausing, and beginning anew beside a silent link.
+"""Making links to other peers: racing their addresses, beginning anew, and looking for a better path.
 
 Addresses of one peer are raced, best first, in rounds with growing pauses; the first that leads to a Welcome
 is the link. If none does and the peer has called us, its own connection is used both ways. Who lives and

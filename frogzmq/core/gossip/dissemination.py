@@ -1,4 +1,4 @@
-"""SWIM's dissemination: claims about members are applied, answered, and passed on if they were news.
+"""How claims about members spread: as rumours (SWIM's dissemination), and by comparing lists.
 
 Fresh rumours go to some watched members at once, so that a single one crosses the swarm in a few network
 delays; then they ride along on probes, least often told first, a bounded number of times (SWIM, section 4.1).
