@@ -201,7 +201,7 @@ def test_receipts_are_off_unless_asked_for(name: str) -> None:
     from frogzmq.config import group_options
 
     variable = f"FROGZMQ_{name.upper()}"
-    assert not group_options({}).witness
+    assert not group_options({}).keeps_receipts
     assert getattr(group_options({variable: "1"}), name)
     assert not getattr(group_options({variable: "1"}, **{name: False}), name)
     with pytest.raises(ConfigError, match=variable):

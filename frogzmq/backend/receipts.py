@@ -105,7 +105,7 @@ def _handle(group: Any) -> GroupHandle:
 
 
 def _rows(group: GroupHandle) -> list[dict[str, Any]]:
-    if not group.witness:
+    if not group.keeps_receipts:
         raise ConfigError(
             f"group {group.name!r} keeps no receipts: set FROGZMQ_RECEIPTS=1 or "
             "frogzmq.Options(receipts=True) on all ranks"

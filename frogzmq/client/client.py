@@ -152,7 +152,7 @@ class Client(PeerSession):
             buffer = shared_buffer.find(self.arena.directories, group.gid, group.size)
             if buffer is not None:
                 send = self.connection.send
-                group.direct = IntranodeOps(
+                group.intranode = IntranodeOps(
                     buffer, group.rank, group.order,
                     lambda seq: send(local.encode_met(group.handle, seq)), self.connection.pump,
                 )  # fmt: skip

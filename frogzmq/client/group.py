@@ -165,7 +165,8 @@ class GroupHandle:
         self.name, self.gid, self.rank, self.size = join.name, join.gid, join.rank, join.size
         self.job, self.timeout_s = join.job, join.timeout_s
         self.blocks_training = True  # False: only threads beside the training wait for it
-        self.order, self.witness, self.verify = join.options.order, join.options.witness, join.options.verify
+        self.order = join.options.order
+        self.keeps_receipts, self.verify = join.options.keeps_receipts, join.options.verify
         self.seq = 0  # number of the latest op; the first is 1
         self._lock = forks.lock()
         self._starter = Starter()
@@ -182,7 +183,7 @@ class GroupHandle:
         self.left = False
         self._members = {member.rank: member for member in join.members}
         self.messages = RankMessages(self)
-        self.direct: IntranodeOps | None = None  # past the peer, where all ranks are on this machine
+        self.intranode: IntranodeOps | None = None  # past the peer, where all ranks are on this machine
         self._looked_at = 0.0
         self._ddp_s = HELD_S if join.size >= len(os.sched_getaffinity(0)) else 0.0
 
@@ -220,7 +221,7 @@ class GroupHandle:
             op = whole = OpHandle(self, descriptor, src, sinks, timeout_s)
             op.finish, op.fence = finish, fence
             ops = [op]
-        held = self.direct is not None and self._hold(self.direct, ops, waits)
+        held = self.intranode is not None and self._hold(self.intranode, ops, waits)
         self._number(ops)
         if held and waits:
             began = time.monotonic()
@@ -233,12 +234,12 @@ class GroupHandle:
             self.start_queued()
         return whole
 
-    def _hold(self, direct: IntranodeOps, ops: Sequence[OpHandle], waits: bool) -> bool:
+    def _hold(self, intranode: IntranodeOps, ops: Sequence[OpHandle], waits: bool) -> bool:
         now = ops[0].deadline - ops[0].timeout_s
         if waits and now >= self._looked_at + LOOK_S:
             self._looked_at = now
             self.client.connection.pump()  # who needs no peer would not hear what it says
-        if not direct.wants(ops[0].descriptor, waits):
+        if not intranode.wants(ops[0].descriptor, waits):
             return False
         for op in ops:
             op.held = now + PATIENCE_S
@@ -276,11 +277,11 @@ class GroupHandle:
 
     def _met(self, op: OpHandle) -> bool:
         """Do the head of the queue; False: it has to be posted."""
-        direct = self.direct
-        if direct is None:
+        intranode = self.intranode
+        if intranode is None:
             return False
         try:
-            if not direct.meet(op):
+            if not intranode.meet(op):
                 return False
             with self._lock:
                 if self._queue and self._queue[0] is op:  # else it has just failed
@@ -304,15 +305,15 @@ class GroupHandle:
 
     def release_due(self, now: float) -> None:
         """Hold no op any longer that nobody has waited for in time."""
-        direct = self.direct
+        intranode = self.intranode
         with self._lock:
             held = [(op.held, op) for op in self._queue if op.held]
         due = [op for until, op in held if until <= now]
         if len(due) < len(held):  # by the times above: another thread may release them meanwhile
             self.client.connection.remind(min(until for until, _ in held if until > now))
-        if due and direct is not None:
+        if due and intranode is not None:
             for op in due:
-                direct.in_vain(op.descriptor)
+                intranode.in_vain(op.descriptor)
             self.release(due[-1].seq)
 
     # ------------------------------------------------------------------- waiting
@@ -327,7 +328,7 @@ class GroupHandle:
         client.check_usable()
         if timeout_s is None:
             # Not only where it is held: others may be before it.
-            if self.direct is not None and isinstance(op, OpHandle) and op.seq not in self._open:
+            if self.intranode is not None and isinstance(op, OpHandle) and op.seq not in self._open:
                 self._meet(op)
             op.deadline = min(op.deadline, time.monotonic() + op.timeout_s)
             # Running out of time is noticed by whoever receives (``tick``), which also asks who is missing.
@@ -461,11 +462,11 @@ class GroupHandle:
     def _hand_over(self, op: OpHandle, block: LeasedBlock | None) -> None:
         send, src, encoded = self.client.connection.send, op.src, op.descriptor.encoded
         # A receipt is of all that a rank gives; else nobody looks at what it gives to itself.
-        own = op.keep_own() if block is not None and not self.witness else (0, 0)
+        own = op.keep_own() if block is not None and not self.keeps_receipts else (0, 0)
         op.src = None
-        direct = self.direct  # another thread may leave the group
-        if direct is not None:
-            direct.posting(op.seq)
+        intranode = self.intranode  # another thread may leave the group
+        if intranode is not None:
+            intranode.posting(op.seq)
         if src is None:
             send(local.encode_post(self.handle, op.seq, NODATA, 0, 0, 0, 0, encoded))
         elif block is None:
@@ -502,7 +503,7 @@ class GroupHandle:
     def on_result(self, message: local.Result) -> None:
         op = self._open.get(message.seq)
         if op is None:  # it has failed here, with a later segment
-            if message.flags & FINAL and not message.flags & (INLINE | NODATA) and not self.witness:
+            if message.flags & FINAL and not message.flags & (INLINE | NODATA) and not self.keeps_receipts:
                 self.client.connection.send(local.encode_consumed(self.handle, message.seq))
             return
         flags, before = message.flags, op.taken
@@ -519,14 +520,14 @@ class GroupHandle:
                 if flags & MAPPED:
                     runs = local.decode_runs(message.payload)
                 op.put_runs(self.client.arena, runs, message.ready)
-        if self.witness:
-            self._witnessed(op, flags, before)
+        if self.keeps_receipts:
+            self._hash_for_receipt(op, flags, before)
         elif flags & FINAL:
             if not flags & (INLINE | NODATA):
                 self.client.connection.send(local.encode_consumed(self.handle, op.seq))
             self.complete(op, None)
 
-    def _witnessed(self, op: OpHandle, flags: int, before: int) -> None:
+    def _hash_for_receipt(self, op: OpHandle, flags: int, before: int) -> None:
         """Hash what has come since byte ``before``; at the end say so, and complete what need not wait."""
         if not flags & NODATA:
             tally = op.hash_since(before)
@@ -618,8 +619,9 @@ class GroupHandle:
 
     def _expire(self, op: Handle, explanation: str) -> None:
         self._asked.clear()
-        direct = self.direct
-        behind = -1 if direct is None or op.seq in self._open else direct.behind  # else the peer knows better
+        intranode = self.intranode
+        # Of an op that it has, the peer knows better.
+        behind = -1 if intranode is None or op.seq in self._open else intranode.behind
         if behind >= 0 and isinstance(op, OpHandle):
             explanation = f"waits for {self.rank_text(behind)}"
         elif not explanation and isinstance(op, OpHandle) and op.seq not in self._open:
@@ -640,7 +642,7 @@ class GroupHandle:
         why = error or GroupBroken(f"group {self.name!r} is closed on rank {self.rank}: {reason}")
         self.client.leave(self.handle, clean, reason)
         self.fail(0, why)
-        self.direct = None
+        self.intranode = None
 
     def close(self, reason: str = "destroyed") -> None:
         """Leave cleanly, after queued ops have been handed to the peer (at most ``DRAIN_S``).

@@ -22,9 +22,9 @@ from frogzmq.core.plan import LocalPlan, Machine, Plan, make_plan
 from frogzmq.core.settings import CoreSettings
 from frogzmq.memory import shared_buffer
 from frogzmq.memory.client import Bytes
-from frogzmq.memory.op_buffers import share_fold, solo_results
+from frogzmq.memory.op_buffers import share_kernel, solo_results
 from frogzmq.memory.shared_buffer import AWAY, CHUNK_BYTES, COUNT, EVENT, MET, PAGES, POSTED, ROW, STEP
-from frogzmq.reduce.kernels import PartFold, part_fold
+from frogzmq.reduce.kernels import PartKernel, part_kernel
 from frogzmq.types import ROOTED, Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 
 PATIENCE_S = 0.02  # to wait for others here; after that, going to the peer costs little beside the wait
@@ -72,14 +72,14 @@ class SharedReduce:
 
     An algorithm says what one rank does with chunk ``step`` of ``steps``. It keeps nothing, so equal ops
     share one. ``rooms`` sorts the caller's memory for ``take`` (None: the result does not fit into it);
-    ``put`` copies what others need; ``fold`` does for them what they wait for; ``take`` puts what has come
+    ``put`` copies what others need; ``reduce`` does for them what they wait for; ``take`` puts what has come
     into the caller's memory. ``chunks`` are those of all ranks, by rank.
     """
 
-    lag = 1  # `take` needs what the others do in `fold`, and so comes a chunk later: they may be behind a bit
+    lag = 1  # `take` needs the others' `reduce`, and so comes a chunk later: they may be behind a bit
 
-    def __init__(self, descriptor: Descriptor, rank: int, world: int, fold: PartFold) -> None:
-        self._rank, self._fold = rank, fold
+    def __init__(self, descriptor: Descriptor, rank: int, world: int, kernel: PartKernel) -> None:
+        self._rank, self._kernel = rank, kernel
         self._reads = descriptor.gets(rank, world) >= 0
         self._nbytes = nbytes = descriptor.nbytes
         self.steps = -(-nbytes // CHUNK_BYTES)
@@ -97,13 +97,13 @@ class SharedReduce:
             to[:low] = src[start : start + low]
             to[high:size] = src[start + high : start + size]
 
-    def fold(self, src: Bytes, step: int, chunks: Sequence[Bytes]) -> None:
+    def reduce(self, src: Bytes, step: int, chunks: Sequence[Bytes]) -> None:
         shares, start = self._at(step)
         low, high = shares[self._rank]
         if low < high:
             given = [chunk[low:high] for chunk in chunks]
             out, given[self._rank] = given[self._rank], src[start + low : start + high]
-            self._fold(out, given)
+            self._kernel(out, given)
 
     def take(self, src: Bytes, step: int, chunks: Sequence[Bytes], rooms: Sequence[Bytes]) -> None:
         shares, start = self._at(step)
@@ -129,9 +129,9 @@ class Exchange:
 
     lag = 0
 
-    def __init__(self, descriptor: Descriptor, rank: int, world: int, fold: PartFold) -> None:
+    def __init__(self, descriptor: Descriptor, rank: int, world: int, kernel: PartKernel) -> None:
         self._rank, self._ranks = rank, range(world)
-        self._fold = fold if descriptor.kind == OpKind.REDUCE_SCATTER else None
+        self._kernel = kernel if descriptor.kind == OpKind.REDUCE_SCATTER else None
         reads = descriptor.gets(rank, world) >= 0
         blocks = [
             descriptor.blocks(each, world) if descriptor.gives(each, world) else [0] * world
@@ -155,7 +155,7 @@ class Exchange:
 
     def rooms(self, sinks: Sequence[Bytes]) -> Sequence[Bytes] | None:
         """By rank that they come from, or the one for what is reduced."""
-        wanted = self._sizes[:1] if self._fold is not None else self._sizes
+        wanted = self._sizes[:1] if self._kernel is not None else self._sizes
         if len(sinks) == 1 and len(sinks[0]) == sum(wanted):
             return [sinks[0][low:high] for low, high in pairwise(accumulate(wanted, initial=0))]
         return sinks if [len(sink) for sink in sinks] == wanted else None
@@ -167,7 +167,7 @@ class Exchange:
             if count > 0:
                 to[place : place + count] = src[start + done : start + done + count]
 
-    def fold(self, src: Bytes, step: int, chunks: Sequence[Bytes]) -> None: ...  # nobody does so for others
+    def reduce(self, src: Bytes, step: int, chunks: Sequence[Bytes]) -> None: ...  # nobody does so for others
 
     def take(self, src: Bytes, step: int, chunks: Sequence[Bytes], rooms: Sequence[Bytes]) -> None:
         if not self._sizes:
@@ -178,19 +178,19 @@ class Exchange:
             count = max(min(size - done, self._room), 0)
             from_, start = (src, self._own + done) if each == self._rank else (chunks[each], place)
             given.append(from_[start : start + count])
-        if self._fold is None:
+        if self._kernel is None:
             for room, part in zip(rooms, given, strict=True):
                 room[done : done + len(part)] = part
         elif len(given[0]):
-            self._fold(rooms[0][done : done + len(given[0])], given)
+            self._kernel(rooms[0][done : done + len(given[0])], given)
 
 
 Algorithm: TypeAlias = SharedReduce | Exchange
 
 
-def algorithm_of(descriptor: Descriptor, rank: int, world: int, fold: PartFold) -> Algorithm:
+def algorithm_of(descriptor: Descriptor, rank: int, world: int, kernel: PartKernel) -> Algorithm:
     kind = SharedReduce if descriptor.kind in (OpKind.ALL_REDUCE, OpKind.REDUCE) else Exchange
-    return kind(descriptor, rank, world, fold)
+    return kind(descriptor, rank, world, kernel)
 
 
 @dataclass(slots=True)
@@ -200,7 +200,7 @@ class _Known:
     plan: Plan | None = None
     tag: int = 0
     gives: tuple[int, ...] = ()
-    fold: PartFold | None = None
+    kernel: PartKernel | None = None
     algorithm: Algorithm | None = None  # if it is large, or not every rank waits for every other
     needed: Rows = ()  # the others without whom this rank cannot go on
     rest: Rows = ()  # waited for as well, as nobody may begin while one is at an earlier op
@@ -271,10 +271,10 @@ class IntranodeOps:
                 gives = tuple(descriptor.gives(rank, world) for rank in self._ranks)
                 divide_by = world if descriptor.reduce == ReduceOp.AVG else 0
                 plain = descriptor.kind == OpKind.ALL_REDUCE and descriptor.nbytes and not plan.turns
-                fold = part_fold(descriptor.dtype, descriptor.reduce, divide_by) if plain else None
-                known = _Known(plan, shared_buffer.tag_of(descriptor), gives, fold, needed=self._others)
+                kernel = part_kernel(descriptor.dtype, descriptor.reduce, divide_by) if plain else None
+                known = _Known(plan, shared_buffer.tag_of(descriptor), gives, kernel, needed=self._others)
             elif descriptor.nbytes and not plan.turns:
-                algorithm = algorithm_of(descriptor, self._rank, world, share_fold(plan))
+                algorithm = algorithm_of(descriptor, self._rank, world, share_kernel(plan))
                 needed = self._others
                 if descriptor.kind in ROOTED:
                     givers = () if self._rank in view.alone else view.gives
@@ -304,10 +304,10 @@ class IntranodeOps:
             if given is None:
                 return False
             sinks = op.sinks
-            if known.fold is not None and len(sinks) == 1:
+            if known.kernel is not None and len(sinks) == 1:
                 op.committed = True
                 with np.errstate(all="ignore"):
-                    known.fold(sinks[0], given)
+                    known.kernel(sinks[0], given)
             else:
                 (result,) = solo_results(known.plan, dict(enumerate(given)), (self._rank,))
                 op.committed = True
@@ -428,7 +428,7 @@ class IntranodeOps:
             if step < algorithm.steps:
                 place = (place + 1) % shared_buffer.PLACES
                 algorithm.put(src, step + 1, buffer.places[rank][place])
-                algorithm.fold(src, step, chunks(step))
+                algorithm.reduce(src, step, chunks(step))
                 op.committed = True  # the others may go on from here
                 words[self._row + STEP] = base + step + 1
                 buffer.wake(rank)

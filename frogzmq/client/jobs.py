@@ -137,7 +137,7 @@ class JobCalls:
         self._client.connection.send_json(local.JobClose(job=job, reason=clip(reason)))
 
     def waiting(self) -> int:
-        """How many parties wait to be let into the job of this process."""
+        """How many participants wait to be let into the job of this process."""
         req, reply = self._send(local.JobLook(req=self._number()))
         try:
             self._wait(reply, LOOK_S)

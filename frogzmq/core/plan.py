@@ -532,7 +532,7 @@ class LocalPlan:
         return readers, readers_of
 
 
-# How much of a tensor each machine should fold for all: water-filling over the rates of their lines.
+# How much of a tensor each machine should reduce for all: water-filling over the rates of their lines.
 # With N machines and shares f (summing to 1), machine i hands over its contribution to the bytes that others
 # own and the outcome of its own to N-1 others: S * (1 + (N-2) * f_i) bytes out, and as many in. So a share
 # costs time on its owner's line only, and a machine without one moves each byte once each way, which is the
@@ -592,7 +592,7 @@ def owner_shares(rates: Sequence[float]) -> list[int] | None:
 
 
 def passing_shares(rates: Sequence[float]) -> list[int] | None:
-    """Weights of owners who only pass bytes on (broadcast), or fold for one machine (reduce); None: equal.
+    """Weights of owners who only pass bytes on (broadcast), or reduce for one machine (reduce); None: equal.
 
     Such an owner's line carries N-2 copies of its share, or N-1 contributions to it, and nothing else that
     depends on shares. So these follow the rates, and what is wrong with a measurement is not made larger.
@@ -638,7 +638,7 @@ def resolve_mode(descriptor: Descriptor, hosts: int, mode: Mode, small_bytes: in
 
 
 def has_owners(descriptor: Descriptor, hosts: int, mode: Mode, small_bytes: int) -> bool:
-    """Whether machines fold or pass on shares of the op's bytes, so that its plan follows their lines."""
+    """Whether machines reduce or pass on shares of the op's bytes, so that its plan follows their lines."""
     if descriptor.kind in (*GATHERED, *DEALT, OpKind.BARRIER):
         return False
     return resolve_mode(descriptor, hosts, mode, small_bytes) == Mode.SHARD
@@ -688,13 +688,13 @@ def cut(
 
 
 def make_parts(descriptor: Descriptor, hosts: Sequence[Machine], order: Order) -> tuple[Part, ...]:
-    """The units of contribution, in the order in which they are folded (or stand in the result)."""
+    """The units of contribution, in the order in which they are reduced (or stand in the result)."""
     where = {rank: index for index, host in enumerate(hosts) for rank in host.ranks}
     if descriptor.kind in (OpKind.BROADCAST, OpKind.SCATTER):
         return (Part(0, where[descriptor.root], (descriptor.root,)),)
     if descriptor.kind in JOINED and order == Order.MACHINE and len(hosts) > 1:
         return tuple(Part(i, i, host.ranks) for i, host in enumerate(hosts))
-    # One machine: one level of folding in rank order, which is what ``machine`` means there too.
+    # One machine: one level of reducing in rank order, which is what ``machine`` means there too.
     return tuple(Part(rank, where[rank], (rank,)) for rank in sorted(where))
 
 
@@ -739,12 +739,12 @@ def make_plan(
 def _owners(
     descriptor: Descriptor, hosts: Sequence[Machine], mode: Mode, shares: Sequence[float] | None
 ) -> tuple[list[int], list[float]]:
-    """Machines that fold for others, and how much of the result each."""
+    """Machines that reduce for others, and how much of the result each."""
     if descriptor.kind == OpKind.BARRIER:
         return [0], [1.0]
     root = next((i for i, host in enumerate(hosts) if descriptor.root in host.ranks), 0)
     if mode == Mode.FAITHFUL:
-        return [root], [1.0]  # nobody folds for others, so owners would only add cuts
+        return [root], [1.0]  # nobody reduces for others, so owners would only add cuts
     weights = list(shares) if shares is not None else [1.0] * len(hosts)
     if descriptor.kind == OpKind.BROADCAST and len(hosts) > 1:
         weights[root] = 0.0  # the source sends each byte once; the others pass it on

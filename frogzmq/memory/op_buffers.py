@@ -15,7 +15,7 @@ from frogzmq.errors import StoreFull, WireError
 from frogzmq.memory.allocator import Extent
 from frogzmq.memory.arena import Arena, available_memory
 from frogzmq.reduce.gloo import reduce_ring
-from frogzmq.reduce.kernels import PartFold, part_fold, reduce_into, small_fold
+from frogzmq.reduce.kernels import PartKernel, part_kernel, reduce_into, small_kernel
 from frogzmq.types import Digest, GroupId, ReduceOp, Role, dtype_of
 from frogzmq.wire.limits import INLINE_BYTES, RUNS
 from frogzmq.wire.messages import ChunkHeader
@@ -289,9 +289,9 @@ def reduce_small(plan: Plan, inputs: Sequence[Bytes]) -> bytes:
     descriptor = plan.descriptor
     if len(inputs) > 1 and len(inputs[0]) and not plan.turns:
         divide_by = plan.size if descriptor.reduce == ReduceOp.AVG else 0
-        fold = small_fold(descriptor.dtype, descriptor.reduce, divide_by)
-        if fold is not None:
-            return fold(inputs)
+        kernel = small_kernel(descriptor.dtype, descriptor.reduce, divide_by)
+        if kernel is not None:
+            return kernel(inputs)
     out = np.empty(len(inputs[0]), np.uint8)
     _reduce_into(plan, out, inputs)
     return out.tobytes()
@@ -338,11 +338,11 @@ def _dealt(plan: Plan, inputs: Mapping[int, Bytes], readers: Sequence[int]) -> l
     return [known[plan.layout.intervals[rank]] for rank in readers]
 
 
-def share_fold(plan: Plan) -> PartFold:
+def share_kernel(plan: Plan) -> PartKernel:
     """What reduces a chunk of a large op of one machine as the peer would."""
     descriptor = plan.descriptor
     divide_by = plan.size if descriptor.reduce == ReduceOp.AVG else 0
-    quick = part_fold(descriptor.dtype, descriptor.reduce, divide_by)
+    quick = part_kernel(descriptor.dtype, descriptor.reduce, divide_by)
     return quick or (lambda out, inputs: _reduce_into(plan, out, inputs))
 
 

@@ -92,7 +92,7 @@ def tag_of(descriptor: Descriptor) -> int:
 
 def path_of(directory: Path, gid: str) -> Path:
     """The file of a group; what a dead peer left goes as its segments do."""
-    return directory / f"{PREFIX}board-{gid}"
+    return directory / f"{PREFIX}group-{gid}"
 
 
 class SharedBuffer:

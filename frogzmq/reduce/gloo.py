@@ -1,10 +1,10 @@
-"""Folding float types as torch's Gloo does, bit for bit: one rounding a step, C++'s min and max.
+"""Reducing float types as torch's Gloo does, bit for bit: one rounding a step, C++'s min and max.
 
 A step takes the local value first and the received one second. ``std::min`` and ``std::max`` keep their first
 argument unless the second wins a comparison, so a NaN that is local stays, and one that was received goes.
 
-Which of two NaNs numpy's additions hand on depends on where an element lies, so that two machines that fold
-the same bytes could differ. Where a fold yields NaN it is done again in steps that hand on the local one.
+Which of two NaNs numpy's additions hand on depends on where an element lies, so that two machines that reduce
+the same bytes could differ. A reduction that yields NaN is done again, in steps that hand on the local one.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ def reduce_ring(
         return
     with np.errstate(all="ignore"):
         if dtype.kind == "half":
-            _fold_halves(out, inputs, dtype.name, reduce, divide_by)
+            _reduce_halves(out, inputs, dtype.name, reduce, divide_by)
         else:
-            _fold_floats(out, inputs, np.dtype(dtype.numpy), reduce, divide_by)
+            _reduce_floats(out, inputs, np.dtype(dtype.numpy), reduce, divide_by)
 
 
 def _pick(reduce: ReduceOp, local: Array, received: Array) -> Array:
@@ -62,7 +62,7 @@ def _step(combine: np.ufunc, local: Array, acc: Array) -> None:
         acc.view(unsigned)[both] = local.view(unsigned)[both] | quiet
 
 
-def _fold_floats(
+def _reduce_floats(
     out: Bytes, inputs: Sequence[Bytes], kind: np.dtype[Any], reduce: ReduceOp, divide_by: int
 ) -> None:
     target, xs = out.view(kind), [x.view(kind) for x in inputs]
@@ -86,7 +86,7 @@ def _fold_floats(
         target[block] = acc
 
 
-def _fold_halves(out: Bytes, inputs: Sequence[Bytes], name: str, reduce: ReduceOp, divide_by: int) -> None:
+def _reduce_halves(out: Bytes, inputs: Sequence[Bytes], name: str, reduce: ReduceOp, divide_by: int) -> None:
     _, widen, narrow = NARROW[name]
     target, xs = out.view(np.uint16), [x.view(np.uint16) for x in inputs]
     size = min(BLOCK, target.size)

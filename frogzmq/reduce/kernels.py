@@ -12,10 +12,10 @@ from numpy.typing import NDArray
 from frogzmq.errors import WireError
 from frogzmq.types import DType, ReduceOp, dtype_of, reduce_refusal
 
-# One step of a fold over numpy arrays of one type, with what would depend on place or processor settled.
+# One step of a reduction over numpy arrays of one type, with what would depend on place or processor settled.
 # Which of two NaNs an addition hands on, and which of two zeros a minimum does, depends on where an element
-# lies. So every NaN that a fold yields is the one quiet NaN with positive sign, and MIN takes -0 before +0
-# and MAX +0 before -0, as IEEE 754-2019 has it.
+# lies. So every NaN that a reduction yields is the one quiet NaN with positive sign, and MIN takes -0 before
+# +0 and MAX +0 before -0, as IEEE 754-2019 has it.
 
 Bytes: TypeAlias = NDArray[np.uint8]
 Array: TypeAlias = NDArray[Any]
@@ -48,7 +48,7 @@ def combine_for(reduce: ReduceOp) -> Combine:
 
 
 def chain(xs: Sequence[Array], out: Array, acc: Array, combine: Combine) -> None:
-    """Left fold of one block. Intermediate values go to ``acc``: ``out`` may be an input still needed."""
+    """One block, from the left. Intermediate values go to ``acc``: ``out`` may be an input still needed."""
     value = xs[0]
     for x in xs[1:-1]:
         combine(value, x, acc)
@@ -121,7 +121,7 @@ def settle(values: Array) -> None:
 # nearest, ties to even, as IEEE 754 asks, by letting one float32 addition round: the
 # sum of ``x`` and a power of two 13 binades above it has exactly float16's last place. bfloat16 is widened
 # two elements at a time, so the float32 values stand in another order (``narrow_bfloat16`` restores it);
-# a fold does not care. All work happens in scratch of at most ``BLOCK`` elements.
+# a reduction does not care. All work happens in scratch of at most ``BLOCK`` elements.
 #
 # Narrowing turns every NaN into the quiet NaN with positive sign. Callers silence numpy's floating-point
 # warnings: NaN and infinity are values here.
@@ -332,8 +332,8 @@ def _codes(name: str) -> U8:
     return np.concatenate([code, negative]).astype(np.uint8)
 
 
-# Folding what is narrower than float32: widen, fold in float32, round once.
-# A complex32 is a pair of float16, and is folded as such; only its product looks at pairs.
+# Reducing what is narrower than float32: widen, reduce in float32, round once.
+# A complex32 is a pair of float16, and is reduced as such; only its product looks at pairs.
 
 Convert = Callable[[Any, Any, Scratch], None]  # (source, out, scratch); narrowing may overwrite its source.
 NARROW: dict[str, tuple[Any, Convert, Convert]] = {
@@ -344,7 +344,9 @@ NARROW: dict[str, tuple[Any, Convert, Convert]] = {
 }
 
 
-def fold_narrow(out: Bytes, inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_by: int) -> None:
+def reduce_narrow(
+    out: Bytes, inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_by: int
+) -> None:
     bits, widen, narrow = NARROW[dtype.name]
     target, xs = out.view(bits), [x.view(bits) for x in inputs]
     pairs = dtype.kind == "complex" and reduce == ReduceOp.PRODUCT
@@ -374,10 +376,10 @@ FEW = 1024
 def reduce_into(
     out: Bytes, inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_by: int = 0
 ) -> None:
-    """Fold ``inputs`` in the given order into ``out``; all are equally long uint8 vectors.
+    """Reduce ``inputs`` in the given order into ``out``; all are equally long uint8 vectors.
 
     ``out`` may be one of the inputs, else it must not overlap any. One input is copied. ``divide_by``
-    above 0 divides the folded value (AVG). What is narrower than float32 accumulates in float32 and rounds
+    above 0 divides the reduced value (AVG). What is narrower than float32 accumulates in float32 and rounds
     once, at the end.
     ``WireError`` where the dtype does not know the op, ``ValueError`` where the lengths do not fit.
     """
@@ -392,26 +394,26 @@ def reduce_into(
     # Infinities and NaNs are values here, not something to warn of.
     with np.errstate(all="ignore"):
         if dtype.name in NARROW:
-            fold_narrow(out, inputs, dtype, reduce, divide_by)
+            reduce_narrow(out, inputs, dtype, reduce, divide_by)
         elif dtype.kind == "int":
             op, kind = UFUNCS[reduce], np.dtype(dtype.numpy)
-            _fold(out, inputs, kind, lambda a, b, to: op(a, b, out=to), divide_by, exact=True)
+            _reduce_arrays(out, inputs, kind, lambda a, b, to: op(a, b, out=to), divide_by, exact=True)
         elif dtype.kind == "bool":  # any byte but 0 is true; what comes out is 0 or 1
             op, kind = LOGICAL[reduce], np.dtype(np.uint8)
-            _fold(out, inputs, kind, lambda a, b, to: op(a, b, out=to.view(np.bool_)), 0, exact=True)
+            _reduce_arrays(out, inputs, kind, lambda a, b, to: op(a, b, out=to.view(np.bool_)), 0, exact=True)
         else:
             real = np.dtype(np.float32 if dtype.name in ("float32", "complex64") else np.float64)
             product = dtype.kind == "complex" and reduce == ReduceOp.PRODUCT
             combine = complex_multiply if product else combine_for(reduce)
-            _fold(out, inputs, real, combine, divide_by, exact=False)
+            _reduce_arrays(out, inputs, real, combine, divide_by, exact=False)
 
 
 def _check_lengths(out: Bytes, inputs: Sequence[Bytes], dtype: DType) -> None:
     if not inputs:
-        raise ValueError("a fold needs at least one input")
+        raise ValueError("a reduction needs at least one input")
     if any(x.nbytes != out.nbytes for x in inputs) or out.nbytes % dtype.itemsize:
         sizes = [x.nbytes for x in inputs]
-        raise ValueError(f"fold of {sizes} bytes of {dtype.name} into {out.nbytes} bytes")
+        raise ValueError(f"reduction of {sizes} bytes of {dtype.name} into {out.nbytes} bytes")
 
 
 def _check_cell(inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_by: int) -> None:
@@ -420,13 +422,13 @@ def _check_cell(inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_
         if refused:
             raise WireError(refused)
     if divide_by and reduce not in (ReduceOp.SUM, ReduceOp.AVG):
-        raise ValueError(f"only a sum is divided, not a fold by {reduce.name}")
+        raise ValueError(f"only a sum is divided, not a reduction by {reduce.name}")
 
 
-def _fold(
+def _reduce_arrays(
     out: Bytes, inputs: Sequence[Bytes], kind: np.dtype[Any], combine: Combine, divide_by: int, *, exact: bool
 ) -> None:
-    """Fold arrays of ``kind``; ``exact``: without NaNs."""
+    """Reduce arrays of ``kind``; ``exact``: without NaNs."""
     target, xs = out.view(kind), [x.view(kind) for x in inputs]
     step = target.size if exact and len(xs) == 2 and not divide_by else BLOCK_BYTES // kind.itemsize
     acc = np.empty(min(step, target.size) if len(xs) > 2 else 0, kind)
@@ -445,15 +447,15 @@ def _fold(
             settle(to)
 
 
-PartFold: TypeAlias = Callable[[Bytes, Sequence[Bytes]], None]
-"""``fold(out, inputs)``: two or more equally long uint8 vectors from left to right into ``out``, which is
+PartKernel: TypeAlias = Callable[[Bytes, Sequence[Bytes]], None]
+"""``kernel(out, inputs)``: two or more equally long uint8 vectors from left to right into ``out``, which is
 none of them. Call it under ``np.errstate(all="ignore")``."""
-SmallFold: TypeAlias = Callable[[Sequence[Bytes]], bytes]
+SmallKernel: TypeAlias = Callable[[Sequence[Bytes]], bytes]
 """The same for a few bytes, which cost what their calls cost; not one byte of the inputs is written."""
 
 
 @lru_cache(maxsize=256)
-def part_fold(dtype: str, reduce: ReduceOp, divide_by: int) -> PartFold | None:
+def part_kernel(dtype: str, reduce: ReduceOp, divide_by: int) -> PartKernel | None:
     """``reduce_into`` for one cell; None where it takes more than one numpy call for a pair of inputs."""
     known = dtype_of(dtype)
     integer = known.kind == "int"
@@ -463,7 +465,7 @@ def part_fold(dtype: str, reduce: ReduceOp, divide_by: int) -> PartFold | None:
     kind: np.dtype[Any] = np.dtype(known.numpy)
     op, view = UFUNCS[reduce], np.frombuffer
 
-    def fold(out: Bytes, inputs: Sequence[Bytes]) -> None:
+    def kernel(out: Bytes, inputs: Sequence[Bytes]) -> None:
         value = out.view(kind)
         op(view(inputs[0], kind), view(inputs[1], kind), out=value)
         for more in inputs[2:]:
@@ -474,19 +476,19 @@ def part_fold(dtype: str, reduce: ReduceOp, divide_by: int) -> PartFold | None:
         if not integer and (value.size > FEW or (square := value.dot(value)) != square):
             settle(value)
 
-    return fold
+    return kernel
 
 
 @lru_cache(maxsize=256)
-def small_fold(dtype: str, reduce: ReduceOp, divide_by: int) -> SmallFold | None:
-    fold = part_fold(dtype, reduce, divide_by)
-    if fold is None:
+def small_kernel(dtype: str, reduce: ReduceOp, divide_by: int) -> SmallKernel | None:
+    kernel = part_kernel(dtype, reduce, divide_by)
+    if kernel is None:
         return None
 
     def small(inputs: Sequence[Bytes]) -> bytes:
         out = np.empty(len(inputs[0]), np.uint8)
         with np.errstate(all="ignore"):
-            fold(out, inputs)
+            kernel(out, inputs)
         return out.tobytes()
 
     return small

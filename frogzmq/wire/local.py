@@ -439,18 +439,18 @@ class JobJoin(JobJson):
     place: Annotated[int, Field(ge=-1, lt=limits.MEMBERS)]
     low: Annotated[int, Field(ge=1, le=limits.MEMBERS)]
     high: Annotated[int, Field(ge=1, le=limits.MEMBERS)]
-    last_call_s: Seconds  #: With ``low`` parties there and more allowed: how long to wait for another.
+    last_call_s: Seconds  #: With ``low`` participants there and more allowed: how long to wait for another.
     timeout_s: Seconds
     at: Annotated[list[Endpoint], Field(max_length=limits.PLACES)] = Field(default=[])
     """Where else machines of the job may be found, as ``tcp://address:port``."""
     stays: bool = False
-    """While ``high`` parties run the job, this one waits for a free place without a limit of time."""
+    """While ``high`` participants run the job, this one waits for a free place without a limit of time."""
     member: bool = False  #: Of a team: it waits for no round, and hears the others' heartbeats.
     team: Name = ""  #: Of a launcher: while a team of this name runs, it begins alone and restarts nobody.
 
 
-class JobSeat(WireModel):
-    """One party of a round, in the order of ranks."""
+class RoundParticipant(WireModel):
+    """One participant of a round, in the order of ranks."""
 
     peer: HexId
     name: Name  #: Its machine.
@@ -460,11 +460,11 @@ class JobSeat(WireModel):
 
 
 class JobFormed(JobJson):
-    """The round begins. ``here``: this party's place in ``seats``."""
+    """The round begins. ``here``: this participant's place in ``seats``."""
 
     round: HexGroup
     here: Count
-    seats: Annotated[list[JobSeat], Field(max_length=limits.MEMBERS)]
+    seats: Annotated[list[RoundParticipant], Field(max_length=limits.MEMBERS)]
 
 
 class JobNote(JobJson):
@@ -474,14 +474,14 @@ class JobNote(JobJson):
 
 
 class JobFailed(JobJson):
-    """This party cannot take part; ``code`` names an error class."""
+    """This participant cannot take part; ``code`` names an error class."""
 
     code: Name
     text: LongText
 
 
 class JobNews(JobJson):
-    """Another party of the round is gone: ``clean`` where it was done."""
+    """Another participant of the round is gone: ``clean`` where it was done."""
 
     seat: Count
     clean: bool
@@ -489,7 +489,7 @@ class JobNews(JobJson):
 
 
 class JobOver(JobJson):
-    """The job was closed. ``spare``: this party had waited for a free place among ``high``."""
+    """The job was closed. ``spare``: this participant had waited for a free place among ``high``."""
 
     job: JobName
     spare: bool
@@ -511,7 +511,7 @@ class JobClose(JobJson):
 
 
 class JobLook(JobJson):
-    """How many parties wait to be let into the job?"""
+    """How many participants wait to be let into the job?"""
 
     req: U32
 

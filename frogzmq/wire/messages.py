@@ -256,7 +256,7 @@ class BandwidthStart(GroupControl, kind=29):
 
 
 class OpReceipt(OpControl, kind=17):
-    """What the sender's machine says of op ``seq``, in roots: see ``core.collectives.receipts.Testimony``."""
+    """What the sender's machine says of op ``seq``, in roots: see ``core.collectives.receipts``."""
 
     op: HexDigest  #: Digest of the op number and its descriptor.
     given: Annotated[list[tuple[Rank, HexDigest]], Field(max_length=limits.RECEIPT_ROWS)]  #: Parts it gave.
@@ -338,7 +338,7 @@ class GroupOptions(WireModel):
     verify: bool = False  #: Compare the receipts of every op before a rank may go on with its result.
 
     @property
-    def witness(self) -> bool:
+    def keeps_receipts(self) -> bool:
         """Whether results are hashed on the machine that has them and in the ranks that get them."""
         return self.receipts or self.verify
 

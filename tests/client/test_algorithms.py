@@ -14,7 +14,7 @@ from support.reference import results
 from frogzmq.client import intranode
 from frogzmq.client.intranode import algorithm_of
 from frogzmq.core.plan import Machine, make_plan
-from frogzmq.memory.op_buffers import share_fold
+from frogzmq.memory.op_buffers import share_kernel
 from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 
 CHUNK = 256
@@ -33,7 +33,7 @@ def run(descriptor: Descriptor, inputs: list[np.ndarray], parted: bool) -> list[
     world = len(inputs)
     host = Machine(PeerId(""), tuple(range(world)))
     plan = make_plan(descriptor, (host,), Mode.AUTO, Order.MACHINE, chunk_bytes=1 << 18, small_bytes=1 << 16)
-    each = [algorithm_of(descriptor, rank, world, share_fold(plan)) for rank in range(world)]
+    each = [algorithm_of(descriptor, rank, world, share_kernel(plan)) for rank in range(world)]
     gets = [descriptor.gets(rank, world) for rank in range(world)]
     sinks = [[np.zeros(size, np.uint8)] if size >= 0 else [] for size in gets]
     if parted:

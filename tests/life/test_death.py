@@ -38,7 +38,7 @@ def in_the_middle(me: LightRank, nbytes: int) -> tuple[str, str, float]:
     me.barrier(group)
     data = np.ones(nbytes // 4, np.float32)
     if me.rank == 1:
-        # It stops when the first 4 MiB are handed over: the others have folded what there is.
+        # It stops when the first 4 MiB are handed over: the others have reduced what there is.
         send = me.client.connection.send
 
         def stop_after_the_first(datagram: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Aliasing, bounds, early and wrong chunks, and closing while a fold runs."""
+"""Aliasing, bounds, early and wrong chunks, and closing while a reduction runs."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_on_the_root_machine_a_broadcast_is_not_copied(arena: Arena) -> None:
         assert arena.reclaim("rank1") == MIB
 
 
-def test_a_part_of_several_ranks_is_folded_in_place_and_counts_when_made(arena: Arena) -> None:
+def test_a_part_of_several_ranks_is_reduced_in_place_and_counts_when_made(arena: Arena) -> None:
     plane, plan = DataPlane(arena), plan_for("aab", OpKind.ALL_REDUCE)
     plane.open(GID, 1, LocalPlan(plan, 0))
     contribute(arena, plane, 1, 1, 2.0)
@@ -93,7 +93,7 @@ def test_a_part_of_several_ranks_is_folded_in_place_and_counts_when_made(arena: 
     plane.close(GID, 1)
 
 
-def test_where_owners_fold_a_result_takes_no_room_of_its_own(arena: Arena) -> None:
+def test_where_owners_reduce_a_result_takes_no_room_of_its_own(arena: Arena) -> None:
     plane, plan = DataPlane(arena), plan_for("aab", OpKind.ALL_REDUCE, mode=Mode.SHARD)
     mine, theirs = (next(i for i, span in enumerate(plan.spans) if span.owner == host) for host in (0, 1))
     plane.open(GID, 1, LocalPlan(plan, 0))
@@ -186,7 +186,7 @@ def test_a_group_is_closed_whole_and_others_stay(arena: Arena) -> None:
     assert plane.close(GID, 1) == []
 
 
-def test_a_fold_that_was_queued_does_nothing_to_what_comes_after_the_close(arena: Arena) -> None:
+def test_a_reduction_that_was_queued_does_nothing_to_what_comes_after_the_close(arena: Arena) -> None:
     """The call of a slow rank, or a chunk on its way, reaches an op that has just been closed."""
     plane, plan = DataPlane(arena), plan_for("ab", OpKind.ALL_REDUCE)
     for late in ("call", "chunk"):
@@ -205,7 +205,7 @@ def test_a_fold_that_was_queued_does_nothing_to_what_comes_after_the_close(arena
     assert plane.usage()["early_bytes"] == 0
 
 
-def test_close_waits_for_a_fold_that_runs(arena: Arena, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_waits_for_a_reduction_that_runs(arena: Arena, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the bytes would be leased again while a thread still writes to them."""
     plane, plan = DataPlane(arena), plan_for("ab", OpKind.ALL_REDUCE)
     plane.open(GID, 1, LocalPlan(plan, 0))

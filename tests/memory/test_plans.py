@@ -127,7 +127,7 @@ class Machines:
         self.fold(list(lacking))
 
     def fold(self, pieces: list[int]) -> None:
-        """Fold these on the machines that do, and hand the results out."""
+        """Reduce these on the machines that do, and hand the results out."""
         plan = self.plan
         folders = [(host, piece) for piece in pieces for host in plan.reducers(piece)]
         self.random.shuffle(folders)
@@ -243,8 +243,8 @@ def test_every_kind_matches_the_reference(
         arena.close()
 
 
-def test_folding_leaves_contributions_of_other_machines_untouched_until_close() -> None:
-    """A third machine may ask for any part long after it was folded."""
+def test_reducing_leaves_contributions_of_other_machines_untouched_until_close() -> None:
+    """A third machine may ask for any part long after it was reduced."""
     descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (3000,))
     hosts = make_hosts(dict(enumerate(map(PeerId, "aabbc"))))
     plan = make_plan(descriptor, hosts, Mode.FAITHFUL, Order.MACHINE, chunk_bytes=CHUNK, small_bytes=0)

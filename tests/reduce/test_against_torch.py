@@ -23,7 +23,7 @@ def one_thread():
 
 
 def tensor(raw: np.ndarray, dtype: DType, op: ReduceOp):
-    """The bytes as a tensor; halves widened to float32, as both sides fold them."""
+    """The bytes as a tensor; halves widened to float32, as both sides reduce them."""
     own = torch.frombuffer(bytearray(raw.tobytes()), dtype=getattr(torch, dtype.name))
     if own.is_complex() and op != ReduceOp.PRODUCT:
         own = torch.view_as_real(own)  # as Gloo adds them: torch.add would multiply by 1+0j first
@@ -33,7 +33,7 @@ def tensor(raw: np.ndarray, dtype: DType, op: ReduceOp):
 
 
 def steps(op: ReduceOp, dtype: DType):
-    """torch's function for one step of the fold."""
+    """torch's function for one step of the reduction."""
     if dtype.kind == "bool":
         return {
             ReduceOp.SUM: torch.logical_or, ReduceOp.MAX: torch.logical_or, ReduceOp.BOR: torch.bitwise_or,
@@ -49,7 +49,7 @@ def steps(op: ReduceOp, dtype: DType):
 
 
 def torch_fold(inputs: list[np.ndarray], dtype: DType, op: ReduceOp):
-    """Left fold in torch, or a skip where torch has no such cell."""
+    """Left reduction in torch, or a skip where torch has no such cell."""
     step = steps(op, dtype)
     try:
         total = tensor(inputs[0], dtype, op)

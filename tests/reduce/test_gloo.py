@@ -1,4 +1,4 @@
-"""Folding as Gloo's ring does, against a plain model that goes element by element."""
+"""Reducing as Gloo's ring does, against a plain model that goes element by element."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from support.reference import level
 from support.samples import cell_id, cells, sample
 
 from frogzmq.errors import WireError
-from frogzmq.reduce.kernels import part_fold, reduce_into, small_fold
+from frogzmq.reduce.kernels import part_kernel, reduce_into, small_kernel
 from frogzmq.types import DTYPES, ReduceOp, dtype_of
 
 BEYOND_BLOCKS = 140_001
@@ -71,7 +71,7 @@ def test_output_may_be_any_input_across_blocks(name, place):
 @pytest.mark.parametrize("name", ["float32", "float64", "float16", "bfloat16", "complex64"])
 @pytest.mark.parametrize("op", [ReduceOp.SUM, ReduceOp.PRODUCT, ReduceOp.MIN, ReduceOp.MAX])
 def test_nans_do_not_tell_where_they_lay(name, op):
-    """An addition of two NaNs hands on either, depending on place and processor; a fold must not."""
+    """An addition of two NaNs hands on either, depending on place and processor; a reduction must not."""
     dtype = dtype_of(name)
     if dtype.kind == "complex" and op in (ReduceOp.MIN, ReduceOp.MAX):
         pytest.skip("complex numbers have no order")
@@ -158,7 +158,7 @@ def test_averages_of_integers_are_cut_toward_zero(name):
             reduce_into(out, inputs, dtype, ReduceOp.AVG, by)
             assert out.view(name).tolist() == want, by
             if len(inputs) > 1:
-                small, part = small_fold(name, ReduceOp.AVG, by), part_fold(name, ReduceOp.AVG, by)
+                small, part = small_kernel(name, ReduceOp.AVG, by), part_kernel(name, ReduceOp.AVG, by)
                 assert small(inputs) == out.tobytes()
                 part(again := np.empty_like(raw), inputs)
                 assert again.tobytes() == out.tobytes()
@@ -224,6 +224,6 @@ def test_lengths_must_fit():
         reduce_into(a, [], dtype_of("float32"), ReduceOp.SUM)
 
 
-def test_a_barrier_folds_nothing():
+def test_a_barrier_reduces_nothing():
     empty = np.zeros(0, np.uint8)
     reduce_into(empty, [empty, empty, empty], dtype_of("uint8"), ReduceOp.NONE)

@@ -1,4 +1,4 @@
-"""Small folds have the bits of the kernels, in the cells that they know; the others are left to those."""
+"""Small reduces have the bits of the kernels, in the cells that they know; the others are left to those."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from support.reference import level
 from support.samples import cell_id, cells, sample
 
-from frogzmq.reduce.kernels import small_fold
+from frogzmq.reduce.kernels import small_kernel
 from frogzmq.types import ReduceOp
 
 
@@ -16,7 +16,7 @@ def test_cell_equals_reference(cell):
     dtype, op = cell
     for count in (2, 3, 5):
         divide_by = count if op == ReduceOp.AVG else 0
-        fold = small_fold(dtype.name, op, divide_by)
+        fold = small_kernel(dtype.name, op, divide_by)
         known = dtype.kind == "int" or dtype.name in ("float32", "float64")
         extreme = dtype.kind != "int" and op in (ReduceOp.MIN, ReduceOp.MAX)
         assert (fold is not None) == (known and not extreme)
@@ -34,12 +34,12 @@ def test_values_that_overflow_or_have_no_sum(name):
     kind, big = np.dtype(name), np.finfo(name).max
     rows = [[big, np.inf, np.inf, np.nan, 1.0, -0.0], [big, 1.0, -np.inf, 1.0, -np.nan, -0.0]]
     inputs = [np.array(row, kind).view(np.uint8) for row in rows]
-    fold = small_fold(name, ReduceOp.SUM, 0)
+    fold = small_kernel(name, ReduceOp.SUM, 0)
     assert fold is not None
     expected = np.array([np.inf, np.inf, np.nan, np.nan, np.nan, -0.0], kind)
     assert fold(inputs) == expected.tobytes()
 
 
 @pytest.mark.parametrize(("name", "op"), [("bool", ReduceOp.AVG), ("float32", ReduceOp.BAND)])
-def test_what_no_fold_knows_is_left_to_the_kernels_error(name, op):
-    assert small_fold(name, op, 2 if op == ReduceOp.AVG else 0) is None
+def test_what_no_reduction_knows_is_left_to_the_kernels_error(name, op):
+    assert small_kernel(name, op, 2 if op == ReduceOp.AVG else 0) is None

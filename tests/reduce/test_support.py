@@ -43,5 +43,5 @@ def test_average_of_bools_says_what_to_do():
     )
 
 
-def test_folding_without_an_op_is_refused():
+def test_reducing_without_an_op_is_refused():
     assert "NONE" in refusal(OpKind.ALL_REDUCE, ReduceOp.NONE, dtype_of("float32"))

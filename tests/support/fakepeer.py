@@ -1,6 +1,6 @@
 """A peer for one machine in one thread: enough to test the client without the daemon.
 
-Folds with numpy in rank order when all ranks have given everything. ``hold`` keeps results back,
+Reduces with numpy in rank order when all ranks have given everything. ``hold`` keeps results back,
 ``kill`` drops all connections.
 """
 

@@ -91,7 +91,7 @@ def results(
 
 
 def level(inputs: Sequence[np.ndarray], dtype: DType, op: ReduceOp, divide_by: int = 0) -> np.ndarray:
-    """One left fold with one rounding: uint8 arrays in, uint8 array out. One input stays as it is."""
+    """One left reduction with one rounding: uint8 arrays in, uint8 array out. One input stays as it is."""
     if len(inputs) == 1 and not divide_by:
         return inputs[0].copy()
     with np.errstate(all="ignore"):
@@ -188,7 +188,7 @@ def nearest_quarter(values: np.ndarray, name: str) -> np.ndarray:
 
 
 def combine(a: np.ndarray, b: np.ndarray, op: ReduceOp) -> np.ndarray:
-    """One step of the fold."""
+    """One step of the reduction."""
     if a.dtype == np.bool_:
         either = op in (ReduceOp.SUM, ReduceOp.MAX, ReduceOp.BOR)
         return a | b if either else a ^ b if op == ReduceOp.BXOR else a & b

@@ -47,7 +47,7 @@ MAX_STEPS = 100_000
 SAID: dict[type, str] = {
     effects.OpenOp: "op {e.seq} opens: {what}, {e.local.plan.mode}, {e.local.plan.pieces} pieces",
     effects.ReducePart: "op {e.seq}: make part {e.part} span {e.span}",
-    effects.ReducePiece: "op {e.seq}: fold piece {e.piece}",
+    effects.ReducePiece: "op {e.seq}: reduce piece {e.piece}",
     effects.Deliver: "rank {e.rank}: op {e.seq} {grows}",
     effects.CloseOp: "op {e.seq} closes",
     effects.TellJoined: "rank {e.rank} joined",

@@ -179,7 +179,9 @@ RANKS: tuple[local.Datagram, ...] = (
     local.JobFormed(
         round=GID,
         here=0,
-        seats=[local.JobSeat(peer=WHO.peer, name="node-a", address=WHO.endpoints[0], slots=2, pid=4711)],
+        seats=[
+            local.RoundParticipant(peer=WHO.peer, name="node-a", address=WHO.endpoints[0], slots=2, pid=4711)
+        ],
     ),
     local.JobNote(text="1 of 2 here: node-a"),
     local.JobFailed(code="DuplicateIdentity", text="place 1 belongs to process 4711 on node-a"),

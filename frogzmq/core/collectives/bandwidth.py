@@ -47,8 +47,8 @@ class BandwidthTable:
     version: int
     first: int
     rates: list[float]
-    shares: list[int] | None = field(init=False)  # How much each machine folds for all; None: the same.
-    passing: list[int] | None = field(init=False)  # How much each passes on, or folds for one.
+    shares: list[int] | None = field(init=False)  # How much each machine reduces for all; None: the same.
+    passing: list[int] | None = field(init=False)  # How much each passes on, or reduces for one.
     turn_bytes: int | None = field(init=False)
     plans: dict[Descriptor, LocalPlan] = field(default_factory=dict)  # Training repeats a handful.
     pieces: int = 0  # Pieces of all these plans.

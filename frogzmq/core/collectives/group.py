@@ -124,7 +124,7 @@ class Group(GroupState):
         self.forming: Forming | None = None
         """Until every machine has heard every other."""
         self.messages = GroupMessages(self, transfer, self._fail_from_here)
-        self.receipts = ReceiptLog(self) if join.options.witness else None
+        self.receipts = ReceiptLog(self) if join.options.keeps_receipts else None
         self.plans = GroupPlans(self)
         self.stragglers = Stragglers()
         self.left_at = 0.0

@@ -69,7 +69,7 @@ class Promise:
     message: RoundPropose
     proposer: PeerId
     repeat_at: float
-    participants: list[local.JobSeat]  # as known then: one of them may be gone when the round begins
+    participants: list[local.RoundParticipant]  # as known then: one of them may be gone when the round begins
 
 
 @dataclass(slots=True)
@@ -491,14 +491,16 @@ class Jobs:
         who = self.peers.who(peer)
         return who.name if who is not None else peer
 
-    def _listed(self, message: RoundPropose) -> list[local.JobSeat]:
+    def _listed(self, message: RoundPropose) -> list[local.RoundParticipant]:
         """Who takes part in a round, as its processes are told."""
         rows, listed = self.directory.of(message.job), []
         for index, number, slots in message.seats:
             row = rows[message.peers[index]]
             who, pid = row.who, next(one.pid for one in row.parties if one.id == number)
             address = who.endpoints[0] if who.endpoints else who.local_endpoint
-            listed.append(local.JobSeat(peer=who.peer, name=who.name, address=address, slots=slots, pid=pid))
+            listed.append(
+                local.RoundParticipant(peer=who.peer, name=who.name, address=address, slots=slots, pid=pid)
+            )
         return listed
 
     def _on_decide(self, peer: PeerId, decision: RoundDecide, now: float, out: list[Effect]) -> None:

@@ -27,14 +27,14 @@ class SharedBuffers:
 
     def __init__(self, driver: Driver, arena: Arena) -> None:
         self._driver, self._core, self._arena = driver, driver.core, arena
-        self._boards: dict[GroupId, SharedBuffer | None] = {}
+        self._buffers: dict[GroupId, SharedBuffer | None] = {}
         self._through: set[tuple[GroupId, int, int]] = set()  # (group, op, rank) that need no answer
 
     def open(self, gid: GroupId) -> SharedBuffer | None:
-        """A group is complete: it has a board if all its ranks are here."""
-        if gid in self._boards:
-            return self._boards[gid]
-        self._boards[gid] = None  # for good: its ranks must all see the same
+        """A group is complete: it has a shared buffer if all its ranks are here."""
+        if gid in self._buffers:
+            return self._buffers[gid]
+        self._buffers[gid] = None  # for good: its ranks must all see the same
         from frogzmq.memory import shared_buffer  # needs numpy, which a peer without ranks does not load
 
         group, directory = self._core.groups.get(gid), self._arena.directory
@@ -44,19 +44,19 @@ class SharedBuffers:
             path = shared_buffer.path_of(directory, group.hex)
             with suppress(OSError):
                 path.unlink(missing_ok=True)
-                self._boards[gid] = shared_buffer.SharedBuffer(path, group.size, create=True)
-        return self._boards[gid]
+                self._buffers[gid] = shared_buffer.SharedBuffer(path, group.size, create=True)
+        return self._buffers[gid]
 
     def gather(self, gid: GroupId, seq: int) -> None:
         """An op was posted, or is said to be done: take what ranks gave that are through with it."""
-        board, group = self._boards.get(gid), self._core.groups.get(gid)
+        buffer, group = self._buffers.get(gid), self._core.groups.get(gid)
         op = None if group is None else group.ops.get(seq)
-        if board is None or op is None or op.plan is None or not op.local.small:
+        if buffer is None or op is None or op.plan is None or not op.local.small:
             return
         for rank in op.plan.hosts[0].ranks:
             if rank in op.posted:
                 continue
-            data = board.shown(rank, seq, op.local.gives.get(rank, 0), op.plan.descriptor)
+            data = buffer.shown(rank, seq, op.local.gives.get(rank, 0), op.plan.descriptor)
             if data is not None:
                 self._through.add((gid, seq, rank))
                 if data:
@@ -72,10 +72,10 @@ class SharedBuffers:
 
     def retire(self, gid: GroupId, rank: int) -> int:
         """A rank is gone: the last op that it called here, or 0. What it gave stays for the others."""
-        board = self._boards.get(gid)
-        if board is None:
+        buffer = self._buffers.get(gid)
+        if buffer is None:
             return 0
-        last = board.retire(rank)
+        last = buffer.retire(rank)
         group = self._core.groups.get(gid)
         for seq in list(group.ops) if group is not None else ():
             self.gather(gid, seq)
@@ -83,17 +83,17 @@ class SharedBuffers:
 
     def count(self, row: dict[str, Any]) -> int:
         """Add to a group's snapshot what its ranks did among themselves; return by how much it has grown."""
-        board, before = self._boards.get(GroupId(bytes.fromhex(row["gid"]))), int(row["ops_done"])
-        latest, row["ops_direct"] = (0, 0) if board is None else board.progress()
+        buffer, before = self._buffers.get(GroupId(bytes.fromhex(row["gid"]))), int(row["ops_done"])
+        latest, row["ops_direct"] = (0, 0) if buffer is None else buffer.progress()
         row["ops_done"] = max(before, latest - row["ops_in_flight"])
         return int(row["ops_done"]) - before
 
     def close(self, gid: GroupId) -> None:
-        board = self._boards.pop(gid, None)
-        if board is not None:
-            board.unlink()
+        buffer = self._buffers.pop(gid, None)
+        if buffer is not None:
+            buffer.unlink()
             self._through = {key for key in self._through if key[0] != gid}
 
     def close_all(self) -> None:
-        for gid in list(self._boards):
+        for gid in list(self._buffers):
             self.close(gid)

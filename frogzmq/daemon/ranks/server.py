@@ -73,7 +73,7 @@ class GroupMembership:
     spread: bool = False  # over several machines
     last: int = 0  # number of the last op that it called
     joined: bool = False
-    board: SharedBuffer | None = None  # where ranks do ops without the peer, if all of the group live here
+    buffer: SharedBuffer | None = None  # where ranks do ops without the peer, if all of the group live here
     in_flight: int = 0
     partial: dict[int, int] = field(default_factory=dict)  # ops only begun to be written, with their size
     messages: MessageCounts = field(default_factory=MessageCounts)  # see ``daemon.ranks.messages``
@@ -255,7 +255,7 @@ class RankServer:
     ) -> None:
         self.driver, self.core, self.stats = driver, driver.core, driver.core.stats
         self.path, self.arena, self.ephemeral = path, arena, ephemeral
-        self.boards = SharedBuffers(driver, arena)
+        self.buffers = SharedBuffers(driver, arena)
         self.on_places: Callable[[list[str]], None]  # told where a process says that machines of its job are
         self.on_lost: Callable[[int, str], None] = lambda pid, reason: None  # a rank has died
         self.conns: dict[int, RankConnection] = {}
@@ -293,7 +293,7 @@ class RankServer:
             local.Ready: self._ready,
             local.Consumed: lambda rank, said: feed(events.RankConsumed(rank.gid, rank.rank, said.seq)),
             local.Got: lambda rank, said: feed(events.RankGot(rank.gid, rank.rank, said.seq, said.root)),
-            local.Met: lambda rank, said: self.boards.gather(rank.gid, said.seq),
+            local.Met: lambda rank, said: self.buffers.gather(rank.gid, said.seq),
             local.Explain: self._explain,
             local.Leave: lambda rank, said: self._left(rank, said.clean, said.reason),
         }
@@ -467,7 +467,7 @@ class RankServer:
         member.conn.former.add(member.handle)
         self.members.pop((member.gid, member.rank), None)
         try:
-            called = self.boards.retire(member.gid, member.rank)
+            called = self.buffers.retire(member.gid, member.rank)
         except Exception as error:
             called = 0
             self.driver.fault(member, error)
@@ -576,14 +576,14 @@ class RankServer:
         ready = post.ready if post.flags & local.INLINE else 0
         digest = digest_chunk(post.payload) if member.spread and ready <= limits.WHOLE_BYTES else None
         self.driver.feed(events.RankPosted(gid, rank, seq, descriptor, ready, digest))
-        if member.board is not None:
-            self.boards.gather(gid, seq)
+        if member.buffer is not None:
+            self.buffers.gather(gid, seq)
 
     def _check_post(self, member: GroupMembership, post: local.Post, descriptor: Descriptor) -> None:
         if not member.joined:
             raise WireError(f"op {post.seq} posted before the group was complete")
-        latest = member.last if member.board is None else max(member.last, member.board.latest(member.rank))
-        if not member.last < post.seq <= latest + 1:  # what is left out was done on the board
+        latest = member.last if member.buffer is None else max(member.last, member.buffer.latest(member.rank))
+        if not member.last < post.seq <= latest + 1:  # what is left out was done in the shared buffer
             raise WireError(f"op {post.seq} posted after op {member.last}: ops are numbered one by one")
         if member.in_flight >= 2 * limits.WINDOW:
             raise WireError(f"more than {2 * limits.WINDOW} ops in flight in one group")
@@ -636,7 +636,7 @@ class RankServer:
 
     def deliver(self, effect: effects.Deliver) -> None:
         member, seq, upto = self.members.get((effect.gid, effect.rank)), effect.seq, effect.upto
-        if member is None or (effect.final and self.boards.through(effect.gid, seq, effect.rank)):
+        if member is None or (effect.final and self.buffers.through(effect.gid, seq, effect.rank)):
             return
         flags = local.FINAL if effect.final else 0
         member.in_flight -= effect.final
@@ -669,13 +669,13 @@ class RankServer:
                     self.send(member, local.encode_freed(member.handle, seq))
 
     def forget(self, gid: GroupId) -> None:
-        self.boards.close(gid)
+        self.buffers.close(gid)
 
     def _tell_joined(self, effect: effects.TellJoined) -> None:
         member = self.members.get((effect.gid, effect.rank))
         if member is not None:
             member.joined = True
-            member.board = self.boards.open(effect.gid)
+            member.buffer = self.buffers.open(effect.gid)
             self.tell(member.conn, local.LocalJoined(handle=member.handle))
 
     def _tell_note(self, effect: effects.TellNote) -> None:
@@ -707,7 +707,7 @@ class RankServer:
             conn.flush()
             conn.close()
         self.conns.clear()
-        self.boards.close_all()
+        self.buffers.close_all()
         self.listener.close()
         if self._spare >= 0:
             os.close(self._spare)

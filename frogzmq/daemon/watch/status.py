@@ -93,7 +93,7 @@ def snapshot(
     now = driver.clock()
     network.count_sent(now)
     core = driver.core.snapshot(now)
-    core["counters"]["ops_done"] += sum(map(ranks.boards.count, core["groups"]))
+    core["counters"]["ops_done"] += sum(map(ranks.buffers.count, core["groups"]))
     for row in core["peers"]:
         clock = row.pop("clock", None)  # what theirs said, and when it was heard
         row["skew_s"] = clock[0] - (time.time() - (now - clock[1])) if clock else None

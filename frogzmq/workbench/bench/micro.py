@@ -1,4 +1,4 @@
-"""Hashing and folding alone, on one thread: what the pipeline is made of, in GB/s of input."""
+"""Hashing and reducing alone, on one thread: what the pipeline is made of, in GB/s of input."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _TOTAL = 32 << 20
 def micro(seconds: float = 0.3) -> dict[str, float]:
     """Name -> GB/s (1e9 bytes of input per second), best of the passes that fit into ``seconds`` each.
 
-    ``copy`` is a plain memcpy, to compare with. A fold's input is what it adds to what is there.
+    ``copy`` is a plain memcpy, to compare with. A reduction's input is what it adds to what is there.
     """
     rng = np.random.default_rng(0)
     left = rng.random(_TOTAL // 4, dtype=np.float32).view(np.uint8)
@@ -35,21 +35,21 @@ def micro(seconds: float = 0.3) -> dict[str, float]:
     def copy(start: int, stop: int) -> None:
         out[start:stop] = left[start:stop]
 
-    def fold(dtype: str) -> Callable[[int, int], object]:
+    def reduce(dtype: str) -> Callable[[int, int], object]:
         kind = dtype_of(dtype)
         return lambda a, b: reduce_into(out[a:b], [left[a:b], right[a:b]], kind, ReduceOp.SUM)
 
     jobs: dict[str, Callable[[], None]] = {
         "copy": over_chunks(copy),
         "hash": over_chunks(lambda a, b: digest_chunk(left[a:b])),
-        "fold float32": over_chunks(fold("float32")),
+        "fold float32": over_chunks(reduce("float32")),
     }
     figures = {name: _rate(job, seconds) for name, job in jobs.items()}
     # Random float32 bytes read as halves would hold NaNs and infinities: ones of float16 instead.
     halves = np.full(_TOTAL // 2, 0x3C00, dtype=np.uint16).view(np.uint8)
     left[:], right[:] = halves, halves
     for dtype in ("bfloat16", "float16"):
-        figures[f"fold {dtype}"] = _rate(over_chunks(fold(dtype)), seconds)
+        figures[f"fold {dtype}"] = _rate(over_chunks(reduce(dtype)), seconds)
     return figures
 
 

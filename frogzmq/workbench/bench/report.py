@@ -83,7 +83,7 @@ def _ratio_text(value: float) -> Text:
 
 
 def micro_table(figures: dict[str, float]) -> Table:
-    """Hashing and folding alone."""
+    """Hashing and reducing alone."""
     table = _table("one thread, by MiB")
     table.add_column("what")
     table.add_column("GB/s of input", justify="right")

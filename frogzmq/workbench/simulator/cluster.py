@@ -391,7 +391,7 @@ class Cluster:
         """A rank has a result, perhaps one that it must copy out."""
         if data is not None:
             data = self.read(rank, seq, data)
-            if self.options.witness:
+            if self.options.keeps_receipts:
                 got = events.RankGot(gid, rank, seq, tensor_root(np.frombuffer(data, np.uint8)))
                 peer.soon(self.consume_s, lambda: peer.event(got))
             elif len(data) > INLINE_BYTES:

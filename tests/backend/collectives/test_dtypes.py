@@ -166,7 +166,7 @@ def blocks(tensor: torch.Tensor) -> list[torch.Tensor]:
 
 
 def reduced(rank: int, dtype: torch.dtype, what: str, op: str) -> bool:
-    """Whether a call that folds gives what torch does."""
+    """Whether a call that reduces gives what torch does."""
     mine, reduce = given(rank, dtype), reduce_op(op, rank)
     out = torch.empty(2, dtype=dtype)
     if what == "reduce_scatter":
@@ -304,8 +304,8 @@ def document(table: dict[Cell, str]) -> str:
         "  element): each rank multiplies its tensor by its own factor before it gives it, as with NCCL. The",
         "  factor is rounded to the dtype, the product once; then it is a SUM.",
         "- bool: SUM, MAX and BOR mean *or*; PRODUCT, MIN and BAND mean *and*; BXOR is *exclusive or*.",
-        "- float16, bfloat16, complex32 and float8 fold in float32 and round to nearest even once per level.",
-        "- bcomplex32, which torch has from 2.14 on, is moved; only `all_reduce` folds it, as bfloat16.",
+        "- float16, bfloat16, complex32 and float8 reduce in float32, rounding to nearest even once a level.",
+        "- bcomplex32, which torch has from 2.14 on, is moved; only `all_reduce` reduces it, as bfloat16.",
         "- What is too large for float8 becomes what torch 2.13 makes of it: infinity in e5m2, the largest",
         "  value (448) in e4m3fn, NaN in the two fnuz. float8_e8m0fnu holds scales (no zero, no sign) and",
         "  is only moved.",

@@ -223,7 +223,7 @@ def masks(rank: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS)
-def test_bools_fold_as_logic_and_move_as_bytes(pool: Pool, placement: list[int]) -> None:
+def test_bools_reduce_as_logic_and_move_as_bytes(pool: Pool, placement: list[int]) -> None:
     pool.run(masks, placement)
 
 
@@ -321,7 +321,7 @@ def factors(rank: int, size: int) -> None:
         return (torch.linspace(-3, 3, 999) * (r + 1)).to(dtype)
 
     for dtype in (torch.float32, torch.float64, torch.float16, torch.bfloat16):
-        # The factor rounded to the dtype, each product too, and the sum folded like any other.
+        # The factor rounded to the dtype, each product too, and the sum reduced like any other.
         want = given(rank, dtype) * torch.tensor([scale[rank]], dtype=dtype)
         dist.all_reduce(want)
         t = given(rank, dtype)

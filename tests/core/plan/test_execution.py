@@ -62,7 +62,7 @@ DEALT_OUT = (OpKind.GATHER, OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO
 @settings(max_examples=150, deadline=None)
 @draws(plans(kinds=DEALT_OUT), st.integers(0, 1 << 30))
 def test_only_what_another_machine_reads_crosses_to_it_and_once(plan, seed):
-    """Every machine receives exactly what its ranks read of others, folded per machine where it can be."""
+    """Every machine receives exactly what its ranks read of others, reduced per machine where it can be."""
     descriptor, world = plan.descriptor, plan.size
     paper = carry_out(plan, given(plan, seed))
     for index, host in enumerate(plan.hosts):

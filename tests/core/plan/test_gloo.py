@@ -41,7 +41,7 @@ def plans(draw):
 
 
 @given(plans())
-def test_every_element_is_folded_in_the_order_of_its_ring(made) -> None:
+def test_every_element_is_reduced_in_the_order_of_its_ring(made) -> None:
     plan, itemsize, world = made
     descriptor = plan.descriptor
     blocks = [n * itemsize for n in descriptor.splits] or [descriptor.nbytes]

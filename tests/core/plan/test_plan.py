@@ -1,4 +1,4 @@
-"""What must hold for every plan: all bytes, once, folded from everything, handed to all who need them."""
+"""What must hold for every plan: all bytes, once, reduced from everything, handed to all who need them."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ def test_every_piece_reaches_every_machine_that_needs_it(plan):
 
 
 @given(plans())
-def test_parts_are_pushed_to_those_who_fold_them_and_to_nobody_else(plan):
+def test_parts_are_pushed_to_those_who_reduce_them_and_to_nobody_else(plan):
     for piece in range(plan.pieces):
         for part, span in plan.sources(piece):
             origin, targets = plan.parts[part].host, plan.part_targets(part, span)

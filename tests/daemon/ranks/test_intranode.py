@@ -22,7 +22,7 @@ from frogzmq.client.intranode import MOST_S, PATIENCE_S, IntranodeOps
 from frogzmq.core.plan import Plan
 from frogzmq.errors import DeadlineExceeded, FrogError, Mismatch, RankLost
 from frogzmq.memory import shared_buffer
-from frogzmq.reduce.kernels import PartFold
+from frogzmq.reduce.kernels import PartKernel
 from frogzmq.types import Descriptor, OpKind, Order, ReduceOp
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 
@@ -208,7 +208,7 @@ def test_what_a_rank_shows_stays_until_all_have_read_it(
 ) -> None:
     """Rank 2 has yet to do the first op, and the others go on, as they do not need it in the second."""
     ranks = Ranks(fleet.start(), 3)
-    side = ranks.groups[2].direct
+    side = ranks.groups[2].intranode
     assert side is not None
     between = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
     pauses = iter([before * 2 * MOST_S, after * 2 * MOST_S])
@@ -245,7 +245,7 @@ def test_who_is_late_keeps_no_other_receiver(fleet: Fleet) -> None:
 def test_who_is_ahead_is_not_taken_for_who_is_here(fleet: Fleet) -> None:
     """Rank 2 has posted the first op and begun the second, while rank 1 still looks who is at the first."""
     ranks = Ranks(fleet.start(), 3)
-    side = ranks.groups[1].direct
+    side = ranks.groups[1].intranode
     assert side is not None
     pauses = iter([5 * PATIENCE_S])
     stalling(side, "_all_at", lambda: next(pauses, 0.0))
@@ -264,7 +264,7 @@ def test_who_is_ahead_is_not_taken_for_who_is_here(fleet: Fleet) -> None:
 
 def test_a_wait_that_ends_because_another_posts_is_counted(fleet: Fleet) -> None:
     ranks = Ranks(fleet.start(), 2)
-    side, what = ranks.groups[0].direct, Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
+    side, what = ranks.groups[0].intranode, Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
     assert side is not None
 
     def run(rank: int) -> float:
@@ -287,7 +287,7 @@ def test_any_mixture_of_late_and_absent_minded_ranks_ends_well(fleet: Fleet, see
     whats = [plan.choice(KINDS) for _ in range(150)]
 
     def run(rank: int) -> list[bytes]:
-        own, side = random.Random(f"{seed} {rank}"), ranks.groups[rank].direct
+        own, side = random.Random(f"{seed} {rank}"), ranks.groups[rank].intranode
         assert side is not None
         for name in ("_exchange", "_page_of", "_through"):
             stalling(side, name, lambda: own.choice((0.0003, 0.001, 0.006, 0.03)) * (own.random() < 0.03))
@@ -361,12 +361,12 @@ def test_who_asks_for_an_op_behind_a_held_one_gets_it(fleet: Fleet, asks: str) -
 
     def run(rank: int) -> float:
         group, began = ranks.groups[rank], time.monotonic()
-        assert group.direct is not None
+        assert group.intranode is not None
         ranks.post(rank, SUM, 0, waits=None)
         with group._lock:
             for op in group._queue:
                 op.held += 15.0
-        group.direct.wants = lambda *_: False  # type: ignore[method-assign]
+        group.intranode.wants = lambda *_: False  # type: ignore[method-assign]
         raw = np.ones(4, np.float32).view(np.uint8)
         op = group.post(SUM, raw, [raw])
         if asks == "poll":
@@ -503,15 +503,15 @@ def test_ranks_that_call_different_things_are_told(fleet: Fleet) -> None:
 
 def test_groups_that_keep_receipts_have_no_shared_buffer(fleet: Fleet) -> None:
     ranks = Ranks(fleet.start(), 2, GroupOptions(receipts=True))
-    assert [group.direct for group in ranks.groups] == [None, None]
+    assert [group.intranode for group in ranks.groups] == [None, None]
     ranks.close()
 
 
 def hooked(monkeypatch: pytest.MonkeyPatch, hook: Callable[[int], None]) -> None:
-    """Call ``hook(n)`` before fold n of a rank whose thread has the name "odd"."""
-    real, count = intranode.share_fold, [0]
+    """Call ``hook(n)`` before reduce n of a rank whose thread has the name "odd"."""
+    real, count = intranode.share_kernel, [0]
 
-    def share_fold(plan: Plan) -> PartFold:
+    def share_kernel(plan: Plan) -> PartKernel:
         fold = real(plan)
 
         def folding(out: np.ndarray, inputs: Sequence[np.ndarray]) -> None:
@@ -522,14 +522,14 @@ def hooked(monkeypatch: pytest.MonkeyPatch, hook: Callable[[int], None]) -> None
 
         return folding
 
-    monkeypatch.setattr(intranode, "share_fold", share_fold)
+    monkeypatch.setattr(intranode, "share_kernel", share_kernel)
     monkeypatch.setattr(
         intranode, "PATIENCE_S", 20.0
     )  # on a busy machine one may begin late; none is to post
 
 
 def interrupts(fold: int) -> Callable[[int], None]:
-    """A hook that ends fold number ``fold`` as Ctrl-C does."""
+    """A hook that ends reduce number ``reduce`` as Ctrl-C does."""
 
     def hook(number: int) -> None:
         if number == fold:
@@ -594,7 +594,7 @@ def test_a_rank_that_stands_still_half_way_is_named(fleet: Fleet, monkeypatch: p
 def test_an_interrupt_after_the_result_stands_ends_the_group(fleet: Fleet) -> None:
     """Posting the op after that would give the others a result in place of a contribution."""
     ranks = Ranks(fleet.start(), 2)
-    own = ranks.groups[0].direct
+    own = ranks.groups[0].intranode
     assert own is not None
 
     def interrupted(seq: int) -> None:
@@ -651,7 +651,7 @@ def test_threads_that_call_at_the_same_time_take_turns(fleet: Fleet) -> None:
 def test_who_is_preempted_does_not_take_the_next_op_for_this_one(fleet: Fleet) -> None:
     """Rank 0 has seen that rank 1 is not through with a large op; then that is, and posts another one."""
     ranks = Ranks(fleet.start(), 2)
-    first_side, second_side = (group.direct for group in ranks.groups)
+    first_side, second_side = (group.intranode for group in ranks.groups)
     assert first_side is not None
     assert second_side is not None
     shared, run_second = first_side._buffer, second_side._run

@@ -23,10 +23,10 @@ def descriptors(pid: int) -> int:
     return len(os.listdir(f"/proc/{pid}/fd"))
 
 
-def boards() -> int:
+def shared_buffers() -> int:
     """Boards that this process has mapped."""
     with open("/proc/self/maps") as maps:
-        return sum("board-" in line for line in maps)
+        return sum("group-" in line for line in maps)
 
 
 def join_both(clients: list[Client], number: int) -> list[GroupHandle]:
@@ -69,7 +69,7 @@ def test_groups_take_no_descriptors(fleet: Fleet) -> None:
     clients = [Client(peer.runtime_dir) for _ in range(2)]
     try:
         kept = [join_both(clients, 1)]
-        assert kept[0][0].direct is not None
+        assert kept[0][0].intranode is not None
         add_up(kept[0])
         before = descriptors(os.getpid()), descriptors(peer.pid)
         kept += [join_both(clients, number) for number in range(2, GROUPS)]
@@ -86,7 +86,7 @@ def test_groups_that_were_left_leave_no_memory_behind(fleet: Fleet) -> None:
     peer = fleet.start()
     clients = [Client(peer.runtime_dir) for _ in range(2)]
     gc.collect()  # groups of other tests
-    before = boards()
+    before = shared_buffers()
     try:
         for number in range(1, 30):
             groups = join_both(clients, number)
@@ -94,7 +94,7 @@ def test_groups_that_were_left_leave_no_memory_behind(fleet: Fleet) -> None:
             for group in groups:
                 group.close()
         peer.wait_for(lambda now: not now["groups"])
-        assert boards() <= before
+        assert shared_buffers() <= before
     finally:
         for client in clients:
             client.close()

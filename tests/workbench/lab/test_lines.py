@@ -47,7 +47,7 @@ dist.barrier()
 @pytest.mark.soak
 @pytest.mark.netns
 @pytest.mark.timeout(180)
-def test_a_thin_line_is_noticed_and_folds_for_nobody() -> None:
+def test_a_thin_line_is_noticed_and_reduces_for_nobody() -> None:
     rates = {"a": "30Mbit", "b": "5Mbit", "c": "30Mbit"}
     hosts = [{"name": name, "up": up, "down": "100Mbit"} for name, up in rates.items()]
     lines: list[str] = []

@@ -55,7 +55,7 @@ def test_a_part_whose_owner_has_no_path_comes_from_a_third_machine() -> None:
 def test_pieces_of_the_result_come_from_another_receiver(descriptor: Descriptor) -> None:
     cluster, data = make([1, 1, 1, 1], Mode.SHARD, LinkModel(delay_s=0.05))
     cluster.post_all(descriptor, data)
-    cluster.world.advance(0.03)  # contributions are on their way to whoever folds them
+    cluster.world.advance(0.03)  # contributions are on their way to whoever reduces them
     for name in ("A", "C", "D"):
         cluster.network.set(name, "B", LinkModel(delay_s=0.05, loss=1.0))
     cluster.world.advance(0.3)

@@ -55,7 +55,7 @@ def test_measured_lines_change_the_plan_of_all_machines_at_one_op() -> None:
     folds = [
         sum(span.stop - span.start for span in view.plan.spans if span.owner == host) for host in range(3)
     ]
-    assert folds[0] > folds[2] > folds[1] == 0  # the thinnest line folds for nobody
+    assert folds[0] > folds[2] > folds[1] == 0  # the thinnest line reduces for nobody
 
 
 def test_a_table_that_would_gain_little_is_not_offered() -> None:
@@ -208,7 +208,7 @@ def test_shares_of_the_last_table_are_those_of_its_rates() -> None:
     assert last.shares[:2] == [0, 0]
 
 
-def test_a_line_that_looked_thin_at_first_does_not_stay_out_of_the_folding() -> None:
+def test_a_line_that_looked_thin_at_first_does_not_stay_out_of_the_reducing() -> None:
     cluster = Cluster([1, 1, 1, 1])
     cluster.join()
     sample(cluster, {"A": 190e6, "B": 190e6, "C": 105e6, "D": 190e6})

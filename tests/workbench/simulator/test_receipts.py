@@ -1,4 +1,4 @@
-"""Receipts under the simulator: bytes that change after folding, ranks that read wrong, lost words."""
+"""Receipts under the simulator: bytes that change after reducing, ranks that read wrong, lost words."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def difference(cluster: Cluster) -> Difference | None:
 
 
 def flip_after_folding(cluster: Cluster, name: str, op: int) -> None:
-    """One bit of a machine's result changes after it was folded, before anybody reads it."""
+    """One bit of a machine's result changes after it was reduced, before anybody reads it."""
     plane = cluster.peers[name].plane
     reduce = plane.reduce
 
@@ -101,7 +101,7 @@ def test_receipts_are_the_same_on_all_machines_and_in_all_modes() -> None:
     assert len(results) == 1
 
 
-def test_bytes_flipped_after_folding_are_found_and_the_machine_is_named() -> None:
+def test_bytes_flipped_after_reducing_are_found_and_the_machine_is_named() -> None:
     cluster = Cluster([1, 1, 1], mode=Mode.FAITHFUL, receipts=True)
     cluster.join()
     flip_after_folding(cluster, "B", 2)
