@@ -118,14 +118,21 @@ frogzmq.register(); frogzmq._autoload()
 def test_a_destroyed_group_of_gloo_leaves_no_threads() -> None:
     """Where torch keeps the group, its threads outlive Python and now and then abort a finished job."""
     code = """
-import pathlib, torch, torch.distributed as dist
+import contextlib, pathlib, time, torch, torch.distributed as dist
 def threads():
-    return sorted((task / "comm").read_text().strip() for task in pathlib.Path("/proc/self/task").iterdir())
+    names = []
+    for task in pathlib.Path("/proc/self/task").iterdir():
+        with contextlib.suppress(OSError):  # it has just ended
+            names.append((task / "comm").read_text().strip())
+    return [name for name in names if "gloo" in name]
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1)
 began = threads()
 dist.destroy_process_group()
-print(sum("gloo" in name for name in began) > 0, [name for name in threads() if "gloo" in name])
+until = time.monotonic() + 10  # the kernel lists a thread for a moment after it was joined
+while threads() and time.monotonic() < until:
+    time.sleep(0.01)
+print(bool(began), threads())
 """
     assert run_python(code) == "True []\n"
 
