@@ -23,7 +23,18 @@ from frogzmq.core.settings import CoreSettings
 from frogzmq.memory import shared_buffer
 from frogzmq.memory.client import Bytes
 from frogzmq.memory.op_buffers import share_kernel, solo_results
-from frogzmq.memory.shared_buffer import AWAY, CHUNK_BYTES, COUNT, EVENT, MET, PAGES, POSTED, ROW, STEP
+from frogzmq.memory.shared_buffer import (
+    AWAY,
+    CHUNK_BYTES,
+    COUNT,
+    EVENT,
+    MET,
+    PAGES,
+    PLACES,
+    POSTED,
+    ROW,
+    STEP,
+)
 from frogzmq.reduce.kernels import PartKernel, part_kernel
 from frogzmq.types import ROOTED, Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 
@@ -87,15 +98,18 @@ class SharedReduce:
         self._last = _shares(nbytes - (self.steps - 1) * CHUNK_BYTES, world)
 
     def rooms(self, sinks: Sequence[Bytes]) -> Sequence[Bytes] | None:
-        return sinks if [len(sink) for sink in sinks] == [self._nbytes] * self._reads else None
+        fits = len(sinks) == self._reads and (not sinks or len(sinks[0]) == self._nbytes)
+        return sinks if fits else None
 
     def put(self, src: Bytes, step: int, to: Bytes) -> None:
         """The others' shares; of a chunk after the last nothing."""
         if step < self.steps:
             shares, start = self._at(step)
             (low, high), size = shares[self._rank], shares[-1][1]
-            to[:low] = src[start : start + low]
-            to[high:size] = src[start + high : start + size]
+            if low:
+                to[:low] = src[start : start + low]
+            if high < size:
+                to[high:size] = src[start + high : start + size]
 
     def reduce(self, src: Bytes, step: int, chunks: Sequence[Bytes]) -> None:
         shares, start = self._at(step)
@@ -238,6 +252,7 @@ class IntranodeOps:
         self._row = rank * ROW
         self._others = tuple((other * ROW, other) for other in self._ranks if other != rank)
         self._known: dict[bytes, _Known] = {}
+        self._chunks_by_firsts: dict[tuple[int, ...], list[list[Bytes]]] = {}
         self._last: OpHandle | None = None
         self._page = self._place = 0  # which of its pages and places this rank uses next
         self._budget = WaitBudget()
@@ -416,28 +431,35 @@ class IntranodeOps:
 
     def _run(self, op: OpHandle, algorithm: Algorithm, src: Bytes, rooms: Sequence[Bytes]) -> bool:
         buffer, words, rank, lag = self._buffer, self._buffer.words, self._rank, algorithm.lag
-        firsts = [words[each * ROW + shared_buffer.FIRST] for each in self._ranks]
+        chunks = self._chunks(tuple(words[shared_buffer.FIRST : len(self._ranks) * ROW : ROW]))
         base, place = op.seq << _STEPS, self._place
-
-        def chunks(step: int) -> list[Bytes]:
-            return [buffer.places[each][(firsts[each] + step) % shared_buffer.PLACES] for each in self._ranks]
-
         for step in range(algorithm.steps + lag):
             if lag and step and not self._all_at(op, base, step):
                 return op.committed
             if step < algorithm.steps:
-                place = (place + 1) % shared_buffer.PLACES
+                place = (place + 1) % PLACES
                 algorithm.put(src, step + 1, buffer.places[rank][place])
-                algorithm.reduce(src, step, chunks(step))
+                algorithm.reduce(src, step, chunks[step % PLACES])
                 op.committed = True  # the others may go on from here
                 words[self._row + STEP] = base + step + 1
                 buffer.wake(rank)
             if not lag and not self._all_at(op, base, max(step, 1)):
                 return op.committed
             if step >= lag:
-                algorithm.take(src, step - lag, chunks(step - lag), rooms)
+                algorithm.take(src, step - lag, chunks[(step - lag) % PLACES], rooms)
         self._place = place
         return True
+
+    def _chunks(self, firsts: tuple[int, ...]) -> list[list[Bytes]]:
+        """The chunks of all ranks at steps 0 to ``PLACES`` - 1; ``firsts``: where each has put its first."""
+        chunks = self._chunks_by_firsts.get(firsts)
+        if chunks is None:
+            if len(self._chunks_by_firsts) >= PLACES:  # ranks move on alike, so the same few come again
+                self._chunks_by_firsts.clear()
+            places = list(zip(self._buffer.places, firsts, strict=True))
+            chunks = [[own[(first + step) % PLACES] for own, first in places] for step in range(PLACES)]
+            self._chunks_by_firsts[firsts] = chunks
+        return chunks
 
     def _all_at(self, op: OpHandle, base: int, step: int) -> bool:
         """Wait until all others have done ``step`` chunks; False: one has posted the op, or it has failed."""
