@@ -49,7 +49,7 @@ def run(descriptor: Descriptor, inputs: list[np.ndarray], parted: bool) -> list[
         if step >= 0:
             chunks = list(places[step % 2])
             for algorithm, src in zip(each, inputs, strict=True):
-                algorithm.fold(src, step, chunks)
+                algorithm.reduce(src, step, chunks)
             for algorithm, src, room in zip(each, inputs, rooms, strict=True):
                 algorithm.take(src, step, chunks, room)
     return [b"".join(part.tobytes() for part in sink) if sink else None for sink in sinks]

@@ -45,7 +45,7 @@ spoil(DataPlane, "open", lambda self, gid, seq, local: local.plan.descriptor.sha
 shape = lambda plane, gid, seq: plane._ops[gid, seq].plan.descriptor.shape
 spoil(DataPlane, "reduce", lambda self, gid, seq, *_: shape(self, gid, seq) in ((14,), (4_000_014,)))
 spoil(Group, "tick", lambda self, *_: self.done > 6)
-spoil(rank_server.RankServer, "_explain", lambda *_: True)
+spoil(server.RankServer, "_explain", lambda *_: True)
 looks = []
 spoil(known_hosts.KnownHostsSync, "run", lambda *_: looks.append(1) or len(looks) > 1)
 """
