@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from frogzmq.backend.receipts import compare_fingerprints, compare_receipts, fingerprint, receipts
     from frogzmq.backend.rendezvous.init_method import waiting
     from frogzmq.client.client import Client
+    from frogzmq.client.options import Options
     from frogzmq.client.progress import stats
-    from frogzmq.config import Options
     from frogzmq.errors import (
         ConfigError,
         DeadlineExceeded,
@@ -70,7 +70,7 @@ __all__ = [
 _HOMES = {
     "Checkpoint": "frogzmq.team.state.checkpoint",
     "Client": "frogzmq.client",
-    "Options": "frogzmq.config",
+    "Options": "frogzmq.client.options",
     "Team": "frogzmq.team.team",
     "compare_fingerprints": "frogzmq.backend.receipts",
     "compare_receipts": "frogzmq.backend.receipts",

@@ -6,12 +6,14 @@
 from __future__ import annotations
 
 import json
+import pickle
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import frogzmq
 from frogzmq.config import load_config
 from frogzmq.keys.keys import load, read_token
 from frogzmq.keys.known_hosts import KnownHosts
@@ -60,3 +62,12 @@ def test_a_machine_is_who_it_was_and_knows_whom_it_knew(tmp_path: Path, before: 
     token = read_token((STORED / "token.txt").read_text())
     assert [token.key, token.secret.hex(), list(token.endpoints)] == before["token.txt"]
     assert contents.invites[0].key == token.pair().public
+
+
+def test_options_in_a_checkpoint() -> None:
+    stored = (
+        b"\x80\x02cfrogzmq.client.options\nOptions\nq\x00)\x81q\x01N}q\x02(X\x04\x00\x00\x00modeq\x03X\x05"
+        b"\x00\x00\x00shardq\x04X\x05\x00\x00\x00orderq\x05X\x04\x00\x00\x00rankq\x06X\x08\x00\x00\x00"
+        b"receiptsq\x07NX\x06\x00\x00\x00verifyq\x08Nu\x86q\tb."
+    )
+    assert pickle.loads(stored) == frogzmq.Options(mode="shard", order="rank")

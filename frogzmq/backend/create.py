@@ -19,7 +19,8 @@ from frogzmq.backend.work import completer
 from frogzmq.client.client import Client
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.lifecycle import reason_of
-from frogzmq.config import environment, options_from, warn_unknown_variables
+from frogzmq.client.options import options_from
+from frogzmq.config import environment, warn_unknown_variables
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.wire.messages import Identity, JoinGroup
 

@@ -24,7 +24,7 @@ from frogzmq.client import Client, GroupHandle
 from frogzmq.client import group as series
 from frogzmq.client.connection import PeerConnection
 from frogzmq.client.group import COPY_BYTES
-from frogzmq.config import Options, options_from
+from frogzmq.client.options import Options, options_from
 from frogzmq.errors import (
     ConfigError,
     DeadlineExceeded,
