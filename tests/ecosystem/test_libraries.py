@@ -23,9 +23,10 @@ if sys.argv[1] == "frogzmq":
 """What a script begins with where the library takes no name of its own, but any group that is there."""
 LAST = """
 import os, sys, torch.distributed as dist
-if dist.is_initialized() and dist.get_backend() == "gloo" and type(dist.group.WORLD) is dist.ProcessGroup:
+if sys.argv[1] == "gloo" and not os.environ.get("FROGZMQ_AS_GLOO"):
     sys.stdout.flush()
-    dist.barrier()
+    if dist.is_initialized():  # else the script has destroyed it, and its threads may live all the same
+        dist.barrier()
     os._exit(0)
 """
 """Gloo's own threads outlive Python, and now and then abort a finished job. Ours end as any script does."""
