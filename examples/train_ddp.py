@@ -6,8 +6,8 @@
     torchrun --nproc-per-node 4 examples/train_ddp.py --backend gloo
 
 or start each rank by hand with RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT set, or with
-``--init file:///shared/path`` and RANK and WORLD_SIZE set. Every run with the same seed, ranks and reduce
-order ends with the same parameters, bit for bit, and so does every rank of a run.
+``--init file:///shared/path`` and RANK and WORLD_SIZE set. Every run with the same seed, ranks and order
+of additions ends with the same parameters, bit for bit, and so does every rank of a run.
 """
 
 from __future__ import annotations

@@ -58,7 +58,7 @@ def test_what_follows_the_script_belongs_to_it(monkeypatch: pytest.MonkeyPatch) 
     assert (orders[0].nproc, orders[0].nnodes) == (2, 1)
 
 
-def test_tables_are_whole_where_nobody_would_reduce_them(capsys: pytest.CaptureFixture[str]) -> None:
+def test_tables_are_whole_where_nobody_would_wrap_them(capsys: pytest.CaptureFixture[str]) -> None:
     table = Table("name", "way")
     table.add_row("beta", "x" * 500)
     console().print(table)

@@ -1,4 +1,4 @@
-"""Small reduces have the bits of the kernels, in the cells that they know; the others are left to those."""
+"""Small reductions have the kernels' bits in the cells that they know; the others are left to those."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from frogzmq.core.plan import REDUCING, Plan, make_hosts, make_plan
 from frogzmq.types import ROOTED, SPLIT, Descriptor, Mode, OpKind, Order, PeerId, ReduceOp, dtype_of
 
 Fold = Callable[[Sequence[np.ndarray], int], np.ndarray]
-"""``reduce(inputs, divide_by)``: one level of reducing."""
+"""``fold(inputs, divide_by)``: one level of reducing."""
 
 
 @st.composite

@@ -508,7 +508,7 @@ def test_groups_that_keep_receipts_have_no_shared_buffer(fleet: Fleet) -> None:
 
 
 def hooked(monkeypatch: pytest.MonkeyPatch, hook: Callable[[int], None]) -> None:
-    """Call ``hook(n)`` before reduce n of a rank whose thread has the name "odd"."""
+    """Call ``hook(n)`` before reduction n of a rank whose thread has the name "odd"."""
     real, count = intranode.share_kernel, [0]
 
     def share_kernel(plan: Plan) -> PartKernel:
@@ -529,7 +529,7 @@ def hooked(monkeypatch: pytest.MonkeyPatch, hook: Callable[[int], None]) -> None
 
 
 def interrupts(fold: int) -> Callable[[int], None]:
-    """A hook that ends reduce number ``reduce`` as Ctrl-C does."""
+    """A hook that ends reduction number ``fold`` as Ctrl-C does."""
 
     def hook(number: int) -> None:
         if number == fold:
