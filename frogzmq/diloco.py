@@ -59,6 +59,8 @@ class DiLoCo:
     ``outer_lr``: default 0.7, and 0.4 where it streams.
     """
 
+    _stream: _Stream | None = None  # here, as pickles of 0.1.0 have none
+
     def __init__(  # noqa: PLR0913  the papers' settings
         self,
         model: torch.nn.Module,
@@ -98,7 +100,6 @@ class DiLoCo:
         self._parameters = [p for p in model.parameters() if p.requires_grad]
         if not self._parameters:
             raise ValueError("DiLoCo: the model has no parameter that requires gradients")
-        self._stream: _Stream | None = None
         self._pending: tuple[dist.Work, torch.Tensor, torch.Tensor] | None = None
         if self.size:
             self._begin(group or dist.distributed_c10d._get_default_group(), streams)

@@ -10,6 +10,7 @@ project counts them as one.
 
 # No postponed annotations here: DDP compares those of a hook with its classes.
 
+import sys
 import time
 from collections import deque
 from collections.abc import Callable
@@ -31,6 +32,9 @@ KEPT_STEPS = 4096  # steps whose report is kept one by one; the totals cover all
 POLL_S = 0.0005
 
 Future = torch.futures.Future[torch.Tensor]
+
+for _old in ("every", "fresh", "passes", "quantized", "report"):  # the modules that pickles of 0.1.0 name
+    sys.modules[f"{__name__}.{_old}"] = sys.modules[__name__]
 
 
 class StepReport(NamedTuple):
@@ -311,6 +315,12 @@ class QuantizedState:
         self._kept: dict[int, _Kept] = {}
         self._step: list[_SentBucket] = []
         self._passes = Passes(self._finish, self._step.clear)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Release 0.1.0 knew 8 bits only, and kept a share as one row."""
+        vars(self).update({"bits": 8, **state})
+        for index, (parameters, given, summed) in self._kept.items():
+            self._kept[index] = _Kept(parameters, given.view(len(given), -1, BLOCK), summed.view(-1, BLOCK))
 
     def _of(self, bucket: GradBucket, size: int) -> _Kept:
         """What is kept of a bucket. DDP cuts them anew after the first pass: that one's rounding is lost."""

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import json
 import pickle
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -71,3 +73,36 @@ def test_options_in_a_checkpoint() -> None:
         b"receiptsq\x07NX\x06\x00\x00\x00verifyq\x08Nu\x86q\tb."
     )
     assert pickle.loads(stored) == frogzmq.Options(mode="shard", order="rank")
+
+
+GO_ON = """
+import json, sys, torch, torch.distributed as dist
+
+def go_on(model, hook=None, outer=None):
+    net, inner = model, torch.optim.SGD(model.parameters(), lr=0.25)
+    if hook:
+        net = torch.nn.parallel.DistributedDataParallel(model)
+        net.register_comm_hook(*hook)
+    for step in range(3, 6):
+        inner.zero_grad()
+        net(torch.tensor([[1.0, 0.3 * step, -0.7]])).sum().backward()
+        inner.step()
+        if outer:
+            outer.step()
+    return [*model.weight[0].tolist(), *([outer.report.count] if outer else [])]
+
+dist.init_process_group("frogzmq", store=dist.HashStore(), rank=0, world_size=1)
+print(json.dumps({name: go_on(**each) for name, each in torch.load(sys.argv[1], weights_only=False).items()}))
+dist.destroy_process_group()
+"""
+
+
+def test_variants_in_a_checkpoint_go_on_as_they_would_have() -> None:
+    """``variants.pt``: a model with ``quantized`` and one with ``DiLoCo``, each after three steps."""
+    command = [sys.executable, "-c", GO_ON, str(STORED / "variants.pt")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == {
+        "quantized": pytest.approx([-0.5007207, -0.125, 2.0493445], abs=1e-6),
+        "diloco": pytest.approx([-1.81715, -0.7896726, 2.9720044, 3], abs=1e-6),
+    }
