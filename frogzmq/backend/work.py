@@ -44,8 +44,7 @@ from frogzmq.backend.errors import (
     waiting,
 )
 from frogzmq.backend.tensors import as_bytes, dtype_name, read
-from frogzmq.client.group import GroupHandle, Series
-from frogzmq.client.handles import OpHandle
+from frogzmq.client.group import GroupHandle, OpHandle, Series
 from frogzmq.client.messages import MessageHandle
 from frogzmq.client.progress import progress
 from frogzmq.core.events import ANY_RANK

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from frogzmq.client.client import Client
-from frogzmq.client.group import GroupHandle, Series
-from frogzmq.client.handles import OpHandle
+from frogzmq.client.group import GroupHandle, OpHandle, Series
 
 __all__ = ["Client", "GroupHandle", "OpHandle", "Series"]

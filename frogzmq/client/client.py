@@ -1,4 +1,4 @@
-"""One process's connection to its machine's peer: greeting, groups, and who gets which message."""
+"""``frogzmq.Client``: a process greets its machine's peer, joins groups, and says goodbye."""
 
 from __future__ import annotations
 
@@ -6,15 +6,13 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import frogzmq
 from frogzmq.client import lifecycle
-from frogzmq.client.connection import PeerConnection, PeerSession
+from frogzmq.client.connection import PeerConnection, PeerSession, PendingReply, again
 from frogzmq.client.group import GroupHandle
-from frogzmq.client.handles import PendingReply, again
 from frogzmq.client.intranode import IntranodeOps
 from frogzmq.client.jobs import JobCalls
 from frogzmq.client.progress import progress
@@ -35,17 +33,6 @@ HANGUP_PAUSE_S = 0.05
 CLEAR_S = 0.2  # how long after the connection to it a dead peer may hold its shared memory
 JOIN_GRACE_S = 3.0  # time beyond the group's own in which the peer's account of what is missing may arrive
 
-_TO_GROUPS: dict[type, Callable[[GroupHandle, Any], None]] = {
-    local.Result: GroupHandle.on_result,
-    local.LocalVerified: lambda group, message: group.on_verified(message.seq),
-    local.Explained: GroupHandle.on_explained,
-    local.MessageArrived: lambda group, message: group.messages.on_arrived(message),
-    local.MessageAsked: lambda group, message: group.messages.on_asked(message),
-    local.MessageDone: lambda group, message: group.messages.on_done(message),
-    local.MessageFailed: lambda group, message: group.messages.on_failed(message),
-}
-"""What groups do with messages that are for them; those for a group that was left are dropped."""
-
 
 class Client(PeerSession):
     """Connects to the peer of ``runtime_dir`` (default: see ``frogzmq.config``), starting one if need be.
@@ -62,12 +49,9 @@ class Client(PeerSession):
         self._groups: dict[int, GroupHandle] = {}
         self._joins: dict[int, PendingReply] = {}
         self._next_handle = 1
-        self._handlers: dict[type, Callable[[Any], None]] = {
-            local.Leased: self._on_leased, local.Freed: self._on_freed, local.LocalJoined: self._on_joined,
-            local.Failed: self._on_failed, local.Explained: self._on_explained, local.Peeked: self._on_peeked,
-            local.LocalNote: self._on_note, local.Error: self._on_error,
-            local.MessageDone: lambda message: self.given.done(message.handle, (message.dst, message.n)),
-            **self.jobs.handlers,
+        self._handlers |= {
+            local.LocalJoined: self._on_joined, local.Failed: self._on_joined, local.LocalNote: self._on_note,
+            local.Error: self._on_error, **self.jobs.handlers,
         }  # fmt: skip
         again_until = time.monotonic() + HANGUP_S
         while not self._connected(folder, env, again_until):
@@ -82,7 +66,7 @@ class Client(PeerSession):
             lifecycle.connect(folder, env), self._dispatch, self._tick, self._on_lost, self._on_due
         )
         self.leases = LeasePool(self.connection.send)
-        self.posted, self.given = (BlocksInUse(self.leases, self._start_queued) for _ in range(2))
+        self.posted, self.given = (BlocksInUse(self.leases, self._resume) for _ in range(2))
         try:
             self.welcome = self._greet(folder)
             self.arena = ArenaMap([Path(path) for path in self.welcome.arena])
@@ -202,69 +186,24 @@ class Client(PeerSession):
             self.departed = True
 
     # ---------------------------------------------- messages (leader's thread)
-    def _dispatch(self, message: local.Datagram) -> None:
-        kind = type(message)
-        if kind is not local.Result:
-            handler = self._handlers.get(kind)
-            if handler is not None:
-                handler(message)
-        of_group = _TO_GROUPS.get(kind)
-        if of_group is not None:
-            group = self._groups.get(message.handle)  # type: ignore[union-attr]
-            if group is not None:
-                of_group(group, message)
 
-    def _on_leased(self, message: local.Leased) -> None:
-        self.leases.on_leased(message)
-        self._start_queued()
-
-    def _on_freed(self, message: local.Freed) -> None:
-        group = self._groups.get(message.handle)
-        if group is not None:
-            group.on_freed(message.seq)
-        self.posted.done(message.handle, message.seq)
-
-    def _start_queued(self) -> None:
-        for group in self.groups():
-            if not group.done:
-                group.start_queued()
-                group.messages.freed()
-
-    def _on_joined(self, message: local.LocalJoined) -> None:
+    def _on_joined(self, message: local.LocalJoined | local.Failed) -> None:
         reply = self._joins.get(message.handle)
         if reply is not None:
-            reply.resolve()
-
-    def _on_failed(self, message: local.Failed) -> None:
-        error = from_code(message.code, message.text)
-        reply, group = self._joins.get(message.handle), self._groups.get(message.handle)
-        if group is not None:
-            group.fail(message.seq, error)
-        if reply is not None:
-            reply.resolve(error=error)
-
-    def _on_explained(self, message: local.Explained) -> None:
-        with self.lock:
-            replies = self._explains.pop((message.handle, message.seq), [])
-        for reply in replies:
-            reply.resolve(message)
+            reply.resolve(
+                error=from_code(message.code, message.text) if isinstance(message, local.Failed) else None
+            )
 
     def _on_note(self, message: local.LocalNote) -> None:
         group = self._groups.get(message.handle)
         logger.warning("group %r: %s", group.name if group else "?", message.text)
-
-    def _on_peeked(self, message: local.Peeked) -> None:
-        with self.lock:
-            reply = self._peeks.popleft() if self._peeks else None
-        if reply is not None:
-            reply.resolve(message.snapshot)
 
     def _on_error(self, message: local.Error) -> None:
         error = from_code(message.code, message.text)
         if not self._greeting.done:
             self._greeting.resolve(error=error)
         elif self.leases.on_refused(message.req, error):
-            self._start_queued()
+            self._resume()
         else:
             logger.error("this machine's peer refused a request: %s: %s", message.code, message.text)
 

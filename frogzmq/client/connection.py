@@ -1,4 +1,4 @@
-"""A process's connection to its machine's peer: who reads it when, and what all who use it share."""
+"""A process's connection to its machine's peer: what waits for answers, who reads them, who gets each."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol, TypeVar
 
+import numpy as np
+
 from frogzmq import forks
-from frogzmq.client.handles import PendingReply, again
 from frogzmq.errors import DeadlineExceeded, FrogError, PeerUnreachable, WireError
-from frogzmq.memory.client import ArenaMap, BlocksInUse, LeasePool
+from frogzmq.memory.client import ArenaMap, BlocksInUse, Bytes, LeasePool
 from frogzmq.wire import limits, local
 
 T = TypeVar("T")
@@ -26,6 +27,7 @@ LOOK_S = 0.02  # the same for the background thread of a process that wants to b
 SEND_TIMEOUT_S = 30  # how long the peer may leave its socket unread before it counts as gone
 
 
+# -------------------------------------------------------------------- what waits for the peer
 class Waitable(Protocol):
     """Anything that a thread can wait for: ``done`` turns true once, in the leader's thread."""
 
@@ -33,6 +35,152 @@ class Waitable(Protocol):
     def done(self) -> bool: ...
 
 
+class PendingReply:
+    """The answer to one request that is not an op."""
+
+    __slots__ = ("done", "error", "value")
+
+    def __init__(self) -> None:
+        self.done = False
+        self.value: object = None
+        self.error: FrogError | None = None
+
+    def resolve(self, value: object = None, error: FrogError | None = None) -> None:
+        if not self.done:
+            self.value, self.error = value, error
+            self.done = True
+
+
+def again(error: FrogError) -> FrogError:
+    """A fresh copy: raising one exception twice would chain its tracebacks without bound."""
+    return error if isinstance(error, WireError) else type(error)(str(error))
+
+
+class HandleGroup(Protocol):
+    """What handles need of their ``GroupHandle``."""
+
+    name: str
+    rank: int
+    size: int
+
+    def wait(self, op: Any, timeout_s: float | None) -> None: ...
+    def watch(self, op: Any, watcher: Callable[[Any], None], waited: bool) -> bool: ...
+    def pump(self) -> None: ...
+    def release(self, seq: int) -> None: ...
+
+
+class Handle:
+    """A collective or message that was called: ``done`` once its memory is the caller's again, or it failed.
+
+    ``sinks`` receive its bytes, one after the other, as they arrive. ``finish`` runs once after that, in
+    whichever thread receives.
+    """
+
+    __slots__ = (
+        "deadline", "done", "error", "finish", "group", "held", "seq", "sinks", "src", "taken", "timeout_s",
+        "watchers",
+    )  # fmt: skip
+
+    def __init__(
+        self, group: HandleGroup, src: Bytes | None, sinks: Sequence[Bytes], timeout_s: float
+    ) -> None:
+        self.group, self.src, self.sinks, self.timeout_s = group, src, sinks, timeout_s
+        self.deadline = math.inf  # when it breaks the group (monotonic seconds)
+        self.held = 0.0  # until when an op stays in the queue, as somebody may wait for it: see `GroupHandle`
+        self.finish: Callable[[], None] | None = None
+        self.seq = 0  # by which number the peer knows it
+        self.taken = 0  # bytes that have been copied into the sinks
+        self.done = False
+        self.error: FrogError | None = None
+        self.watchers: list[Callable[[Any], None]] | None = None
+
+    def wait(self, timeout_s: float | None = None) -> None:
+        """Return when done; raise the handle's error, or ``DeadlineExceeded`` after ``timeout_s``.
+
+        Without ``timeout_s`` its own time counts, and running out of it breaks the group: the error says who
+        has not arrived. A shorter wait that runs out leaves it going on.
+        """
+        if not self.done:
+            self.group.wait(self, timeout_s)
+        if self.error is not None:
+            raise self.error
+
+    def is_done(self) -> bool:
+        """Take in what has arrived, without waiting, and say whether it is done."""
+        if not self.done:
+            self.group.pump()
+        return self.done
+
+    def add_done_callback(self, watcher: Callable[[Any], None], *, waited: bool = False) -> None:
+        """Call ``watcher(op)`` once when done, at once if it is; in a receiving thread: it must not block.
+
+        ``waited``: somebody will also wait for it before long.
+        """
+        if not self.group.watch(self, watcher, waited):
+            watcher(self)
+
+    def copy(self, data: Bytes) -> None:
+        """Copy the next bytes into the sinks (``taken`` says from where on)."""
+        sinks = self.sinks
+        if len(sinks) == 1:
+            np.copyto(sinks[0][self.taken : self.taken + len(data)], data)
+            self.taken += len(data)
+            return
+        start = 0
+        for sink in sinks:
+            stop = start + len(sink)
+            if self.taken < stop and len(data):
+                at = self.taken - start
+                take = min(stop - self.taken, len(data))
+                np.copyto(sink[at : at + take], data[:take])
+                data = data[take:]
+                self.taken += take
+            start = stop
+
+    def release(self) -> None:
+        """Let go of the caller's memory."""
+        self.src, self.sinks, self.finish = None, (), None
+
+    def describe(self) -> str:
+        raise NotImplementedError
+
+    def late(self, waited_s: float, explanation: str) -> DeadlineExceeded:
+        missing = f"; {explanation}" if explanation else ""
+        return DeadlineExceeded(
+            f"Timed out after {waited_s:g} s: timeout while waiting for {self.describe()} "
+            f"on rank {self.group.rank}{missing}"
+        )
+
+
+class Starter:
+    """Starts what waits (for a block of the arena, for room in the window), one thread at a time.
+
+    Whoever notices that something became possible calls ``run`` and never waits: if another thread is at it
+    (and holds ``lock``), that one goes on with what has become possible meanwhile.
+    """
+
+    def __init__(self) -> None:
+        self.lock = forks.lock()
+        self._news = object()  # another one after each call: something may have become possible since
+
+    def run(self, possible: Callable[[], bool], start: Callable[[], bool]) -> None:
+        """Call ``start`` while ``possible``, until it returns False: what it needs is not there yet.
+
+        Who makes that possible must call ``run`` again, at any time after ``start`` has asked for it.
+        """
+        self._news = object()
+        while possible() and self.lock.acquire(blocking=False):
+            stuck, news = False, self._news
+            try:
+                while not stuck and possible():
+                    stuck = not start()
+            finally:
+                self.lock.release()
+            if stuck and news is self._news:
+                return
+
+
+# --------------------------------------------------------------------------------- the socket
 class PeerConnection:
     """One ``SOCK_SEQPACKET`` connection, shared by all threads of a process.
 
@@ -262,6 +410,14 @@ def _why(error: OSError, doing: str) -> str:
     return f"{doing}: {error.strerror or error}"
 
 
+# ----------------------------------------------------------------------- who gets each answer
+class SessionGroup(Protocol):
+    """A ``GroupHandle``, as the session sees it."""
+
+    def heard(self, message: local.Datagram) -> None: ...
+    def resume(self) -> None: ...
+
+
 class PeerSession:
     """What groups, messages and jobs of a process share: its ``Client``, as they see it."""
 
@@ -269,6 +425,7 @@ class PeerSession:
     leases: LeasePool
     posted: BlocksInUse  # blocks that hold what was given to ops
     given: BlocksInUse  # the same for messages
+    _groups: Mapping[int, SessionGroup]  # by their handles
 
     def __init__(self) -> None:
         self._pid = os.getpid()
@@ -278,6 +435,11 @@ class PeerSession:
         self.lock = forks.lock()
         self._explains: dict[tuple[int, int], list[PendingReply]] = {}
         self._peeks: deque[PendingReply] = deque()
+        self._handlers: dict[type, Callable[[Any], None]] = {
+            local.Leased: self._on_leased, local.Explained: self._on_explained, local.Peeked: self._on_peeked,
+            local.Freed: lambda message: self.posted.done(message.handle, message.seq),
+            local.MessageDone: lambda message: self.given.done(message.handle, (message.dst, message.n)),
+        }  # fmt: skip
 
     @property
     def forked(self) -> bool:
@@ -304,6 +466,7 @@ class PeerSession:
         """Tell the peer that this rank is out of a group (``GroupHandle.leave`` does the rest)."""
         self.say(local.Leave(handle=handle, clean=clean, reason=limits.clip(reason)))
 
+    # ---------------------------------------------------------------- questions
     def explain(self, handle: int, seq: int, timeout_s: float = 1.0) -> str:
         """Ask what op ``seq`` of a group waits for; empty where no answer comes in time."""
         answer = self._explained(handle, seq, timeout_s)
@@ -346,3 +509,34 @@ class PeerSession:
             raise self.connection.lost or DeadlineExceeded(f"the peer gave no snapshot in {timeout_s:g} s")
         assert isinstance(reply.value, dict)
         return reply.value
+
+    # ------------------------------------------------ answers (leader's thread)
+    def _dispatch(self, message: local.Datagram) -> None:
+        """To the group that it names, unless that was left; then to whoever else waits for its kind."""
+        group = self._groups.get(getattr(message, "handle", 0))
+        if group is not None:
+            group.heard(message)
+        handler = self._handlers.get(type(message))
+        if handler is not None:
+            handler(message)
+
+    def _resume(self) -> None:
+        """A block of the arena has come, or come free."""
+        for group in list(self._groups.values()):
+            group.resume()
+
+    def _on_leased(self, message: local.Leased) -> None:
+        self.leases.on_leased(message)
+        self._resume()
+
+    def _on_explained(self, message: local.Explained) -> None:
+        with self.lock:
+            replies = self._explains.pop((message.handle, message.seq), [])
+        for reply in replies:
+            reply.resolve(message)
+
+    def _on_peeked(self, message: local.Peeked) -> None:
+        with self.lock:
+            reply = self._peeks.popleft() if self._peeks else None
+        if reply is not None:
+            reply.resolve(message.snapshot)

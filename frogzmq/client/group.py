@@ -14,14 +14,14 @@ from typing import Any
 import numpy as np
 
 from frogzmq import forks
-from frogzmq.client.connection import PeerSession
-from frogzmq.client.handles import Handle, OpHandle, Starter, again
+from frogzmq.client.connection import Handle, HandleGroup, PeerSession, Starter, again
 from frogzmq.client.intranode import PATIENCE_S, IntranodeOps
 from frogzmq.client.lifecycle import interrupts, reason_of
 from frogzmq.client.messages import RankMessages
 from frogzmq.client.progress import progress
-from frogzmq.errors import FrogError, GroupBroken, Mismatch, WireError
-from frogzmq.memory.client import Bytes, LeasedBlock
+from frogzmq.digests import Tally
+from frogzmq.errors import FrogError, GroupBroken, Mismatch, WireError, from_code
+from frogzmq.memory.client import ArenaMap, Bytes, LeasedBlock
 from frogzmq.types import SEGMENTED, Descriptor, OpKind, Order
 from frogzmq.wire import limits, local
 from frogzmq.wire.frames import MESSAGE_SEQ
@@ -40,6 +40,92 @@ DRAIN_S = 60.0  # most that leaving waits for queued ops to be handed to the pee
 HEAR_S = 3.0  # most that leaving all groups waits for the others to call what this rank has only given to
 HEAR_AGAIN_S = (0.002, 0.1)  # first and longest pause between two questions whether they have
 _GRACE_S = EXPLAIN_S + 2.0
+
+
+class OpHandle(Handle):
+    """A collective that was called: ``done`` once its result stands in the sinks, or it failed.
+
+    ``src`` has ``descriptor.gives(rank, size)`` bytes (or is None: the rank gives none), and is read until it
+    has been copied, which is before ``post`` returns unless the op had to queue; what a rank deals out to
+    itself is read until the op is done. ``sinks`` receive the result's bytes, one after the other,
+    ``descriptor.gets(rank, size)`` in all (none where that is -1); they are written as the result arrives.
+    """
+
+    __slots__ = ("committed", "descriptor", "fence", "first", "own", "own_at", "tally")
+
+    def __init__(
+        self,
+        group: HandleGroup,
+        descriptor: Descriptor,
+        src: Bytes | None,
+        sinks: Sequence[Bytes],
+        timeout_s: float,
+    ) -> None:
+        super().__init__(group, src, sinks, timeout_s)
+        self.descriptor = descriptor
+        self.deadline = time.monotonic() + timeout_s
+        self.fence = False  # the op is held back until all earlier ops of the group are done here
+        self.first = 0  # number of the first segment of the same op
+        self.own: Bytes | None = None  # given to itself, where that goes straight from `src` to the sinks
+        self.own_at = 0  # where in the result `own` stands
+        self.tally: Tally | None = None  # where a receipt is kept: the root of what has been copied so far
+        self.committed = False  # done without the peer, with no way back: `src` may be written over
+
+    def is_done(self) -> bool:
+        """See ``Handle``. Who asks does something else meanwhile: the op is not held back any longer."""
+        if not self.done:
+            self.group.release(self.seq)
+        return super().is_done()
+
+    def keep_own(self) -> tuple[int, int]:
+        """Decide what goes straight to the sinks: the bytes of ``src`` that the peer need not have."""
+        if self.src is None:
+            return 0, 0
+        start, stop, at = self.descriptor.own(self.group.rank, self.group.size)
+        if stop > start:
+            self.own, self.own_at = self.src[start:stop], at
+        return start, stop
+
+    def put_runs(self, arena: ArenaMap, runs: Sequence[tuple[int, int, int]], ready: int) -> None:
+        """Copy what is not taken yet of the first ``ready`` bytes; they stand at ``runs``, end to end."""
+        start = 0
+        for seg, off, size in runs:
+            upto = min(start + size, ready)
+            if self.taken < upto:
+                self.put(arena.view(seg, off, size)[: upto - start], start)
+            start += size
+
+    def put(self, data: Bytes, start: int = 0) -> None:
+        """Copy what is not taken yet of ``data``, the result from byte ``start`` on; its own from ``own``."""
+        stop = start + len(data)
+        if self.own is not None:
+            first, last = self.own_at, self.own_at + len(self.own)
+            if self.taken < first:
+                self.copy(data[self.taken - start : min(stop, first) - start])
+            if first <= self.taken < min(stop, last):
+                self.copy(self.own[self.taken - first : stop - first])
+        if self.taken < stop:
+            self.copy(data[self.taken - start :])
+
+    def hash_since(self, before: int) -> Tally:
+        """Count what stands in the sinks from byte ``before`` to ``taken``, read back from there."""
+        tally = self.tally
+        if tally is None:
+            tally = self.tally = Tally()
+        start = 0
+        for sink in self.sinks:
+            stop = start + len(sink)
+            if before < stop and start < self.taken:
+                tally.feed(sink[max(before - start, 0) : self.taken - start])
+            start = stop
+        return tally
+
+    def describe(self) -> str:
+        return f"op {self.seq} of group {self.group.name!r}: {self.descriptor.describe()}"
+
+    def release(self) -> None:
+        super().release()
+        self.own = None
 
 
 def is_cut(descriptor: Descriptor, order: Order) -> bool:
@@ -406,6 +492,11 @@ class GroupHandle:
         if bool(self._queue or self.messages.queued) != self._queue_wanted:
             self.settle_demand()
 
+    def resume(self) -> None:
+        if not self.done:
+            self.start_queued()
+            self.messages.freed()
+
     def _head(self) -> OpHandle | None:
         try:
             return self._queue[0]
@@ -500,6 +591,22 @@ class GroupHandle:
             client.posted.written(self.handle, op.seq)
 
     # ----------------------------------------------------- finishing (leader's thread)
+    def heard(self, message: local.Datagram) -> None:
+        """The peer says something about this group."""
+        match message:
+            case local.Result():
+                self.on_result(message)
+            case local.Freed():  # with that, a rank that only gave is through with its op
+                self._segments.discard(message.seq)
+            case local.LocalVerified():
+                self.on_verified(message.seq)
+            case local.Explained():
+                self.on_explained(message)
+            case local.Failed():
+                self.fail(message.seq, from_code(message.code, message.text))
+            case _:
+                self.messages.heard(message)
+
     def on_result(self, message: local.Result) -> None:
         op = self._open.get(message.seq)
         if op is None:  # it has failed here, with a later segment
@@ -535,10 +642,6 @@ class GroupHandle:
                 self.client.connection.send(local.encode_got(self.handle, op.seq, tally.root()))
         if flags & FINAL and (not self.verify or op.descriptor.kind == OpKind.BARRIER):
             self.complete(op, None)
-
-    def on_freed(self, seq: int) -> None:
-        """The block of a contribution is free again: with that, a rank that only gave is through with it."""
-        self._segments.discard(seq)
 
     def on_verified(self, seq: int) -> None:
         """All machines and ranks agree on an op: its result can be trusted."""

@@ -13,11 +13,10 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
-from typing import TypeAlias
+from typing import Protocol, TypeAlias
 
 import numpy as np
 
-from frogzmq.client.handles import OpHandle
 from frogzmq.core.plan import LocalPlan, Machine, Plan, make_plan
 from frogzmq.core.settings import CoreSettings
 from frogzmq.memory import shared_buffer
@@ -49,6 +48,20 @@ _KEPT = 4096
 _ALIGN = 64
 _NOTHING = np.empty(0, np.uint8)
 Rows: TypeAlias = tuple[tuple[int, int], ...]  # where ranks' rows begin in the shared buffer, and the ranks
+
+
+class HeldOp(Protocol):
+    """What is needed here of an ``OpHandle``, which says what these are."""
+
+    descriptor: Descriptor
+    seq: int
+    src: Bytes | None
+    sinks: Sequence[Bytes]
+    held: float
+    committed: bool
+    done: bool
+
+    def put(self, data: Bytes) -> None: ...
 
 
 class WaitBudget:
@@ -253,7 +266,7 @@ class IntranodeOps:
         self._others = tuple((other * ROW, other) for other in self._ranks if other != rank)
         self._known: dict[bytes, _Known] = {}
         self._chunks_by_firsts: dict[tuple[int, ...], list[list[Bytes]]] = {}
-        self._last: OpHandle | None = None
+        self._last: HeldOp | None = None
         self._page = self._place = 0  # which of its pages and places this rank uses next
         self._budget = WaitBudget()
         self.behind = -1  # the rank that is waited for
@@ -302,7 +315,7 @@ class IntranodeOps:
         self._known[descriptor.encoded] = known
         return known
 
-    def meet(self, op: OpHandle) -> bool:
+    def meet(self, op: HeldOp) -> bool:
         """Complete ``op`` up to its sinks and return True; False: nothing was done, post it."""
         known = self._known.get(op.descriptor.encoded) or self._learn(op.descriptor)
         if known.plan is None or (self._last is not None and not self._last.done):
@@ -353,7 +366,7 @@ class IntranodeOps:
                 self._tell(seq)
                 return
 
-    def _exchange(self, op: OpHandle, known: _Known) -> list[Bytes] | None:
+    def _exchange(self, op: HeldOp, known: _Known) -> list[Bytes] | None:
         """Show what this rank gives and return what all gave, by rank; None: not all will show it."""
         words, gives = self._buffer.words, known.gives
         at = self._row + PAGES + 2 * self._page
@@ -377,7 +390,7 @@ class IntranodeOps:
                 return None
         return given
 
-    def _see(self, op: OpHandle, known: _Known, others: Rows, until: float, given: list[Bytes]) -> bool:
+    def _see(self, op: HeldOp, known: _Known, others: Rows, until: float, given: list[Bytes]) -> bool:
         """Find what ``others`` show for ``op``; False: one is late, has posted it, or means another op."""
         words, pages = self._buffer.words, self._buffer.pages
         for row, other in others:
@@ -387,7 +400,7 @@ class IntranodeOps:
             given[other] = pages[other][page][: known.gives[other]]
         return True
 
-    def _page_of(self, op: OpHandle, row: int, other: int, until: float) -> int:
+    def _page_of(self, op: HeldOp, row: int, other: int, until: float) -> int:
         """Where ``other`` shows what it gives to ``op``; -1: it has posted that, or is late."""
         words, seq = self._buffer.words, op.seq
         while True:
@@ -412,7 +425,7 @@ class IntranodeOps:
         finally:  # Ctrl-C ends it, too
             self.behind = -1
 
-    def _by_chunks(self, op: OpHandle, known: _Known, algorithm: Algorithm) -> bool:
+    def _by_chunks(self, op: HeldOp, known: _Known, algorithm: Algorithm) -> bool:
         """Do a large op; False: post it. True, too, where it has failed meanwhile."""
         buffer, words = self._buffer, self._buffer.words
         src, sinks = op.src, op.sinks
@@ -429,7 +442,7 @@ class IntranodeOps:
         with np.errstate(all="ignore"):  # infinities and NaNs are values
             return self._run(op, algorithm, src, rooms)
 
-    def _run(self, op: OpHandle, algorithm: Algorithm, src: Bytes, rooms: Sequence[Bytes]) -> bool:
+    def _run(self, op: HeldOp, algorithm: Algorithm, src: Bytes, rooms: Sequence[Bytes]) -> bool:
         buffer, words, rank, lag = self._buffer, self._buffer.words, self._rank, algorithm.lag
         chunks = self._chunks(tuple(words[shared_buffer.FIRST : len(self._ranks) * ROW : ROW]))
         base, place = op.seq << _STEPS, self._place
@@ -461,7 +474,7 @@ class IntranodeOps:
             self._chunks_by_firsts[firsts] = chunks
         return chunks
 
-    def _all_at(self, op: OpHandle, base: int, step: int) -> bool:
+    def _all_at(self, op: HeldOp, base: int, step: int) -> bool:
         """Wait until all others have done ``step`` chunks; False: one has posted the op, or it has failed."""
         words = self._buffer.words
         for row, other in self._others:

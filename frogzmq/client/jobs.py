@@ -13,8 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from frogzmq.addresses import DEFAULT_PORT, as_endpoint, is_dialable, tcp_endpoint
-from frogzmq.client.connection import PeerSession
-from frogzmq.client.handles import PendingReply, again
+from frogzmq.client.connection import PeerSession, PendingReply, again
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, GroupBroken, PeerUnreachable, from_code
 from frogzmq.wire import local
 from frogzmq.wire.limits import PLACES, STORE_CALLS, clip

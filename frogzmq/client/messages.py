@@ -8,8 +8,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from frogzmq import forks
-from frogzmq.client.connection import PeerSession
-from frogzmq.client.handles import Handle, HandleGroup, Starter, again
+from frogzmq.client.connection import Handle, HandleGroup, PeerSession, Starter, again
 from frogzmq.core.events import ANY_RANK
 from frogzmq.errors import FrogError, GroupBroken, StoreFull, WireError, from_code
 from frogzmq.memory.client import Bytes, LeasedBlock
@@ -256,6 +255,17 @@ class RankMessages:
         self.group.complete(message, None)
 
     # ------------------------------------------------- what the peer says (leader's thread)
+    def heard(self, told: local.Datagram) -> None:
+        match told:
+            case local.MessageArrived():
+                self.on_arrived(told)
+            case local.MessageDone():
+                self.on_done(told)
+            case local.MessageAsked():
+                self.on_asked(told)
+            case local.MessageFailed():
+                self.on_failed(told)
+
     def on_asked(self, told: local.MessageAsked) -> None:
         with self._lock:
             message = self._announced.get((told.dst, told.n))

@@ -7,8 +7,7 @@ from collections import deque
 from contextlib import suppress
 from typing import Any
 
-from frogzmq.client.connection import PeerSession
-from frogzmq.client.handles import PendingReply
+from frogzmq.client.connection import PeerSession, PendingReply
 from frogzmq.errors import FrogError
 from frogzmq.wire import local
 

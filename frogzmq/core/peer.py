@@ -4,39 +4,49 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, get_args
 
+from frogzmq.core import events
+from frogzmq.core.collectives.bandwidth import BandwidthControl
 from frogzmq.core.collectives.group import Group
 from frogzmq.core.collectives.groups import Groups
 from frogzmq.core.collectives.state import PAST_ALL
 from frogzmq.core.collectives.status import explain, group_snapshot
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.effects import CloseOp, Effect, Fail, Fault, ReducePiece, SendChunk
-from frogzmq.core.events import (
-    ChunkReceived,
-    ChunkRejected,
-    Event,
-    JobClosed,
-    LinkDown,
-    LinkReceived,
-    LinkUp,
-    PeerDown,
-    PeerUp,
-    RankJoined,
-    Received,
-    Tick,
-)
+from frogzmq.core.effects import CloseOp, Effect, Fail, Fault, ReducePiece, Send, SendChunk
 from frogzmq.core.gossip.swim import Membership
 from frogzmq.core.jobs.rendezvous import Jobs
+from frogzmq.core.messages.messages import MessageControl
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.errors import WireError
 from frogzmq.types import ConnId, GroupId, PeerId
-from frogzmq.wire.messages import Bye, ChunkHeader, Control, Credit, Identity, MessageWant, SwarmControl, Want
+from frogzmq.wire import messages
+from frogzmq.wire.messages import ChunkHeader, Control, Identity
 
 _GATED = frozenset({SendChunk, CloseOp, Fail})
 REST_S = 0.5
 """After a bug at a deadline that belongs to no group, the next one is met no sooner: it may be the same."""
+
+
+LOCAL: dict[type, Callable[[Group, Any, float, list[Effect]], None]] = {
+    events.RankPosted: Group.posted, events.RankReady: Group.ready, events.RankLeft: Group.left,
+    events.PartReduced: Group.part_reduced, events.PieceReduced: Group.piece_reduced,
+    events.RankConsumed: Group.consumed, events.RankGot: Group.consumed,
+    events.ResultHashed: Group.result_hashed,
+    **dict.fromkeys(get_args(events.MessageEvent), Group.message_event),
+}  # fmt: skip
+"""What local ranks and the driver say about a group."""
+
+REMOTE: dict[type[Control], Callable[[Group, int, Any, float, list[Effect]], None]] = {
+    messages.OpDone: Group.on_done, messages.Manifest: Group.on_manifest, messages.Have: Group.on_have,
+    messages.Want: Group.on_want, messages.Coming: Group.on_coming, messages.Late: Group.on_late,
+    messages.GroupFailed: Group.on_failed, messages.RankGone: Group.on_rank_gone,
+    messages.OpDescriptor: Group.on_descriptor,
+    **dict.fromkeys(get_args(BandwidthControl), Group.on_bandwidth),
+    **dict.fromkeys(get_args(MessageControl), Group.on_message),
+}  # fmt: skip
+"""What another machine of a group (an index into its hosts) says about it."""
 
 
 class PeerCore:
@@ -62,23 +72,26 @@ class PeerCore:
         self.peers = PeerTable(me, settings, rng)
         self.transfer = FlowControl(settings.credit_bytes, self._leaves)
         self._groups = Groups(self.id, settings, self.stats, self.peers, self.transfer, self._learn)
-        self.groups, self.accepts = self._groups.groups, self._groups.accepts
+        self.groups = self._groups.groups
         self.jobs = Jobs(me, self.peers, random.Random(f"jobs of {me.instance}"), self._learn, self.measured)
         self.swarm = Membership(me, self.peers, rng, self._peers) if sociable else None
         self._events: dict[type, Callable[[Any, float, list[Effect]], None]] = {
-            **self._groups.events, **self.jobs.events,
-            ChunkReceived: self._chunk, ChunkRejected: self._chunk_rejected, Tick: self._tick,
-            Received: self._heard, LinkReceived: self._heard, LinkUp: self._link, LinkDown: self._link,
+            **dict.fromkeys(LOCAL, self._local), **self.jobs.events,
+            events.RankJoined: self._groups.joined, events.LineSample: self._groups.line_sample,
+            events.ChunkReceived: self._chunk, events.ChunkRejected: self._chunk_rejected,
+            events.Received: self._heard, events.LinkReceived: self._heard, events.Tick: self._tick,
+            events.LinkUp: self._link, events.LinkDown: self._link,
         }  # fmt: skip
         self._messages: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
-            **self._groups.messages, **self.jobs.messages, Credit: self._on_credit,
+            **dict.fromkeys(REMOTE, self._remote), **self.jobs.messages, messages.Credit: self._on_credit,
+            messages.GroupReady: self._groups.on_ready, messages.OpReceipt: self._groups.on_receipt,
         }  # fmt: skip
         self._rest_until = float("-inf")
         self._plain: ChunkHeader | None = None
         self._stamped: ChunkHeader  # the header that left last, with its watermark; ``_plain``: without
 
     # ---------------------------------------------------------------- the machine
-    def handle(self, event: Event, now: float) -> list[Effect]:
+    def handle(self, event: events.Event, now: float) -> list[Effect]:
         """Take one event and say what to do. Raises nothing: see ``fault``."""
         out: list[Effect] = []
         try:
@@ -87,7 +100,7 @@ class PeerCore:
                 handler(event, now, out)
             return self.gate(out)
         except Exception as error:
-            if isinstance(error, WireError) and isinstance(event, Received):
+            if isinstance(error, WireError) and isinstance(event, events.Received):
                 self.stats.rejected_frames += 1  # not our bug: nothing was done
                 self._blame(event.peer)
                 return self.gate(out)
@@ -134,9 +147,9 @@ class PeerCore:
             deadline = min(deadline, self.swarm.deadline)
         return max(deadline, self._rest_until)
 
-    def _tick(self, _: Tick, now: float, out: list[Effect]) -> None:
+    def _tick(self, _: events.Tick, now: float, out: list[Effect]) -> None:
         parts: list[tuple[Any, Callable[[], object]]] = [
-            (self.peers, lambda: self._peers(self.peers.handle(Tick(), now), now, out)),
+            (self.peers, lambda: self._peers(self.peers.handle(events.Tick(), now), now, out)),
             (self._groups, lambda: self._groups.tick(now, out)),
             (self.jobs, lambda: self.jobs.tick(now, out)),
         ]
@@ -149,7 +162,7 @@ class PeerCore:
                     tick()
             except Exception as error:  # of no group, which would have ended: it may come again at once
                 self._rest_until = now + REST_S
-                out.extend(self.fault(Tick(), error, now))
+                out.extend(self.fault(events.Tick(), error, now))
 
     @property
     def busy(self) -> bool:
@@ -170,13 +183,13 @@ class PeerCore:
             group = self.groups.get(gid)
             first = about.seq if isinstance(about, ReducePiece) else PAST_ALL
             self._groups.fault(gid, error, now, out, first)
-            if isinstance(about, RankJoined) and (group is None or about.join.rank not in group.local):
+            if isinstance(about, events.RankJoined) and (group is None or about.join.rank not in group.local):
                 text = f"internal error while group {about.join.name!r} formed: {error!r}"
                 out.append(Fail(gid, about.join.rank, 0, "InternalError", text))
             return self.gate(out)
         self.stats.internal_errors += 1
         conns = self._callers(about)
-        if isinstance(about, JobClosed):
+        if isinstance(about, events.JobClosed):
             self.jobs.participants.pop(about.conn, None)
         what = type(getattr(about, "message", about)).__name__
         return [Fault(f"{len(conns)} processes of a job" if conns else f"a {what}", error, conns)]
@@ -191,10 +204,44 @@ class PeerCore:
         job = getattr(message, "job", "") or (round_.message.job if round_ is not None else "")
         return tuple(one.conn for one in self.jobs.participants.values() if job and one.join.job == job)
 
-    # --------------------------------------------------------------------- chunks
-    def _chunk(self, event: ChunkReceived, now: float, out: list[Effect]) -> None:
+    # ------------------------------------------------------- the way to each group
+    def _local(self, event: Any, now: float, out: list[Effect]) -> None:
+        group = self.groups.get(event.gid)
+        if group is None:
+            self._groups.unknown(event, out)
+            return
+        LOCAL[type(event)](group, event, now, out)
+        if group.deserted:
+            self._groups.release(group, now, out)
+
+    def _remote(self, peer: PeerId, message: Any, now: float, out: list[Effect]) -> None:
+        """A message goes to its group, where the sender is one of its machines."""
+        group = self.groups.get(GroupId(bytes.fromhex(message.gid)))
+        if group is not None and peer in group.host_of:
+            REMOTE[type(message)](group, group.host_of[peer], message, now, out)
+            if group.deserted:
+                self._groups.release(group, now, out)
+        elif isinstance(message, messages.OpDone) and message.ask:
+            out.append(Send(peer, messages.OpDone(gid=message.gid, upto=PAST_ALL)))
+
+    def accepts(self, peer: PeerId, header: ChunkHeader) -> bool:
+        """Ask before keeping a chunk's bytes: False for duplicates and whatever was never due here."""
+        group = self.groups.get(header.gid)
+        if group is None:
+            self.stats.drops += 1
+            return False
+        accepted = group.accepts(peer, header)
+        self.stats.duplicates += not accepted
+        return accepted
+
+    def _chunk(self, event: events.ChunkReceived, now: float, out: list[Effect]) -> None:
+        """A chunk that ``accepts`` agreed to, or one whose bytes the driver dropped because it did not."""
         self._took(event.peer, event.header, now, out)
-        self._groups.chunk(event, now, out)
+        group = self.groups.get(event.header.gid)
+        if group is not None:
+            group.chunk(event, now, out)
+            if group.deserted:
+                self._groups.release(group, now, out)
 
     def _took(self, peer: PeerId, header: ChunkHeader, now: float, out: list[Effect]) -> None:
         """A chunk was taken off its link, whatever becomes of it."""
@@ -204,11 +251,13 @@ class PeerCore:
         self.peers.heard(peer, now, header.size)
         self.transfer.took(peer, header, out)
 
-    def _chunk_rejected(self, event: ChunkRejected, now: float, out: list[Effect]) -> None:
+    def _chunk_rejected(self, event: events.ChunkRejected, now: float, out: list[Effect]) -> None:
         self._took(event.peer, event.header, now, out)
         self.stats.rejected_chunks += 1
         self._blame(event.peer)
-        self._groups.rejected(event.peer, event.header, now, out)
+        group = self.groups.get(event.header.gid)
+        if group is not None and event.peer in group.host_of:
+            group.rejected(event.peer, event.header, now, out)
 
     def _blame(self, peer: PeerId) -> None:
         """Count what was wrong against who sent it."""
@@ -216,7 +265,7 @@ class PeerCore:
         if peer in by_peer or len(by_peer) < self.settings.max_peers:
             by_peer[peer] = by_peer.get(peer, 0) + 1
 
-    def _on_credit(self, peer: PeerId, message: Credit, now: float, out: list[Effect]) -> None:
+    def _on_credit(self, peer: PeerId, message: messages.Credit, now: float, out: list[Effect]) -> None:
         self.transfer.credited(peer, message.cost, out)
 
     def lost(self, peer: PeerId) -> list[Effect]:
@@ -238,26 +287,30 @@ class PeerCore:
         return self.gate(out)
 
     # ------------------------------------------------------------- other machines
-    def _heard(self, event: Received | LinkReceived, now: float, out: list[Effect]) -> None:
+    def _heard(self, event: events.Received | events.LinkReceived, now: float, out: list[Effect]) -> None:
         """Another machine says something."""
         message = event.message
-        if isinstance(event, Received) and type(message) in self._messages:
+        if isinstance(event, events.Received) and type(message) in self._messages:
             self.peers.heard(event.peer, now)
-            if isinstance(message, (Want, MessageWant)):
+            if isinstance(message, (messages.Want, messages.MessageWant)):
                 self.transfer.wanted(event.peer, now, out)
             self._messages[type(message)](event.peer, message, now, out)
             return
-        if isinstance(event, Received) and isinstance(message, (Bye, SwarmControl)):
+        if isinstance(event, events.Received) and isinstance(message, (messages.Bye, messages.SwarmControl)):
             self.peers.heard(event.peer, now)
-        if isinstance(message, SwarmControl):
+        if isinstance(message, messages.SwarmControl):
             if self.swarm is not None:
                 self.swarm.received(event, now, out)
             return
-        if self.swarm is not None and isinstance(event, Received) and isinstance(message, Bye):
+        if (
+            self.swarm is not None
+            and isinstance(event, events.Received)
+            and isinstance(message, messages.Bye)
+        ):
             self.swarm.said_bye(event.peer, message.reason, now, out)
         self._peers(self.peers.handle(event, now), now, out)
 
-    def _link(self, event: LinkUp | LinkDown, now: float, out: list[Effect]) -> None:
+    def _link(self, event: events.LinkUp | events.LinkDown, now: float, out: list[Effect]) -> None:
         self._peers(self.peers.handle(event, now), now, out)
 
     def _learn(self, who: Identity, now: float, out: list[Effect]) -> None:
@@ -270,7 +323,7 @@ class PeerCore:
         for effect in effects:
             out.append(effect)
             try:
-                if isinstance(effect, PeerUp):
+                if isinstance(effect, events.PeerUp):
                     who = self.peers.who(effect.peer)
                     self.transfer.met(effect.peer, who.instance if who is not None else "")
                     self.transfer.reconnected(effect.peer, out)
@@ -278,7 +331,7 @@ class PeerCore:
                     self.jobs.peer_up(effect.peer, now, out)
                     if self.swarm is not None:
                         self.swarm.peer_up(effect, now, out)
-                elif isinstance(effect, PeerDown):
+                elif isinstance(effect, events.PeerDown):
                     self.transfer.forget(effect.peer)
                     self._groups.peer_down(effect, now, out)
                     self.jobs.peer_down(effect, now, out)

@@ -18,8 +18,7 @@ from torch import Tensor, nn
 
 from frogzmq.backend.errors import untraced
 from frogzmq.backend.tensors import Bytes, as_bytes, dtype_name
-from frogzmq.client.group import GroupHandle, Series
-from frogzmq.client.handles import OpHandle
+from frogzmq.client.group import GroupHandle, OpHandle, Series
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.quantize import BLOCK, blocks_of, decode, decode_into, encode, row_bytes, runs
 from frogzmq.team.state.content import host_copy

@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from frogzmq.client.client import Client
+from frogzmq.client.connection import PendingReply
 from frogzmq.client.group import GroupHandle
-from frogzmq.client.handles import PendingReply
 from frogzmq.errors import FrogError, GroupBroken, PeerUnreachable, RankLost
 from frogzmq.team.membership import BEAT_S, Mate, TeamMembership
 from frogzmq.wire import local

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from frogzmq.client.handles import Starter
+from frogzmq.client.connection import Starter
 
 
 def test_what_comes_free_while_a_thread_gives_up_is_used() -> None:

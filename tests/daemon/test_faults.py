@@ -22,7 +22,7 @@ BUGS = """
 from frogzmq.daemon.ranks import server
 from frogzmq.daemon.discovery import known_hosts
 from frogzmq.memory.op_buffers import DataPlane
-from frogzmq.core.collectives import groups
+from frogzmq.core import peer
 from frogzmq.core.collectives.group import Group
 from frogzmq.core.events import RankPosted
 
@@ -40,7 +40,7 @@ def length(n):
     return hits
 
 spoil(Group, "posted", length(2011))
-groups.LOCAL[RankPosted] = Group.posted
+peer.LOCAL[RankPosted] = Group.posted
 spoil(DataPlane, "open", lambda self, gid, seq, local: local.plan.descriptor.shape == (5013,))
 shape = lambda plane, gid, seq: plane._ops[gid, seq].plan.descriptor.shape
 spoil(DataPlane, "reduce", lambda self, gid, seq, *_: shape(self, gid, seq) in ((14,), (4_000_014,)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 
-from frogzmq.core.collectives.bandwidth import GroupPlans, Word
+from frogzmq.core.collectives.bandwidth import BandwidthControl, GroupPlans
 from frogzmq.core.collectives.forming import Forming
 from frogzmq.core.collectives.op import Key, Op
 from frogzmq.core.collectives.receipts import ReceiptLog
@@ -15,6 +15,7 @@ from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.effects import CloseGroup, CloseOp, Effect, Fail, Publish, Send
 from frogzmq.core.events import (
     ChunkReceived,
+    MessageEvent,
     PartReduced,
     PieceReduced,
     RankConsumed,
@@ -24,7 +25,7 @@ from frogzmq.core.events import (
     RankReady,
     ResultHashed,
 )
-from frogzmq.core.messages.messages import GroupMessages
+from frogzmq.core.messages.messages import GroupMessages, MessageControl
 from frogzmq.core.plan import REDUCING, Plan
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.digests import root_of
@@ -39,6 +40,7 @@ from frogzmq.wire.messages import (
     JoinGroup,
     Late,
     Manifest,
+    MessageWant,
     OpDescriptor,
     OpDone,
     RankGone,
@@ -252,7 +254,16 @@ class Group(GroupState):
         if self.receipts is not None:
             self.receipts.hashed(event.seq, event.roots, now, out)
 
-    def on_bandwidth(self, host: int, message: Word, now: float, out: list[Effect]) -> None:
+    def message_event(self, event: MessageEvent, now: float, out: list[Effect]) -> None:
+        self.messages.handle(event, now, out)
+
+    def on_message(self, host: int, message: MessageControl, now: float, out: list[Effect]) -> None:
+        """Another machine says something about a message between two ranks."""
+        if isinstance(message, MessageWant) and message.chunks and not message.arrived:
+            self.asked_again(host, MESSAGES, now)
+        self.messages.heard(self.hosts[host].peer, message, now, out)
+
+    def on_bandwidth(self, host: int, message: BandwidthControl, now: float, out: list[Effect]) -> None:
         """Another machine's word about bandwidths, by which ops that are held may go on."""
         if self.plans.handle(host, message, now, out):
             self._resume(now, out)
@@ -449,11 +460,11 @@ class Group(GroupState):
 
         That is complete ops, and any op that nobody here or elsewhere waits for any more.
         """
-        abandoned = bool(self.local) and not any(self.local.values())
+        deserted = self.deserted
         upto = PAST_ALL if self.broken else self._others_done()
         for op in list(self.ops.values()):
             owes = self.receipts is not None and op.plan is not None  # its receipt, once it is complete
-            if (op.complete and op.seq < upto) or (abandoned and not owes):
+            if (op.complete and op.seq < upto) or (deserted and not owes):
                 self._close(op, out)
         self.closes_late = (
             self.limit is None
@@ -912,7 +923,7 @@ class Group(GroupState):
     @property
     def finished(self) -> bool:
         """Whether nothing is left to do for the group on this machine."""
-        return bool(self.local) and not self.living and not self.ops and not self.messages.sender.owes
+        return self.deserted and not self.ops and not self.messages.sender.owes
 
     def close(self, out: list[Effect]) -> None:
         """Drop the group and what is left of its ops; tell the others that it needs nothing any more."""

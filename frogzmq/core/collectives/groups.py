@@ -1,4 +1,4 @@
-"""All groups that live on one machine, and the way of every event, message and chunk to its group."""
+"""How groups come and go on one machine: who may join one, what is kept of it, when it is dropped."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
 from frogzmq.core.collectives.forming import Forming
-from frogzmq.core.collectives.group import MESSAGES, Group
+from frogzmq.core.collectives.group import Group
 from frogzmq.core.collectives.state import PAST_ALL
 from frogzmq.core.collectives.status import past_snapshot
 from frogzmq.core.connections.contact import BandwidthEstimate
@@ -15,54 +15,24 @@ from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import CloseGroup, CloseOp, Effect, Fail, Fault, Send
 from frogzmq.core.events import (
-    ChunkReceived,
     CloseMessage,
     LineSample,
-    MessageCopied,
-    MessageHashed,
     MessagePosted,
-    MessageReady,
-    MessagesRead,
-    PartReduced,
     PeerDown,
-    PieceReduced,
-    RankConsumed,
-    RankGot,
     RankJoined,
     RankLeft,
     RankPosted,
-    RankReady,
-    ReceivePosted,
-    ResultHashed,
 )
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.types import GroupId, PeerId
 from frogzmq.wire.limits import clip
 from frogzmq.wire.messages import (
-    BandwidthHold,
-    BandwidthOffer,
-    BandwidthReport,
-    BandwidthStart,
-    ChunkHeader,
-    Coming,
-    Control,
     GroupFailed,
     GroupReady,
-    Have,
     Identity,
     JoinGroup,
-    Late,
-    Manifest,
-    MessageAsk,
-    MessageLost,
-    MessageOffer,
-    MessageSeen,
-    MessageWant,
-    OpDescriptor,
     OpDone,
     OpReceipt,
-    RankGone,
-    Want,
 )
 
 MAX_EARLY_GROUPS = 1024
@@ -75,31 +45,6 @@ FINISHED_GROUP_S = 30.0
 """A group without local ranks is looked at so often: it stays while other machines need bytes of it."""
 
 Learn: TypeAlias = Callable[[Identity, float, list[Effect]], None]
-
-LOCAL: dict[type, Callable[[Group, Any, float, list[Effect]], None]] = {
-    RankPosted: Group.posted, RankReady: Group.ready, PartReduced: Group.part_reduced,
-    PieceReduced: Group.piece_reduced, RankConsumed: Group.consumed, RankGot: Group.consumed,
-    ResultHashed: Group.result_hashed, RankLeft: Group.left,
-    **dict.fromkeys(
-        (MessagePosted, MessageReady, ReceivePosted, MessageCopied, MessagesRead, MessageHashed),
-        lambda group, event, now, out: group.messages.handle(event, now, out),
-    ),
-}  # fmt: skip
-"""What local ranks and the driver say about a group."""
-
-REMOTE: dict[type[Control], Callable[[Group, int, Any, float, list[Effect]], None]] = {
-    OpDone: Group.on_done, GroupFailed: Group.on_failed, RankGone: Group.on_rank_gone,
-    OpDescriptor: Group.on_descriptor, Manifest: Group.on_manifest, Want: Group.on_want,
-    Coming: Group.on_coming, Late: Group.on_late, Have: Group.on_have, BandwidthReport: Group.on_bandwidth,
-    BandwidthOffer: Group.on_bandwidth, BandwidthHold: Group.on_bandwidth, BandwidthStart: Group.on_bandwidth,
-    **dict.fromkeys(
-        (MessageOffer, MessageWant, MessageSeen, MessageAsk, MessageLost),
-        lambda group, host, message, now, out: group.messages.heard(
-            group.hosts[host].peer, message, now, out
-        ),
-    ),
-}  # fmt: skip
-"""What another machine of a group (an index into its hosts) says about it."""
 
 
 class Groups:
@@ -140,22 +85,11 @@ class Groups:
         self._ended: dict[GroupId, set[int]] = {}
         """Groups that a bug of ours has ended, with the local ranks that may still read bytes of them."""
         self._timers = float("inf")
-        self.events: dict[type, Callable[[Any, float, list[Effect]], None]] = {
-            **dict.fromkeys(LOCAL, self._local), RankJoined: self._joined, LineSample: self._line_sample,
-        }  # fmt: skip
-        self.messages: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
-            **dict.fromkeys(REMOTE, self._remote), GroupReady: self._on_ready, OpReceipt: self._on_receipt,
-        }  # fmt: skip
 
-    # ------------------------------------------------------------------- the ways in
-    def _local(self, event: Any, now: float, out: list[Effect]) -> None:
-        """An event goes to its group."""
-        group = self.groups.get(event.gid)
-        if group is not None:
-            LOCAL[type(event)](group, event, now, out)
-            self.release(group, now, out)
-        elif isinstance(event, RankPosted):
-            out.append(CloseOp(event.gid, event.seq))  # the group failed and is gone: drop the bytes
+    def unknown(self, event: Any, out: list[Effect]) -> None:
+        """A local rank says something about a group that has failed and is gone."""
+        if isinstance(event, RankPosted):
+            out.append(CloseOp(event.gid, event.seq))  # drop the bytes
         elif isinstance(event, MessagePosted):
             out.append(CloseMessage(event.key))
         elif isinstance(event, RankLeft) and event.gid in self._ended:
@@ -164,43 +98,7 @@ class Groups:
                 del self._ended[event.gid]
                 out.append(CloseGroup(event.gid))
 
-    def _remote(self, peer: PeerId, message: Any, now: float, out: list[Effect]) -> None:
-        """A message goes to its group, where the sender is one of its machines."""
-        group = self.groups.get(GroupId(bytes.fromhex(message.gid)))
-        host = None if group is None else group.host_of.get(peer)
-        if group is None or host is None:
-            if isinstance(message, OpDone) and message.ask:
-                out.append(Send(peer, OpDone(gid=message.gid, upto=PAST_ALL)))
-            return
-        if isinstance(message, MessageWant) and message.chunks and not message.arrived:
-            group.asked_again(host, MESSAGES, now)
-        REMOTE[type(message)](group, host, message, now, out)
-        self.release(group, now, out)
-
-    def accepts(self, peer: PeerId, header: ChunkHeader) -> bool:
-        """Ask before keeping a chunk's bytes: False for duplicates and whatever was never due here."""
-        group = self.groups.get(header.gid)
-        if group is None:
-            self.stats.drops += 1
-            return False
-        accepted = group.accepts(peer, header)
-        self.stats.duplicates += not accepted
-        return accepted
-
-    def chunk(self, event: ChunkReceived, now: float, out: list[Effect]) -> None:
-        """A chunk that ``accepts`` agreed to, or one whose bytes the driver dropped because it did not."""
-        group = self.groups.get(event.header.gid)
-        if group is not None:
-            group.chunk(event, now, out)
-            self.release(group, now, out)
-
-    def rejected(self, peer: PeerId, header: ChunkHeader, now: float, out: list[Effect]) -> None:
-        """A chunk whose bytes do not match its digest."""
-        group = self.groups.get(header.gid)
-        if group is not None and peer in group.host_of:
-            group.rejected(peer, header, now, out)
-
-    def _on_receipt(self, peer: PeerId, message: OpReceipt, now: float, out: list[Effect]) -> None:
+    def on_receipt(self, peer: PeerId, message: OpReceipt, now: float, out: list[Effect]) -> None:
         group = self.groups.get(GroupId(bytes.fromhex(message.gid)))
         if group is not None and peer in group.host_of and group.receipts is not None:
             group.receipts.heard(group.host_of[peer], message, now, out)
@@ -210,14 +108,14 @@ class Groups:
                 if past.hex == message.gid and past.receipts is not None and peer in past.host_of:
                     past.receipts.answer(past.host_of[peer], message.seq, out)
 
-    def _line_sample(self, event: LineSample, now: float, out: list[Effect]) -> None:
+    def line_sample(self, event: LineSample, now: float, out: list[Effect]) -> None:
         self.uplink.sample(event.rate, now, full=event.full, own=event.own)
         # Where no more was let go than its owner says that the line takes, that is still all that is known.
         if self.uplink.rate:
             self._each(lambda group: group.plans.measured(self.uplink.rate, now, out), now, out)
 
     # --------------------------------------------------------------------- forming
-    def _joined(self, event: RankJoined, now: float, out: list[Effect]) -> None:
+    def joined(self, event: RankJoined, now: float, out: list[Effect]) -> None:
         join = event.join
         gid = GroupId(bytes.fromhex(join.gid))
         group, failed = self.groups.get(gid), self._failed.get(join.gid)
@@ -263,7 +161,7 @@ class Groups:
             return f"rank {join.rank} is listed under peer {mine.who.peer}, this one is {self.id}"
         return ""
 
-    def _on_ready(self, peer: PeerId, message: GroupReady, now: float, out: list[Effect]) -> None:
+    def on_ready(self, peer: PeerId, message: GroupReady, now: float, out: list[Effect]) -> None:
         """The ranks of another machine have all joined."""
         group = self.groups.get(GroupId(bytes.fromhex(message.gid)))
         if message.gid in self._failed:
@@ -277,9 +175,7 @@ class Groups:
         elif peer in group.host_of:
             forming = group.forming
             if forming is None:
-                if (
-                    not message.settled
-                ):  # it lost our last word: everyone else has heard it, so repeat it here
+                if not message.settled:  # it lost our last word, which everyone else has heard
                     ranks = list(group.hosts[group.here].ranks)
                     out.append(Send(peer, message.model_copy(update={"ranks": ranks, "settled": True})))
             elif group.broken and not forming.settled:
@@ -335,7 +231,7 @@ class Groups:
 
     def release(self, group: Group, now: float, out: list[Effect]) -> None:
         """Drop a group that no local rank uses, at once or when others no longer need its bytes."""
-        if True in group.local.values() or not group.local or group.gid not in self.groups:
+        if not group.deserted or group.gid not in self.groups:
             return
         if group.finished:
             self._drop(group.gid, out)

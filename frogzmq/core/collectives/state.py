@@ -38,6 +38,11 @@ class GroupState(GroupMembers, ABC):
         """Local ranks that take part."""
         return [rank for rank, alive in self.local.items() if alive]
 
+    @property
+    def deserted(self) -> bool:
+        """Whether local ranks have joined, and all of them are gone."""
+        return True not in self.local.values() and bool(self.local)
+
     @abstractmethod
     def fail(
         self, seq: int, code: str, text: str, now: float, out: list[Effect], *, tell: bool = True

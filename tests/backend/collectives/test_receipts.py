@@ -21,7 +21,7 @@ VERIFY: dict[str, object] = {"verify": True}
 
 def flip_one_bit(seq_to_flip: int) -> Any:
     """Have this process copy one bit of one op's result wrongly; returns how to undo it."""
-    from frogzmq.client.handles import OpHandle
+    from frogzmq.client.group import OpHandle
 
     put = OpHandle.put
 

@@ -16,8 +16,7 @@ from support.fleet import Fleet, PeerProcess
 
 from frogzmq.client import Client, intranode
 from frogzmq.client import group as group_module
-from frogzmq.client.group import GroupHandle
-from frogzmq.client.handles import OpHandle
+from frogzmq.client.group import GroupHandle, OpHandle
 from frogzmq.client.intranode import MOST_S, PATIENCE_S, IntranodeOps
 from frogzmq.core.plan import Plan
 from frogzmq.errors import DeadlineExceeded, FrogError, Mismatch, RankLost
