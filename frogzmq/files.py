@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import codecs
 import errno
+import fcntl
 import json
 import os
 import pwd
 import re
+import time
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -163,6 +165,19 @@ def make_private(folder: Path) -> None:
     if not folder.is_dir():
         make_private(folder.parent)
         folder.mkdir(mode=0o700, exist_ok=True)
+
+
+def lock(fd: int, patience_s: float) -> bool:
+    """Have an open file or folder alone until it is closed; False: another has had it all that time."""
+    until = time.monotonic() + patience_s
+    while True:
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return True
+        except BlockingIOError:
+            if time.monotonic() >= until:
+                return False
+            time.sleep(0.005)
 
 
 def write_whole(path: Path, text: str, what: str, *, private: bool = False) -> None:

@@ -18,7 +18,6 @@ worker stays behind. In a forked child nothing here does anything.
 from __future__ import annotations
 
 import atexit
-import fcntl
 import logging
 import math
 import os
@@ -40,7 +39,7 @@ import frogzmq
 from frogzmq import forks
 from frogzmq.config import SOCKET_NAME, environment
 from frogzmq.errors import PeerUnreachable, StoreFull
-from frogzmq.files import disk_of, follow, naming_full_disks
+from frogzmq.files import disk_of, follow, lock, naming_full_disks
 
 logger = logging.getLogger("frogzmq")
 
@@ -68,7 +67,7 @@ def _connect(folder: Path, env: Mapping[str, str] | None, lasting: bool) -> sock
     if sock is not None:
         return sock
     deadline = time.monotonic() + START_S
-    with _start_lock(folder, deadline):
+    with _start_lock(folder):
         sock = _try(path)
         if sock is not None:
             return sock
@@ -117,21 +116,15 @@ def _try(path: Path) -> socket.socket | None:
 
 
 @contextmanager
-def _start_lock(folder: Path, deadline: float) -> Iterator[None]:
+def _start_lock(folder: Path) -> Iterator[None]:
     """Hold ``start.lock``; the kernel frees it if the holder dies."""
     fd = os.open(folder / "start.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        while True:
-            try:
-                fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except BlockingIOError:
-                if time.monotonic() >= deadline:
-                    raise PeerUnreachable(
-                        f"another process has been starting the peer of {folder} for {START_S:g} s; "
-                        f"see {folder / 'peer.log'}"
-                    ) from None
-                time.sleep(POLL_S)
+        if not lock(fd, START_S):
+            raise PeerUnreachable(
+                f"another process has been starting the peer of {folder} for {START_S:g} s; "
+                f"see {folder / 'peer.log'}"
+            )
         yield
     finally:
         os.close(fd)

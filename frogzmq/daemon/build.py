@@ -48,6 +48,7 @@ from frogzmq.wire.messages import Bye, Identity
 log = logging.getLogger("frogzmq.peer")
 
 _LINGER_MS = 300
+_HOSTS_S = 2.0  # the loop stands still while it waits to change the known hosts: less than `slow_after_s`
 
 
 class Peer:
@@ -91,7 +92,7 @@ class Peer:
         ranks.requests |= {local.Peek: self._peek, local.Stop: self._stop}
 
         listed, seeds = _listed(config)
-        hosts = KnownHostsSync(KnownHosts(home), transport, driver, listed)
+        hosts = KnownHostsSync(KnownHosts(home, _HOSTS_S), transport, driver, listed)
         network.on_up, ranks.on_places, transport.listener.on_join = hosts.met, hosts.seek, hosts.redeem
         addresses = AddressWatcher(driver, transport, lambda: _identity(config, keys, caller, transport))
         tasks: list[PeriodicTask] = [

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import fcntl
 import gc
 import logging
 import os
@@ -14,11 +13,11 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from frogzmq import files
 from frogzmq.config import SOCKET_NAME, PeerConfig, load_config, runtime_dir, warn_unknown_variables
 from frogzmq.daemon.build import Peer
 from frogzmq.daemon.transport.sockets import keep_freed_buffers, raise_limit
 from frogzmq.errors import DuplicateIdentity, FrogError
-from frogzmq.files import naming_full_disks
 
 log = logging.getLogger("frogzmq.peer")
 
@@ -37,21 +36,15 @@ class PeerLock:
 
     def __init__(self, directory: Path, patience_s: float) -> None:
         self._fd = os.open(directory / "peer.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        began = time.monotonic()
-        while True:
-            try:
-                fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except BlockingIOError:
-                waited = time.monotonic() - began
-                if waited >= patience_s or (waited >= PATIENCE_S and _listens(directory)):
-                    holder = os.pread(self._fd, 32, 0).decode(errors="replace").strip() or "unknown"
-                    os.close(self._fd)
-                    raise DuplicateIdentity(
-                        f"a peer runs already in {directory}: process {holder}; stop it, or set "
-                        "FROGZMQ_RUNTIME_DIR to another folder for a second one"
-                    ) from None
-                time.sleep(0.05)
+        until = time.monotonic() + patience_s
+        while not files.lock(self._fd, PATIENCE_S):
+            if time.monotonic() >= until or _listens(directory):
+                holder = os.pread(self._fd, 32, 0).decode(errors="replace").strip() or "unknown"
+                os.close(self._fd)
+                raise DuplicateIdentity(
+                    f"a peer runs already in {directory}: process {holder}; stop it, or set "
+                    "FROGZMQ_RUNTIME_DIR to another folder for a second one"
+                )
         os.ftruncate(self._fd, 0)
         os.pwrite(self._fd, f"{os.getpid()}\n".encode(), 0)
 
@@ -88,7 +81,7 @@ def run(config_path: Path | None = None, *, ephemeral: bool = False, directory: 
     """Start a peer in this process's main thread and serve until it is stopped."""
     config = load_config(config_path)
     directory = runtime_dir(explicit=directory)
-    with naming_full_disks(directory):
+    with files.naming_full_disks(directory):
         return _serve(config, directory, ephemeral)
 
 

@@ -8,7 +8,6 @@ list as such, so that no introduction brings it back.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 from collections.abc import Iterable, Iterator
@@ -20,7 +19,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 
 from frogzmq.config import explain
 from frogzmq.errors import ConfigError
-from frogzmq.files import make_private, parse_json, reason, write_whole
+from frogzmq.files import lock, make_private, parse_json, reason, write_whole
 from frogzmq.keys.keys import check_private, is_key, peer_id_of, read_private, show_key
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
@@ -115,10 +114,13 @@ def clean(endpoints: Iterable[str]) -> list[str]:
 
 
 class KnownHosts:
-    """The list on disk. ``ConfigError`` says what is wrong with the file and what to do."""
+    """The list on disk. ``ConfigError`` says what is wrong with the file and what to do.
 
-    def __init__(self, directory: Path) -> None:
-        self.path = directory / "keys" / "known.json"
+    ``patience_s``: how long a change waits for another process's.
+    """
+
+    def __init__(self, directory: Path, patience_s: float = 30.0) -> None:
+        self.path, self._patience_s = directory / "keys" / "known.json", patience_s
 
     def mark(self) -> tuple[int, int, int] | None:
         """Changes whenever the file does; None where there is none."""
@@ -146,13 +148,17 @@ class KnownHosts:
         try:
             make_private(folder)
             check_private(folder, "directory", 0o700)
-            lock = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError as error:
             raise ConfigError(
                 f"{folder}: cannot keep known machines there: {reason(error, folder)}"
             ) from None
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX)  # held for as long as a small file is written
+            if not lock(fd, self._patience_s):
+                raise ConfigError(
+                    f"{self.path}: another process has been changing it for {self._patience_s:g} s; let a "
+                    "frogzmq command that was stopped (Ctrl-Z) go on, or end it, and try again"
+                )
             contents = self.read()
             before = contents.model_dump_json()
             yield contents
@@ -160,4 +166,4 @@ class KnownHosts:
                 text = Contents.model_validate(contents.model_dump()).model_dump_json(indent=1) + "\n"
                 write_whole(self.path, text, "list of known machines", private=True)
         finally:
-            os.close(lock)
+            os.close(fd)

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import fcntl
 import hashlib
 import mmap
 import os
@@ -27,6 +26,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
 from frogzmq.errors import DuplicateIdentity, StoreFull, WireError
+from frogzmq.files import lock
 from frogzmq.memory.allocator import Allocator, Extent, round_up
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ def clear(directory: Path, patience_s: float = 0.0) -> bool:
     except OSError:
         return False
     try:
-        if os.fstat(fd).st_uid != os.getuid() or not _lock(fd, patience_s) or not _is_at(directory, fd):
+        if os.fstat(fd).st_uid != os.getuid() or not lock(fd, patience_s) or not _is_at(directory, fd):
             return False  # the last: another one has taken its place, which is not ours to clear
         _remove_segments(fd)
         directory.rmdir()
@@ -84,18 +84,6 @@ def clear_all(base: Path) -> None:
     with suppress(OSError):
         for directory in base.glob(f"{_OURS}*"):
             clear(directory)
-
-
-def _lock(fd: int, patience_s: float) -> bool:
-    until = time.monotonic() + patience_s
-    while True:
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return True
-        except BlockingIOError:
-            if time.monotonic() >= until:
-                return False
-            time.sleep(0.005)
 
 
 def _is_at(path: Path, fd: int) -> bool:
@@ -192,7 +180,7 @@ class ArenaFolder:
                     f"it must belong to user id {os.getuid()} with mode 0700, but belongs to {info.st_uid} "
                     f"with mode {stat.S_IMODE(info.st_mode):04o}"
                 )
-            if not _lock(fd, patience_s):
+            if not lock(fd, patience_s):
                 raise DuplicateIdentity(
                     f"{self.directory} is in use by another living peer; stop it, or give this one "
                     "another FROGZMQ_RUNTIME_DIR"

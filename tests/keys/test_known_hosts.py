@@ -111,3 +111,11 @@ def test_the_state_outlives_a_default_runtime_folder_only(tmp_path: Path) -> Non
     assert state_dir(tmp_path / "frogzmq", env | {"HOME": "/nowhere"}) == tmp_path / "frogzmq"
     state = env | {"XDG_STATE_HOME": str(tmp_path)}
     assert state_dir(tmp_path / "frogzmq", state).parent == tmp_path / "frogzmq"
+
+
+def test_an_edit_that_never_ends_holds_no_other_up_for_ever(tmp_path: Path) -> None:
+    second = KnownHosts(tmp_path, patience_s=0.05)
+    with KnownHosts(tmp_path).edit(), pytest.raises(ConfigError, match="another process"), second.edit():
+        pass
+    with second.edit() as contents:
+        assert contents.machines == []
