@@ -36,7 +36,7 @@ BULK_PORT = DEFAULT_PORT - 1  # for large chunks on a LAN; the port above is oft
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _NET_NAMESPACE = Path("/proc/self/ns/net")
 _HOST = re.compile(r"\[[0-9A-Fa-f:.%\w]+\]|[A-Za-z0-9_.-]+")
-Network: TypeAlias = ipaddress.IPv4Network | ipaddress.IPv6Network
+IpNetwork: TypeAlias = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class InterfaceAddress(NamedTuple):
@@ -97,7 +97,7 @@ def interface_addresses() -> list[InterfaceAddress]:
     ]
 
 
-def _network(address: str, netmask: str) -> Network:
+def _network(address: str, netmask: str) -> IpNetwork:
     prefix = int(ipaddress.ip_address(netmask)).bit_count()
     return ipaddress.ip_network((address, prefix), strict=False)
 
@@ -140,7 +140,7 @@ class Routes:
     """The kernel's word on the ways from here: by which interface, of which kind, whether behind a router."""
 
     def __init__(self) -> None:
-        self._interfaces: dict[str, tuple[Network, Route]] = {}  # by the machine's own addresses
+        self._interfaces: dict[str, tuple[IpNetwork, Route]] = {}  # by the machine's own addresses
         self.refresh()
 
     def refresh(self) -> bool:

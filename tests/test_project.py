@@ -211,10 +211,13 @@ def test_no_file_needs_itself_by_way_of_others() -> None:
 
 
 def test_no_class_name_stands_for_two_things() -> None:
+    """Neither for two classes, nor for a class and a type alias."""
     places: dict[str, list[str]] = {}
+    classes: set[str] = set()
     for path in SOURCES:
         if path.parts[-2:] != ("backend", "errors.py"):  # torch's versions of our errors
-            for node in ast.parse(path.read_text()).body:
-                if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
-                    places.setdefault(node.name, []).append(os.fspath(path.relative_to(ROOT)))
-    assert {name: there for name, there in places.items() if len(there) > 1} == {}
+            for word, name in re.findall(r"^(class )?([A-Z]\w+)(?:[:(]| = )", path.read_text(), re.MULTILINE):
+                places.setdefault(name, []).append(os.fspath(path.relative_to(ROOT)))
+                classes |= {name} if word else set()
+    assert len(classes) > 500
+    assert {name: places[name] for name in classes if len(places[name]) > 1} == {}

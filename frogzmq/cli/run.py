@@ -210,7 +210,9 @@ OUTCOMES_S = 10.0  # how long to say what became of the ranks here may take
 GIVE_UP_S = 15.0  # how long after a failure to wait for what became of the others' ranks: they are ended in 5
 INTERRUPTED = 130
 FAILED = "failed"
-Outcome = tuple[int, str, float]  # a rank, what became of it, for which part of the time others waited for it
+RankOutcome = tuple[
+    int, str, float
+]  # a rank, what became of it, for which part of the time others waited for it
 _ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _SIGNALS = (*_ENDING, signal.SIGUSR1, signal.SIGUSR2)
 
@@ -462,7 +464,7 @@ class Launcher:
         except (FrogError, KeyError):  # a peer of another release may not keep the account
             return {}
 
-    def _outcome(self, place: int) -> list[Outcome]:
+    def _outcome(self, place: int) -> list[RankOutcome]:
         """What became of another launcher's ranks; waits for it as long as that launcher lives."""
         machine, report_at, unknown = self._formed.seats[place], time.monotonic() + OUTCOMES_S, ""
         while not unknown:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, get_args
 
 from frogzmq.core import events
-from frogzmq.core.collectives.bandwidth import BandwidthControl
+from frogzmq.core.collectives.bandwidth import AboutBandwidth
 from frogzmq.core.collectives.group import Group
 from frogzmq.core.collectives.groups import Groups
 from frogzmq.core.collectives.state import PAST_ALL
@@ -17,7 +17,7 @@ from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import CloseOp, Effect, Fail, Fault, ReducePiece, Send, SendChunk
 from frogzmq.core.gossip.swim import Membership
 from frogzmq.core.jobs.rendezvous import Jobs
-from frogzmq.core.messages.messages import MessageControl
+from frogzmq.core.messages.messages import AboutMessage
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.errors import WireError
 from frogzmq.types import ConnId, GroupId, PeerId
@@ -43,8 +43,8 @@ REMOTE: dict[type[Control], Callable[[Group, int, Any, float, list[Effect]], Non
     messages.Want: Group.on_want, messages.Coming: Group.on_coming, messages.Late: Group.on_late,
     messages.GroupFailed: Group.on_failed, messages.RankGone: Group.on_rank_gone,
     messages.OpDescriptor: Group.on_descriptor,
-    **dict.fromkeys(get_args(BandwidthControl), Group.on_bandwidth),
-    **dict.fromkeys(get_args(MessageControl), Group.on_message),
+    **dict.fromkeys(get_args(AboutBandwidth), Group.on_bandwidth),
+    **dict.fromkeys(get_args(AboutMessage), Group.on_message),
 }  # fmt: skip
 """What another machine of a group (an index into its hosts) says about it."""
 

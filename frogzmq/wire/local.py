@@ -44,7 +44,7 @@ from frogzmq.wire.messages import (
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 LongText = Annotated[str, Field(max_length=limits.EXPLAIN_CHARS)]
-Path = Annotated[str, Field(max_length=limits.PATH_CHARS)]
+FilePath = Annotated[str, Field(max_length=limits.PATH_CHARS)]
 
 INLINE = 1  #: Flag: the bytes follow in the datagram, all of them.
 NODATA = 2  #: Flag of Post: the rank calls the op and gives no bytes. Of Result: the rank gets none.
@@ -113,7 +113,7 @@ class LocalWelcome(_Versioned):
 
     who: Identity
     pid: U32
-    arena: Annotated[list[Path], Field(max_length=limits.SEGMENTS)]
+    arena: Annotated[list[FilePath], Field(max_length=limits.SEGMENTS)]
     ephemeral: bool  #: The peer was started by a rank and ends with the last one.
 
 

@@ -30,7 +30,7 @@ from frogzmq.core.events import (
     OpenMessage,
     ReceivePosted,
 )
-from frogzmq.core.messages.matching import MatchingQueue, Message, PostedReceive
+from frogzmq.core.messages.matching import MatchingQueue, PostedReceive, RankMessage
 from frogzmq.core.messages.transfer import EARLY_BYTES, PAIR_BYTES, early_room
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.types import Digest, GroupId, PeerId, Role
@@ -287,8 +287,8 @@ def test_damage_is_repaired_twice_and_then_named() -> None:
 def test_the_matching_queue_matches_in_the_order_of_calls() -> None:
     box = MatchingQueue()
 
-    def message(src: int, tag: int, n: int) -> Message:
-        return Message(MessageKey(GID, src, 9, n), tag, "uint8", 4, 0.0, True)
+    def message(src: int, tag: int, n: int) -> RankMessage:
+        return RankMessage(MessageKey(GID, src, 9, n), tag, "uint8", 4, 0.0, True)
 
     def receive(n: int, src: int, tag: int) -> PostedReceive:
         return PostedReceive(9, n, src, tag, "uint8", 4, 0.0)

@@ -67,7 +67,7 @@ FIRST_ASK_S, ASK_S = 2.0, 5.0  # when a rank that waits looks for what the other
 LOOKS_PER_S = 20_000  # most that all ranks together ask of the store: large groups look less often
 _CONTEXT = "frogzmq 2026 v1 group id"
 
-Record = dict[str, Any]
+StoreRecord = dict[str, Any]
 
 
 class Meeting(NamedTuple):
@@ -117,7 +117,7 @@ def meet(
     record = {"member": member.model_dump(mode="json"), "software": own()}
     offers: list[tuple[Meeting, Any]] = []
 
-    def all_here(session: str, records: dict[int, Record]) -> Any:
+    def all_here(session: str, records: dict[int, StoreRecord]) -> Any:
         compare(name, rank, records)
         try:
             members = [Member.model_validate_json(json.dumps(records[r]["member"])) for r in range(size)]
@@ -148,8 +148,8 @@ class RankMeeting:
     """One rank's way through the generations of a group (see the module), until one is formed."""
 
     def __init__(
-        self, store: Store, name: str, rank: int, size: int, record: Record, here: ThisProcess,
-        all_here: Callable[[str, dict[int, Record]], Any],
+        self, store: Store, name: str, rank: int, size: int, record: StoreRecord, here: ThisProcess,
+        all_here: Callable[[str, dict[int, StoreRecord]], Any],
         checks: Sequence[DeadlockCheck | FirstReleaseCheck] = (), liveness: Liveness | None = None,
     ) -> None:  # fmt: skip
         self._keys = Keys(store)
@@ -162,12 +162,12 @@ class RankMeeting:
         self._claimed = self._agreed = self._looked = False
         self._dead_here = 0  # how many who held a rank when the generation ended are known to be dead
         self._lived = False  # the generation was seen to be open: how it ends concerns this rank
-        self._claims: dict[int, Record] = {}  # who has which rank in this generation, as far as seen
+        self._claims: dict[int, StoreRecord] = {}  # who has which rank in this generation, as far as seen
         self._awaited: set[int] = set()  # ranks not there yet when this one looked: who comes is no leftover
         self._pulses: dict[tuple[int, int], tuple[str, float, bool]] = {}
         """Last sign of life by generation and rank, when it came, and whether another had come before."""
         self._met: set[int] = set()  # ranks that were here in any generation: they may be on their way
-        self._quit: dict[int, Record] = {}
+        self._quit: dict[int, StoreRecord] = {}
         """Ranks that gave up waiting, and with what words: they may try again as long as they live."""
 
     def run(self, timeout_s: float) -> None:
@@ -255,7 +255,7 @@ class RankMeeting:
             pause = min(1.5 * pause, LONGEST_PAUSE_S)
         return False
 
-    def _taken(self, holder: Record) -> errors.DuplicateIdentity:
+    def _taken(self, holder: StoreRecord) -> errors.DuplicateIdentity:
         return errors.DuplicateIdentity(
             f"rank {self._rank} of group {self._name!r} belongs to {_process(holder)}; process "
             f"{self._here.pid} on host {self._here.host} claims it too. Give each process its own rank "
@@ -312,15 +312,15 @@ class RankMeeting:
         return f"rank {self._rank} (process {self._here.pid} on host {self._here.host})"
 
     # ---------------------------------------------------------------------- its outcome
-    def _end(self, outcome: Record) -> Record:
+    def _end(self, outcome: StoreRecord) -> StoreRecord:
         """End the generation with ``outcome``, unless it has ended; return how it did."""
         said = {"kernel": self._here.kernel, "at": self._here.uptime(), "by": self._here.token, **outcome}
-        end: Record = self._keys.put(self._key("end"), said)
+        end: StoreRecord = self._keys.put(self._key("end"), said)
         if end == said:
             self._keys.add("generation", 1)  # so that who comes later need not go through all
         return end
 
-    def _ended(self, end: Record) -> bool:
+    def _ended(self, end: StoreRecord) -> bool:
         """Whether the group is formed. Raise what ended the generation, if it concerns this rank."""
         if end.get("formed"):
             if self._claimed and not self._agreed:  # the others count fewer ranks than there are
@@ -341,7 +341,7 @@ class RankMeeting:
     def _leave(self, error: BaseException) -> bool:
         """This rank stops waiting: tell the others. True where the group was formed before, and it stays."""
         if isinstance(error, errors.FrogError):
-            outcome: Record = {"code": type(error).__name__, "text": str(error)}
+            outcome: StoreRecord = {"code": type(error).__name__, "text": str(error)}
             if isinstance(error, errors.DeadlineExceeded):  # it may try again
                 outcome |= {"quit": self._rank, "life": self._here.life()}
         else:
@@ -397,7 +397,7 @@ class RankMeeting:
                 self._claims[rank] = record
                 self._met.add(rank)
 
-    def _lives(self, rank: int, record: Record) -> bool | None:
+    def _lives(self, rank: int, record: StoreRecord) -> bool | None:
         """Whether who claimed a rank lives; None: there was no sign of it yet."""
         lives = self._here.lives(record["life"])
         if lives is not None:
@@ -410,7 +410,7 @@ class RankMeeting:
         self._pulses[key] = last, at, heard
         return False if now - at >= SILENT_S else heard or None
 
-    def _dead(self, rank: int, record: Record) -> None:
+    def _dead(self, rank: int, record: StoreRecord) -> None:
         """Somebody who was here is dead: that ends the generation, and the wait if it is news."""
         life = dict(record["life"])
         if self._here.lives(life) is None:
@@ -616,7 +616,7 @@ def _dict(value: object) -> dict[str, Any]:
 class FirstReleaseCheck:
     """Ranks of the first release meet in other keys of the store: each side is to hear of the other."""
 
-    def __init__(self, store: Store, name: str, ranks: Sequence[int], rank: int, record: Record) -> None:
+    def __init__(self, store: Store, name: str, ranks: Sequence[int], rank: int, record: StoreRecord) -> None:
         self._keys = Keys(PrefixStore(f"of {_members(ranks)}", store) if ranks else store)
         self._name, self._rank = name, rank
         self._mine = dict(record, software=dict(record["software"], protocol=max(2, messages.PROTOCOL)))
@@ -725,7 +725,7 @@ class DeadlockCheck:
         }  # fmt: skip
         self._keys.set(f"frogzmq asks/{self._me}", record)
 
-    def _read(self, ranks: Iterable[int]) -> list[tuple[int, Record]]:
+    def _read(self, ranks: Iterable[int]) -> list[tuple[int, StoreRecord]]:
         """What those of ``ranks`` say that wait in another group."""
         asks = [(rank, self._keys.look(f"frogzmq asks/{rank}")) for rank in ranks if self._keys is not None]
         return [(rank, ask) for rank, ask in asks if ask and ask["missing"] and ask["group"] != self._group]
@@ -752,7 +752,7 @@ def _members(ranks: Sequence[int]) -> str:
     return members if len(members) <= 60 else blake3(members.encode()).hexdigest(16)
 
 
-def _process(record: Record) -> str:
+def _process(record: StoreRecord) -> str:
     member = record.get("member", {})
     return f"process {member.get('pid')} on host {member.get('host')}"
 

@@ -22,7 +22,7 @@ from frogzmq.types import Descriptor, OpKind
 from frogzmq.wire import limits
 from frogzmq.wire.messages import BandwidthHold, BandwidthOffer, BandwidthReport, BandwidthStart
 
-BandwidthControl: TypeAlias = BandwidthReport | BandwidthOffer | BandwidthHold | BandwidthStart
+AboutBandwidth: TypeAlias = BandwidthReport | BandwidthOffer | BandwidthHold | BandwidthStart
 
 WORTH = 0.8  # A new table is offered for so much of the most that shares can gain; measuring is no better.
 EVEN = 1.05  # ... or where equal shares are so much better than the present ones, which are by a mistake.
@@ -146,7 +146,7 @@ class GroupPlans:
             self._told, self._told_at = rate, now
             out.append(Send(self.group.hosts[0].peer, BandwidthReport(gid=self.group.hex, rate=rate)))
 
-    def handle(self, host: int, message: BandwidthControl, now: float, out: list[Effect]) -> bool:
+    def handle(self, host: int, message: AboutBandwidth, now: float, out: list[Effect]) -> bool:
         """Another machine's word. True: what is held here may go on."""
         if not self.used:
             return False

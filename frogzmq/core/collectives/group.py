@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 
-from frogzmq.core.collectives.bandwidth import BandwidthControl, GroupPlans
+from frogzmq.core.collectives.bandwidth import AboutBandwidth, GroupPlans
 from frogzmq.core.collectives.forming import Forming
 from frogzmq.core.collectives.op import Key, Op
 from frogzmq.core.collectives.receipts import ReceiptLog
@@ -25,7 +25,7 @@ from frogzmq.core.events import (
     RankReady,
     ResultHashed,
 )
-from frogzmq.core.messages.messages import GroupMessages, MessageControl
+from frogzmq.core.messages.messages import AboutMessage, GroupMessages
 from frogzmq.core.plan import REDUCING, Plan
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.digests import root_of
@@ -257,13 +257,13 @@ class Group(GroupState):
     def message_event(self, event: MessageEvent, now: float, out: list[Effect]) -> None:
         self.messages.handle(event, now, out)
 
-    def on_message(self, host: int, message: MessageControl, now: float, out: list[Effect]) -> None:
+    def on_message(self, host: int, message: AboutMessage, now: float, out: list[Effect]) -> None:
         """Another machine says something about a message between two ranks."""
         if isinstance(message, MessageWant) and message.chunks and not message.arrived:
             self.asked_again(host, MESSAGES, now)
         self.messages.heard(self.hosts[host].peer, message, now, out)
 
-    def on_bandwidth(self, host: int, message: BandwidthControl, now: float, out: list[Effect]) -> None:
+    def on_bandwidth(self, host: int, message: AboutBandwidth, now: float, out: list[Effect]) -> None:
         """Another machine's word about bandwidths, by which ops that are held may go on."""
         if self.plans.handle(host, message, now, out):
             self._resume(now, out)

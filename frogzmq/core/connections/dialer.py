@@ -25,7 +25,7 @@ from frogzmq.core.connections.contact import (
     host_of,
     way_of,
 )
-from frogzmq.core.connections.routes import Path, Route, better, promises
+from frogzmq.core.connections.routes import NetworkPath, Route, better, promises
 from frogzmq.core.effects import Dial, Effect, Hangup, SendLink
 from frogzmq.core.events import AUTH_FAILED
 from frogzmq.core.settings import CoreSettings
@@ -272,11 +272,11 @@ class PathSearch:
         contact.dead.add(address_of(endpoint))
         self._drop(contact, endpoint)
 
-    def _path(self, contact: Contact, endpoint: str, rtt_s: float) -> Path:
+    def _path(self, contact: Contact, endpoint: str, rtt_s: float) -> NetworkPath:
         address = address_of(endpoint)
         measured = contact.measured[address].rate if address in contact.measured else 0.0
         route = self._dialer.route(endpoint)
-        return Path(host_of(address), route, rtt_s, measured, way_of(address) == "relayed")
+        return NetworkPath(host_of(address), route, rtt_s, measured, way_of(address) == "relayed")
 
     def tick(self, contact: Contact, now: float) -> None:
         if not contact.trials:

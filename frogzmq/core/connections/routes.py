@@ -10,7 +10,7 @@ import math
 from dataclasses import dataclass
 
 CHUNK_BITS = 8 << 20  # a chunk of a large tensor ...
-ROUNDS = 8  # ... and the round trips that an operation waits for count as one: ``Path.seconds``
+ROUNDS = 8  # ... and the round trips that an operation waits for count as one: see ``seconds``
 GAIN, LEAST_GAIN_S = 1.5, 0.002  # a better way takes so much less of them, or is not worth the change
 WIRELESS_BPS, ROUTED_BPS, TUNNEL_BPS, RELAYED_BPS = 2e8, 1e8, 9e7, 2e7  # assumed until both are measured
 SMALL_MTU = 1400  # interfaces with smaller packets lead into a tunnel, whatever they say
@@ -43,7 +43,7 @@ class Route:
 
 
 @dataclass(frozen=True, slots=True)
-class Path:
+class NetworkPath:
     """One way to a machine: by which address, and what is known of it."""
 
     host: str
@@ -58,7 +58,7 @@ class Path:
         return ROUNDS * self.rtt_s + CHUNK_BITS / (self.measured if measured else guess)
 
 
-def better(new: Path, old: Path) -> str:
+def better(new: NetworkPath, old: NetworkPath) -> str:
     """Why bytes had better take ``new``; empty: there is no clear gain."""
     if old.rtt_s == math.inf:
         return f"{old.host} does not answer"
@@ -75,9 +75,9 @@ def better(new: Path, old: Path) -> str:
     return f"{new.route.interface or new.host} is faster than {old.route.interface or old.host}"
 
 
-def promises(host: str, route: Route, old: Path) -> bool:
+def promises(host: str, route: Route, old: NetworkPath) -> bool:
     """Whether an address that nobody has tried may be a better way."""
-    return bool(better(Path(host, route, min(old.rtt_s, NEAR_S if route.near else FAR_S)), old))
+    return bool(better(NetworkPath(host, route, min(old.rtt_s, NEAR_S if route.near else FAR_S)), old))
 
 
 def _ms(seconds: float) -> str:

@@ -167,7 +167,7 @@ FEW = 5  # in a swarm of fewer members the addresses of the settings are called,
 WAITING = 8  # messages kept for a member while the link to it is made
 WAIT_S = 5.0
 
-Relay = Callable[[list[Effect], float, list[Effect]], None]
+TakeEffects = Callable[[list[Effect], float, list[Effect]], None]
 
 
 def incarnation_of(who: Identity) -> int:
@@ -180,7 +180,7 @@ def incarnation_of(who: Identity) -> int:
 class Membership:
     """``relay`` takes effects of the peer table to the rest of the core."""
 
-    def __init__(self, me: Identity, peers: PeerTable, rng: Random, relay: Relay) -> None:
+    def __init__(self, me: Identity, peers: PeerTable, rng: Random, relay: TakeEffects) -> None:
         self.me, self.peers, self._relay = me, peers, relay
         self.swim = Swim(me, incarnation_of(me), rng)
         self.members = self.swim.members

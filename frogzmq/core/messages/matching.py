@@ -30,7 +30,7 @@ class PostedReceive:
 
 
 @dataclass(slots=True, eq=False)
-class Message:
+class RankMessage:
     """A message as the machine of its receiver, or of its sender, knows it."""
 
     key: MessageKey
@@ -68,12 +68,14 @@ class MatchingQueue:
     """Unmatched messages and receives of one rank, and what it has been sent and not read."""
 
     def __init__(self) -> None:
-        self._messages: dict[int, dict[int, deque[Message]]] = {}
+        self._messages: dict[int, dict[int, deque[RankMessage]]] = {}
         self._receives: dict[tuple[int, int], deque[PostedReceive]] = {}
         self._count = 0
         self.waiting = 0  # Receives without a message.
         self.told = self.read = 0  # Messages that went, or go, to it inside datagrams; those it has read.
-        self.held: deque[Message] = deque()  # Small ones with a receive, waiting until it has read others.
+        self.held: deque[RankMessage] = (
+            deque()
+        )  # Small ones with a receive, waiting until it has read others.
 
     @property
     def has_room(self) -> bool:
@@ -84,7 +86,7 @@ class MatchingQueue:
     def full(self) -> bool:
         return bool(self.held) or not self.has_room
 
-    def arrive(self, message: Message) -> PostedReceive | None:
+    def arrive(self, message: RankMessage) -> PostedReceive | None:
         src, tag = message.key.src, message.tag
         named = self._receives.get((src, tag))
         other = self._receives.get((ANY_RANK, tag))
@@ -104,7 +106,7 @@ class MatchingQueue:
         self._messages.setdefault(tag, {}).setdefault(src, deque()).append(message)
         return None
 
-    def post(self, receive: PostedReceive) -> Message | None:
+    def post(self, receive: PostedReceive) -> RankMessage | None:
         sources = self._messages.get(receive.tag, {})
         if receive.src == ANY_RANK:
             queue = min(sources.values(), key=lambda queue: queue[0].order, default=None)
@@ -124,7 +126,7 @@ class MatchingQueue:
         self.waiting += 1
         return None
 
-    def messages(self) -> list[Message]:
+    def messages(self) -> list[RankMessage]:
         """Messages that nobody has asked for yet, in the order of arrival."""
         found = [one for sources in self._messages.values() for queue in sources.values() for one in queue]
         return sorted(found, key=lambda message: message.order)

@@ -21,7 +21,7 @@ from frogzmq.core import events
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.effects import Effect
 from frogzmq.core.members import GroupMembers
-from frogzmq.core.messages.matching import MatchingQueue, Message, PostedReceive
+from frogzmq.core.messages.matching import MatchingQueue, PostedReceive, RankMessage
 from frogzmq.core.messages.transfer import MessageReceiver, MessageSender
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import INLINE_BYTES
@@ -29,21 +29,23 @@ from frogzmq.wire.messages import MessageAsk, MessageLost, MessageOffer, Message
 
 DELIVER_BYTES = 2 << 20  # A receiver is told of more bytes in steps of this size.
 MAX_SHOWN = 64
-MessageControl: TypeAlias = MessageOffer | MessageWant | MessageSeen | MessageAsk | MessageLost
-Fail: TypeAlias = Callable[[str, str, float, list[Effect]], None]
+AboutMessage: TypeAlias = MessageOffer | MessageWant | MessageSeen | MessageAsk | MessageLost
+FailGroup: TypeAlias = Callable[[str, str, float, list[Effect]], None]
 
 
 class GroupMessages:
     """All messages of a group on this machine. ``fail`` ends the group: code, text, time, effects."""
 
-    def __init__(self, group: GroupMembers, transfer: FlowControl, fail: Fail) -> None:
+    def __init__(self, group: GroupMembers, transfer: FlowControl, fail: FailGroup) -> None:
         self.group, self._fail = group, fail
         here = group.hosts[group.here].ranks
         self.queues = {rank: MatchingQueue() for rank in here}
         self.sender = MessageSender(group, transfer)
         self.receiver = MessageReceiver(group, transfer, self._visible)
-        self.here: dict[events.MessageKey, Message] = {}  # Messages between ranks of this machine.
-        self.matched: dict[tuple[int, int], Message] = {}  # By receiver and its receive: on its way, or read.
+        self.here: dict[events.MessageKey, RankMessage] = {}  # Messages between ranks of this machine.
+        self.matched: dict[
+            tuple[int, int], RankMessage
+        ] = {}  # By receiver and its receive: on its way, or read.
         self.gone: dict[int, str] = {}  # Ranks that have left, and in which words.
         self.totals: dict[tuple[int, int], int] = {}  # (src, dst), src gone from elsewhere: how many it sent.
         self.over = False
@@ -66,7 +68,7 @@ class GroupMessages:
             case events.MessageHashed():
                 self.sender.hashed(event.key, event.index, event.digest, out)
 
-    def heard(self, peer: PeerId, told: MessageControl, now: float, out: list[Effect]) -> None:
+    def heard(self, peer: PeerId, told: AboutMessage, now: float, out: list[Effect]) -> None:
         """Another machine says something about a message; only that of its sender, or receiver, may."""
         if self.over:
             return
@@ -94,7 +96,7 @@ class GroupMessages:
             return
         self.sent += 1
         ready = event.size if event.given else -1
-        message = Message(key, event.tag, event.dtype, event.size, now, True, ready=ready)
+        message = RankMessage(key, event.tag, event.dtype, event.size, now, True, ready=ready)
         if key.dst in self.queues:
             self.here[key] = message
             self._visible(message, now, out)
@@ -137,7 +139,7 @@ class GroupMessages:
             else:
                 self._ask(message, reader, out)
 
-    def _visible(self, message: Message, now: float, out: list[Effect]) -> None:
+    def _visible(self, message: RankMessage, now: float, out: list[Effect]) -> None:
         """A message has its turn in the queue of its receiver."""
         key = message.key
         if key.dst in self.gone:
@@ -149,7 +151,7 @@ class GroupMessages:
         if self.receiver.known(key.src, key.dst) == self.totals.get((key.src, key.dst)):
             self._check_gone(key.dst, key.src, out)
 
-    def _met(self, message: Message, receive: PostedReceive, now: float, out: list[Effect]) -> None:
+    def _met(self, message: RankMessage, receive: PostedReceive, now: float, out: list[Effect]) -> None:
         key = message.key
         if message.lost:
             self._lose(message, message.lost, out)
@@ -178,12 +180,12 @@ class GroupMessages:
         else:
             self._ask(message, self.queues[receive.rank], out)
 
-    def _ask(self, message: Message, reader: MatchingQueue, out: list[Effect]) -> None:
+    def _ask(self, message: RankMessage, reader: MatchingQueue, out: list[Effect]) -> None:
         message.asked = message.reserved = True
         reader.told += 1
         out.append(events.AskBytes(message.key))
 
-    def _deliver(self, message: Message, receive: PostedReceive, now: float, out: list[Effect]) -> None:
+    def _deliver(self, message: RankMessage, receive: PostedReceive, now: float, out: list[Effect]) -> None:
         if message.size <= INLINE_BYTES:
             reader = self.queues[receive.rank]
             if message.complete and message.delivered < 0:
@@ -199,25 +201,25 @@ class GroupMessages:
             self.received += message.complete
             out.append(events.DeliverMessage(message.key, receive.n, message.ready, message.size, False))
 
-    def _hand_over(self, message: Message, receive: PostedReceive, now: float, out: list[Effect]) -> None:
+    def _hand_over(self, message: RankMessage, receive: PostedReceive, now: float, out: list[Effect]) -> None:
         self.queues[receive.rank].told += not message.reserved
         self.received += 1
         del self.matched[receive.rank, receive.n]
         out.append(events.DeliverMessage(message.key, receive.n, message.size, message.size, True))
         self._close(message, now, out)
 
-    def _close(self, message: Message, now: float, out: list[Effect]) -> None:
+    def _close(self, message: RankMessage, now: float, out: list[Effect]) -> None:
         if message.local:
             self.here.pop(message.key, None)
             out.append(events.CloseMessage(message.key))
         else:
             self.receiver.closed(message, now, out)
 
-    def grown(self, message: Message, now: float, out: list[Effect]) -> None:
+    def grown(self, message: RankMessage, now: float, out: list[Effect]) -> None:
         if message.receive is not None:
             self._deliver(message, message.receive, now, out)
 
-    def _lose(self, message: Message, text: str, out: list[Effect]) -> None:
+    def _lose(self, message: RankMessage, text: str, out: list[Effect]) -> None:
         message.lost = text
         receive = message.receive
         if receive is None:
@@ -315,8 +317,8 @@ class GroupMessages:
         self.sender.tick(now, out)
         self.receiver.tick(now, out)
 
-    def waiting(self) -> list[Message | PostedReceive]:
-        found: list[Message | PostedReceive] = [*self.here.values(), *self.receiver.messages()]
+    def waiting(self) -> list[RankMessage | PostedReceive]:
+        found: list[RankMessage | PostedReceive] = [*self.here.values(), *self.receiver.messages()]
         found += self.sender.messages()
         for queue in self.queues.values():
             found += queue.receives()
@@ -351,7 +353,7 @@ class GroupMessages:
         return f"{len(others)} messages are there that nobody has received, with other tags: {shown}"
 
 
-def _row(one: Message | PostedReceive, now: float) -> dict[str, Any]:
+def _row(one: RankMessage | PostedReceive, now: float) -> dict[str, Any]:
     if isinstance(one, PostedReceive):
         fields = {"what": "recv", "rank": one.rank, "peer_rank": one.src}
     else:

@@ -10,7 +10,7 @@ from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.effects import Effect, Send, SendChunk
 from frogzmq.core.events import AskBytes, CloseMessage, FailMessage, HashMessage, MessageKey, OpenMessage
 from frogzmq.core.members import GroupMembers
-from frogzmq.core.messages.matching import Message
+from frogzmq.core.messages.matching import RankMessage
 from frogzmq.types import Digest, PeerId, Role
 from frogzmq.wire.frames import address, message_seq, read_address, split_seq
 from frogzmq.wire.limits import MESSAGE_ITEMS, MESSAGE_WINDOW
@@ -42,7 +42,7 @@ class Pair:
 
     room: int  # bytes that may lie unasked at the receiver's
     early: int = 0  # ... and that do
-    messages: dict[int, Message] = field(default_factory=dict)
+    messages: dict[int, RankMessage] = field(default_factory=dict)
     known: int = 0  # up to which number the receiver's machine knows all messages
     at: float = float("inf")  # when to ask or tell the other machine
     wait: float = 0.0  # how long the pause before that was
@@ -74,11 +74,11 @@ class MessagePairs:
             pair = self.pairs[src, dst] = Pair(room)
         return pair
 
-    def message(self, key: MessageKey) -> Message | None:
+    def message(self, key: MessageKey) -> RankMessage | None:
         pair = self.pairs.get((key.src, key.dst))
         return pair.messages.get(key.n) if pair is not None else None
 
-    def messages(self) -> list[Message]:
+    def messages(self) -> list[RankMessage]:
         return [message for pair in self.pairs.values() for message in pair.messages.values()]
 
     def tell(self, rank: int, told: Control, out: list[Effect]) -> None:
@@ -100,7 +100,7 @@ SAY_AGAIN = 64  # Messages that are said again at once.
 class MessageSender(MessagePairs):
     """All messages of a group that leave this machine."""
 
-    def send(self, message: Message, now: float, out: list[Effect]) -> None:
+    def send(self, message: RankMessage, now: float, out: list[Effect]) -> None:
         key = message.key
         pair = self.pair(key.src, key.dst)
         pair.sent = key.n
@@ -112,13 +112,13 @@ class MessageSender(MessagePairs):
         if pair.at == float("inf"):
             self._arm(pair, now)
 
-    def grown(self, message: Message, out: list[Effect]) -> None:
+    def grown(self, message: RankMessage, out: list[Effect]) -> None:
         if message.wanted:
             self._hash(message, out)
         else:
             self._unasked(message, self.pair(message.key.src, message.key.dst), out)
 
-    def _unasked(self, message: Message, pair: Pair, out: list[Effect]) -> bool:
+    def _unasked(self, message: RankMessage, pair: Pair, out: list[Effect]) -> bool:
         """Push a message of one chunk where the other machine has room for it."""
         cost = message.size + MESSAGE_COST
         if message.wanted or not message.complete or message.chunks > 1 or pair.early + cost > pair.room:
@@ -128,7 +128,7 @@ class MessageSender(MessagePairs):
         self._hash(message, out)
         return True
 
-    def _offer(self, message: Message, out: list[Effect]) -> None:
+    def _offer(self, message: RankMessage, out: list[Effect]) -> None:
         key = message.key
         offer = MessageOffer(
             gid=self.group.hex, src=key.src, dst=key.dst, n=key.n, tag=message.tag, size=message.size,
@@ -136,7 +136,7 @@ class MessageSender(MessagePairs):
         )  # fmt: skip
         self.tell(key.dst, offer, out)
 
-    def _hash(self, message: Message, out: list[Effect]) -> None:
+    def _hash(self, message: RankMessage, out: list[Effect]) -> None:
         step = self.group.settings.chunk_bytes
         while message.wanted and message.next < message.chunks:
             start = message.next * step
@@ -152,7 +152,7 @@ class MessageSender(MessagePairs):
             message.digests[index] = digest
             self._push(message, index, out)
 
-    def _push(self, message: Message, index: int, out: list[Effect]) -> None:
+    def _push(self, message: RankMessage, index: int, out: list[Effect]) -> None:
         key, step = message.key, self.group.settings.chunk_bytes
         size = min(step, message.size - index * step)
         header = ChunkHeader(
@@ -161,7 +161,9 @@ class MessageSender(MessagePairs):
         )  # fmt: skip
         out.append(SendChunk(self.peer(key.dst), header))
 
-    def _push_again(self, message: Message, index: int, arrived: bool, now: float, out: list[Effect]) -> None:
+    def _push_again(
+        self, message: RankMessage, index: int, arrived: bool, now: float, out: list[Effect]
+    ) -> None:
         """Repeat a chunk that went before, unless it is still on its way."""
         key = message.key
         seq, chunk = message_seq(key.dst, key.n), (int(Role.MESSAGE), key.src, index)
@@ -209,7 +211,7 @@ class MessageSender(MessagePairs):
         else:
             pair.at = float("inf")
 
-    def _close(self, message: Message, out: list[Effect]) -> None:
+    def _close(self, message: RankMessage, out: list[Effect]) -> None:
         key = message.key
         self.transfer.drop_op(key.gid, message_seq(key.dst, key.n), key.src)
         out.append(CloseMessage(key))
@@ -292,13 +294,13 @@ class MessageReceiver(MessagePairs):
         self,
         group: GroupMembers,
         transfer: FlowControl,
-        visible: Callable[[Message, float, list[Effect]], None],
+        visible: Callable[[RankMessage, float, list[Effect]], None],
     ) -> None:
         super().__init__(group, transfer)
         self.visible = visible
         self.open_bytes = 0
-        self.fetching: dict[MessageKey, Message] = {}  # Asked for, and not all here.
-        self.queue: deque[Message] = deque()  # Matched, and waiting for room.
+        self.fetching: dict[MessageKey, RankMessage] = {}  # Asked for, and not all here.
+        self.queue: deque[RankMessage] = deque()  # Matched, and waiting for room.
 
     def _sent_by(self, peer: PeerId, src: int, dst: int) -> bool:
         group = self.group
@@ -307,7 +309,7 @@ class MessageReceiver(MessagePairs):
     def offer(self, peer: PeerId, offer: MessageOffer, now: float, out: list[Effect]) -> None:
         if self._sent_by(peer, offer.src, offer.dst) and offer.n >= 1:
             key = MessageKey(self.group.gid, offer.src, offer.dst, offer.n)
-            self._learn(Message(key, offer.tag, offer.dtype, offer.size, now, False), now, out)
+            self._learn(RankMessage(key, offer.tag, offer.dtype, offer.size, now, False), now, out)
 
     def accepts(self, peer: PeerId, header: ChunkHeader) -> bool:
         dst, n = split_seq(header.seq)
@@ -332,14 +334,14 @@ class MessageReceiver(MessagePairs):
         small = header.size <= self.group.settings.chunk_bytes
         return header.index == 0 and small and pair.early + header.size + MESSAGE_COST <= pair.room
 
-    def chunk(self, header: ChunkHeader, now: float, out: list[Effect]) -> Message | None:
+    def chunk(self, header: ChunkHeader, now: float, out: list[Effect]) -> RankMessage | None:
         """A verified chunk that ``accepts`` said yes to: the message whose bytes have grown, if one has."""
         dst, n = split_seq(header.seq)
         key = MessageKey(self.group.gid, header.part, dst, n)
         message = self.message(key)
         if message is None:
             tag, dtype = read_address(header.descriptor)
-            message = Message(key, tag, dtype, header.size, now, False, ready=header.size)
+            message = RankMessage(key, tag, dtype, header.size, now, False, ready=header.size)
             message.cost = header.size + MESSAGE_COST
             self._learn(message, now, out)
             return None
@@ -361,7 +363,7 @@ class MessageReceiver(MessagePairs):
             self._took(message, now, out)
         return message
 
-    def _learn(self, message: Message, now: float, out: list[Effect]) -> None:
+    def _learn(self, message: RankMessage, now: float, out: list[Effect]) -> None:
         """A message is new here: it has its turn when all before it are known."""
         n = message.key.n
         pair = self.pair(message.key.src, message.key.dst)
@@ -394,7 +396,7 @@ class MessageReceiver(MessagePairs):
         self._want(MessageKey(self.group.gid, header.part, dst, n), [header.index], out, arrived=True)
         return ""
 
-    def fetch(self, message: Message, now: float, out: list[Effect]) -> None:
+    def fetch(self, message: RankMessage, now: float, out: list[Effect]) -> None:
         self.queue.append(message)
         self._fetch_more(now, out)
 
@@ -420,7 +422,7 @@ class MessageReceiver(MessagePairs):
         want = MessageWant(gid=gid, src=key.src, dst=key.dst, n=key.n, chunks=chunks, arrived=arrived)
         self.tell(key.src, want, out)
 
-    def closed(self, message: Message, now: float, out: list[Effect]) -> None:
+    def closed(self, message: RankMessage, now: float, out: list[Effect]) -> None:
         """The message's bytes are not needed here any more: its sender may forget it, the next has room."""
         out.append(CloseMessage(message.key))
         if self.message(message.key) is not None:
@@ -432,7 +434,7 @@ class MessageReceiver(MessagePairs):
         elif message in self.queue:
             self.queue.remove(message)
 
-    def _took(self, message: Message, now: float, out: list[Effect]) -> None:
+    def _took(self, message: RankMessage, now: float, out: list[Effect]) -> None:
         key = message.key
         self.fetching.pop(key, None)
         pair = self.pair(key.src, key.dst)

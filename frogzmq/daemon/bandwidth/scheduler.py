@@ -78,7 +78,7 @@ AHEAD_S, AHEAD_BYTES = 0.01, 32 << 10  # may wait at a connection, the larger on
 ARRIVES_S = 0.003  # what was handed to ZeroMQ has reached the kernel after this long
 COPIED_BYTES = 256 << 10  # smaller ones are copied: to hear from ZeroMQ that one has left takes longer
 UNKNOWN = 1e9  # bytes per second that a connection is taken for where the kernel tells of none
-Late: TypeAlias = Callable[[], tuple[bytes, Any]]  # called when a chunk leaves, for both of its frames
+LateFrames: TypeAlias = Callable[[], tuple[bytes, Any]]  # called when a chunk leaves, for both of its frames
 _marks = cycle(range(FIRST_MARK, 1 << 15))
 
 
@@ -154,7 +154,7 @@ class ChunkConnections:
         self.size = 0  # bytes that wait
         self.lost = 0  # what dropped chunks cost of the peer's window, since somebody took note
         self.saved = 0  # bytes by which chunks were shorter when they left than when they came
-        self._heap: list[tuple[int, int, int, bytes, Any, Late | None]] = []
+        self._heap: list[tuple[int, int, int, bytes, Any, LateFrames | None]] = []
         self._count = count()
         self._looked_at = -math.inf
 
@@ -167,7 +167,9 @@ class ChunkConnections:
         """Whose turn it is: older ops first; of one op, who is owed most, so that all end together."""
         return self._heap[0][0], -self.size
 
-    def put(self, rank: int, head: bytes, payload: Any, cost: int = 0, late: Late | None = None) -> None:
+    def put(
+        self, rank: int, head: bytes, payload: Any, cost: int = 0, late: LateFrames | None = None
+    ) -> None:
         """Have a chunk wait; those of lower ``rank`` leave first. ``cost``: see ``lost``."""
         heappush(self._heap, (rank, next(self._count), cost, head, payload, late))
         self.size += len(payload)
@@ -280,7 +282,7 @@ class Compressor:
         self._recent.clear()
 
 
-Op: TypeAlias = tuple[bytes, int]  # group and number
+OpKey: TypeAlias = tuple[bytes, int]  # group and number
 BURST_S = 0.02  # what may leave at once, in time on the uplink
 GAP_S = 0.001  # least time between two looks at what may leave: chunks come by the dozen
 IDLE_S = 1.0
@@ -305,7 +307,7 @@ class SendScheduler:
         self.stats, self.used = stats, used
         self.pacer = Pacer()
         self._waiting: set[ChunkConnections] = set()
-        self._ops: dict[Op, int] = {}  # by their first chunks: what is left of old ones goes first
+        self._ops: dict[OpKey, int] = {}  # by their first chunks: what is left of old ones goes first
         self._dropped = False  # whether a connection's queue was full since the last ``forget``
         self._count = count()
         self._room, self._at = 0.0, 0.0  # bytes that may leave, and when that was right
@@ -317,12 +319,12 @@ class SendScheduler:
     def put(
         self,
         peer: ChunkConnections,
-        op: Op,
+        op: OpKey,
         head: bytes,
         payload: Any,
         now: float,
         cost: int = 0,
-        late: Late | None = None,
+        late: LateFrames | None = None,
     ) -> bool:
         """False: it need not wait, or nothing is known there yet. ``cost``, ``late``: see its ``put``."""
         known = any(each.mark in self.uplink.marks for each in peer.all)

@@ -20,7 +20,7 @@ from frogzmq.core.connections.flow_control import cost_of
 from frogzmq.core.events import AUTH_FAILED, OWN_ADDRESS, LinkDown, LinkReceived, LinkUp, Received
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.bandwidth.meter import QUEUE_S, SOME
-from frogzmq.daemon.bandwidth.scheduler import Compressor, Late, SendScheduler, is_thin
+from frogzmq.daemon.bandwidth.scheduler import Compressor, LateFrames, SendScheduler, is_thin
 from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.transport.aes_port import AesPort, AesSender
 from frogzmq.daemon.transport.connect import ConnectProbe, Resolver, host_name
@@ -301,7 +301,7 @@ class Transport:
             self._send(link, frame)
 
     def send_chunk(
-        self, peer: str, header: ChunkHeader, payload: Any, width: int = 0, late: Late | None = None
+        self, peer: str, header: ChunkHeader, payload: Any, width: int = 0, late: LateFrames | None = None
     ) -> bool:
         """Send a chunk to an attached peer. Large ones are not copied: their bytes must stay until then.
 

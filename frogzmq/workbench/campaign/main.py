@@ -47,7 +47,7 @@ Repeats = Annotated[int, typer.Option(min=1, help="Turns of each.")]
 PerHost = Annotated[str, typer.Option(metavar="NUMBERS", help="Such as 1 or 1,2.")]
 Views = Annotated[str, typer.Option(help="DDP's gradient_as_bucket_view: on, off, or on,off.")]
 Steps = Annotated[int, typer.Option(min=0, help="Of each run. 0: what is usual for the training.")]
-Control = Annotated[str, typer.Option(help="Congestion control: bbr or cubic. Default: the layout's.")]
+ControlOption = Annotated[str, typer.Option(help="Congestion control: bbr or cubic. Default: the layout's.")]
 Declare = Annotated[bool, typer.Option("--declare", help="Tell peers the rates of their lines.")]
 Timeout = Annotated[
     float, typer.Option(min=0, metavar="SECONDS", help="Of each run. 0: by what the lines take.")
@@ -77,7 +77,7 @@ def run(  # noqa: PLR0913  what can be chosen
             min=0, max=3600, metavar="SECONDS", help="A step computes so long at least, asleep for the rest."
         ),
     ] = 0.0,
-    cc: Control = "",
+    cc: ControlOption = "",
     declare: Declare = False,
     timeout: Timeout = 0.0,
     out: RecordFile = None,

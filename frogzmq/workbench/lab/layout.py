@@ -45,7 +45,7 @@ def _seconds(value: float) -> str:
 
 
 Seconds = Annotated[float, BeforeValidator(as_seconds), Field(ge=0, le=10)]
-Share = Annotated[float, BeforeValidator(as_share), Field(ge=0, le=1)]
+Proportion = Annotated[float, BeforeValidator(as_share), Field(ge=0, le=1)]
 Name = Annotated[str, BeforeValidator(as_word), Field(pattern=r"^[a-z0-9][a-z0-9-]{0,31}$")]
 Congestion = Literal["bbr", "cubic"]
 Queue = Annotated[int | float, BeforeValidator(_as_queue), Field(gt=0, le=1 << 30)]
@@ -90,7 +90,7 @@ class PathRule(_Part):
     """One way; left out, here and below: what holds without the rule."""
     jitter: Seconds | None = None
     """Up to this much more, never out of order."""
-    loss: Share | None = None
+    loss: Proportion | None = None
     """Of packets."""
 
     @model_validator(mode="after")
@@ -137,7 +137,7 @@ class Network(_Part):
     """One way, between any two."""
     jitter: Seconds = 0.0
     """Up to this much more, never out of order."""
-    loss: Share = 0.0
+    loss: Proportion = 0.0
     """Of packets."""
     mtu: Annotated[int, Field(ge=576, le=MTU)] = MTU
     """Most bytes in a packet."""
@@ -156,7 +156,7 @@ class Layout(_Part):
     """One way, between hosts that no path names."""
     jitter: Seconds = 0.0
     """The same: up to this much more, never out of order."""
-    loss: Share = 0.0
+    loss: Proportion = 0.0
     """The same: of packets."""
     networks: Annotated[list[Network], Field(max_length=MAX_NETWORKS)] = []
     """More networks beside the one that all hosts are on."""

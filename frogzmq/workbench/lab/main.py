@@ -22,11 +22,11 @@ app = new_app("Machines that stand apart, on this one: namespaces joined by emul
 LayoutName = Annotated[
     str, typer.Argument(metavar="LAYOUT", help="A name from 'frogzmq lab list', or a file.")
 ]
-Control = Annotated[
+ControlOption = Annotated[
     str,
     typer.Option("--cc", metavar="NAME", help="TCP congestion control: bbr or cubic. Default: the layout's."),
 ]
-Seed = Annotated[int, typer.Option(help="Another course of losses and jitter; one seed, one course.")]
+SeedOption = Annotated[int, typer.Option(help="Another course of losses and jitter; one seed, one course.")]
 Called = Annotated[str, typer.Option("--name", help="What to call the lab. Default: the layout's name.")]
 
 
@@ -53,9 +53,9 @@ def list_() -> None:
 @app.command()
 def up(
     layout: LayoutName,
-    cc: Control = "",
+    cc: ControlOption = "",
     name: Called = "",
-    seed: Seed = 1,
+    seed: SeedOption = 1,
     detach: Annotated[
         bool, typer.Option("--detach", help="Leave it up; 'frogzmq lab down' ends it.")
     ] = False,
@@ -85,10 +85,10 @@ def run(
     command: Annotated[
         list[str] | None, typer.Argument(metavar="COMMAND", help="What each rank runs; put it behind --.")
     ] = None,
-    cc: Control = "",
+    cc: ControlOption = "",
     ranks_per_host: Annotated[int, typer.Option(min=1, max=64, help="Ranks on each machine.")] = 1,
     name: Called = "",
-    seed: Seed = 1,
+    seed: SeedOption = 1,
     timeout: Annotated[
         float, typer.Option(metavar="SECONDS", help="End it after that long; 0: never.")
     ] = 0.0,

@@ -17,7 +17,7 @@ MAX_PEERS = 20_000
 
 
 Seconds = Annotated[float, BeforeValidator(as_seconds), Field(ge=0, le=86_400)]
-Share = Annotated[float, BeforeValidator(as_share), Field(ge=0, le=1)]
+Proportion = Annotated[float, BeforeValidator(as_share), Field(ge=0, le=1)]
 Count = Annotated[int, Field(ge=1, le=MAX_PEERS)]
 
 
@@ -36,9 +36,9 @@ class Links(_Part):
     """Up to this much more."""
     rate: Rate = 1e9
     """Bits per second that a peer's own line takes."""
-    loss: Share = 0.0
+    loss: Proportion = 0.0
     """Of messages, each way."""
-    duplicate: Share = 0.0
+    duplicate: Proportion = 0.0
     """Of messages: they arrive twice."""
 
 

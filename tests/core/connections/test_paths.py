@@ -7,7 +7,7 @@ from random import Random
 import pytest
 from support.peernet import identity
 
-from frogzmq.core.connections.routes import Path, Route, better, promises
+from frogzmq.core.connections.routes import NetworkPath, Route, better, promises
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import Attach, Dial, Hangup, ReplyOn, SendLink
 from frogzmq.core.events import LinkDown, LinkReceived, LinkUp, PeerDown, PeerUp, Received, Tick
@@ -26,8 +26,8 @@ EMULATED = Route("tun0", near=True, tunnel=True)
 EMULATED_VPN = Route("tun1", near=True, tunnel=True, mtu=1280)
 
 
-def way(route: Route, rtt_ms: float, measured: float = 0.0, *, relayed: bool = False) -> Path:
-    return Path("H", route, rtt_ms / 1e3, measured, relayed)
+def way(route: Route, rtt_ms: float, measured: float = 0.0, *, relayed: bool = False) -> NetworkPath:
+    return NetworkPath("H", route, rtt_ms / 1e3, measured, relayed)
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ def way(route: Route, rtt_ms: float, measured: float = 0.0, *, relayed: bool = F
         "two networks of a lab", "containers on one host", "an adapter that says 1 Gbit/s and carries 30",
     ],
 )  # fmt: skip
-def test_a_clear_gain_is_one_in_one_direction_only(best: Path, other: Path, why: str) -> None:
+def test_a_clear_gain_is_one_in_one_direction_only(best: NetworkPath, other: NetworkPath, why: str) -> None:
     assert better(best, other) == why
     assert not better(other, best)
 
@@ -74,7 +74,7 @@ def test_a_clear_gain_is_one_in_one_direction_only(best: Path, other: Path, why:
         "two families over the internet", "Wi-Fi on a good and a bad day", "one measured and one not",
     ],
 )  # fmt: skip
-def test_what_is_about_the_same_stays(one: Path, another: Path) -> None:
+def test_what_is_about_the_same_stays(one: NetworkPath, another: NetworkPath) -> None:
     assert not better(one, another)
     assert not better(another, one)
 
