@@ -126,6 +126,7 @@ SPLITS_SHOWN = 16  # Longer splits are named by their first numbers and a digest
 CACHED_BYTES = 1024  # Descriptors up to this length are remembered by the thousand, longer ones by the dozen.
 _CONTEXT = "frogzmq 2026 v1 descriptor"
 
+REDUCING = (OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.REDUCE_SCATTER)
 ROOTED = (OpKind.REDUCE, OpKind.BROADCAST, OpKind.GATHER, OpKind.SCATTER)  # Kinds that need a root rank.
 SPLIT = (OpKind.ALL_GATHER, OpKind.GATHER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)  # They may be uneven.
 SEGMENTED = (OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.BROADCAST)  # Elementwise: a large op may go as several.
@@ -328,7 +329,6 @@ _decode_large = lru_cache(maxsize=32)(_decode)
 # ----------------------------------------------------------------------------------------------------
 # Which dtype knows which reduce op; asked before anything is sent.
 
-_REDUCING = (OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.REDUCE_SCATTER)
 _ARITHMETIC = frozenset({ReduceOp.SUM, ReduceOp.PRODUCT})
 _SCALED = frozenset({ReduceOp.AVG, ReduceOp.PREMUL_SUM})
 _EXTREMES = frozenset({ReduceOp.MIN, ReduceOp.MAX})
@@ -352,7 +352,7 @@ _HINTS = {
 
 def refusal(kind: OpKind, reduce: ReduceOp, dtype: DType) -> str | None:
     """Why this cell is not supported, naming dtype and op; None where it is."""
-    if kind not in _REDUCING:
+    if kind not in REDUCING:
         given = f"{kind.name.lower()} does not reduce, but was given {reduce.name}"
         return given if reduce != ReduceOp.NONE else None
     return reduce_refusal(reduce, dtype)

@@ -21,6 +21,7 @@ from frogzmq.client.group import GroupHandle
 from frogzmq.client.lifecycle import reason_of
 from frogzmq.client.options import options_from
 from frogzmq.config import environment, warn_unknown_variables
+from frogzmq.core.connections.contact import host_of
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.wire.messages import Identity, JoinGroup
 
@@ -148,7 +149,7 @@ def _facing_master(who: Identity) -> Identity:
     pubs = dict(zip(who.endpoints, who.pub_endpoints, strict=False))
 
     def preference(endpoint: str) -> int:
-        host = endpoint.removeprefix("tcp://").rpartition(":")[0].strip("[]")
+        host = host_of(endpoint)
         return order.index(host) if host in order else len(order)
 
     endpoints = sorted(who.endpoints, key=preference)

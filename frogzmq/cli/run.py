@@ -25,6 +25,7 @@ from frogzmq.cli.query import PeerQuery
 from frogzmq.client.client import Client
 from frogzmq.client.jobs import job_name
 from frogzmq.config import environment, locate_runtime_dir, store_variable
+from frogzmq.core.connections.contact import host_of
 from frogzmq.core.jobs.kv_store import owner_of
 from frogzmq.errors import FrogError
 from frogzmq.types import PeerId
@@ -342,7 +343,7 @@ class Launcher:
     # ------------------------------------------------------------------------- ranks
     def _start(self, ranks: RankProcesses) -> None:
         formed, nproc = self._formed, self.order.nproc
-        address = formed.seats[0].address.removeprefix("tcp://").rpartition(":")[0].strip("[]") or "127.0.0.1"
+        address = host_of(formed.seats[0].address) or "127.0.0.1"
         if formed.here == 0:
             self._call(StoreOp.SET, "master port", value=str(_free_port()).encode())
         port = int(self._call(StoreOp.GET, "master port"))

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import frogzmq
 from frogzmq.client import lifecycle
-from frogzmq.client.connection import PeerConnection, PeerSession, PendingReply, again
+from frogzmq.client.connection import PeerConnection, PeerSession, PendingReply
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.intranode import IntranodeOps
 from frogzmq.client.jobs import JobCalls
@@ -125,14 +125,11 @@ class Client(PeerSession):
         if reply is None:
             raise GroupBroken(f"group {request.name!r} was left before it formed")
         try:
-            patience = time.monotonic() + request.timeout_s + JOIN_GRACE_S
-            if not self.connection.wait_for(reply, patience):
-                raise self.connection.lost or DeadlineExceeded(
-                    f"group {request.name!r} was not complete after {request.timeout_s:g} s on rank "
-                    f"{request.rank} (timeout); the peer did not say who is missing"
-                )
-            if reply.error is not None:
-                raise again(reply.error)
+            silent = DeadlineExceeded(
+                f"group {request.name!r} was not complete after {request.timeout_s:g} s on rank "
+                f"{request.rank} (timeout); the peer did not say who is missing"
+            )
+            self.connection.answer(reply, request.timeout_s + JOIN_GRACE_S, silent)
             buffer = shared_buffer.find(self.arena.directories, group.gid, group.size)
             if buffer is not None:
                 send = self.connection.send

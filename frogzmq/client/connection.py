@@ -252,6 +252,14 @@ class PeerConnection:
                 break
         return what.done
 
+    def answer(self, reply: PendingReply, timeout_s: float, silent: FrogError) -> object:
+        """Wait for a reply, and return its value or raise its error; ``silent`` where none comes in time."""
+        if not self.wait_for(reply, time.monotonic() + timeout_s):
+            raise self.lost or silent
+        if reply.error is not None:
+            raise again(reply.error)
+        return reply.value
+
     def pump(self) -> None:
         """Take in what has already arrived, unless another thread is doing so."""
         if self.lost is not None or not self._lead.acquire(blocking=False):
@@ -504,11 +512,10 @@ class PeerSession:
         return reply
 
     def _ask(self, question: local.Peek, timeout_s: float) -> dict[str, Any]:
-        reply = self.request(question)
-        if not self.connection.wait_for(reply, time.monotonic() + timeout_s):
-            raise self.connection.lost or DeadlineExceeded(f"the peer gave no snapshot in {timeout_s:g} s")
-        assert isinstance(reply.value, dict)
-        return reply.value
+        silent = DeadlineExceeded(f"the peer gave no snapshot in {timeout_s:g} s")
+        snapshot = self.connection.answer(self.request(question), timeout_s, silent)
+        assert isinstance(snapshot, dict)
+        return snapshot
 
     # ------------------------------------------------ answers (leader's thread)
     def _dispatch(self, message: local.Datagram) -> None:

@@ -215,7 +215,7 @@ class Series:
         return next((op.error for op in self.ops if op.error is not None), None)
 
     def wait(self, timeout_s: float | None = None) -> None:
-        """See ``OpHandle.wait``; ``timeout_s`` bounds all segments together."""
+        """See ``Handle.wait``; ``timeout_s`` bounds all segments together."""
         until = None if timeout_s is None else time.monotonic() + timeout_s
         for op in self.ops:
             op.wait(None if until is None else max(until - time.monotonic(), 1e-3))

@@ -35,7 +35,7 @@ from frogzmq.memory.shared_buffer import (
     STEP,
 )
 from frogzmq.reduce.kernels import PartKernel, part_kernel
-from frogzmq.types import ROOTED, Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
+from frogzmq.types import ROOTED, Descriptor, Mode, OpKind, Order, PeerId
 
 PATIENCE_S = 0.02  # to wait for others here; after that, going to the peer costs little beside the wait
 LOOK_S = 0.02  # how often a rank that waits takes in what the peer says: that another one has died, for one
@@ -297,9 +297,8 @@ class IntranodeOps:
             view = LocalPlan(plan, 0)
             if view.small:
                 gives = tuple(descriptor.gives(rank, world) for rank in self._ranks)
-                divide_by = world if descriptor.reduce == ReduceOp.AVG else 0
                 plain = descriptor.kind == OpKind.ALL_REDUCE and descriptor.nbytes and not plan.turns
-                kernel = part_kernel(descriptor.dtype, descriptor.reduce, divide_by) if plain else None
+                kernel = part_kernel(descriptor.dtype, descriptor.reduce, plan.divide_by) if plain else None
                 known = _Known(plan, shared_buffer.tag_of(descriptor), gives, kernel, needed=self._others)
             elif descriptor.nbytes and not plan.turns:
                 algorithm = algorithm_of(descriptor, self._rank, world, share_kernel(plan))

@@ -188,11 +188,8 @@ class JobCalls:
         return message.req, reply
 
     def _wait(self, reply: PendingReply, timeout_s: float) -> None:
-        connection = self._client.connection
-        if not connection.wait_for(reply, time.monotonic() + timeout_s + GRACE_S):
-            raise connection.lost or DeadlineExceeded("timeout: no answer from this machine's peer")
-        if reply.error is not None:
-            raise again(reply.error)
+        silent = DeadlineExceeded("timeout: no answer from this machine's peer")
+        self._client.connection.answer(reply, timeout_s + GRACE_S, silent)
 
     # ------------------------------------------------------ messages (leader's thread)
     def _heard(self, message: local.JobJson) -> None:

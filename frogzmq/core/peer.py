@@ -10,12 +10,12 @@ from frogzmq.core import events
 from frogzmq.core.collectives.bandwidth import AboutBandwidth
 from frogzmq.core.collectives.group import Group
 from frogzmq.core.collectives.groups import Groups
-from frogzmq.core.collectives.state import PAST_ALL
 from frogzmq.core.collectives.status import explain, group_snapshot
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import CloseOp, Effect, Fail, Fault, ReducePiece, Send, SendChunk
 from frogzmq.core.gossip.swim import Membership
+from frogzmq.core.group_state import PAST_ALL
 from frogzmq.core.jobs.rendezvous import Jobs
 from frogzmq.core.messages.messages import AboutMessage
 from frogzmq.core.settings import CoreSettings, Counters
@@ -102,7 +102,7 @@ class PeerCore:
         except Exception as error:
             if isinstance(error, WireError) and isinstance(event, events.Received):
                 self.stats.rejected_frames += 1  # not our bug: nothing was done
-                self._blame(event.peer)
+                self.stats.blame(event.peer)
                 return self.gate(out)
             # What was let go before stays true. Chunks that did not come to the window will be asked for.
             done = [effect for effect in out if not isinstance(effect, SendChunk) or effect.header.done]
@@ -254,16 +254,10 @@ class PeerCore:
     def _chunk_rejected(self, event: events.ChunkRejected, now: float, out: list[Effect]) -> None:
         self._took(event.peer, event.header, now, out)
         self.stats.rejected_chunks += 1
-        self._blame(event.peer)
+        self.stats.blame(event.peer)
         group = self.groups.get(event.header.gid)
         if group is not None and event.peer in group.host_of:
             group.rejected(event.peer, event.header, now, out)
-
-    def _blame(self, peer: PeerId) -> None:
-        """Count what was wrong against who sent it."""
-        by_peer = self.stats.rejected_by_peer
-        if peer in by_peer or len(by_peer) < self.settings.max_peers:
-            by_peer[peer] = by_peer.get(peer, 0) + 1
 
     def _on_credit(self, peer: PeerId, message: messages.Credit, now: float, out: list[Effect]) -> None:
         self.transfer.credited(peer, message.cost, out)

@@ -12,7 +12,7 @@ from math import ceil
 from typing import NamedTuple
 
 from frogzmq.errors import Mismatch
-from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, Role, dtype_of
+from frogzmq.types import REDUCING, Descriptor, Mode, OpKind, Order, PeerId, ReduceOp, Role, dtype_of
 from frogzmq.wire.limits import CHUNK_BYTES, INLINE_BYTES, POST_ROOM
 
 # A collective's bytes are cut three ways:
@@ -206,7 +206,6 @@ def _cut_blocks(blocks: list[int], where: dict[int, int], step: int, borders: li
     return readers
 
 
-REDUCING = (OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.REDUCE_SCATTER)
 JOINED = (*REDUCING, OpKind.BARRIER)  # Kinds in which a piece is made of the same span of every part.
 
 
@@ -288,6 +287,11 @@ class Plan:
     @cached_property
     def size(self) -> int:
         return sum(len(host.ranks) for host in self.hosts)
+
+    @cached_property
+    def divide_by(self) -> int:
+        """By how much the sum is divided in the end; 0: not at all."""
+        return self.size if self.descriptor.reduce == ReduceOp.AVG else 0
 
     @cached_property
     def spans(self) -> Spans:

@@ -6,6 +6,8 @@ from dataclasses import dataclass, field, fields
 
 from frogzmq.errors import ConfigError
 
+MAX_BLAMED = 4096
+
 
 @dataclass(frozen=True, slots=True)
 class CoreSettings:
@@ -68,3 +70,8 @@ class Counters:
     rejected_frames: int = 0
     strangers: int = 0
     rejected_by_peer: dict[str, int] = field(default_factory=dict)
+
+    def blame(self, peer: str) -> None:
+        """Count what was wrong against who sent it."""
+        if peer in self.rejected_by_peer or len(self.rejected_by_peer) < MAX_BLAMED:
+            self.rejected_by_peer[peer] = self.rejected_by_peer.get(peer, 0) + 1

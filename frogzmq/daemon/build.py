@@ -24,7 +24,7 @@ from frogzmq.daemon.bandwidth.mtu import BlackHoles
 from frogzmq.daemon.bandwidth.path_check import PathCheck
 from frogzmq.daemon.discovery.known_hosts import KnownHostsSync
 from frogzmq.daemon.discovery.lan import AddressWatcher, LanDiscovery
-from frogzmq.daemon.driver import Driver
+from frogzmq.daemon.driver import Driver, WorkerThreads
 from frogzmq.daemon.loop import Loop, PeriodicTask
 from frogzmq.daemon.ranks.messages import MessageServer
 from frogzmq.daemon.ranks.server import RankConnection, RankServer
@@ -36,7 +36,6 @@ from frogzmq.daemon.watch.event_log import EventFile, EventLog
 from frogzmq.daemon.watch.publisher import Publisher
 from frogzmq.daemon.watch.reporter import Reporter
 from frogzmq.daemon.watch.status import LineTraffic, receipts_snapshot, snapshot
-from frogzmq.daemon.workers import WorkerThreads
 from frogzmq.keys.keys import KeyPair, load_or_create, peer_id_of, read_key
 from frogzmq.keys.known_hosts import MAX_ADDRESSES, KnownHost, KnownHosts
 from frogzmq.memory.arena import SHARED_MEMORY, Arena, arena_directory

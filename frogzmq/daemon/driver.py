@@ -1,4 +1,4 @@
-"""Carries out what the core decides: the same driver runs in a peer and in the simulator.
+"""Carries out what the core decides, on the spot or by workers: the same in a peer and in the simulator.
 
 It is one thread. What it talks to is handed in: a clock, workers for what takes long, the network and this
 machine's ranks. These two enter what they carry out by themselves in ``Driver.effects``, and tell ``feed``
@@ -13,17 +13,20 @@ rest goes on.
 from __future__ import annotations
 
 import gc
+import heapq
 import logging
+import os
+import threading
 import traceback
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Protocol
+from itertools import count
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from frogzmq.core import effects, events
 from frogzmq.core.collectives.group import Group
 from frogzmq.core.peer import PeerCore
-from frogzmq.daemon.workers import Outcome
 from frogzmq.digests import matches
 from frogzmq.errors import FrogError, StoreFull, WireError
 from frogzmq.memory.arena import Arena
@@ -36,6 +39,11 @@ if TYPE_CHECKING:  # both need numpy
 
 log = logging.getLogger("frogzmq.peer")
 
+AT_ONCE = 16  # what follows from an outcome may take the loop milliseconds, and others wait meanwhile
+WORTH_BYTES = 1 << 20
+"""Reducing or hashing fewer operand bytes takes less time (0.2 ms) than handing them to a thread and back."""
+CROWDED_BYTES, CROWDED_CORES = 8 << 20, 2  # the same where ranks and the loop fill these few cores already
+MAX_THREADS = 8
 RECEIPT_LATER = 1 << 62  # receipts that nobody waits for: hashed when the workers have nothing else to do
 # What says that the bytes of an op or message are not here, or that there is no room for them.
 _LACKS: dict[type, tuple[type[Exception], ...]] = {
@@ -46,6 +54,12 @@ _LACKS: dict[type, tuple[type[Exception], ...]] = {
 _STEPS = (events.RankPosted, events.ChunkReceived, events.PartReduced, events.PieceReduced)
 
 
+class Outcome(NamedTuple):
+    tag: Any  # the submitter's own
+    value: Any
+    error: BaseException | None  # that the task raised
+
+
 class Workers(Protocol):
     """Do what takes long, while the driver goes on. It takes the outcomes when ``work_done`` is called."""
 
@@ -53,6 +67,95 @@ class Workers(Protocol):
 
     def submit(self, priority: int, tag: tuple[Any, Any], task: Callable[[], Any]) -> None: ...
     def finished(self) -> Iterable[Outcome]: ...
+
+
+class WorkerThreads:
+    """A pool of ``threads`` threads; ``fd`` becomes readable when ``finished`` has something.
+
+    Only numpy and BLAKE3 run in them (both release the GIL). Work of a lower op number goes first, so that
+    the op everybody waits for is not held up by the ones behind it. The queue needs no bound of its own:
+    local work is bounded by the ops in flight per group, received chunks by their senders' credits.
+    """
+
+    def __init__(self, threads: int, worth: int = WORTH_BYTES) -> None:
+        self.worth = worth  # work on more bytes of operands is better done here than by the loop
+        self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._queue: list[tuple[int, int, Any, Callable[[], Any]]] = []
+        self._done: deque[Outcome] = deque()
+        self._number = count()
+        self._changed = threading.Condition()
+        self._closing = False
+        self.submitted, self.size = 0, threads
+        self._threads = [
+            threading.Thread(target=self._run, name=f"frogzmq-worker-{i}", daemon=True)
+            for i in range(threads)
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    @classmethod
+    def on(cls, cores: int, wanted: int) -> WorkerThreads:
+        """The pool for a machine of so many cores; ``wanted``: threads that its user asks for, 0: as fits."""
+        if wanted:
+            return cls(wanted)
+        return cls(min(MAX_THREADS, cores), WORTH_BYTES if cores > CROWDED_CORES else CROWDED_BYTES)
+
+    @property
+    def waiting(self) -> int:
+        return len(self._queue)
+
+    def submit(self, priority: int, tag: Any, task: Callable[[], Any]) -> None:
+        """Queue ``task``; lower ``priority`` first, equal ones in the order of submission."""
+        self.submitted += 1
+        with self._changed:
+            heapq.heappush(self._queue, (priority, next(self._number), tag, task))
+            self._changed.notify()
+
+    def hand_in(self, tag: Any, value: Any) -> None:
+        """Report what another thread has done; safe in any."""
+        self._done.append(Outcome(tag, value, None))
+        os.eventfd_write(self.fd, 1)
+
+    def finished(self) -> list[Outcome]:
+        """Outcomes since the last call; where there are more than ``AT_ONCE``, the others by the next."""
+        try:
+            os.eventfd_read(self.fd)
+        except BlockingIOError:
+            return []
+        done = self._done
+        if len(done) > AT_ONCE:
+            os.eventfd_write(self.fd, 1)
+        return [done.popleft() for _ in range(min(len(done), AT_ONCE))]
+
+    def close(self, timeout: float = 2.0) -> bool:
+        """Drop queued tasks and wait for running ones; ``False`` if some thread did not end in time."""
+        with self._changed:
+            self._closing = True
+            self._queue.clear()
+            self._changed.notify_all()
+        share = timeout / len(self._threads)
+        for thread in self._threads:
+            thread.join(share)
+        ended = not any(thread.is_alive() for thread in self._threads)
+        if ended:
+            os.close(self.fd)
+        return ended
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                while not self._queue and not self._closing:
+                    self._changed.wait()
+                if self._closing:
+                    return
+                _, _, tag, task = heapq.heappop(self._queue)
+            try:
+                outcome = Outcome(tag, task(), None)
+            except BaseException as error:  # handed to the loop, which decides
+                outcome = Outcome(tag, None, error)
+            self._done.append(outcome)
+            os.eventfd_write(self.fd, 1)
+            del task, outcome  # a chunk's bytes must not live until the next task
 
 
 class DriverNetwork(Protocol):
@@ -199,10 +302,10 @@ class Driver:
 
     def _fault(self, effect: effects.Fault) -> None:
         place = traceback.extract_tb(effect.error.__traceback__)[-1:]
-        count = self._faults[str(place)] = self._faults.get(str(place), 0) + 1
-        if count.bit_count() == 1:  # the 1st, 2nd, 4th ... of its kind
+        times = self._faults[str(place)] = self._faults.get(str(place), 0) + 1
+        if times.bit_count() == 1:  # the 1st, 2nd, 4th ... of its kind
             text = "internal error (%d times at that line), met about %s"
-            log.error(text, count, effect.what, exc_info=effect.error)
+            log.error(text, times, effect.what, exc_info=effect.error)
         self.ranks.disconnect(effect)
 
     # ---------------------------------------------------------------------- work

@@ -9,14 +9,14 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from frogzmq.core.plan import JOINED, REDUCING, LocalPlan, Plan
+from frogzmq.core.plan import JOINED, LocalPlan, Plan
 from frogzmq.digests import digest_chunk, tensor_root
 from frogzmq.errors import StoreFull, WireError
 from frogzmq.memory.allocator import Extent
 from frogzmq.memory.arena import Arena, available_memory
 from frogzmq.reduce.gloo import reduce_ring
 from frogzmq.reduce.kernels import PartKernel, part_kernel, reduce_into, small_kernel
-from frogzmq.types import Digest, GroupId, ReduceOp, Role, dtype_of
+from frogzmq.types import REDUCING, Digest, GroupId, ReduceOp, Role, dtype_of
 from frogzmq.wire.limits import INLINE_BYTES, RUNS
 from frogzmq.wire.messages import ChunkHeader
 
@@ -279,17 +279,15 @@ class OpBuffers:
 def _reduce_into(plan: Plan, out: Bytes, inputs: Sequence[Bytes]) -> None:
     """Reduce the sources of a piece, in their order."""
     descriptor = plan.descriptor
-    divide_by = plan.size if descriptor.reduce == ReduceOp.AVG else 0
     reduce = reduce_ring if plan.turns else reduce_into
-    reduce(out, inputs, dtype_of(descriptor.dtype), descriptor.reduce, divide_by)
+    reduce(out, inputs, dtype_of(descriptor.dtype), descriptor.reduce, plan.divide_by)
 
 
 def reduce_small(plan: Plan, inputs: Sequence[Bytes]) -> bytes:
     """Reduce a little: the same bits, in fewer calls, which are all that it costs."""
     descriptor = plan.descriptor
     if len(inputs) > 1 and len(inputs[0]) and not plan.turns:
-        divide_by = plan.size if descriptor.reduce == ReduceOp.AVG else 0
-        kernel = small_kernel(descriptor.dtype, descriptor.reduce, divide_by)
+        kernel = small_kernel(descriptor.dtype, descriptor.reduce, plan.divide_by)
         if kernel is not None:
             return kernel(inputs)
     out = np.empty(len(inputs[0]), np.uint8)
@@ -341,8 +339,7 @@ def _dealt(plan: Plan, inputs: Mapping[int, Bytes], readers: Sequence[int]) -> l
 def share_kernel(plan: Plan) -> PartKernel:
     """What reduces a chunk of a large op of one machine as the peer would."""
     descriptor = plan.descriptor
-    divide_by = plan.size if descriptor.reduce == ReduceOp.AVG else 0
-    quick = part_kernel(descriptor.dtype, descriptor.reduce, divide_by)
+    quick = part_kernel(descriptor.dtype, descriptor.reduce, plan.divide_by)
     return quick or (lambda out, inputs: _reduce_into(plan, out, inputs))
 
 

@@ -33,7 +33,7 @@ CHUNK_LAYOUT: tuple[tuple[str, str], ...] = (
     ("descriptor", "8s"), ("digest", "32s"),
 )  # fmt: skip
 """Field names and ``struct`` codes of a chunk's first frame. ``width``: 0 where the payload is the chunk as
-it is; else the payload is packed (``wire.frames``), and these are the bytes of one number."""
+it is; else the payload is packed (``pack``), and these are the bytes of one number."""
 _CHUNK = struct.Struct("<" + "".join(code for _, code in CHUNK_LAYOUT))
 CHUNK_HEADER_BYTES = _CHUNK.size
 _WIDTH_AT = struct.calcsize("<2sBB16sQB")

@@ -617,7 +617,6 @@ def encode_post(
     handle: int, seq: int, flags: int, seg: int, off: int, nbytes: int, ready: int,
     descriptor: bytes, payload: Buffer = b"",
 ) -> bytes:  # fmt: skip
-    """Pack a ``Post``. Its payload may also be sent behind it (``sendmsg``)."""
     head = _pack_post(4, handle, seq, flags, seg, off, nbytes, ready, len(descriptor))
     return b"".join((head, descriptor, payload))
 
@@ -625,7 +624,6 @@ def encode_post(
 def encode_result(
     handle: int, seq: int, flags: int, seg: int, off: int, ready: int, total: int, payload: Buffer = b""
 ) -> bytes:
-    """Pack a ``Result``. Its payload may also be sent behind it (``sendmsg``)."""
     head = _pack_result(67, handle, seq, flags, seg, off, ready, total)
     return b"".join((head, payload)) if payload else head
 

@@ -11,7 +11,7 @@ import pytest
 from support.fabrics import ZmqFabric
 from support.fleet import Fleet
 
-from frogzmq.daemon.workers import AT_ONCE, CROWDED_BYTES, WORTH_BYTES, Outcome, WorkerThreads
+from frogzmq.daemon.driver import AT_ONCE, CROWDED_BYTES, WORTH_BYTES, Outcome, WorkerThreads
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 WAIT_S = 10.0

@@ -9,12 +9,13 @@ import numpy as np
 import pytest
 from support.reference import from_values, reference, results
 
-from frogzmq.core.plan import REDUCING, LocalPlan, Plan, make_hosts, make_plan
+from frogzmq.core.plan import LocalPlan, Plan, make_hosts, make_plan
 from frogzmq.digests import digest_chunk
 from frogzmq.memory.arena import Arena
 from frogzmq.memory.client import ArenaMap
 from frogzmq.memory.op_buffers import DataPlane
 from frogzmq.types import (
+    REDUCING,
     ROOTED,
     SPLIT,
     Descriptor,

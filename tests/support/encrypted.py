@@ -13,10 +13,10 @@ import zmq
 from frogzmq.addresses import tcp_endpoint
 from frogzmq.core.events import Event, LinkReceived, LinkUp, Received
 from frogzmq.core.settings import Counters
+from frogzmq.daemon.driver import WorkerThreads
 from frogzmq.daemon.transport.link import Caller
 from frogzmq.daemon.transport.sockets import TransportSettings
 from frogzmq.daemon.transport.transport import Transport
-from frogzmq.daemon.workers import WorkerThreads
 from frogzmq.keys.keys import peer_id_of
 from frogzmq.types import PeerId
 from frogzmq.wire.messages import ChunkHeader, Hello, Identity, Message, Welcome

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 import numpy as np
 from hypothesis import strategies as st
 
-from frogzmq.core.plan import REDUCING, Plan, make_hosts, make_plan
-from frogzmq.types import ROOTED, SPLIT, Descriptor, Mode, OpKind, Order, PeerId, ReduceOp, dtype_of
+from frogzmq.core.plan import Plan, make_hosts, make_plan
+from frogzmq.types import REDUCING, ROOTED, SPLIT, Descriptor, Mode, OpKind, Order, PeerId, ReduceOp, dtype_of
 
 Fold = Callable[[Sequence[np.ndarray], int], np.ndarray]
 """``fold(inputs, divide_by)``: one level of reducing."""

@@ -40,6 +40,7 @@ from frogzmq.backend.rendezvous.store import FrogStore
 from frogzmq.client import jobs
 from frogzmq.client.client import Client
 from frogzmq.config import set_for_children, store_variable
+from frogzmq.core.connections.contact import host_of
 from frogzmq.wire.local import JobJoin
 
 logger = logging.getLogger("frogzmq")
@@ -120,7 +121,7 @@ class FrogRendezvous(RendezvousHandler):
             closed = RendezvousGracefulExitError if over.spare else RendezvousClosedError
             raise closed(over.text) from None
         store = LauncherStore.of(client, formed, timedelta(seconds=self._join_s))
-        first = formed.seats[0].address.removeprefix("tcp://").rpartition(":")[0].strip("[]")
+        first = host_of(formed.seats[0].address)
         # Nothing listens there: for scripts that read MASTER_ADDR, or open a store of their own.
         master = RendezvousStoreInfo.build(formed.here, PrefixStore("launcher", store), first)
         address, port = master.master_addr, master.master_port

@@ -6,9 +6,9 @@ import math
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from frogzmq.core.collectives.state import PAST_ALL, GroupState
 from frogzmq.core.connections.contact import PLENTY_BPS, PLENTY_LEAST_BPS
 from frogzmq.core.effects import Effect, Send
+from frogzmq.core.group_state import PAST_ALL, GroupState
 from frogzmq.core.plan import (
     LocalPlan,
     has_owners,

@@ -11,9 +11,9 @@ import json
 
 from blake3 import blake3
 
-from frogzmq.core.collectives.state import GroupState
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import Effect, Fail, Send, TellJoined, TellNote
+from frogzmq.core.group_state import GroupState
 from frogzmq.core.plan import RULES
 from frogzmq.core.settings import CoreSettings
 from frogzmq.wire.limits import clip

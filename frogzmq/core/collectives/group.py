@@ -9,7 +9,6 @@ from frogzmq.core.collectives.bandwidth import AboutBandwidth, GroupPlans
 from frogzmq.core.collectives.forming import Forming
 from frogzmq.core.collectives.op import Key, Op
 from frogzmq.core.collectives.receipts import ReceiptLog
-from frogzmq.core.collectives.state import PAST_ALL, GroupState
 from frogzmq.core.collectives.stragglers import Stragglers
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.effects import CloseGroup, CloseOp, Effect, Fail, Publish, Send
@@ -25,12 +24,12 @@ from frogzmq.core.events import (
     RankReady,
     ResultHashed,
 )
+from frogzmq.core.group_state import PAST_ALL, GroupState
 from frogzmq.core.messages.messages import AboutMessage, GroupMessages
-from frogzmq.core.plan import REDUCING, Plan
+from frogzmq.core.plan import Plan
 from frogzmq.core.settings import CoreSettings, Counters
-from frogzmq.digests import root_of
 from frogzmq.errors import Mismatch
-from frogzmq.types import Descriptor, PeerId, Role, decode_descriptor
+from frogzmq.types import REDUCING, Descriptor, PeerId, Role, decode_descriptor
 from frogzmq.wire.limits import clip
 from frogzmq.wire.messages import (
     ChunkHeader,
@@ -361,9 +360,8 @@ class Group(GroupState):
             return
         if op.plan.parts[message.part].host != host:
             return  # it has called another op by that number: the chunks' tags tell
-        digests = [op.have.get((message.part, span)) for span in range(len(op.plan.cuts[message.part]))]
-        kept = [digest for digest in digests if digest is not None]
-        if len(kept) == len(digests) and root_of(kept).hex() != message.root:
+        root = op.root(message.part)
+        if root is not None and root.hex() != message.root:
             text = (
                 f"op {op.seq} {op.plan.descriptor.describe()}: the contribution of {self.machine(host)} is "
                 "not the one its manifest names"
@@ -415,14 +413,13 @@ class Group(GroupState):
     def _tell_manifests(self, op: Op, out: list[Effect]) -> None:
         """Say the roots of what went to others in several chunks; the digest of a single one has said it."""
         for part in dict.fromkeys(op.local.part_of.values()) if op.local.plan.pieces > 1 else ():
-            digests = [op.have.get((part.index, span)) for span in range(len(op.local.plan.cuts[part.index]))]
-            kept = [digest for digest in digests if digest is not None]
-            if len(digests) > 1 and len(kept) == len(digests):  # else some of it never left this machine
+            root = op.root(part.index) if len(op.local.plan.cuts[part.index]) > 1 else None
+            if root is not None:  # else some of it never left this machine
                 times = [(r, at) for ranks, host, at in op.observed if host == self.here for r in ranks]
-                root = root_of(kept).hex()
-                self._to_all(
-                    Manifest(gid=self.hex, seq=op.seq, part=part.index, root=root, observed=times), out
+                manifest = Manifest(
+                    gid=self.hex, seq=op.seq, part=part.index, root=root.hex(), observed=times
                 )
+                self._to_all(manifest, out)
 
     def _close(self, op: Op, out: list[Effect]) -> None:
         if op.unconsumed:

@@ -8,7 +8,6 @@ from typing import Any, TypeAlias
 
 from frogzmq.core.collectives.forming import Forming
 from frogzmq.core.collectives.group import Group
-from frogzmq.core.collectives.state import PAST_ALL
 from frogzmq.core.collectives.status import past_snapshot
 from frogzmq.core.connections.contact import BandwidthEstimate
 from frogzmq.core.connections.flow_control import FlowControl
@@ -23,6 +22,7 @@ from frogzmq.core.events import (
     RankLeft,
     RankPosted,
 )
+from frogzmq.core.group_state import PAST_ALL
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.types import GroupId, PeerId
 from frogzmq.wire.limits import clip

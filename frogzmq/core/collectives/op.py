@@ -6,6 +6,7 @@ from typing import TypeAlias
 
 from frogzmq.core.effects import Deliver, Effect, OpenOp, ReducePart, ReducePiece, SendChunk
 from frogzmq.core.plan import LocalPlan, Part, Plan, Readers
+from frogzmq.digests import root_of
 from frogzmq.types import Descriptor, Digest, GroupId, PeerId, Role
 from frogzmq.wire.limits import INLINE_BYTES
 from frogzmq.wire.messages import ChunkHeader
@@ -307,6 +308,12 @@ class Op:
         if plan is None or role != Role.RESULT or index >= plan.pieces or self.piece_done[index]:
             return False
         return plan.sender(index) == self.here
+
+    def root(self, part: int) -> Digest | None:
+        """The root of a part; None unless every chunk of it was hashed here."""
+        digests = [self.have.get((part, span)) for span in range(len(self.local.plan.cuts[part]))]
+        kept = [digest for digest in digests if digest is not None]
+        return root_of(kept) if len(kept) == len(digests) else None
 
     def holds(self, key: Key) -> bool:
         """Whether a chunk is here, so that it was sent, or is sent now."""

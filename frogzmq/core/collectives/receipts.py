@@ -26,11 +26,9 @@ from typing import Any, TypeAlias
 from blake3 import blake3
 
 from frogzmq.core.collectives.op import Op
-from frogzmq.core.collectives.state import GroupState
 from frogzmq.core.effects import Effect, HashResult, Send, TellNote, TellVerified
-from frogzmq.core.members import machine_text
+from frogzmq.core.group_state import GroupState, machine_text
 from frogzmq.core.plan import Plan
-from frogzmq.digests import root_of
 from frogzmq.types import Digest, OpKind
 from frogzmq.wire.limits import RECEIPT_ROWS
 from frogzmq.wire.messages import OpReceipt
@@ -317,7 +315,7 @@ class ReceiptLog:
         record = self.records.get(op.seq)
         assert watch.roots is not None
         if record is not None and here not in record.heard:
-            roots = part_roots(op)
+            roots = {part.index: root for part in plan.parts if (root := op.root(part.index))}
             record.parts |= roots
             record.result = watch.roots.get((0, plan.result_nbytes(here)))
             odd = [
@@ -429,14 +427,3 @@ class ReceiptLog:
                 return
             self._digests -= oldest.weight
             del self.records[seq]
-
-
-def part_roots(op: Op) -> dict[int, Digest]:
-    """Roots of the parts of which this machine has seen every byte."""
-    plan, found = op.local.plan, {}
-    for part in plan.parts:
-        digests = [op.have.get((part.index, span)) for span in range(len(plan.cuts[part.index]))]
-        kept = [digest for digest in digests if digest is not None]
-        if len(kept) == len(digests):
-            found[part.index] = root_of(kept)
-    return found

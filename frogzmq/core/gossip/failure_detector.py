@@ -56,13 +56,6 @@ def _bounded(seconds: float) -> float:
     return round(min(DELAY_S, max(-DELAY_S, seconds)), 6)  # microseconds
 
 
-# ----------------------------------------------------------------------------------------------------
-# Asks the watched members, one in each period, whether they live: directly, again, and through others.
-# The turn is always of the one with whom there was no word for the longest time, whoever began it. So the
-# time until a death is noticed is bounded, as by the shuffled rounds of SWIM (section 4.3), and as members
-# watch each other, every question spares the other side one: half the questions do what independent rounds
-# would.
-
 HELPERS = 3  # others who are asked to try a member that does not answer (SWIM's k)
 ASLEEP_S = 1.0  # woken this much later than asked, this process was stopped: the others are not to blame
 MAX_RELAYED = 256  # probes for others that are under way; more are not taken on

@@ -1,4 +1,4 @@
-"""SWIM with Lifeguard: the whole of membership for one peer, without links.
+"""SWIM with Lifeguard for one peer: ``Swim`` knows no links, ``Membership`` runs it over a real peer's.
 
 A driver calls a method for everything that happens, with the time; then it takes ``out`` (messages to
 members) and ``notices`` (who arrived or left), and wakes the machine with ``tick`` at ``deadline``. Messages

@@ -20,7 +20,7 @@ from typing import Any, TypeAlias
 from frogzmq.core import events
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.effects import Effect
-from frogzmq.core.members import GroupMembers
+from frogzmq.core.group_state import GroupState
 from frogzmq.core.messages.matching import MatchingQueue, PostedReceive, RankMessage
 from frogzmq.core.messages.transfer import MessageReceiver, MessageSender
 from frogzmq.types import PeerId
@@ -36,7 +36,7 @@ FailGroup: TypeAlias = Callable[[str, str, float, list[Effect]], None]
 class GroupMessages:
     """All messages of a group on this machine. ``fail`` ends the group: code, text, time, effects."""
 
-    def __init__(self, group: GroupMembers, transfer: FlowControl, fail: FailGroup) -> None:
+    def __init__(self, group: GroupState, transfer: FlowControl, fail: FailGroup) -> None:
         self.group, self._fail = group, fail
         here = group.hosts[group.here].ranks
         self.queues = {rank: MatchingQueue() for rank in here}

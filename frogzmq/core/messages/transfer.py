@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.effects import Effect, Send, SendChunk
 from frogzmq.core.events import AskBytes, CloseMessage, FailMessage, HashMessage, MessageKey, OpenMessage
-from frogzmq.core.members import GroupMembers
+from frogzmq.core.group_state import GroupState
 from frogzmq.core.messages.matching import RankMessage
 from frogzmq.types import Digest, PeerId, Role
 from frogzmq.wire.frames import address, message_seq, read_address, split_seq
@@ -30,7 +30,7 @@ MESSAGE_COST = 512  # What even an empty message costs of it.
 SLOWEST = 8  # Times the first pause: the longest one between two questions.
 
 
-def early_room(group: GroupMembers, host: int) -> int:
+def early_room(group: GroupState, host: int) -> int:
     """Bytes that may lie unasked on machine ``host`` for each pair of ranks."""
     there = len(group.hosts[host].ranks)
     return min(PAIR_BYTES, EARLY_BYTES // max(1, there * (group.size - there)))
@@ -57,7 +57,7 @@ class Pair:
 class MessagePairs:
     """The pairs of a group that have one rank here and one elsewhere, in one direction."""
 
-    def __init__(self, group: GroupMembers, transfer: FlowControl) -> None:
+    def __init__(self, group: GroupState, transfer: FlowControl) -> None:
         self.group, self.transfer = group, transfer
         self.pairs: dict[tuple[int, int], Pair] = {}
         self.deadline = float("inf")
@@ -292,7 +292,7 @@ class MessageReceiver(MessagePairs):
 
     def __init__(
         self,
-        group: GroupMembers,
+        group: GroupState,
         transfer: FlowControl,
         visible: Callable[[RankMessage, float, list[Effect]], None],
     ) -> None:

@@ -18,8 +18,8 @@ from itertools import chain, zip_longest
 
 from frogzmq.addresses import tcp_endpoint
 from frogzmq.core.connections.contact import address_of, host_of
+from frogzmq.daemon.driver import WorkerThreads
 from frogzmq.daemon.transport.sockets import Sockets
-from frogzmq.daemon.workers import WorkerThreads
 
 MAX_DEAD = 16_384  # addresses remembered as dead; beyond it all are forgotten, which costs some more sockets
 STAGGER_S = 0.25  # head start of one address before the next is tried as well (RFC 8305, section 5)

@@ -29,6 +29,7 @@ from frogzmq.daemon.transport.sockets import (
     bounded,
     first,
     monitored,
+    plain,
     readable,
 )
 from frogzmq.errors import VersionMismatch, WireError
@@ -143,13 +144,11 @@ class AllowList:
 
 
 def _address(frame: bytes) -> str:
-    return frame.decode("ascii", "replace").removeprefix("::ffff:")
+    return plain(frame.decode("ascii", "replace"))
 
 
 _CHUNK, _PIECE = codec.CHUNK_HEAD[3:], bytes((codec.RELAY_KIND,))
 _ANNOUNCEMENTS = (bytes((codec.ANNOUNCE_KIND,)), bytes((codec.SEALED_KIND,)))
-MAX_NAMED = 1024  # senders of garbage that are counted by name
-
 TakeChunk: TypeAlias = Callable[[PeerId, ChunkHeader, memoryview], None]
 
 
@@ -215,9 +214,7 @@ class InboundFrames:
 
     def rejected(self, peer: str, error: Exception) -> None:
         self.stats.rejected_frames += 1
-        counts = self.stats.rejected_by_peer
-        if peer in counts or len(counts) < MAX_NAMED:
-            counts[peer] = counts.get(peer, 0) + 1
+        self.stats.blame(peer)
         log.debug("dropped a frame from %s: %s", peer, error)
 
 
@@ -446,7 +443,7 @@ def _caller_at(fd: int) -> str:
     except OSError:  # it is closed already
         name = ""
     # Its number may belong to something else by now, such as a rank's connection, which has no address.
-    return str(name[0]).removeprefix("::ffff:") if isinstance(name, tuple) else "an unknown address"
+    return plain(name[0]) if isinstance(name, tuple) else "an unknown address"
 
 
 @lru_cache(maxsize=4096)

@@ -21,14 +21,13 @@ from frogzmq.core.events import AUTH_FAILED, OWN_ADDRESS, LinkDown, LinkReceived
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.bandwidth.meter import QUEUE_S, SOME
 from frogzmq.daemon.bandwidth.scheduler import Compressor, LateFrames, SendScheduler, is_thin
-from frogzmq.daemon.driver import Driver
+from frogzmq.daemon.driver import Driver, WorkerThreads
 from frogzmq.daemon.transport.aes_port import AesPort, AesSender
 from frogzmq.daemon.transport.connect import ConnectProbe, Resolver, host_name
 from frogzmq.daemon.transport.link import NOT_ALLOWED, Caller, Link, ReturnLink
 from frogzmq.daemon.transport.listener import ANSWERS, PATIENCE_S, InboundFrames, Listener, key_owner
 from frogzmq.daemon.transport.relay import Relay
 from frogzmq.daemon.transport.sockets import Sockets, TransportSettings, ZmqSocket, give_back, limit_segments
-from frogzmq.daemon.workers import WorkerThreads
 from frogzmq.types import GroupId, PeerId
 from frogzmq.wire import frames as codec
 from frogzmq.wire import limits
@@ -429,7 +428,7 @@ class PeerNetwork:
 
     # -------------------------------------------------------------------- chunks
     def send_chunk(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
-        """See ``driver.Network``. Where the uplink is thin, numbers are packed."""
+        """See ``DriverNetwork``. Where the uplink is thin, numbers are packed."""
         if header.size <= limits.WHOLE_BYTES:  # it says nothing about the uplink
             self.transport.send_chunk(peer, header, payload)
             return

@@ -25,8 +25,7 @@ from frogzmq.core import effects, events
 from frogzmq.core.connections.contact import address_of
 from frogzmq.core.peer import PeerCore
 from frogzmq.core.settings import CoreSettings
-from frogzmq.daemon.driver import Driver
-from frogzmq.daemon.workers import Outcome
+from frogzmq.daemon.driver import Driver, Outcome
 from frogzmq.digests import tensor_root
 from frogzmq.errors import FrogError, from_code
 from frogzmq.memory.op_buffers import DataPlane
@@ -202,7 +201,7 @@ class SimPeer:
 
     # ------------------------------------------------- what the driver asks of its network
     def send_chunk(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
-        """See ``daemon.driver.Network``. It may arrive damaged."""
+        """See ``DriverNetwork``. It may arrive damaged."""
         other = self.cluster.at(self.attached.get(peer, ""))
         if other is None:
             return

@@ -1,4 +1,4 @@
-"""What is going on in a process group on one machine, as far as others than ``Group`` read it."""
+"""What a process group is on one machine: its members, its ops, and how far each machine has come."""
 
 from __future__ import annotations
 
@@ -6,20 +6,27 @@ from abc import ABC, abstractmethod
 
 from frogzmq.core.collectives.op import Op
 from frogzmq.core.effects import Effect
-from frogzmq.core.members import GroupMembers
+from frogzmq.core.plan import make_hosts
 from frogzmq.core.settings import CoreSettings
-from frogzmq.types import PeerId
+from frogzmq.types import GroupId, PeerId
 from frogzmq.wire.messages import JoinGroup
 
 PAST_ALL = 1 << 62
 """Watermark of a machine that needs nothing of the group any more, or is gone."""
 
 
-class GroupState(GroupMembers, ABC):
-    """The ops of a group and how far each machine has come; receipts and plans are built on it."""
+class GroupState(ABC):
+    """What the parts of a ``Group`` share (plans, receipts, messages). ``here``: our place in ``hosts``."""
 
     def __init__(self, join: JoinGroup, me: PeerId, settings: CoreSettings) -> None:
-        super().__init__(join, me, settings)
+        self.gid = GroupId(bytes.fromhex(join.gid))
+        self.hex, self.job, self.name, self.size = join.gid, join.job, join.name, join.size
+        self.options, self.timeout_s = join.options, join.timeout_s
+        self.me, self.settings = me, settings
+        self.members = {member.rank: member for member in join.members}
+        self.hosts = make_hosts({rank: PeerId(m.who.peer) for rank, m in self.members.items()})
+        self.here = next(i for i, host in enumerate(self.hosts) if host.peer == me)
+        self.host_of = {host.peer: i for i, host in enumerate(self.hosts)}
         self.local: dict[int, bool] = {}
         """Local ranks that joined; False once they are gone."""
         self.ops: dict[int, Op] = {}
@@ -32,6 +39,18 @@ class GroupState(GroupMembers, ABC):
         self.limit: tuple[int, str, str] | None = None
         """(first op that fails, error code, text); None while all is well."""
         self.broken = False
+
+    def machine(self, host: int) -> str:
+        ranks = self.hosts[host].ranks
+        return machine_text(self.members[ranks[0]].who.name, ranks)
+
+    def instance(self, host: int) -> str:
+        """The instance of a machine's peer that its ranks joined with."""
+        return self.members[self.hosts[host].ranks[0]].who.instance
+
+    def rank_text(self, rank: int) -> str:
+        member = self.members[rank]
+        return f"rank {rank} (process {member.pid} on {member.host})"
 
     @property
     def living(self) -> list[int]:
@@ -52,3 +71,7 @@ class GroupState(GroupMembers, ABC):
     @abstractmethod
     def settle(self, op: Op, now: float, out: list[Effect]) -> None:
         """After anything happened to an op: note completion, close it if nobody needs it."""
+
+
+def machine_text(name: str, ranks: tuple[int, ...] | list[int]) -> str:
+    return f"machine {name} (rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))})"
