@@ -34,7 +34,8 @@ REST_S = 2.0  # Time between two tables, at least.
 GATHER_S = 0.3  # What one machine says is heard together with what the others say soon after.
 FIRST_S, PERSIST_S = 4.0, 3.0
 """Later than so long after the last line became known, a new table must have been worth it for ``PERSIST_S``:
-in the course of a job measurements are too low now and then."""
+in the course of a job measurements are too low now and then. First ones are so by up to a half, while
+connections gather speed: unequal shares for lines that differ by less have to last as well."""
 BETTER = 1.25  # A line that has plenty counts as so much faster than the fastest that was measured.
 MAX_PLANS = 256
 MAX_PIECES = 1 << 16  # Pieces of all remembered plans: uneven ones rarely repeat, and may have thousands.
@@ -186,7 +187,8 @@ class GroupPlans:
             self._worth_at = math.inf
             return
         self._worth_at = min(self._worth_at, now)
-        if now < self._new_line_at + FIRST_S or now >= self._worth_at + PERSIST_S:
+        clear = max(rates) >= REFUTED * min(rates) or worthy_shares(rates) is None
+        if (clear and now < self._new_line_at + FIRST_S) or now >= self._worth_at + PERSIST_S:
             self._worth_at = math.inf
             self._offer = TableOffer(self.tables[-1].version + 1, rates, {0: self._hold()})
             self._repeat(now, out)

@@ -243,3 +243,15 @@ def test_a_declared_downlink_counts_after_the_uplink_was_measured() -> None:
     sample(cluster, HOMES)
     cluster.world.advance(1.0)
     assert group(cluster, "A").plans.known == [100e6, 5e6, 50e6]
+
+
+def test_first_readings_that_differ_by_less_than_half_have_to_last() -> None:
+    """Four lines of 100 Mbit/s across an ocean, while their connections still gather speed."""
+    cluster = Cluster([1, 1, 1, 1])
+    cluster.join()
+    sample(cluster, {"A": 67e6, "B": 86e6, "C": math.inf, "D": math.inf})
+    cluster.world.advance(2.0)
+    assert group(cluster, "B").plans.tables[-1].shares is None
+    sample(cluster, {"A": 85e6, "C": 90e6, "D": 94e6})
+    cluster.world.advance(10.0)
+    assert [version for version, _, _ in tables(cluster)] == [0] * 4
