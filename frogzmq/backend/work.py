@@ -15,7 +15,6 @@ pass ends or while it is waited for.
 
 from __future__ import annotations
 
-import math
 import os
 import queue
 import sys
@@ -27,7 +26,6 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-import numpy as np
 import torch
 from torch.autograd.graph import _engine_run_backward
 from torch.distributed import Work
@@ -35,21 +33,17 @@ from torch.utils._pytree import tree_leaves
 
 from frogzmq import forks
 from frogzmq.backend.errors import (
-    BadTensor,
     FrogError,
-    UnsupportedType,
     is_inner_pass,
     surface,
     untraced,
     waiting,
 )
-from frogzmq.backend.tensors import as_bytes, dtype_name, read
 from frogzmq.client.group import GroupHandle, OpHandle, Series
 from frogzmq.client.messages import MessageHandle
 from frogzmq.client.progress import progress
 from frogzmq.core.events import ANY_RANK
 from frogzmq.errors import FrogError as PlainError
-from frogzmq.types import Descriptor, OpKind, ReduceOp
 
 IDLE_S = 30.0
 MAX_THREADS = 32
@@ -391,66 +385,3 @@ class Completer:
 
 
 completer = Completer()
-
-
-# ------------------------------------------------------------------------------------ sparse tensors
-def all_reduce_sparse(
-    group: GroupHandle, tensor: torch.Tensor, reduce: ReduceOp, timeout_s: float | None
-) -> JointWork:
-    """Sum the ranks' sparse (COO) tensors in place; embeddings with ``sparse=True`` give such under DDP.
-
-    Ranks hold different numbers of rows, so they first tell each other how many; then all indices and values
-    are gathered, and every rank adds them in rank order. The first step is waited for here: what follows
-    needs its outcome, and must have its place in the order of the group's operations.
-    """
-    if reduce != ReduceOp.SUM:
-        raise UnsupportedType(f"of a sparse tensor only SUM is possible, not {reduce.name}")
-    if tensor.layout is not torch.sparse_coo:
-        raise UnsupportedType(
-            f"{tensor.layout} tensors are not supported; call .to_sparse_coo() or .to_dense()"
-        )
-    mine = tensor.detach().coalesce()
-    indices, values = mine.indices().cpu().t().contiguous(), mine.values().cpu().contiguous()
-    dtype_name(values)
-    counts = _counts(group, tensor, len(values), timeout_s)
-    works: list[FrogWork] = []
-
-    def gathered(rows: torch.Tensor) -> torch.Tensor:
-        out = torch.empty((sum(counts), *rows.shape[1:]), dtype=rows.dtype)
-        splits = tuple(count * math.prod(rows.shape[1:]) for count in counts)
-        name = dtype_name(rows)
-        descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, name, (sum(splits),), splits=splits)
-        op = group.post(descriptor, read(rows), [as_bytes(out)], timeout_s=timeout_s)
-        works.append(FrogWork(op, [out], "all_reduce"))
-        return out
-
-    if not sum(counts):
-        return JointWork([], [tensor], "all_reduce")
-    all_indices, all_values = gathered(indices), gathered(values)
-
-    def add() -> None:
-        with torch.no_grad():
-            total = torch.sparse_coo_tensor(
-                all_indices.t(), all_values, tensor.shape, device=tensor.device, check_invariants=False
-            )
-            tensor.copy_(total.coalesce())
-
-    return JointWork(works, [tensor], "all_reduce", add)
-
-
-def _counts(group: GroupHandle, tensor: torch.Tensor, mine: int, timeout_s: float | None) -> list[int]:
-    """Rows that each rank holds; ``BadTensor`` where shapes differ."""
-    facts = [mine, tensor.sparse_dim(), tensor.dense_dim(), *tensor.shape]
-    given = np.array(facts, np.int64).view(np.uint8)
-    got = np.empty(len(given) * group.size, np.uint8)
-    # The descriptor carries what must be equal on all.
-    descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "int64", (len(facts),))
-    group.post(descriptor, given, [got], timeout_s=timeout_s).wait()
-    rows = got.view(np.int64).reshape(group.size, -1)
-    for rank, row in enumerate(rows):
-        if row[1:].tolist() != facts[1:]:
-            raise BadTensor(
-                f"rank {rank} gives shape {row[3:].tolist()} (sparse dimensions {row[1]}), this "
-                f"rank {facts[3:]} (sparse dimensions {facts[1]})"
-            )
-    return [int(n) for n in rows[:, 0]]

@@ -10,18 +10,18 @@ of that only what others need, and takes its own: bytes pass the caches once in 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Protocol, TypeAlias
 
 import numpy as np
 
-from frogzmq.core.plan import LocalPlan, Machine, Plan, make_plan
+from frogzmq.core.plan import JOINED, LocalPlan, Machine, Plan, make_plan
 from frogzmq.core.settings import CoreSettings
 from frogzmq.memory import shared_buffer
 from frogzmq.memory.client import Bytes
-from frogzmq.memory.op_buffers import share_kernel, solo_results
+from frogzmq.memory.op_buffers import reduce_small, reduce_sources
 from frogzmq.memory.shared_buffer import (
     AWAY,
     CHUNK_BYTES,
@@ -89,6 +89,52 @@ class WaitBudget:
             since = max(self._since, now - MOST_S / SHARE)
             self._since = min(now, since + max(now - began - BRIEF_S, 0.0) / SHARE)
             self._least = BRIEF_S
+
+
+def solo_results(plan: Plan, inputs: Mapping[int, Bytes], readers: Sequence[int]) -> list[bytes]:
+    """What each rank of ``readers`` gets of a small op of one machine; ``inputs`` by rank.
+
+    The bits are those that the peer would give. ``KeyError``: a contribution is missing.
+    """
+    if not plan.result_nbytes(0):
+        return [b""] * len(readers)
+    if plan.descriptor.kind not in JOINED:
+        return _dealt(plan, inputs, readers)
+    given = [inputs[rank] for rank in plan.hosts[0].ranks]
+    if not plan.turns:  # the pieces stand side by side, as in a contribution
+        whole = reduce_small(plan, given)
+    else:
+        out = np.empty(plan.result_nbytes(0), np.uint8)
+        for piece in range(plan.pieces):
+            start, stop = plan.bounds(piece)
+            sources = [(given[part], plan.cuts[part][span]) for part, span in plan.sources(piece)]
+            reduce_sources(plan, out[start:stop], [each[span.start : span.stop] for each, span in sources])
+        whole = out.tobytes()
+    if plan.layout is None:
+        return [whole] * len(readers)
+    intervals = plan.layout.intervals
+    return [whole[intervals[rank].start : intervals[rank].stop] for rank in readers]
+
+
+def _dealt(plan: Plan, inputs: Mapping[int, Bytes], readers: Sequence[int]) -> list[bytes]:
+    """Results of an op that moves bytes and reduces none."""
+    assert plan.layout is not None
+    pieces, known = plan.layout.pieces, {}
+    for interval in map(plan.layout.intervals.__getitem__, readers):
+        if interval not in known:
+            rows = pieces[interval.first : interval.last]
+            spans = [(plan.parts[row.part].ranks[0], plan.cuts[row.part][row.span]) for row in rows]
+            known[interval] = b"".join(
+                inputs[rank][s.start : s.stop].tobytes() for rank, s in spans if rank in inputs
+            )
+    return [known[plan.layout.intervals[rank]] for rank in readers]
+
+
+def share_kernel(plan: Plan) -> PartKernel:
+    """What reduces a chunk of a large op of one machine as the peer would."""
+    descriptor = plan.descriptor
+    quick = part_kernel(descriptor.dtype, descriptor.reduce, plan.divide_by)
+    return quick or (lambda out, inputs: reduce_sources(plan, out, inputs))
 
 
 class SharedReduce:

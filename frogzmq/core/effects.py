@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from frogzmq.core.events import MessageEffect, PeerDown, PeerUp
+from frogzmq.core.events import MessageKey, PeerDown, PeerUp
 from frogzmq.core.plan import LocalPlan
 from frogzmq.types import ConnId, GroupId, PeerId
 from frogzmq.wire.local import JobJson
@@ -175,6 +175,67 @@ class Fault:
     error: Exception
     conns: tuple[ConnId, ...] = ()  # local processes that are to be disconnected for it
 
+
+# ------------------------------------------------------------ messages between ranks
+@dataclass(slots=True)
+class AskBytes:
+    """Tell the sending rank, which is local, that the message's bytes are waited for."""
+
+    key: MessageKey
+
+
+@dataclass(slots=True)
+class HashMessage:
+    key: MessageKey
+    index: int  # of the chunk that these bytes are
+    start: int
+    stop: int
+
+
+@dataclass(slots=True)
+class OpenMessage:
+    key: MessageKey
+    size: int  # to make room for
+    chunk_bytes: int  # in which another machine sends it
+
+
+@dataclass(slots=True)
+class DeliverMessage:
+    """Tell a local rank that the first ``upto`` of ``size`` bytes for its receive ``n`` can be read."""
+
+    key: MessageKey
+    n: int
+    upto: int
+    size: int
+    inline: bool  # all of them go to it at once, and the message is closed by the next effect
+
+
+@dataclass(slots=True)
+class CloseMessage:
+    """Nobody needs the message's bytes any more; where its sender is local, it is told so."""
+
+    key: MessageKey
+
+
+@dataclass(slots=True)
+class FailReceive:
+    gid: GroupId
+    rank: int
+    n: int
+    code: str
+    text: str
+
+
+@dataclass(slots=True)
+class FailMessage:
+    key: MessageKey  # of a message whose receiver is gone
+    code: str
+    text: str
+
+
+MessageEffect: TypeAlias = (
+    AskBytes | HashMessage | OpenMessage | DeliverMessage | CloseMessage | FailReceive | FailMessage
+)  # fmt: skip
 
 Effect: TypeAlias = (
     Dial | Hangup | Attach | SendLink | ReplyOn | Send | Publish | SendChunk | OpenOp | ReducePart

@@ -18,8 +18,8 @@ from frogzmq.wire.limits import CHUNK_BYTES, INLINE_BYTES, POST_ROOM
 # A collective's bytes are cut three ways:
 #
 # * a **part** is what one machine (order ``machine``) or one rank (order ``rank``) contributes,
-# * a **span** is a piece of a part's bytes that travels as one chunk,
-# * a **piece** is one span of the *result*. Its *sources* are the part chunks it is reduced from, its
+# * a **span** is a range of a part's bytes that travels as one chunk,
+# * a **piece** is one range of the *result*. Its *sources* are the part chunks it is reduced from, its
 #   *reducers* the machines that do it, and its *receivers* those that are handed the outcome.
 #
 # ``faithful``: every machine that needs a piece reduces it. ``shard``: one owner does, and hands it out. A
@@ -28,7 +28,7 @@ from frogzmq.wire.limits import CHUNK_BYTES, INLINE_BYTES, POST_ROOM
 # ``ResultLayout`` says which piece stands where: a machine's result then holds the intervals of its own
 # ranks, one after the other.
 
-SEGMENT_BYTES = 1 << 20
+RING_SEGMENT_BYTES = 1 << 20  # The most that Gloo moves at once along its ring: see ``rings``.
 RINGED = ("float", "half")  # Kinds of dtype whose results depend on the order; integers' never do.
 
 
@@ -44,7 +44,7 @@ def chunk_nbytes(kind: OpKind, nbytes: int, itemsize: int, world: int) -> int:
     """Bytes of every chunk but the last ones, which may be short or empty."""
     if not nbytes:
         return 0
-    most = itemsize * max(1, SEGMENT_BYTES // itemsize)
+    most = itemsize * max(1, RING_SEGMENT_BYTES // itemsize)
     if kind == OpKind.REDUCE:
         segment = _up(min(_ratio(nbytes, 2 * world), most), itemsize)
         segments = _up(max(_ratio(nbytes, segment), 2 * world), world)

@@ -47,7 +47,7 @@ MAX_THREADS = 8
 RECEIPT_LATER = 1 << 62  # receipts that nobody waits for: hashed when the workers have nothing else to do
 # What says that the bytes of an op or message are not here, or that there is no room for them.
 _LACKS: dict[type, tuple[type[Exception], ...]] = {
-    effects.OpenOp: (StoreFull,), events.OpenMessage: (StoreFull,), events.DeliverMessage: (StoreFull,),
+    effects.OpenOp: (StoreFull,), effects.OpenMessage: (StoreFull,), effects.DeliverMessage: (StoreFull,),
     effects.ReducePart: (LookupError, WireError), effects.ReducePiece: (LookupError, WireError),
 }  # fmt: skip
 # What small ops are made of: only their group's deadline may be another one afterwards.
@@ -196,8 +196,8 @@ class Driver:
             effects.Deliver: self._deliver,
             effects.CloseOp: self._close_op,
             effects.CloseGroup: self._close_group,
-            events.HashMessage: self._hash_message,
-            events.OpenMessage: lambda told: self.messages.open(told.key, told.size, told.chunk_bytes),
+            effects.HashMessage: self._hash_message,
+            effects.OpenMessage: lambda told: self.messages.open(told.key, told.size, told.chunk_bytes),
             effects.Fault: self._fault,
         }
         self.stirred = True  # the core's deadline may have changed since the loop last set this to False
@@ -285,7 +285,7 @@ class Driver:
         if not isinstance(error, _LACKS.get(type(about), ())):
             self.fault(about, error)
             return
-        message = isinstance(about, (events.OpenMessage, events.DeliverMessage))
+        message = isinstance(about, (effects.OpenMessage, effects.DeliverMessage))
         group = self.core.groups.get(about.key.gid if message else about.gid)
         if group is not None:
             code = type(error).__name__ if isinstance(error, FrogError) else "IntegrityError"
@@ -472,10 +472,10 @@ class Driver:
             self.carry_out(self.core.unsent(peer, cost))
 
     # ------------------------------------------------------------------ messages
-    def _hash_message(self, effect: events.HashMessage) -> None:
+    def _hash_message(self, effect: effects.HashMessage) -> None:
         task = partial(self.messages.digest, effect.key, effect.start, effect.stop)
         self._work(effect.stop - effect.start, effect.key.n, task, self._message_hashed, effect)
 
-    def _message_hashed(self, effect: events.HashMessage, digest: Digest | None) -> None:
+    def _message_hashed(self, effect: effects.HashMessage, digest: Digest | None) -> None:
         if digest is not None:  # else it was closed meanwhile
             self.feed(events.MessageHashed(effect.key, effect.index, digest))

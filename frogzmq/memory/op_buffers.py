@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
-from frogzmq.core.plan import JOINED, LocalPlan, Plan
+from frogzmq.core.plan import LocalPlan, Plan
 from frogzmq.digests import digest_chunk, tensor_root
 from frogzmq.errors import StoreFull, WireError
 from frogzmq.memory.allocator import Extent
 from frogzmq.memory.arena import Arena, available_memory
 from frogzmq.reduce.gloo import reduce_ring
-from frogzmq.reduce.kernels import PartKernel, part_kernel, reduce_into, small_kernel
+from frogzmq.reduce.kernels import reduce_into, small_kernel
 from frogzmq.types import REDUCING, Digest, GroupId, ReduceOp, Role, dtype_of
 from frogzmq.wire.limits import INLINE_BYTES, RUNS
 from frogzmq.wire.messages import ChunkHeader
@@ -182,7 +182,7 @@ class OpBuffers:
             else:
                 out = self.result[start:stop]
             if reduces:
-                _reduce_into(plan, out, self._inputs(sources))
+                reduce_sources(plan, out, self._inputs(sources))
             elif not local.in_place and stop > start:
                 np.copyto(out, self._source(*sources[0]))
                 if sources[0] in self.chunks:
@@ -276,7 +276,7 @@ class OpBuffers:
         return self.early_bytes + sum(received) + sum(p.nbytes for p in list(self.pieces.values()))
 
 
-def _reduce_into(plan: Plan, out: Bytes, inputs: Sequence[Bytes]) -> None:
+def reduce_sources(plan: Plan, out: Bytes, inputs: Sequence[Bytes]) -> None:
     """Reduce the sources of a piece, in their order."""
     descriptor = plan.descriptor
     reduce = reduce_ring if plan.turns else reduce_into
@@ -291,56 +291,8 @@ def reduce_small(plan: Plan, inputs: Sequence[Bytes]) -> bytes:
         if kernel is not None:
             return kernel(inputs)
     out = np.empty(len(inputs[0]), np.uint8)
-    _reduce_into(plan, out, inputs)
+    reduce_sources(plan, out, inputs)
     return out.tobytes()
-
-
-# ------------------------------------------------------------------ ranks among themselves
-def solo_results(plan: Plan, inputs: Mapping[int, Bytes], readers: Sequence[int]) -> list[bytes]:
-    """What each rank of ``readers`` gets of a small op of one machine; ``inputs`` by rank.
-
-    For ranks that do it without the peer (``client.intranode``): the same bits. ``KeyError``: a contribution
-    is missing.
-    """
-    if not plan.result_nbytes(0):
-        return [b""] * len(readers)
-    if plan.descriptor.kind not in JOINED:
-        return _dealt(plan, inputs, readers)
-    given = [inputs[rank] for rank in plan.hosts[0].ranks]
-    if not plan.turns:  # the pieces stand side by side, as in a contribution
-        whole = reduce_small(plan, given)
-    else:
-        out = np.empty(plan.result_nbytes(0), np.uint8)
-        for piece in range(plan.pieces):
-            start, stop = plan.bounds(piece)
-            sources = [(given[part], plan.cuts[part][span]) for part, span in plan.sources(piece)]
-            _reduce_into(plan, out[start:stop], [each[span.start : span.stop] for each, span in sources])
-        whole = out.tobytes()
-    if plan.layout is None:
-        return [whole] * len(readers)
-    intervals = plan.layout.intervals
-    return [whole[intervals[rank].start : intervals[rank].stop] for rank in readers]
-
-
-def _dealt(plan: Plan, inputs: Mapping[int, Bytes], readers: Sequence[int]) -> list[bytes]:
-    """Results of an op that moves bytes and reduces none."""
-    assert plan.layout is not None
-    pieces, known = plan.layout.pieces, {}
-    for interval in map(plan.layout.intervals.__getitem__, readers):
-        if interval not in known:
-            rows = pieces[interval.first : interval.last]
-            spans = [(plan.parts[row.part].ranks[0], plan.cuts[row.part][row.span]) for row in rows]
-            known[interval] = b"".join(
-                inputs[rank][s.start : s.stop].tobytes() for rank, s in spans if rank in inputs
-            )
-    return [known[plan.layout.intervals[rank]] for rank in readers]
-
-
-def share_kernel(plan: Plan) -> PartKernel:
-    """What reduces a chunk of a large op of one machine as the peer would."""
-    descriptor = plan.descriptor
-    quick = part_kernel(descriptor.dtype, descriptor.reduce, plan.divide_by)
-    return quick or (lambda out, inputs: _reduce_into(plan, out, inputs))
 
 
 class DataPlane:

@@ -12,9 +12,8 @@ from support.plans import descriptors
 from support.reference import results
 
 from frogzmq.client import intranode
-from frogzmq.client.intranode import algorithm_of
+from frogzmq.client.intranode import algorithm_of, share_kernel
 from frogzmq.core.plan import Machine, make_plan
-from frogzmq.memory.op_buffers import share_kernel
 from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 
 CHUNK = 256

@@ -12,22 +12,27 @@ from hypothesis import strategies as st
 
 from frogzmq.core.collectives.group import Group
 from frogzmq.core.connections.flow_control import FlowControl
-from frogzmq.core.effects import Effect, Fail, Send, SendChunk
-from frogzmq.core.events import (
-    ANY_RANK,
+from frogzmq.core.effects import (
     AskBytes,
-    ChunkReceived,
     CloseMessage,
     DeliverMessage,
+    Effect,
+    Fail,
     FailReceive,
     HashMessage,
+    OpenMessage,
+    Send,
+    SendChunk,
+)
+from frogzmq.core.events import (
+    ANY_RANK,
+    ChunkReceived,
     MessageCopied,
     MessageHashed,
     MessageKey,
     MessagePosted,
     MessageReady,
     MessagesRead,
-    OpenMessage,
     ReceivePosted,
 )
 from frogzmq.core.messages.matching import MatchingQueue, PostedReceive, RankMessage

@@ -98,7 +98,7 @@ class CrowdMessages(SimMessages):
                     seat.peer.driver.messages.put(key, bytes(found.size))
                     seat.peer.event(events.MessageReady(key, found.size))
 
-    def _got(self, peer: SimPeer, effect: events.DeliverMessage, data: bytes) -> None:
+    def _got(self, peer: SimPeer, effect: effects.DeliverMessage, data: bytes) -> None:
         gid, rank = effect.key.gid, effect.key.dst
         if effect.inline:
             count = self._next("read", gid, rank)

@@ -54,12 +54,12 @@ SAID: dict[type, str] = {
     effects.TellNote: "rank {e.rank} note: {e.text}",
     effects.Fail: "rank {e.rank} fails from op {e.seq}: {e.code}: {e.text}",
     effects.CloseGroup: "group closes",
-    events.AskBytes: "rank {e.key.src}: give message {e.key.n} to {e.key.dst}",
-    events.OpenMessage: "room for message {e.key.n} from {e.key.src} to {e.key.dst}, {e.size} bytes",
-    events.DeliverMessage: "rank {e.key.dst}: receive {e.n} has {e.upto} of {e.size} bytes from {e.key.src}",
-    events.CloseMessage: "message {e.key.n} from {e.key.src} to {e.key.dst} is over",
-    events.FailReceive: "rank {e.rank}: receive {e.n} fails: {e.code}: {e.text}",
-    events.FailMessage: "rank {e.key.src}: message {e.key.n} to {e.key.dst} fails: {e.code}: {e.text}",
+    effects.AskBytes: "rank {e.key.src}: give message {e.key.n} to {e.key.dst}",
+    effects.OpenMessage: "room for message {e.key.n} from {e.key.src} to {e.key.dst}, {e.size} bytes",
+    effects.DeliverMessage: "rank {e.key.dst}: receive {e.n} has {e.upto} of {e.size} bytes from {e.key.src}",
+    effects.CloseMessage: "message {e.key.n} from {e.key.src} to {e.key.dst} is over",
+    effects.FailReceive: "rank {e.rank}: receive {e.n} fails: {e.code}: {e.text}",
+    effects.FailMessage: "rank {e.key.src}: message {e.key.n} to {e.key.dst} fails: {e.code}: {e.text}",
     events.PeerUp: "{peer} is up, epoch {e.epoch}",
     events.PeerDown: "{peer} is down: {e.reason}",
 }
@@ -183,12 +183,12 @@ class Script:
                 digest = hashed(effect.gid, effect.seq, "result", effect.piece) if effect.leaves else None
                 if not effect.at_once:
                     self._event(m, events.PieceReduced(effect.gid, effect.seq, effect.piece, digest))
-            case events.HashMessage():
+            case effects.HashMessage():
                 digest = hashed(effect.key, effect.index)
                 self._event(m, events.MessageHashed(effect.key, effect.index, digest))
-            case events.AskBytes():
+            case effects.AskBytes():
                 self._event(m, events.MessageReady(effect.key, self.withheld[effect.key]))
-            case events.DeliverMessage():
+            case effects.DeliverMessage():
                 if effect.upto == effect.size and not effect.inline:
                     self._event(m, events.MessageCopied(effect.key.gid, effect.key.dst, effect.n))
             case effects.Deliver():

@@ -1,4 +1,4 @@
-"""How machines agree on measured bandwidths, so that all make the same plans."""
+"""Which plan each op of a group gets: machines agree on measured bandwidths, so all make the same."""
 
 from __future__ import annotations
 

@@ -12,16 +12,8 @@ from frogzmq.core.collectives.status import past_snapshot
 from frogzmq.core.connections.contact import BandwidthEstimate
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.effects import CloseGroup, CloseOp, Effect, Fail, Fault, Send
-from frogzmq.core.events import (
-    CloseMessage,
-    LineSample,
-    MessagePosted,
-    PeerDown,
-    RankJoined,
-    RankLeft,
-    RankPosted,
-)
+from frogzmq.core.effects import CloseGroup, CloseMessage, CloseOp, Effect, Fail, Fault, Send
+from frogzmq.core.events import LineSample, MessagePosted, PeerDown, RankJoined, RankLeft, RankPosted
 from frogzmq.core.group_state import PAST_ALL
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.types import GroupId, PeerId

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from frogzmq.core import events
+from frogzmq.core import effects, events
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.effects import Effect
 from frogzmq.core.group_state import GroupState
@@ -91,8 +91,8 @@ class GroupMessages:
         key = event.key
         if self.over or key.dst in self.gone:
             if not self.over:
-                out.append(events.FailMessage(key, "RankLost", self.gone[key.dst]))
-            out.append(events.CloseMessage(key))
+                out.append(effects.FailMessage(key, "RankLost", self.gone[key.dst]))
+            out.append(effects.CloseMessage(key))
             return
         self.sent += 1
         ready = event.size if event.given else -1
@@ -174,7 +174,7 @@ class GroupMessages:
             self._deliver(message, receive, now, out)
         elif message.size > INLINE_BYTES:
             message.asked = True
-            out.append(events.AskBytes(key))
+            out.append(effects.AskBytes(key))
         elif self.queues[receive.rank].full:
             self.queues[receive.rank].held.append(message)
         else:
@@ -183,7 +183,7 @@ class GroupMessages:
     def _ask(self, message: RankMessage, reader: MatchingQueue, out: list[Effect]) -> None:
         message.asked = message.reserved = True
         reader.told += 1
-        out.append(events.AskBytes(message.key))
+        out.append(effects.AskBytes(message.key))
 
     def _deliver(self, message: RankMessage, receive: PostedReceive, now: float, out: list[Effect]) -> None:
         if message.size <= INLINE_BYTES:
@@ -199,19 +199,19 @@ class GroupMessages:
         if message.delivered < message.size and (message.complete or step >= DELIVER_BYTES):
             message.delivered = message.ready
             self.received += message.complete
-            out.append(events.DeliverMessage(message.key, receive.n, message.ready, message.size, False))
+            out.append(effects.DeliverMessage(message.key, receive.n, message.ready, message.size, False))
 
     def _hand_over(self, message: RankMessage, receive: PostedReceive, now: float, out: list[Effect]) -> None:
         self.queues[receive.rank].told += not message.reserved
         self.received += 1
         del self.matched[receive.rank, receive.n]
-        out.append(events.DeliverMessage(message.key, receive.n, message.size, message.size, True))
+        out.append(effects.DeliverMessage(message.key, receive.n, message.size, message.size, True))
         self._close(message, now, out)
 
     def _close(self, message: RankMessage, now: float, out: list[Effect]) -> None:
         if message.local:
             self.here.pop(message.key, None)
-            out.append(events.CloseMessage(message.key))
+            out.append(effects.CloseMessage(message.key))
         else:
             self.receiver.closed(message, now, out)
 
@@ -227,7 +227,7 @@ class GroupMessages:
         self.matched.pop((receive.rank, receive.n), None)
         self.queues[receive.rank].told -= message.reserved
         what = f"a message with tag {message.tag} from rank {message.key.src} never arrives: {text}"
-        out.append(events.FailReceive(self.group.gid, receive.rank, receive.n, "RankLost", what))
+        out.append(effects.FailReceive(self.group.gid, receive.rank, receive.n, "RankLost", what))
         self._close(message, message.at, out)
 
     def rank_left(self, rank: int, now: float, out: list[Effect]) -> None:
@@ -238,7 +238,7 @@ class GroupMessages:
         who = self.group.rank_text(rank)
         for message in self.queues[rank].messages():
             if message.local and not message.complete:
-                out.append(events.FailMessage(message.key, "RankLost", f"{who} has left"))
+                out.append(effects.FailMessage(message.key, "RankLost", f"{who} has left"))
             self._close(message, now, out)
         self.queues[rank] = MatchingQueue()
         for message in [one for one in self.here.values() if one.key.src == rank and not one.complete]:
@@ -274,7 +274,7 @@ class GroupMessages:
         found = self.queues[dst].drop_receives(src)
         for receive in found:
             what = f"recv with tag {receive.tag} on rank {dst}: {text}"
-            out.append(events.FailReceive(self.group.gid, dst, receive.n, "RankLost", what))
+            out.append(effects.FailReceive(self.group.gid, dst, receive.n, "RankLost", what))
         if src != events.ANY_RANK:
             self._check_gone(dst, events.ANY_RANK, out)
 
@@ -297,7 +297,7 @@ class GroupMessages:
             if message.size > INLINE_BYTES and message.delivered == message.size
         }
         kept = {message.key for message in reading.values()}
-        out.extend(events.CloseMessage(key) for key in self.here if key not in kept)
+        out.extend(effects.CloseMessage(key) for key in self.here if key not in kept)
         self.here = {key: message for key, message in self.here.items() if key in kept}
         self.matched = reading
         self.sender.close(out)
@@ -306,7 +306,7 @@ class GroupMessages:
 
     def close(self, out: list[Effect]) -> None:
         self.fail(out)
-        out.extend(events.CloseMessage(message.key) for message in self.matched.values())
+        out.extend(effects.CloseMessage(message.key) for message in self.matched.values())
         self.matched.clear()
 
     @property

@@ -7,8 +7,17 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from frogzmq.core.connections.flow_control import FlowControl
-from frogzmq.core.effects import Effect, Send, SendChunk
-from frogzmq.core.events import AskBytes, CloseMessage, FailMessage, HashMessage, MessageKey, OpenMessage
+from frogzmq.core.effects import (
+    AskBytes,
+    CloseMessage,
+    Effect,
+    FailMessage,
+    HashMessage,
+    OpenMessage,
+    Send,
+    SendChunk,
+)
+from frogzmq.core.events import MessageKey
 from frogzmq.core.group_state import GroupState
 from frogzmq.core.messages.matching import RankMessage
 from frogzmq.types import Digest, PeerId, Role

@@ -1,4 +1,4 @@
-"""Which chunk leaves when, by which connection, and in how many bytes."""
+"""Which chunk leaves when, by which connection, and whether packed."""
 
 from __future__ import annotations
 

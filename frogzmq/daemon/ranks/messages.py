@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from frogzmq.core import events
+from frogzmq.core import effects, events
 from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.ranks.server import GroupMembership, RankServer
 from frogzmq.errors import WireError
@@ -41,11 +41,11 @@ class MessageServer:
             local.MessagesCounted: lambda rank, said: feed(events.MessagesRead(rank.gid, rank.rank, said.n)),
         }
         driver.effects |= {
-            events.AskBytes: self._ask,
-            events.DeliverMessage: self._deliver,
-            events.CloseMessage: self._close,
-            events.FailReceive: self._fail,
-            events.FailMessage: self._fail,
+            effects.AskBytes: self._ask,
+            effects.DeliverMessage: self._deliver,
+            effects.CloseMessage: self._close,
+            effects.FailReceive: self._fail,
+            effects.FailMessage: self._fail,
         }
 
     # -------------------------------------------------------------------- requests
@@ -116,14 +116,14 @@ class MessageServer:
         self.driver.feed(events.ReceivePosted(gid, rank, n, src, receive.tag, dtype, receive.size))
 
     # --------------------------------------------------------------------- effects
-    def _ask(self, effect: events.AskBytes) -> None:
+    def _ask(self, effect: effects.AskBytes) -> None:
         key, message = effect.key, self._sent.get(effect.key)
         if message is not None:
             message.asked = True
             member = message.member
             self.ranks.send(member, local.encode_message_asked(member.handle, key.n, key.dst))
 
-    def _deliver(self, effect: events.DeliverMessage) -> None:
+    def _deliver(self, effect: effects.DeliverMessage) -> None:
         key, n, size = effect.key, effect.n, effect.size
         member = self.ranks.members.get((key.gid, key.dst))
         if member is None:
@@ -139,7 +139,7 @@ class MessageServer:
             )
         self.ranks.send(member, datagram)
 
-    def _close(self, effect: events.CloseMessage) -> None:
+    def _close(self, effect: effects.CloseMessage) -> None:
         key = effect.key
         self.driver.messages.close(key)
         message = self._sent.pop(key, None)
@@ -163,8 +163,8 @@ class MessageServer:
             counts.told = counts.over
             member.conn.send(local.encode_message_done(member.handle, counts.over, local.ANY))
 
-    def _fail(self, about: events.FailReceive | events.FailMessage) -> None:
-        if isinstance(about, events.FailReceive):
+    def _fail(self, about: effects.FailReceive | effects.FailMessage) -> None:
+        if isinstance(about, effects.FailReceive):
             gid, rank, n, dst = about.gid, about.rank, about.n, -1
         else:
             gid, rank, dst, n = about.key

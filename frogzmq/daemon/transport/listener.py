@@ -1,4 +1,4 @@
-"""Where other peers call: who is let in, and who may say what."""
+"""The way in from other peers: who is let in, who may say what, and their frames decoded."""
 
 from __future__ import annotations
 

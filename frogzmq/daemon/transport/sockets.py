@@ -1,4 +1,4 @@
-"""ZeroMQ sockets in an epoll loop, their file descriptors, and what the kernel says of their connections."""
+"""ZeroMQ in this process: its sockets in an epoll loop, their TCP connections, its heap and descriptors."""
 
 from __future__ import annotations
 
@@ -128,8 +128,7 @@ def limit_segments(size: int, ports: set[int]) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, size)
 
 
-# ----------------------------------------------------------------------------------------------------
-# ZeroMQ sockets in an epoll loop, and their file descriptors.
+# ------------------------------------------------------------------------ sockets in an epoll loop
 
 ZmqSocket = zmq.Socket[bytes]
 ZmqContext = zmq.Context[ZmqSocket]

@@ -81,7 +81,7 @@ class SimPeer:
         }
         for told in (effects.TellJoined, effects.TellNote, effects.TellVerified, effects.Fail):
             self.driver.effects[told] = partial(cluster.told, self)
-        for told in get_args(events.MessageEffect):
+        for told in get_args(effects.MessageEffect):
             self.driver.effects.setdefault(told, partial(messages.told, self))
         self.attached: dict[PeerId, str] = {}
         self.dialled: dict[str, bool] = {}
@@ -461,22 +461,22 @@ class SimMessages:
         )
         return rank, n
 
-    def told(self, peer: SimPeer, effect: events.MessageEffect) -> None:
+    def told(self, peer: SimPeer, effect: effects.MessageEffect) -> None:
         """What a peer does about messages of its ranks."""
         match effect:
-            case events.AskBytes():
+            case effects.AskBytes():
                 peer.soon(WORK_S, lambda: self.give(effect.key))
-            case events.DeliverMessage() if effect.upto == effect.size:
+            case effects.DeliverMessage() if effect.upto == effect.size:
                 self._got(peer, effect, bytes(peer.driver.messages.whole(effect.key)))
-            case events.CloseMessage():
+            case effects.CloseMessage():
                 peer.driver.messages.close(effect.key)
                 self.done[effect.key] = True
-            case events.FailReceive():
+            case effects.FailReceive():
                 self.failed[effect.rank, effect.n] = from_code(effect.code, effect.text)
-            case events.FailMessage():
+            case effects.FailMessage():
                 self.unsent[effect.key] = from_code(effect.code, effect.text)
 
-    def _got(self, peer: SimPeer, effect: events.DeliverMessage, data: bytes) -> None:
+    def _got(self, peer: SimPeer, effect: effects.DeliverMessage, data: bytes) -> None:
         gid, rank, n = self.cluster.gid, effect.key.dst, effect.n
         assert (rank, n) not in self.received, "a receive gets one message"
         self.received[rank, n] = (effect.key.src, data)
