@@ -12,7 +12,7 @@ from frogzmq import forks
 from frogzmq.backend import NAME, names, seen_in
 from frogzmq.backend.errors import surfaced
 from frogzmq.backend.process_group import FrogProcessGroup
-from frogzmq.backend.reconfigure import GroupSeat, unformed
+from frogzmq.backend.reconfigure import GroupParticipant, unformed
 from frogzmq.backend.rendezvous.init_method import departed, world_ended, world_failed
 from frogzmq.backend.rendezvous.new_group import Liveness, Meeting, meet
 from frogzmq.backend.work import completer
@@ -76,7 +76,7 @@ def create_group(options: Any, pg_options: object, asked_as: str = NAME) -> Frog
     handle.timeout_s = timeout_s
     # The world, and not a group in it: a store of ours that it was made with goes with it.
     on_release = (lambda: None) if dist.is_initialized() else world_ended
-    membership = GroupSeat(request(met), shared, _acquire, on_release)
+    membership = GroupParticipant(request(met), shared, _acquire, on_release)
     return FrogProcessGroup(handle, options.store, options.group_id or name, membership)
 
 

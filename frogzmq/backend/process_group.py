@@ -36,7 +36,7 @@ from frogzmq.backend.errors import (
     surfaced,
     untraced,
 )
-from frogzmq.backend.reconfigure import GroupSeat, parse_handles, renumber
+from frogzmq.backend.reconfigure import GroupParticipant, parse_handles, renumber
 from frogzmq.backend.tensors import (
     Bytes,
     apart,
@@ -128,7 +128,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
 
     known_as = NAME  # the name by which the group was asked for: "gloo" where it stands behind that
 
-    def __init__(self, group: GroupHandle, store: Store, name: str, membership: GroupSeat) -> None:
+    def __init__(self, group: GroupHandle, store: Store, name: str, membership: GroupParticipant) -> None:
         _Base.__init__(self, group.rank, group.size)
         self._group = group
         # torch keeps no Python reference to a store written in Python; without ours it would be collected.

@@ -49,7 +49,7 @@ class ReconfigureHandle(BaseModel):
     world_rank: int
 
 
-class GroupSeat:
+class GroupParticipant:
     """This process's part in a group, through all changes of its members and restarts of the peer.
 
     ``request``: how the present group was joined. ``on_release`` is called when the client is given back.

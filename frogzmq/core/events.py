@@ -224,7 +224,7 @@ class JobClosed:
 
 
 @dataclass(slots=True)
-class LineSample:
+class UplinkSample:
     """What left while the line was the limit."""
 
     rate: float  # bits per second; infinity: it never was
@@ -249,5 +249,5 @@ class PeerDown:
 Event: TypeAlias = (
     Tick | LinkUp | LinkDown | LinkReceived | Received | ChunkReceived | ChunkRejected
     | RankJoined | RankPosted | RankReady | RankConsumed | RankGot | RankLeft | PartReduced | PieceReduced
-    | ResultHashed | LineSample | PeerUp | PeerDown | MessageEvent | JobAsked | JobClosed
+    | ResultHashed | UplinkSample | PeerUp | PeerDown | MessageEvent | JobAsked | JobClosed
 )  # fmt: skip

@@ -77,7 +77,7 @@ class PeerCore:
         self.swarm = Membership(me, self.peers, rng, self._peers) if sociable else None
         self._events: dict[type, Callable[[Any, float, list[Effect]], None]] = {
             **dict.fromkeys(LOCAL, self._local), **self.jobs.events,
-            events.RankJoined: self._groups.joined, events.LineSample: self._groups.line_sample,
+            events.RankJoined: self._groups.joined, events.UplinkSample: self._groups.uplink_sample,
             events.ChunkReceived: self._chunk, events.ChunkRejected: self._chunk_rejected,
             events.Received: self._heard, events.LinkReceived: self._heard, events.Tick: self._tick,
             events.LinkUp: self._link, events.LinkDown: self._link,
@@ -365,13 +365,13 @@ class PeerCore:
 
     # ---------------------------------------------------------------------- people
     @property
-    def line_rate(self) -> float:
+    def measured_uplink(self) -> float:
         """What this machine's uplink takes, as measured, in bits per second; 0: not known."""
         return self._groups.uplink.rate
 
     def measured(self) -> Identity:
         """This machine as its ranks tell the others of it: their first plans follow what its uplink took."""
-        me, rate = self.me, self.line_rate
+        me, rate = self.me, self.measured_uplink
         if me.uplink or me.downlink or not rate:
             return me
         return me.model_copy(update={"uplink": float(f"{rate:.2g}")})

@@ -35,7 +35,7 @@ from frogzmq.daemon.transport.transport import PeerNetwork, Transport
 from frogzmq.daemon.watch.event_log import EventFile, EventLog
 from frogzmq.daemon.watch.publisher import Publisher
 from frogzmq.daemon.watch.reporter import Reporter
-from frogzmq.daemon.watch.status import LineTraffic, receipts_snapshot, snapshot
+from frogzmq.daemon.watch.status import UplinkTraffic, receipts_snapshot, snapshot
 from frogzmq.keys.keys import KeyPair, load_or_create, peer_id_of, read_key
 from frogzmq.keys.known_hosts import MAX_ADDRESSES, KnownHost, KnownHosts
 from frogzmq.memory.arena import SHARED_MEMORY, Arena, arena_directory
@@ -113,7 +113,7 @@ class Peer:
         )
 
     def _watchers(self, runtime: Path, home: Path) -> list[PeriodicTask]:
-        self._traffic, self._events = LineTraffic(), EventFile(home, self.driver.core.me.name)
+        self._traffic, self._events = UplinkTraffic(), EventFile(home, self.driver.core.me.name)
         self._events.write("began", f"its peer, process {os.getpid()} of release {__version__}")
         event_log = EventLog(self.driver, self._events)
         self.ranks.on_lost = event_log.process_lost

@@ -33,7 +33,7 @@ from frogzmq.wire.messages import (
     Identity,
     JobName,
     JoinGroup,
-    LineRate,
+    PerSecond,
     Name,
     Seconds,
     StoreCall,
@@ -159,7 +159,7 @@ class Stepped(RankJson):
     """How a process's training goes, once a second at most; for whoever looks."""
 
     steps: U63
-    steps_per_s: LineRate
+    steps_per_s: PerSecond
     elapsed_s: Seconds
     left_s: Seconds  #: 0: not known.
     waiting_share: Seconds  #: Of each recent second, in waiting for others.

@@ -29,7 +29,7 @@ Rank = Annotated[int, Field(ge=0, lt=limits.RANKS)]
 RoleNumber = Annotated[int, Field(ge=0, le=max(Role))]
 Endpoint = Annotated[str, Field(max_length=limits.ENDPOINT_CHARS)]
 Endpoints = Annotated[list[Endpoint], Field(max_length=limits.ENDPOINTS)]
-LineRate = Annotated[float, Field(ge=0, le=1e13, allow_inf_nan=False)]
+PerSecond = Annotated[float, Field(ge=0, le=1e13, allow_inf_nan=False)]
 
 
 class WireModel(BaseModel):
@@ -76,8 +76,8 @@ class Identity(WireModel):
     netns: Name = ""  #: Boot id and network namespace: equal on two peers that share a loopback interface.
     python: Name = ""
     version: Name = ""
-    uplink: LineRate = 0.0  #: Bits per second that its line takes; 0: nothing is said.
-    downlink: LineRate = 0.0  #: Bits per second that it brings.
+    uplink: PerSecond = 0.0  #: Bits per second that its line takes; 0: nothing is said.
+    downlink: PerSecond = 0.0  #: Bits per second that it brings.
     bulk_port: Annotated[int, Field(ge=0, lt=1 << 16)] = 0
     """Takes large chunks beside the encrypted connections, on the host that was reached; 0: nowhere."""
     sealed: bool = False  #: Whether it sends and takes them sealed, and ``clear`` in the clear.
@@ -231,14 +231,14 @@ class Credit(Control, kind=15):
 class BandwidthReport(GroupControl, kind=26):
     """What the sender's line takes, as measured: for the group's first machine, which proposes tables."""
 
-    rate: LineRate
+    rate: PerSecond
 
 
 class BandwidthOffer(GroupControl, kind=27):
     """A new table of line rates, by the first machine: when can everyone begin?"""
 
     version: U32
-    rates: Annotated[list[LineRate], Field(max_length=limits.LINE_ROWS)]
+    rates: Annotated[list[PerSecond], Field(max_length=limits.LINE_ROWS)]
 
 
 class BandwidthHold(GroupControl, kind=28):
@@ -598,8 +598,8 @@ class Heartbeat(WireModel):
     since: Annotated[int, Field(ge=-1, lt=1 << 63)] = -1  #: Step from which it has taken part; -1: not yet.
     held: SampleSpans = []  #: Samples whose gradient it has, of a step that was broken off.
     share: U32 = 0  #: Samples in its last step.
-    speed: LineRate = 0.0  #: Samples per second; 0: not known.
-    uplink: LineRate = 0.0
+    speed: PerSecond = 0.0  #: Samples per second; 0: not known.
+    uplink: PerSecond = 0.0
     fetch: MaybeRound = ""  #: Names the groups of two in which it wants to meet each of ``donors``.
     donors: Annotated[list[MemberId], Field(max_length=limits.TEAM_DONORS)] = []
     lost: Annotated[list[tuple[MemberId, U63]], Field(max_length=limits.TEAM_LOSSES)] = []

@@ -14,7 +14,7 @@ from frogzmq.wire.messages import (
     U63,
     HexDigest,
     HexGroup,
-    LineRate,
+    PerSecond,
     MaybeDigest,
     MaybeRound,
     Name,
@@ -99,7 +99,7 @@ class OuterReport(WireModel):
     place: int  #: Its rank in torch's group, by which sums are ordered; -1 in a ``Team``.
     readiness: Readiness
     steps: U63  #: Inner steps in the fragment that it can give; 0: it is late.
-    speed: LineRate  #: Inner steps per second.
+    speed: PerSecond  #: Inner steps per second.
     done: SampleSpans  #: Batches that it has trained since its last report.
     held: SampleSpans  #: Batches that it goes on with meanwhile.
     wants: U63  #: How many it would hold.

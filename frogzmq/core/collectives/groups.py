@@ -13,7 +13,7 @@ from frogzmq.core.connections.contact import BandwidthEstimate
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import CloseGroup, CloseMessage, CloseOp, Effect, Fail, Fault, Send
-from frogzmq.core.events import LineSample, MessagePosted, PeerDown, RankJoined, RankLeft, RankPosted
+from frogzmq.core.events import UplinkSample, MessagePosted, PeerDown, RankJoined, RankLeft, RankPosted
 from frogzmq.core.group_state import PAST_ALL
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.types import GroupId, PeerId
@@ -100,7 +100,7 @@ class Groups:
                 if past.hex == message.gid and past.receipts is not None and peer in past.host_of:
                     past.receipts.answer(past.host_of[peer], message.seq, out)
 
-    def line_sample(self, event: LineSample, now: float, out: list[Effect]) -> None:
+    def uplink_sample(self, event: UplinkSample, now: float, out: list[Effect]) -> None:
         self.uplink.sample(event.rate, now, full=event.full, own=event.own)
         # Where no more was let go than its owner says that the line takes, that is still all that is known.
         if self.uplink.rate:

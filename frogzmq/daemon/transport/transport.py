@@ -389,7 +389,7 @@ class PeerNetwork:
         }
         transport.frames.sink, transport.frames.on_chunk = driver.feed, driver.on_chunk
         transport.frames.on_mismatch = self._mismatch
-        transport.scheduler.uplink_rate = lambda: self.core.me.uplink or self.core.line_rate
+        transport.scheduler.uplink_rate = lambda: self.core.me.uplink or self.core.measured_uplink
         transport.relay.on_use = lambda peer: self.core.peers.lend(PeerId(peer), driver.clock())
         # Later: it may be found out while chunks are being sent.
         transport.aes_sender.on_lost = lambda peer: workers.hand_in((self._lost, peer), None)
@@ -443,7 +443,7 @@ class PeerNetwork:
     def _is_thin(self, peer: PeerId) -> bool:
         link = self.transport.attached.get(peer)
         host = link.bulk.host if link is not None else ""
-        rate = self.core.me.uplink or self.core.line_rate
+        rate = self.core.me.uplink or self.core.measured_uplink
         return is_thin(rate, self.uplink.rtt_s.get(host, 0.0), rough=bool(self.uplink.rough))
 
     def _pack(self, header: ChunkHeader, payload: Any, dtype: str | None) -> tuple[Any, int]:
@@ -495,7 +495,7 @@ class PeerNetwork:
     def measured(self, rate: float) -> None:
         """This machine's uplink took ``rate`` bits per second; infinity: it has never been the limit."""
         own = self.transport.scheduler.pacer.was_limit(rate / 8)
-        self.driver.feed(events.LineSample(rate, self.uplink.full, own))
+        self.driver.feed(events.UplinkSample(rate, self.uplink.full, own))
 
     def count_sent(self, now: float) -> None:
         """Tell the core how much has left for each peer since the last call: for people, who see a rate."""

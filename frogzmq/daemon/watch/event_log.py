@@ -111,7 +111,7 @@ class EventLog:
                     write("slow", f"machine {contact.who.name} is silent for {now - contact.heard_at:.0f} s")
             elif peer in before and contact.state == State.UP:
                 write("line", f"machine {contact.who.name} answers again")
-        rate, old = core.line_rate, self._rate
+        rate, old = core.measured_uplink, self._rate
         if 0 < rate < PLENTY_BPS and not old / CHANGED < rate < old * CHANGED:
             self._rate, took = rate, f", and took {old / 1e6:,.1f}" if old else ""
             write("slow" if rate < old else "line", f"the uplink takes {rate / 1e6:,.1f} Mbit/s{took}")

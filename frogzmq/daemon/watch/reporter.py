@@ -78,7 +78,7 @@ class Reporter:
 
     def _report(self, now: float) -> Row:
         state, me = self._read_state(), self._core.me
-        uplink = me.uplink or (self._core.line_rate if self._core.line_rate < PLENTY_BPS else 0.0)
+        uplink = me.uplink or (self._core.measured_uplink if self._core.measured_uplink < PLENTY_BPS else 0.0)
         processes = self._processes(state, now)
         groups = sorted(state["groups"], key=lambda group: not group["ops"])[:MOST_GROUPS]
         teams = {row["job"] for row in state["teams"]}

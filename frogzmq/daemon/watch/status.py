@@ -86,7 +86,7 @@ def receipts_snapshot(core: PeerCore, gid: str) -> dict[str, Any]:
 
 
 def snapshot(
-    network: PeerNetwork, ranks: RankServer, traffic: LineTraffic, started_at: float
+    network: PeerNetwork, ranks: RankServer, traffic: UplinkTraffic, started_at: float
 ) -> dict[str, Any]:
     """Plain JSON values; ``started_at`` on the driver's clock."""
     driver, transport, workers = network.driver, network.transport, network.workers
@@ -128,7 +128,7 @@ HEADER_BYTES = 52  # of a packet: IPv4, and TCP with timestamps
 _COUNTS = struct.Struct("=120xQQII")  # of ``tcp_info``: bytes acknowledged and received, packets out and in
 
 
-class LineTraffic:
+class UplinkTraffic:
     """By the kernel's count of the peer's connections: the peer's own knows neither packing nor queues."""
 
     def __init__(self) -> None:

@@ -11,7 +11,7 @@ from workbench.simulator.test_cluster import numbers, sums, want
 
 from frogzmq.core.collectives.group import Group
 from frogzmq.core.connections.contact import PLENTY_LEAST_BPS
-from frogzmq.core.events import LineSample
+from frogzmq.core.events import UplinkSample
 from frogzmq.core.plan import owner_shares
 from frogzmq.types import Descriptor, Mode, OpKind, ReduceOp
 from frogzmq.workbench.simulator.cluster import Cluster
@@ -24,7 +24,7 @@ def group(cluster: Cluster, name: str) -> Group:
 
 def sample(cluster: Cluster, rates: dict[str, float]) -> None:
     for name, rate in rates.items():
-        cluster.peers[name].event(LineSample(rate))
+        cluster.peers[name].event(UplinkSample(rate))
 
 
 def tables(cluster: Cluster) -> list[tuple[int, int, list[float]]]:
@@ -227,10 +227,10 @@ def test_a_machine_whose_owner_says_what_its_line_takes_is_believed_until_it_was
     known = group(cluster, "A").plans.known
     known[:] = [20e6] * 3
     for name in ("A", "B"):
-        cluster.peers[name].event(LineSample(18e6, full=True, own=True))
+        cluster.peers[name].event(UplinkSample(18e6, full=True, own=True))
     cluster.world.advance(1.0)
     assert known == [20e6] * 3
-    cluster.peers["B"].event(LineSample(9e6, full=True))
+    cluster.peers["B"].event(UplinkSample(9e6, full=True))
     cluster.world.advance(1.0)
     assert known == [20e6, 9e6, 20e6]
 
