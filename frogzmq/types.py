@@ -117,13 +117,7 @@ def dtype_of(name: str) -> DType:
         raise WireError(f"unknown dtype {name!r}; known: {', '.join(DTYPES)}") from None
 
 
-# Four rows of ``wire.limits``, which lies a layer above; a test keeps them equal.
-MAX_DESCRIPTOR_BYTES = 48 << 10
-MAX_DIMS = 64
-MAX_NBYTES = 1 << 48
-MAX_RANKS = 1 << 16
 SPLITS_SHOWN = 16  # Longer splits are named by their first numbers and a digest.
-CACHED_BYTES = 1024  # Descriptors up to this length are remembered by the thousand, longer ones by the dozen.
 _CONTEXT = "frogzmq 2026 v1 descriptor"
 
 REDUCING = (OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.REDUCE_SCATTER)
@@ -272,62 +266,7 @@ def _digest(encoded: bytes, seq: int) -> Digest:
     return Digest(hasher.digest())
 
 
-def decode_descriptor(encoded: bytes) -> Descriptor:
-    """Parse canonical bytes from a rank or a peer; ``WireError`` for anything else. Cached."""
-    return _decode_small(encoded) if len(encoded) <= CACHED_BYTES else _decode_large(encoded)
-
-
-def _decode(encoded: bytes) -> Descriptor:
-    if len(encoded) > MAX_DESCRIPTOR_BYTES:
-        raise WireError(f"descriptor of {len(encoded)} bytes, limit {MAX_DESCRIPTOR_BYTES}")
-    try:
-        kind, reduce, dtype, shape, root, *rest = json.loads(encoded)
-        splits, segment = [*rest, [], []][: max(2, len(rest))]
-        if not isinstance(dtype, str) or not all(map(_sizes, (shape, splits, segment))):
-            raise WireError("descriptor fields have wrong types")
-        if type(root) is not int or len(shape) > MAX_DIMS:
-            raise WireError(f"descriptor's root must be an integer, and dimensions at most {MAX_DIMS}")
-        if not -1 <= root < MAX_RANKS:
-            raise WireError(f"descriptor names root rank {root}, limit {MAX_RANKS - 1}")
-        descriptor = Descriptor(
-            OpKind(kind), ReduceOp(reduce), dtype, tuple(shape), root, tuple(splits), _segment(segment)
-        )
-        _check_whole(descriptor)
-    except WireError:
-        raise
-    except (ValueError, TypeError, RecursionError) as error:
-        raise WireError(f"descriptor is malformed: {error}") from None
-    if descriptor.encoded != encoded:
-        raise WireError("descriptor is not in canonical form")
-    return descriptor
-
-
-def _check_whole(descriptor: Descriptor) -> None:
-    kind, whole, segment = descriptor.kind, prod(descriptor.shape), descriptor.segment
-    if whole * descriptor.itemsize > MAX_NBYTES:
-        raise WireError(f"descriptor asks for {whole * descriptor.itemsize} bytes, limit {MAX_NBYTES}")
-    if descriptor.splits and (kind not in SPLIT or sum(descriptor.splits) != whole):
-        raise WireError(f"{descriptor.describe()}: splits do not belong to this kind, or to this shape")
-    if segment and (kind not in SEGMENTED or sum(segment) > whole):
-        raise WireError(f"{descriptor.describe()}: no segment of this kind, or of this shape")
-
-
-def _segment(value: list[int]) -> tuple[int, int] | tuple[()]:
-    if len(value) not in (0, 2) or (value and not value[1]):
-        raise WireError(f"a descriptor's segment is a first element and a number of them, not {value}")
-    return (value[0], value[1]) if value else ()
-
-
-def _sizes(value: object) -> bool:
-    return isinstance(value, list) and all(type(n) is int and n >= 0 for n in value)
-
-
-_decode_small = lru_cache(maxsize=4096)(_decode)
-_decode_large = lru_cache(maxsize=32)(_decode)
-
-
-# ----------------------------------------------------------------------------------------------------
-# Which dtype knows which reduce op; asked before anything is sent.
+# ---------------------------------------- which dtype knows which reduce op; asked before anything is sent
 
 _ARITHMETIC = frozenset({ReduceOp.SUM, ReduceOp.PRODUCT})
 _SCALED = frozenset({ReduceOp.AVG, ReduceOp.PREMUL_SUM})

@@ -1,17 +1,34 @@
 """What peers say to each other, and what a rank tells its peer when it joins.
 
 Control messages are pydantic models, validated where bytes come in. Chunks have a fixed binary header
-(``ChunkHeader``), because they are the hot path. Kind numbers are append only; 73 to 76 were in use once.
+(``ChunkHeader``), because they are the hot path, and descriptors a canonical text (``decode_descriptor``).
+Kind numbers are append only; 73 to 76 were in use once.
 """
 
 from __future__ import annotations
 
+import json
 from enum import StrEnum
+from functools import lru_cache
+from math import prod
 from typing import Annotated, Any, ClassVar, NamedTuple, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from frogzmq.types import Digest, GroupId, Mode, Order, PeerId, Role
+from frogzmq.errors import WireError
+from frogzmq.types import (
+    SEGMENTED,
+    SPLIT,
+    Descriptor,
+    Digest,
+    GroupId,
+    Mode,
+    OpKind,
+    Order,
+    PeerId,
+    ReduceOp,
+    Role,
+)
 from frogzmq.wire import limits
 
 PROTOCOL = 2  #: Version of everything in this package; both sides of a connection must speak the same.
@@ -318,6 +335,65 @@ class ChunkHeader(NamedTuple):
     """First 8 bytes of the descriptor's digest: ops that differ are noticed at the first chunk. For
     ``Role.MESSAGE`` the tag (u32) and the mark of the dtype (first 4 bytes of its name's BLAKE3)."""
     done: int  #: Every op of the group below this number is complete on the sender's machine.
+
+
+CACHED_BYTES = 1024  # Descriptors up to this length are remembered by the thousand, longer ones by the dozen.
+
+
+def decode_descriptor(encoded: bytes) -> Descriptor:
+    """Parse canonical bytes from a rank or a peer; ``WireError`` for anything else. Cached."""
+    return _decode_small(encoded) if len(encoded) <= CACHED_BYTES else _decode_large(encoded)
+
+
+def _decode(encoded: bytes) -> Descriptor:
+    if len(encoded) > limits.DESCRIPTOR_BYTES:
+        raise WireError(f"descriptor of {len(encoded)} bytes, limit {limits.DESCRIPTOR_BYTES}")
+    try:
+        kind, reduce, dtype, shape, root, *rest = json.loads(encoded)
+        splits, segment = [*rest, [], []][: max(2, len(rest))]
+        if not isinstance(dtype, str) or not all(map(_sizes, (shape, splits, segment))):
+            raise WireError("descriptor fields have wrong types")
+        if type(root) is not int or len(shape) > limits.DIMS:
+            raise WireError(f"descriptor's root must be an integer, and dimensions at most {limits.DIMS}")
+        if not -1 <= root < limits.RANKS:
+            raise WireError(f"descriptor names root rank {root}, limit {limits.RANKS - 1}")
+        descriptor = Descriptor(
+            OpKind(kind), ReduceOp(reduce), dtype, tuple(shape), root, tuple(splits), _segment(segment)
+        )
+        _check_whole(descriptor)
+    except WireError:
+        raise
+    except (ValueError, TypeError, RecursionError) as error:
+        raise WireError(f"descriptor is malformed: {error}") from None
+    if descriptor.encoded != encoded:
+        raise WireError("descriptor is not in canonical form")
+    return descriptor
+
+
+def _check_whole(descriptor: Descriptor) -> None:
+    kind, whole, segment = descriptor.kind, prod(descriptor.shape), descriptor.segment
+    if whole * descriptor.itemsize > limits.TENSOR_BYTES:
+        raise WireError(
+            f"descriptor asks for {whole * descriptor.itemsize} bytes, limit {limits.TENSOR_BYTES}"
+        )
+    if descriptor.splits and (kind not in SPLIT or sum(descriptor.splits) != whole):
+        raise WireError(f"{descriptor.describe()}: splits do not belong to this kind, or to this shape")
+    if segment and (kind not in SEGMENTED or sum(segment) > whole):
+        raise WireError(f"{descriptor.describe()}: no segment of this kind, or of this shape")
+
+
+def _segment(value: list[int]) -> tuple[int, int] | tuple[()]:
+    if len(value) not in (0, 2) or (value and not value[1]):
+        raise WireError(f"a descriptor's segment is a first element and a number of them, not {value}")
+    return (value[0], value[1]) if value else ()
+
+
+def _sizes(value: object) -> bool:
+    return isinstance(value, list) and all(type(n) is int and n >= 0 for n in value)
+
+
+_decode_small = lru_cache(maxsize=4096)(_decode)
+_decode_large = lru_cache(maxsize=32)(_decode)
 
 
 class Member(WireModel):

@@ -14,10 +14,10 @@ from frogzmq.wire.messages import (
     U63,
     HexDigest,
     HexGroup,
-    PerSecond,
     MaybeDigest,
     MaybeRound,
     Name,
+    PerSecond,
     SampleSpans,
     WireModel,
 )

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from frogzmq.client import group
 from frogzmq.errors import WireError
-from frogzmq.types import Descriptor, OpKind, Order, ReduceOp, decode_descriptor, dtype_of
+from frogzmq.types import Descriptor, OpKind, Order, ReduceOp, dtype_of
+from frogzmq.wire.messages import decode_descriptor
 
 MIB = 1 << 20
 LIMIT = group.SEGMENT_BYTES

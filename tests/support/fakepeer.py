@@ -15,10 +15,10 @@ from pathlib import Path
 
 import numpy as np
 
-from frogzmq.types import Descriptor, OpKind, ReduceOp, decode_descriptor
+from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import limits
 from frogzmq.wire import local as w
-from frogzmq.wire.messages import PROTOCOL, Identity, JoinGroup, Member
+from frogzmq.wire.messages import PROTOCOL, Identity, JoinGroup, Member, decode_descriptor
 
 ARENA_BYTES = 1 << 30
 FOLDS = {

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from support import wire_strategies as ws
 from support.wire_samples import DESCRIPTOR, PAYLOAD, RANKS, encode_datagrams
 
-from frogzmq import types
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages import PROTOCOL, JoinGroup
@@ -283,10 +282,6 @@ def test_json_that_is_too_long_or_not_unicode_is_not_sent() -> None:
 
 
 def test_the_table_of_limits_is_consistent() -> None:
-    assert types.MAX_DESCRIPTOR_BYTES == limits.DESCRIPTOR_BYTES
-    assert types.MAX_DIMS == limits.DIMS
-    assert types.MAX_NBYTES == limits.TENSOR_BYTES
-    assert types.MAX_RANKS == limits.RANKS
     assert limits.JSON_PIECE_BYTES + 2 <= limits.DATAGRAM_BYTES
     assert max(limits.CHUNK_BYTES, limits.CONTROL_BYTES) <= limits.FRAME_BYTES
     assert limits.clip("x" * limits.TEXT_CHARS) == "x" * limits.TEXT_CHARS

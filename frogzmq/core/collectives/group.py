@@ -29,7 +29,7 @@ from frogzmq.core.messages.messages import AboutMessage, GroupMessages
 from frogzmq.core.plan import Plan
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.errors import Mismatch
-from frogzmq.types import REDUCING, Descriptor, PeerId, Role, decode_descriptor
+from frogzmq.types import REDUCING, Descriptor, PeerId, Role
 from frogzmq.wire.limits import clip
 from frogzmq.wire.messages import (
     ChunkHeader,
@@ -44,6 +44,7 @@ from frogzmq.wire.messages import (
     OpDone,
     RankGone,
     Want,
+    decode_descriptor,
 )
 
 FAR_AHEAD = 4

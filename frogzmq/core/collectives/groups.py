@@ -13,7 +13,7 @@ from frogzmq.core.connections.contact import BandwidthEstimate
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import CloseGroup, CloseMessage, CloseOp, Effect, Fail, Fault, Send
-from frogzmq.core.events import UplinkSample, MessagePosted, PeerDown, RankJoined, RankLeft, RankPosted
+from frogzmq.core.events import MessagePosted, PeerDown, RankJoined, RankLeft, RankPosted, UplinkSample
 from frogzmq.core.group_state import PAST_ALL
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.types import GroupId, PeerId

@@ -29,10 +29,10 @@ from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, FrogError, InternalError, StoreFull, VersionMismatch, WireError
 from frogzmq.memory.allocator import Extent
 from frogzmq.memory.arena import Arena
-from frogzmq.types import ConnId, Descriptor, GroupId, OpKind, decode_descriptor, dtype_of, refusal
+from frogzmq.types import ConnId, Descriptor, GroupId, OpKind, dtype_of, refusal
 from frogzmq.wire import limits, local
 from frogzmq.wire.local import Assembler, Json
-from frogzmq.wire.messages import PROTOCOL
+from frogzmq.wire.messages import PROTOCOL, decode_descriptor
 
 if TYPE_CHECKING:  # needs numpy
     from frogzmq.memory.shared_buffer import SharedBuffer

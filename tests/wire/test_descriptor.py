@@ -12,16 +12,15 @@ from hypothesis import strategies as st
 from frogzmq.errors import WireError
 from frogzmq.types import (
     DTYPES,
-    MAX_DESCRIPTOR_BYTES,
-    MAX_NBYTES,
     SEGMENTED,
     SPLIT,
     Descriptor,
     OpKind,
     ReduceOp,
-    decode_descriptor,
     dtype_of,
 )
+from frogzmq.wire import limits
+from frogzmq.wire.messages import decode_descriptor
 
 plain = st.builds(
     Descriptor,
@@ -75,7 +74,7 @@ def refused(encoded: bytes) -> bool:
 @given(descriptors)
 def test_round_trip(descriptor):
     assert decode_descriptor(descriptor.encoded) == descriptor
-    assert len(descriptor.encoded) <= MAX_DESCRIPTOR_BYTES
+    assert len(descriptor.encoded) <= limits.DESCRIPTOR_BYTES
     assert descriptor.nbytes == descriptor.numel * dtype_of(descriptor.dtype).itemsize
 
 
@@ -141,7 +140,7 @@ def test_damaged_bytes_are_refused_or_canonical(descriptor, place, junk):
         b'[1,1,"\\ud800",[100],-1]',
         b"\xff\xfe[\x001\x00]\x00",
         json.dumps([1, 1, "uint8", [0] * 65, -1], separators=(",", ":")).encode(),
-        json.dumps([1, 1, "uint8", [MAX_NBYTES + 1], -1], separators=(",", ":")).encode(),
+        json.dumps([1, 1, "uint8", [limits.TENSOR_BYTES + 1], -1], separators=(",", ":")).encode(),
         json.dumps([1, 1, "float64", [1 << 23, 1 << 23], -1], separators=(",", ":")).encode(),
         b'[4,0,"float32",[5],-1,[]]',
         b'[4,0,"float32",[5],-1,[2,2]]',
@@ -162,8 +161,8 @@ def test_garbage_gives_wire_error(encoded):
 
 
 def test_the_largest_size_is_taken():
-    largest = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "uint8", (MAX_NBYTES,), 0)
-    assert decode_descriptor(largest.encoded).nbytes == MAX_NBYTES
+    largest = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "uint8", (limits.TENSOR_BYTES,), 0)
+    assert decode_descriptor(largest.encoded).nbytes == limits.TENSOR_BYTES
 
 
 @pytest.mark.parametrize(
