@@ -211,9 +211,7 @@ OUTCOMES_S = 10.0  # how long to say what became of the ranks here may take
 GIVE_UP_S = 15.0  # how long after a failure to wait for what became of the others' ranks: they are ended in 5
 INTERRUPTED = 130
 FAILED = "failed"
-RankOutcome = tuple[
-    int, str, float
-]  # a rank, what became of it, for which part of the time others waited for it
+RankOutcome = tuple[int, str, float]  # a rank, what became of it, the part of the time it was waited for
 _ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _SIGNALS = (*_ENDING, signal.SIGUSR1, signal.SIGUSR2)
 

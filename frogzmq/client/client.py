@@ -187,9 +187,8 @@ class Client(PeerSession):
     def _on_joined(self, message: local.LocalJoined | local.Failed) -> None:
         reply = self._joins.get(message.handle)
         if reply is not None:
-            reply.resolve(
-                error=from_code(message.code, message.text) if isinstance(message, local.Failed) else None
-            )
+            error = from_code(message.code, message.text) if isinstance(message, local.Failed) else None
+            reply.resolve(error=error)
 
     def _on_note(self, message: local.LocalNote) -> None:
         group = self._groups.get(message.handle)

@@ -73,9 +73,7 @@ class MatchingQueue:
         self._count = 0
         self.waiting = 0  # Receives without a message.
         self.told = self.read = 0  # Messages that went, or go, to it inside datagrams; those it has read.
-        self.held: deque[RankMessage] = (
-            deque()
-        )  # Small ones with a receive, waiting until it has read others.
+        self.held: deque[RankMessage] = deque()  # Small and matched; waiting until it has read others.
 
     @property
     def has_room(self) -> bool:

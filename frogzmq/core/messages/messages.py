@@ -43,9 +43,7 @@ class GroupMessages:
         self.sender = MessageSender(group, transfer)
         self.receiver = MessageReceiver(group, transfer, self._visible)
         self.here: dict[events.MessageKey, RankMessage] = {}  # Messages between ranks of this machine.
-        self.matched: dict[
-            tuple[int, int], RankMessage
-        ] = {}  # By receiver and its receive: on its way, or read.
+        self.matched: dict[tuple[int, int], RankMessage] = {}  # By receiver and receive: on its way, or read.
         self.gone: dict[int, str] = {}  # Ranks that have left, and in which words.
         self.totals: dict[tuple[int, int], int] = {}  # (src, dst), src gone from elsewhere: how many it sent.
         self.over = False
