@@ -37,6 +37,7 @@ FIRST_S, PERSIST_S = 4.0, 3.0
 in the course of a job measurements are too low now and then. First ones are so by up to a half, while
 connections gather speed: unequal shares for lines that differ by less have to last as well."""
 BETTER = 1.25  # A line that has plenty counts as so much faster than the fastest that was measured.
+GUESSED = 1.5  # ... which may be so many times too much: first readings do not go by it.
 MAX_PLANS = 256
 MAX_PIECES = 1 << 16  # Pieces of all remembered plans: uneven ones rarely repeat, and may have thousands.
 
@@ -187,7 +188,9 @@ class GroupPlans:
             self._worth_at = math.inf
             return
         self._worth_at = min(self._worth_at, now)
-        clear = max(rates) >= REFUTED * min(rates) or worthy_shares(rates) is None
+        pairs = zip(rates, self.known, strict=True)
+        sure = max(rate if rate == known else rate / GUESSED for rate, known in pairs)
+        clear = sure >= REFUTED * min(rates) or worthy_shares(rates) is None
         if (clear and now < self._new_line_at + FIRST_S) or now >= self._worth_at + PERSIST_S:
             self._worth_at = math.inf
             self._offer = TableOffer(self.tables[-1].version + 1, rates, {0: self._hold()})

@@ -245,13 +245,25 @@ def test_a_declared_downlink_counts_after_the_uplink_was_measured() -> None:
     assert group(cluster, "A").plans.known == [100e6, 5e6, 50e6]
 
 
-def test_first_readings_that_differ_by_less_than_half_have_to_last() -> None:
+@pytest.mark.parametrize("first", [(67e6, 86e6, math.inf, math.inf), (59e6, 81e6, 94e6, math.inf)])
+def test_first_readings_that_differ_by_less_than_half_have_to_last(first: tuple[float, ...]) -> None:
     """Four lines of 100 Mbit/s across an ocean, while their connections still gather speed."""
     cluster = Cluster([1, 1, 1, 1])
     cluster.join()
-    sample(cluster, {"A": 67e6, "B": 86e6, "C": math.inf, "D": math.inf})
+    sample(cluster, dict(zip("ABCD", first, strict=True)))
     cluster.world.advance(2.0)
     assert group(cluster, "B").plans.tables[-1].shares is None
     sample(cluster, {"A": 85e6, "C": 90e6, "D": 94e6})
     cluster.world.advance(10.0)
     assert [version for version, _, _ in tables(cluster)] == [0] * 4
+
+
+@pytest.mark.parametrize("first", [(18e6, 28e6, 36e6, 36e6), (30e6, math.inf, math.inf, math.inf)])
+def test_first_readings_of_a_thin_line_count_at_once(first: tuple[float, ...]) -> None:
+    cluster = Cluster([1, 1, 1, 1])
+    cluster.join()
+    sample(cluster, dict(zip("ABCD", first, strict=True)))
+    cluster.world.advance(1.0)
+    shares = group(cluster, "B").plans.tables[-1].shares
+    assert shares is not None
+    assert shares[0] == 0
