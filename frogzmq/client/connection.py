@@ -14,8 +14,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol, TypeVar
 
-import numpy as np
-
 from frogzmq import forks
 from frogzmq.errors import DeadlineExceeded, FrogError, PeerUnreachable, WireError
 from frogzmq.memory.client import ArenaMap, BlocksInUse, Bytes, LeasePool
@@ -123,7 +121,7 @@ class Handle:
         """Copy the next bytes into the sinks (``taken`` says from where on)."""
         sinks = self.sinks
         if len(sinks) == 1:
-            np.copyto(sinks[0][self.taken : self.taken + len(data)], data)
+            sinks[0][self.taken : self.taken + len(data)] = data
             self.taken += len(data)
             return
         start = 0
@@ -132,7 +130,7 @@ class Handle:
             if self.taken < stop and len(data):
                 at = self.taken - start
                 take = min(stop - self.taken, len(data))
-                np.copyto(sink[at : at + take], data[:take])
+                sink[at : at + take] = data[:take]
                 data = data[take:]
                 self.taken += take
             start = stop
@@ -163,17 +161,17 @@ class Starter:
         self.lock = forks.lock()
         self._news = object()  # another one after each call: something may have become possible since
 
-    def run(self, possible: Callable[[], bool], start: Callable[[], bool]) -> None:
-        """Call ``start`` while ``possible``, until it returns False: what it needs is not there yet.
+    def run(self, head: Callable[[], T | None], start: Callable[[T], bool]) -> None:
+        """``start`` whatever ``head`` says can start, until that returns False: what it needs is not there.
 
         Who makes that possible must call ``run`` again, at any time after ``start`` has asked for it.
         """
         self._news = object()
-        while possible() and self.lock.acquire(blocking=False):
-            stuck, news = False, self._news
+        while head() is not None and self.lock.acquire(False):
+            news = self._news
             try:
-                while not stuck and possible():
-                    stuck = not start()
+                first = head()  # another thread may have started it meanwhile
+                stuck = first is not None and not start(first)
             finally:
                 self.lock.release()
             if stuck and news is self._news:

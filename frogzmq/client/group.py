@@ -21,7 +21,7 @@ from frogzmq.client.messages import RankMessages
 from frogzmq.client.progress import progress
 from frogzmq.digests import Tally
 from frogzmq.errors import FrogError, GroupBroken, Mismatch, WireError, from_code
-from frogzmq.memory.client import ArenaMap, Bytes, LeasedBlock
+from frogzmq.memory.client import BYTE, ArenaMap, Bytes, LeasedBlock
 from frogzmq.types import SEGMENTED, Descriptor, OpKind, Order
 from frogzmq.wire import limits, local
 from frogzmq.wire.frames import MESSAGE_SEQ
@@ -105,7 +105,7 @@ class OpHandle(Handle):
             if first <= self.taken < min(stop, last):
                 self.copy(self.own[self.taken - first : stop - first])
         if self.taken < stop:
-            self.copy(data[self.taken - start :])
+            self.copy(data if self.taken == start else data[self.taken - start :])
 
     def hash_since(self, before: int) -> Tally:
         """Count what stands in the sinks from byte ``before`` to ``taken``, read back from there."""
@@ -349,10 +349,7 @@ class GroupHandle:
         # long, it starts what is released here.
         if self._starter.lock.acquire(timeout=PATIENCE_S if op.held else 0):
             try:
-                while not op.done and self._can_start(held=True):
-                    head = self._head()
-                    if head is None or head.seq > op.seq:
-                        break
+                while not op.done and (head := self._head(held=True)) is not None and head.seq <= op.seq:
                     if not (head.held and self._met(head)) and not self._start(head):
                         break
             finally:
@@ -488,7 +485,7 @@ class GroupHandle:
     # ------------------------------------------------------------------ starting
     def start_queued(self) -> None:
         """Start what can start, unless another thread is at it (which then looks again)."""
-        self._starter.run(self._can_start, lambda: (op := self._head()) is None or self._start(op))
+        self._starter.run(self._head, self._start)
         if bool(self._queue or self.messages.queued) != self._queue_wanted:
             self.settle_demand()
 
@@ -497,18 +494,15 @@ class GroupHandle:
             self.start_queued()
             self.messages.freed()
 
-    def _head(self) -> OpHandle | None:
+    def _head(self, held: bool = False) -> OpHandle | None:
+        """The head of the queue, if it can start; ``held``: also one that is held back."""
         try:
-            return self._queue[0]
+            op = self._queue[0] if self._queue else None
         except IndexError:  # it has just failed
             return None
-
-    def _can_start(self, held: bool = False) -> bool:
-        """Whether the head of the queue can; ``held``: also one that is held back."""
-        op = self._head()
-        if op is None or (not held and (op.held or self._is_full(op))):
-            return False
-        return len(self._open) < limits.WINDOW and not (op.fence and self._open)
+        if op is None or (not held and (op.held or (self._segments and self._is_full(op)))):
+            return None
+        return None if self._open and (op.fence or len(self._open) >= limits.WINDOW) else op
 
     def _is_full(self, op: OpHandle) -> bool:
         return bool(op.descriptor.segment) and len(self._segments) >= SEGMENTS_OPEN
@@ -526,7 +520,7 @@ class GroupHandle:
     def _start(self, op: OpHandle) -> bool:
         """Hand the head of the queue to the peer; False where it needs what is not there yet."""
         block: LeasedBlock | None = None
-        if self._is_full(op):
+        if self._segments and self._is_full(op):
             return False
         try:
             if op.src is not None and not limits.goes_inline(len(op.src), len(op.descriptor.encoded)):
@@ -621,7 +615,7 @@ class GroupHandle:
                 self.complete(op, WireError(text))
                 return
             if flags & INLINE:
-                op.put(np.frombuffer(message.payload, np.uint8))
+                op.put(np.frombuffer(message.payload, BYTE))
             else:
                 runs = [(message.seg, message.off, message.total)]
                 if flags & MAPPED:

@@ -162,7 +162,7 @@ class RankMessages:
     def start(self) -> None:
         """Give what can be given, unless another thread is at it (which then looks again)."""
         try:
-            self._starter.run(lambda: self._next() is not None, self._give_next)
+            self._starter.run(self._next, self._give)
         except FrogError as error:
             self.group.leave(False, f"{type(error).__name__}: {error}", error)
             return
@@ -187,11 +187,8 @@ class RankMessages:
                 fits = not self._full and blocks < UNASKED and nbytes + message.size <= UNASKED_BYTES
             return message if fits else None
 
-    def _give_next(self) -> bool:
+    def _give(self, message: MessageHandle) -> bool:
         """Hand a message's bytes over; False where that needs a block that is not there yet."""
-        message = self._next()
-        if message is None:
-            return True
         block: LeasedBlock | None = None
         if message.size > limits.INLINE_BYTES:
             try:

@@ -18,6 +18,7 @@ from frogzmq.memory.arena import PREFIX
 from frogzmq.wire.local import Leased, encode_lease, encode_unlease
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]  # one-dimensional and contiguous
+BYTE = np.dtype(np.uint8)  # numpy takes this sooner than the class
 MIN_BLOCK = 1 << 20
 COARSE = 1 << 26  # above this size blocks are multiples of a quarter of it, not powers of two: less is wasted
 KEEP_BYTES = 512 << 20  # in idle blocks at most: enough for the buckets of one step, little beside a model

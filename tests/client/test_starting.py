@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import threading
 
+import pytest
+
 from frogzmq.client.connection import Starter
 
 
@@ -12,29 +14,32 @@ def test_what_comes_free_while_a_thread_gives_up_is_used() -> None:
     starter = Starter()
     waiting, blocks = ["op"], list[str]()
 
-    def start() -> bool:
+    def head() -> str | None:
+        return waiting[0] if waiting else None
+
+    def start(op: str) -> bool:
         if not blocks:  # asked for; the receiving thread is told of it before this one returns
             blocks.append("block")
-            other = threading.Thread(target=lambda: starter.run(lambda: bool(waiting), start))
+            other = threading.Thread(target=lambda: starter.run(head, start))
             other.start()
             other.join(20)
             assert not other.is_alive(), "who receives must not wait for who starts"
             return False
-        waiting.pop()
+        waiting.remove(op)
         return True
 
-    starter.run(lambda: bool(waiting), start)
+    starter.run(head, start)
     assert not waiting
 
 
 def test_without_news_a_thread_that_is_stuck_ends_its_turn() -> None:
     starter, tries = Starter(), list[int]()
 
-    def start() -> bool:
+    def start(op: str) -> bool:
         tries.append(1)
         return False
 
-    starter.run(lambda: True, start)
+    starter.run(lambda: "op", start)
     assert len(tries) == 1
     assert not starter.lock.locked()
 
@@ -42,11 +47,9 @@ def test_without_news_a_thread_that_is_stuck_ends_its_turn() -> None:
 def test_an_error_leaves_the_turn_free() -> None:
     starter = Starter()
 
-    def start() -> bool:
-        raise ValueError
+    def start(op: str) -> bool:
+        raise ValueError("no block")
 
-    try:
-        starter.run(lambda: True, start)
-    except ValueError:
-        pass
+    with pytest.raises(ValueError, match="no block"):
+        starter.run(lambda: "op", start)
     assert not starter.lock.locked()
