@@ -29,7 +29,7 @@ _MANIFEST = blake3(derive_key_context="frogzmq 2026 v1 manifest")
 def digest_chunk(buf: Buffer) -> Digest:
     """BLAKE3 of any contiguous buffer. The interpreter lock is released while large ones are hashed."""
     hasher = _CHUNK.copy()
-    hasher.update(cast(bytes, buf))  # an array is a buffer too; Python 3.11's types cannot say so
+    hasher.update(buf)  # type: ignore[arg-type]  # an array is a buffer too; 3.11's types cannot say so
     return Digest(hasher.digest())
 
 

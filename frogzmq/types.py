@@ -6,7 +6,7 @@ import json
 from collections.abc import Collection
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum
-from functools import cached_property, lru_cache
+from functools import cached_property
 from math import prod
 from typing import NewType
 
@@ -118,7 +118,7 @@ def dtype_of(name: str) -> DType:
 
 
 SPLITS_SHOWN = 16  # Longer splits are named by their first numbers and a digest.
-_CONTEXT = "frogzmq 2026 v1 descriptor"
+_HASHER = blake3(derive_key_context="frogzmq 2026 v1 descriptor")  # copied: deriving costs more than hashing
 
 REDUCING = (OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.REDUCE_SCATTER)
 ROOTED = (OpKind.REDUCE, OpKind.BROADCAST, OpKind.GATHER, OpKind.SCATTER)  # Kinds that need a root rank.
@@ -174,7 +174,9 @@ class Descriptor:
         return json.dumps(fields, separators=(",", ":")).encode()
 
     def digest(self, seq: int) -> Digest:
-        return _digest(self.encoded, seq)
+        hasher = _HASHER.copy()
+        hasher.update(seq.to_bytes(8, "little") + self.encoded)
+        return Digest(hasher.digest())
 
     def blocks(self, rank: int, world: int) -> list[int]:
         """Bytes of each block that ``rank`` gives, where what it gives is dealt out (else: one block)."""
@@ -256,14 +258,6 @@ class Descriptor:
             first, count = self.segment
             text += f" (elements {first} to {first + count - 1} of {prod(self.shape)})"
         return text
-
-
-@lru_cache(maxsize=1024)
-def _digest(encoded: bytes, seq: int) -> Digest:
-    # Cached: it is asked for once per chunk that arrives.
-    hasher = blake3(derive_key_context=_CONTEXT)
-    hasher.update(seq.to_bytes(8, "little") + encoded)
-    return Digest(hasher.digest())
 
 
 # ---------------------------------------- which dtype knows which reduce op; asked before anything is sent

@@ -24,7 +24,6 @@ from frogzmq.types import ConnId, GroupId, PeerId
 from frogzmq.wire import messages
 from frogzmq.wire.messages import ChunkHeader, Control, Identity
 
-_GATED = frozenset({SendChunk, CloseOp, Fail})
 REST_S = 0.5
 """After a bug at a deadline that belongs to no group, the next one is met no sooner: it may be the same."""
 
@@ -87,8 +86,6 @@ class PeerCore:
             messages.GroupReady: self._groups.on_ready, messages.OpReceipt: self._groups.on_receipt,
         }  # fmt: skip
         self._rest_until = float("-inf")
-        self._plain: ChunkHeader | None = None
-        self._stamped: ChunkHeader  # the header that left last, with its watermark; ``_plain``: without
 
     # ---------------------------------------------------------------- the machine
     def handle(self, event: events.Event, now: float) -> list[Effect]:
@@ -110,8 +107,6 @@ class PeerCore:
 
     def gate(self, out: list[Effect]) -> list[Effect]:
         """Pass chunks through the windows; count failures."""
-        if _GATED.isdisjoint(map(type, out)):
-            return out
         gated: list[Effect] = []
         for effect in out:
             if type(effect) is SendChunk:
@@ -127,16 +122,12 @@ class PeerCore:
 
     def _leaves(self, effect: SendChunk) -> SendChunk:
         """A chunk leaves the window: it says how far its group is here."""
-        header, group = effect.header, self.groups.get(effect.header.gid)
-        host = None if group is None else group.host_of.get(effect.peer)
-        if group is not None and host is not None:
-            group.tells(host)
+        header = effect.header
+        group = self.groups.get(header.gid)
+        done = 1 if group is None else group.tells(effect.peer)
+        effect.header = tuple.__new__(ChunkHeader, (*header[:-1], done))
         self.stats.chunks_sent += 1
         self.stats.chunk_bytes_sent += header.size
-        done = group.done if group is not None else 1
-        if self._plain is not header or self._stamped.done != done:  # several machines get the same
-            self._plain, self._stamped = header, tuple.__new__(ChunkHeader, (*header[:-1], done))
-        effect.header = self._stamped
         return effect
 
     @property

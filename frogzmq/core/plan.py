@@ -352,6 +352,15 @@ class Plan:
             return row.at, row.at + row.nbytes
         return self.spans[piece].start, self.spans[piece].stop
 
+    def chunk_bounds(self, role: int, part: int, index: int) -> tuple[int, int]:
+        """Where a chunk stands in its part, or in the result; (0, -1): the plan has no such chunk."""
+        if role != Role.PART:
+            return self.bounds(index) if 0 <= index < self.pieces else (0, -1)
+        if 0 <= part < len(self.cuts) and 0 <= index < len(self.cuts[part]):
+            span = self.cuts[part][index]
+            return span.start, span.stop
+        return 0, -1
+
     def sources(self, piece: int) -> list[tuple[int, int]]:
         """Part chunks (part, span) in the order in which they are reduced."""
         span = piece
@@ -468,6 +477,7 @@ class LocalPlan:
             rank for rank in self.part_of if not barrier and (rank not in self.reads or rank == root)
         )  # Ranks that need nothing from anybody else: those that only give, and a scatter's root.
         self.readers, self.readers_of = self._readers()  # For every piece which of ``readers`` read it.
+        self.reader = {rank: index for index, each in enumerate(self.readers) for rank in each.ranks}
         self.firsts = [readers.first for readers in self.readers]
         self.none_made = dict.fromkeys(self.targets, 0)
         self.lone = plan.pieces == 1 and all(len(part.ranks) == 1 for part in mine)

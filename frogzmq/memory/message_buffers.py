@@ -19,7 +19,8 @@ from frogzmq.digests import digest_chunk
 from frogzmq.errors import StoreFull
 from frogzmq.memory.allocator import Extent
 from frogzmq.memory.arena import Arena
-from frogzmq.memory.op_buffers import Buffer, Bytes, as_bytes
+from frogzmq.memory.client import Bytes
+from frogzmq.memory.op_buffers import Buffer, as_bytes
 from frogzmq.types import Digest
 from frogzmq.wire.frames import split_seq
 from frogzmq.wire.limits import INLINE_BYTES

@@ -4,28 +4,28 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
-from typing import NamedTuple, TypeAlias
+from dataclasses import dataclass
+from typing import TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
 from frogzmq.core.plan import LocalPlan, Plan
 from frogzmq.digests import digest_chunk, tensor_root
 from frogzmq.errors import StoreFull, WireError
 from frogzmq.memory.allocator import Extent
 from frogzmq.memory.arena import Arena, available_memory
+from frogzmq.memory.client import BYTE, Bytes
 from frogzmq.reduce.gloo import reduce_ring
 from frogzmq.reduce.kernels import reduce_into, small_kernel
 from frogzmq.types import REDUCING, Digest, GroupId, ReduceOp, Role, dtype_of
 from frogzmq.wire.limits import INLINE_BYTES, RUNS
 from frogzmq.wire.messages import ChunkHeader
 
-Bytes: TypeAlias = npt.NDArray[np.uint8]
 Buffer: TypeAlias = bytes | bytearray | memoryview | Bytes
 ChunkKey: TypeAlias = tuple[int, int, int]
 """(role, part, index)."""
 
-EMPTY: Bytes = np.empty(0, np.uint8)
+EMPTY: Bytes = np.empty(0, BYTE)
 OWNER = "results"
 """Name under which results are leased."""
 EARLY_BYTES = 256 << 20
@@ -39,12 +39,11 @@ CLOSE_WAIT_S = 60.0
 
 def as_bytes(buf: Buffer) -> Bytes:
     """A uint8 vector over ``buf``, without a copy; read-only where ``buf`` is."""
-    if isinstance(buf, np.ndarray):
-        return buf
-    return np.frombuffer(buf, np.uint8) if len(buf) else EMPTY
+    return buf if type(buf) is np.ndarray else np.frombuffer(buf, BYTE)
 
 
-class ResultPlace(NamedTuple):
+@dataclass(slots=True)
+class ResultPlace:
     """Where a result stands: ``inline`` bytes, or ``total`` bytes at ``off`` of arena segment ``seg``.
 
     ``inline`` is set for results of at most ``INLINE_BYTES``, and only then. ``runs`` is set where the bytes
@@ -245,16 +244,11 @@ class OpBuffers:
         ``WireError`` where the plan has no such chunk, or one of another size.
         """
         plan = local.plan
-        if role == Role.PART:
-            known = 0 <= part < len(plan.parts) and 0 <= index < len(plan.cuts[part])
-            start, stop = (plan.cuts[part][index].start, plan.cuts[part][index].stop) if known else (0, -1)
-        else:
-            known = 0 <= index < plan.pieces
-            start, stop = plan.bounds(index) if known else (0, -1)
+        start, stop = plan.chunk_bounds(role, part, index)
         if stop - start != len(data):
             raise WireError(
                 f"{Role(role).name.lower()} chunk {index} of part {part} has {len(data)} bytes; "
-                f"{plan.descriptor.describe()} has {f'{stop - start} there' if known else 'no such chunk'}"
+                f"{plan.descriptor.describe()} has {'no such chunk' if stop < 0 else f'{stop - start} there'}"
             )
         if role == Role.PART:
             if plan.parts[part].host != local.here:
@@ -328,10 +322,11 @@ class DataPlane:
                 f"{self._reserved} of {self._max_bytes} are promised to other operations; keep fewer or "
                 "smaller operations in flight, or give the machine more memory"
             )
-        op.mapped = self._arena is not None and op.may_map(local)
         if local.brief:
             op.result = EMPTY  # until it is reduced
-        elif plan.needs(local.here) and not local.in_place and not op.mapped:
+        elif self._arena is not None and op.may_map(local):
+            op.mapped = True
+        elif plan.needs(local.here) and not local.in_place:
             size = plan.result_nbytes(local.here)
             if self._arena is None or local.largest <= INLINE_BYTES:  # what ranks read travels inline
                 op.result = np.empty(size, np.uint8)
@@ -369,10 +364,11 @@ class DataPlane:
         False: refused, because chunks of ops not called here fill their bound; treat it as never received.
         ``WireError`` where the op has no such chunk.
         """
-        op, data, key = self._entry(gid, seq), as_bytes(buf), (role, part, index)
+        op, data = self._entry(gid, seq), as_bytes(buf)
         if op.local is not None:
             op.place(op.local, role, part, index, data)
             return True
+        key = role, part, index
         if key in op.early:
             return True
         if self._early_bytes + len(data) > self._early_limit or self._early_chunks >= EARLY_CHUNKS:

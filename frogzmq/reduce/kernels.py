@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextvars import copy_context
 from functools import cache, cached_property, lru_cache
 from typing import Any, NamedTuple, TypeAlias
 
@@ -447,7 +448,7 @@ def _reduce_arrays(
             settle(to)
 
 
-PartKernel: TypeAlias = Callable[[Bytes, Sequence[Bytes]], None]
+PartKernel: TypeAlias = Callable[[Bytes, Sequence[Bytes]], object]
 """``kernel(out, inputs)``: two or more equally long uint8 vectors from left to right into ``out``, which is
 none of them. Call it under ``np.errstate(all="ignore")``."""
 SmallKernel: TypeAlias = Callable[[Sequence[Bytes]], bytes]
@@ -455,8 +456,13 @@ SmallKernel: TypeAlias = Callable[[Sequence[Bytes]], bytes]
 
 
 @lru_cache(maxsize=256)
-def part_kernel(dtype: str, reduce: ReduceOp, divide_by: int) -> PartKernel | None:
-    """``reduce_into`` for one cell; None where it takes more than one numpy call for a pair of inputs."""
+def part_kernel(
+    dtype: str, reduce: ReduceOp, divide_by: int
+) -> Callable[[Bytes | None, Sequence[Bytes]], Array] | None:
+    """``reduce_into`` for one cell; None where it takes more than one numpy call for a pair of inputs.
+
+    It is a ``PartKernel`` that returns its result, which is a new array where ``out`` is None.
+    """
     known = dtype_of(dtype)
     integer = known.kind == "int"
     plain = integer or (dtype in ("float32", "float64") and reduce not in (ReduceOp.MIN, ReduceOp.MAX))
@@ -465,9 +471,9 @@ def part_kernel(dtype: str, reduce: ReduceOp, divide_by: int) -> PartKernel | No
     kind: np.dtype[Any] = np.dtype(known.numpy)
     op, view = UFUNCS[reduce], np.frombuffer
 
-    def kernel(out: Bytes, inputs: Sequence[Bytes]) -> None:
-        value = out.view(kind)
-        op(view(inputs[0], kind), view(inputs[1], kind), out=value)
+    def kernel(out: Bytes | None, inputs: Sequence[Bytes]) -> Array:
+        into = None if out is None else out.view(kind)
+        value: Array = op(view(inputs[0], kind), view(inputs[1], kind), out=into)
         for more in inputs[2:]:
             op(value, view(more, kind), out=value)
         if divide_by:
@@ -475,20 +481,21 @@ def part_kernel(dtype: str, reduce: ReduceOp, divide_by: int) -> PartKernel | No
         # Squares are never negative: the sum of a few is NaN, and found sooner, where one of them is.
         if not integer and (value.size > FEW or (square := value.dot(value)) != square):
             settle(value)
+        return value
 
     return kernel
 
 
 @lru_cache(maxsize=256)
 def small_kernel(dtype: str, reduce: ReduceOp, divide_by: int) -> SmallKernel | None:
+    """``part_kernel`` into new bytes, without warnings.
+
+    Entering ``np.errstate`` takes longer than a small reduction. From numpy 2 on its state is a context
+    variable, so it is entered once and that context is kept. None with an older numpy.
+    """
     kernel = part_kernel(dtype, reduce, divide_by)
-    if kernel is None:
+    if kernel is None or np.__version__.startswith("1."):
         return None
-
-    def small(inputs: Sequence[Bytes]) -> bytes:
-        out = np.empty(len(inputs[0]), np.uint8)
-        with np.errstate(all="ignore"):
-            kernel(out, inputs)
-        return out.tobytes()
-
-    return small
+    with np.errstate(all="ignore"):
+        quiet = copy_context()
+    return lambda inputs: quiet.copy().run(kernel, None, inputs).tobytes()  # a copy: one thread enters each

@@ -86,13 +86,13 @@ def decode(frames: Sequence[Buffer]) -> Message | ChunkFrame:
     if not 1 <= count <= limits.FRAMES:
         raise WireError(f"message of {count} frames, allowed are 1 to {limits.FRAMES}")
     head = bytes(frames[0][: limits.HEAD_BYTES])
+    if head == CHUNK_HEAD:
+        return _decode_chunk(frames)
     if len(head) < limits.HEAD_BYTES or not head.startswith(MAGIC):
         raise WireError(f"frame does not begin with {MAGIC!r}: not a frogzmq message")
     version, kind = head[2], head[3]
     if version != PROTOCOL:
         raise VersionMismatch(PROTOCOL, version)
-    if kind == CHUNK_KIND:
-        return _decode_chunk(frames)
     model = _MODELS.get(kind)
     if model is None:
         raise WireError(f"unknown message kind {kind}")

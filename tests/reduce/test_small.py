@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 import numpy as np
 import pytest
 from support.reference import level
@@ -38,6 +40,20 @@ def test_values_that_overflow_or_have_no_sum(name):
     assert fold is not None
     expected = np.array([np.inf, np.inf, np.nan, np.nan, np.nan, -0.0], kind)
     assert fold(inputs) == expected.tobytes()
+
+
+def test_overflow_is_a_value_in_any_thread_and_whatever_the_caller_has_set():
+    inputs = [np.full(4096, np.finfo("float32").max).view(np.uint8)] * 2
+    small_kernel.cache_clear()
+
+    def reduce_often(_):
+        with np.errstate(all="raise"):
+            results = {small_kernel("float32", ReduceOp.SUM, 0)(inputs) for _ in range(500)}
+            return results, set(np.geterr().values())
+
+    with ThreadPoolExecutor(4) as pool:
+        seen = list(pool.map(reduce_often, range(4)))
+    assert seen == [({np.full(4096, np.inf, np.float32).tobytes()}, {"raise"})] * 4
 
 
 @pytest.mark.parametrize(("name", "op"), [("bool", ReduceOp.AVG), ("float32", ReduceOp.BAND)])

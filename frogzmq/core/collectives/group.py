@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable
 
@@ -135,11 +136,11 @@ class Group(GroupState):
         self.recent: deque[tuple[int, Op]] = deque(maxlen=RECENT_OPS)
         self.complete: set[int] = set()
         """Complete ops above ``done``."""
-        self.told = [1] * len(self.hosts)
-        """The watermark that each machine has been told."""
+        self.told = [PAST_ALL if host == self.here else 1 for host in range(len(self.hosts))]
+        """The watermark that each other machine has been told."""
         self.closes_late = False
         """Whether only brief ops are open (``LocalPlan.brief``) and all is well, so that they may linger."""
-        self.tell_at = self.next_repair = float("inf")
+        self.tell_at = self.next_repair = math.inf
         self.waiting: list[RankPosted | RankLeft] = []
         """What local ranks called before it is known by which plan, and their leave after that."""
         self.held_back: deque[tuple[Op, int]] = deque()
@@ -385,7 +386,10 @@ class Group(GroupState):
         self.ops_done += 1
         op.done_at = now
         self.stragglers.completed(op, now)
-        self.complete.add(op.seq)
+        if op.seq == self.done:
+            self.done += 1
+        else:
+            self.complete.add(op.seq)
         if len(self.hosts) == 1:
             self._pass_over(op.seq)
         while self.done in self.complete:
@@ -498,18 +502,20 @@ class Group(GroupState):
 
     def _tell_done(self, out: list[Effect]) -> None:
         """Say how far this machine is to those that have not been told with a chunk."""
-        self.tell_at = float("inf")
+        self.tell_at = math.inf
         for host, there in enumerate(self.hosts):
-            if host != self.here and self.told[host] < self.done and self.done_there[host] < PAST_ALL:
+            if self.told[host] < self.done and self.done_there[host] < PAST_ALL:
                 self.told[host] = self.done
                 out.append(Send(there.peer, OpDone(gid=self.hex, upto=self.done)))
 
-    def tells(self, host: int) -> None:
-        """A chunk that leaves for another machine says how far this one is."""
-        if self.told[host] < self.done:
-            self.told[host] = self.done
-            if min(self.told[: self.here] + self.told[self.here + 1 :]) == self.done:
-                self.tell_at = float("inf")  # else it is said again, just when the next op's chunks come
+    def tells(self, peer: PeerId) -> int:
+        """A chunk leaves for another machine, and says how far this one is: this watermark."""
+        done, told, host = self.done, self.told, self.host_of.get(peer, self.here)
+        if told[host] < done:
+            told[host] = done
+            if min(told) == done:
+                self.tell_at = math.inf  # else it is said again, just when the next op's chunks come
+        return done
 
     # ----------------------------------------------------------------- asking again
     def _others_with(self, op: Op, key: Key) -> list[int]:
@@ -615,7 +621,7 @@ class Group(GroupState):
         self.next_repair = min(self.next_repair, op.repair_at)
 
     def _repair(self, now: float, out: list[Effect]) -> None:
-        self.next_repair = float("inf")
+        self.next_repair = math.inf
         self.close_ready(out)  # brief ones may have been left open
         for seq in sorted(self.ops):
             op = self.ops[seq]

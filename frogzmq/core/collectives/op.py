@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TypeAlias
 
 from frogzmq.core.effects import Deliver, Effect, OpenOp, ReducePart, ReducePiece, SendChunk
-from frogzmq.core.plan import LocalPlan, Part, Plan, Readers
+from frogzmq.core.plan import LocalPlan, Part, Plan
 from frogzmq.digests import root_of
 from frogzmq.types import Descriptor, Digest, GroupId, PeerId, Role
 from frogzmq.wire.limits import INLINE_BYTES
@@ -101,9 +101,7 @@ class Op:
         self.posted[rank] = now - self.opened_at
         self.ready[rank], self.delivered[rank] = 0, -1
         self.more(rank, ready, now, out, digest)
-        for readers, prefix in zip(self.local.readers, self.prefix, strict=True):
-            if rank in readers.ranks and (prefix > readers.first or prefix == readers.last):
-                self._deliver(rank, readers, prefix, out)
+        self._deliver(rank, out)
 
     def more(
         self, rank: int, ready: int, now: float, out: list[Effect], digest: Digest | None = None
@@ -163,19 +161,13 @@ class Op:
         plan, part, index = self.plan, header.part, header.index
         if plan is None:
             return (int(header.role), part, index) not in self.early
-        if header.descriptor != self.tag:
+        start, stop = plan.chunk_bounds(header.role, part, index)
+        if header.descriptor != self.tag or header.size != stop - start:
             return False
-        if header.role == Role.PART:
-            if part >= len(plan.parts) or index >= len(plan.cuts[part]) or (part, index) in self.have:
-                return False
-            span = plan.cuts[part][index]
-            piece = index if plan.layout is None else plan.layout.number[part][index]
-            due = self.local.reduces[piece] and plan.parts[part].host != self.here
-            return due and header.size == span.stop - span.start
-        if index >= plan.pieces or not self.local.receives[index] or self.piece_done[index]:
-            return False
-        start, stop = plan.bounds(index)
-        return header.size == stop - start
+        if header.role != Role.PART:
+            return self.local.receives[index] and not self.piece_done[index]
+        due = self.local.reduces[plan.piece_of(part, index)] and plan.parts[part].host != self.here
+        return due and (part, index) not in self.have
 
     def arrived(self, header: ChunkHeader, now: float, out: list[Effect]) -> None:
         """A verified chunk from another machine (``wanted`` said yes to it)."""
@@ -192,7 +184,7 @@ class Op:
     def _observe(self, part: int, span: int, digest: Digest | None, now: float, out: list[Effect]) -> None:
         local, plan = self.local, self.local.plan
         self.have[part, span] = digest
-        piece = span if plan.layout is None else plan.layout.number[part][span]
+        piece = plan.piece_of(part, span)
         if not local.reduces[piece]:
             return
         left = self.part_left[part] = self.part_left[part] - 1
@@ -226,27 +218,28 @@ class Op:
             return
         readers = self.local.readers[index]
         gap = self.piece_done.find(0, piece, readers.last)
-        prefix = self.prefix[index] = readers.last if gap < 0 else gap
+        self.prefix[index] = readers.last if gap < 0 else gap
         for rank in readers.ranks:
             if rank in self.delivered:
-                self._deliver(rank, readers, prefix, out)
+                self._deliver(rank, out)
 
     def _deliver_all(self, out: list[Effect]) -> None:
         """What kept ranks from being handed what is there may be over."""
-        for readers, prefix in zip(self.local.readers, self.prefix, strict=True):
-            for rank in readers.ranks:
-                if rank in self.delivered:
-                    self._deliver(rank, readers, prefix, out)
+        for rank in self.delivered:
+            self._deliver(rank, out)
 
-    def _deliver(self, rank: int, readers: Readers, prefix: int, out: list[Effect]) -> None:
-        if rank in self.final or self.unheard:
+    def _deliver(self, rank: int, out: list[Effect]) -> None:
+        """Tell a rank that has called the op how much of what it reads is there, where that is news."""
+        local = self.local
+        index = local.reader.get(rank)
+        if index is None or rank in self.final or self.unheard:
             return
+        readers, prefix = local.readers[index], self.prefix[index]
         if prefix == readers.last:
-            gives = self.local.gives.get(rank, 0)
-            if rank in self.posted and self.ready[rank] >= gives:  # else it would stop copying what it gives
+            if self.ready[rank] >= local.gives.get(rank, 0):  # else it would stop copying what it gives
                 self._done(rank, out)
-        elif rank in self.local.reads:
-            upto = self.local.plan.bounds(prefix)[0] - readers.start
+        elif prefix > readers.first and rank in local.reads:
+            upto = local.plan.bounds(prefix)[0] - readers.start
             if upto - max(self.delivered[rank], 0) >= DELIVER_BYTES:
                 self.delivered[rank] = upto
                 out.append(Deliver(self.gid, self.seq, rank, upto, False))
@@ -278,12 +271,9 @@ class Op:
 
     def _header(self, key: Key, digest: Digest) -> ChunkHeader:
         role, part, index = key
-        plan = self.local.plan
-        if role == Role.PART:
-            start, stop = plan.cuts[part][index].start, plan.cuts[part][index].stop
-        else:
-            start, stop = plan.bounds(index)
-        return ChunkHeader(self.gid, self.seq, ROLES[role], part, index, stop - start, digest, self.tag, 0)
+        start, stop = self.local.plan.chunk_bounds(role, part, index)
+        fields = self.gid, self.seq, ROLES[role], part, index, stop - start, digest, self.tag, 0
+        return tuple.__new__(ChunkHeader, fields)  # at half the price of its constructor
 
     def lacking(self) -> dict[int, list[Key]]:
         """Chunks from other machines that are still to come, by the host that owes them."""

@@ -27,21 +27,28 @@ class RttEstimate:
         self.smoothed = rtt if self.smoothed < 0.0 else self.smoothed + (rtt - self.smoothed) / 8
 
 
+TOGETHER_S = 0.005  # bytes that come within so long count as having come at once: small ops are many
+
+
 @dataclass(slots=True)
 class RateMeter:
     """Bytes per second, forgetting with time constant ``memory_s``; also the highest rate seen."""
 
     memory_s: float = 2.0
     total: int = 0
-    peak: float = 0.0
+    _peak: float = 0.0
     _held: float = 0.0
     _at: float = -math.inf
 
     def add(self, nbytes: int, now: float) -> None:
-        self._held = self._decayed(now) + nbytes
-        self._at = now
+        if now - self._at >= TOGETHER_S:
+            self._peak, self._held, self._at = self.peak, self._decayed(now), now
+        self._held += nbytes
         self.total += nbytes
-        self.peak = max(self.peak, self._held / self.memory_s)
+
+    @property
+    def peak(self) -> float:
+        return max(self._peak, self._held / self.memory_s)
 
     def rate(self, now: float) -> float:
         return self._decayed(now) / self.memory_s

@@ -185,8 +185,9 @@ class InboundFrames:
         return True
 
     def _take_chunk(self, peer: str, parts: list[zmq.Frame]) -> None:
+        payload = [part.buffer for part in parts[1:]] if len(parts) > 1 else ()
         try:
-            chunk = codec.decode([parts[0].bytes, *(part.buffer for part in parts[1:])])
+            chunk = codec.decode([parts[0].bytes, *payload])
             assert isinstance(chunk, codec.ChunkFrame)
         except VersionMismatch as error:
             self.on_mismatch(peer, error.theirs)

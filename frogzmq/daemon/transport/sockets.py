@@ -153,6 +153,7 @@ class Sockets:
         self._fds: dict[ZmqSocket, int] = {}
         self._dirty: set[int] = set()
         self._read_later: set[int] = set()
+        self._reported = -1  # the descriptor that the poll loop saw readable last, until it is read
         self.context: ZmqContext = zmq.Context(io_threads=1)
         self.context.set(zmq.MAX_SOCKETS, 16_384)
 
@@ -171,16 +172,19 @@ class Sockets:
 
         def drain() -> bool:
             for _ in range(BUDGET):
-                if socket.closed or not readable(socket):  # what came last may have made the core hang up
+                if self._reported == fd:  # nearly always for a message: asking first would cost more
+                    self._reported = -1
+                elif socket.closed or not readable(socket):  # what came last may have made the core hang up
                     return False
                 try:
-                    frame: Any = socket.recv(zmq.NOBLOCK, copy=routed)
+                    frame: Any = socket.recv(zmq.NOBLOCK, routed)
                 except zmq.Again:
                     return False
                 take(frame, rest(socket) if routed or frame.more else [])
             return True
 
         self.watch(socket, drain)
+        fd = self._fds[socket]
 
     def unwatch(self, socket: ZmqSocket) -> None:
         """Call this before a socket is closed."""
@@ -208,6 +212,7 @@ class Sockets:
         """Note that the poll loop saw ``fd`` readable; whether it is one of ours."""
         if fd in self._by_fd:
             self._dirty.add(fd)
+            self._reported = fd
             return True
         return False
 

@@ -546,6 +546,17 @@ def test_rates_converge_and_fade():
     assert meter.total == 2_000_000
 
 
+def test_a_rate_of_many_small_chunks_is_right_and_its_peak_is_kept():
+    meter = RateMeter()
+    for tick in range(40_000):
+        meter.add(50, tick * 0.0005)
+    assert meter.rate(20.0) == pytest.approx(100_000, rel=0.01)
+    assert meter.peak == pytest.approx(100_000, rel=0.01)
+    meter.add(50, 60.0)
+    assert meter.rate(60.0) == pytest.approx(25, rel=0.01)
+    assert meter.peak == pytest.approx(100_000, rel=0.01)
+
+
 @pytest.mark.parametrize(("name", "value"), [("window", 0), ("slow_after_s", 99.0), ("probe_timeout_s", 3.0)])
 def test_settings_that_cannot_work_are_refused_by_name(name, value):
     with pytest.raises(ConfigError, match=name):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import select
 
 import pytest
+import zmq
 
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.transport.sockets import Sockets
@@ -33,4 +34,31 @@ def test_an_error_in_reading_one_socket_silences_none() -> None:
         sockets.drain()
         assert sorted(read) == [0, 1, 2]
         assert not sockets.unread
+        sockets.context.destroy(linger=0)
+
+
+def test_a_socket_that_is_reported_without_a_message_tells_of_the_next_ones() -> None:
+    with select.epoll() as epoll:
+        sockets = Sockets(Counters(), epoll)
+        reader, writer = sockets.context.socket(zmq.PULL), sockets.context.socket(zmq.PUSH)
+        read: list[bytes] = []
+        reader.bind("inproc://chunks")
+        sockets.watch_messages(reader, lambda frame, more: read.append(frame.bytes))
+        sockets.drain()
+
+        def serve() -> None:
+            ((fd, _),) = epoll.poll(20)
+            assert sockets.touch(fd)
+            sockets.drain()
+
+        writer.connect("inproc://chunks")  # news for the reader, but no message
+        serve()
+        assert not read
+        for count in (1, 3):
+            read.clear()
+            for _ in range(count):
+                writer.send(b"chunk")
+            serve()
+            assert read == [b"chunk"] * count
+        assert not epoll.poll(0)
         sockets.context.destroy(linger=0)
