@@ -491,11 +491,18 @@ def small_kernel(dtype: str, reduce: ReduceOp, divide_by: int) -> SmallKernel | 
     """``part_kernel`` into new bytes, without warnings.
 
     Entering ``np.errstate`` takes longer than a small reduction. From numpy 2 on its state is a context
-    variable, so it is entered once and that context is kept. None with an older numpy.
+    variable, so it is entered once and that context is kept.
     """
     kernel = part_kernel(dtype, reduce, divide_by)
-    if kernel is None or np.__version__.startswith("1."):
+    if kernel is None:
         return None
+
+    def small(inputs: Sequence[Bytes]) -> bytes:
+        with np.errstate(all="ignore"):
+            return kernel(None, inputs).tobytes()
+
+    if np.__version__.startswith("1."):
+        return small
     with np.errstate(all="ignore"):
         quiet = copy_context()
     return lambda inputs: quiet.copy().run(kernel, None, inputs).tobytes()  # a copy: one thread enters each

@@ -153,7 +153,7 @@ class Sockets:
         self._fds: dict[ZmqSocket, int] = {}
         self._dirty: set[int] = set()
         self._read_later: set[int] = set()
-        self._reported = -1  # the descriptor that the poll loop saw readable last, until it is read
+        self._reported = -1  # what the poll loop saw readable last: a hint for ``watch_messages``
         self.context: ZmqContext = zmq.Context(io_threads=1)
         self.context.set(zmq.MAX_SOCKETS, 16_384)
 
