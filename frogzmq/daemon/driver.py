@@ -25,6 +25,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from frogzmq.core import effects, events
+from frogzmq.core.collectives.group import Group
 from frogzmq.core.peer import PeerCore
 from frogzmq.digests import matches
 from frogzmq.errors import FrogError, StoreFull, WireError
@@ -50,7 +51,7 @@ _LACKS: dict[type, tuple[type[Exception], ...]] = {
     effects.ReducePart: (LookupError, WireError), effects.ReducePiece: (LookupError, WireError),
 }  # fmt: skip
 # What small ops are made of: only their group's deadline may be another one afterwards.
-_STEPS = frozenset((events.RankPosted, events.ChunkReceived, events.PartReduced, events.PieceReduced))
+_STEPS = (events.RankPosted, events.ChunkReceived, events.PartReduced, events.PieceReduced)
 
 
 class Outcome(NamedTuple):
@@ -200,7 +201,7 @@ class Driver:
             effects.Fault: self._fault,
         }
         self.stirred = True  # the core's deadline may have changed since the loop last set this to False
-        self.touched: set[GroupId] = set()  # where it is not: these groups' deadlines may have come nearer
+        self.touched: dict[GroupId, Group] = {}  # where it is not: their deadlines may have come nearer
         self._pending: deque[events.Event] = deque()
         self._handling = False
         self._faults: dict[str, int] = {}  # how often a bug was met at each line of ours
@@ -246,13 +247,14 @@ class Driver:
             self._handling = False
             self._pending.clear()
 
-    def _handle(self, event: Any) -> None:
-        kind = type(event)
-        if kind in _STEPS:
-            self.touched.add(event.header.gid if kind is events.ChunkReceived else event.gid)
+    def _handle(self, event: events.Event) -> None:
+        if isinstance(event, _STEPS):
+            gid = event.header.gid if isinstance(event, events.ChunkReceived) else event.gid
+            if gid in self.core.groups:
+                self.touched[gid] = self.core.groups[gid]
         else:
             self.stirred = True
-            if kind is events.Received and type(event.message) in self.handlers:
+            if isinstance(event, events.Received) and type(event.message) in self.handlers:
                 self.handlers[type(event.message)](event)
                 return
         wanted = self.core.handle(event, self.clock())

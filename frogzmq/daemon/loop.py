@@ -90,8 +90,7 @@ class Loop:
                 self._tend(now)
                 sockets.read_late()
                 while driver.touched:  # one at which a bug is met here ends at the next tick
-                    group = core.groups.get(driver.touched.pop())
-                    due = min(due, math.inf if group is None else group.deadline, core.peers.deadline)
+                    due = min(due, driver.touched.popitem()[1].deadline, core.peers.deadline)
                 if driver.stirred:  # asking everybody costs more than a small op may
                     driver.stirred, due = False, core.deadline
                     self._task_at = min(task.deadline for task in self._tasks)
