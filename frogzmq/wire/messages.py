@@ -31,7 +31,7 @@ from frogzmq.types import (
 )
 from frogzmq.wire import limits
 
-PROTOCOL = 2  #: Version of everything in this package; both sides of a connection must speak the same.
+PROTOCOL = 3  #: Version of everything in this package; both sides of a connection must speak the same.
 CHUNK_KIND = 32
 
 Name = Annotated[str, Field(max_length=limits.NAME_CHARS)]
