@@ -259,6 +259,14 @@ def peers(
 
 
 @app.command(context_settings=OTHERS)
+def service(ctx: typer.Context) -> None:
+    """Install or uninstall the systemd user service that keeps this machine's peer running."""
+    from frogzmq.cli.service import app as command
+
+    command(args=ctx.args, prog_name="frogzmq service")
+
+
+@app.command(context_settings=OTHERS)
 def bench(ctx: typer.Context) -> None:
     """Compare frogzmq with Gloo on this machine."""
     from frogzmq.workbench.bench.main import app as command
