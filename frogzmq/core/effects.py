@@ -168,6 +168,13 @@ class AuthoriseKey:
 
 
 @dataclass(slots=True)
+class Warn:
+    """Something that the machine's user should know: write it to the peer's log and the event log."""
+
+    text: str
+
+
+@dataclass(slots=True)
 class Fault:
     """A bug of ours was met, and what it had to do with has ended: write both to the log."""
 
@@ -240,5 +247,5 @@ MessageEffect: TypeAlias = (
 Effect: TypeAlias = (
     Dial | Hangup | Attach | SendLink | ReplyOn | Send | Publish | SendChunk | OpenOp | ReducePart
     | ReducePiece | Deliver | HashResult | TellVerified | CloseOp | TellJoined | TellNote | Fail | CloseGroup
-    | PeerUp | PeerDown | MessageEffect | TellProcess | AuthoriseKey | Fault
+    | PeerUp | PeerDown | MessageEffect | TellProcess | AuthoriseKey | Warn | Fault
 )  # fmt: skip

@@ -49,7 +49,7 @@ REMOTE: dict[type[Control], Callable[[Group, int, Any, float, list[Effect]], Non
 
 
 class PeerCore:
-    """The core of one peer. ``me``: how this peer is known and reached. ``sociable``: it is a member.
+    """The core of one peer. ``me``: how this peer is known and reached.
 
     It has no sockets, clock, threads or payload bytes: a driver turns its world into events, carries effects
     out, and sends a ``Tick`` at ``deadline``. Times are seconds on any monotonic clock.
@@ -61,8 +61,6 @@ class PeerCore:
         settings: CoreSettings,
         rng: random.Random,
         stats: Counters | None = None,
-        *,
-        sociable: bool = False,
     ) -> None:
         self.me = me
         self.id = PeerId(me.peer)
@@ -72,8 +70,9 @@ class PeerCore:
         self.transfer = FlowControl(settings.credit_bytes, self._leaves)
         self._groups = Groups(self.id, settings, self.stats, self.peers, self.transfer, self._learn)
         self.groups = self._groups.groups
-        self.jobs = Jobs(me, self.peers, random.Random(f"jobs of {me.instance}"), self._learn, self.measured)
-        self.swarm = Membership(me, self.peers, rng, self._peers) if sociable else None
+        self.swarm = Membership(me, self.peers, rng, self._peers)
+        self.jobs = Jobs(me, self.swarm, random.Random(f"jobs of {me.instance}"), self._learn, self.measured)
+        self.swarm.on_departed = self.jobs.member_departed
         self._events: dict[type, Callable[[Any, float, list[Effect]], None]] = {
             **dict.fromkeys(LOCAL, self._local), **self.jobs.events,
             events.RankJoined: self._groups.joined, events.UplinkSample: self._groups.uplink_sample,
@@ -133,9 +132,7 @@ class PeerCore:
     @property
     def deadline(self) -> float:
         """When to send the next ``Tick``; infinity while idle."""
-        deadline = min(self._groups.deadline, self.peers.deadline, self.jobs.deadline)
-        if self.swarm is not None:
-            deadline = min(deadline, self.swarm.deadline)
+        deadline = min(self._groups.deadline, self.peers.deadline, self.jobs.deadline, self.swarm.deadline)
         return max(deadline, self._rest_until)
 
     def _tick(self, _: events.Tick, now: float, out: list[Effect]) -> None:
@@ -143,10 +140,8 @@ class PeerCore:
             (self.peers, lambda: self._peers(self.peers.handle(events.Tick(), now), now, out)),
             (self._groups, lambda: self._groups.tick(now, out)),
             (self.jobs, lambda: self.jobs.tick(now, out)),
+            (self.swarm, lambda: self.swarm.tick(now, out, busy=self.busy)),
         ]
-        if self.swarm is not None:
-            swarm = self.swarm
-            parts.append((swarm, lambda: swarm.tick(now, out, busy=self.busy)))
         for part, tick in parts:
             try:
                 if now >= part.deadline:
@@ -284,14 +279,9 @@ class PeerCore:
         if isinstance(event, events.Received) and isinstance(message, (messages.Bye, messages.SwarmControl)):
             self.peers.heard(event.peer, now)
         if isinstance(message, messages.SwarmControl):
-            if self.swarm is not None:
-                self.swarm.received(event, now, out)
+            self.swarm.received(event, now, out)
             return
-        if (
-            self.swarm is not None
-            and isinstance(event, events.Received)
-            and isinstance(message, messages.Bye)
-        ):
+        if isinstance(event, events.Received) and isinstance(message, messages.Bye):
             self.swarm.said_bye(event.peer, message.reason, now, out)
         self._peers(self.peers.handle(event, now), now, out)
 
@@ -299,8 +289,7 @@ class PeerCore:
         self._peers(self.peers.handle(event, now), now, out)
 
     def _learn(self, who: Identity, now: float, out: list[Effect]) -> None:
-        if self.swarm is not None:
-            self.swarm.held.add(who.peer)
+        self.swarm.held.add(who.peer)
         self._peers(self.peers.learn(who, now), now, out)
 
     def _peers(self, effects: list[Effect], now: float, out: list[Effect]) -> None:
@@ -314,14 +303,12 @@ class PeerCore:
                     self.transfer.reconnected(effect.peer, out)
                     self._groups.peer_up(effect.peer, now, out)
                     self.jobs.peer_up(effect.peer, now, out)
-                    if self.swarm is not None:
-                        self.swarm.peer_up(effect, now, out)
+                    self.swarm.peer_up(effect, now, out)
                 elif isinstance(effect, events.PeerDown):
                     self.transfer.forget(effect.peer)
                     self._groups.peer_down(effect, now, out)
                     self.jobs.peer_down(effect, now, out)
-                    if self.swarm is not None:
-                        self.swarm.peer_down(effect, now, out)
+                    self.swarm.peer_down(effect, now, out)
             except Exception as error:  # the rest is to be told all the same: the table will not say it again
                 out.extend(self.fault(effect, error, now))
 
@@ -342,13 +329,16 @@ class PeerCore:
         """This peer is reached at other addresses from now on."""
         self.me = me
         self.jobs.moved(me)
-        if self.swarm is not None:
-            self.swarm.moved(me)
+        self.swarm.moved(me)
         return self.peers.moved(me, now)
 
     def deny(self, peer: PeerId, now: float, *, denied: bool) -> list[Effect]:
         """Drop a machine and let no job name it, or take that back."""
-        return self._tell_peers(self.peers.deny(peer, now, denied=denied), now)
+        changed, out = denied != (peer in self.peers.denied), list[Effect]()
+        self._peers(self.peers.deny(peer, now, denied=denied), now, out)
+        if changed:
+            self.jobs.denials_changed(now, out)
+        return self.gate(out)
 
     def mismatch(self, where: str, theirs: int, now: float) -> list[Effect]:
         """Another protocol version was met at ``where`` (an endpoint that we dialled, or a peer id)."""
@@ -391,7 +381,7 @@ class PeerCore:
             "peers": self.peers.snapshot(now),
             "groups": [group_snapshot(group, now) for group in self.groups.values()],
             "past_groups": list(self._groups.over),
-            "swarm": self.swarm.snapshot(now) if self.swarm is not None else {},
+            "swarm": self.swarm.snapshot(now),
             "jobs": self.jobs.snapshot(now),
             "teams": self.jobs.teams.snapshot(now),
             "stores": self.jobs.stores(),

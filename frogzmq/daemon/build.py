@@ -76,7 +76,7 @@ class Peer:
         transport = Transport(caller, _transport_settings(config), stats, epoll, runtime, workers)
         self._undo += [partial(transport.close, _LINGER_MS), transport.relay.stop]
         me = _identity(config, keys, caller, transport)
-        core = PeerCore(me, CoreSettings(), random.Random(instance), stats, sociable=True)
+        core = PeerCore(me, CoreSettings(), random.Random(instance), stats)
         arena = _arena(config, runtime)
         self._undo.append(arena.close)
 

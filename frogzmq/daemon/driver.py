@@ -198,6 +198,7 @@ class Driver:
             effects.CloseGroup: self._close_group,
             effects.HashMessage: self._hash_message,
             effects.OpenMessage: lambda told: self.messages.open(told.key, told.size, told.chunk_bytes),
+            effects.Warn: lambda effect: log.warning("%s", effect.text),
             effects.Fault: self._fault,
         }
         self.stirred = True  # the core's deadline may have changed since the loop last set this to False

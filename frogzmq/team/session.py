@@ -59,6 +59,7 @@ class TeamSession:
     def _connect(self) -> None:
         self.control, self.steps = Client(), Client()
         self.control.jobs.on_heartbeat = self._heard
+        self.control.jobs.on_note = self.tell
         self.control.say(
             local.JobJoin(
                 job=self.job, slots=1, place=-1, low=1, high=1, last_call_s=0.0, timeout_s=0.0, member=True

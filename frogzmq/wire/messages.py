@@ -2,13 +2,13 @@
 
 Control messages are pydantic models, validated where bytes come in. Chunks have a fixed binary header
 (``ChunkHeader``), because they are the hot path, and descriptors a canonical text (``decode_descriptor``).
-Kind numbers are append only; 73 to 76 were in use once.
+Kind numbers are append only; 49 and 73 to 76 were in use once.
 """
 
 from __future__ import annotations
 
 import json
-from enum import StrEnum
+from enum import IntEnum, StrEnum
 from functools import lru_cache
 from math import prod
 from typing import Annotated, Any, ClassVar, NamedTuple, TypeAlias
@@ -534,19 +534,15 @@ class Participant(WireModel):
 
 
 class JobRow(Control, kind=48):
-    """Who of one machine takes part in a job. Passed on between machines that do not know each other yet."""
+    """A job record: the processes of one machine in one job. Pushed by that machine, and by anti-entropy."""
 
     job: JobName
     who: Identity
-    version: U63  #: Grows with every change on that machine; the highest counts.
+    version: U63  #: From one counter per machine; the highest counts.
+    lifetime_s: Annotated[float, Field(ge=0, le=limits.JOB_LIFETIME_S)]  #: Remaining when it was sent.
     parties: Annotated[list[Participant], Field(max_length=limits.PARTICIPANTS)]
-
-
-class JobDigest(Control, kind=49):
-    """Which rows the sender has: (job, peer, version). Whoever has newer ones sends them."""
-
-    rows: Annotated[list[tuple[JobName, HexId, U63]], Field(max_length=limits.JOB_ROWS)]
-    ask: bool  #: Please answer with yours if mine has rows that you lack.
+    denies: Annotated[list[HexId], Field(max_length=limits.JOB_DENIALS)]
+    """Machines that ``who`` has denied; they are kept out of the job while it takes part."""
 
 
 class RoundPropose(Control, kind=50):
@@ -702,18 +698,31 @@ Length = Annotated[float, Field(ge=-limits.DELAY_S, le=limits.DELAY_S)]
 Height = Annotated[float, Field(ge=0, le=limits.DELAY_S)]
 Coordinates: TypeAlias = tuple[Length, Length, Height, Annotated[float, Field(ge=0, le=2)]]
 Located: TypeAlias = tuple[HexId, Annotated[float, Field(ge=0, le=1e9)], Coordinates]
-Bucket = Annotated[int, Field(ge=0, lt=limits.MEMBER_BUCKETS)]
+
+
+class Table(IntEnum):
+    """The replicated tables, in the order of their digests."""
+
+    MEMBERS = 0
+    JOBS = 1
+    HOSTS = 2
+
+
+TableDigests = Annotated[list[U63], Field(min_length=len(Table), max_length=len(Table))]
+"""One digest per replicated table; 0 if the table is empty or not shared with the receiver."""
+BucketDigests = Annotated[list[U63], Field(min_length=limits.SYNC_BUCKETS, max_length=limits.SYNC_BUCKETS)]
+Bucket = Annotated[int, Field(ge=0, le=limits.SYNC_BUCKETS)]
 
 
 class SwarmControl(Control):
-    """Base of the messages about members."""
+    """Base of the messages of membership and anti-entropy."""
 
 
 class ProbeBase(SwarmControl):
-    """What probes and their answers bring along: rumours, and what the sender's member list looks like."""
+    """What probes and their answers bring along: rumors, and the digests of the sender's tables."""
 
     nonce: U63
-    digest: U63  #: Over all living members: equal lists have equal digests.
+    digests: TableDigests
     spot: Coordinates  #: Where the sender is in the space of delays: x, y, height, error (Vivaldi); seconds.
     others: Annotated[list[Located], Field(max_length=4)]  #: Where another member was, how many seconds ago.
     rows: Annotated[list[Claim], Field(max_length=limits.MEMBER_RIDERS)]
@@ -748,21 +757,35 @@ class News(SwarmControl, kind=68):
     rows: Rows
 
 
-class Compare(SwarmControl, kind=69):
-    """Our lists differ: here are my digests of their parts. A member is in the part of its first byte."""
+class Digests(SwarmControl, kind=78):
+    """The digests of the sender's tables, sent when a link comes up or a table changes."""
 
-    marks: Annotated[list[U63], Field(min_length=limits.MEMBER_BUCKETS, max_length=limits.MEMBER_BUCKETS)]
+    digests: TableDigests
+
+
+class Compare(SwarmControl, kind=69):
+    """Our replicas of ``table`` differ: send your records of the differing buckets from ``start`` on."""
+
+    table: Table = Field(strict=False)
+    buckets: BucketDigests
+    start: Bucket
+
+
+class Compared(SwarmControl, kind=79):
+    """Follows the records that answer Compare: send yours of the buckets in this range that still differ."""
+
+    table: Table = Field(strict=False)
+    buckets: BucketDigests
+    start: Bucket
+    stop: Bucket  #: The first bucket that was not covered; the receiver continues there with a new Compare.
 
 
 class Share(SwarmControl, kind=70):
-    """All that the sender has in some parts of its list."""
+    """Records of the member table, sent by anti-entropy. A member's bucket follows from its first byte."""
 
     living: U32  #: How many members live as far as the sender knows.
     doubt: Annotated[int, Field(ge=0, le=limits.DOUBT)]  #: How little it trusts itself: answers are missing.
-    buckets: Annotated[list[Bucket], Field(max_length=limits.MEMBER_BUCKETS)]
     rows: Rows
-    more: bool  #: Other parts differ as well and did not fit.
-    answer: bool  #: Please send me yours.
 
 
 class AskCards(SwarmControl, kind=71):

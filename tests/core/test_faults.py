@@ -14,7 +14,7 @@ from frogzmq.core.peer import REST_S, PeerCore
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import ConnId, GroupId, PeerId
 from frogzmq.wire.local import JobJoin
-from frogzmq.wire.messages import GroupOptions, JobDigest, JoinGroup, Member, OpDescriptor
+from frogzmq.wire.messages import Digests, GroupOptions, JoinGroup, Member, OpDescriptor
 
 
 @pytest.fixture
@@ -105,4 +105,4 @@ def test_what_another_machine_sends_wrongly_is_its_own_fault(core: PeerCore) -> 
     assert core.handle(Received(PeerId("b"), "1", b"", message), 0.0) == []
     assert core.stats.rejected_by_peer == {"b": 1}
     assert core.stats.internal_errors == 0
-    assert not faults(core.handle(Received(PeerId("b"), "1", b"", JobDigest(rows=[], ask=False)), 0.0))
+    assert not faults(core.handle(Received(PeerId("b"), "1", b"", Digests(digests=[0, 0, 0])), 0.0))

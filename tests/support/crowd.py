@@ -110,8 +110,6 @@ class CrowdMessages(SimMessages):
 class Crowd:
     """What ``SimPeer`` expects of a cluster, for any number of groups."""
 
-    sociable = False
-
     def __init__(self, names: str, seed: str) -> None:
         self.world = World(seed)
         self.network = SimNetwork(self.world, LinkModel(delay_s=0.002, jitter_s=0.001))

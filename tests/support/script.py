@@ -2,7 +2,8 @@
 
 A line that begins with ``>`` is a command, ``#`` a comment; every other line is recorded output. What peers
 tell each other about a group waits in a queue per direction until the script delivers, drops or damages
-it; greetings and pings pass by themselves while a path is open. Digests stand for bytes. Commands::
+it; greetings, pings and membership gossip pass by themselves while a path is open.
+Digests stand for bytes. Commands::
 
     set chunk_bytes=1024 ...        settings of peers made afterwards
     peers A B                       make them (one machine each)
@@ -35,13 +36,22 @@ from random import Random
 from typing import Any
 
 from frogzmq.core import effects, events
-from frogzmq.core.connections.contact import address_of
+from frogzmq.core.connections.contact import RETURN, VIA, address_of
 from frogzmq.core.peer import PeerCore
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import ConnId, Descriptor, Digest, GroupId, OpKind, PeerId, ReduceOp, Role
 from frogzmq.wire.frames import split_seq
 from frogzmq.wire.limits import INLINE_BYTES
-from frogzmq.wire.messages import ChunkHeader, Credit, GroupOptions, Identity, JoinGroup, Member, Message
+from frogzmq.wire.messages import (
+    ChunkHeader,
+    Credit,
+    GroupOptions,
+    Identity,
+    JoinGroup,
+    Member,
+    Message,
+    SwarmControl,
+)
 
 MAX_STEPS = 100_000
 SAID: dict[type, str] = {
@@ -151,6 +161,8 @@ class Script:
         match effect:
             case effects.Fault():  # real peers outlive a bug; here it is to be found
                 raise effect.error
+            case effects.Dial() if effect.endpoint.startswith((VIA, RETURN)):
+                self._event(m, events.LinkDown(effect.endpoint, "scripts have direct links only"))
             case effects.Dial():
                 there = self._at(effect.endpoint)
                 if self._open(m, there):
@@ -197,6 +209,11 @@ class Script:
 
     def _enqueue(self, m: Machine, peer: PeerId, what: Message | ChunkHeader) -> None:
         there = self.machines[self._name(peer)]
+        if isinstance(what, SwarmControl):
+            if self._open(m, there) and there.endpoint in m.attached:
+                route = f"{m.name} {m.attached[there.endpoint]}".encode()
+                self._event(there, events.Received(m.id, m.who.instance, route, what))
+            return
         if not isinstance(what, Credit):
             self.lines.append(f"{m.name}->{there.name} {self._text(what)}")
         if self._open(m, there) and there.endpoint in m.attached:

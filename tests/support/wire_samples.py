@@ -93,8 +93,7 @@ CONTROLS: tuple[messages.Message, ...] = (
     messages.OpReceipt(
         gid=GID, seq=7, op=DIGEST, given=[(1, DIGEST)], held="", result=DIGEST, odd=[(3, DIGEST)]
     ),
-    jobs.JobRow(job="digits", who=WHO, version=9, parties=[PARTY]),
-    jobs.JobDigest(rows=[("digits", WHO.peer, 9)], ask=True),
+    jobs.JobRow(job="digits", who=WHO, version=9, lifetime_s=42.5, parties=[PARTY], denies=["ab" * 8]),
     jobs.ReportAsk(after=1.5),
     jobs.ReportAnswer(after=1.5, news=b"packed"),
     jobs.TeamBeat(job="team digits", instance=WHO.instance, beat=BEAT),
@@ -106,15 +105,19 @@ CONTROLS: tuple[messages.Message, ...] = (
 )
 OTHER = "fedcba9876543210"
 ROW = (OTHER, 111_411_200_000_000_000, 1, WHO.peer, "no answer")
+DIGESTS = [1 << 50, 1 << 49, 0]
+BUCKETS = [(1 << 52) + bucket for bucket in range(limits.SYNC_BUCKETS)]
 SPOT = (0.0125, -0.003, 0.0001, 0.25)
 CONTROLS += (
-    swarm.Probe(nonce=5, digest=1 << 50, spot=SPOT, others=[(OTHER, 4.5, SPOT)], rows=[ROW]),
-    swarm.Alive(nonce=5, digest=1 << 50, spot=SPOT, others=[], rows=[]),
+    swarm.Probe(nonce=5, digests=DIGESTS, spot=SPOT, others=[(OTHER, 4.5, SPOT)], rows=[ROW]),
+    swarm.Alive(nonce=5, digests=DIGESTS, spot=SPOT, others=[], rows=[]),
     swarm.ProbeFor(nonce=6, target=OTHER),
     swarm.ProbedFor(nonce=6, target=OTHER, alive=True),
     swarm.News(rows=[ROW, (WHO.peer, 111_411_200_000_000_001, 3, WHO.peer, "stopped")]),
-    swarm.Compare(marks=[(1 << 52) + part for part in range(limits.MEMBER_BUCKETS)]),
-    swarm.Share(living=2, doubt=1, buckets=[3, 63], rows=[ROW], more=False, answer=True),
+    swarm.Digests(digests=DIGESTS),
+    swarm.Compare(table=swarm.Table.JOBS, buckets=BUCKETS, start=3),
+    swarm.Compared(table=swarm.Table.JOBS, buckets=BUCKETS, start=3, stop=64),
+    swarm.Share(living=2, doubt=1, rows=[ROW]),
     swarm.AskCards(peers=[OTHER]),
     swarm.Card(incarnation=111_411_200_000_000_000, who=WHO),
     swarm.CloseLink(agreed=True),

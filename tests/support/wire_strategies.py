@@ -49,7 +49,8 @@ def _annotation(kind: Any, metadata: list[Any]) -> st.SearchStrategy[Any]:
         return _annotation(args[0], flat)
     if origin is list:
         least = next((item.min_length for item in metadata if isinstance(item, at.MinLen)), 0)
-        return st.lists(_annotation(args[0], []), min_size=least, max_size=max(least, LIST_LIMIT))
+        most = min((item.max_length for item in metadata if isinstance(item, at.MaxLen)), default=LIST_LIMIT)
+        return st.lists(_annotation(args[0], []), min_size=least, max_size=max(least, min(most, LIST_LIMIT)))
     if origin is tuple:
         return st.tuples(*(_annotation(arg, []) for arg in args))
     if origin is dict and args == (str, JsonValue):

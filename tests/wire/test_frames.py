@@ -200,18 +200,18 @@ def longest_of_members(cls: type[messages.Control]) -> dict[str, object]:
     row = (WHO.peer, u63, 3, WHO.peer, "x" * limits.WHY_CHARS)
     riding = cls in (swarm.Probe, swarm.Alive)
     return {
-        "digest": u63,
+        "digests": [u63] * len(swarm.Table),
         "spot": (tiny, tiny, tiny, tiny),
         "others": [(WHO.peer, tiny, (tiny, tiny, tiny, tiny))] * 4,
         "rows": [row] * (limits.MEMBER_RIDERS if riding else limits.MEMBER_ROWS),
-        "marks": [u63] * limits.MEMBER_BUCKETS,
-        "buckets": [limits.MEMBER_BUCKETS - 1] * limits.MEMBER_BUCKETS,
+        "table": swarm.Table.JOBS,
+        "buckets": [u63] * limits.SYNC_BUCKETS,
+        "start": limits.SYNC_BUCKETS,
+        "stop": limits.SYNC_BUCKETS,
         "peers": [WHO.peer] * limits.MEMBER_CARDS,
         "target": WHO.peer,
         "incarnation": u63,
         "alive": False,
-        "more": False,
-        "answer": False,
         "living": u32,
         "doubt": limits.DOUBT,
         "agreed": False,
@@ -238,8 +238,7 @@ def longest_of_jobs(cls: type[messages.Control], text: str, who: object) -> dict
     common |= {"who": who, "once": u63, "version": u63, "yes": False, "go": False}
     common |= {"parties": [party] * limits.PARTICIPANTS, "peers": [WHO.peer] * limits.ROUND_PEERS}
     common |= {"seats": [(limits.ROUND_PEERS, u32, limits.MEMBERS)] * limits.MEMBERS}
-    if cls is jobs.JobDigest:
-        common["rows"] = [(job, WHO.peer, u63)] * limits.JOB_ROWS
+    common |= {"lifetime_s": 299.99999999999994, "denies": [WHO.peer] * limits.JOB_DENIALS}
     name = common["instance"] = "\0" * limits.NAME_CHARS
     common["beat"] = jobs.Heartbeat(
         id=WHO.peer, pid=u32, setup=name, serial=u63, step=u63, lineage=GID, attempt=u63, view=GID,

@@ -49,7 +49,7 @@ def test_announcement_of_a_chunk() -> None:
     assert announce(head) == b"FZ\x03\x22" + head[4:], HINT
     assert announced(announce(head)) == ChunkAnnouncement(head, head)
     name, key = bytes(range(16)), bytes(range(32))
-    assert announce_sealed(name, key, head) == b"FZ\x02\x23" + name + key + head[4:], HINT
+    assert announce_sealed(name, key, head) == b"FZ\x03\x23" + name + key + head[4:], HINT
     assert announced(announce_sealed(name, key, head)) == ChunkAnnouncement(name, head, key)
 
 

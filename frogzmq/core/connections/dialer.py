@@ -33,7 +33,7 @@ from frogzmq.wire.messages import Hello, Identity, Message, Ping, Pong, Welcome
 
 STAGGER_S = 0.25  # head start of one address before the next is tried as well (RFC 8305, section 5)
 REFUSED_REDIAL_S = 0.5
-REFUSED_GROWTH = 2.5  # pauses after a key was refused: 0.5, 1.2, 3, 8, 20, 30 s
+REFUSED_GROWTH = 2.7  # pauses after a key was refused: 0.5, 1.4, 3.6, 10, 27, 30 s
 RELAYS = 2  # other peers that are asked in one round to pass a connection on
 EAGER_REDIAL_S = 0.25
 EAGER_REDIAL_MAX_S = 2.0  # pauses between rounds while somebody waits to reach a peer

@@ -67,7 +67,6 @@ class PeerTable:
         self._changed: list[Contact | Seed] = []  # since the last ``_finish``: their deadlines may have moved
         self._timers: list[tuple[float, int, Contact | Seed]] = []
         self._count = self._nonce = self._epochs = 0
-        self.sociable = False  # there is a membership for peers that no job named: they begin as idle ones
 
     @property
     def me(self) -> Identity:
@@ -339,7 +338,7 @@ class PeerTable:
                 if not dead:
                     return None
                 self._remove(min(dead, key=lambda contact: contact.since))
-            contact = self.contacts[PeerId(who.peer)] = Contact(who, idle=self.sociable)
+            contact = self.contacts[PeerId(who.peer)] = Contact(who, idle=True)  # until a job names it
             self._changed.append(contact)
         return contact
 

@@ -1,8 +1,9 @@
-"""Sets of records that all peers share, and the first of them: who is in the swarm.
+"""Tables that all peers replicate, and cluster membership.
 
-``record_set``        what the three sets have in common: members, participants of jobs, known hosts
-``members``           the member list, and who watches whom
-``failure_detector``  who is asked whether it lives, and what follows from silence
-``dissemination``     claims about members are passed on; lists that differ are compared (anti-entropy)
-``swim``              these parts as one machine without links, and with the links of a real peer
+``anti_entropy``      the protocol that keeps all replicated tables equal
+``members``           the member list, and which members monitor which
+``member_table``      the member list as a replicated table; reuniting after a partition
+``failure_detector``  probing members, and what follows from silence
+``dissemination``     spreading claims about members as rumors
+``swim``              these parts as one state machine without links, and with the links of a real peer
 """

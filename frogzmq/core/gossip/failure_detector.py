@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
+from frogzmq.core.gossip.anti_entropy import AntiEntropy
 from frogzmq.core.gossip.dissemination import Dissemination
 from frogzmq.core.gossip.members import SUSPECT
 from frogzmq.core.gossip.runtime import Runtime, pace_for
@@ -77,7 +78,8 @@ class Asked:
 
 
 class FailureDetector:
-    def __init__(self, runtime: Runtime, dissemination: Dissemination) -> None:
+    def __init__(self, runtime: Runtime, dissemination: Dissemination, anti_entropy: AntiEntropy) -> None:
+        self.anti_entropy = anti_entropy
         self.runtime, self.dissemination, self.members = runtime, dissemination, dissemination.members
         self.here: Coordinates = START
         self.located: dict[PeerId, tuple[Coordinates, float]] = {}  # where members were, and at what time
@@ -142,8 +144,8 @@ class FailureDetector:
         asked.timer = self.runtime.call_at(now + self._patience(peer), self._on_silence, asked)
 
     def _send(self, kind: type[ProbeBase], peer: PeerId, nonce: int, now: float) -> None:
-        others, claims = self._another(now), self._riders(peer)
-        message = kind(nonce=nonce, digest=self.members.digest, spot=self.here, others=others, rows=claims)
+        others, claims, digests = self._another(now), self._riders(peer), self.anti_entropy.digests(peer)
+        message = kind(nonce=nonce, digests=digests, spot=self.here, others=others, rows=claims)
         self.runtime.send(peer, message)
 
     def _riders(self, peer: PeerId) -> list[Claim]:

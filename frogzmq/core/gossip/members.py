@@ -12,16 +12,17 @@ each probe.
 
 from __future__ import annotations
 
+import re
 from bisect import insort
 from collections.abc import Iterator
 from functools import lru_cache
 from heapq import nsmallest
 from typing import NamedTuple, TypeAlias
 
-from frogzmq.core.gossip.record_set import RecordSet
+from frogzmq.core.gossip.anti_entropy import MARK_MASK, TableDigest
 from frogzmq.core.gossip.runtime import Pace
 from frogzmq.types import PeerId
-from frogzmq.wire.limits import MEMBER_BUCKETS, MEMBERS_KNOWN
+from frogzmq.wire.limits import MEMBERS_KNOWN, SYNC_BUCKETS
 from frogzmq.wire.messages import Identity
 
 ALIVE, SUSPECT, DEAD, LEFT = range(4)  # as on the wire; SUSPECT: has a while to say that it lives
@@ -33,7 +34,6 @@ SPARE = 8  # neighbours known on each side of a ring, so that the next one is th
 MAX_GONE = 4096  # departures kept; the oldest ones make room
 Near: TypeAlias = list[tuple[int, PeerId]]  # members on one side of somebody, with distances, nearest first
 _MASK = (1 << 64) - 1
-_MARK = (1 << 53) - 1  # marks fit into any JSON reader's numbers
 
 
 class MemberState(NamedTuple):
@@ -53,8 +53,15 @@ class Departure(NamedTuple):
         return float(self.flaps * 0.5 ** ((now - self.at) / pace.forgive_s))
 
 
-def first_incarnation(start_ms: int) -> int:
-    return start_ms * RESTARTS
+def start_ms(who: Identity) -> int:
+    """When a peer started, by its own clock: its instance begins with that time in nanoseconds."""
+    found = re.search(r"\d+", who.instance)
+    start = int(found[0]) if found else 0
+    return min(start // 10**6 if start > 10**15 else start, 1 << 46)
+
+
+def first_incarnation(started_ms: int) -> int:
+    return started_ms * RESTARTS
 
 
 def same_process(one: int, other: int) -> bool:
@@ -77,22 +84,20 @@ def positions(peer: PeerId) -> tuple[int, ...]:
 @lru_cache(maxsize=1 << 17)
 def mark(peer: PeerId, incarnation: int) -> int:
     """What a living member adds to the digest of its bucket."""
-    return _mix(int(peer, 16) ^ _mix(incarnation)) & _MARK
+    return _mix(int(peer, 16) ^ _mix(incarnation)) & MARK_MASK
 
 
 def bucket_of(peer: PeerId) -> int:
-    return int(peer[:2], 16) % MEMBER_BUCKETS
+    return int(peer[:2], 16) % SYNC_BUCKETS
 
 
-class MemberList(RecordSet[PeerId, MemberState]):
+class MemberList:
     def __init__(self, me: PeerId, incarnation: int, who: Identity) -> None:
-        super().__init__(MEMBERS_KNOWN, lambda member: member[:2])
         self.me = me
-        self.records[me] = MemberState(incarnation, ALIVE, who)
+        self.records = {me: MemberState(incarnation, ALIVE, who)}
         self.gone: dict[PeerId, Departure] = {}  # last departures, latest last; some of them have come back
         self.living = 1
-        self.marks = [0] * MEMBER_BUCKETS
-        self.digest = 0
+        self.digest = TableDigest()  # of the living members
         self.beside: list[Near] = [[] for _ in range(2 * WATCH_RINGS)]
         """On each ring the next few members clockwise, then those counterclockwise, with their distances."""
         self._watched: tuple[PeerId, ...] | None = ()
@@ -131,11 +136,10 @@ class MemberList(RecordSet[PeerId, MemberState]):
                 return
             self._forget(peer)
 
-    def adopt(
-        self, members: dict[PeerId, MemberState], marks: list[int], digest: int, beside: list[Near]
-    ) -> None:
+    def adopt(self, members: dict[PeerId, MemberState], digest: TableDigest, beside: list[Near]) -> None:
         """Take over a whole list of living members: how a simulated swarm starts."""
-        self.records, self.living, self.marks, self.digest = members, len(members), marks, digest
+        self.records, self.living = members, len(members)
+        self.digest.buckets, self.digest.total = list(digest.buckets), digest.total
         self.beside, self._watched = beside, None
 
     def _forget(self, peer: PeerId) -> None:
@@ -144,14 +148,17 @@ class MemberList(RecordSet[PeerId, MemberState]):
             del self.records[peer]
 
     def _count(self, peer: PeerId, incarnation: int) -> None:
-        value = mark(peer, incarnation)
-        self.marks[bucket_of(peer)] ^= value
-        self.digest ^= value
+        self.digest.toggle(bucket_of(peer), mark(peer, incarnation))
 
     # -------------------------------------------------------------------------- facts
     def __iter__(self) -> Iterator[PeerId]:
         """Living members, this one included."""
         return (peer for peer, member in self.records.items() if member.standing <= SUSPECT)
+
+    def is_news(self, peer: PeerId, claim: tuple[int, int]) -> bool:
+        """Whether a claim (incarnation, standing) overrides what is known, and the list has room for it."""
+        member = self.records.get(peer)
+        return claim > member[:2] if member is not None else len(self.records) < MEMBERS_KNOWN
 
     def is_gone(self, peer: PeerId) -> bool:
         member = self.records.get(peer)
@@ -205,10 +212,10 @@ class MemberList(RecordSet[PeerId, MemberState]):
         living = list(self)
         assert self.living == len(living)
         assert self.me in living
-        marks = [0] * MEMBER_BUCKETS
+        marks = [0] * SYNC_BUCKETS
         for peer in living:
             marks[bucket_of(peer)] ^= mark(peer, self.records[peer].incarnation)
-        assert marks == self.marks
+        assert marks == self.digest.buckets
         assert all(peer in self.gone for peer, member in self.records.items() if member.standing >= DEAD)
         assert set(self.watched) <= set(living) - {self.me}
         assert len(self.gone) <= MAX_GONE

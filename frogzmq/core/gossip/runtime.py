@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import DOUBT
-from frogzmq.wire.messages import Identity, SwarmControl
+from frogzmq.wire.messages import Control, Identity
 
 FAR_S, NEAR_S = 0.015, 0.008  # median round trips above which the pace is the internet's, and below a LAN's
 
@@ -75,12 +75,12 @@ class Runtime:
         self.rng = rng
         self.pace: Pace = LAN
         self.doubt = 0  # Lifeguard: how little this peer trusts itself; its waits are so many times longer
-        self.out: list[tuple[PeerId, SwarmControl]] = []
+        self.out: list[tuple[PeerId, Control]] = []
         self.notices: list[Notice] = []
         self._timers: list[tuple[float, int, list[Any]]] = []
         self._count = 0
 
-    def send(self, to: PeerId, message: SwarmControl) -> None:
+    def send(self, to: PeerId, message: Control) -> None:
         self.out.append((to, message))
 
     def judge(self, change: int) -> None:

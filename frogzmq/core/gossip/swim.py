@@ -8,7 +8,6 @@ may be lost, come twice or late. Sending to a member that is not watched may cos
 from __future__ import annotations
 
 import math
-import re
 from collections import deque
 from collections.abc import Callable
 from itertools import filterfalse, islice
@@ -18,13 +17,15 @@ from typing import Any
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import AuthoriseKey, Effect, ReplyOn, Send, SendLink
 from frogzmq.core.events import LinkReceived, PeerDown, PeerUp, Received
-from frogzmq.core.gossip.dissemination import RECALL, AntiEntropy, Dissemination, plain
+from frogzmq.core.gossip.anti_entropy import AntiEntropy
+from frogzmq.core.gossip.dissemination import Dissemination, plain
 from frogzmq.core.gossip.failure_detector import FailureDetector
-from frogzmq.core.gossip.members import LEFT, RESTARTS, SUSPECT, MemberList, first_incarnation
+from frogzmq.core.gossip.member_table import RECALL, MemberTable
+from frogzmq.core.gossip.members import LEFT, RESTARTS, SUSPECT, MemberList, first_incarnation, start_ms
 from frogzmq.core.gossip.runtime import Arrived, Departed, Notice, Runtime
 from frogzmq.types import PeerId
 from frogzmq.wire import messages
-from frogzmq.wire.messages import CloseLink, Hello, Identity, SwarmControl
+from frogzmq.wire.messages import CloseLink, Control, Hello, Identity, SwarmControl, Table
 
 
 class Swim:
@@ -35,8 +36,10 @@ class Swim:
         self.runtime = Runtime(rng)
         self.members = MemberList(self.me, incarnation, who)
         self.dissemination = Dissemination(self.runtime, self.members)
-        self.detector = FailureDetector(self.runtime, self.dissemination)
-        self.anti_entropy = AntiEntropy(self.runtime, self.dissemination)
+        self.table = MemberTable(self.runtime, self.dissemination)
+        self.anti_entropy = AntiEntropy(self.runtime, lambda: self.members.watched)
+        self.anti_entropy.add(self.table)
+        self.detector = FailureDetector(self.runtime, self.dissemination, self.anti_entropy)
         self._handlers: dict[type[messages.SwarmControl], Callable[[PeerId, Any, float], None]] = {
             messages.Probe: self._on_probe,
             messages.Alive: self._on_alive,
@@ -44,7 +47,9 @@ class Swim:
             messages.ProbeFor: self.detector.on_probe_for,
             messages.ProbedFor: self.detector.on_probed_for,
             messages.Compare: self.anti_entropy.on_compare,
-            messages.Share: self.anti_entropy.on_share,
+            messages.Compared: self.anti_entropy.on_compared,
+            messages.Digests: self.anti_entropy.on_digests,
+            messages.Share: self.table.on_share,
             messages.AskCards: self.dissemination.on_ask_cards,
             messages.Card: self.dissemination.on_card,
         }
@@ -53,8 +58,8 @@ class Swim:
         """Begin what there is to do: a peer that is alone is not woken."""
         if self.detector.resting and self.members.living > 1:
             self.detector.start(now)
-        if self.anti_entropy.resting and self.members.gone:
-            self.anti_entropy.start(now)
+        if self.table.resting and self.members.gone:
+            self.table.start(now)
 
     def hear(self, source: PeerId, message: messages.SwarmControl, now: float) -> None:
         self._handlers[type(message)](source, message, now)
@@ -63,12 +68,12 @@ class Swim:
             self.dissemination.cleared(source)
         if isinstance(message, messages.Probe):
             self.detector.awake(now)  # last: what this member asks now is not answered by what has come
-        if self.detector.resting or self.anti_entropy.resting:
+        if self.detector.resting or self.table.resting:
             self.start(now)
 
     def tick(self, now: float) -> None:
         self.runtime.run(now)
-        if self.anti_entropy.resting:
+        if self.table.resting:
             self.start(now)
 
     def met(self, who: messages.Identity, incarnation: int, now: float) -> None:
@@ -76,7 +81,7 @@ class Swim:
         stranger = who.peer not in self.members.records or self.members.is_gone(who.peer)
         self.dissemination.met(who, incarnation, now)
         if stranger:
-            self.anti_entropy.compare(who.peer, now)
+            self.anti_entropy.compare(who.peer, Table.MEMBERS, now)
         self.start(now)
 
     def lost(self, peer: PeerId, why: str, now: float) -> None:
@@ -91,7 +96,7 @@ class Swim:
             self.dissemination.hear((peer, member.incarnation, LEFT, peer, plain(why)), peer, now)
         self.start(now)
 
-    def take(self) -> tuple[list[tuple[PeerId, messages.SwarmControl]], list[Notice]]:
+    def take(self) -> tuple[list[tuple[PeerId, Control]], list[Notice]]:
         runtime = self.runtime
         out, notices = runtime.out, runtime.notices
         runtime.out, runtime.notices = [], []
@@ -100,14 +105,14 @@ class Swim:
     def _on_probe(self, source: PeerId, message: messages.Probe, now: float) -> None:
         self._on_news(source, message, now)
         self.detector.on_probe(source, message, now)
-        self.anti_entropy.seen(source, message.digest, now)
+        self.anti_entropy.seen(source, message.digests, now)
 
     def _on_alive(self, source: PeerId, message: messages.Alive, now: float) -> None:
         self._on_news(source, message, now)
         self.detector.on_alive(source, message, now)
         if message.nonce == RECALL:
-            self.anti_entropy.compare(source, now)
-        self.anti_entropy.seen(source, message.digest, now)
+            self.anti_entropy.compare(source, Table.MEMBERS, now)
+        self.anti_entropy.seen(source, message.digests, now)
 
     def _on_news(self, source: PeerId, message: messages.News | messages.ProbeBase, now: float) -> None:
         self.dissemination.take(message.rows, source, now)
@@ -170,26 +175,19 @@ WAIT_S = 5.0
 TakeEffects = Callable[[list[Effect], float, list[Effect]], None]
 
 
-def incarnation_of(who: Identity) -> int:
-    """A peer's first incarnation: its instance begins with the time of its start in ns."""
-    found = re.search(r"\d+", who.instance)
-    start = int(found[0]) if found else 0
-    return first_incarnation(min(start // 10**6 if start > 10**15 else start, 1 << 46))
-
-
 class Membership:
     """``relay`` takes effects of the peer table to the rest of the core."""
 
     def __init__(self, me: Identity, peers: PeerTable, rng: Random, relay: TakeEffects) -> None:
         self.me, self.peers, self._relay = me, peers, relay
-        self.swim = Swim(me, incarnation_of(me), rng)
-        self.members = self.swim.members
+        self.swim = Swim(me, first_incarnation(start_ms(me)), rng)
+        self.members, self.anti_entropy = self.swim.members, self.swim.anti_entropy
+        self.on_departed: Callable[[PeerId, float, list[Effect]], None] = lambda peer, now, out: None
         self.held: set[PeerId] = set()  # machines that a job named, for as long as any job lives here
-        self._waiting: dict[PeerId, tuple[float, deque[SwarmControl]]] = {}
+        self._waiting: dict[PeerId, tuple[float, deque[Control]]] = {}
         self._opened: dict[PeerId, float] = {}
         self._routes: dict[PeerId, bytes] = {}  # of members that call and cannot be dialled: behind a router
         self._sweep_at = math.inf
-        peers.sociable = True
 
     @property
     def deadline(self) -> float:
@@ -225,7 +223,8 @@ class Membership:
         since, waiting = self._waiting.pop(event.peer, (0.0, deque()))
         if now - since <= WAIT_S:
             out.extend(Send(event.peer, message) for message in waiting)
-        self.swim.met(who, incarnation_of(who), now)
+        self.swim.met(who, first_incarnation(start_ms(who)), now)
+        self.anti_entropy.link_up(event.peer)
         self._carry(now, out)
 
     def peer_down(self, event: PeerDown, now: float, out: list[Effect]) -> None:
@@ -252,7 +251,7 @@ class Membership:
             for peer, message in said:
                 self._send(peer, message, now, out)
 
-    def _send(self, peer: PeerId, message: SwarmControl, now: float, out: list[Effect]) -> None:
+    def _send(self, peer: PeerId, message: Control, now: float, out: list[Effect]) -> None:
         if self.peers.is_up(peer):
             out.append(Send(peer, message))
             return
@@ -276,6 +275,7 @@ class Membership:
     def _notice(self, notice: Notice, now: float, out: list[Effect]) -> None:
         if isinstance(notice, Arrived):
             out.append(AuthoriseKey(notice.who.key))
+            self.anti_entropy.retry(Table.JOBS)  # its records were rejected while it was unknown or dead
             if notice.peer in self.members.watched:
                 self._reach(notice.peer, now, out)
         elif isinstance(notice, Departed):
@@ -283,6 +283,7 @@ class Membership:
             # It may only have been started again.
             if self.members.is_gone(notice.peer) and notice.peer not in self.held:
                 self._relay(self.peers.give_up(notice.peer, notice.reason, now), now, out)
+            self.on_departed(notice.peer, now, out)
             if self.members.living < FEW:
                 self._relay(self.peers.call_seeds(now), now, out)
 

@@ -1,95 +1,17 @@
-"""Who takes part in which job: this machine's processes, and what other machines say of theirs."""
+"""This machine's processes in a job, and the text that tells a waiting one which machines are missing."""
 
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from random import Random
 
 from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.gossip.record_set import RecordSet
+from frogzmq.core.jobs.directory import LIVE, JobDirectory, is_active
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.local import JobJoin
-from frogzmq.wire.messages import Identity, JobDigest, JobRow, Participant, ParticipantState
-
-REFRESH_S = 15.0  # a machine's own row gets a new version at least this often while somebody takes part
-FORGET_S = 60.0  # a row that was not renewed for this long is dropped
-COMPARE_S, FORMING_COMPARE_S = 5.0, 1.0  # how often rows are compared, at rest and while somebody waits
-FANOUT = 3  # with how many neighbours at a time
-LIVE = (ParticipantState.WAITING, ParticipantState.RUNNING, ParticipantState.MEMBER)
-
-
-@dataclass(slots=True)
-class DirectoryRow:
-    message: JobRow
-    at: float  # when this version of it came
-
-
-class JobDirectory(RecordSet[tuple[str, PeerId], DirectoryRow]):
-    """One row for each job and machine that takes part in it, this machine's (``me``) among them.
-
-    That is how machines that all know one of them come to know each other.
-    """
-
-    def __init__(self, me: Identity, rng: Random) -> None:
-        super().__init__(limits.JOB_ROWS, lambda row: row.message.version)
-        self.me = me
-        self._rng = rng
-        started = re.match(r"\d+", me.instance)
-        self._first = min(int(started[0]) // 10**6, 1 << 62) if started else 1
-        """An instance begins with the time of its start (ns): its rows are newer than those of the last."""
-        self.compare_at = math.inf
-
-    def of(self, job: str) -> dict[PeerId, JobRow]:
-        return {peer: row.message for (name, peer), row in self.records.items() if name == job}
-
-    def listed(self, job: str) -> list[tuple[Identity, Participant]]:
-        return [(row.who, one) for row in self.of(job).values() for one in row.parties]
-
-    def publish(self, job: str, participants: list[Participant], now: float) -> JobRow | None:
-        key = (job, self.me.peer)
-        old = self.records.get(key)
-        if old is None and not participants:
-            return None
-        version = max(self._first, int(now * 1000), old.message.version + 1 if old else 1)
-        row = JobRow(job=job, who=self.me, version=version, parties=participants)
-        self.records[key] = DirectoryRow(row, now)
-        self.compare_at = min(self.compare_at, now + FORMING_COMPARE_S)
-        return row
-
-    def take(self, row: JobRow, now: float) -> bool:
-        key = (row.job, row.who.peer)
-        if row.who.peer == self.me.peer or not self.is_news(key, row.version):
-            return False
-        self.records[key] = DirectoryRow(row, now)
-        self.compare_at = min(self.compare_at, now + COMPARE_S)
-        return True
-
-    def digest(self, *, ask: bool) -> JobDigest:
-        rows = [(job, peer, row.message.version) for (job, peer), row in self.records.items()]
-        return JobDigest(rows=rows[: limits.JOB_ROWS], ask=ask)
-
-    def machine_died(self, peer: PeerId) -> None:
-        """Its rows count no longer, whoever still passes them on."""
-        for key in [key for key in self.records if key[1] == peer]:
-            self.withdraw(key)
-
-    def expire(self, now: float) -> list[str]:
-        """Drop what nobody renews; return jobs of this machine whose row needs a new version."""
-        self.records = {key: row for key, row in self.records.items() if now - row.at <= FORGET_S}
-        old = [row.message for row in self.records.values() if now - row.at >= REFRESH_S]
-        mine = [row for row in old if row.who.peer == self.me.peer]
-        return [row.job for row in mine if any(one.state in LIVE for one in row.parties)]
-
-    def compared(self, neighbours: list[PeerId], now: float) -> list[PeerId]:
-        """A few neighbours to compare rows with now; the next time is set."""
-        listed = [one for row in self.records.values() for one in row.message.parties]
-        waiting = any(one.state == ParticipantState.WAITING for one in listed)
-        self.compare_at = now + (FORMING_COMPARE_S if waiting else COMPARE_S) if self.records else math.inf
-        return self._rng.sample(neighbours, min(FANOUT, len(neighbours)))
+from frogzmq.wire.messages import Identity, JobRow, Participant, ParticipantState
 
 
 @dataclass(slots=True)
@@ -138,14 +60,22 @@ def closed_in(row: JobRow) -> set[int]:
     return {one.id for one in row.parties if one.closed}
 
 
-def missing_text(
-    local: LocalParticipant, me: PeerId, rows: Mapping[PeerId, JobRow], peers: PeerTable, *, late: bool
-) -> str:
+def denial_text(denied: Identity, by: Identity) -> str:
+    return (
+        f"{denied.name} is kept out of the job because {by.name} has denied it "
+        f"(`frogzmq allow {denied.name}` on {by.name} undoes that)"
+    )
+
+
+def missing_text(local: LocalParticipant, directory: JobDirectory, peers: PeerTable, *, late: bool) -> str:
     """Who is there, who is not, and what to do about it; ``late``: who was there when most were."""
     join, count, neighbours = local.join, 0, peers.reachable()
+    me, known, excluded = directory.me.peer, directory.known(join.job), directory.excluded(join.job)
     here: list[str] = []
-    others: list[str] = []
-    for peer, row in rows.items():
+    others = [denial_text(known[peer].who, by) for peer, by in excluded.items() if is_active(known[peer])]
+    for peer, row in known.items():
+        if peer in excluded:
+            continue
         waiting = [one for one in row.parties if one.state == ParticipantState.WAITING]
         if waiting and peer != me and not peers.is_up(peer):
             others.append(f"{row.who.name} takes part, and is not reached from here yet")
@@ -157,7 +87,8 @@ def missing_text(
         if same:
             count += same
             here.append(row.who.name + (f" ({same})" if same > 1 else ""))
-    others += _elsewhere(rows, peers, neighbours)
+    rows = directory.of(join.job)
+    others += _elsewhere(rows, peers, [peer for peer in neighbours if peer not in excluded])
     if not neighbours and join.low > count:
         others.append("this machine is connected to no other: frogzmq invite there, frogzmq join TOKEN here")
     text = f"job {join.job!r}: {count} of {_size(join.low, join.high)} here: {_some(here)}"

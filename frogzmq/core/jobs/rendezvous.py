@@ -19,18 +19,18 @@ from typing import Any
 
 from blake3 import blake3
 
-from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.effects import AuthoriseKey, Effect, Send, TellProcess
+from frogzmq.core.effects import AuthoriseKey, Effect, Send, TellProcess, Warn
 from frogzmq.core.events import JobAsked, JobClosed, PeerDown
+from frogzmq.core.gossip.swim import Membership
+from frogzmq.core.jobs.directory import LIVE, JobDirectory, Merge
 from frogzmq.core.jobs.heartbeats import HeartbeatRelay
 from frogzmq.core.jobs.kv_store import RoundStore
-from frogzmq.core.jobs.participants import LIVE, JobDirectory, LocalParticipant, closed_in, missing_text
+from frogzmq.core.jobs.participants import LocalParticipant, closed_in, missing_text
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages import (
     Control,
     Identity,
-    JobDigest,
     JobRow,
     Participant,
     ParticipantState,
@@ -49,6 +49,7 @@ RETRY_S = (0.1, 0.6)  # bounds of the random pause after a round was not agreed 
 CLOSING_S = 5.0  # who comes to a closed job waits so long for its processes to end: then a new one begins
 FIRST_NOTE_S, NOTE_S = 2.0, 5.0  # while it waits, a process is told every so often who is missing
 PUSHES = 32  # a change is told at once to so many neighbours; the others hear of it from them
+FULL_WARNING_INTERVAL_S = 600.0  # a job table that stays full is reported again after this time
 
 Learn = Callable[[Identity, float, list[Effect]], None]
 Waiting = list[tuple[PeerId, Participant]]  # who could begin a round, with their machines
@@ -83,6 +84,11 @@ class Round:
     def over(self) -> bool:
         return len(self.gone) == len(self.message.seats)
 
+    def awaits(self, peer: PeerId) -> bool:
+        """Whether a process of that machine has not left yet."""
+        seats, peers = enumerate(self.message.seats), self.message.peers
+        return any(peers[index] == peer and place not in self.gone for place, (index, _, _) in seats)
+
     def leaves(self, peer: PeerId, row: JobRow | None, why: str = "") -> list[local.JobNews]:
         """Note who of a machine has gone, by its row (None: the machine has, ``why``); return the news."""
         listed = {one.id: one for one in row.parties} if row is not None else {}
@@ -95,6 +101,13 @@ class Round:
             text = one.text if one is not None else why or "it has left the job"
             news.append(local.JobNews(seat=place, clean=clean, text=limits.clip(text)))
         return news
+
+
+def without_rivals(waiting: Waiting) -> Waiting:
+    """Drop the processes that lose their node rank to another claimant (``LocalParticipant.rival``)."""
+    ordered = sorted(waiting, key=lambda item: (item[0], item[1].id), reverse=True)
+    keeps = {one.place: one for _, one in ordered}
+    return [(peer, one) for peer, one in waiting if one.place < 0 or keeps[one.place] is one]
 
 
 def arrange(waiting: Waiting, names: dict[PeerId, str]) -> Waiting:
@@ -115,12 +128,12 @@ class Jobs:
     """The jobs of peer ``me``. ``learn`` makes a machine of a job known to the peer table."""
 
     def __init__(
-        self, me: Identity, peers: PeerTable, rng: Random, learn: Learn, measured: Callable[[], Identity]
+        self, me: Identity, swarm: Membership, rng: Random, learn: Learn, measured: Callable[[], Identity]
     ) -> None:
-        self.me, self.id, self.peers, self.learn = me, me.peer, peers, learn
-        self.directory = JobDirectory(me, rng)
+        self.me, self.id, self.peers, self.learn = me, me.peer, swarm.peers, learn
+        self.directory = JobDirectory(me, self.peers, swarm.members, swarm.anti_entropy, self._awaited)
         self.participants: dict[ConnId, LocalParticipant] = {}
-        self.teams = HeartbeatRelay(self.directory, peers, self.participants, measured)
+        self.teams = HeartbeatRelay(self.directory, self.peers, self.participants, measured)
         self.past: dict[str, list[Participant]] = {}  # processes of ours that have left rounds which go on
         self.proposals: dict[str, Proposal] = {}
         self.promises: dict[str, Promise] = {}
@@ -132,6 +145,7 @@ class Jobs:
         self._not_before: dict[str, float] = {}  # when to propose again, after a round that was not agreed on
         self._again: dict[str, float] = {}  # when to look at a job again
         self._rounds_proposed = 0
+        self._overflow_reported, self._warn_at = 0, -math.inf
         self._numbers = rng.randrange(1 << 30)  # the last local participant's; unlike a former instance's
         self.events: dict[type, Callable[..., None]] = {JobAsked: self._asked, JobClosed: self._closed}
         self._requests: dict[type, Callable[[JobAsked, Any, float, list[Effect]], None]] = {
@@ -144,7 +158,6 @@ class Jobs:
         }
         self._handlers: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
             JobRow: self._on_row,
-            JobDigest: self._on_digest,
             RoundPropose: self._on_propose,
             RoundVote: self._on_vote,
             RoundDecide: self._on_decide,
@@ -175,10 +188,12 @@ class Jobs:
         before = self._remove(event.conn, False, "it begins anew", now, out)
         if before not in ("", join.job):
             self._publish(before, now, out)
+            self._consider(before, now, out)
         refusal = self._refusal(join)
         if refusal:
             out.append(TellProcess(event.conn, local.JobFailed(code="ConfigError", text=refusal)))
-            self._publish(join.job, now, out)
+            if before == join.job:
+                self._publish(join.job, now, out)
             return
         self._numbers += 1
         one = LocalParticipant(event.conn, event.pid, self._numbers, join, now, now + FIRST_NOTE_S)
@@ -189,7 +204,7 @@ class Jobs:
             one.apart_until = now + CLOSING_S
         self.participants[event.conn] = one
         self._publish(join.job, now, out)
-        for row in self.directory.of(join.job).values():
+        for row in self.directory.known(join.job).values():
             self._meet(row, now, out)
         self._consider(join.job, now, out)
 
@@ -267,10 +282,9 @@ class Jobs:
 
     def _publish(self, job: str, now: float, out: list[Effect], *more: Participant) -> None:
         """Tell the neighbours who takes part here, and this once of ``more``."""
-        mine = [one.record(now) for one in self._of(job)]
-        row = self.directory.publish(job, [*mine, *self.past.get(job, ()), *more], now)
-        if row is None:
-            return
+        parties = [*(one.record(now) for one in self._of(job)), *self.past.get(job, ())]
+        row = self.directory.publish(job, [*parties, *more], now, in_use=bool(parties))
+        self._report_overflow(now, out)
         neighbours = self.peers.reachable()
         if len(neighbours) > PUSHES:
             inside = [peer for peer in self.directory.of(job) if self.peers.is_up(peer)]
@@ -280,7 +294,11 @@ class Jobs:
 
     def _on_row(self, peer: PeerId, row: JobRow, now: float, out: list[Effect]) -> None:
         before = self.directory.of(row.job).get(row.who.peer)
-        if not self.directory.take(row, now):
+        outcome = self.directory.merge(row, now)
+        self._report_overflow(now, out)
+        if outcome == Merge.REFUTE:
+            self._publish(row.job, now, out)
+        if outcome != Merge.STORED:
             return
         self._meet(row, now, out)
         # Who was closed before this machine heard of it concerns those that were there then.
@@ -289,14 +307,18 @@ class Jobs:
         self._review(row.job, row.who.peer, now, out)
         self._consider(row.job, now, out)
 
-    def _on_digest(self, peer: PeerId, digest: JobDigest, now: float, out: list[Effect]) -> None:
-        lacked, lacking = self.directory.compare({(job, who): version for job, who, version in digest.rows})
-        out.extend(Send(peer, row.message) for row in lacked)
-        if lacking and digest.ask:
-            out.append(Send(peer, self.directory.digest(ask=False)))
+    def _report_overflow(self, now: float, out: list[Effect]) -> None:
+        table = self.directory
+        if table.evicted + table.dropped == self._overflow_reported or now < self._warn_at:
+            return
+        self._overflow_reported, self._warn_at = table.evicted + table.dropped, now + FULL_WARNING_INTERVAL_S
+        out.append(Warn(table.full_text()))
+
+    def _awaited(self, job: str, peer: PeerId) -> bool:
+        return any(round_.message.job == job and round_.awaits(peer) for round_ in self.rounds.values())
 
     def _meet(self, row: JobRow, now: float, out: list[Effect]) -> None:
-        if row.who.peer == self.id or not self._of(row.job):
+        if row.who.peer == self.id or row.who.peer in self.peers.denied or not self._of(row.job):
             return
         if any(one.state in (ParticipantState.WAITING, ParticipantState.MEMBER) for one in row.parties):
             if row.who.key:
@@ -305,7 +327,7 @@ class Jobs:
 
     def _review(self, job: str, peer: PeerId, now: float, out: list[Effect], why: str = "") -> None:
         """Note who of a machine has left the rounds of a job, and drop those that are over."""
-        row = None if why else self.directory.of(job).get(peer)
+        row = None if why else self.directory.get(job, peer)
         if row is None and not why:
             return
         over = False
@@ -329,10 +351,12 @@ class Jobs:
 
     def _waiting(self, mine: LocalParticipant) -> Waiting:
         """Who could begin a round with a local process, itself among them."""
+        if self.id in self.directory.excluded(mine.join.job):
+            return []
         listed = self.directory.listed(mine.join.job)
         waiting = [(who.peer, one) for who, one in listed if one.state == ParticipantState.WAITING]
         fitting = [item for item in waiting if mine.same_size(item[1]) and not item[1].closed]
-        return [item for item in fitting if item[0] == self.id or self.peers.is_up(item[0])]
+        return without_rivals([item for item in fitting if item[0] == self.id or self.peers.is_up(item[0])])
 
     def _is_full(self, mine: LocalParticipant) -> bool:
         listed = self.directory.listed(mine.join.job)
@@ -408,9 +432,10 @@ class Jobs:
         if now < at:
             self._again[job] = at
             return
-        first = sorted(waiting, key=lambda item: (-item[1].waited_s, item[0], item[1].id))[: join.high]
+        ages = {peer: self.directory.age_s(job, peer, now) for peer, _ in waiting}
+        waiting.sort(key=lambda item: (-item[1].waited_s - ages[item[0]], item[0], item[1].id))
         names = {who.peer: who.name for who, _ in listed}
-        self._propose(job, arrange(first, names), now, out)
+        self._propose(job, arrange(waiting[: join.high], names), now, out)
 
     def _propose(self, job: str, order: Waiting, now: float, out: list[Effect]) -> None:
         self._rounds_proposed += 1
@@ -535,9 +560,8 @@ class Jobs:
                 formed = local.JobFormed(round=message.round, here=place, seats=promise.participants)
                 out.append(TellProcess(one.conn, formed))
         self._publish(message.job, now, out)
-        rows = self.directory.of(message.job)
         for peer in message.peers:
-            why = "" if peer in rows else "its machine was lost as the round began"
+            why = "" if self.directory.get(message.job, peer) else "its machine was lost as the round began"
             if why:  # it died after it had agreed
                 round_.store.peer_down(peer, why, out)
             self._review(message.job, peer, now, out, why)
@@ -561,19 +585,38 @@ class Jobs:
 
     # ------------------------------------------------------------------------- machines
     def peer_up(self, peer: PeerId, now: float, out: list[Effect]) -> None:
-        self.directory.restore(lambda key: key[1] == peer)
-        if self.directory.records:
-            out.append(Send(peer, self.directory.digest(ask=True)))
+        who = self.peers.who(peer)
+        assert who is not None
+        self.directory.link_up(who)
         for round_ in self.rounds.values():
             if peer in round_.message.peers:
                 round_.store.peer_up(peer, now, out)
-        for job in {one.join.job for one in self.participants.values()}:
+        self._consider_all(now, out)
+
+    def member_departed(self, peer: PeerId, now: float, out: list[Effect]) -> None:
+        """The failure detector has declared a machine dead, or the machine has left or restarted."""
+        self.directory.remove_if_dead(peer)
+        self._consider_all(now, out)
+
+    def denials_changed(self, now: float, out: list[Effect]) -> None:
+        """This machine has denied or allowed another one, which its records tell the others."""
+        for job in self._local_jobs():
+            self._publish(job, now, out)
+            for row in self.directory.known(job).values():
+                self._meet(row, now, out)
+        self._consider_all(now, out)
+
+    def _local_jobs(self) -> list[str]:
+        return list(dict.fromkeys(one.join.job for one in self.participants.values()))
+
+    def _consider_all(self, now: float, out: list[Effect]) -> None:
+        for job in self._local_jobs():
             self._consider(job, now, out)
         self._arm()
 
     def peer_down(self, down: PeerDown, now: float, out: list[Effect]) -> None:
         peer = down.peer
-        self.directory.machine_died(peer)
+        self.directory.link_down(peer)
         self.teams.peer_down(peer, down.reason, now, out)
         for proposal in [p for p in self.proposals.values() if peer in p.message.peers]:
             self._decide(proposal, False, now, out)
@@ -581,22 +624,21 @@ class Jobs:
             self._release(promise, now, out)
         for round_ in [r for r in self.rounds.values() if peer in r.message.peers]:
             round_.store.peer_down(peer, down.reason, out)
-        jobs = {round_.message.job for round_ in self.rounds.values()}
-        for job in jobs | {one.join.job for one in self.participants.values()}:
+        for job in dict.fromkeys(round_.message.job for round_ in self.rounds.values()):
             self._review(job, peer, now, out, why=down.reason or "its machine is gone")
-            self._consider(job, now, out)
-        self._arm()
+        self.member_departed(peer, now, out)
 
     # ----------------------------------------------------------------------------- time
     def tick(self, now: float, out: list[Effect]) -> None:
         for round_ in self.rounds.values():
             if now >= round_.store.deadline:
                 round_.store.tick(now, out)
-        for job in self.directory.expire(now):
-            self._publish(job, now, out)
-        if now >= self.directory.compare_at:
-            digest = self.directory.digest(ask=True)
-            out.extend(Send(peer, digest) for peer in self.directory.compared(self.peers.reachable(), now))
+        if now >= self.directory.deadline:
+            for job in self.directory.expire(now):
+                self._publish(job, now, out)
+            self._consider_all(now, out)
+        if now >= self.teams.deadline:
+            self.teams.report_outsiders(now, out)
         self._tick_rounds(now, out)
         for one in self._unsettled():
             if now >= min(one.until, one.note_at):
@@ -626,7 +668,6 @@ class Jobs:
         return [one for one in waiting if not one.bound and not one.closed]
 
     def _tick_waiting(self, one: LocalParticipant, now: float, out: list[Effect]) -> None:
-        rows = self.directory.of(one.join.job)
         former = any(other.closed and other.state in LIVE for _, other in self.directory.listed(one.join.job))
         if now >= one.apart_until and not former:
             one.apart_until = 0.0  # whatever is closed from now on is this process's own job
@@ -637,7 +678,7 @@ class Jobs:
             one.until = now + one.join.timeout_s
         one.spare = full
         late = now >= one.until
-        text = missing_text(one, self.id, rows, self.peers, late=late)
+        text = missing_text(one, self.directory, self.peers, late=late)
         if late:
             text = f"nothing began in {one.join.timeout_s:g} s: {text}"
             out.append(TellProcess(one.conn, local.JobFailed(code="DeadlineExceeded", text=text)))
@@ -650,7 +691,7 @@ class Jobs:
 
     def _arm(self) -> None:
         """Work out ``deadline``: asked after every event, so not there."""
-        times = [self.directory.compare_at, *self._again.values()]
+        times = [self.directory.deadline, self.teams.deadline, *self._again.values()]
         times += [round_.store.deadline for round_ in self.rounds.values()]
         times += [min(proposal.until, proposal.repeat_at) for proposal in self.proposals.values()]
         times += [promise.repeat_at for promise in self.promises.values() if promise.proposer != self.id]
@@ -674,12 +715,12 @@ class Jobs:
         return [
             {
                 "job": job,
-                "machine": row.message.who.name,
-                "heard_s_ago": now - row.at,
+                "machine": record.row.who.name,
+                "heard_s_ago": now - record.received_at,
                 "parties": [
                     {"pid": one.pid, "ranks": one.slots, "state": str(one.state), "round": one.round[:8]}
-                    for one in row.message.parties
+                    for one in record.row.parties
                 ],
             }
-            for (job, _), row in self.directory.records.items()
+            for (job, _), record in self.directory.records.items()
         ]

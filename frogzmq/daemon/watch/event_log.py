@@ -38,6 +38,7 @@ class EventLog:
             events.PeerUp: self._peer_up, events.PeerDown: self._peer_down, effects.Fail: self._failed,
             effects.CloseGroup: self._closed,
             effects.TellJoined: self._formed, effects.TellProcess: self._told, effects.Fault: self._fault,
+            effects.Warn: lambda effect: self.file.write("warning", effect.text),
         }  # fmt: skip
         for kind, see in seers.items():
             driver.effects[kind] = partial(_both, see, driver.effects[kind])

@@ -42,8 +42,7 @@ class Reporter:
         core, out = self._core, list[Effect]()
         peers = sorted(core.peers.reachable(), key=lambda peer: core.peers.contacts[peer].idle)
         peers = peers[: limits.WATCHED]
-        if core.swarm is not None:
-            core.swarm.link_up(limits.WATCHED, now, out)
+        core.swarm.link_up(limits.WATCHED, now, out)
         self._driver.carry_out(core.gate(out) + core.peers.ping_idle(peers, now))
         self.told_upto = {peer: self.told_upto.get(peer, 0.0) for peer in (core.id, *peers)}
         self._take(core.id, self._news(self.told_upto[core.id]))

@@ -62,7 +62,7 @@ class SimPeer:
             endpoints=[self.endpoint] if endpoints is None else endpoints,
         )  # fmt: skip
         rng = self.world.rng(f"peer {instance}")
-        self.core = PeerCore(self.me, self.settings, rng, sociable=self.cluster.sociable)
+        self.core = PeerCore(self.me, self.settings, rng)
         self.driver = Driver(self.core, self, lambda: self.world.now, None)
         self.driver.network = self.driver.ranks = self
         cluster, messages = self.cluster, self.cluster.messages
@@ -270,8 +270,6 @@ class SimPeer:
 
 class Cluster:
     """Peers ``A``, ``B``, ... with ranks numbered through, in one group."""
-
-    sociable = False  # whether the peers are members of a swarm, as real ones are
 
     def __init__(
         self,

@@ -18,6 +18,7 @@ from typing import Any
 
 from blake3 import blake3
 
+from frogzmq.core.gossip.anti_entropy import TableDigest
 from frogzmq.core.gossip.members import (
     WATCH_RINGS,
     Near,
@@ -31,7 +32,6 @@ from frogzmq.core.gossip.runtime import Notice
 from frogzmq.core.gossip.swim import Swim
 from frogzmq.types import PeerId
 from frogzmq.wire import messages
-from frogzmq.wire.limits import MEMBER_BUCKETS
 from frogzmq.workbench.simulator.scenario import Links
 
 PACKET_BYTES = 110
@@ -45,14 +45,15 @@ CLOSED_S = 2.5
 EPOCH_MS = 1_700_000_000_000
 
 
-SIZES: dict[type[messages.SwarmControl], int] = {
-    messages.Probe: 180, messages.Alive: 180, messages.News: 14, messages.Compare: 1104,
+SIZES: dict[type[messages.Control], int] = {
+    messages.Probe: 187, messages.Alive: 187, messages.News: 14, messages.Compare: 1124,
+    messages.Compared: 1134,
     messages.AskCards: 16, messages.Card: 480,
 }  # fmt: skip
 """Bytes of a message without the claims and peers that it lists, where these are not 60."""
 
 
-def size_of(message: messages.SwarmControl) -> int:
+def size_of(message: messages.Control) -> int:
     """Bytes that a message takes on a real wire, with everything around it, without encoding it."""
     size = PACKET_BYTES + SIZES.get(type(message), 60)
     if isinstance(message, (messages.ProbeBase, messages.News, messages.Share)):
@@ -129,11 +130,9 @@ class Swarm:
         """Everyone knows everyone: what hours of running together end in."""
         living = self.living()
         members = {node.peer: node.swim.members.records[node.peer] for node in living}
-        marks, digest = [0] * MEMBER_BUCKETS, 0
+        digest = TableDigest()
         for peer, member in members.items():
-            value = mark(peer, member.incarnation)
-            marks[bucket_of(peer)] ^= value
-            digest ^= value
+            digest.toggle(bucket_of(peer), mark(peer, member.incarnation))
         beside: dict[PeerId, list[Near]] = {peer: [] for peer in members}
         for side in range(2 * WATCH_RINGS):
             ring = sorted(
@@ -143,7 +142,7 @@ class Swarm:
                 beside[peer].append([(distance(positions(peer), positions(other), side), other)])
         for node in living:
             listed = node.swim.members
-            listed.adopt(dict(members), list(marks), digest, beside[node.peer])
+            listed.adopt(dict(members), digest, beside[node.peer])
             for peer in listed.watched:
                 node.links[peer] = self.now
             node.swim.start(self.now)
@@ -218,7 +217,7 @@ class Swarm:
             self._count += 1
             heappush(self._heap, (deadline, self._count, node, None, None))
 
-    def _send(self, node: Node, to: PeerId, message: messages.SwarmControl, now: float) -> None:
+    def _send(self, node: Node, to: PeerId, message: messages.Control, now: float) -> None:
         links, other = self.links, self.by_peer[to]
         size = size_of(message)
         delay = links.delay

@@ -242,7 +242,6 @@ def test_an_address_that_refuses_changes_nothing() -> None:
 
 def test_peers_that_no_job_needs_are_left_as_they_are() -> None:
     world = World({LAN: 0.0006, VPN: 0.03}, {})
-    world.alice.sociable = True
     world.take(world.alice.reach(BOB, 0.0))
     world.run(100.0)
     assert len(world.dials) == 1

@@ -481,6 +481,8 @@ def test_a_seed_becomes_a_peer_once_it_answers_and_two_seeds_of_one_peer_share_a
     alice.seed(AT_BOB, 0.0)
     alice.handle(LinkUp("tcp://bob.lan:7000"), 0.1)
     out = alice.handle(LinkReceived("tcp://bob.lan:7000", Welcome(who=BOB)), 0.2)
+    assert only(out, Attach) == [Attach(BOB_ID, "tcp://bob.lan:7000", "", False)]  # no job needs it yet
+    out = alice.learn(BOB, 0.2)
     assert only(out, Attach) == [Attach(BOB_ID, "tcp://bob.lan:7000", "tcp://bob.lan:7001")]
     alice.handle(LinkUp(AT_BOB), 0.3)
     assert alice.handle(LinkReceived(AT_BOB, Welcome(who=BOB)), 0.4) == [Hangup(AT_BOB)]
@@ -635,6 +637,7 @@ def test_a_cut_is_a_death_on_both_sides_and_healing_brings_both_back():
     net = Network()
     alice, bob = net.start(ALICE), net.start(BOB)
     alice.take(alice.table.learn(BOB, 0.0))
+    bob.take(bob.table.learn(ALICE, 0.0))
     net.run(5.0)
     net.silent.add(frozenset(("alice", "bob")))
     net.run(20.0)
@@ -762,7 +765,6 @@ def test_only_one_fresh_connection_at_a_time_is_greeted():
 def test_the_link_to_a_machine_that_relays_is_kept_as_a_jobs_own():
     """Membership gives a silent member up after some seconds; a job's machine has more."""
     alice = table()
-    alice.sociable = True
     alice.reach(BOB, 0.0)
     alice.handle(LinkUp(AT_BOB), 0.0)
     alice.handle(LinkReceived(AT_BOB, Welcome(who=BOB)), 0.0)
@@ -793,7 +795,6 @@ def test_chunks_that_arrive_there_keep_a_link_though_it_says_nothing():
 def test_fifty_machines_that_were_away_are_all_connected_within_a_minute(known):
     net = Network()
     alice = net.start(ALICE)
-    alice.table.sociable = True
     others = [identity(number, f"p{number}") for number in range(2, 50)]
     net.holes = {who.endpoints[0] for who in others[::2]}
     for who in others:

@@ -62,8 +62,8 @@ def test_the_order_and_the_number_of_claims_do_not_matter(claims: list, random: 
         lists.append(told.members)
     one, other = lists
     assert {p: m[:2] for p, m in one.records.items()} == {p: m[:2] for p, m in other.records.items()}
-    assert (one.digest, one.marks, one.living, one.watched) == (
-        other.digest, other.marks, other.living, other.watched,
+    assert (one.digest.total, one.digest.buckets, one.living, one.watched) == (
+        other.digest.total, other.digest.buckets, other.living, other.watched,
     )  # fmt: skip
     for peer in NAMES:
         heard = [(0, ALIVE), *(claim[1:] for claim in claims if claim[0] == peer)]

@@ -14,10 +14,8 @@ SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (1000,))
 DATA = np.ones(1000, np.float32).tobytes()
 
 
-class Sociable(Cluster):
+class Seeded(Cluster):
     """Peers that know the address of the first one, and what they do."""
-
-    sociable = True
 
     def __init__(self, ranks_per_host: list[int], seed: str = "3") -> None:
         super().__init__(ranks_per_host, seed=seed)
@@ -47,18 +45,16 @@ class Sociable(Cluster):
 
     def living(self) -> set[int]:
         """How many members each living peer knows."""
-        return {p.core.swarm.members.living for p in self.peers.values() if p.alive and p.core.swarm}
+        return {p.core.swarm.members.living for p in self.peers.values() if p.alive}
 
     def members(self, name: str) -> dict[str, dict]:
         """A peer's member list by name."""
         swarm = self.peers[name].core.swarm
-        assert swarm is not None
         return {row["name"]: row for row in swarm.snapshot(self.world.now)["members"]}
 
     def check(self) -> None:
         for peer in self.peers.values():
             if peer.alive:
-                assert peer.core.swarm is not None
                 peer.core.swarm.swim.check()
                 peer.core.peers.check()
 
@@ -69,7 +65,7 @@ def links(cluster: Cluster) -> dict[str, int]:
 
 @pytest.mark.soak
 def test_one_address_is_enough_and_links_stay_few() -> None:
-    cluster = Sociable([0] * 20)
+    cluster = Seeded([0] * 20)
     cluster.world.run(lambda: cluster.living() == {20}, 10.0)
     cluster.world.advance(120.0)
     assert cluster.living() == {20}
@@ -84,7 +80,7 @@ def test_one_address_is_enough_and_links_stay_few() -> None:
 
 @pytest.mark.soak
 def test_a_job_has_its_links_and_gives_them_back() -> None:
-    cluster = Sociable([1, 1, 1, 1] + [0] * 14)
+    cluster = Seeded([1, 1, 1, 1] + [0] * 14)
     cluster.world.run(lambda: cluster.living() == {18}, 10.0)
     cluster.world.advance(60.0)
     cluster.join()
@@ -109,7 +105,7 @@ def test_a_job_has_its_links_and_gives_them_back() -> None:
 
 
 def test_a_killed_peer_is_dead_for_all_with_the_reason_and_comes_back() -> None:
-    cluster = Sociable([0] * 12)
+    cluster = Seeded([0] * 12)
     cluster.world.run(lambda: cluster.living() == {12}, 10.0)
     cluster.peers["K"].kill()
     cluster.world.run(lambda: cluster.living() == {11}, 10.0)
@@ -125,7 +121,7 @@ def test_a_killed_peer_is_dead_for_all_with_the_reason_and_comes_back() -> None:
 
 
 def test_a_peer_that_nobody_can_dial_is_a_full_member() -> None:
-    cluster = Sociable([0] * 11)
+    cluster = Seeded([0] * 11)
     hidden = cluster.peers["K"]
     hidden.start(endpoints=[])
     cluster.seed_from(hidden)
@@ -139,7 +135,7 @@ def test_a_peer_that_nobody_can_dial_is_a_full_member() -> None:
 
 
 def test_a_peer_that_lost_everyone_calls_the_addresses_of_its_settings() -> None:
-    cluster = Sociable([0] * 12)
+    cluster = Seeded([0] * 12)
     cluster.world.run(lambda: cluster.living() == {12}, 10.0)
     cluster.world.advance(100.0)
     for name in cluster.peers:
@@ -151,7 +147,7 @@ def test_a_peer_that_lost_everyone_calls_the_addresses_of_its_settings() -> None
 
 
 def test_halves_that_were_cut_find_each_other_again() -> None:
-    cluster = Sociable([0] * 12)
+    cluster = Seeded([0] * 12)
     cluster.world.run(lambda: cluster.living() == {12}, 10.0)
     left, right = "ABCDEF", "GHIJKL"
     for a in left:
@@ -170,7 +166,7 @@ def test_halves_that_were_cut_find_each_other_again() -> None:
 @pytest.mark.parametrize("silent", [False, True])
 def test_the_dead_are_tried_rarely(silent: bool) -> None:
     """50 listed peers, 48 of them gone for 5 minutes: refusing, or swallowing every packet."""
-    cluster = Sociable([0] * 20)
+    cluster = Seeded([0] * 20)
     cluster.world.run(lambda: cluster.living() == {20}, 10.0)
     gone = [name for name in cluster.peers if name not in "AB"]
     for name in gone:

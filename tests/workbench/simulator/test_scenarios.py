@@ -118,7 +118,7 @@ def test_ten_times_the_peers_cost_each_of_them_less_than_twice_as_much() -> None
 
 def test_messages_about_members_are_about_as_long_as_the_simulator_assumes() -> None:
     about_members = [message for message in CONTROLS if isinstance(message, messages.SwarmControl)]
-    assert len(about_members) == 10
+    assert len(about_members) == 12
     for message in about_members:
         real = PACKET_BYTES + len(frames.encode(message))
         assert 0.6 < size_of(message) / real < 1.6, type(message).__name__

@@ -1,0 +1,208 @@
+"""Anti-entropy: the one protocol that keeps replicated tables equal on all peers (Demers et al. 1987).
+
+Members, job records and known hosts are each a ``ReplicatedTable``. A table defines which of two records is
+newer and merges the records it receives. This module finds the differences:
+
+1. Peers exchange one digest per table. The digests are piggybacked on every SWIM probe, and are sent in a
+   ``Digests`` message when a link comes up or a table changes.
+2. A peer that sees a different digest sends ``Compare``, with one digest for each of the table's buckets.
+3. The other peer sends its records in the buckets that differ, followed by ``Compared`` with its own digests.
+4. The first peer sends its records in the buckets that still differ.
+
+Traffic therefore grows with the difference, not with the table. Any message may be lost: the next probe shows
+the difference again. A difference that an exchange cannot remove, such as a record for which one table has no
+capacity, is retried with exponential backoff.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Container, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar, Generic, TypeVar
+
+from blake3 import blake3
+
+from frogzmq.core.gossip.runtime import Runtime
+from frogzmq.types import PeerId
+from frogzmq.wire.limits import SYNC_BUCKETS, SYNC_ROWS
+from frogzmq.wire.messages import Compare, Compared, Control, Digests, Table
+
+MARK_MASK = (1 << 53) - 1  # any JSON reader represents such numbers exactly
+ANNOUNCE_DELAY_S = 0.2  # changes within this time are announced together
+RETRY_MIN_S, RETRY_MAX_S = 2.0, 60.0  # backoff while the same two digests keep differing
+MAX_ATTEMPTS = 256  # pairs of peer and table whose last comparison is remembered
+
+RowT = TypeVar("RowT")
+
+
+def hash_of(*parts: object) -> int:
+    """A hash that is equal on all machines, for ``TableDigest`` marks."""
+    return int.from_bytes(blake3("\0".join(map(str, parts)).encode()).digest(8)) & MARK_MASK
+
+
+def bucket_for(*key: object) -> int:
+    """The bucket of the record with this key."""
+    return hash_of(*key) % SYNC_BUCKETS
+
+
+class TableDigest:
+    """The XOR of a table's record marks, per bucket and in total. A mark hashes a key and its version."""
+
+    __slots__ = ("buckets", "total")
+
+    def __init__(self) -> None:
+        self.buckets = [0] * SYNC_BUCKETS
+        self.total = 0
+
+    def toggle(self, bucket: int, mark: int) -> None:
+        """Add a record's mark, or remove one that was added before."""
+        self.buckets[bucket] ^= mark
+        self.total ^= mark
+
+
+class ReplicatedTable(ABC, Generic[RowT]):
+    """One peer's replica of a table. Its owner handles the messages that ``pack`` makes on other peers."""
+
+    TABLE: ClassVar[Table]
+    digest: TableDigest
+
+    @abstractmethod
+    def rows(self, buckets: Container[int], now: float) -> Iterable[tuple[int, RowT]]:
+        """The records in these buckets as they are sent, each with its bucket."""
+
+    @abstractmethod
+    def pack(self, rows: list[RowT]) -> Iterable[Control]:
+        """The messages that carry these records."""
+
+    def shared_with(self, peer: PeerId) -> bool:
+        """Whether this table is synchronized with ``peer``."""
+        return True
+
+    def settle_s(self, peer: PeerId) -> float:
+        """How long a difference is tolerated, because updates usually arrive by another route."""
+        return 0.0
+
+
+@dataclass(slots=True)
+class _Attempt:
+    digests: tuple[int, int]  # ours and theirs when they were compared
+    backoff_s: float
+    retry_at: float
+
+
+class AntiEntropy:
+    """Synchronizes the tables that were added to it. ``neighbors`` lists the peers to announce changes to."""
+
+    def __init__(self, runtime: Runtime, neighbors: Callable[[], Sequence[PeerId]]) -> None:
+        self._runtime, self._neighbors = runtime, neighbors
+        self._tables: dict[Table, ReplicatedTable[Any]] = {}
+        self._differs_since: dict[Table, float] = {}
+        self._attempts: dict[tuple[PeerId, Table], _Attempt] = {}
+        self._announcing = False
+
+    def add(self, table: ReplicatedTable[Any]) -> None:
+        self._tables[table.TABLE] = table
+
+    def digests(self, peer: PeerId) -> list[int]:
+        """One digest per ``Table``; 0 for a table that is empty or not shared with ``peer``."""
+        digests = [0] * len(Table)
+        for number, table in self._tables.items():
+            if table.shared_with(peer):
+                digests[number] = table.digest.total
+        return digests
+
+    # ---------------------------------------------------------------- sending digests
+    def changed(self, now: float) -> None:
+        """A table has an update that should spread faster than probes would carry it."""
+        if not self._announcing and self._neighbors():
+            self._announcing = True
+            self._runtime.call_at(now + ANNOUNCE_DELAY_S, self._announce)
+
+    def _announce(self, _: None, now: float) -> None:
+        self._announcing = False
+        for peer in self._neighbors():
+            self._send_digests(peer)
+
+    def link_up(self, peer: PeerId) -> None:
+        """A link was established; what was sent to ``peer`` before may have been lost."""
+        for table in Table:
+            self._attempts.pop((peer, table), None)
+        self._send_digests(peer)
+
+    def retry(self, table: Table) -> None:
+        """``table`` may now accept records that it rejected, so its backoff ends."""
+        self._attempts = {key: attempt for key, attempt in self._attempts.items() if key[1] != table}
+
+    def _send_digests(self, peer: PeerId) -> None:
+        self._runtime.send(peer, Digests(digests=self.digests(peer)))
+
+    # -------------------------------------------------------------- finding differences
+    def on_digests(self, source: PeerId, message: Digests, now: float) -> None:
+        self.seen(source, message.digests, now)
+
+    def seen(self, source: PeerId, digests: Sequence[int], now: float) -> None:
+        """``source`` has tables with these digests."""
+        for number, table in self._tables.items():
+            if not table.shared_with(source):
+                continue
+            if digests[number] == table.digest.total:
+                self._differs_since.pop(number, None)
+                self._attempts.pop((source, number), None)
+            elif now - self._differs_since.setdefault(number, now) >= table.settle_s(source):
+                self._attempt(source, number, (table.digest.total, digests[number]), now)
+
+    def _attempt(self, peer: PeerId, table: Table, digests: tuple[int, int], now: float) -> None:
+        last, backoff_s = self._attempts.get((peer, table)), RETRY_MIN_S
+        if last is not None and last.digests == digests:
+            if now < last.retry_at:
+                return
+            backoff_s = min(2 * last.backoff_s, RETRY_MAX_S)
+        self._attempts[peer, table] = _Attempt(digests, backoff_s, now + backoff_s)
+        if len(self._attempts) > MAX_ATTEMPTS:
+            del self._attempts[next(iter(self._attempts))]
+        self.compare(peer, table, now)
+
+    # ------------------------------------------------------------- exchanging records
+    def compare(self, peer: PeerId, table: Table, now: float, start: int = 0) -> None:
+        """Begin an exchange with ``peer``, for the buckets from ``start`` on."""
+        self._differs_since[table] = now
+        buckets = list(self._tables[table].digest.buckets)
+        self._runtime.send(peer, Compare(table=table, buckets=buckets, start=start))
+
+    def on_compare(self, source: PeerId, message: Compare, now: float) -> None:
+        table = self._tables.get(message.table)
+        if table is None or not table.shared_with(source) or table.digest.buckets == message.buckets:
+            return
+        stop = self._send_rows(source, table, message.buckets, range(message.start, SYNC_BUCKETS), now)
+        buckets = list(table.digest.buckets)
+        self._runtime.send(
+            source, Compared(table=message.table, buckets=buckets, start=message.start, stop=stop)
+        )
+
+    def on_compared(self, source: PeerId, message: Compared, now: float) -> None:
+        table = self._tables.get(message.table)
+        if table is None or not table.shared_with(source) or message.stop <= message.start:
+            return
+        stop = self._send_rows(source, table, message.buckets, range(message.start, message.stop), now)
+        if stop < SYNC_BUCKETS:
+            self.compare(source, message.table, now, stop)
+
+    def _send_rows(
+        self, peer: PeerId, table: ReplicatedTable[Any], theirs: Sequence[int], span: range, now: float
+    ) -> int:
+        """Send the records of the differing buckets in ``span``; return the first bucket not covered."""
+        mine = table.digest.buckets
+        differing: dict[int, list[Any]] = {index: [] for index in span if mine[index] != theirs[index]}
+        for index, row in table.rows(differing, now) if differing else ():
+            differing[index].append(row)
+        rows: list[Any] = []
+        stop = span.stop
+        for index, found in differing.items():
+            if rows and len(rows) + len(found) > SYNC_ROWS:
+                stop = index
+                break
+            rows += found
+        for message in table.pack(rows):
+            self._runtime.send(peer, message)
+        return stop
