@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.commands import frogzmq as frogzmq_command
 
 import frogzmq
 from frogzmq.config import load_config
@@ -61,6 +62,11 @@ def test_a_machine_is_who_it_was_and_knows_whom_it_knew(tmp_path: Path, before: 
     assert list(load(tmp_path / "keys" / "peer.key")) == before["peer.key"]
     contents = KnownHosts(tmp_path).read()
     assert kept(before["known.json"], contents.model_dump(mode="json")) == before["known.json"]
+    assert [host.trusted for host in contents.machines] == [True, False]
+    frogzmq_command(tmp_path, "deny", "--everywhere", "beta")  # rewrites the file
+    assert (
+        kept(before["known.json"], json.loads(KnownHosts(tmp_path).path.read_text())) == before["known.json"]
+    )
     token = read_token((STORED / "token.txt").read_text())
     assert [token.key, token.secret.hex(), list(token.endpoints)] == before["token.txt"]
     assert contents.invites[0].key == token.pair().public

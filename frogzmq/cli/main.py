@@ -24,6 +24,9 @@ RuntimeDir = Annotated[
     Path | None,
     typer.Option("--runtime-dir", metavar="DIR", help="The peer's folder. Default: FROGZMQ_RUNTIME_DIR."),
 ]
+OtherMachine = Annotated[
+    str, typer.Argument(metavar="PEER", help="Name, peer id or key, as any frogzmq command prints it.")
+]
 
 
 @app.command()
@@ -178,30 +181,54 @@ def keygen(runtime: RuntimeDir = None) -> None:
 
 @app.command()
 def allow(
-    who: Annotated[str, typer.Argument(metavar="KEY", help="What 'frogzmq keygen' prints on that machine.")],
+    who: Annotated[
+        str,
+        typer.Argument(
+            metavar="KEY", help="What 'frogzmq keygen' prints on that machine, or its name if it is known."
+        ),
+    ],
     addresses: Annotated[
         list[str] | None, typer.Argument(metavar="ADDRESS", help="Where to dial it: 192.168.1.7[:29650]")
     ] = None,
-    name: Annotated[str, typer.Option("--name", help="What to call it.")] = "",
+    name: Annotated[str, typer.Option("--name", help="An alias for it on this machine.")] = "",
+    everywhere: Annotated[
+        bool, typer.Option("--everywhere", help="Undo 'frogzmq deny --everywhere' on all known machines.")
+    ] = False,
     runtime: RuntimeDir = None,
 ) -> None:
-    """Let a machine in for good, and dial it at these addresses. It must allow this one as well."""
-    from frogzmq.cli.hosts import allow as let_in
+    """Authorize a machine permanently, and dial it at these addresses. It must allow this one as well."""
+    from frogzmq.cli.hosts import allow as authorize
 
-    let_in(runtime, who, addresses or [], name)
+    authorize(runtime, who, addresses or [], name, everywhere=everywhere)
 
 
 @app.command()
 def deny(
-    who: Annotated[
-        str, typer.Argument(metavar="PEER", help="Name, peer id or key, as 'frogzmq peers' has it.")
-    ],
+    who: OtherMachine,
+    everywhere: Annotated[
+        bool,
+        typer.Option("--everywhere", help="Revoke its key on all known machines, including offline ones."),
+    ] = False,
     runtime: RuntimeDir = None,
 ) -> None:
-    """Have nothing to do with a machine any more, whoever introduces it or names it in a job."""
-    from frogzmq.cli.hosts import deny as keep_out
+    """Refuse a machine on this machine only, or with --everywhere on all known machines.
 
-    keep_out(runtime, who)
+    It is refused even if another machine introduces it or a job names it. 'frogzmq allow' undoes this.
+    """
+    from frogzmq.cli.hosts import deny as refuse
+
+    refuse(runtime, who, everywhere=everywhere)
+
+
+@app.command()
+def forget(who: OtherMachine, runtime: RuntimeDir = None) -> None:
+    """Remove the entry of a reinstalled or retired machine from all known machines.
+
+    Unlike a denied machine, it can join again with a new invitation.
+    """
+    from frogzmq.cli.hosts import forget as remove
+
+    remove(runtime, who)
 
 
 @app.command()

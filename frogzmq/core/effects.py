@@ -9,7 +9,7 @@ from frogzmq.core.events import MessageKey, PeerDown, PeerUp
 from frogzmq.core.plan import LocalPlan
 from frogzmq.types import ConnId, GroupId, PeerId
 from frogzmq.wire.local import JobJson
-from frogzmq.wire.messages import ChunkHeader, Message
+from frogzmq.wire.messages import ChunkHeader, HostRecord, Message
 
 
 @dataclass(slots=True)
@@ -168,6 +168,14 @@ class AuthoriseKey:
 
 
 @dataclass(slots=True)
+class StoreHosts:
+    """Known-host records changed when those of ``sender`` were merged: save and apply them."""
+
+    sender: PeerId
+    records: list[HostRecord]
+
+
+@dataclass(slots=True)
 class Warn:
     """Something that the machine's user should know: write it to the peer's log and the event log."""
 
@@ -247,5 +255,5 @@ MessageEffect: TypeAlias = (
 Effect: TypeAlias = (
     Dial | Hangup | Attach | SendLink | ReplyOn | Send | Publish | SendChunk | OpenOp | ReducePart
     | ReducePiece | Deliver | HashResult | TellVerified | CloseOp | TellJoined | TellNote | Fail | CloseGroup
-    | PeerUp | PeerDown | MessageEffect | TellProcess | AuthoriseKey | Warn | Fault
+    | PeerUp | PeerDown | MessageEffect | TellProcess | AuthoriseKey | StoreHosts | Warn | Fault
 )  # fmt: skip

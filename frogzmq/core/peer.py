@@ -14,6 +14,7 @@ from frogzmq.core.collectives.status import explain, group_snapshot
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import CloseOp, Effect, Fail, Fault, ReducePiece, Send, SendChunk
+from frogzmq.core.gossip.hosts import HostTable
 from frogzmq.core.gossip.swim import Membership
 from frogzmq.core.group_state import PAST_ALL
 from frogzmq.core.jobs.rendezvous import Jobs
@@ -73,6 +74,7 @@ class PeerCore:
         self.swarm = Membership(me, self.peers, rng, self._peers)
         self.jobs = Jobs(me, self.swarm, random.Random(f"jobs of {me.instance}"), self._learn, self.measured)
         self.swarm.on_departed = self.jobs.member_departed
+        self.hosts = HostTable(me, self.swarm.anti_entropy)
         self._events: dict[type, Callable[[Any, float, list[Effect]], None]] = {
             **dict.fromkeys(LOCAL, self._local), **self.jobs.events,
             events.RankJoined: self._groups.joined, events.UplinkSample: self._groups.uplink_sample,
@@ -83,6 +85,7 @@ class PeerCore:
         self._messages: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
             **dict.fromkeys(REMOTE, self._remote), **self.jobs.messages, messages.Credit: self._on_credit,
             messages.GroupReady: self._groups.on_ready, messages.OpReceipt: self._groups.on_receipt,
+            messages.HostRows: self.hosts.on_rows,
         }  # fmt: skip
         self._rest_until = float("-inf")
 
@@ -326,10 +329,11 @@ class PeerCore:
         return self._tell_peers(self.peers.know(who, addresses, now), now)
 
     def moved(self, me: Identity, now: float) -> list[Effect]:
-        """This peer is reached at other addresses from now on."""
+        """This peer has other addresses or another name from now on."""
         self.me = me
         self.jobs.moved(me)
         self.swarm.moved(me)
+        self.hosts.moved(me, now)
         return self.peers.moved(me, now)
 
     def deny(self, peer: PeerId, now: float, *, denied: bool) -> list[Effect]:

@@ -1,9 +1,9 @@
-"""The list of known machines: whom this one lets in and dials, and which invitations are open.
+"""The known-hosts file: the machines that this one authorizes and dials, and its open invitations.
 
-One JSON file, ``keys/known.json`` beside the machine's key. Commands and the running peer both change it,
-under a lock and by replacing it as a whole; the peer notices within a second (``KnownHosts.mark``). So they
-need no protocol between them, and commands work while no peer runs. A machine that was denied stays in the
-list as such, so that no introduction brings it back.
+One JSON file, ``keys/known.json``, next to the machine's key. Commands and the running peer both change it,
+under a lock and by replacing it atomically; the peer notices within a second (``KnownHosts.mark``). They
+therefore need no protocol between them, and commands work while no peer runs. Denied, revoked and forgotten
+machines keep their entries, so that other machines cannot introduce them again.
 """
 
 from __future__ import annotations
@@ -18,13 +18,15 @@ from typing import Annotated
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
 from frogzmq.config import explain
+from frogzmq.core.gossip.hosts import is_set, merge_records, with_flag
 from frogzmq.errors import ConfigError
 from frogzmq.files import lock, make_private, parse_json, reason, write_whole
-from frogzmq.keys.keys import check_private, is_key, peer_id_of, read_private, show_key
+from frogzmq.keys.keys import check_private, is_key, peer_id_of, read_private
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
+from frogzmq.wire.messages import U63, HostRecord, Name
 
-MAX_MACHINES = 4096
+MAX_MACHINES = limits.HOSTS
 MAX_ADDRESSES = 16
 MAX_INVITES = 256
 
@@ -45,15 +47,79 @@ class _Row(BaseModel):
 
 
 class KnownHost(_Row):
+    """One machine. ``HostRecord`` explains the fields that are replicated; the others are local."""
+
     key: Key
-    name: Annotated[str, Field(max_length=limits.NAME_CHARS)] = ""
-    addresses: Annotated[list[Endpoint], Field(max_length=MAX_ADDRESSES)] = []  # latest known first
-    allowed: bool = True  # False: it was denied, and stays out whoever speaks for it
-    how: Annotated[str, Field(max_length=limits.NAME_CHARS)] = ""  # how it came into the list, for people
+    name: Name = ""
+    addresses: Annotated[list[Endpoint], Field(max_length=MAX_ADDRESSES)] = []  # most recent first
+    allowed: bool = True  # False: denied on this machine, whatever other machines say
+    how: Name = ""  # how the entry was added, for display
+    alias: Name = ""  # given by `frogzmq allow --name`
+    other_names: Annotated[list[Name], Field(max_length=limits.HOST_NAMES)] = []
+    name_version: U63 = 0
+    revocations: U63 = 0
+    removals: U63 = 0
 
     @property
     def peer(self) -> PeerId:
         return peer_id_of(self.key)
+
+    @property
+    def revoked(self) -> bool:
+        return is_set(self.revocations)
+
+    @property
+    def forgotten(self) -> bool:
+        return is_set(self.removals)
+
+    @property
+    def barred(self) -> bool:
+        """Whether the machine is refused even if a job names it or it has an invitation."""
+        return self.revoked or not self.allowed
+
+    @property
+    def trusted(self) -> bool:
+        return not self.barred and not self.forgotten
+
+    @property
+    def allow_command(self) -> str:
+        """The command that authorizes this machine again if it is barred."""
+        return f"frogzmq allow {'--everywhere ' if self.revoked else ''}{self.peer}"
+
+    def set_revoked(self, revoked: bool) -> None:
+        self.revocations = with_flag(self.revocations, revoked)
+
+    def set_forgotten(self, forgotten: bool) -> None:
+        self.removals = with_flag(self.removals, forgotten)
+
+    def note_name(self, name: str) -> None:
+        """Remember a name that has no version. It does not replace one that the machine has published."""
+        if not name or name == self.name:
+            return
+        if not self.name_version:
+            name, self.name = self.name, name
+        names = dict.fromkeys([name, *self.other_names])
+        self.other_names = [each for each in names if each not in ("", self.name)][: limits.HOST_NAMES]
+
+    def record(self) -> HostRecord:
+        """The part of this entry that is replicated to other machines."""
+        return HostRecord(
+            key=self.key,
+            name=self.name[: limits.HOST_NAME_CHARS],
+            name_version=self.name_version,
+            revocations=self.revocations,
+            removals=self.removals,
+            other_names=[name[: limits.HOST_NAME_CHARS] for name in self.other_names],
+            endpoints=self.addresses[: limits.HOST_ENDPOINTS],
+        )
+
+    def merge(self, record: HostRecord) -> None:
+        """Apply what is newer in another machine's record."""
+        merged = merge_records(self.record(), record)
+        self.name, self.name_version = merged.name, merged.name_version
+        self.other_names = list(merged.other_names)
+        self.revocations, self.removals = merged.revocations, merged.removals
+        self.addresses = self.addresses or clean(merged.endpoints)
 
 
 class Invite(_Row):
@@ -71,40 +137,39 @@ class Contents(_Row):
     def find(self, key: str) -> KnownHost | None:
         return next((machine for machine in self.machines if machine.key == key), None)
 
-    def named(self, text: str) -> KnownHost:
-        """The one machine that ``text`` means: a name, a key, or the beginning of a peer id or hex key."""
-        rows = [row for row in self.machines if text in (row.name, row.key)]
-        # Host names have no letter case; where two differ by it alone, each has to be written exactly.
-        rows = rows or [row for row in self.machines if text and text.lower() == row.name.lower()]
-        if not rows and text:
-            starts = [(row, (str(row.peer), show_key(row.key))) for row in self.machines]
-            rows = [row for row, names in starts if any(name.startswith(text.lower()) for name in names)]
-        if len(rows) == 1:
-            return rows[0]
-        known = ", ".join(f"{row.name or '?'} ({row.peer})" for row in rows or self.machines[:20])
-        how = "means several machines" if rows else "is no known machine"
-        raise ConfigError(f"{text!r} {how}: {known or 'the list is empty'} (`frogzmq peers` lists them)")
+    def entry(self, key: str, how: str = "") -> KnownHost:
+        """Return the entry of ``key``, adding one if needed. A full list drops its oldest forgotten entry."""
+        row = self.find(key)
+        if row is not None:
+            return row
+        if len(self.machines) >= MAX_MACHINES:
+            unused = next((row for row in self.machines if row.forgotten and not row.barred), None)
+            if unused is None:
+                raise ConfigError(
+                    f"The list of known machines is full ({MAX_MACHINES} entries). "
+                    "Remove machines that no longer exist with `frogzmq forget NAME`."
+                )
+            self.machines.remove(unused)
+        self.machines.append(KnownHost(key=key, how=how))
+        return self.machines[-1]
 
     def met(self, key: str, name: str, addresses: list[str]) -> None:
-        """A machine has said who and where it is: that replaces what was known of the same hosts."""
+        """Record the name and addresses that a machine announced. They replace others on the same hosts."""
         row = self.find(key)
         if row is not None:
             hosts = {address.rpartition(":")[0] for address in addresses}
             old = [address for address in row.addresses if address.rpartition(":")[0] not in hosts]
-            row.name = row.name or name
+            row.note_name(name)
             row.addresses = list(dict.fromkeys([*addresses, *old]))[:MAX_ADDRESSES]
 
-    def allow(self, key: str, name: str = "", addresses: Iterable[str] = (), how: str = "") -> None:
-        """Let a machine in from now on; what is known of it already is kept."""
-        row = self.find(key)
-        if row is None:
-            if len(self.machines) >= MAX_MACHINES:
-                raise ConfigError(f"the list has {MAX_MACHINES} machines, which is its limit; deny some")
-            row = KnownHost(key=key, how=how)
-            self.machines.append(row)
+    def allow(self, key: str, name: str = "", addresses: Iterable[str] = (), how: str = "") -> KnownHost:
+        """Authorize a machine, also if it was denied here or forgotten. This does not undo a revocation."""
+        row = self.entry(key, how)
         row.allowed = True
-        row.name = name or row.name
+        row.set_forgotten(False)
+        row.note_name(name)
         row.addresses = list(dict.fromkeys([*addresses, *row.addresses]))[:MAX_ADDRESSES]
+        return row
 
 
 def clean(endpoints: Iterable[str]) -> list[str]:

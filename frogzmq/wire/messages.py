@@ -2,7 +2,7 @@
 
 Control messages are pydantic models, validated where bytes come in. Chunks have a fixed binary header
 (``ChunkHeader``), because they are the hot path, and descriptors a canonical text (``decode_descriptor``).
-Kind numbers are append only; 49 and 73 to 76 were in use once.
+Kind numbers are append only; 42, 49 and 73 to 76 were in use once.
 """
 
 from __future__ import annotations
@@ -445,20 +445,27 @@ class TokenJoined(Control, kind=41):
     who: Identity
 
 
+HostName = Annotated[str, Field(max_length=limits.HOST_NAME_CHARS)]
+
+
 class HostRecord(WireModel):
-    """A machine that another one knows for good."""
+    """A known host. Of two records with the same key, the higher version and the higher counters count."""
 
-    key: Annotated[str, Field(pattern=r"^[!-~]{40}$")]  #: CURVE public key (Z85); the peer id is its hash.
-    name: Annotated[str, Field(max_length=64)]
-    endpoints: Annotated[list[Endpoint], Field(max_length=limits.INTRODUCED_ENDPOINTS)]
+    key: Annotated[str, Field(pattern=r"^[0-9a-zA-Z.:+=^!/*?&<>()\[\]{}@%\x24#-]{40}$")]
+    """CURVE public key (Z85); the peer id is its hash."""
+    name: HostName
+    name_version: U63 = 0  #: Increased only by that machine; 0 if it has not published a name.
+    revocations: U63 = 0  #: Incremented by a revocation and by undoing it; odd while the key is revoked.
+    removals: U63 = 0  #: The same for ``frogzmq forget``; odd while the machine is forgotten.
+    other_names: Annotated[list[HostName], Field(max_length=limits.HOST_NAMES)] = Field(default=[])
+    """Names that it had before, most recent first."""
+    endpoints: Annotated[list[Endpoint], Field(max_length=limits.HOST_ENDPOINTS)]
 
 
-class Introduce(Control, kind=42):
-    """Whom the sender knows for good; who knows others answers with its own."""
+class HostRows(Control, kind=80):
+    """Records of the known-hosts table, sent by anti-entropy."""
 
-    digest: HexDigest  #: Over the keys of all that it knows and its own: equal on two machines of one mind.
-    machines: Annotated[list[HostRecord], Field(max_length=limits.INTRODUCED)] = Field(default=[])
-    more: bool = False  #: Another message with more of them follows.
+    rows: Annotated[list[HostRecord], Field(max_length=limits.HOST_ROWS)]
 
 
 class Filler(Control, kind=43):

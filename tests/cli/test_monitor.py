@@ -93,7 +93,9 @@ def test_events_tell_who_went_and_why_also_without_a_peer(stuck: Any) -> None:
     assert len(set(everywhere)) == len(everywhere)
     assert f"{BETA} | lost: process {late.pid}" in "".join(everywhere)
     assert "alpha |" not in frogzmq(folder, "events", "--machine", BETA)
-    assert f"known: {BETA}, alpha" in frogzmq(folder, "events", "--machine", "gamma", code=2)
+    unknown = frogzmq(folder, "events", "--machine", "gamma", code=2)
+    assert f"Known machines: {BETA} (" in unknown
+    assert ", alpha (" in unknown
     peers[1].stop()
     peers[0].wait_for(lambda now: now["peers"][0]["state"] == "down")
     peers[0].stop(signal.SIGKILL)

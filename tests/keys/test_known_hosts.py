@@ -10,8 +10,9 @@ import zmq
 
 from frogzmq.config import state_dir
 from frogzmq.errors import ConfigError
+from frogzmq.keys import known_hosts
 from frogzmq.keys.keys import peer_id_of, read_key, show_key
-from frogzmq.keys.known_hosts import KnownHosts
+from frogzmq.keys.known_hosts import Contents, KnownHosts
 
 
 def key() -> str:
@@ -29,23 +30,21 @@ def test_what_is_written_is_read_and_private(tmp_path: Path) -> None:
     with book.edit() as contents:
         contents.allow(bob)
     assert book.mark() == first
-    row = book.read().named("bob")
+    (row,) = book.read().machines
     assert (row.key, row.peer, row.addresses) == (bob, peer_id_of(bob), ["tcp://10.0.0.2:29650"])
 
 
-def test_a_machine_is_named_by_name_id_or_key_and_never_by_half(tmp_path: Path) -> None:
-    book, keys = KnownHosts(tmp_path), [key() for _ in range(3)]
-    with book.edit() as contents:
-        for number, one in enumerate(keys):
-            contents.allow(one, f"m{number}")
-        for number, one in enumerate(keys):
-            for text in (f"m{number}", one, show_key(one), peer_id_of(one), peer_id_of(one)[:12]):
-                assert contents.named(text).key == one
-        with pytest.raises(ConfigError, match="is no known machine: m0"):
-            contents.named("nobody")
-        contents.allow(key(), "m0")
-        with pytest.raises(ConfigError, match="several machines"):
-            contents.named("m0")
+def test_a_full_list_drops_a_forgotten_entry_but_no_denial(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(known_hosts, "MAX_MACHINES", 3)
+    contents = Contents()
+    revoked, forgotten, kept = (contents.allow(key()) for _ in range(3))
+    revoked.set_revoked(True)
+    revoked.set_forgotten(True)
+    forgotten.set_forgotten(True)
+    new = contents.allow(key())
+    assert contents.machines == [revoked, kept, new]
+    with pytest.raises(ConfigError, match="frogzmq forget"):
+        contents.allow(key())
 
 
 def test_an_edit_that_fails_changes_nothing(tmp_path: Path) -> None:
@@ -54,7 +53,7 @@ def test_an_edit_that_fails_changes_nothing(tmp_path: Path) -> None:
     def half() -> None:
         with book.edit() as contents:
             contents.allow(key())
-            contents.named("nobody")
+            read_key("nobody")
 
     with pytest.raises(ConfigError):
         half()

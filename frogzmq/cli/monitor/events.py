@@ -7,7 +7,9 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import Any
 
+from frogzmq.cli.machines import NamedMachine, find_machine, list_machines
 from frogzmq.cli.monitor.feed import FabricFeed
 from frogzmq.cli.monitor.text import event_line
 from frogzmq.cli.query import PeerQuery
@@ -16,7 +18,8 @@ from frogzmq.config import state_dir
 from frogzmq.daemon.watch.event_log import NEWER, OLDER, read_log
 from frogzmq.errors import ConfigError
 from frogzmq.files import reason
-from frogzmq.wire.reports import LogEntry
+from frogzmq.keys.known_hosts import KnownHosts
+from frogzmq.wire.reports import LogEntry, printable
 
 FOLLOW_S = 0.3
 
@@ -62,20 +65,36 @@ def _of_file(folder: Path, follow: bool) -> Iterator[set[LogEntry]]:
             yield _read(folder)
 
 
-def _of_fabric(directory: Path, machine: str) -> Iterator[set[LogEntry]]:
+def _of_fabric(directory: Path, name: str) -> Iterator[set[LogEntry]]:
+    """Events of all machines, or of the one called ``name``, under the machines' current names."""
     with PeerQuery(directory) as peer, closing(FabricFeed(directory)) as feed:
-        machines, own = feed.read_whole().overview()["machines"], _read(state_dir(directory))
-        chosen = [row for row in machines if machine in ("", row["name"])]
-        if machine and not chosen:
-            known = ", ".join(row["name"] for row in machines)
-            raise ConfigError(f"--machine: no machine is called {machine!r}; known: {known}")
-        for row in chosen:
-            if machine and not row["answers"]:
-                raise ConfigError(f"--machine: {machine} is {row['state']}; --all has what the others saw")
+        rows = {row["peer"]: row for row in feed.read_whole().overview()["machines"]}
+        own = _read(state_dir(directory))
+        machines = list_machines(KnownHosts(state_dir(directory)).read().machines, peer.snapshot())
+        local = next(machine for machine in machines if machine.is_local)
+        local.other_names += {entry.machine for entry in own}
+        chosen = find_machine(machines, name) if name else None
+        if chosen is not None:
+            _check_answers(chosen, rows.get(chosen.peer, {}))
+        for row in rows.values() if chosen is None else ():
             if not row["answers"]:
                 print(f"frogzmq: no events of {row['name']}, which is {row['state']}", file=sys.stderr)
+        names = {str(machine.peer): printable(machine.name) for machine in machines}
         while True:
-            yield {entry for entry in (*own, *feed.state.events) if machine in ("", entry.machine)}
+            yield {
+                entry.model_copy(update={"machine": names.setdefault(source, entry.machine)})
+                for entry, source in (dict.fromkeys(own, str(local.peer)) | feed.state.events).items()
+                if chosen is None or source == chosen.peer
+            }
             feed.read(FOLLOW_S)
             if peer.pause(0):
                 peer.snapshot()  # it has gone, and this says so
+
+
+def _check_answers(machine: NamedMachine, row: dict[str, Any]) -> None:
+    if not row.get("answers"):
+        state = "denied" if machine.host and machine.host.barred else row.get("state", "not connected")
+        raise ConfigError(
+            f"--machine: {machine.name} is {state}, so its events are not available. "
+            "Use --all to see what the other machines logged."
+        )

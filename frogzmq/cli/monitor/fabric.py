@@ -33,13 +33,13 @@ class FabricState:
 
     def __init__(self) -> None:
         self.here, self.now = "", 0.0
-        self.events: dict[LogEntry, None] = {}  # as they came
+        self.events: dict[LogEntry, str] = {}  # in order of arrival, each with the peer that logged it
         self._machines: dict[str, HeardMachine] = {}
 
     def take(self, topic: str, message: Row) -> None:
         """What has come by ``now``."""
         if topic == "event":
-            self.events[LogEntry.model_validate(message)] = None
+            self.events[LogEntry.model_validate(message)] = message["peer"]
             if len(self.events) > KEPT_EVENTS:
                 del self.events[next(iter(self.events))]
             return
@@ -78,12 +78,13 @@ class FabricState:
             for group in machine.report.groups:
                 groups[group.gid][peer] = group
         waiting = [row for views in groups.values() for row in self._waiting(views)]
+        latest = sorted(self.events, key=lambda each: each.at)[-SHOWN_EVENTS:]
         return {
             "jobs": self._jobs(answering, groups),
             "waiting": sorted(waiting, key=lambda row: -row["for_s"]),
             "machines": sorted(machines, key=lambda row: (row["name"], row["peer"])),
             "ops": [row for views in groups.values() for row in self._ops(views)],
-            "events": [each.model_dump() for each in sorted(self.events, key=lambda e: e.at)[-SHOWN_EVENTS:]],
+            "events": [each.model_dump() | {"peer": self.events[each]} for each in latest],
         }
 
     def _machine(self, peer: str, answering: dict[str, HeardMachine], link: LinkReport | None) -> Row:

@@ -56,7 +56,7 @@ def draw(overview: Row, choice: ViewChoice, width: int) -> RenderableType:
         blocks += _ops([op for op in ops if op["seen_by"] == chosen["peer"]])
     for job in jobs:
         blocks += [_title(f"processes of {job['name']}"), _table(PROCESSES, job["processes"])]
-    events = [each for each in overview["events"] if not choice.peer or each["machine"] == chosen["name"]]
+    events = [each for each in overview["events"] if not choice.peer or each["peer"] == chosen["peer"]]
     return Group(
         *blocks, _title("events, the latest first"), *map(event_line, events[: -MOST_EVENTS - 1 : -1])
     )

@@ -1,111 +1,137 @@
-"""Keeps a running peer in step with the file of known hosts, and that with the other machines' files.
+"""Connects the known-hosts file to the running peer.
 
-A machine lets in and dials its known hosts. Between them the list is a set of records like those of
-``core.gossip.record_set``, which never change: who joined one machine is known to all soon, also to those
-that were off at that time. Only known hosts are believed, and only on connections where they have shown their
-key.
+The file decides which machines the peer authorizes and dials, and supplies the records that
+``core.gossip.hosts`` replicates. Records that other machines send are written back to the file. They are
+accepted only on connections on which the sender has proved that it holds its key.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
-from blake3 import blake3
-
+from frogzmq.core.effects import StoreHosts
 from frogzmq.core.events import Received
-from frogzmq.core.gossip.record_set import RecordSet
+from frogzmq.core.gossip.hosts import merge_records
 from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.errors import ConfigError
 from frogzmq.keys.keys import peer_id_of
-from frogzmq.keys.known_hosts import MAX_MACHINES, Invite, KnownHost, KnownHosts, clean
+from frogzmq.keys.known_hosts import Contents, Invite, KnownHost, KnownHosts, clean
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.messages import HostRecord, Identity, Introduce, Message, Refuse, TokenJoined
+from frogzmq.wire.messages import HostRecord, HostRows, Identity, Message, Refuse, TokenJoined
 
 log = logging.getLogger("frogzmq.peer")
 
-LOOK_S = 1.0  # how often the file's date is looked at (2 us); commands wait for nothing
-_NAME_CHARS = 64
+POLL_INTERVAL_S = 1.0  # how often the file's modification time is checked (2 us)
+SAVE_RETRY_MAX_S = 60.0  # longest backoff while the file cannot be written
 
 
 class KnownHostsSync:
-    """``fixed``: hosts that are known by the configuration, whatever the file says."""
+    """A ``PeriodicTask``. ``fixed``: hosts that the configuration lists, which need no entry in the file."""
 
     def __init__(
         self, file: KnownHosts, transport: Transport, driver: Driver, fixed: Sequence[KnownHost] = ()
     ) -> None:
-        self.file, self.transport, self.driver, self.fixed = file, transport, driver, fixed
+        self.file, self.transport, self.driver = file, transport, driver
         self.gate = transport.allow_list
         self.deadline = 0.0
-        self.hosts: RecordSet[str, KnownHost] = RecordSet(MAX_MACHINES, lambda _: 0)
-        """By key; those that were denied, too, so that nobody's word brings them back."""
-        self.digest = ""
-        self._mark: object = self  # like no mark: the first look reads, even where there is no file
-        self._expires = float("inf")  # Unix time at which the next invitation ends
+        self.hosts: dict[PeerId, KnownHost] = {}  # including denied, revoked and forgotten machines
+        self.on_change: Callable[[], None] = lambda: None  # called when names may have changed
+        self._fixed = {host.key: host for host in fixed}
+        self._contents = Contents()  # as last read
+        self._mark: object = self  # equal to no mark, so the first poll reads even if there is no file
+        self._expires = math.inf  # Unix time at which the next invitation expires
         self._met: dict[str, tuple[str, list[str]]] = {}
-        self._told: dict[PeerId, str] = {}  # our digest when a peer was last told whom it lacks
-        driver.handlers[Introduce] = self.introduced
+        self._unsaved: dict[str, tuple[HostRecord, str]] = {}
+        """Received records that are not in the file, by key, with their origin. They apply all the same."""
+        self._save_at, self._save_backoff_s = math.inf, POLL_INTERVAL_S
+        driver.handlers[HostRows] = self._received
+        driver.effects[StoreHosts] = self._store
 
     # ------------------------------------------------------------------ the file
     def run(self, now: float) -> None:
-        self.deadline = now + LOOK_S
+        self.deadline = now + POLL_INTERVAL_S
         self.gate.report()
         if self._met:
             self._note()
+        if now >= self._save_at:
+            self._save()
+        if self._read() or time.time() >= self._expires:
+            self._apply()
+
+    def _read(self) -> bool:
+        """Read the file if it has changed, and return whether it was read."""
         mark = self.file.mark()
-        if mark == self._mark and time.time() < self._expires:
-            return
+        if mark == self._mark:
+            return False
         self._mark = mark
         try:
-            contents = self.file.read()
+            self._contents = self.file.read()
         except ConfigError as error:
             log.error("the known machines stay as they were: %s", error)
-            return
-        self._follow({host.key: host for host in (*self.fixed, *contents.machines)}, contents.invites)
+            return False
+        return True
 
-    def _follow(self, hosts: dict[str, KnownHost], invites: list[Invite]) -> None:
-        before, self.hosts.records = self.hosts.records, hosts
+    def _apply(self) -> None:
+        """Make the allow-list, the peer table and the replicated table follow the known hosts."""
+        rows = {host.key: host.model_copy() for host in (*self._fixed.values(), *self._contents.machines)}
+        for key, host in self._fixed.items():
+            rows[key].addresses = clean([*rows[key].addresses, *host.addresses])
+        for key, (record, how) in self._unsaved.items():
+            rows.setdefault(key, KnownHost(key=key, how=how)).merge(record)
+        before, self.hosts = self.hosts, {host.peer: host for host in rows.values()}
+        self.gate.known = frozenset(key for key, host in rows.items() if host.trusted)
+        self.gate.barred = frozenset(key for key, host in rows.items() if host.barred)
+        self.gate.revoked = frozenset(key for key, host in rows.items() if host.revoked)
+        self._apply_invites(self._contents.invites)
+        for peer, host in self.hosts.items():
+            if host != before.get(peer):
+                self._changed(host, before.get(peer))
+        for peer in before.keys() - self.hosts.keys():  # removed from the file by hand
+            self._disconnect(before[peer])
+        self.on_change()
+        records = [host.record() for host in rows.values()]
+        denied = {key for key, host in rows.items() if not host.allowed}
+        trusted = {peer: host.key for peer, host in self.hosts.items() if host.trusted}
+        self.driver.core.hosts.load(records, denied, trusted, self.driver.clock())
+        self.driver.stirred = True  # the table may have scheduled an announcement
+
+    def _apply_invites(self, invites: list[Invite]) -> None:
         gate, wall = self.gate, time.time()
-        gate.known = frozenset(host.key for host in hosts.values() if host.allowed)
-        gate.barred = frozenset(hosts) - gate.known
         gate.invited = frozenset(row.key for row in invites if row.until > wall and not row.used_by)
         gate.spent = frozenset(row.key for row in invites) - gate.invited
-        self._expires = min((row.until for row in invites if row.key in gate.invited), default=float("inf"))
-        for host in hosts.values():
-            if host != before.get(host.key):
-                self._changed(host, before.get(host.key))
-        for key in before.keys() - hosts.keys():  # edited by hand: it is as if they had never been named
-            gate.allowed.discard(key)
-            self._deny(before[key].peer, denied=True)
-            self._deny(before[key].peer, denied=False)
-        keys = "\n".join(sorted([self.driver.core.me.key, *gate.known]))
-        digest = blake3(keys.encode(), derive_key_context="frogzmq 2026 v1 known machines").hexdigest()
-        if digest != self.digest:
-            self.digest = digest
-            for peer in list(self.transport.attached):
-                self._greet(PeerId(peer))
+        self._expires = min((row.until for row in invites if row.key in gate.invited), default=math.inf)
 
     def _changed(self, host: KnownHost, old: KnownHost | None) -> None:
-        if old is None or old.allowed != host.allowed:
-            self._deny(host.peer, denied=not host.allowed)
-            if old is not None or not host.allowed:
-                log.info("%s is %s now", host.name or host.peer, "allowed" if host.allowed else "denied")
-        if host.allowed:
+        if old is None or _standing(old) != _standing(host):
+            if host.forgotten and not host.barred:
+                self._disconnect(host)
+            else:
+                self._deny(host.peer, denied=host.barred)
+            if old is not None or host.barred:
+                log.info("%s is %s now", host.name or host.peer, _standing(host))
+        if host.trusted and (old is None or not old.trusted or old.addresses != host.addresses):
             self._know(host, host.addresses)
 
     def _know(self, host: KnownHost, addresses: list[str]) -> None:
-        name = host.name or "a known machine"
-        who = Identity(peer=host.peer, instance="", name=name, endpoints=[], key=host.key)
+        who = Identity(peer=host.peer, instance="", name=host.name or host.peer, endpoints=[], key=host.key)
         self.driver.carry_out(self.driver.core.know(who, addresses, self.driver.clock()))
 
     def _deny(self, peer: PeerId, *, denied: bool) -> None:
         self.driver.carry_out(self.driver.core.deny(peer, self.driver.clock(), denied=denied))
 
+    def _disconnect(self, host: KnownHost) -> None:
+        """Treat a machine as if it had never been known. A job may still name it."""
+        self.gate.allowed.discard(host.key)
+        self._deny(host.peer, denied=True)
+        self._deny(host.peer, denied=False)
+
     def allowed(self) -> list[KnownHost]:
-        return [host for host in self.hosts.records.values() if host.allowed]
+        return [host for host in self.hosts.values() if host.trusted]
 
     def sighted(self, peer: PeerId, endpoints: list[str]) -> None:
         """Somebody says that a peer is there now; if it is a known one, try."""
@@ -124,22 +150,20 @@ class KnownHostsSync:
             if not self.driver.core.peers.is_up(host.peer):
                 self.sighted(host.peer, endpoints)
 
-    # ---------------------------------------------------------------- the others
+    # ------------------------------------------------------------ other machines
     def met(self, who: Identity, endpoint: str) -> None:
-        """There is a link to a peer: if it is a known one, its name and addresses are noted soon."""
+        """A link is up. The name and addresses of a known host are saved at the next poll."""
         if who.key in self.gate.known:
             link = [endpoint] if endpoint not in ("", who.local_endpoint) else []
             self._met[who.key] = (who.name, clean([*link, *who.endpoints]))
-            self._told.pop(who.peer, None)
-            self._greet(who.peer)
 
     def _note(self) -> None:
         met, self._met = self._met, {}
         news = {
             key: (name, addresses)
             for key, (name, addresses) in met.items()
-            if (host := self.hosts.records.get(key))
-            and (not host.name or set(addresses) - set(host.addresses))
+            if (host := self.hosts.get(peer_id_of(key)))
+            and (name != host.name or set(addresses) - set(host.addresses))
         }
         if not news:
             return
@@ -148,51 +172,46 @@ class KnownHostsSync:
                 for key, (name, addresses) in news.items():
                     contents.met(key, name, addresses)
         except ConfigError as error:
-            log.warning("what known machines say of themselves cannot be kept: %s", error)
+            log.warning("The names and addresses of known machines could not be saved: %s", error)
 
-    def _greet(self, peer: PeerId) -> None:
-        who = self.driver.core.peers.who(peer)
-        if self.digest and who is not None and who.key in self.gate.known:
-            self.transport.send(peer, Introduce(digest=self.digest))
+    def _received(self, event: Received) -> None:
+        if self.transport.has_shown_key(event.route):
+            self.driver.carry_out(self.driver.core.handle(event, self.driver.clock()))
 
-    def introduced(self, event: Received) -> None:
-        message = event.message
-        assert isinstance(message, Introduce)
-        sender = next((host for host in self.allowed() if host.peer == event.peer), None)
-        if sender is None or not self.transport.has_shown_key(event.route):
-            return
-        lacked, _ = self.hosts.compare({row.key: 0 for row in message.machines})
-        me = self.driver.core.me.key
-        news = [row for row in message.machines if row.key != me and self.hosts.is_news(row.key, 0)]
-        if news:
-            self._take_in(news, sender)
-        if not message.more and message.digest != self.digest and self._told.get(event.peer) != self.digest:
-            self._tell(event.peer, [host for host in lacked if host.allowed and host.peer != event.peer])
+    def _store(self, effect: StoreHosts) -> None:
+        sender = self.hosts[effect.sender].name or effect.sender
+        for record in effect.records:
+            peer = peer_id_of(record.key)
+            if peer not in self.hosts:
+                log.info("%s introduces %s (%s)", sender, record.name or "a machine", peer)
+            earlier, how = self._unsaved.get(record.key, (record, f"introduced by {sender}"[:200]))
+            self._unsaved[record.key] = merge_records(earlier, record), how
+        self._save()
+        self._read()
+        self._apply()
 
-    def _take_in(self, news: list[HostRecord], sender: KnownHost) -> None:
+    def _save(self) -> None:
+        """Write received records to the file."""
+        self._save_at, saved = math.inf, []
         try:
             with self.file.edit() as contents:
-                for row in news:
-                    name = row.name[:_NAME_CHARS]
-                    contents.allow(row.key, name, clean(row.endpoints), f"introduced by {sender.name}"[:200])
-                    log.info("%s introduces %s (%s)", sender.name, name or "a machine", peer_id_of(row.key))
+                for key, (record, how) in self._unsaved.items():
+                    # An entry in the file would outlive the host's removal from the configuration.
+                    only_configured = key in self._fixed and contents.find(key) is None
+                    if record.revocations or record.removals or not only_configured:
+                        contents.entry(key, how).merge(record)
+                        saved.append(key)
         except ConfigError as error:
-            log.warning("machines that %s introduces cannot be kept: %s", sender.name, error)
-        self.run(self.driver.clock())
-
-    def _tell(self, peer: PeerId, hosts: list[KnownHost]) -> None:
-        self._told[peer] = self.digest
-        most = limits.INTRODUCED_ENDPOINTS
-        rows = [
-            HostRecord(key=host.key, name=host.name[:_NAME_CHARS], endpoints=host.addresses[:most])
-            for host in hosts
-        ]
-        for start in range(0, len(rows), limits.INTRODUCED) or (0,):
-            part, more = rows[start : start + limits.INTRODUCED], start + limits.INTRODUCED < len(rows)
-            self.transport.send(peer, Introduce(digest=self.digest, machines=part, more=more))
+            self._save_backoff_s = min(2 * self._save_backoff_s, SAVE_RETRY_MAX_S)
+            self._save_at = self.driver.clock() + self._save_backoff_s
+            log.warning("Changes to the known machines are in effect, but could not be saved yet: %s", error)
+            return
+        self._contents, self._save_backoff_s = contents, POLL_INTERVAL_S
+        for key in saved:
+            del self._unsaved[key]
 
     def redeem(self, invitation: str, who: Identity) -> Message:
-        """Somebody came with an open invitation: take it in for good, once."""
+        """Add the machine that presents an open invitation to the known hosts, and use the invitation up."""
         me = self.driver.core.me
         if peer_id_of(who.key) != who.peer or who.key == me.key:
             text = "that is this machine's own token" if who.key == me.key else "a key that is not its own"
@@ -202,13 +221,29 @@ class KnownHostsSync:
                 row = next((row for row in contents.invites if row.key == invitation), None)
                 if row is None or row.used_by or row.until < time.time():
                     return Refuse(code="ConfigError", text="the invitation was used or has expired")
-                known = contents.find(who.key)
-                if known is not None and not known.allowed:
-                    return Refuse(code="ConfigError", text=f"{who.name} is denied on {me.name}")
+                known = contents.find(who.key) or KnownHost(key=who.key)
+                if who.key in self._unsaved:
+                    known.merge(self._unsaved[who.key][0])
+                if known.barred:
+                    return Refuse(code="ConfigError", text=_denied_text(known, who, me))
                 row.used_by = who.key
-                contents.allow(who.key, who.name[:_NAME_CHARS], clean(who.endpoints), "joined with a token")
+                contents.allow(who.key, who.name, clean(who.endpoints), "joined with a token")
         except ConfigError as error:
             return Refuse(code="ConfigError", text=limits.clip(str(error)))
         log.info("%s (%s) has joined with an invitation", who.name, who.peer)
         self.run(self.driver.clock())
-        return TokenJoined(who=me)
+        return TokenJoined(who=self.driver.core.me)
+
+
+def _standing(host: KnownHost) -> str:
+    if host.barred:
+        return "denied on all known machines" if host.revoked else "denied"
+    return "forgotten" if host.forgotten else "allowed"
+
+
+def _denied_text(host: KnownHost, who: Identity, me: Identity) -> str:
+    where = "all known machines" if host.revoked else me.name
+    return (
+        f"{who.name} ({who.peer}) is denied on {where}. Run `{host.allow_command}` on {me.name}, "
+        "then join again with the same token."
+    )

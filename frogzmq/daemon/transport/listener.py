@@ -70,6 +70,7 @@ class AllowList:
         self.allowed = {caller.public.decode()} if caller.public else set[str]()  # and what jobs have named
         self.known: frozenset[str] = frozenset()  # machines of the list
         self.barred: frozenset[str] = frozenset()  # machines that were denied
+        self.revoked: frozenset[str] = frozenset()  # those of them that were denied on all machines
         self.invited: frozenset[str] = frozenset()  # keys of invitations that are open
         self.spent: frozenset[str] = frozenset()  # keys of invitations that were used or have expired
         self.denied = 0
@@ -135,6 +136,11 @@ class AllowList:
         if key in self.spent:
             return f"a caller from {address} has an invitation that was used or has expired"
         peer = peer_id_of(key)
+        if key in self.revoked:
+            return (
+                f"peer {peer} from {address} is denied on all known machines "
+                f"(`frogzmq allow --everywhere {peer}` undoes that)"
+            )
         if key in self.barred:
             return f"peer {peer} from {address} is denied here (`frogzmq allow {peer}` lets it in again)"
         return (

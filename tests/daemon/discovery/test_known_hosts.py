@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 import pytest
 from support.commands import frogzmq
 from support.fleet import Fleet, PeerProcess
+from support.machines import check_sum
 
 
 def state(name: str) -> Any:
@@ -71,6 +73,22 @@ def test_a_list_in_the_configuration_does_as_well(fleet: Fleet) -> None:
     config = f'peers = ["tcp://{address(one)}/{keys[0]}"]'
     two = fleet.start(name="beta", config=config, runtime_dir=fleet.folder)
     two.wait_for(state("alpha"))
+    assert "denied alpha" in frogzmq(fleet.folder, "deny", "alpha")
+    two.wait_for(lambda now: not now["peers"])
+    frogzmq(fleet.folder, "allow", "alpha")
+    two.wait_for(state("alpha"), 60)
+
+
+def test_unpaired_machines_of_a_job_are_told_apart_and_can_be_denied_by_name(fleet: Fleet) -> None:
+    peers = [fleet.start(name="ubuntu"), fleet.start(name="ubuntu")]
+    snapshots = check_sum(peers, 10)
+    names = [f"ubuntu-{snapshot['me']['peer'][:4]}" for snapshot in snapshots]
+    assert [host["name"] for host in snapshots[0]["groups"][0]["hosts"]] == names
+    peers[0].wait_for(lambda now: [now["me"]["name"], now["peers"][0]["name"]] == names)
+    frogzmq(peers[0].runtime_dir, "deny", names[1])
+    peers[0].wait_for(lambda now: not now["peers"])
+    (row,) = json.loads(frogzmq(peers[0].runtime_dir, "peers", "--json"))["machines"]
+    assert (row["name"], row["state"]) == (names[1], "denied")
 
 
 @pytest.mark.parametrize("name", ["LOCALHOST", "127.9.9.9"])
@@ -93,7 +111,7 @@ def test_a_name_that_leads_nowhere_is_quoted(fleet: Fleet) -> None:
 def test_commands_about_machines_say_what_is_wrong(tmp_path: Path) -> None:
     folder = tmp_path
     assert "64 hex digits" in frogzmq(folder, "allow", "a" * 50, code=2)
-    assert "is no known machine" in frogzmq(folder, "deny", "nobody", code=2)
+    assert "is not a known machine" in frogzmq(folder, "deny", "nobody", code=2)
     own = frogzmq(folder, "keygen").strip()
     assert "own key" in frogzmq(folder, "allow", own, code=2)
     assert "no address of a machine" in frogzmq(folder, "allow", "ab" * 32, "tcp://", code=2)

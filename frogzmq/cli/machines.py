@@ -1,0 +1,137 @@
+"""Resolves the machine names that commands accept, from the known-hosts file and the running peer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from frogzmq.cli.query import PeerQuery
+from frogzmq.config import state_dir
+from frogzmq.core.names import base_name, distinct_names, suffixed_names
+from frogzmq.errors import ConfigError, FrogError
+from frogzmq.keys.keys import peer_id_of, show_key
+from frogzmq.keys.known_hosts import KnownHost, KnownHosts
+from frogzmq.types import PeerId
+from frogzmq.wire.reports import printable
+
+MAX_LISTED = 20  # machines named in one error message
+CONNECTED = ("up", "slow", "alive")  # states of a link or of a member
+
+
+@dataclass
+class NamedMachine:
+    """A machine that a command may print."""
+
+    peer: PeerId
+    name: str
+    key: str = ""  # empty if only the running peer knows the machine, and it has not authenticated
+    host: KnownHost | None = None  # its entry in the known-hosts file
+    status: Mapping[str, Any] = field(default_factory=dict)  # its link or membership row in the snapshot
+    other_names: list[str] = field(default_factory=list)
+    is_local: bool = False
+
+    def __str__(self) -> str:
+        return self.name if self.name == self.peer else f"{self.name} ({self.peer})"
+
+    @property
+    def connected(self) -> bool:
+        return self.status.get("state") in CONNECTED
+
+    @property
+    def forgotten(self) -> bool:
+        return self.host is not None and self.host.forgotten and not self.connected
+
+
+def read_machines(directory: Path) -> tuple[list[NamedMachine], str]:
+    """Return the machines known to the peer of ``directory``, and why it could not be asked, if so."""
+    try:
+        with PeerQuery(directory) as peer:
+            snapshot, note = peer.snapshot(), ""
+    except FrogError as error:
+        snapshot, note = {}, str(error)
+    return list_machines(KnownHosts(state_dir(directory)).read().machines, snapshot), note
+
+
+def list_machines(hosts: Iterable[KnownHost], snapshot: Mapping[str, Any]) -> list[NamedMachine]:
+    """Combine the known hosts with a peer's snapshot, which is empty if no peer runs."""
+    machines = {
+        host.peer: NamedMachine(host.peer, host.name, host.key, host, other_names=list(host.other_names))
+        for host in hosts
+    }
+    if snapshot:
+        me = snapshot["me"]
+        for row in (*snapshot["swarm"].get("members", ()), *snapshot["peers"], me):
+            if not row["peer"]:  # a configured address at which no peer has answered
+                continue
+            machine = machines.setdefault(row["peer"], NamedMachine(row["peer"], ""))
+            machine.other_names.append(machine.name)
+            machine.name = row["name"] or machine.name
+            machine.key = machine.key or row.get("key", "")
+            machine.status, machine.is_local = row, row is me
+        machines[me["peer"]].other_names += snapshot.get("former_names", ())
+    names = distinct_names({peer: each.name for peer, each in machines.items() if not each.forgotten})
+    for peer, machine in machines.items():
+        machine.name = names.get(peer, machine.name or peer)
+    return list(machines.values())
+
+
+def find_machine(machines: Sequence[NamedMachine], text: str, hint: str = "") -> NamedMachine:
+    """Return the one machine that ``text`` refers to.
+
+    A name that is printed today takes precedence over an alias, a former name and the start of an id.
+
+    Raises:
+        ConfigError: No machine matches (``hint`` is appended to that message), or several do.
+    """
+    listed = [machine for machine in machines if not machine.forgotten]
+    lower = text.lower()
+    attempts: list[tuple[Sequence[NamedMachine], Callable[[NamedMachine], bool]]] = [
+        (machines, lambda each: text in (each.peer, each.key)),
+        (listed, lambda each: text in (each.name, printable(each.name))),
+        (listed, lambda each: each.host is not None and text == each.host.alias),
+        (listed, lambda each: lower == each.name.lower()),
+        (listed, lambda each: lower in _all_names(each)),
+        (listed, lambda each: _matches_table_cell(text, each)),
+        (machines, lambda each: lower in _all_names(each)),
+        (machines, lambda each: each.peer.startswith(lower) or show_key(each.key).startswith(lower)),
+    ]
+    for candidates, matches in attempts if text else ():
+        found = list(filter(matches, candidates))
+        if len(found) == 1:
+            return found[0]
+        if found:
+            raise ConfigError(f"{text!r} matches several machines: {_list(found)}. Use one of these instead.")
+    known = f"Known machines: {_list(listed)}." if listed else "No machine is known here."
+    raise ConfigError(f"{text!r} is not a known machine. {known} {hint}".rstrip())
+
+
+def machine_with_key(machines: Sequence[NamedMachine], key: str) -> NamedMachine:
+    """Return the machine that has ``key``, which need not be known yet."""
+    peer = peer_id_of(key)
+    machine = next((each for each in machines if each.peer == peer), NamedMachine(peer, peer))
+    machine.key = key
+    return machine
+
+
+def _all_names(machine: NamedMachine) -> set[str]:
+    """Every name under which the machine may have been printed, in lowercase."""
+    names = [machine.name, *machine.other_names, machine.host.alias if machine.host else ""]
+    return {
+        printable(variant).lower()
+        for name in filter(None, names)
+        for variant in (base_name(name, machine.peer), *suffixed_names(name, machine.peer))
+    }
+
+
+def _matches_table_cell(text: str, machine: NamedMachine) -> bool:
+    """``frogzmq peek`` marks the local machine with ``*`` and shortens long names with an ellipsis."""
+    name = printable(machine.name)
+    start, ellipsis, end = (text.removesuffix("*") if machine.is_local else text).partition("…")
+    return name.startswith(start) and name.endswith(end) if ellipsis else name == start
+
+
+def _list(machines: Sequence[NamedMachine]) -> str:
+    names = sorted(map(str, machines))
+    return ", ".join(names[:MAX_LISTED]) + (", ..." if len(names) > MAX_LISTED else "")

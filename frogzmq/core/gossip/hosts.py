@@ -1,0 +1,189 @@
+"""The replicated table of known hosts.
+
+Every field of a record merges by taking a maximum, so replicas converge in any order and no clock is needed:
+
+- The name has a version that only the machine itself increases. It refutes a stale name, as in SWIM.
+- "Revoked" and "forgotten" each have a counter that is odd while the flag is set. Setting and clearing both
+  increment it, so only a machine that has seen a revocation can undo it.
+
+The daemon owns the file. It calls ``load`` with the file's records, and saves those in ``StoreHosts``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
+
+from frogzmq.core.effects import Effect, StoreHosts
+from frogzmq.core.gossip.anti_entropy import AntiEntropy, ReplicatedTable, TableDigest, bucket_for, hash_of
+from frogzmq.types import PeerId
+from frogzmq.wire import limits
+from frogzmq.wire.messages import HostRecord, HostRows, Identity, Table
+
+MAX_VERSION = (1 << 63) - 1
+
+
+def is_set(counter: int) -> bool:
+    return counter % 2 == 1
+
+
+def with_flag(counter: int, value: bool) -> int:
+    """Return the counter after its flag was set to ``value``."""
+    return counter if is_set(counter) == value else _next_version(counter)
+
+
+def _next_version(version: int) -> int:
+    return min(version + 1, MAX_VERSION)
+
+
+def merge_records(ours: HostRecord, theirs: HostRecord) -> HostRecord:
+    """Combine two records of one machine."""
+    if theirs.name_version:
+        newer = (theirs.name_version, theirs.name) > (ours.name_version, ours.name)
+    else:
+        newer = not ours.name and not ours.name_version
+    named = theirs if newer else ours
+    return ours.model_copy(
+        update={
+            "name": named.name,
+            "name_version": named.name_version,
+            "revocations": max(ours.revocations, theirs.revocations),
+            "removals": max(ours.removals, theirs.removals),
+            "other_names": _other_names(named.name, ours, theirs),
+            "endpoints": ours.endpoints or theirs.endpoints,
+        }
+    )
+
+
+def _other_names(current: str, ours: HostRecord, theirs: HostRecord) -> list[str]:
+    names = dict.fromkeys([ours.name, *ours.other_names, theirs.name, *theirs.other_names])
+    return [name for name in names if name not in ("", current)][: limits.HOST_NAMES]
+
+
+def _mark(record: HostRecord) -> int:
+    """Hash the fields that converge. Addresses and names without a version are only hints."""
+    name = record.name if record.name_version else ""
+    return hash_of(record.key, record.name_version, name, record.revocations, record.removals)
+
+
+def _is_tombstone(record: HostRecord) -> bool:
+    return is_set(record.removals) and not is_set(record.revocations)
+
+
+class HostTable(ReplicatedTable[HostRecord]):
+    """One peer's replica. It is shared only with trusted known hosts."""
+
+    TABLE = Table.HOSTS
+
+    def __init__(self, me: Identity, sync: AntiEntropy) -> None:
+        self._sync = sync
+        self.digest = TableDigest()
+        self.records: dict[str, HostRecord] = {}  # of other machines, by key
+        # Not validated: a peer with secrecy off has no key. It shares this table with no peer.
+        self.own = HostRecord.model_construct(key=me.key, name="", endpoints=[])
+        self._denied: Collection[str] = ()
+        self._trusted: Mapping[PeerId, str] = {}
+        self._update_own(me)
+        sync.add(self)
+
+    def load(
+        self,
+        records: Iterable[HostRecord],
+        denied: Collection[str],
+        trusted: Mapping[PeerId, str],
+        now: float,
+    ) -> None:
+        """Replace the other machines' records.
+
+        Args:
+            records: All known hosts, including revoked and forgotten ones.
+            denied: Keys that are denied on this machine. They are not introduced to other machines.
+            trusted: The peers to share the table with, and their keys.
+            now: The current time.
+        """
+        self.records = {record.key: record for record in records if record.key != self.own.key}
+        if trusted != self._trusted:
+            self._sync.retry(self.TABLE)
+            self._sync.changed(now)
+        self._denied, self._trusted = denied, trusted
+        self._rehash(now)
+
+    def moved(self, me: Identity, now: float) -> None:
+        """This peer's name or addresses have changed."""
+        self._update_own(me)
+        self._rehash(now)
+
+    def _update_own(self, me: Identity) -> None:
+        own, name = self.own, me.name[: limits.HOST_NAME_CHARS]
+        self.own = own.model_copy(
+            update={
+                "name": name,
+                "name_version": own.name_version if name == own.name else _next_version(own.name_version),
+                "other_names": _other_names(name, own, own),
+                "endpoints": me.endpoints[: limits.HOST_ENDPOINTS],
+            }
+        )
+
+    def _shared(self) -> Iterator[HostRecord]:
+        yield self.own
+        for key, record in self.records.items():
+            if key not in self._denied or is_set(record.revocations) or is_set(record.removals):
+                yield record
+
+    def _rehash(self, now: float) -> None:
+        """The table changes rarely, so its digest is simply computed again."""
+        before, self.digest = self.digest, TableDigest()
+        for record in self._shared():
+            self.digest.toggle(bucket_for(record.key), _mark(record))
+        if self._trusted and self.digest.total != before.total:
+            self._sync.changed(now)
+
+    # ------------------------------------------------------------------ anti-entropy
+    def shared_with(self, peer: PeerId) -> bool:
+        return bool(self.own.key) and peer in self._trusted
+
+    def rows(self, buckets: Container[int], now: float) -> Iterator[tuple[int, HostRecord]]:
+        for record in self._shared():
+            if (bucket := bucket_for(record.key)) in buckets:
+                yield bucket, record
+
+    def pack(self, rows: list[HostRecord]) -> Iterator[HostRows]:
+        for start in range(0, len(rows), limits.HOST_ROWS):
+            yield HostRows(rows=rows[start : start + limits.HOST_ROWS])
+
+    def on_rows(self, peer: PeerId, message: HostRows, now: float, out: list[Effect]) -> None:
+        """Merge the records that ``peer`` sent."""
+        if not self.shared_with(peer):
+            return
+        changed = []
+        for received in message.rows:
+            record = received
+            if record.key == self._trusted[peer]:  # only other machines decide whether it is trusted
+                record = record.model_copy(update={"revocations": 0, "removals": 0})
+            if record.key == self.own.key:
+                self._refute(record)
+            elif self._merge(record):
+                changed.append(self.records[record.key])
+        self._rehash(now)
+        if changed:
+            out.append(StoreHosts(peer, changed))
+
+    def _refute(self, theirs: HostRecord) -> None:
+        """Adopt the counters of a record about this machine, and supersede its name if that is stale."""
+        own = self.own
+        least = theirs.name_version if theirs.name == own.name else _next_version(theirs.name_version)
+        ours = own.model_copy(update={"name_version": max(own.name_version, least)})
+        self.own = merge_records(ours, theirs.model_copy(update={"name_version": 0}))
+
+    def _merge(self, theirs: HostRecord) -> bool:
+        """Return whether the record changed the table."""
+        ours = self.records.get(theirs.key)
+        if ours is None and len(self.records) >= limits.HOSTS:
+            tombstone = next((key for key, record in self.records.items() if _is_tombstone(record)), None)
+            if tombstone is None or _is_tombstone(theirs):
+                return False
+            del self.records[tombstone]
+        merged = theirs if ours is None else merge_records(ours, theirs)
+        if ours is not None and _mark(merged) == _mark(ours):
+            return False
+        self.records[merged.key] = merged
+        return True

@@ -1,0 +1,69 @@
+"""Keeps the name that this peer announces distinct from the names of the machines it knows."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from frogzmq.core.names import announced_name, distinct_names
+from frogzmq.daemon.discovery.known_hosts import POLL_INTERVAL_S, KnownHostsSync
+from frogzmq.daemon.transport.listener import key_owner
+from frogzmq.types import PeerId
+from frogzmq.wire.messages import Identity
+
+log = logging.getLogger("frogzmq.peer")
+
+
+class MachineNames:
+    """A ``PeriodicTask`` that adds or removes this peer's name suffix (see ``core.names``)."""
+
+    def __init__(self, known_hosts: KnownHostsSync) -> None:
+        self._known_hosts, self._driver, self._core = known_hosts, known_hosts.driver, known_hosts.driver.core
+        self._configured_name = self._core.me.name
+        self.deadline = 0.0
+        self.on_rename: Callable[[str], None] = lambda name: None
+        known_hosts.on_change = lambda: self.run(self._driver.clock())
+
+    def run(self, now: float) -> None:
+        self.deadline = now + POLL_INTERVAL_S
+        me = self._core.me
+        name = announced_name(self._configured_name, me.peer, self._other_names())
+        if name == me.name:
+            return
+        if name == self._configured_name:
+            log.info("No other machine is called %s any more, so this machine uses that name again.", name)
+        else:
+            log.info("Another machine is also called %s, so this one is %s.", self._configured_name, name)
+        self._driver.carry_out(self._core.moved(me.model_copy(update={"name": name}), now))
+        self.on_rename(name)
+
+    def with_current_name(self, me: Identity) -> Identity:
+        return me.model_copy(update={"name": self._core.me.name})
+
+    def _other_names(self) -> dict[PeerId, str]:
+        """A connected machine's name is the one it announces; the known-hosts entry is newer for the rest."""
+        peers = self._core.peers
+        names = {peer: contact.who.name for peer, contact in peers.contacts.items()}
+        for peer, host in self._known_hosts.hosts.items():
+            if peers.is_up(peer):
+                continue
+            if host.forgotten:
+                names.pop(peer, None)
+            else:
+                names[peer] = host.name
+        return names
+
+    def annotate(self, snapshot: dict[str, Any]) -> dict[str, Any]:
+        """Give a snapshot's machines their current names and authorized keys, and omit forgotten ones."""
+        gate, swarm = self._known_hosts.gate, snapshot["swarm"]
+        members = swarm.get("members", [])
+        names = {row["peer"]: row["name"] for row in members if row["peer"] not in self._known_hosts.hosts}
+        names = distinct_names(names | self._other_names() | {self._core.id: self._core.me.name})
+        keys = {key_owner(key): key for key in gate.allowed | gate.known}
+        for rows in (snapshot["peers"], members):
+            rows[:] = [row for row in rows if not row["peer"] or row["peer"] in names]
+            for row in rows:
+                row["name"] = names.get(row["peer"], row["name"])
+                row["key"] = keys.get(row["peer"], "")
+        return snapshot | {"former_names": list(self._core.hosts.own.other_names)}

@@ -1,0 +1,189 @@
+"""Names, ``deny``, ``allow`` and ``forget`` on real paired machines."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.commands import frogzmq
+from support.fleet import Fleet, PeerProcess
+from support.netns import Lan
+
+from frogzmq.keys.keys import load_or_create, peer_id_of
+from frogzmq.keys.known_hosts import KnownHosts
+
+pytestmark = pytest.mark.netns
+
+DEADLINE_S = 60.0
+
+
+class Machines:
+    """Three machines on a LAN, each with its own runtime directory."""
+
+    def __init__(self, lan: Lan, fleet: Fleet) -> None:
+        self.lan, self.fleet = lan, fleet
+        self.peers: dict[int, PeerProcess] = {}
+
+    def boot(self, number: int, name: str, *, reinstalled: bool = False) -> None:
+        before = None if reinstalled else self.peers.get(number)
+        self.peers[number] = self.fleet.start(
+            name=name,
+            config="discover = false",
+            before=self.lan.entering(number),
+            runtime_dir=before.runtime_dir if before else None,
+            ready=False,
+        )
+
+    def pair(self, *names: str) -> None:
+        """Start the machines. The first one allows the others, and introduces them to each other."""
+        for number, name in enumerate(names):
+            self.boot(number, name)
+        keys = [self.run(number, "keygen").strip() for number in self.peers]
+        for number in range(1, len(names)):
+            self.run(0, "allow", keys[number], self.lan.address(number))
+            self.run(number, "allow", keys[0], self.lan.address(0))
+        for number in self.peers:
+            self.wait(number, lambda states: list(states.values()) == ["up"] * (len(names) - 1))
+
+    def run(self, number: int, *arguments: str, code: int = 0) -> str:
+        return frogzmq(self.peers[number].runtime_dir, *arguments, code=code)
+
+    def join(self, number: int, token: str, code: int = 0) -> str:
+        on = partial(self.lan.command, number)
+        return frogzmq(self.peers[number].wait_ready().runtime_dir, "join", token, on=on, code=code)
+
+    def doctor(self, number: int, name: str, code: int = 0) -> str:
+        on = partial(self.lan.command, number)
+        return frogzmq(self.peers[number].runtime_dir, "doctor", name, on=on, code=code)
+
+    def invite(self, number: int) -> str:
+        self.peers[number].wait_ready()
+        return self.run(number, "invite").strip()
+
+    def id(self, number: int) -> str:
+        return peer_id_of(load_or_create(self.peers[number].runtime_dir).public)
+
+    def wait(self, number: int, wanted: dict[str, str] | Callable[[dict[str, str]], bool]) -> None:
+        """Wait until ``frogzmq peers`` shows these names and states."""
+        self.peers[number].wait_ready()
+        deadline = time.monotonic() + DEADLINE_S
+        while True:
+            rows = json.loads(self.run(number, "peers", "--json"))["machines"]
+            states = {row["name"]: row["state"] for row in rows}
+            if len(states) == len(rows) and (wanted(states) if callable(wanted) else states == wanted):
+                return
+            assert time.monotonic() < deadline, rows
+            time.sleep(0.1)
+
+    def peek(self, number: int) -> Any:
+        return json.loads(self.run(number, "peek", "--once", "--json"))
+
+    def event_sources(self, number: int, *options: str) -> set[str]:
+        lines = self.run(number, "events", "--json", *options).splitlines()
+        return {json.loads(line)["machine"] for line in lines}
+
+
+@pytest.fixture
+def machines(lan: Lan, tmp_path: Path) -> Iterator[Machines]:
+    with Fleet(tmp_path) as fleet:
+        yield Machines(lan, fleet)
+
+
+def test_every_command_accepts_the_old_and_the_new_name_after_a_rename(machines: Machines) -> None:
+    new = "gpu-worker-0.trainers.research.svc.cluster.local"  # longer than a key in Z85
+    machines.pair("alpha", "beta")
+    machines.peers[1].stop()
+    machines.boot(1, new)
+    machines.wait(0, {new: "up"})
+    for name in (new, "beta"):
+        assert f"allowed {new} (" in machines.run(0, "allow", name)
+        assert machines.event_sources(0, "--machine", name) == {new}
+    own = machines.run(1, "events", "--machine", "beta").splitlines()
+    assert sum("began: its peer" in line for line in own) == 2
+    assert f"{new} is up" in machines.doctor(0, "beta")
+    assert "peer alpha" in machines.doctor(0, "alpha")
+    assert f"denied {new} (" in machines.run(0, "deny", new)
+    machines.wait(0, {new: "denied"})
+    assert f"frogzmq allow {machines.id(1)}" in machines.doctor(0, new, code=1)
+
+
+def test_machines_with_one_host_name_are_told_apart(machines: Machines) -> None:
+    machines.pair("alpha", "ubuntu", "ubuntu")
+    one, two = (f"ubuntu-{machines.id(number)[:4]}" for number in (1, 2))
+    machines.wait(0, {one: "up", two: "up"})
+    machines.wait(1, {"alpha": "up", two: "up"})
+    machines.peers[2].wait_for(lambda now: now["me"]["name"] == two, DEADLINE_S)
+    seen = machines.peek(0)
+    assert {row["name"] for row in seen["overview"]["machines"]} == {"alpha", one, two}
+    assert {row["name"] for row in seen["swarm"]["members"]} == {"alpha", one, two}
+    assert machines.event_sources(0, "--all") == {"alpha", one, two}
+    assert machines.event_sources(0, "--machine", two) == {two}
+    refusal = machines.run(0, "deny", "ubuntu", code=2)
+    assert one in refusal
+    assert two in refusal
+    machines.peers[1].stop()
+    assert one in machines.event_sources(1)
+    machines.boot(1, "ubuntu")
+    assert machines.peers[1].wait_ready().peek()["me"]["name"] == one
+    assert machines.id(2) in machines.run(0, "deny", two)
+
+
+def test_a_reinstalled_machines_old_entry_stays_removed(machines: Machines) -> None:
+    machines.pair("alpha", "beta", "gpu")
+    assert "is running" in machines.run(0, "forget", "gpu", code=2)
+    old = machines.id(2)
+    machines.peers[1].stop()  # beta keeps the old entry while it is off
+    machines.peers[2].stop()
+    machines.boot(2, "gpu", reinstalled=True)
+    machines.join(2, machines.invite(0))
+    suffixed = f"gpu-{machines.id(2)[:4]}"
+    machines.wait(0, lambda states: states.keys() == {"beta", "gpu", suffixed})
+    assert old in machines.run(0, "forget", "gpu")
+    machines.boot(1, "beta")
+    machines.wait(1, {"alpha": "up", "gpu": "up"})
+    machines.wait(0, {"beta": "up", "gpu": "up"})
+    machines.wait(2, {"alpha": "up", "beta": "up"})
+    assert sorted(row["name"] for row in machines.peek(0)["overview"]["machines"]) == ["alpha", "beta", "gpu"]
+
+
+def test_deny_acts_on_this_machine_only_and_a_refused_invitation_names_allow(machines: Machines) -> None:
+    machines.pair("alpha", "beta", "gamma")
+    said = machines.run(0, "deny", "gamma")
+    assert "on this machine only" in said
+    assert "deny --everywhere" in said
+    token = machines.invite(0)
+    assert f"`frogzmq allow {machines.id(2)}` on alpha" in machines.join(2, token, code=2)
+    machines.wait(0, {"beta": "up", "gamma": "denied"})
+    machines.wait(1, {"alpha": "up", "gamma": "up"})
+    machines.run(0, "allow", machines.id(2))
+    assert "joined alpha" in machines.join(2, token)
+
+
+def test_a_revocation_reaches_an_offline_machine_and_can_be_undone(machines: Machines) -> None:
+    machines.pair("alpha", "beta", "gamma")
+    undo = f"frogzmq allow --everywhere {machines.id(2)}"
+    machines.peers[1].stop()
+    assert undo in machines.run(0, "deny", "--everywhere", "gamma")
+    machines.boot(1, "beta")
+    machines.wait(1, {"alpha": "up", "gamma": "revoked"})
+    machines.peers[1].wait_for(lambda now: [row["name"] for row in now["peers"]] == ["alpha"], DEADLINE_S)
+    assert undo in machines.run(1, "allow", "gamma", code=2)
+    token = machines.invite(1)
+    assert undo in machines.join(2, token, code=2)
+    machines.run(1, *undo.split()[1:])  # on another machine than the one that revoked the key
+    machines.wait(0, {"beta": "up", "gamma": "up"})
+    machines.wait(1, {"alpha": "up", "gamma": "up"})
+
+
+def test_a_revocation_applies_on_a_machine_that_cannot_save_it(machines: Machines) -> None:
+    machines.pair("alpha", "beta", "gamma")
+    with KnownHosts(machines.peers[1].runtime_dir).edit():  # a suspended command holds the lock
+        machines.run(0, "deny", "--everywhere", "gamma")
+        machines.peers[1].wait_for(lambda now: [row["name"] for row in now["peers"]] == ["alpha"], DEADLINE_S)
+    assert "could not be saved yet" in machines.peers[1].text()
+    machines.wait(1, {"alpha": "up", "gamma": "revoked"})
