@@ -9,13 +9,14 @@ the next heartbeat tells that it is broken.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from frogzmq.errors import Mismatch, RankLost
 from frogzmq.team.schedule import name_of
-from frogzmq.wire.limits import TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS
+from frogzmq.wire.limits import NAME_CHARS, TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS, clip
 from frogzmq.wire.messages import GONE, Heartbeat, Identity, TeamPhase
 
 BEAT_S = 0.5
@@ -23,6 +24,7 @@ SILENT_S = 10.0  # then the others go on; sooner than for a fixed job, as a mist
 RETURN_S = 5.0  # a rank that is needed has so much longer to come back: as long as in any fixed job
 LISTEN_S = 2.0  # how long a process listens for others before it begins a team
 ASLEEP_S = 2.0  # woken so much later than asked, this process itself stood still
+OUTSIDER_S = 5.0  # a member that stays outside the team for this long is reported
 ACTIVE = (TeamPhase.READY, TeamPhase.TRAINING)
 
 
@@ -86,6 +88,7 @@ class TeamMembership:
         self.others: dict[str, Mate] = {}
         self.news: list[str] = []
         self._heard_at: dict[str, float] = {}
+        self._outsiders: dict[tuple[str, str], float] = {}  # by member and reason: when to report it
         self._listen_until, self._ticked_at = now + (0.0 if ranks else LISTEN_S), now
 
     def update(self, **changes: Any) -> None:
@@ -124,6 +127,22 @@ class TeamMembership:
         for mate in self._living():
             if now - self._heard_at[mate.beat.id] > SILENT_S:
                 self._lose(mate, f"silent for {SILENT_S:g} s: it sleeps, or the network between is down", now)
+        self._report_outsiders(now)
+
+    def _report_outsiders(self, now: float) -> None:
+        """Log, once for each reason, why a connected member of the same job does not train with this one."""
+        before, self._outsiders = self._outsiders, {}
+        for mate in self._living():
+            if mate.beat.setup != self.me.beat.setup:
+                reason = f"it trains {mate.beat.setup}, and this process {self.me.beat.setup}"
+            elif mate.beat.phase == TeamPhase.SPARE:
+                reason = f"it {mate.beat.text}"
+            else:
+                continue
+            report_at = before.get((mate.beat.id, reason), now + OUTSIDER_S)
+            if now >= report_at:
+                self.news.append(f"{mate} runs the same job but is not in this team: {reason}.")
+            self._outsiders[mate.beat.id, reason] = math.inf if now >= report_at else report_at
 
     def _lose(self, mate: Mate, why: str, now: float) -> None:
         self.heard(Mate(mate.who, mate.beat.model_copy(update={"phase": TeamPhase.LOST, "text": why})), now)
@@ -158,14 +177,14 @@ class TeamMembership:
     def decide(self, now: float) -> TeamView | CatchUp | KeepWaiting | AllDone:
         """What to do now; this member's heartbeat changes with it. ``Mismatch``: it is in the wrong team."""
         self._check_setup()
-        self.update(view="")
+        self.update(view="", text="")
         active = self.mates(*ACTIVE)
         if now < self._listen_until and not 0 < max((m.beat.size for m in active), default=0) <= len(active):
             return KeepWaiting("listens for others")
         self._listen_until = now
         outside = self._unreached(active) or self._no_place(active)
         if outside:
-            self.update(phase=TeamPhase.SPARE, since=-1)
+            self.update(phase=TeamPhase.SPARE, since=-1, text=clip(outside, NAME_CHARS))
             return KeepWaiting(outside)
         behind = self._behind(active)
         if behind is not None:

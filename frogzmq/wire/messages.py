@@ -677,7 +677,7 @@ class Heartbeat(WireModel):
     lost: Annotated[list[tuple[MemberId, U63]], Field(max_length=limits.TEAM_LOSSES)] = []
     """The last members that it has lost, each with the last serial that it had heard."""
     dropped: U63 = 0  #: Steps that it gave up for another part's, in all.
-    text: Name = ""  #: Why it is gone.
+    text: Name = ""  #: Why it is gone, or why it is on standby.
 
 
 class TeamBeat(Control, kind=55):

@@ -63,6 +63,36 @@ def test_too_few_wait_and_too_many_stand_by() -> None:
     assert [[m.beat.pid for m in view.mates] for view in settle(team[:2], random.Random(1))] == [[1, 0]] * 2
 
 
+def logged_in_a_minute(*team: TeamMembership) -> list[list[str]]:
+    for second in range(60):
+        for one in team:
+            one.update(serial=one.me.beat.serial + 1)
+            for other in team:
+                if other is not one:
+                    other.heard(one.me, NOW + second)
+            one.tick(NOW + second)
+    return [one.news for one in team]
+
+
+def test_the_team_logs_once_why_a_connected_member_is_on_standby() -> None:
+    team = [member(0, (2, 2)), member(1, (2, 2), since=0), member(2, (2, 2), since=0)]
+    settle(team, random.Random(1))
+    line = (
+        "m0 (pid 0) runs the same job but is not in this team: it waits for a place: the team has its 2 "
+        "machines."
+    )
+    assert logged_in_a_minute(*team) == [[], [line], [line]]
+
+
+def test_two_teams_of_one_name_that_cannot_merge_both_log_why() -> None:
+    one, other = (member(number, since=0, phase=TeamPhase.TRAINING) for number in (1, 2))
+    other.update(setup="letters")
+    assert logged_in_a_minute(one, other) == [
+        ["m2 (pid 2) runs the same job but is not in this team: it trains letters, and this process digits."],
+        ["m1 (pid 1) runs the same job but is not in this team: it trains digits, and this process letters."],
+    ]
+
+
 @pytest.mark.parametrize(("step", "size"), [(6, 1), (5, 3)])
 def test_of_two_parts_the_further_counts_and_then_the_larger(step: int, size: int) -> None:
     a = member(1, step=step, size=size, phase=TeamPhase.READY)

@@ -245,6 +245,8 @@ class FailureDetector:
             return
         if message.alive:
             self._answered(asked)
+            if message.target in self.dissemination.suspects:  # only our own link to it is broken
+                self.dissemination.cleared(message.target)
         else:
             asked.denied.append(source)
 

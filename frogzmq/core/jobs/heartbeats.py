@@ -67,6 +67,7 @@ class HeartbeatRelay:
         members = [self._participants[conn] for conn in self._own if conn in self._participants]
         self.deadline = now + CHECK_INTERVAL_S if members else math.inf
         before, self._silent = self._silent, {}
+        warnings: dict[str, None] = {}  # once for all local members of a team
         for one in members:
             for row in self._unheard(one.join.job, now):
                 checks, reported = before.get((one.conn, row.who.peer), (0, ""))
@@ -75,7 +76,8 @@ class HeartbeatRelay:
                 if reason != reported:
                     text = f"{row.who.name} runs the same job but is not in this team: {reason}."
                     out.append(TellProcess(one.conn, local.JobNote(text=text)))
-                    out.append(Warn(f"{one.join.job}: {text}"))
+                    warnings[f"{one.join.job}: {text}"] = None
+        out.extend(map(Warn, warnings))
 
     def _unheard(self, job: str, now: float) -> list[JobRow]:
         recent = {
@@ -98,7 +100,7 @@ class HeartbeatRelay:
                 return denial_text(who, excluded[who.peer])
         advice = f"`frogzmq doctor {row.who.name}` checks the connection"
         if not self._peers.is_up(row.who.peer):
-            return f"{me.name} cannot connect to it, although another machine can; {advice}"
+            return f"{me.name} has no connection to it; {advice}"
         return f"no heartbeat arrives from it. Its process may still be starting, or be stopped; {advice}"
 
     def peer_down(self, peer: PeerId, why: str, now: float, out: list[Effect]) -> None:

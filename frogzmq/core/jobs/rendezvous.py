@@ -318,7 +318,8 @@ class Jobs:
         return any(round_.message.job == job and round_.awaits(peer) for round_ in self.rounds.values())
 
     def _meet(self, row: JobRow, now: float, out: list[Effect]) -> None:
-        if row.who.peer == self.id or row.who.peer in self.peers.denied or not self._of(row.job):
+        denied = row.who.peer in self.peers.denied or self.id in row.denies
+        if row.who.peer == self.id or denied or not self._of(row.job):
             return
         if any(one.state in (ParticipantState.WAITING, ParticipantState.MEMBER) for one in row.parties):
             if row.who.key:
@@ -408,7 +409,8 @@ class Jobs:
     # ------------------------------------------------- agreeing on a round: the proposer
     def _consider(self, job: str, now: float, out: list[Effect]) -> None:
         """Propose a round if enough are there and it is on this machine to do so."""
-        self._refuse_rivals(job, now, out)
+        if self.id not in self.directory.excluded(job):  # else the denial is the reason to report
+            self._refuse_rivals(job, now, out)
         self._refuse_late(job, now, out)
         mine = [one for one in self._open(job) if one.state == ParticipantState.WAITING]
         if not mine:

@@ -39,6 +39,7 @@ from frogzmq.workbench.simulator.world import World
 CHUNK_HEAD_BYTES = 128
 WORK_S = 2e-5  # virtual time that reducing or hashing one chunk takes
 RETRY_S = 0.2  # how long a link that broke waits until it is dialled again
+EPOCH_S = 1_700_000_000  # Unix time at which every simulation begins
 
 
 class SimPeer:
@@ -51,19 +52,27 @@ class SimPeer:
         self.name, self.id, self.endpoint = name, peer, f"tcp://{name}:1"
         self.starts = 0
         self.settings = settings
+        self.wall_clock_error_s = 0.0  # only the instance of the next start depends on the wall clock
+        self.monotonic_offset_s = 0.0
         self.start()
+
+    @property
+    def now(self) -> float:
+        """This machine's monotonic clock."""
+        return self.world.now + self.monotonic_offset_s
 
     def start(self, endpoints: list[str] | None = None) -> None:
         """Start, or start again with a new instance; ``endpoints``: where it says that it can be dialled."""
         self.starts += 1
-        instance = f"{self.name}.{self.starts}"
+        started_ms = round((EPOCH_S + self.world.now + self.wall_clock_error_s) * 1000) + self.starts
+        instance = f"{started_ms * 10**6:020d}-{self.name}.{self.starts}"
         self.me = Identity(
             peer=self.id, instance=instance, name=self.name,
             endpoints=[self.endpoint] if endpoints is None else endpoints,
         )  # fmt: skip
-        rng = self.world.rng(f"peer {instance}")
+        rng = self.world.rng(f"peer {self.name}.{self.starts}")
         self.core = PeerCore(self.me, self.settings, rng)
-        self.driver = Driver(self.core, self, lambda: self.world.now, None)
+        self.driver = Driver(self.core, self, lambda: self.now, None)
         self.driver.network = self.driver.ranks = self
         cluster, messages = self.cluster, self.cluster.messages
         self.driver.effects |= {
@@ -86,6 +95,8 @@ class SimPeer:
         self.attached: dict[PeerId, str] = {}
         self.dialled: dict[str, bool] = {}
         self.alive = True
+        self._backlog: list[Callable[[], None]] | None = None  # while the process is paused
+        self._paused_at = 0.0
         self._wake_at = float("inf")
         self._done: list[Outcome] = []
         self._bug: Exception | None = None
@@ -96,17 +107,37 @@ class SimPeer:
         for other in self.cluster.peers.values():
             other.lost(self.endpoint, "connection closed")
 
+    @property
+    def paused(self) -> bool:
+        return self._backlog is not None
+
+    def pause(self) -> None:
+        """Stop the process, as SIGSTOP does; whatever happens to it waits until ``resume``."""
+        self._backlog, self._paused_at = [], self.world.now
+
+    def resume(self, *, clock_stopped: bool = False) -> None:
+        """Continue. ``clock_stopped``: the monotonic clock stood still too, as on a suspended laptop."""
+        backlog, self._backlog = self._backlog or [], None
+        if clock_stopped:
+            self.monotonic_offset_s -= self.world.now - self._paused_at
+        for action in [self._wake, *backlog]:
+            self.do(action)
+
     # -------------------------------------------------------------------- events
     def event(self, event: events.Event) -> None:
-        self.world.note(f"{self.name} {event!r}"[:400])
+        if self.cluster.checks:
+            self.world.note(f"{self.name} {event!r}"[:400])
         self.do(lambda: self.driver.feed(event))
 
     def seed(self, endpoint: str) -> None:
-        self.do(lambda: self.driver.carry_out(self.core.seed(endpoint, self.world.now)))
+        self.do(lambda: self.driver.carry_out(self.core.seed(endpoint, self.now)))
 
     def do(self, action: Callable[[], None]) -> None:
         """Have the driver do something, if the machine lives; then see when to wake it."""
         if not self.alive:
+            return
+        if self._backlog is not None:
+            self._backlog.append(action)
             return
         action()
         if self._bug is not None:
@@ -116,11 +147,20 @@ class SimPeer:
         deadline = self.core.deadline
         if deadline < self._wake_at:
             self._wake_at = deadline
-            self.soon(deadline - self.world.now, lambda: self.do(self._wake))
+            self.soon(deadline - self.now + self._slack_s, partial(self._alarm, deadline))
+
+    @property
+    def _slack_s(self) -> float:
+        """With an offset, rounding could wake the machine just before its deadline, again and again."""
+        return 1e-6 if self.monotonic_offset_s else 0.0
+
+    def _alarm(self, deadline: float) -> None:
+        if deadline == self._wake_at:  # else an earlier deadline has replaced it
+            self.do(self._wake)
 
     def _wake(self) -> None:
         self._wake_at = float("inf")
-        if self.core.deadline <= self.world.now:
+        if self.core.deadline <= self.now:
             self.driver.feed(events.Tick())
 
     def soon(self, delay_s: float, action: Callable[[], None]) -> None:
@@ -136,6 +176,9 @@ class SimPeer:
     def dial_again(self, endpoint: str) -> None:
         """Try to connect, if that is wanted."""
         if not self.alive or self.dialled.get(endpoint, True):
+            return
+        if self._backlog is not None:
+            self._backlog.append(partial(self.dial_again, endpoint))
             return
         other = self.cluster.at(endpoint)
         delay, cut = 2 * self.network.default.delay_s, False
@@ -286,7 +329,7 @@ class Cluster:
     ) -> None:
         self.world = World(seed)
         self.network = SimNetwork(self.world, link)
-        self.checks = True
+        self.checks = True  # check invariants after every event, and add it to the world's trace
         self.consume_s = 1e-5  # how long a rank takes to copy a large result out
         self.options = GroupOptions(mode=mode, order=order, receipts=receipts, verify=verify)
         self.messages = SimMessages(self)
