@@ -6,11 +6,12 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+from frogzmq.core.effects import SendLink
 from frogzmq.core.names import announced_name, distinct_names
 from frogzmq.daemon.discovery.known_hosts import POLL_INTERVAL_S, KnownHostsSync
 from frogzmq.daemon.transport.listener import key_owner
 from frogzmq.types import PeerId
-from frogzmq.wire.messages import Identity
+from frogzmq.wire.messages import Hello, Identity
 
 log = logging.getLogger("frogzmq.peer")
 
@@ -21,6 +22,8 @@ class MachineNames:
     def __init__(self, known_hosts: KnownHostsSync) -> None:
         self._known_hosts, self._driver, self._core = known_hosts, known_hosts.driver, known_hosts.driver.core
         self._configured_name = self._core.me.name
+        self._renamed_at = 0.0
+        self._unconfirmed: set[PeerId] = set()  # contacts that may still have the previous name
         self.deadline = 0.0
         self.on_rename: Callable[[str], None] = lambda name: None
         known_hosts.on_change = lambda: self.run(self._driver.clock())
@@ -30,13 +33,29 @@ class MachineNames:
         me = self._core.me
         name = announced_name(self._configured_name, me.peer, self._other_names())
         if name == me.name:
+            self._repeat_announcement()
             return
         if name == self._configured_name:
             log.info("No other machine is called %s any more, so this machine uses that name again.", name)
         else:
             log.info("Another machine is also called %s, so this one is %s.", self._configured_name, name)
         self._driver.carry_out(self._core.moved(me.model_copy(update={"name": name}), now))
+        self._renamed_at, self._unconfirmed = now, set(self._core.peers.contacts)
         self.on_rename(name)
+
+    def _repeat_announcement(self) -> None:
+        """Greet each contact once more after it has answered.
+
+        A rename usually happens while links to a new machine are being opened. Handshakes with the previous
+        name may then be in flight on either connection, and can arrive after the first announcement.
+        """
+        peers = self._core.peers
+        self._unconfirmed &= peers.contacts.keys()
+        for peer in list(self._unconfirmed):
+            contact = peers.contacts[peer]
+            if peers.is_up(peer) and contact.answered_at > self._renamed_at:
+                self._unconfirmed.remove(peer)
+                self._driver.carry_out([SendLink(contact.endpoint, Hello(who=self._core.me))])
 
     def with_current_name(self, me: Identity) -> Identity:
         return me.model_copy(update={"name": self._core.me.name})
