@@ -15,16 +15,22 @@ import pwd
 import re
 import time
 import tomllib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from frogzmq.errors import ConfigError, StoreFull
+
+T = TypeVar("T")
 
 FULL = (errno.ENOSPC, errno.EDQUOT)  # what the system says where a disk, or somebody's share of it, is full
 LEAST_ROOM = 1 << 20  # a disk with less room than this is as good as full
 MOST_QUOTED = 80
+MAX_TOML_BYTES = 1 << 20  # settings, layouts and scenarios
+MAX_JSON_BYTES = 64 << 20  # campaign records grow with every run
+MAX_NESTING = 32  # levels of tables and arrays, including the top level
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),  # begins like the next one
@@ -34,6 +40,15 @@ _MARKS = (
 )
 _VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)\})")
 _TOML_LINE = re.compile(r"at line (\d+)")
+_TOML_STRING_OR_COMMENT = re.compile(
+    r'"""(?:[^\\]|\\.?)*?(?:"{3,5}|\Z)'
+    r"|'''.*?(?:'{3,5}|\Z)"
+    r'|"(?:[^"\\\n]|\\.)*+"?'
+    r"|'[^'\n]*+'?"
+    r"|#[^\n]*+",
+    re.DOTALL,
+)
+_LONG_DOTTED_KEY = re.compile(rf"(?:\.[ \t]*+[\w-]++[ \t]*+){{{MAX_NESTING}}}")
 
 
 # --------------------------------------------------------------------------- reading
@@ -56,12 +71,18 @@ def decode(data: bytes) -> str:
 
 
 def read_toml(path: Path, what: str = "configuration") -> dict[str, Any]:
-    """A TOML file's content; ``ConfigError`` quotes the line that is none."""
+    """Parse a TOML file of at most ``MAX_TOML_BYTES`` and ``MAX_NESTING`` levels.
+
+    Raises:
+        ConfigError: If the file is unreadable, exceeds a limit, or is invalid. Quotes the invalid line.
+    """
+    data = _read_limited(path, what, MAX_TOML_BYTES)
     try:
-        text = decode(path.read_bytes())
-        return tomllib.loads(text)
-    except OSError as error:
-        raise ConfigError(f"{path}: cannot read the {what}: {error.strerror}") from None
+        text = decode(data)
+        # Checked before parsing: tomllib needs quadratic time and memory for a key such as a.b.c.d...
+        if _LONG_DOTTED_KEY.search(_TOML_STRING_OR_COMMENT.sub("_", text)):
+            raise _too_deep(path)
+        return _parse_limited(tomllib.loads, text, path)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: not a TOML file: {error}{_quoted(text, str(error))}") from None
     except ValueError as error:
@@ -85,18 +106,56 @@ def _quoted(text: str, message: str) -> str:
 
 
 def read_json(path: Path, what: str) -> Any:
-    """A JSON file's content; ``ConfigError`` says that it is no ``what``, and where it ceases to be one."""
-    try:
-        return parse_json(path.read_bytes(), path, what)
-    except OSError as error:
-        raise ConfigError(f"{path}: cannot read the {what}: {error.strerror}") from None
+    """Parse a JSON file of at most ``MAX_JSON_BYTES`` and ``MAX_NESTING`` levels.
+
+    Raises:
+        ConfigError: If the file is unreadable, exceeds a limit, or is invalid.
+    """
+    return parse_json(_read_limited(path, what, MAX_JSON_BYTES), path, what)
 
 
 def parse_json(data: bytes, path: Path, what: str) -> Any:
     try:
-        return json.loads(decode(data))
+        return _parse_limited(json.loads, decode(data), path)
     except ValueError as error:
         raise ConfigError(f"{path}: not a {what}: {error}") from None
+
+
+def _read_limited(path: Path, what: str, max_bytes: int) -> bytes:
+    """Read a file, but stop at the limit. The size is not known in advance for pipes and devices."""
+    try:
+        with path.open("rb") as file:
+            data = file.read(max_bytes + 1)
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot read the {what}: {error.strerror}") from None
+    if len(data) > max_bytes:
+        raise ConfigError(
+            f"{path}: the file is larger than the limit of {max_bytes >> 20} MiB. "
+            "Check that this is the right file."
+        )
+    return data
+
+
+def _parse_limited(parse: Callable[[str], T], text: str, path: Path) -> T:
+    """Parse ``text``, and refuse a document with more than ``MAX_NESTING`` levels."""
+    try:
+        document = parse(text)
+    except RecursionError:
+        raise _too_deep(path) from None
+    level: list[Any] = [document] if isinstance(document, dict | list) else []
+    for _ in range(MAX_NESTING):
+        children = (each.values() if isinstance(each, dict) else each for each in level)
+        level = [child for child in chain.from_iterable(children) if isinstance(child, dict | list)]
+    if level:
+        raise _too_deep(path)
+    return document
+
+
+def _too_deep(path: Path) -> ConfigError:
+    return ConfigError(
+        f"{path}: values are nested deeper than the limit of {MAX_NESTING} levels. "
+        "Check that this is the right file."
+    )
 
 
 # ----------------------------------------------------------------------------- paths

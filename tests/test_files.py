@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from support.commands import frogzmq
 
 from frogzmq import files
 from frogzmq.config import load_config
@@ -90,3 +92,70 @@ def test_whatever_meets_a_full_disk_names_it(tmp_path: Path) -> None:
     disk = files.disk_of(tmp_path / ("not" * 100) / "yet")
     assert disk.mount.is_mount()
     assert disk.total >= disk.free > 0
+
+
+# ------------------------------------------------------------------------- limits of size and nesting
+COMMANDS = {
+    "settings": ["peer", "--config"],
+    "layout": ["plan", "100MB", "--machines"],
+    "scenario": ["sim"],
+    "record": ["campaign", "report"],
+}
+
+
+def error_of(kind: str, path: Path) -> str:
+    (line,) = frogzmq(path.parent / "peer", *COMMANDS[kind], os.fspath(path), code=2).splitlines()
+    assert os.fspath(path) in line
+    return line
+
+
+@pytest.mark.parametrize("kind", COMMANDS)
+def test_a_huge_file_given_by_mistake_is_refused(tmp_path: Path, kind: str) -> None:
+    path = tmp_path / "weights.toml"
+    path.touch()
+    os.truncate(path, 200_000_000)  # sparse
+    assert f"larger than the limit of {64 if kind == 'record' else 1} MiB" in error_of(kind, path)
+
+
+@pytest.mark.parametrize("kind", COMMANDS)
+def test_deep_nesting_is_a_one_line_error(tmp_path: Path, kind: str) -> None:
+    path = tmp_path / "deep.toml"
+    path.write_text(("" if kind == "record" else "name = ") + "[" * 5000 + "]" * 5000)
+    assert "deeper than the limit of 32 levels" in error_of(kind, path)
+
+
+@pytest.mark.parametrize(
+    "nested",
+    [
+        lambda levels: "a = " + "[" * (levels - 1) + "]" * (levels - 1),
+        lambda levels: "a = " + "{a = " * (levels - 1) + "1" + "}" * (levels - 1),
+        lambda levels: ".".join(["a"] * levels) + " = 1.5",
+        lambda levels: " . ".join(['"#"'] * levels) + " = 1",
+        lambda levels: "[" + ".".join(["'a'"] * (levels - 1)) + "]",
+    ],
+    ids=["arrays", "inline tables", "dotted key", "quoted key", "table header"],
+)
+def test_the_nesting_limit_is_exact(tmp_path: Path, nested: Callable[[int], str]) -> None:
+    path = tmp_path / "deep.toml"
+    path.write_text(nested(32))
+    assert files.read_toml(path)
+    for levels in (33, 3000):
+        path.write_text(nested(levels))
+        with pytest.raises(ConfigError, match="limit of 32 levels"):
+            files.read_toml(path)
+
+
+def test_a_long_dotted_key_is_refused_before_parsing(tmp_path: Path) -> None:
+    path = tmp_path / "deep.toml"
+    path.write_text("not TOML\n" + "a." * 400_000 + "a = 1")  # parsing the key would take gigabytes
+    with pytest.raises(ConfigError, match="limit of 32 levels"):
+        files.read_toml(path)
+
+
+def test_strings_and_comments_do_not_count_as_nesting(tmp_path: Path) -> None:
+    noise = "[{" * 40 + "a." * 40
+    path = tmp_path / "peer.toml"
+    lines = ["# it's X", 'a = "\\"X"', "b = 'X'", 'c = """\n"X""""', "d = '''\nX'''", ""]
+    text = "\n".join(lines).replace("X", noise)
+    path.write_text(f"{text}e = [{'0.5, ' * 40}]\n".ljust(files.MAX_TOML_BYTES, "#"))
+    assert list(files.read_toml(path)) == ["a", "b", "c", "d", "e"]
