@@ -19,6 +19,7 @@ from torch._C._distributed_c10d import Store
 from torch.distributed import distributed_c10d as c10d
 
 from frogzmq.backend import names, seen_in
+from frogzmq.backend.timeouts import Duration, to_seconds
 
 GLOO = "gloo"
 _kept: dict[str, Any] = {}  # what was replaced, while something is
@@ -72,13 +73,13 @@ class _Meta(type):
         return isinstance(instance, FrogProcessGroup) or (real is not None and isinstance(instance, real))
 
     def __call__(
-        cls, store: Store, rank: int, size: int, timeout: timedelta = c10d.default_pg_timeout, **_: object
+        cls, store: Store, rank: int, size: int, timeout: Duration = c10d.default_pg_timeout, **_: object
     ) -> Any:
         options = SimpleNamespace(
             store=store,
             group_rank=rank,
             group_size=size,
-            timeout=timeout,
+            timeout=timedelta(seconds=to_seconds(timeout)),
             group_id=_name_of(store),
             # Groups of other members may bear the same name, so they matter.
             global_ranks_in_group=list(seen_in("_new_process_group_helper", "global_ranks_in_group") or ()),

@@ -49,6 +49,7 @@ from frogzmq.backend.tensors import (
     read,
     write_into,
 )
+from frogzmq.backend.timeouts import Duration, to_seconds
 from frogzmq.backend.work import FrogWork, GroupWork, JointWork, count_step
 from frogzmq.client.group import GroupHandle
 from frogzmq.client.lifecycle import reason_of
@@ -60,7 +61,7 @@ from frogzmq.types import DTYPES, Descriptor, OpKind, ReduceOp, refusal
 Tensor: TypeAlias = torch.Tensor
 Tensors: TypeAlias = Sequence[torch.Tensor]
 W = TypeVar("W", bound=GroupWork)
-Timeout: TypeAlias = timedelta | None
+Timeout: TypeAlias = Duration | None
 Sinks: TypeAlias = tuple[Sequence[Bytes], Callable[[], None] | None]
 """What ``write_into`` says of a call's outputs."""
 
@@ -162,11 +163,11 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         return self._post(descriptor, src, list(tensors), opts)
 
     @collective("reduce")
-    def reduce(self, tensors: Any, opts: Any = None, op: Any = None) -> FrogWork:
+    def reduce(self, tensors: Any, opts: Any = None, op: Any = None, timeout: Timeout = None) -> FrogWork:
         tensor, root = _single(tensors), self._root_of(opts)
         descriptor, given = self._reduction(OpKind.REDUCE, tensor, opts if op is None else op, root)
         outputs = [tensor] if root == self._group.rank else []
-        return self._exchange(descriptor, given, outputs, opts)
+        return self._exchange(descriptor, given, outputs, opts, timeout)
 
     @collective("broadcast")
     def broadcast(self, tensors: Any, opts: Any = None, timeout: Timeout = None) -> FrogWork:
@@ -385,6 +386,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     @collective("barrier")
     def barrier(self, opts: Any = None, timeout: Timeout = None) -> FrogWork:
         """Done when all ranks have called it and all earlier operations of the group are done."""
+        if isinstance(opts, timedelta | float | int):  # torch's overload barrier(timeout)
+            opts, timeout = None, opts
         timeout_s = _timeout_of(opts, timeout)
         op = self._group.post(_BARRIER, None, (), timeout_s=timeout_s, fence=True, waits=_waits(opts))
         return FrogWork(op, [], "barrier")
@@ -399,7 +402,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         group, messages = self._group, self._group.messages
         self._barriers += 1
         tag = BARRIER_TAGS + (self._barriers & COUNTED)
-        seconds = group.timeout_s if timeout is None else max(0.0, timeout.total_seconds())
+        seconds = group.timeout_s if timeout is None else max(0.0, to_seconds(timeout))
         if group.rank == 0:
             self._await_reports(tag, seconds, wait_all_ranks)
             for rank in range(1, group.size):
@@ -645,8 +648,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     def supports_tensor_alloc(self, device: torch.device) -> bool:
         return False
 
-    def set_timeout(self, timeout: timedelta) -> None:
-        self._group.timeout_s = timeout.total_seconds()
+    def set_timeout(self, timeout: Duration) -> None:
+        self._group.timeout_s = to_seconds(timeout)
 
     def get_error(self) -> ErrorType:
         error = self._group.error()
@@ -801,7 +804,7 @@ def _timeout_of(opts: Any, timeout: Timeout) -> float | None:
     chosen = timeout if timeout is not None else getattr(opts, "timeout", None)
     if chosen is None:
         return None
-    seconds: float = chosen.total_seconds()
+    seconds = to_seconds(chosen)
     return seconds if seconds > 0 else None
 
 

@@ -39,6 +39,7 @@ from frogzmq.backend.errors import (
     untraced,
     waiting,
 )
+from frogzmq.backend.timeouts import Duration, to_seconds
 from frogzmq.client.group import GroupHandle, OpHandle, Series
 from frogzmq.client.messages import MessageHandle
 from frogzmq.client.progress import progress
@@ -214,9 +215,9 @@ class FrogWork(GroupWork):
         self._op, self.outputs, self._name, self._root = op, outputs, name, root
 
     @waiting
-    def wait(self, timeout: timedelta | None = None) -> bool:
+    def wait(self, timeout: Duration | None = None) -> bool:
         """``timeout`` (None, zero or negative: the op's own) bounds this wait only: the op goes on."""
-        seconds = None if timeout is None else timeout.total_seconds()
+        seconds = None if timeout is None else to_seconds(timeout)
         try:
             self._op.wait(seconds if seconds is None or seconds > 0 else None)
         except PlainError as error:
@@ -279,7 +280,7 @@ class JointWork(GroupWork):
         self._then, self._lock = finish, forks.lock()
 
     @waiting
-    def wait(self, timeout: timedelta | None = None) -> bool:
+    def wait(self, timeout: Duration | None = None) -> bool:
         """Each of the works may take ``timeout`` (None: its own)."""
         for work in self._works:
             work.wait(timeout)

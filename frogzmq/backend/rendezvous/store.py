@@ -15,6 +15,7 @@ from torch.distributed import DistNetworkError, DistStoreError, QueueEmptyError
 
 from frogzmq import errors
 from frogzmq.backend.errors import DeadlineExceeded, PeerUnreachable, surface
+from frogzmq.backend.timeouts import Duration, to_seconds
 from frogzmq.client.client import Client
 from frogzmq.wire.limits import KEY_CHARS, VALUE_BYTES
 from frogzmq.wire.local import JobFormed
@@ -127,7 +128,7 @@ class FrogStore(Store):
 
     def _call(
         self, op: StoreOp, key: str, value: bytes = b"", expected: bytes = b"", amount: int = 0,
-        timeout: timedelta | None = None,
+        timeout: Duration | None = None,
     ) -> StoreCall:  # fmt: skip
         if len(key) > KEY_CHARS or max(len(value), len(expected)) > VALUE_BYTES:
             raise surface(
@@ -139,7 +140,7 @@ class FrogStore(Store):
             )
         if not -(1 << 63) <= amount < 1 << 63:
             raise OverflowError(f"{op} {key!r}: {amount} does not fit into 64 bits")
-        wait_s = max(0.0, (self._patience() if timeout is None else timeout).total_seconds())
+        wait_s = max(0.0, to_seconds(self._patience() if timeout is None else timeout))
         return StoreCall(
             op=op, key=key, value=value, expected=expected, amount=amount, wait_s=min(wait_s, 1e9)
         )
@@ -159,7 +160,7 @@ class FrogStore(Store):
     ) -> StoreOutcome:
         return self._run([self._call(op, key, value, expected, amount)])[0]
 
-    def _all(self, op: StoreOp, keys: Sequence[str], timeout: timedelta | None = None) -> list[StoreOutcome]:
+    def _all(self, op: StoreOp, keys: Sequence[str], timeout: Duration | None = None) -> list[StoreOutcome]:
         return self._run([self._call(op, key, timeout=timeout) for key in keys])
 
 
