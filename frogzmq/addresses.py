@@ -6,11 +6,13 @@ counts is the kernel's route towards the other machine, and the addresses of the
 
 from __future__ import annotations
 
+import functools
 import ipaddress
+import logging
 import os
 import re
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
@@ -19,6 +21,8 @@ import psutil
 
 from frogzmq.core.connections.routes import Route
 from frogzmq.errors import ConfigError
+
+logger = logging.getLogger("frogzmq")
 
 # Addresses for documentation: routed like any far one. No packet is sent to them.
 _PUBLIC = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
@@ -86,15 +90,39 @@ def _source(family: int, target: tuple[str, int]) -> str:
 
 
 def interface_addresses() -> list[InterfaceAddress]:
-    """All IP addresses of interfaces that are up, in the system's order."""
-    states = psutil.net_if_stats()
+    """All IP addresses of interfaces that are up or whose state is unknown, in the system's order."""
+    states = _interface_states()
     return [
         InterfaceAddress(interface, row.address.partition("%")[0], row.netmask)
-        for interface, rows in psutil.net_if_addrs().items()
+        for interface, rows in _query(psutil.net_if_addrs, "addresses").items()
         if interface not in states or states[interface].isup
         for row in rows
         if row.family in _PUBLIC
     ]
+
+
+def _interface_states() -> dict[str, Any]:
+    return _query(psutil.net_if_stats, "states and speeds")
+
+
+def _query(function: Callable[[], dict[str, Any]], what: str) -> dict[str, Any]:
+    """Call a psutil function that describes all interfaces. Returns no interfaces if it fails.
+
+    psutil fails as a whole if a sandbox or a single driver rejects one of its system calls.
+    """
+    try:
+        return function()
+    except Exception as error:  # not only OSError: psutil also parses /proc/net/dev
+        _warn_once(
+            f"Cannot read the {what} of the network interfaces ({error!r}). Continuing without them. If "
+            "other machines cannot reach this one, set `advertise` in the peer's settings."
+        )
+        return {}
+
+
+@functools.lru_cache(maxsize=16)
+def _warn_once(text: str) -> None:
+    logger.warning("%s", text)
 
 
 def _network(address: str, netmask: str) -> IpNetwork:
@@ -145,11 +173,14 @@ class Routes:
 
     def refresh(self) -> bool:
         """Read the interfaces anew; whether anything has changed."""
-        before, states = self._interfaces, psutil.net_if_stats()
+        before, states = self._interfaces, _interface_states()
         self._interfaces = {
-            row.address: (_network(row.address, row.netmask), _route_by(row.interface, states[row.interface]))
+            row.address: (
+                _network(row.address, row.netmask),
+                _route_by(row.interface, states.get(row.interface)),
+            )
             for row in interface_addresses()
-            if row.interface in states and row.netmask and is_dialable(row.address)
+            if row.netmask and is_dialable(row.address)
         }
         return self._interfaces != before
 
@@ -166,6 +197,8 @@ class Routes:
 
 
 def _route_by(interface: str, stats: Any) -> Route:
+    if stats is None:
+        return Route(interface, tunnel=interface.startswith(TUNNELS))
     flags = getattr(stats, "flags", "").split(",")
     virtual = stats.speed == VIRTUAL_MBPS
     tunnel = "pointopoint" in flags or interface.startswith(TUNNELS)

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -164,3 +165,27 @@ def test_which_addresses_are_near(monkeypatch: pytest.MonkeyPatch) -> None:
         assert addresses.is_near(near), near
     for far in ("8.8.8.8", "2606:4700:2::1", "somebody.example", "", "100.64.0.1"):
         assert not addresses.is_near(far), far
+
+
+# ---------------------------------------------------------------------------------- if psutil fails
+@pytest.mark.parametrize("error", [OSError(95, "Operation not supported"), ValueError("/proc/net/dev")])
+def test_addresses_and_routes_survive_without_interface_stats(monkeypatch, caplog, error):
+    rows = {
+        name: [SimpleNamespace(family=socket.AF_INET, address=address, netmask="255.255.255.0")]
+        for name, address in (("eth0", "10.0.0.7"), ("wg0", "10.0.1.7"))
+    }
+    monkeypatch.setattr(addresses.psutil, "net_if_addrs", lambda: rows)
+    monkeypatch.setattr(addresses.psutil, "net_if_stats", Mock(side_effect=error))
+    monkeypatch.setattr(addresses, "_source", lambda _, target: target[0].rpartition(".")[0] + ".7")
+    routes = addresses.Routes()
+    assert [row.address for row in addresses.interface_addresses()] == ["10.0.0.7", "10.0.1.7"]
+    assert routes.to("10.0.0.9").direct
+    assert routes.to("10.0.1.9").tunnel
+    assert not routes.refresh()
+    assert caplog.text.count("Cannot read") == 1
+
+
+def test_the_routed_address_remains_if_interfaces_cannot_be_listed(monkeypatch):
+    monkeypatch.setattr(addresses.psutil, "net_if_addrs", Mock(side_effect=PermissionError(13, "netlink")))
+    monkeypatch.setattr(addresses, "_source", lambda *_: "10.0.0.7")
+    assert candidate_addresses() == ["10.0.0.7"]
