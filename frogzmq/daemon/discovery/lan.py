@@ -49,7 +49,8 @@ class Lan:
 
     def __init__(self, peer: str, port: int, found: Found, addresses: Iterable[str]) -> None:
         self.peer, self._found = peer, found
-        self._parts: list[Any] = []
+        self._cleanups: list[Callable[[], None]] = []  # run in reverse order
+        self._closed = False
         for address in addresses:
             try:
                 self._begin(address, port)
@@ -60,7 +61,7 @@ class Lan:
         from zeroconf import IPVersion, ServiceBrowser, ServiceInfo, Zeroconf
 
         zeroconf = Zeroconf(interfaces=[address], ip_version=IPVersion.V4Only)
-        self._parts.append(zeroconf)
+        self._cleanups.append(zeroconf.close)
         if port:
             info = ServiceInfo(
                 SERVICE, f"{self.peer}.{SERVICE}", port, addresses=[socket.inet_aton(address)],
@@ -68,11 +69,12 @@ class Lan:
             )  # fmt: skip
             # The same name on two interfaces of one network is no conflict: both lead here.
             zeroconf.register_service(info, cooperating_responders=True)
-        ServiceBrowser(zeroconf, SERVICE, handlers=[self._changed])
+        # The browser has its own thread, which Zeroconf.close() does not stop.
+        self._cleanups.append(ServiceBrowser(zeroconf, SERVICE, handlers=[self._changed]).cancel)
 
     def _changed(self, zeroconf: Any, service_type: str, name: str, state_change: Any) -> None:
         peer = name.partition(".")[0]
-        if state_change.name == "Removed" or peer == self.peer or len(peer) != 16:
+        if self._closed or state_change.name == "Removed" or peer == self.peer or len(peer) != 16:
             return
         info = zeroconf.get_service_info(service_type, name, ANSWER_MS)
         if info is not None and info.port:
@@ -81,9 +83,11 @@ class Lan:
                 self._found(PeerId(peer), [tcp_endpoint(host, info.port) for host in hosts])
 
     def close(self) -> None:
-        while self._parts:
+        """Stop all threads. Waits for a running lookup (``ANSWER_MS``); queued ones are skipped."""
+        self._closed = True
+        while self._cleanups:
             try:
-                self._parts.pop().close()
+                self._cleanups.pop()()
             except Exception as error:
                 log.debug("while closing: %s", error)
 
