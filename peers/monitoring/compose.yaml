@@ -10,6 +10,8 @@ services:
       - --config.file=/etc/prometheus/prometheus.yml
       - --storage.tsdb.path=/prometheus
       - --web.listen-address=127.0.0.1:9090
+      # Without this, any web page that is open in a browser on this machine can read the metrics.
+      - --web.cors.origin=http://127[.]0[.]0[.]1:9090
     volumes:
       - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - samples:/prometheus

@@ -1,0 +1,45 @@
+"""The Prometheus that ``peers/monitoring/compose.yaml`` starts."""
+
+from __future__ import annotations
+
+import http.client
+import re
+import shutil
+import subprocess
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+from support.fleet import ROOT
+from support.torchrun import free_port
+
+
+def allowed_origin(port: int, origin: str) -> str | None:
+    """The CORS header that Prometheus sends to a page from ``origin``, once it is ready."""
+    deadline = time.monotonic() + 60
+    while time.monotonic() < deadline:
+        with suppress(OSError), closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as server:
+            server.request("GET", "/api/v1/query?query=up", headers={"Origin": origin})
+            response = server.getresponse()
+            if response.status == 200:
+                return response.getheader("Access-Control-Allow-Origin")
+        time.sleep(0.05)
+    raise AssertionError("Prometheus did not become ready")
+
+
+@pytest.mark.skipif(shutil.which("prometheus") is None, reason="needs prometheus")
+def test_other_web_pages_cannot_read_the_metrics(tmp_path: Path) -> None:
+    compose, port = (ROOT / "peers/monitoring/compose.yaml").read_text(), free_port()
+    flags = [flag.replace("9090", str(port)) for flag in re.findall(r"- (--web\.\S+)", compose)]
+    assert f"--web.listen-address=127.0.0.1:{port}" in flags
+    (tmp_path / "empty.yml").touch()
+    command = ["prometheus", "--config.file=empty.yml", "--storage.tsdb.path=data", *flags]
+    with subprocess.Popen(command, cwd=tmp_path) as server:
+        try:
+            own = f"http://127.0.0.1:{port}"
+            for other in ("https://example.com", f"{own}.example.com", "http://127.0.0.1:1", "null"):
+                assert allowed_origin(port, other) is None
+            assert allowed_origin(port, own) == own
+        finally:
+            server.kill()
