@@ -24,6 +24,7 @@ from typing import IO, Any, BinaryIO, NamedTuple
 from frogzmq.cli.query import PeerQuery
 from frogzmq.client.client import Client
 from frogzmq.client.jobs import job_name
+from frogzmq.client.script import command_digest, describe_difference
 from frogzmq.config import environment, locate_runtime_dir, store_variable
 from frogzmq.core.connections.contact import host_of
 from frogzmq.core.jobs.kv_store import owner_of
@@ -209,6 +210,7 @@ STEP_S = 0.1
 REPORT_S = 30.0
 OUTCOMES_S = 10.0  # how long to say what became of the ranks here may take
 GIVE_UP_S = 15.0  # how long after a failure to wait for what became of the others' ranks: they are ended in 5
+SCRIPT_TIMEOUT_S = 10.0  # for the other launchers' script digests; then the job starts without the check
 INTERRUPTED = 130
 FAILED = "failed"
 RankOutcome = tuple[int, str, float]  # a rank, what became of it, the part of the time it was waited for
@@ -301,6 +303,7 @@ class Launcher:
         began = time.monotonic()
         try:
             self._join()
+            self._compare_scripts()
             ranks = RankProcesses(prefix_width=len(str(self._world - 1)))
             try:
                 self._start(ranks)
@@ -337,6 +340,27 @@ class Launcher:
             names, last = ", ".join(machine.name for machine in machines), self._first + order.nproc - 1
             many = f"ranks {self._first} to {last} are" if order.nproc > 1 else f"rank {self._first} is"
             say(f"job {order.job!r} begins on {names}; {many} here")
+
+    def _compare_scripts(self) -> None:
+        """Exchange script digests through the job's store, and warn if they differ."""
+        formed = self._formed
+        if len(formed.seats) == 1:
+            return
+        digest = command_digest(self.order.command)
+        keys = [f"script/{index}" for index in range(len(formed.seats))]
+        try:
+            self._call(StoreOp.SET, keys[formed.here], value=digest.encode(), wait_s=SCRIPT_TIMEOUT_S)
+            calls = [StoreCall(op=StoreOp.GET, key=key, wait_s=SCRIPT_TIMEOUT_S) for key in keys]
+            outcomes = self.client.jobs.store_all(formed.round, calls)
+        except FrogError as error:
+            say(f"warning: Could not compare the script with the other machines: {error}")
+            return
+        scripts = [
+            (machine.name, outcome.value.decode("ascii", "replace"))
+            for machine, outcome in zip(formed.seats, outcomes, strict=True)
+        ]
+        if text := describe_difference(digest, scripts):
+            say(f"warning: {text}")
 
     # ------------------------------------------------------------------------- ranks
     def _start(self, ranks: RankProcesses) -> None:

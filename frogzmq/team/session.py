@@ -13,6 +13,7 @@ from typing import Any
 from frogzmq.client.client import Client
 from frogzmq.client.connection import PendingReply
 from frogzmq.client.group import GroupHandle
+from frogzmq.client.script import describe_difference, main_script_digest
 from frogzmq.errors import FrogError, GroupBroken, PeerUnreachable, RankLost
 from frogzmq.team.membership import BEAT_S, Mate, TeamMembership
 from frogzmq.wire import local
@@ -47,9 +48,12 @@ class TeamSession:
         self.uplink = 0.0
         self._closed = False
         self._watched: dict[GroupHandle, Callable[[], str]] = {}
+        self._reported_scripts: set[tuple[str, str]] = set()  # (peer, digest)
         self._arrived = PendingReply()
         self._connect()
-        self._said = Heartbeat(id=secrets.token_hex(8), pid=os.getpid(), setup=setup)
+        self._said = Heartbeat(
+            id=secrets.token_hex(8), pid=os.getpid(), setup=setup, script=main_script_digest()
+        )
         self._say_at = 0.0
         self.id = self._said.id
         me = Mate(self.control.welcome.who, self._said)
@@ -111,9 +115,18 @@ class TeamSession:
         with self.changed:
             if heard.beat.id not in self.membership.others:
                 self._say_at = 0.0  # a newcomer is answered at once
+                self._compare_scripts(heard)
             self.membership.heard(Mate(heard.who, heard.beat), time.monotonic())
             self.changed.notify_all()
         self._arrived.resolve()
+
+    def _compare_scripts(self, heard: local.TeamHeard) -> None:
+        """Warn about a member with a different script, once for each machine and version."""
+        version = heard.who.peer, heard.beat.script
+        text = describe_difference(self._said.script, [(heard.who.name, heard.beat.script)])
+        if text and version not in self._reported_scripts:
+            self._reported_scripts.add(version)
+            self.tell(text)
 
     def _run(self, on_heartbeats: Callable[[], None]) -> None:
         try:

@@ -662,6 +662,7 @@ class Heartbeat(WireModel):
     id: MemberId  #: Random, for the life of its process.
     pid: U32
     setup: Name  #: What it trains, for people; equal on all.
+    script: Name = ""  #: Digest of its main script; empty if unknown. A difference is only a warning.
     serial: U63 = 0  #: The highest counts.
     phase: TeamPhase = Field(default=TeamPhase.JOINING, strict=False)
     step: U63 = 0  #: Steps that it has the outcome of.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -18,6 +19,7 @@ from support.leftovers import living, wait_gone
 from support.torchrun import free_port
 
 from frogzmq.cli.run import Launcher
+from frogzmq.client.script import command_digest
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -176,3 +178,104 @@ def test_a_launcher_that_slept_does_not_read_that_it_is_gone_itself(
     launcher._heard = lambda: b"beta is gone: silent for 10 s"
     assert launcher._failed_elsewhere()
     assert "the others went on without this machine: silent for 10 s: the job ends" in capfd.readouterr().err
+
+
+# ---------------------------------------------------------------- scripts that differ between machines
+WARNING = r"The script here \(digest \w+\) differs from the script on (\w+) "
+MEMBER = """
+import torch, frogzmq
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+team = frogzmq.Team(model, optimizer)
+for x in team.batches(torch.ones(4, 1), batch=2, epochs=1):
+    (team.model(x).sum() * SCALE).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+MEMBER_WITHOUT_TORCH = """
+import functools, time
+from frogzmq.team.membership import TeamMembership
+from frogzmq.team.session import TeamSession
+scale = SCALE
+rules = functools.partial(TeamMembership, machines=(2, 8), majority=False)
+session = TeamSession("team", "setup", rules, 60.0)
+session.start(lambda: None)
+with session.changed:
+    assert session.changed.wait_for(lambda: session.membership.others, 120)
+    session.announce(step=1)
+    (other,) = session.membership.others
+    assert session.changed.wait_for(lambda: session.membership.others[other].beat.step, 120)
+session.close(True, "done")
+"""
+
+
+def run_copies(pair: Pair, root: Path, path: str, texts: list[str], *arguments: str) -> list[list[str]]:
+    """Run each machine's own copy of a script; the machines that each launcher warns about."""
+    launchers = []
+    for machine, text in enumerate(texts):
+        script = root / str(machine) / path
+        script.parent.mkdir(parents=True)
+        script.write_bytes(text.encode())
+        if "/" in path:
+            script.with_name("__init__.py").write_text("import os; os.environ['LOCAL_RANK']  # ranks only")
+        env = os.environ | {
+            "FROGZMQ_RUNTIME_DIR": os.fspath(pair.folders[machine]),
+            "PYTHONPATH": os.fspath(ROOT),
+        }
+        command = [sys.executable, "-P", "-m", "frogzmq", "run", *arguments]
+        with open(root / f"out{machine}", "wb") as out:
+            launchers.append(
+                subprocess.Popen(command, cwd=root / str(machine), env=env, stdout=out, stderr=out)
+            )
+    codes = [launcher.wait(180) for launcher in launchers]
+    outputs = [(root / f"out{machine}").read_text() for machine in range(len(texts))]
+    assert codes == [0, 0], outputs
+    return [re.findall(WARNING, output) for output in outputs]
+
+
+@pytest.mark.parametrize(
+    ("path", "arguments"), [("train.py", ["train.py"]), ("project/train.py", ["-m", "project.train"])]
+)
+def test_both_machines_warn_if_the_script_differs(
+    pair: Pair, tmp_path: Path, path: str, arguments: list[str]
+) -> None:
+    texts = ["lr = 0.1\n", "lr = 0.2\n"]
+    assert run_copies(pair, tmp_path, path, texts, "--nnodes", "2", *arguments) == [["b"], ["a"]]
+
+
+def test_line_endings_are_no_difference(pair: Pair, tmp_path: Path) -> None:
+    texts = ["lr = 0.1\nsteps = 3\n", "lr = 0.1\r\nsteps = 3\r\n"]
+    assert run_copies(pair, tmp_path, "same.py", texts, "--nnodes", "2", "same.py") == [[], []]
+
+
+@pytest.mark.parametrize(
+    "member",
+    [
+        pytest.param(MEMBER_WITHOUT_TORCH, id="heartbeats"),
+        pytest.param(MEMBER, id="training", marks=[pytest.mark.torch, pytest.mark.soak]),
+    ],
+)
+def test_team_members_warn_once_if_the_script_differs(pair: Pair, tmp_path: Path, member: str) -> None:
+    texts = [member.replace("SCALE", "0.1"), "import time; time.sleep(1)" + member.replace("SCALE", "0.2")]
+    assert run_copies(pair, tmp_path, "team.py", texts, "--nnodes", "2:8", "team.py") == [["b"], ["a"]]
+
+
+def test_the_digest_is_of_the_file_that_python_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("outer/inner").mkdir(parents=True)  # namespace packages
+    Path("outer/inner/__main__.py").write_text("pass\n")
+    os.mkfifo("pipe")
+    expected = command_digest(["python", "outer/inner/__main__.py"])
+    assert expected
+    assert command_digest(["python", "outer/inner"]) == expected
+    assert command_digest(["python", "-m", "outer.inner"]) == expected
+    assert command_digest(["python", "-m", "json.tool"]) not in ("", expected)
+    for unknown in (
+        ["missing.py"],
+        ["pipe"],
+        ["-m", "outer"],
+        ["-m", "no.such"],
+        ["-m", ".a"],
+        ["-m", "sys"],
+    ):
+        assert command_digest(["python", *unknown]) == ""
