@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import configparser
 import os
 import re
 import subprocess
@@ -147,20 +146,6 @@ def test_example_settings_can_be_read(path: Path) -> None:
 
 def test_every_kind_of_example_is_there() -> None:
     assert {path.stem for path in (ROOT / "peers" / "examples").iterdir()} == {"lan", "wan", "metered"}
-
-
-def test_the_service_unit_calls_a_real_command() -> None:
-    unit = configparser.ConfigParser(interpolation=None)
-    unit.optionxform = str  # type: ignore[assignment,method-assign]
-    unit.read(ROOT / "peers" / "units" / "frogzmq-peer.service")
-    service = unit["Service"]
-    program, *args = service["ExecStart"].split()
-    assert Path(program).name in PROJECT["project"]["scripts"]
-    assert args == ["peer", "--config", "%h/.config/frogzmq/peer.toml"]
-    assert service["RuntimeDirectoryMode"] == "0700"
-    name, _, value = service["Environment"].partition("=")
-    assert name in VARIABLES
-    assert value == f"%t/{service['RuntimeDirectory']}"
 
 
 # ----------------------------------------------------------------------- how it is built

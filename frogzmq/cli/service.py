@@ -1,0 +1,266 @@
+"""``frogzmq service``: keep this machine's peer running as a systemd user service."""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+import sys
+import time
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from frogzmq.cli import systemd
+from frogzmq.cli.query import PeerQuery
+from frogzmq.cli.systemd import UNIT_NAME, systemctl
+from frogzmq.commands import new_app
+from frogzmq.config import SOCKET_NAME, environment, load_config, locate_runtime_dir, runtime_dir, xdg_dir
+from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
+from frogzmq.files import follow, make_private, reason, write_whole
+
+START_TIMEOUT_S = 60.0
+TAKEOVER_TIMEOUT_S = 3600.0  # then the service exits, and systemd starts it again
+POLL_INTERVAL_S = 0.1
+TAKEOVER_POLL_INTERVAL_S = 1.0
+RESTART_COMMAND = "systemctl --user restart frogzmq-peer"
+_UCRED = struct.Struct("iII")  # pid, uid, gid
+
+app = new_app("Keep this machine's peer running as a systemd user service.")
+
+
+@app.command()
+def install(
+    config: Annotated[
+        Path | None,
+        typer.Option(
+            "--config",
+            metavar="FILE",
+            help="Settings (TOML). Default: FROGZMQ_CONFIG, else ~/.config/frogzmq/peer.toml if it exists.",
+        ),
+    ] = None,
+    runtime: Annotated[
+        Path | None,
+        typer.Option(
+            "--runtime-dir", metavar="DIR", help="The peer's directory. Default: FROGZMQ_RUNTIME_DIR."
+        ),
+    ] = None,
+    linger: Annotated[
+        bool, typer.Option(help="Enable lingering, so that the peer starts at boot and survives logout.")
+    ] = True,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the unit and change nothing.")] = False,
+) -> None:
+    """Install, enable and start the service. Running jobs are not interrupted."""
+    settings = _settings_file(config)
+    load_config(settings)  # report mistakes here, not in the journal
+    # -P: a file such as ~/random.py must not be imported. sys.executable is not resolved, because a virtual
+    # environment's python is a symbolic link that leads out of the environment.
+    command = [sys.executable, "-P", "-m", "frogzmq", "service", "run"]
+    text = systemd.unit_text(command, _service_variables(settings, runtime))
+    if dry_run:
+        print(text, end="")
+        return
+    if problem := systemd.unavailable_reason():
+        raise ConfigError(problem)
+    runtime_dir(explicit=runtime)  # raises if it is unusable
+    path = _unit_path()
+    _write_unit(path, text)
+    print(f"Installed {path} with {f'the settings in {settings}' if settings else 'default settings'}.")
+    systemctl("daemon-reload")
+    systemctl("enable", os.fspath(path))  # by path: systemd may not share this shell's XDG_CONFIG_HOME
+    _set_up_lingering(linger)
+    _start(runtime)
+
+
+@app.command()
+def uninstall(
+    force: Annotated[bool, typer.Option("--force", help="Stop the peer even if jobs are using it.")] = False,
+) -> None:
+    """Stop and remove the service. This machine's key, known hosts and settings are kept."""
+    path = _unit_path()
+    if not os.path.lexists(path):
+        print(f"The service is not installed: there is no {path}.")
+        return
+    reachable = not systemd.unavailable_reason()
+    if reachable:
+        if not force and _service_is_busy():
+            raise ConfigError(
+                "Jobs may be using the service's peer. Wait until they finish, or add --force to end them."
+            )
+        systemctl("stop", UNIT_NAME)
+        systemctl("disable", UNIT_NAME)
+    try:
+        (path.parent / "default.target.wants" / UNIT_NAME).unlink(missing_ok=True)
+        path.unlink(missing_ok=True)
+    except OSError as error:
+        raise ConfigError(f"Cannot remove {error.filename}: {error.strerror}.") from None
+    print(f"Removed {path}.")
+    if not reachable:
+        print(
+            "systemd could not be reached. If the service is still running, log in directly and run "
+            "`systemctl --user stop frogzmq-peer`."
+        )
+        return
+    systemctl("daemon-reload")
+    if systemd.is_lingering():
+        print("Lingering stays on, as other services may need it. To turn it off: loginctl disable-linger")
+
+
+@app.command()
+def run() -> None:
+    """Run the peer as soon as no other peer is running. This is the command that systemd starts."""
+    from frogzmq.daemon.main import run as run_peer
+
+    deadline = time.monotonic() + TAKEOVER_TIMEOUT_S
+    if (pid := _peer_pid(_directory())) is not None:
+        print(
+            f"Waiting for the peer that is already running (pid {pid}) to exit.", file=sys.stderr, flush=True
+        )
+    while _peer_pid(_directory()) is not None and time.monotonic() < deadline:
+        time.sleep(TAKEOVER_POLL_INTERVAL_S)
+    raise typer.Exit(run_peer())
+
+
+# ------------------------------------------------------------------------------------- the unit file
+def _config_home() -> Path:
+    base = xdg_dir("XDG_CONFIG_HOME", ".config")
+    if base is None:
+        raise ConfigError(
+            "This user has no writable configuration directory for a systemd unit. Check HOME and "
+            "XDG_CONFIG_HOME."
+        )
+    return base
+
+
+def _unit_path() -> Path:
+    return _config_home() / "systemd" / "user" / UNIT_NAME
+
+
+def _settings_file(explicit: Path | None) -> Path | None:
+    env = environment()
+    if chosen := explicit or env.get("FROGZMQ_CONFIG"):
+        return follow(chosen, env, "path of the settings").absolute()
+    default = _config_home() / "frogzmq" / "peer.toml"
+    return default if default.exists() else None
+
+
+def _service_variables(settings: Path | None, runtime: Path | None) -> dict[str, str | None]:
+    """The variables that make the service the same installation and paired machine as this shell.
+
+    systemd does not read shell profiles. FROGZMQ_RUNTIME_DIR is set only if the user chose a directory,
+    because such a directory has its own identity.
+    """
+    env = environment()
+    chosen = runtime is not None or env.get("FROGZMQ_RUNTIME_DIR")
+    variables = {
+        "FROGZMQ_RUNTIME_DIR": os.fspath(_directory(runtime)) if chosen else None,
+        "FROGZMQ_CONFIG": os.fspath(settings) if settings else None,
+        "XDG_STATE_HOME": env.get("XDG_STATE_HOME"),
+    }
+    for name in ("PYTHONPATH", "LD_LIBRARY_PATH"):
+        if entries := [os.path.abspath(entry) for entry in env.get(name, "").split(os.pathsep) if entry]:
+            variables[name] = os.pathsep.join(entries)
+    return variables
+
+
+def _write_unit(path: Path, text: str) -> None:
+    """Write the unit. One that this command did not write is kept as a backup."""
+    try:
+        make_private(path.parent)
+        if path.exists() and not path.read_bytes().startswith(systemd.UNIT_HEADER.encode()):
+            backup = path.replace(path.with_name(f"{UNIT_NAME}.bak"))
+            print(f"Moved the previous unit to {backup}.")
+    except OSError as error:
+        raise ConfigError(f"Cannot write {path}: {reason(error, path)}.") from None
+    write_whole(path, text, "systemd unit")
+
+
+def _set_up_lingering(enable: bool) -> None:
+    if systemd.is_lingering():
+        return
+    problem = "Lingering is off"
+    if enable:
+        try:
+            systemd.enable_lingering()
+        except FrogError as error:
+            problem = f"Could not enable lingering ({error})"
+        else:
+            print("Enabled lingering: the peer starts at boot and keeps running after you log out.")
+            return
+    print(
+        f"frogzmq: warning: {problem}, so the peer runs only while you are logged in. To keep it running: "
+        f"sudo loginctl enable-linger {os.getuid()}",
+        file=sys.stderr,
+    )
+
+
+# ---------------------------------------------------------------------------------- the running peer
+def _start(runtime: Path | None) -> None:
+    """Make the service this machine's peer, now if the current peer is idle and otherwise later."""
+    if _service_is_busy():
+        print(
+            "The service was not restarted, because jobs may be using it. To apply any changes after they "
+            f"finish: {RESTART_COMMAND}"
+        )
+        return
+    systemctl("stop", UNIT_NAME)
+    directory = _directory(runtime)
+    other = _peer_pid(directory)  # started by `frogzmq join`, by hand, or by a job
+    if other is not None and _is_idle(directory):
+        with PeerQuery(directory) as peer:
+            peer.stop()
+        print(f"Stopped the idle peer that was running (pid {other}).")
+    systemctl("start", UNIT_NAME)
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while (pid := _peer_pid(_directory(runtime))) is None:
+        if systemd.has_exited() or time.monotonic() >= deadline:
+            raise PeerUnreachable(
+                f"The service is installed, but no peer has started in {directory}. systemd keeps retrying; "
+                f"`journalctl --user -u frogzmq-peer` shows the log.\n{systemd.status()}"
+            )
+        time.sleep(POLL_INTERVAL_S)
+    if pid == systemd.main_pid():
+        print(f"The peer is running (pid {pid}). Its log: journalctl --user -u frogzmq-peer")
+    else:
+        print(
+            f"Another peer (pid {pid}) is running, and jobs may be using it. The service takes over when it "
+            f"exits. If it does not exit with its jobs, stop it then: kill {pid}"
+        )
+
+
+def _directory(runtime: Path | None = None) -> Path:
+    return locate_runtime_dir(explicit=runtime)[0]
+
+
+def _service_is_busy() -> bool:
+    """Whether the service is running a peer that is not known to be idle."""
+    pid = systemd.main_pid()
+    if not pid:
+        return False
+    try:  # its runtime directory is the one it was started with, which may not be this shell's
+        entries = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")
+    except OSError:
+        return False
+    directory = locate_runtime_dir(dict(entry.partition("=")[::2] for entry in entries))[0]
+    return _peer_pid(directory) == pid and not _is_idle(directory)
+
+
+def _is_idle(directory: Path) -> bool:
+    """Whether the peer confirms that no rank or launcher is connected to it."""
+    try:
+        with PeerQuery(directory) as peer:
+            return not any(process["rank"] for process in peer.snapshot()["processes"])
+    except FrogError:
+        return False
+
+
+def _peer_pid(directory: Path) -> int | None:
+    """The process that listens on the directory's socket, whatever its version. None if there is none."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
+        sock.setblocking(False)
+        try:
+            sock.connect(os.fspath(directory / SOCKET_NAME))
+        except OSError:
+            return None
+        return int(_UCRED.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))[0])

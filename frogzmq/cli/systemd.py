@@ -1,0 +1,144 @@
+"""The systemd side of ``frogzmq service``: the unit's text, and calls to ``systemctl`` and ``loginctl``."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+from collections.abc import Mapping, Sequence
+
+from frogzmq.errors import ConfigError, DeadlineExceeded
+
+UNIT_NAME = "frogzmq-peer.service"
+COMMAND_TIMEOUT_S = 60.0
+UNIT_HEADER = (
+    "# Written by `frogzmq service install`, which replaces this file.\n"
+    "# To change it, use `systemctl --user edit frogzmq-peer`.\n"
+)
+# There is no RuntimeDirectory=, because systemd would delete the directory when the unit stops, even if
+# another peer is using it. The peer creates the directory itself.
+_UNIT = """\
+[Unit]
+Description=frogzmq peer
+# Never stop retrying: a user unit cannot wait for the network, which may come up late.
+StartLimitIntervalSec=0
+
+[Service]
+Type=exec
+ExecStart={command}
+{environment}
+# Also after a clean exit: after an upgrade, the next job stops an idle peer of the old version.
+Restart=always
+RestartSec=5
+TimeoutStopSec=10
+MemoryMax=80%
+NoNewPrivileges=yes
+
+[Install]
+WantedBy=default.target
+"""
+
+
+def unit_text(command: Sequence[str], variables: Mapping[str, str | None]) -> str:
+    """The text of the unit file.
+
+    Args:
+        command: The absolute path of the executable, and its arguments.
+        variables: Environment variables of the service. ``None`` unsets one that systemd would pass on.
+    """
+    if any(char in command[0] for char in "\"'\\$"):  # systemd allows these only in arguments
+        command = ["/usr/bin/env", *command]
+    lines = [f"Environment={_quote(f'{name}={value}')}" for name, value in variables.items() if value]
+    if unset := [name for name, value in variables.items() if not value]:
+        lines.append(f"UnsetEnvironment={' '.join(unset)}")
+    words = [_quote(word.replace("$", "$$")) for word in command]
+    return UNIT_HEADER + _UNIT.format(command=" ".join(words), environment="\n".join(lines))
+
+
+def _quote(word: str) -> str:
+    """Quote one word as systemd.syntax(7) describes, and escape ``%`` specifiers."""
+    if not word.isprintable():
+        raise ConfigError(
+            f"A systemd unit cannot contain {word!r}. Use a path without unprintable characters."
+        )
+    escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
+    return f'"{escaped}"' if any(char in word for char in " \"'\\") else escaped
+
+
+def unavailable_reason() -> str:
+    """Why this user's systemd instance cannot be used, and what to do. Empty if it can be used."""
+    try:
+        main_pid()
+    except ConfigError as error:
+        if isinstance(error.__cause__, FileNotFoundError):
+            return (
+                "This machine has no systemd (systemctl was not found). Run `frogzmq peer` under the service "
+                "manager that it has, or in tmux."
+            )
+        return (
+            f"Cannot reach this user's systemd instance: {error}. Log in directly (ssh or console, not su or "
+            "sudo) and try again. If systemd does not run here, as in most containers, run `frogzmq peer`."
+        )
+    return ""
+
+
+def systemctl(*arguments: str) -> str:
+    """Run ``systemctl --user`` and return its output. Raises ``ConfigError`` if it fails."""
+    return _run("systemctl", "--user", *arguments)
+
+
+def main_pid() -> int:
+    """The process id of the service, or 0 if it is not running."""
+    text = _property("MainPID")
+    return int(text) if text.isdigit() else 0
+
+
+def has_exited() -> bool:
+    """Whether the service has exited, including if it is about to be restarted."""
+    return _property("SubState").startswith(("auto-restart", "failed", "dead"))
+
+
+def status() -> str:
+    """The state of the service and the end of its log."""
+    return _run("systemctl", "--user", "status", "--no-pager", "--full", UNIT_NAME, check=False)
+
+
+def _property(name: str) -> str:
+    return systemctl("show", f"--property={name}", "--value", UNIT_NAME)
+
+
+def is_lingering() -> bool:
+    """Whether this user's services start at boot and keep running after logout."""
+    try:
+        return _run("loginctl", "show-user", str(os.getuid()), "--property=Linger", "--value") == "yes"
+    except (ConfigError, DeadlineExceeded):
+        return False
+
+
+def enable_lingering() -> None:
+    """Raises ``ConfigError`` if only an administrator may enable lingering."""
+    _run("loginctl", "--no-ask-password", "enable-linger", str(os.getuid()))
+
+
+def _run(*command: str, check: bool = True) -> str:
+    shown = shlex.join(command)
+    try:
+        done = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=COMMAND_TIMEOUT_S,
+            check=False,
+        )
+    except OSError as error:
+        raise ConfigError(f"cannot run {command[0]}: {error.strerror}") from error
+    except subprocess.TimeoutExpired:
+        raise DeadlineExceeded(
+            f"`{shown}` did not finish in {COMMAND_TIMEOUT_S:g} s. Check `systemctl --user status`."
+        ) from None
+    if check and done.returncode:
+        detail = " ".join(done.stderr.split()).rstrip(".") or f"exit code {done.returncode}"
+        raise ConfigError(f"`{shown}` failed: {detail}")
+    return done.stdout.strip()

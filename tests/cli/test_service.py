@@ -1,0 +1,247 @@
+"""``frogzmq service``, with real peers and stand-ins for ``systemctl`` and ``loginctl``."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+from support import fake_systemd
+from support.fake_systemd import directives
+from support.fleet import ROOT
+from typer.testing import CliRunner
+
+from frogzmq.cli.main import app
+from frogzmq.cli.query import PeerQuery
+from frogzmq.client import Client
+from frogzmq.config import locate_runtime_dir, runtime_dir
+from frogzmq.errors import PeerUnreachable
+from frogzmq.keys.keys import show_key
+from frogzmq.wire.local import JobJoin, LocalWelcome
+
+LOOPBACK = 'bind = "127.0.0.1"\nport = 0\nbulk_port = 0\ndiscover = false\n'
+ONE_RANK = JobJoin(job="train", slots=1, place=-1, low=1, high=1, last_call_s=0.0, timeout_s=60.0)
+
+
+class Login:
+    """A user's login shell and systemd instance. PATH has the stand-ins only."""
+
+    def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.home, self.state, self.bin = root / "my home 100%", root / "systemd", root / "bin"
+        for directory in (self.home, self.state, self.bin, root / "run"):
+            directory.mkdir(mode=0o700)
+        self.unit = self.home / ".config/systemd/user/frogzmq-peer.service"
+        self.settings = self.home / ".config/frogzmq/peer.toml"
+        self.settings.parent.mkdir(parents=True)
+        self.settings.write_text(LOOPBACK)
+        for name in ("systemctl", "loginctl"):
+            command = shlex.join([sys.executable, "-IS", fake_systemd.__file__, os.fspath(self.state), name])
+            (self.bin / name).write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+            (self.bin / name).chmod(0o755)
+        shared = {"HOME": str(self.home), "XDG_RUNTIME_DIR": str(root / "run"), "PATH": str(self.bin)}
+        (self.state / "manager.json").write_text(json.dumps(shared))
+        for name in [name for name in os.environ if name.startswith(("FROGZMQ_", "XDG_", "DBUS_"))]:
+            monkeypatch.delenv(name)
+        for name, value in (shared | {"PYTHONPATH": os.fspath(ROOT)}).items():
+            monkeypatch.setenv(name, value)
+        self.peers: list[subprocess.Popen[bytes]] = []
+
+    def run(self, *arguments: str, code: int = 0) -> str:
+        result = CliRunner().invoke(app, list(arguments), catch_exceptions=False)
+        assert result.exit_code == code, result.output
+        return result.output
+
+    @property
+    def service_pid(self) -> int:
+        return fake_systemd.main_pid(self.state)
+
+    def peer(self) -> LocalWelcome | None:
+        """The peer that a job in this shell would use."""
+        with suppress(PeerUnreachable), PeerQuery(locate_runtime_dir()[0], timeout_s=60) as peer:
+            return peer.welcome
+        return None
+
+    def start_peer(self) -> subprocess.Popen[bytes]:
+        """Start a lasting peer outside systemd, as ``frogzmq join`` does."""
+        command = [sys.executable, "-m", "frogzmq.daemon", "--config", os.fspath(self.settings)]
+        self.peers.append(subprocess.Popen(command))
+        wait_until(self.peer)
+        return self.peers[-1]
+
+    def close(self) -> None:
+        fake_systemd.stop(self.state)
+        for peer in self.peers:
+            peer.terminate()
+            peer.wait(30)
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+@pytest.fixture
+def login(monkeypatch: pytest.MonkeyPatch) -> Iterator[Login]:
+    short_path = tempfile.TemporaryDirectory(prefix="frs-")  # a socket's path is limited
+    with short_path as root, closing(Login(Path(root), monkeypatch)) as login:
+        yield login
+
+
+def test_the_service_replaces_the_peer_left_by_join_and_is_the_same_machine(
+    login: Login, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", os.fspath(login.home / "state"))  # unknown to systemd
+    left = login.start_peer()
+    key = login.peer().who.key
+
+    assert f"Stopped the idle peer that was running (pid {left.pid})" in login.run("service", "install")
+    assert left.wait(30) == 0
+    assert (login.peer().pid, login.peer().who.key) == (login.service_pid, key)
+    assert (login.state / "enabled").read_text() == os.fspath(login.unit)
+    assert (login.state / "linger").exists()
+
+    assert "loginctl disable-linger" in login.run("service", "uninstall")
+    assert login.peer() is None
+    assert not login.unit.exists()
+    assert not (login.state / "enabled").exists()
+    assert show_key(key) in login.run("keygen")
+    assert "not installed" in login.run("service", "uninstall")
+
+
+def test_installing_again_applies_changes_but_never_interrupts_a_job(login: Login) -> None:
+    login.unit.parent.mkdir(parents=True)
+    login.unit.write_text("# copied by hand\n")
+    login.run("service", "install")
+    first = login.service_pid
+    login.settings.write_text(f'{LOOPBACK}name = "renamed"\n')
+    with closing(Client(runtime_dir())) as job:
+        job.jobs.join(ONE_RANK)
+        assert "systemctl --user restart frogzmq-peer" in login.run("service", "install")
+        assert "--force" in login.run("service", "uninstall", code=2)
+        assert login.peer().pid == first
+
+    assert "The peer is running" in login.run("service", "install")
+    assert (login.peer().pid, login.peer().who.name) == (login.service_pid, "renamed")
+    assert login.unit.with_suffix(".service.bak").read_text() == "# copied by hand\n"
+    assert (login.state / "calls").read_text().count("enable-linger") == 1
+    with closing(Client(runtime_dir())) as job:
+        job.jobs.join(ONE_RANK)
+        login.run("service", "uninstall", "--force")
+    assert login.peer() is None
+
+
+def test_the_service_takes_over_when_a_busy_peer_exits(login: Login) -> None:
+    busy = login.start_peer()
+    with closing(Client(runtime_dir())) as job:
+        job.jobs.join(ONE_RANK)
+        assert f"Another peer (pid {busy.pid})" in login.run("service", "install")
+        wait_until(lambda: "Waiting for the peer" in (login.state / "journal").read_text())
+        assert login.peer().pid == busy.pid
+    busy.send_signal(signal.SIGTERM)
+    busy.wait(30)
+
+    def restarted_and_answering() -> LocalWelcome | None:
+        fake_systemd.start(login.state)  # Restart=always
+        return login.peer()
+
+    wait_until(restarted_and_answering)
+    assert login.peer().pid == login.service_pid
+
+
+def test_a_chosen_runtime_directory_and_relative_settings_reach_the_service(
+    login: Login, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(login.settings.parent)
+    Path('o"ther %h.toml').write_text(f'{LOOPBACK}name = "other"\n')
+    monkeypatch.setenv("FROGZMQ_RUNTIME_DIR", "~/%t b")
+    (login.state / "no-permission").touch()
+    output = login.run("service", "install", "--config", 'o"ther %h.toml')
+    assert (login.peer().pid, login.peer().who.name) == (login.service_pid, "other")
+    assert (login.home / "%t b" / "keys").is_dir()
+    assert "Access denied" in output
+    assert f"sudo loginctl enable-linger {os.getuid()}" in output
+
+
+def test_a_peer_that_cannot_start_is_reported_with_its_reason(login: Login) -> None:
+    login.settings.write_text(LOOPBACK.replace("127.0.0.1", "192.0.2.77"))  # an address that comes up late
+    output = login.run("service", "install", "--no-linger", code=2)
+    assert "systemd keeps retrying" in output
+    assert "192.0.2.77" in output
+    assert "Lingering is off" in output
+    assert not (login.state / "linger").exists()
+
+
+def test_the_unit_needs_no_settings_and_always_restarts(login: Login) -> None:
+    login.settings.unlink()
+    unit = login.run("service", "install", "--dry-run")
+    assert directives(unit, "ExecStart") == [sys.executable, "-P", "-m", "frogzmq", "service", "run"]
+    assert {"FROGZMQ_CONFIG", "FROGZMQ_RUNTIME_DIR"} <= set(directives(unit, "UnsetEnvironment"))
+    assert directives(unit, "Restart") == ["always"]
+    assert directives(unit, "StartLimitIntervalSec") == ["0"]
+    assert directives(unit, "RestartPreventExitStatus") == []  # a missing address exits with code 2
+    assert directives(unit, "RuntimeDirectory") == []  # systemd would delete another peer's socket with it
+    assert not login.unit.exists()
+    assert not (login.state / "calls").exists()
+
+
+ANALYZE = shutil.which("systemd-analyze")
+
+
+@pytest.mark.skipif(ANALYZE is None, reason="needs systemd-analyze")
+@pytest.mark.parametrize("name", ["venv", "my venv 100% %h ü", 'o\'brien \\ "${HOME}"'])
+def test_systemd_accepts_the_unit(login: Login, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    python = login.home / name / "python"
+    python.parent.mkdir()
+    python.symlink_to(sys.executable)
+    monkeypatch.setattr(sys, "executable", os.fspath(python))
+    monkeypatch.setenv("XDG_STATE_HOME", os.fspath(python.parent))
+    path = login.state / login.unit.name
+    path.write_text(login.run("service", "install", "--dry-run"))
+    assert os.fspath(python).replace("$", "$$") in directives(path.read_text(), "ExecStart")[:2]
+    done = subprocess.run(
+        [ANALYZE, "--user", "verify", path], capture_output=True, text=True, timeout=60, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    assert path.name not in done.stderr + done.stdout  # ignored lines are only warnings
+
+
+@pytest.mark.parametrize(
+    ("fault", "expected"),
+    [
+        ("no systemd", "This machine has no systemd"),
+        ("no bus", "No medium found. Log in directly"),
+        ("bad settings", "unknown key 'prot'"),
+    ],
+)
+def test_nothing_is_installed_if_it_cannot_work(login: Login, fault: str, expected: str) -> None:
+    if fault == "no systemd":
+        (login.bin / "systemctl").unlink()
+    elif fault == "no bus":
+        (login.state / "no-bus").touch()
+    else:
+        login.settings.write_text("prot = 1\n")
+    (line,) = login.run("service", "install", code=2).splitlines()
+    assert expected in line
+    assert not login.unit.exists()
+
+
+def test_uninstall_removes_the_files_without_a_user_bus(login: Login) -> None:
+    link = login.unit.parent / "default.target.wants" / login.unit.name
+    link.parent.mkdir(parents=True)
+    login.unit.touch()
+    link.symlink_to(login.unit)
+    (login.state / "no-bus").touch()
+    assert "systemd could not be reached" in login.run("service", "uninstall")
+    assert list(login.unit.parent.rglob("*.service")) == []
