@@ -17,6 +17,7 @@ import pytest
 from typer.main import get_command
 
 from frogzmq.cli.main import app
+from frogzmq.cli.service import app as service
 from frogzmq.workbench.bench.lab.main import bench as lab_bench
 from frogzmq.workbench.bench.main import app as bench
 from frogzmq.workbench.campaign.main import app as campaign
@@ -95,6 +96,7 @@ def tree() -> dict[str, Any]:
         lab.command("team")(lab_team)
     return get_command(app).commands | {  # type: ignore[attr-defined]
         "bench": get_command(bench), "lab": get_command(lab), "campaign": get_command(campaign),
+        "service": get_command(service),
     }  # fmt: skip
 
 

@@ -203,6 +203,9 @@ def _pasted(text: str) -> str:
     try:
         if text == "-":
             return decode(sys.stdin.buffer.read(4096))
-        return decode(file.read_bytes()[:4096]) if os.path.isfile(file) else text
+        if not os.path.isfile(file):
+            return text
+        with file.open("rb") as stream:
+            return decode(stream.read(4096))
     except (OSError, ValueError) as error:
         raise ConfigError(f"{text}: cannot read a token there: {error}") from None

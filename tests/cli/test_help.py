@@ -13,7 +13,7 @@ from frogzmq.cli import run
 from frogzmq.cli.main import app
 from frogzmq.commands import console
 
-OTHERS = ("bench", "campaign", "lab")
+OTHERS = ("bench", "campaign", "lab", "service")
 """Commands with options or commands of their own."""
 
 

@@ -23,7 +23,7 @@ SELECTION = [
     "test_all_reduce_coalesced_group_sum", "test_barrier_timeout_group", "test_batch_isend_irecv_gloo_tags",
     "test_DistributedDataParallelCPU_grad_is_view", "test_gather_group", "test_get_future", "test_isend",
     "test_monitored_barrier_wait_all_ranks", "test_reduce_group_max", "test_scatter_object_list",
-    "test_send_recv_any_source", "test_sparse_all_reduce_sum",
+    "test_send_recv_any_source", "test_sparse_all_reduce_sum", "test_monitored_barrier_gloo_subgroup",
 ]  # fmt: skip
 pytestmark = [pytest.mark.torch, pytest.mark.torchsuite, pytest.mark.timeout(900)]
 

@@ -23,6 +23,7 @@ from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
 from frogzmq.backend.errors import surface, surfaced
 from frogzmq.backend.rendezvous.store import FrogStore
+from frogzmq.backend.timeouts import to_seconds
 from frogzmq.client.client import Client
 from frogzmq.client.jobs import job_name
 from frogzmq.config import as_range, environment, store_from_environment
@@ -60,7 +61,7 @@ def _meet(url: str, timeout: timedelta) -> tuple[Store, int, int]:
     query = {name: values[-1] for name, values in parse_qs(parts.query, keep_blank_values=True).items()}
     job = job_name(unquote(parts.netloc + parts.path).strip("/"))
     (low, high), rank = _size(url, query), _number(url, "rank", query.pop("rank", "-1"), -1)
-    last_call_s = _last_call(url, query.pop("last_call", None), timeout.total_seconds())
+    last_call_s = _last_call(url, query.pop("last_call", None), to_seconds(timeout))
     if query:
         raise ConfigError(f"{url}: unknown {', '.join(query)}; known: size, rank, last_call")
     if low < high and rank >= 0:
@@ -75,7 +76,7 @@ def _meet(url: str, timeout: timedelta) -> tuple[Store, int, int]:
     client.jobs.on_news = lambda news: gone.update({news.seat: news.text})
     request = JobJoin(
         job=job, slots=1, place=rank, low=low, high=high, last_call_s=last_call_s,
-        timeout_s=timeout.total_seconds(),
+        timeout_s=to_seconds(timeout),
     )  # fmt: skip
     try:
         formed = client.jobs.join(request)
@@ -182,7 +183,7 @@ def open_store(
     hosts = rank == 0 and not launcher
     if not hosts:
         with surfaced():
-            _await_master(host, port, timeout.total_seconds())
+            _await_master(host, port, to_seconds(timeout))
     return TCPStore(
         host, port, world_size, hosts, timeout, wait_for_workers=False, multi_tenant=True, use_libuv=use_libuv
     )
