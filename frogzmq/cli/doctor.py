@@ -14,6 +14,8 @@ from typing import Any, Literal, NamedTuple
 import frogzmq
 from frogzmq.addresses import DEFAULT_PORT
 from frogzmq.cli.hosts import places
+from frogzmq.cli.machines import NamedMachine, find_machine, list_machines
+from frogzmq.cli.monitor.feed import look_once
 from frogzmq.cli.query import PeerQuery
 from frogzmq.cli.view import BUGS, peer_names, seconds, size, skew, way_to
 from frogzmq.config import runtime_dir, unknown_variables
@@ -220,7 +222,14 @@ def mend(text: str) -> str:
 def between(runtime: Path | None, other: str) -> Iterator[Finding]:
     with PeerQuery(places(runtime)[0], PATIENCE_S) as peer:
         snapshot = peer.snapshot()
-        row, me = _row(snapshot, other), snapshot["me"]
+        machine = find_machine(list_machines(places(runtime)[1].read().machines, snapshot), other)
+        if machine.is_local:
+            yield from here(runtime)
+            return
+        row, me = _link_to(peer, machine), snapshot["me"]
+        if row is None or (machine.host and machine.host.barred):
+            yield _no_link(machine)
+            return
         yield from _others({"peers": [row]})
         if row["state"] not in ("up", "slow"):
             return
@@ -238,14 +247,18 @@ def between(runtime: Path | None, other: str) -> Iterator[Finding]:
             yield _rates(peer.examine(row["peer"], limits.FILLER_BYTES), where)
 
 
-def _row(snapshot: dict[str, Any], other: str) -> dict[str, Any]:
-    known = [row for row in snapshot["peers"] if row.get("peer")]
-    rows = [row for row in known if other in (row["name"], row["peer"])]
-    rows = rows or [row for row in known if other and str(row["peer"]).startswith(other)]
-    if len(rows) != 1:
-        names = ", ".join(str(row["name"]) for row in known if row.get("name")) or "nobody"
-        raise ConfigError(f"{other!r} is not one machine that this peer has met; it knows {names}")
-    return dict(rows[0])
+def _link_to(peer: PeerQuery, machine: NamedMachine) -> dict[str, Any] | None:
+    if machine.status.get("state") == "alive":  # a member without an open link: watching it opens one
+        look_once(peer.directory)
+    return next((row for row in peer.snapshot()["peers"] if row["peer"] == machine.peer), None)
+
+
+def _no_link(machine: NamedMachine) -> Finding:
+    host = machine.host
+    if host is not None and not host.trusted:
+        state = "denied" if host.barred else "forgotten"
+        return Finding("bad", f"{machine} is {state}", f"to accept it again: {host.allow_command}")
+    return Finding("bad", f"{machine} is not connected", "check that its peer runs: `frogzmq doctor` there")
 
 
 def _releases(me: dict[str, Any], row: dict[str, Any]) -> Finding:

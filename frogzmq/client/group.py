@@ -480,7 +480,7 @@ class GroupHandle:
 
     def rank_text(self, rank: int) -> str:
         member = self._members.get(rank)
-        return f"rank {rank}" + (f" (process {member.pid} on {member.host})" if member is not None else "")
+        return f"rank {rank}" + (f" (process {member.pid} on {member.who.name})" if member else "")
 
     # ------------------------------------------------------------------ starting
     def start_queued(self) -> None:

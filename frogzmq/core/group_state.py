@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 
 from frogzmq.core.collectives.op import Op
 from frogzmq.core.effects import Effect
+from frogzmq.core.names import with_distinct_names
 from frogzmq.core.plan import make_hosts
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import GroupId, PeerId
@@ -23,7 +24,7 @@ class GroupState(ABC):
         self.hex, self.job, self.name, self.size = join.gid, join.job, join.name, join.size
         self.options, self.timeout_s = join.options, join.timeout_s
         self.me, self.settings = me, settings
-        self.members = {member.rank: member for member in join.members}
+        self.members = {member.rank: member for member in with_distinct_names(join.members)}
         self.hosts = make_hosts({rank: PeerId(m.who.peer) for rank, m in self.members.items()})
         self.here = next(i for i, host in enumerate(self.hosts) if host.peer == me)
         self.host_of = {host.peer: i for i, host in enumerate(self.hosts)}
@@ -50,7 +51,7 @@ class GroupState(ABC):
 
     def rank_text(self, rank: int) -> str:
         member = self.members[rank]
-        return f"rank {rank} (process {member.pid} on {member.host})"
+        return f"rank {rank} (process {member.pid} on {member.who.name})"
 
     @property
     def living(self) -> list[int]:

@@ -24,6 +24,7 @@ from frogzmq.daemon.bandwidth.mtu import BlackHoles
 from frogzmq.daemon.bandwidth.path_check import PathCheck
 from frogzmq.daemon.discovery.known_hosts import KnownHostsSync
 from frogzmq.daemon.discovery.lan import AddressWatcher, LanDiscovery
+from frogzmq.daemon.discovery.names import MachineNames
 from frogzmq.daemon.driver import Driver, WorkerThreads
 from frogzmq.daemon.loop import Loop, PeriodicTask
 from frogzmq.daemon.ranks.messages import MessageServer
@@ -93,9 +94,13 @@ class Peer:
         listed, seeds = _listed(config)
         hosts = KnownHostsSync(KnownHosts(home, _HOSTS_S), transport, driver, listed)
         network.on_up, ranks.on_places, transport.listener.on_join = hosts.met, hosts.seek, hosts.redeem
-        addresses = AddressWatcher(driver, transport, lambda: _identity(config, keys, caller, transport))
+        self._names = names = MachineNames(hosts)
+        identity = partial(_identity, config, keys, caller, transport)
+        addresses = AddressWatcher(driver, transport, lambda: names.with_current_name(identity()))
+        hosts.run(clock())
         tasks: list[PeriodicTask] = [
             hosts, addresses, PathCheck(driver, transport, ranks), BlackHoles(network), transport.relay,
+            names,
         ]  # fmt: skip
         if transport.aes_port.port:
             tasks.append(transport.aes_port)
@@ -107,13 +112,14 @@ class Peer:
         self._undo.append(self.loop.close)
         for endpoint in seeds:
             driver.carry_out(core.seed(endpoint, clock()))
-        hosts.run(clock())
+        me = core.me
         log.info(
             "peer %s (%s) ready: %s, local %s", me.name, me.peer, ", ".join(me.endpoints), me.local_endpoint
         )
 
     def _watchers(self, runtime: Path, home: Path) -> list[PeriodicTask]:
         self._traffic, self._events = UplinkTraffic(), EventFile(home, self.driver.core.me.name)
+        self._names.on_rename = self._events.rename
         self._events.write("began", f"its peer, process {os.getpid()} of release {__version__}")
         event_log = EventLog(self.driver, self._events)
         self.ranks.on_lost = event_log.process_lost
@@ -128,7 +134,7 @@ class Peer:
         conn.send_json(local.Peeked(snapshot=shown))
 
     def _snapshot(self) -> dict[str, Any]:
-        return snapshot(self.network, self.ranks, self._traffic, self._started_at)
+        return self._names.annotate(snapshot(self.network, self.ranks, self._traffic, self._started_at))
 
     def _stop(self, conn: RankConnection, message: local.Stop) -> None:
         self.loop.stop(f"process {conn.pid} asked for it")

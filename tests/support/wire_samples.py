@@ -84,9 +84,10 @@ CONTROLS: tuple[messages.Message, ...] = (
     messages.MessageLost(gid=GID, src=1, dst=3, n=7, text="rank 1 left before it gave the bytes"),
     messages.TokenJoin(who=WHO),
     messages.TokenJoined(who=WHO),
-    messages.Introduce(
-        digest=DIGEST,
-        machines=[messages.HostRecord(key=WHO.key, name="node-b", endpoints=["tcp://10.0.0.2:7000"])],
+    messages.HostRows(
+        rows=[
+            messages.HostRecord(key=WHO.key, name="node-b", name_version=2, endpoints=["tcp://10.0.0.2:7000"])
+        ]
     ),
     messages.Filler(nonce=5, total=7, back=False, filler="frogfro"),
     messages.Filled(nonce=5, size=7, rate=1e6, way="direct", endpoint="tcp://10.0.0.2:7000"),

@@ -125,9 +125,6 @@ def longest(cls: type[messages.Control]) -> messages.Control:
     who |= dict.fromkeys(("instance", "name", "key", "netns", "python", "version"), name)
     who |= dict.fromkeys(("uplink", "downlink"), 1.2345678901234567e-300)
     u63, rank, u32 = (1 << 63) - 1, limits.RANKS - 1, (1 << 32) - 1
-    acquaintance = messages.HostRecord(
-        key='"' * 40, name="\0" * 64, endpoints=["\0" * limits.ENDPOINT_CHARS] * limits.INTRODUCED_ENDPOINTS
-    )
     values = {
         "arrived": True,
         "after": number,
@@ -179,7 +176,6 @@ def longest(cls: type[messages.Control]) -> messages.Control:
         "held": DIGEST,
         "result": DIGEST,
         "digest": DIGEST,
-        "machines": [acquaintance] * limits.INTRODUCED,
         "more": False,
         "clock": number,
         "total": limits.FILLER_BYTES,
@@ -190,6 +186,13 @@ def longest(cls: type[messages.Control]) -> messages.Control:
     }
     if issubclass(cls, messages.SwarmControl):
         values |= longest_of_members(cls)
+    if cls is messages.HostRows:
+        host = "\0" * limits.HOST_NAME_CHARS
+        record = messages.HostRecord(
+            key="<" * 40, name=host, name_version=u63, revocations=u63, removals=u63,
+            other_names=[host] * limits.HOST_NAMES, endpoints=endpoints[: limits.HOST_ENDPOINTS],
+        )  # fmt: skip
+        return messages.HostRows(rows=[record] * limits.HOST_ROWS)
     values |= longest_of_jobs(cls, text, values["who"])
     return cls(**{field: values[field] for field in cls.model_fields})
 

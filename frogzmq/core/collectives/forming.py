@@ -70,7 +70,7 @@ def _parsed(options: str) -> tuple[dict[str, object], str]:
 
 def _process(join: JoinGroup, rank: int) -> str:
     member = next((member for member in join.members if member.rank == rank), None)
-    return f"process {member.pid} on {member.host}" if member is not None else "nobody"
+    return f"process {member.pid} on {member.who.name}" if member is not None else "nobody"
 
 
 def _rank(join: JoinGroup, rank: int) -> str:

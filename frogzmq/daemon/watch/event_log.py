@@ -151,6 +151,9 @@ class EventFile:
         self._folder, self._machine, self._at = folder, machine, 0.0
         self._recent: deque[LogEntry] | None = None
 
+    def rename(self, machine: str) -> None:
+        self._machine = machine
+
     def write(self, kind: str, text: str) -> None:
         self._at = round(max(time.time(), self._at + 2e-6), 6)
         entry = LogEntry(at=self._at, machine=self._machine, kind=kind, text=printable(text))
