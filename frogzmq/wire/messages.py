@@ -708,7 +708,7 @@ Coordinates: TypeAlias = tuple[Length, Length, Height, Annotated[float, Field(ge
 Located: TypeAlias = tuple[HexId, Annotated[float, Field(ge=0, le=1e9)], Coordinates]
 
 
-class Table(IntEnum):
+class TableId(IntEnum):
     """The replicated tables, in the order of their digests."""
 
     MEMBERS = 0
@@ -716,7 +716,7 @@ class Table(IntEnum):
     HOSTS = 2
 
 
-TableDigests = Annotated[list[U63], Field(min_length=len(Table), max_length=len(Table))]
+TableDigests = Annotated[list[U63], Field(min_length=len(TableId), max_length=len(TableId))]
 """One digest per replicated table; 0 if the table is empty or not shared with the receiver."""
 BucketDigests = Annotated[list[U63], Field(min_length=limits.SYNC_BUCKETS, max_length=limits.SYNC_BUCKETS)]
 Bucket = Annotated[int, Field(ge=0, le=limits.SYNC_BUCKETS)]
@@ -774,7 +774,7 @@ class Digests(SwarmControl, kind=78):
 class Compare(SwarmControl, kind=69):
     """Our replicas of ``table`` differ: send your records of the differing buckets from ``start`` on."""
 
-    table: Table = Field(strict=False)
+    table: TableId = Field(strict=False)
     buckets: BucketDigests
     start: Bucket
 
@@ -782,7 +782,7 @@ class Compare(SwarmControl, kind=69):
 class Compared(SwarmControl, kind=79):
     """Follows the records that answer Compare: send yours of the buckets in this range that still differ."""
 
-    table: Table = Field(strict=False)
+    table: TableId = Field(strict=False)
     buckets: BucketDigests
     start: Bucket
     stop: Bucket  #: The first bucket that was not covered; the receiver continues there with a new Compare.

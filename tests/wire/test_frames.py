@@ -203,11 +203,11 @@ def longest_of_members(cls: type[messages.Control]) -> dict[str, object]:
     row = (WHO.peer, u63, 3, WHO.peer, "x" * limits.WHY_CHARS)
     riding = cls in (swarm.Probe, swarm.Alive)
     return {
-        "digests": [u63] * len(swarm.Table),
+        "digests": [u63] * len(swarm.TableId),
         "spot": (tiny, tiny, tiny, tiny),
         "others": [(WHO.peer, tiny, (tiny, tiny, tiny, tiny))] * 4,
         "rows": [row] * (limits.MEMBER_RIDERS if riding else limits.MEMBER_ROWS),
-        "table": swarm.Table.JOBS,
+        "table": swarm.TableId.JOBS,
         "buckets": [u63] * limits.SYNC_BUCKETS,
         "start": limits.SYNC_BUCKETS,
         "stop": limits.SYNC_BUCKETS,

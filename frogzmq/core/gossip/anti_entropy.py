@@ -26,7 +26,7 @@ from blake3 import blake3
 from frogzmq.core.gossip.runtime import Runtime
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import SYNC_BUCKETS, SYNC_ROWS
-from frogzmq.wire.messages import Compare, Compared, Control, Digests, Table
+from frogzmq.wire.messages import Compare, Compared, Control, Digests, TableId
 
 MARK_MASK = (1 << 53) - 1  # any JSON reader represents such numbers exactly
 ANNOUNCE_DELAY_S = 0.2  # changes within this time are announced together
@@ -64,7 +64,7 @@ class TableDigest:
 class ReplicatedTable(ABC, Generic[RowT]):
     """One peer's replica of a table. Its owner handles the messages that ``pack`` makes on other peers."""
 
-    TABLE: ClassVar[Table]
+    TABLE: ClassVar[TableId]
     digest: TableDigest
 
     @abstractmethod
@@ -96,17 +96,17 @@ class AntiEntropy:
 
     def __init__(self, runtime: Runtime, neighbors: Callable[[], Sequence[PeerId]]) -> None:
         self._runtime, self._neighbors = runtime, neighbors
-        self._tables: dict[Table, ReplicatedTable[Any]] = {}
-        self._differs_since: dict[Table, float] = {}
-        self._attempts: dict[tuple[PeerId, Table], _Attempt] = {}
+        self._tables: dict[TableId, ReplicatedTable[Any]] = {}
+        self._differs_since: dict[TableId, float] = {}
+        self._attempts: dict[tuple[PeerId, TableId], _Attempt] = {}
         self._announcing = False
 
     def add(self, table: ReplicatedTable[Any]) -> None:
         self._tables[table.TABLE] = table
 
     def digests(self, peer: PeerId) -> list[int]:
-        """One digest per ``Table``; 0 for a table that is empty or not shared with ``peer``."""
-        digests = [0] * len(Table)
+        """One digest per ``TableId``; 0 for a table that is empty or not shared with ``peer``."""
+        digests = [0] * len(TableId)
         for number, table in self._tables.items():
             if table.shared_with(peer):
                 digests[number] = table.digest.total
@@ -126,11 +126,11 @@ class AntiEntropy:
 
     def link_up(self, peer: PeerId) -> None:
         """A link was established; what was sent to ``peer`` before may have been lost."""
-        for table in Table:
+        for table in TableId:
             self._attempts.pop((peer, table), None)
         self._send_digests(peer)
 
-    def retry(self, table: Table) -> None:
+    def retry(self, table: TableId) -> None:
         """``table`` may now accept records that it rejected, so its backoff ends."""
         self._attempts = {key: attempt for key, attempt in self._attempts.items() if key[1] != table}
 
@@ -152,7 +152,7 @@ class AntiEntropy:
             elif now - self._differs_since.setdefault(number, now) >= table.settle_s(source):
                 self._attempt(source, number, (table.digest.total, digests[number]), now)
 
-    def _attempt(self, peer: PeerId, table: Table, digests: tuple[int, int], now: float) -> None:
+    def _attempt(self, peer: PeerId, table: TableId, digests: tuple[int, int], now: float) -> None:
         last, backoff_s = self._attempts.get((peer, table)), RETRY_MIN_S
         if last is not None and last.digests == digests:
             if now < last.retry_at:
@@ -164,7 +164,7 @@ class AntiEntropy:
         self.compare(peer, table, now)
 
     # ------------------------------------------------------------- exchanging records
-    def compare(self, peer: PeerId, table: Table, now: float, start: int = 0) -> None:
+    def compare(self, peer: PeerId, table: TableId, now: float, start: int = 0) -> None:
         """Begin an exchange with ``peer``, for the buckets from ``start`` on."""
         self._differs_since[table] = now
         buckets = list(self._tables[table].digest.buckets)

@@ -17,7 +17,7 @@ from frogzmq.core.effects import Effect, StoreHosts
 from frogzmq.core.gossip.anti_entropy import AntiEntropy, ReplicatedTable, TableDigest, bucket_for, hash_of
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.messages import HostRecord, HostRows, Identity, Table
+from frogzmq.wire.messages import HostRecord, HostRows, Identity, TableId
 
 MAX_VERSION = (1 << 63) - 1
 
@@ -72,7 +72,7 @@ def _is_tombstone(record: HostRecord) -> bool:
 class HostTable(ReplicatedTable[HostRecord]):
     """One peer's replica. It is shared only with trusted known hosts."""
 
-    TABLE = Table.HOSTS
+    TABLE = TableId.HOSTS
 
     def __init__(self, me: Identity, sync: AntiEntropy) -> None:
         self._sync = sync

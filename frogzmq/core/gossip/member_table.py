@@ -15,14 +15,14 @@ from frogzmq.core.gossip.members import ALIVE, DEAD, SUSPECT, bucket_of
 from frogzmq.core.gossip.runtime import Runtime
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import MEMBER_ROWS
-from frogzmq.wire.messages import Claim, Probe, Share, Table
+from frogzmq.wire.messages import Claim, Probe, Share, TableId
 
 CLEARLY = 4  # a peer whose Lifeguard score is this much worse than another's trusts the other's list
 RECALL = 0  # nonce of a probe to a member that was declared dead
 
 
 class MemberTable(ReplicatedTable[Claim]):
-    TABLE = Table.MEMBERS
+    TABLE = TableId.MEMBERS
 
     def __init__(self, runtime: Runtime, dissemination: Dissemination) -> None:
         self.runtime, self.dissemination, self.members = runtime, dissemination, dissemination.members
@@ -92,6 +92,6 @@ class MemberTable(ReplicatedTable[Claim]):
         if rng.random() * members.living * pace.recall_s < pace.recall_least_s:
             dead = [p for p in members.gone if members.records[p].standing == DEAD and members.can_reach(p)]
             if dead:
-                spot, digests = (0.0, 0.0, 0.0, 1.5), [self.digest.total] + [0] * (len(Table) - 1)
+                spot, digests = (0.0, 0.0, 0.0, 1.5), [self.digest.total] + [0] * (len(TableId) - 1)
                 probe = Probe(nonce=RECALL, digests=digests, spot=spot, others=[], rows=[])
                 self.runtime.send(rng.choice(dead), probe)

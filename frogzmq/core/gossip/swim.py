@@ -25,7 +25,7 @@ from frogzmq.core.gossip.members import LEFT, RESTARTS, SUSPECT, MemberList, fir
 from frogzmq.core.gossip.runtime import Arrived, Departed, Notice, Runtime
 from frogzmq.types import PeerId
 from frogzmq.wire import messages
-from frogzmq.wire.messages import CloseLink, Control, Hello, Identity, SwarmControl, Table
+from frogzmq.wire.messages import CloseLink, Control, Hello, Identity, SwarmControl, TableId
 
 
 class Swim:
@@ -81,7 +81,7 @@ class Swim:
         stranger = who.peer not in self.members.records or self.members.is_gone(who.peer)
         self.dissemination.met(who, incarnation, now)
         if stranger:
-            self.anti_entropy.compare(who.peer, Table.MEMBERS, now)
+            self.anti_entropy.compare(who.peer, TableId.MEMBERS, now)
         self.start(now)
 
     def lost(self, peer: PeerId, why: str, now: float) -> None:
@@ -111,7 +111,7 @@ class Swim:
         self._on_news(source, message, now)
         self.detector.on_alive(source, message, now)
         if message.nonce == RECALL:
-            self.anti_entropy.compare(source, Table.MEMBERS, now)
+            self.anti_entropy.compare(source, TableId.MEMBERS, now)
         self.anti_entropy.seen(source, message.digests, now)
 
     def _on_news(self, source: PeerId, message: messages.News | messages.ProbeBase, now: float) -> None:
@@ -275,7 +275,7 @@ class Membership:
     def _notice(self, notice: Notice, now: float, out: list[Effect]) -> None:
         if isinstance(notice, Arrived):
             out.append(AuthoriseKey(notice.who.key))
-            self.anti_entropy.retry(Table.JOBS)  # its records were rejected while it was unknown or dead
+            self.anti_entropy.retry(TableId.JOBS)  # its records were rejected while it was unknown or dead
             if notice.peer in self.members.watched:
                 self._reach(notice.peer, now, out)
         elif isinstance(notice, Departed):

@@ -25,7 +25,7 @@ from frogzmq.core.gossip.anti_entropy import AntiEntropy, ReplicatedTable, Table
 from frogzmq.core.gossip.members import MemberList, start_ms
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.messages import Identity, JobRow, Participant, ParticipantState, Table
+from frogzmq.wire.messages import Identity, JobRow, Participant, ParticipantState, TableId
 
 ACTIVE_LIFETIME_S = float(limits.JOB_LIFETIME_S)
 FINISHED_LIFETIME_S = 60.0  # long enough to replace every copy of the job's earlier records
@@ -76,7 +76,7 @@ class Merge(Enum):
 class JobDirectory(ReplicatedTable[JobRow]):
     """This peer's replica. ``awaited(job, peer)``: whether a round here still waits for that machine."""
 
-    TABLE = Table.JOBS
+    TABLE = TableId.JOBS
 
     def __init__(
         self,

@@ -13,7 +13,7 @@ from frogzmq.core.gossip.anti_entropy import AntiEntropy, ReplicatedTable, Table
 from frogzmq.core.gossip.runtime import Runtime
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import SYNC_ROWS
-from frogzmq.wire.messages import Compare, Compared, Digests, Table
+from frogzmq.wire.messages import Compare, Compared, Digests, TableId
 
 OTHER = PeerId("0" * 16)
 
@@ -21,7 +21,7 @@ OTHER = PeerId("0" * 16)
 class Replica(ReplicatedTable[tuple[int, int]]):
     """Versions by key. It rejects keys in ``rejects``, as a full table would."""
 
-    TABLE = Table.JOBS
+    TABLE = TableId.JOBS
 
     def __init__(self, versions: dict[int, int], rejects: Container[int] = ()) -> None:
         self.digest, self.versions, self.rejects, self.shared = TableDigest(), {}, rejects, True
@@ -113,7 +113,7 @@ def test_a_difference_that_cannot_be_removed_is_retried_with_backoff_until_somet
 def test_a_table_is_not_revealed_to_a_peer_that_it_is_not_shared_with() -> None:
     one, other = Replica({1: 1}), Replica({2: 1})
     other.shared = False
-    assert other.sync.digests(OTHER) == [0] * len(Table)
+    assert other.sync.digests(OTHER) == [0] * len(TableId)
     probe(one, other)
     probe(other, one)
     assert not other.sent
