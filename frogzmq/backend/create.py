@@ -118,24 +118,21 @@ class PeerLiveness(Liveness):
         if error is self._asked_why and time.monotonic() < self._ask_at:
             return {}
         self._ask_at, self._asked_why = time.monotonic() + PEER_ASK_S, error
-        for row in self._peek("groups"):
-            if row["gid"] == world.gid:
-                texts = {rank: world.rank_text(rank) for rank in row["gone"]}
-                why = row["error"]
-                return {
-                    r: why if why.startswith(who) else f"{who} has left the world" for r, who in texts.items()
-                }
-        return {}
+        try:
+            answer = self._client.queries.group(world.gid)
+        except DeadlineExceeded:  # a busy peer is no reason to fail
+            return {}
+        names = {rank: world.rank_text(rank) for rank in answer.gone}
+        return {
+            rank: answer.error if answer.error.startswith(name) else f"{name} has left the world"
+            for rank, name in names.items()
+        }
 
     def at_work(self, pid: int) -> bool:
-        return any(row["pid"] == pid and row["groups"] for row in self._peek("processes"))
-
-    def _peek(self, what: str) -> list[dict[str, Any]]:
         try:
-            rows: list[dict[str, Any]] = self._client.peek()[what]
-        except DeadlineExceeded:  # a busy peer is no reason to fail
-            return []
-        return rows
+            return self._client.queries.process(pid).groups > 0
+        except DeadlineExceeded:
+            return False
 
 
 def _facing_master(who: Identity) -> Identity:

@@ -16,6 +16,7 @@ from frogzmq.client.group import GroupHandle
 from frogzmq.client.intranode import IntranodeOps
 from frogzmq.client.jobs import JobCalls
 from frogzmq.client.progress import progress
+from frogzmq.client.queries import PeerQueries
 from frogzmq.config import runtime_dir as find_runtime_dir
 from frogzmq.errors import DeadlineExceeded, FrogError, GroupBroken, PeerUnreachable, from_code
 from frogzmq.memory import shared_buffer
@@ -46,12 +47,13 @@ class Client(PeerSession):
         self._closed = False
         folder = find_runtime_dir(env, Path(runtime_dir) if runtime_dir is not None else None)
         self.jobs = JobCalls(self)
+        self.queries = PeerQueries(self)
         self._groups: dict[int, GroupHandle] = {}
         self._joins: dict[int, PendingReply] = {}
         self._next_handle = 1
         self._handlers |= {
             local.LocalJoined: self._on_joined, local.Failed: self._on_joined, local.LocalNote: self._on_note,
-            local.Error: self._on_error, **self.jobs.handlers,
+            local.Error: self._on_error, **self.jobs.handlers, **self.queries.handlers,
         }  # fmt: skip
         again_until = time.monotonic() + HANGUP_S
         while not self._connected(folder, env, again_until):

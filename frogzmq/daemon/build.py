@@ -27,6 +27,7 @@ from frogzmq.daemon.discovery.lan import AddressWatcher, LanDiscovery
 from frogzmq.daemon.driver import Driver, WorkerThreads
 from frogzmq.daemon.loop import Loop, PeriodicTask
 from frogzmq.daemon.ranks.messages import MessageServer
+from frogzmq.daemon.ranks.queries import QueryServer
 from frogzmq.daemon.ranks.server import RankConnection, RankServer
 from frogzmq.daemon.transport import aes_port
 from frogzmq.daemon.transport.link import Caller
@@ -88,6 +89,7 @@ class Peer:
         self.ranks = driver.ranks = ranks = RankServer(driver, runtime / SOCKET_NAME, arena, epoll, ephemeral)
         self._undo.append(ranks.close)
         MessageServer(driver, ranks)
+        QueryServer(ranks)
         ranks.requests |= {local.Peek: self._peek, local.Stop: self._stop}
 
         listed, seeds = _listed(config)

@@ -155,6 +155,55 @@ class Peeked(RankJson):
     snapshot: dict[str, JsonValue]
 
 
+class Query(RankJson):
+    """Base of typed questions that the peer answers at once, with the same ``req``."""
+
+    req: U32
+
+
+class QueryAnswer(RankJson):
+    """Base of the answers to a Query."""
+
+    req: U32
+
+
+class GroupQuery(Query):
+    """Ask which ranks have left a group."""
+
+    gid: HexGroup
+
+
+class GroupAnswer(QueryAnswer):
+    """Answer to GroupQuery. Both fields are empty if the peer does not know the group."""
+
+    gone: Annotated[list[Count], Field(max_length=RANKS)]  #: Ranks that have left or failed.
+    error: LongText  #: Why the group's operations fail; empty if they do not.
+
+
+class ProcessQuery(Query):
+    """Ask about a process on this machine."""
+
+    pid: U32
+
+
+class ProcessAnswer(QueryAnswer):
+    """Answer to ProcessQuery."""
+
+    groups: U32  #: How many groups the process is in.
+
+
+class RoundQuery(Query):
+    """Ask about the job that a round belongs to. A launcher's ranks know only the round."""
+
+    round: HexGroup
+
+
+class RoundAnswer(QueryAnswer):
+    """Answer to RoundQuery."""
+
+    waiting: U32  #: Participants waiting for the job's next round; 0 if the peer does not know the round.
+
+
 class Stepped(RankJson):
     """How a process's training goes, once a second at most; for whoever looks."""
 
@@ -555,10 +604,12 @@ class StoreReply(JobJson):
 DATAGRAMS: dict[int, type] = {
     1: LocalHello, 2: LocalJoin, 3: Lease, 4: Post, 5: Ready, 6: Consumed, 7: Leave, 8: Explain, 9: LocalBye,
     10: Peek, 11: Stop, 12: Unlease, 13: Got, 14: Met, 15: Stepped,
+    16: GroupQuery, 17: ProcessQuery, 18: RoundQuery,
     20: SendMessage, 21: MessageBytes, 22: ReceiveMessage, 23: MessageTaken, 24: MessagesCounted,
     30: Examine, 40: JobJoin, 41: JobLeave, 42: JobLook, 43: StoreRequest, 44: JobClose, 45: TeamSay,
     64: LocalWelcome, 65: LocalJoined, 66: Leased, 67: Result, 68: Failed, 69: Freed, 70: Explained,
     71: Peeked, 72: Error, 73: LocalNote, 74: LocalVerified,
+    75: GroupAnswer, 76: ProcessAnswer, 77: RoundAnswer,
     84: MessageArrived, 85: MessageAsked, 86: MessageDone, 87: MessageFailed,
     90: Examined, 110: JobFormed, 111: JobNote, 112: JobFailed, 113: JobNews, 114: JobSeen, 115: StoreReply,
     116: JobOver, 117: TeamHeard,

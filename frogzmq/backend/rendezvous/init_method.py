@@ -29,7 +29,6 @@ from frogzmq.config import as_range, environment, store_from_environment
 from frogzmq.errors import ConfigError, PeerUnreachable
 from frogzmq.wire.limits import MEMBERS
 from frogzmq.wire.local import JobJoin
-from frogzmq.wire.messages import ParticipantState
 
 logger = logging.getLogger("frogzmq")
 
@@ -95,15 +94,9 @@ def waiting() -> int:
     with surfaced():
         for key, client in list(_clients.items()):
             if key[0] == os.getpid():
-                return _launchers_waiting(client, key[1]) if key in _uses else client.jobs.waiting()
+                # A launcher's ranks are not participants of its job, so they ask by round.
+                return client.queries.round(key[1]).waiting if key in _uses else client.jobs.waiting()
     return 0
-
-
-def _launchers_waiting(client: Client, round_id: str) -> int:
-    """A launcher's ranks do not take part in its job themselves: they find it by the round."""
-    parties = [(row["job"], party) for row in client.peek()["jobs"] for party in row["parties"]]
-    jobs = {job for job, party in parties if party["round"] and round_id.startswith(party["round"])}
-    return sum(job in jobs and party["state"] == str(ParticipantState.WAITING) for job, party in parties)
 
 
 def departed() -> dict[int, str]:

@@ -1,0 +1,64 @@
+"""Typed queries that a rank sends to its peer during rendezvous."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from frogzmq.client.connection import PeerSession, PendingReply
+from frogzmq.errors import DeadlineExceeded, WireError
+from frogzmq.wire import local
+
+AnswerT = TypeVar("AnswerT", bound=local.QueryAnswer)
+
+QUERY_TIMEOUT_S = 5.0
+
+
+class PeerQueries:
+    """Belongs to a ``Client``. Every method raises ``DeadlineExceeded`` if the peer does not answer."""
+
+    def __init__(self, client: PeerSession) -> None:
+        self._client = client
+        self._replies: dict[int, PendingReply] = {}
+        self._last_req = 0
+        self.handlers: dict[type, Callable[[Any], None]] = dict.fromkeys(
+            local.QueryAnswer.__subclasses__(), self._on_answer
+        )
+
+    def group(self, gid: str) -> local.GroupAnswer:
+        """Which ranks have left a group, and why its operations fail."""
+        return self._ask(local.GroupQuery(req=self._next_req(), gid=gid), local.GroupAnswer)
+
+    def process(self, pid: int) -> local.ProcessAnswer:
+        """How many groups a process on this machine is in."""
+        return self._ask(local.ProcessQuery(req=self._next_req(), pid=pid), local.ProcessAnswer)
+
+    def round(self, round_id: str) -> local.RoundAnswer:
+        """How many participants are waiting to join the job that a round belongs to."""
+        return self._ask(local.RoundQuery(req=self._next_req(), round=round_id), local.RoundAnswer)
+
+    def _next_req(self) -> int:
+        with self._client.lock:
+            self._last_req = self._last_req % 0xFFFFFFFF + 1
+            return self._last_req
+
+    def _ask(self, query: local.Query, kind: type[AnswerT]) -> AnswerT:
+        self._client.check_usable()
+        connection = self._client.connection
+        reply = self._replies[query.req] = PendingReply()
+        silent = DeadlineExceeded(
+            f"This machine's peer did not answer within {QUERY_TIMEOUT_S:g} s. Run `frogzmq doctor`."
+        )
+        try:
+            connection.send_json(query)
+            answer = connection.answer(reply, QUERY_TIMEOUT_S, silent)
+        finally:
+            del self._replies[query.req]
+        if not isinstance(answer, kind):
+            raise WireError(f"The peer answered {type(query).__name__} with {type(answer).__name__}.")
+        return answer
+
+    def _on_answer(self, answer: local.QueryAnswer) -> None:
+        reply = self._replies.get(answer.req)
+        if reply is not None:  # None: the query has timed out
+            reply.resolve(answer)

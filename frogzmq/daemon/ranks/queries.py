@@ -1,0 +1,41 @@
+"""Answers the typed queries that ranks send during rendezvous (``wire.local.Query``)."""
+
+from __future__ import annotations
+
+from frogzmq.daemon.ranks.server import RankConnection, RankServer
+from frogzmq.types import GroupId
+from frogzmq.wire import limits, local
+from frogzmq.wire.messages import ParticipantState
+
+
+class QueryServer:
+    """Registers its handlers with the rank server. No query changes any state."""
+
+    def __init__(self, ranks: RankServer) -> None:
+        self._ranks, self._core = ranks, ranks.core
+        ranks.requests |= {
+            local.GroupQuery: self._group,
+            local.ProcessQuery: self._process,
+            local.RoundQuery: self._round,
+        }
+
+    def _group(self, conn: RankConnection, query: local.GroupQuery) -> None:
+        group = self._core.groups.get(GroupId(bytes.fromhex(query.gid)))
+        gone: set[int] = set()
+        error = ""
+        if group is not None:
+            gone = {*group.gone, *(rank for host in group.given_up for rank in group.hosts[host].ranks)}
+            if group.limit is not None:
+                error = limits.clip(group.limit[2], limits.EXPLAIN_CHARS)
+        self._ranks.tell(conn, local.GroupAnswer(req=query.req, gone=sorted(gone), error=error))
+
+    def _process(self, conn: RankConnection, query: local.ProcessQuery) -> None:
+        groups = sum(len(other.members) for other in self._ranks.conns.values() if other.pid == query.pid)
+        self._ranks.tell(conn, local.ProcessAnswer(req=query.req, groups=groups))
+
+    def _round(self, conn: RankConnection, query: local.RoundQuery) -> None:
+        jobs = self._core.jobs
+        round_ = jobs.rounds.get(query.round)
+        listed = jobs.directory.listed(round_.message.job) if round_ is not None else []
+        waiting = sum(participant.state == ParticipantState.WAITING for _, participant in listed)
+        self._ranks.tell(conn, local.RoundAnswer(req=query.req, waiting=waiting))
