@@ -306,7 +306,7 @@ class LauncherWatch:
         self._pid = os.getpid()
         try:
             self._pidfd = os.pidfd_open(parent)
-        except OSError:
+        except (OSError, AttributeError):  # an old kernel, or a Python built without it (conda-forge's)
             self._pidfd = -1
         self._wake_read, self._wake_write = os.pipe()
         self._thread = threading.Thread(target=self._run, name="frogzmq-launcher", daemon=True)
