@@ -1,4 +1,4 @@
-"""Settings of a peer and of a group, and the folders on disk. The one way to the environment.
+"""Settings of a peer and of a group. This is the only module that reads the process's environment.
 
 A setting is wrong in one way only: ``ConfigError``, whose text names where it was written (a file and its
 key, or a variable), what was found, what is allowed, and the nearest known name where one is unknown.
@@ -9,13 +9,9 @@ Functions take ``env`` for tests; left out, it is the process's environment.
 from __future__ import annotations
 
 import difflib
-import hashlib
 import ipaddress
 import os
-import platform
 import re
-import stat
-import tempfile
 import warnings
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -25,7 +21,8 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationEr
 from pydantic_core import ErrorDetails
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import follow, home, read_toml, reason
+from frogzmq.files import follow, read_toml
+from frogzmq.runtime import directories
 from frogzmq.types import Mode, Order
 from frogzmq.wire.limits import MEMBERS
 from frogzmq.wire.messages import GroupOptions
@@ -42,9 +39,9 @@ VARIABLES: dict[str, tuple[str, str]] = {
     ),
     "FROGZMQ_AUTOLOAD": ("`0`: `import torch` does not load frogzmq; a script must import it", "on"),
     "FROGZMQ_RUNTIME_DIR": (
-        "folder of the peer's socket, keys and state; two folders make two machines on one kernel; where "
-        "others can enter it, a private folder inside is used",
-        "`$XDG_RUNTIME_DIR/frogzmq`, else a private one in the temporary folder",
+        "directory for the peer's socket, key and known hosts; each one is a separate machine "
+        "([details](#directories-and-identity))",
+        "the running peer's directory, else `$XDG_RUNTIME_DIR/frogzmq`, else `$TMPDIR/frogzmq-UID`",
     ),
     "FROGZMQ_CONFIG": ("TOML file with the peer's settings", "none"),
     "FROGZMQ_STORE": ("set by launchers for their ranks: which store `env://` uses", "none"),
@@ -396,121 +393,28 @@ def _nearest(name: str, known: Iterable[str], prefix: str = "") -> str:
     return f" (did you mean {bare[close[0]] if prefix else repr(close[0])}?)" if close else ""
 
 
-# --------------------------------------------------------------------- folders of this machine's peer
-# What XDG variables say counts where it is an absolute path, as their specification has it: else each working
-# directory would be a machine.
-
-SOCKET_NAME = "peer.sock"
-MAX_SOCKET_PATH = 107  # bytes that fit into `sockaddr_un.sun_path` on Linux, without the closing zero
-INNER = "frogzmq-private"  # where a folder of ours can be entered by others, the peer is in this one inside
-
-_TEMPORARY = "temporary folder"
-
-
-def runtime_dir(env: Mapping[str, str] | None = None, explicit: Path | None = None) -> Path:
-    """The folder of this machine's peer, made for this user alone (mode 0700) where it is missing.
-
-    FROGZMQ_RUNTIME_DIR, else ``$XDG_RUNTIME_DIR/frogzmq``, else a private one in the temporary folder.
-    ``ConfigError`` where others could reach into it, or the path is too long for a unix socket.
-    """
-    path, where = locate_runtime_dir(env, explicit)
-    longest = len(os.fsencode(path / SOCKET_NAME))
-    if longest > MAX_SOCKET_PATH:
-        raise ConfigError(
-            f"{where}: the socket's path {path / SOCKET_NAME} has {longest} bytes, a unix socket allows "
-            f"{MAX_SOCKET_PATH}; set FROGZMQ_RUNTIME_DIR to a shorter folder"
-        )
-    try:
-        path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        # In a folder that all may write to, a link of somebody else's could point anywhere.
-        info = path.lstat() if where == _TEMPORARY or path.name == INNER else path.stat()
-    except OSError as error:
-        raise ConfigError(
-            f"{where}: cannot make the folder {path}: {reason(error, path)}; set FROGZMQ_RUNTIME_DIR"
-        ) from None
-    _check_private(path, info, where)
-    return path
-
-
-def state_dir(runtime: Path, env: Mapping[str, str] | None = None) -> Path:
-    """Where the key and the known machines of the peer of ``runtime`` are kept; touches nothing.
-
-    The default runtime folders are emptied at a restart of the machine, but whom it knows, it knows for good:
-    their state is in ``$XDG_STATE_HOME/frogzmq`` (``~/.local/state``), a folder for each machine, because a
-    home may be shared by several. A runtime folder that somebody chose keeps its own state.
-    """
-    env = environment(env)
-    default, where = locate_runtime_dir({k: v for k, v in env.items() if k != "FROGZMQ_RUNTIME_DIR"})
-    chosen = runtime.parent if runtime.name == INNER and (runtime.parent / "keys").is_dir() else runtime
-    base = xdg_dir("XDG_STATE_HOME", ".local/state", env)
-    if runtime.absolute() != default or base is None:
-        return chosen
-    kept = base / "frogzmq" / (_machine() + ("-tmp" if where == _TEMPORARY else ""))
-    # A release that found no place for them left keys in the runtime folder: they count while they are there.
-    return chosen if (chosen / "keys").is_dir() and not (kept / "keys").is_dir() else kept
-
-
-def xdg_dir(variable: str, usual: str, env: Mapping[str, str] | None = None) -> Path | None:
-    """A base folder of this user's: what ``variable`` says, else ``usual`` in the home folder.
-
-    It may be missing: whoever writes there makes it. None where nothing can be written.
-    """
-    env = environment(env)
-    told, own = env.get(variable, ""), home(env)
-    if os.path.isabs(told):
-        there = Path(told)
-        while not os.path.exists(there):  # or it is in a folder that this user may not enter
-            there = there.parent
-        return Path(told) if there.is_dir() and os.access(there, os.W_OK) else None
-    return Path(own) / usual if os.path.isabs(own) and os.access(own, os.W_OK) else None
-
-
-def _machine() -> str:
-    try:
-        told = Path("/etc/machine-id").read_text("ascii").strip()
-    except (OSError, UnicodeDecodeError):
-        told = ""
-    return hashlib.sha256((told or platform.node()).encode()).hexdigest()[:16]
+# ------------------------------------------------- directories, for this process's environment
+SOCKET_NAME = directories.SOCKET_NAME
+MAX_SOCKET_PATH = directories.MAX_SOCKET_PATH
 
 
 def locate_runtime_dir(
     env: Mapping[str, str] | None = None, explicit: Path | None = None
 ) -> tuple[Path, str]:
-    """Where the folder of the peer is and which setting says so; touches nothing."""
-    env = environment(env)
-    if explicit is not None:
-        return _private_part(follow(explicit, env, "runtime dir").absolute()), "runtime dir"
-    if env.get("FROGZMQ_RUNTIME_DIR"):
-        path = follow(env["FROGZMQ_RUNTIME_DIR"], env, "FROGZMQ_RUNTIME_DIR")
-        return _private_part(path.absolute()), "FROGZMQ_RUNTIME_DIR"
-    base = env.get("XDG_RUNTIME_DIR", "")
-    if os.path.isabs(base) and os.path.isdir(base) and os.access(base, os.W_OK):
-        return _private_part(Path(base) / "frogzmq"), "XDG_RUNTIME_DIR"
-    return Path(tempfile.gettempdir()).absolute() / f"frogzmq-{os.getuid()}", _TEMPORARY
+    """The runtime directory of this machine's peer, and the setting that selects it. Creates nothing."""
+    return directories.locate(environment(env), explicit)
 
 
-def _private_part(path: Path) -> Path:
-    """``path``, or the folder inside it where it is ours but others can enter it (or once could)."""
-    try:
-        info = path.stat()
-    except OSError:
-        return path
-    ours = stat.S_ISDIR(info.st_mode) and info.st_uid == os.getuid()
-    return path / INNER if ours and (info.st_mode & 0o077 or (path / INNER).is_dir()) else path
+def runtime_dir(env: Mapping[str, str] | None = None, explicit: Path | None = None) -> Path:
+    """The runtime directory, created if it is missing. ``ConfigError`` if it cannot be used."""
+    return directories.create(*locate_runtime_dir(env, explicit))
 
 
-def _check_private(path: Path, info: os.stat_result, where: str) -> None:
-    if not stat.S_ISDIR(info.st_mode):
-        raise ConfigError(f"{where}: {path} is not a folder; set FROGZMQ_RUNTIME_DIR to one")
-    if info.st_uid != os.getuid():
-        # A temporary folder of everybody's has room for one more.
-        own = f", such as {path}/frogzmq-{os.getuid()}" if info.st_mode & stat.S_ISVTX else ""
-        raise ConfigError(
-            f"{where}: {path} belongs to user {info.st_uid}, not to {os.getuid()}; "
-            f"set FROGZMQ_RUNTIME_DIR to a folder of your own{own}"
-        )
-    if info.st_mode & 0o077:
-        raise ConfigError(
-            f"{where}: {path} can be entered by others (mode {stat.S_IMODE(info.st_mode):04o}); "
-            f"run: chmod 700 {path}"
-        )
+def state_dir(runtime: Path, env: Mapping[str, str] | None = None) -> Path:
+    """The directory with the key and the known hosts of the peer of ``runtime``. Creates nothing."""
+    return directories.state_dir(runtime, environment(env))
+
+
+def xdg_dir(variable: str, usual: str, env: Mapping[str, str] | None = None) -> Path | None:
+    """An XDG base directory, which may not exist yet. None if it could not be written."""
+    return directories.xdg_dir(variable, usual, environment(env))

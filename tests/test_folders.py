@@ -5,14 +5,15 @@ from __future__ import annotations
 import os
 import shutil
 import stat
+import tempfile
 from pathlib import Path
 
 import pytest
 
-from frogzmq import config
 from frogzmq.config import locate_runtime_dir, runtime_dir, state_dir, xdg_dir
 from frogzmq.errors import ConfigError
 from frogzmq.keys.keys import load_or_create
+from frogzmq.runtime import directories
 
 
 def test_the_runtime_dir_is_made_private(tmp_path: Path) -> None:
@@ -27,10 +28,11 @@ def test_the_runtime_dir_is_made_private(tmp_path: Path) -> None:
 
 
 def test_the_runtime_dir_is_found_in_this_order(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(config.tempfile, "gettempdir", lambda: str(tmp_path))
-    xdg = {"XDG_RUNTIME_DIR": str(tmp_path)}
-    assert locate_runtime_dir({})[0] == tmp_path / f"frogzmq-{os.getuid()}"
-    assert locate_runtime_dir({"XDG_RUNTIME_DIR": "/nowhere/at/all"}) == locate_runtime_dir({})
+    monkeypatch.setattr(tempfile, "gettempdir", lambda: str(tmp_path))
+    env = {"HOME": str(tmp_path)}
+    xdg = env | {"XDG_RUNTIME_DIR": str(tmp_path)}
+    assert locate_runtime_dir(env)[0] == tmp_path / f"frogzmq-{os.getuid()}"
+    assert locate_runtime_dir(env | {"XDG_RUNTIME_DIR": "/nowhere/at/all"}) == locate_runtime_dir(env)
     assert locate_runtime_dir(xdg)[0] == tmp_path / "frogzmq"
     assert locate_runtime_dir(xdg | {"FROGZMQ_RUNTIME_DIR": "/x/y"})[0] == Path("/x/y")
     assert locate_runtime_dir(xdg | {"FROGZMQ_RUNTIME_DIR": "/x/y"}, Path("/z"))[0] == Path("/z")
@@ -42,7 +44,7 @@ def test_a_folder_of_ours_that_others_can_enter_gets_a_private_one_inside(tmp_pa
     env = {"FROGZMQ_RUNTIME_DIR": str(tmp_path)}
     tmp_path.chmod(mode)
     inner = runtime_dir(env)
-    assert inner == tmp_path / config.INNER == locate_runtime_dir(env)[0]
+    assert inner == tmp_path / directories.INNER == locate_runtime_dir(env)[0]
     assert stat.S_IMODE(inner.stat().st_mode) == 0o700
     assert stat.S_IMODE(tmp_path.stat().st_mode) == mode
     # Who is told of the inner one finds the same, and so does everybody after the outer one was closed.
@@ -54,12 +56,12 @@ def test_a_folder_of_ours_that_others_can_enter_gets_a_private_one_inside(tmp_pa
 def test_the_private_folder_inside_is_never_somebody_elses(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
     (tmp_path / "mine").mkdir(mode=0o700)
-    (tmp_path / config.INNER).symlink_to(tmp_path / "mine")
-    with pytest.raises(ConfigError, match="is not a folder"):
+    (tmp_path / directories.INNER).symlink_to(tmp_path / "mine")
+    with pytest.raises(ConfigError, match="is not a directory"):
         runtime_dir({"FROGZMQ_RUNTIME_DIR": str(tmp_path)})
-    (tmp_path / config.INNER).unlink()
-    (tmp_path / config.INNER).mkdir()
-    (tmp_path / config.INNER).chmod(0o755)
+    (tmp_path / directories.INNER).unlink()
+    (tmp_path / directories.INNER).mkdir()
+    (tmp_path / directories.INNER).chmod(0o755)
     with pytest.raises(ConfigError, match="can be entered by others .*run: chmod 700 .*/frogzmq-private"):
         runtime_dir({"FROGZMQ_RUNTIME_DIR": str(tmp_path)})
 
@@ -121,37 +123,37 @@ def test_keys_that_an_earlier_release_left_in_the_runtime_folder_count(tmp_path:
 def test_a_folder_of_everybodys_is_no_place_but_has_room_for_one(tmp_path: Path, monkeypatch) -> None:
     theirs = tmp_path.stat().st_uid + 1
     tmp_path.chmod(0o1777)
-    monkeypatch.setattr(config.os, "getuid", lambda: theirs)
+    monkeypatch.setattr(os, "getuid", lambda: theirs)
     with pytest.raises(ConfigError, match=f"such as {tmp_path}/frogzmq-{theirs}"):
         runtime_dir({"FROGZMQ_RUNTIME_DIR": str(tmp_path)})
 
 
 def test_a_runtime_dir_of_another_user_is_refused(tmp_path: Path, monkeypatch) -> None:
     theirs = tmp_path.stat().st_uid + 1
-    monkeypatch.setattr(config.os, "getuid", lambda: theirs)
+    monkeypatch.setattr(os, "getuid", lambda: theirs)
     with pytest.raises(ConfigError, match="belongs to user"):
         runtime_dir({"FROGZMQ_RUNTIME_DIR": str(tmp_path)})
 
 
 def test_a_planted_link_in_the_temporary_folder_is_refused(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(config.tempfile, "gettempdir", lambda: str(tmp_path))
+    monkeypatch.setattr(tempfile, "gettempdir", lambda: str(tmp_path))
     target = tmp_path / "mine"
     target.mkdir(mode=0o700)
     (tmp_path / f"frogzmq-{os.getuid()}").symlink_to(target)
-    with pytest.raises(ConfigError, match="is not a folder"):
-        runtime_dir({})
+    with pytest.raises(ConfigError, match="is not a directory"):
+        runtime_dir({"HOME": str(tmp_path)})
 
 
 def test_a_file_in_the_way_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     for path in (tmp_path / "file", tmp_path / "file" / "below"):
-        with pytest.raises(ConfigError, match="cannot make the folder"):
+        with pytest.raises(ConfigError, match="cannot create the directory"):
             runtime_dir({"FROGZMQ_RUNTIME_DIR": str(path)})
 
 
 @pytest.mark.parametrize(("extra", "fits"), [(0, True), (1, False)])
 def test_a_path_too_long_for_a_unix_socket_is_refused(tmp_path: Path, extra: int, fits: bool) -> None:
-    room = config.MAX_SOCKET_PATH - len(f"{tmp_path}//{config.SOCKET_NAME}") + extra
+    room = directories.MAX_SOCKET_PATH - len(f"{tmp_path}//{directories.SOCKET_NAME}") + extra
     path = tmp_path / ("x" * room)
     if fits:
         assert runtime_dir({"FROGZMQ_RUNTIME_DIR": str(path)}) == path

@@ -6,6 +6,7 @@ import platform
 import resource
 import shutil
 import socket
+import time
 from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
@@ -16,11 +17,13 @@ from frogzmq.addresses import DEFAULT_PORT
 from frogzmq.cli.hosts import places
 from frogzmq.cli.query import PeerQuery
 from frogzmq.cli.view import BUGS, peer_names, seconds, size, skew, way_to
-from frogzmq.config import runtime_dir, unknown_variables
+from frogzmq.config import environment, runtime_dir, state_dir, unknown_variables
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import disk_of
-from frogzmq.keys.keys import KEY_FILE, load
+from frogzmq.keys.keys import KEY_FILE, load, peer_id_of
 from frogzmq.memory.arena import clear_all
+from frogzmq.runtime import directories, last_failure, process
+from frogzmq.runtime.control import NoPeerRunning
 from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL
 
@@ -30,6 +33,7 @@ LITTLE_ROOM = 16 << 20
 FIRST_BYTES = 256 << 10  # enough to be cut into full packets; a thin uplink takes seconds for it
 QUICK_S = 0.5
 PATIENCE_S = 15.0
+RECENT_FAILURE_S = 86400.0  # an older failure is not reported once a peer is running again
 
 
 class Finding(NamedTuple):
@@ -58,13 +62,19 @@ def here(runtime: Path | None) -> Iterator[Finding]:
     yield from _private(runtime)
     yield from _disks(runtime)
     directory = places(runtime)[0]
+    yield from _two_keys(directory)
+    failure = last_failure.read(state_dir(directory))
     try:
         with PeerQuery(directory) as peer:
             snapshot = peer.snapshot()
-    except FrogError as error:
-        text = str(error).partition("; start one")[0]
-        yield Finding("note", text, "nothing to do: a job starts one; `frogzmq peer` starts one that stays")
+    except NoPeerRunning:
+        yield from _not_running(directory, failure)
         return
+    except FrogError as error:
+        yield Finding("bad", str(error))
+        return
+    if failure is not None and time.time() - failure.at < RECENT_FAILURE_S:
+        yield Finding("note", f"An earlier peer {failure}")
     yield from _running(snapshot)
     yield from _bugs(snapshot, directory)
     yield from _others(snapshot)
@@ -112,6 +122,50 @@ def _private(runtime: Path | None) -> Iterator[Finding]:
         yield Finding("bad", str(error))
     else:
         yield Finding("ok", f"key and list in {path.parent} are private; known machines: {known}")
+
+
+def _two_keys(directory: Path) -> Iterator[Finding]:
+    """Report both keys if the default identity has two."""
+    env = environment()
+    states = [state for state in directories.default_state_dirs(env) if (state / KEY_FILE).exists()]
+    if len(states) < 2 or not directories.is_default(directory, env):
+        return
+    in_use = state_dir(directory)
+    others = [state for state in states if state != in_use]
+    described = "; ".join(_describe_key(state, in_use=state == in_use) for state in states)
+    if any(map(directories.is_paired, others)):
+        fix = (
+            "Machines that know only the unused key must be paired again (`frogzmq invite`). To use that key "
+            f"instead, stop the peer and move {in_use} away."
+        )
+    else:
+        fix = f"Nothing to do. The unused key is not paired with any machine, so you can delete {others[0]}."
+    yield Finding("note", f"This machine has two keys: {described}.", fix)
+
+
+def _describe_key(state: Path, *, in_use: bool) -> str:
+    try:
+        peer: str = peer_id_of(load(state / KEY_FILE).public)
+    except ConfigError:
+        peer = "an unreadable key"
+    paired = "paired" if directories.is_paired(state) else "not paired"
+    return f"{peer} in {state} ({paired}, {'in use' if in_use else 'unused'})"
+
+
+def _not_running(directory: Path, failure: last_failure.PeerFailure | None) -> Iterator[Finding]:
+    """Why no peer is running."""
+    killed = directories.locking_pid(directory)
+    if killed is not None and not process.is_alive(killed):
+        text = f"A peer (pid {killed}) was killed or crashed."
+        yield Finding(
+            "note", text, f"Check {directory / directories.LOG_NAME}, and `dmesg` for the OOM killer."
+        )
+    if failure is not None:
+        fix = "Fix the cause, then run your job again or start a peer with `frogzmq peer`."
+        yield Finding("bad", f"no peer runs for {directory}; the last one {failure}", fix)
+        return
+    fix = "nothing to do: a job starts one; `frogzmq peer` starts one that stays"
+    yield Finding("note", f"no peer runs for {directory}", fix)
 
 
 def _disks(runtime: Path | None) -> Iterator[Finding]:

@@ -18,10 +18,18 @@ from frogzmq.client.jobs import JobCalls
 from frogzmq.client.progress import progress
 from frogzmq.client.queries import PeerQueries
 from frogzmq.config import runtime_dir as find_runtime_dir
-from frogzmq.errors import DeadlineExceeded, FrogError, GroupBroken, PeerUnreachable, from_code
+from frogzmq.errors import (
+    DeadlineExceeded,
+    FrogError,
+    GroupBroken,
+    PeerUnreachable,
+    VersionMismatch,
+    from_code,
+)
 from frogzmq.memory import shared_buffer
 from frogzmq.memory.arena import clear
 from frogzmq.memory.client import ArenaMap, BlocksInUse, LeasePool
+from frogzmq.runtime.upgrade import is_older_release
 from frogzmq.wire import local
 from frogzmq.wire.limits import clip
 from frogzmq.wire.messages import PROTOCOL, JoinGroup
@@ -38,14 +46,16 @@ JOIN_GRACE_S = 3.0  # time beyond the group's own in which the peer's account of
 class Client(PeerSession):
     """Connects to the peer of ``runtime_dir`` (default: see ``frogzmq.config``), starting one if need be.
 
-    Raises ``PeerUnreachable`` where there is none and none can be started, ``VersionMismatch`` where it
-    speaks another protocol. In a forked child every call raises ``RuntimeError`` and touches nothing.
+    An idle peer of an older release is replaced. Raises ``PeerUnreachable`` if no peer can be started, and
+    ``VersionMismatch`` if the running one has another protocol and cannot be replaced. In a forked child
+    every call raises ``RuntimeError`` and touches nothing.
     """
 
     def __init__(self, runtime_dir: Path | str | None = None, env: Mapping[str, str] | None = None) -> None:
         super().__init__()
         self._closed = False
-        folder = find_runtime_dir(env, Path(runtime_dir) if runtime_dir is not None else None)
+        explicit = Path(runtime_dir) if runtime_dir is not None else None
+        self._upgrade_tried = False
         self.jobs = JobCalls(self)
         self.queries = PeerQueries(self)
         self._groups: dict[int, GroupHandle] = {}
@@ -54,14 +64,15 @@ class Client(PeerSession):
         self._handlers |= {
             local.LocalJoined: self._on_joined, local.Failed: self._on_joined, local.LocalNote: self._on_note,
             local.Error: self._on_error, **self.jobs.handlers, **self.queries.handlers,
+            local.PeerStopping: self._on_stopping,
         }  # fmt: skip
         again_until = time.monotonic() + HANGUP_S
-        while not self._connected(folder, env, again_until):
+        while not self._connected(find_runtime_dir(env, explicit), env, again_until):
             time.sleep(HANGUP_PAUSE_S)
         lifecycle.add(self, env)
 
     def _connected(self, folder: Path, env: Mapping[str, str] | None, again_until: float) -> bool:
-        """Connect and greet; False to try again: the peer that was found was just about to end."""
+        """Connect and greet; False to try again: the peer was about to end, or was outdated."""
         self._greeting = PendingReply()
         self._handlers[local.LocalWelcome] = self._greeting.resolve
         self.connection = PeerConnection(
@@ -75,10 +86,18 @@ class Client(PeerSession):
         except BaseException as error:
             hung_up = self.connection.lost is error and isinstance(error, PeerUnreachable)
             self.connection.close(PeerUnreachable("the greeting failed"))
-            if not hung_up or time.monotonic() >= again_until:
+            if hung_up and time.monotonic() < again_until:
+                return False
+            if not isinstance(error, VersionMismatch) or self._upgrade_tried:
                 raise
-            return False
-        return True
+        else:
+            if self._upgrade_tried or not is_older_release(self.welcome.who.version):
+                return True
+            self.say(local.LocalBye(clean=True, reason="its peer is outdated"))
+            self.connection.close(PeerUnreachable("the peer is outdated"))
+        self._upgrade_tried = True
+        lifecycle.replace_outdated(folder, env)
+        return False
 
     def _greet(self, folder: Path) -> local.LocalWelcome:
         # Empty is how a command line tool says that it is no rank.
@@ -195,6 +214,9 @@ class Client(PeerSession):
     def _on_note(self, message: local.LocalNote) -> None:
         group = self._groups.get(message.handle)
         logger.warning("group %r: %s", group.name if group else "?", message.text)
+
+    def _on_stopping(self, message: local.PeerStopping) -> None:
+        self.connection.peer_stopped(message.reason)
 
     def _on_error(self, message: local.Error) -> None:
         error = from_code(message.code, message.text)

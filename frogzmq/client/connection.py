@@ -17,6 +17,7 @@ from typing import Any, Protocol, TypeVar
 from frogzmq import forks
 from frogzmq.errors import DeadlineExceeded, FrogError, PeerUnreachable, WireError
 from frogzmq.memory.client import ArenaMap, BlocksInUse, Bytes, LeasePool
+from frogzmq.runtime.control import unread_datagrams
 from frogzmq.wire import limits, local
 
 T = TypeVar("T")
@@ -228,7 +229,9 @@ class PeerConnection:
         try:
             self._sock.send(datagram)
         except OSError as error:
-            raise self._lose(_why(error, "sending")) from None
+            closed = isinstance(error, ConnectionError)
+            reason = local.stop_reason(unread_datagrams(self._sock)) if closed else ""
+            raise (self.peer_stopped(reason) if reason else self._lose(_why(error, "sending"))) from None
 
     def send_json(self, message: local.Json) -> None:
         with self._json_lock:
@@ -390,6 +393,10 @@ class PeerConnection:
             self._unless_lost(self._on_due, now)
 
     # -------------------------------------------------------------------- ending
+    def peer_stopped(self, reason: str) -> FrogError:
+        """End the connection with the reason that the peer gave for stopping."""
+        return self._lose(f"it has stopped: {reason}")
+
     def _lose(self, reason: str, error: FrogError | None = None) -> FrogError:
         if self.lost is None:
             self.lost = error or PeerUnreachable(f"lost this machine's peer: {reason}")

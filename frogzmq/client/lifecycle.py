@@ -1,4 +1,4 @@
-"""How a rank finds or starts its machine's peer, and how it ends.
+"""How a rank finds, starts or replaces its machine's peer, and how it ends.
 
 Ranks of one machine start at the same time: whoever gets ``start.lock`` starts the peer, the others find it.
 They may come while the last job's peer ends, and must all end up at one that lives, as each tells the others
@@ -22,6 +22,7 @@ import logging
 import math
 import os
 import select
+import shlex
 import signal
 import socket
 import subprocess
@@ -30,16 +31,20 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Protocol
 
 import frogzmq
 from frogzmq import forks
-from frogzmq.config import SOCKET_NAME, environment
-from frogzmq.errors import PeerUnreachable, StoreFull
+from frogzmq.config import environment, load_config, locate_runtime_dir, state_dir
+from frogzmq.errors import PeerUnreachable, StoreFull, from_code
 from frogzmq.files import disk_of, follow, lock, naming_full_disks
+from frogzmq.runtime import last_failure, process, upgrade
+from frogzmq.runtime.control import ControlConnection
+from frogzmq.runtime.directories import LOG_NAME, SOCKET_NAME
+from frogzmq.wire.messages import PROTOCOL
 
 logger = logging.getLogger("frogzmq")
 
@@ -51,53 +56,149 @@ _started: list[subprocess.Popen[bytes]] = []  # peers; kept, as Popen would comp
 
 
 def connect(folder: Path, env: Mapping[str, str] | None = None, *, lasting: bool = False) -> socket.socket:
-    """Return a connected socket to the peer of ``folder``; start the peer where none answers.
+    """Return a socket connected to the peer of ``folder``, starting the peer if none is running.
 
-    A peer that is started here ends with its last rank, unless it is to be ``lasting``.
-    ``PeerUnreachable`` quotes the last lines of the peer's log where it does not come up in ``START_S``;
-    ``StoreFull`` names the disk that has no room for them.
+    A peer that is started here ends with its last rank, unless it is ``lasting``. A caller that wants a
+    lasting peer also has an outdated one replaced first; ``Client`` does that when its greeting is refused.
+
+    Raises:
+        PeerUnreachable: The peer did not start. The message quotes its output.
+        StoreFull: The disk of ``folder`` is full.
     """
+    if lasting:
+        replace_outdated(folder, env)
     with naming_full_disks(folder):
-        return _connect(folder, env, lasting)
-
-
-def _connect(folder: Path, env: Mapping[str, str] | None, lasting: bool) -> socket.socket:
-    path = folder / SOCKET_NAME
-    sock = _try(path)
-    if sock is not None:
-        return sock
-    deadline = time.monotonic() + START_S
-    with _start_lock(folder):
-        sock = _try(path)
+        sock = _try(folder / SOCKET_NAME)
         if sock is not None:
             return sock
-        before = len(_started)
+        with _start_lock(folder):
+            return _try(folder / SOCKET_NAME) or _start(folder, env, lasting)
+
+
+def replace_outdated(folder: Path, env: Mapping[str, str] | None = None) -> None:
+    """Replace the running peer if it is idle and of an older release.
+
+    Raises:
+        VersionMismatch: The peer has another protocol and cannot be replaced.
+    """
+    env = environment(env)
+    with naming_full_disks(folder), _start_lock(folder), ExitStack() as stack:
         try:
-            # In a thread: an interrupt in the middle of Popen would leave a peer that nobody knows of.
-            with ThreadPoolExecutor(1, "frogzmq-start") as apart:
-                process = apart.submit(_spawn, folder, env, lasting).result()
-            while time.monotonic() < deadline:
-                sock = _try(path)
-                if sock is not None:
-                    return sock
-                if process.poll() is not None:
-                    break
-                time.sleep(POLL_S)
-        except BaseException:  # interrupted: nobody will come to that peer
-            for process in _started[before:]:
-                process.terminate()
-            raise
-    code = process.poll()
-    what = f"ended at once with code {code}" if code is not None else f"opened no socket in {START_S:g} s"
+            peer = stack.enter_context(ControlConnection(folder, env))
+            outdated = upgrade.should_replace(peer, env)
+        except PeerUnreachable:
+            return  # it has exited in the meantime
+        if outdated:
+            logger.warning(
+                "Replacing this machine's idle peer (frogzmq %s) with frogzmq %s.",
+                peer.welcome.who.version,
+                frogzmq.__version__,
+            )
+            _replace(peer, env, lasting=not peer.welcome.ephemeral, force=False)
+
+
+def restart(folder: Path, env: Mapping[str, str] | None = None) -> int:
+    """Restart the running peer as a lasting peer of this release, even if it is busy. Returns the new pid."""
+    env = environment(env)
+    with ControlConnection(folder, env) as peer, naming_full_disks(folder), _start_lock(folder):
+        _replace(peer, env, lasting=True, force=True)
+    with ControlConnection(locate_runtime_dir(env, folder)[0], env) as peer:
+        return peer.welcome.pid
+
+
+def _replace(peer: ControlConnection, env: Mapping[str, str], *, lasting: bool, force: bool) -> None:
+    """Stop a peer, and start a ``lasting`` successor with the same settings file if one is wanted.
+
+    Without ``force``, a peer that has become busy is left running.
+    """
+    unit = process.systemd_unit_of(peer.pid)
+    if unit is not None:
+        # Ranks may be connecting to a peer with this protocol, so that peer must confirm that it is idle.
+        if force or peer.protocol != PROTOCOL or peer.stop_if_idle():
+            _restart_unit(unit, peer, env)
+        return
+    if not process.is_replaceable(peer.pid):
+        raise PeerUnreachable(
+            f"The peer of {peer.directory} is a container's main process or runs in another namespace, so it "
+            "cannot be restarted from here. Restart it the way it was started."
+        )
+    if lasting:
+        config = process.config_file_of(peer.pid)
+        env = {**env, "FROGZMQ_CONFIG": config} if config else env
+        load_config(env=env)  # do not stop a working peer if its successor cannot start
+    if force:
+        peer.stop()
+    elif not peer.stop_if_idle():
+        return
+    if lasting:
+        _start(peer.directory, env, lasting).close()
+
+
+def _restart_unit(unit: process.SystemdUnit, peer: ControlConnection, env: Mapping[str, str]) -> None:
+    """Have systemd restart the peer. A peer started from here would compete with the service."""
+    command = shlex.join(unit.restart_command)
+    if not unit.is_user_unit:
+        raise PeerUnreachable(f"The system service {unit.name} runs this peer. Restart it with: {command}")
+    # A cron job lacks the variable that leads systemctl to the user's service manager.
+    session = process.environment_of(peer.pid).get("XDG_RUNTIME_DIR")
+    systemctl_env = {**env, "XDG_RUNTIME_DIR": session} if session else env
+    try:
+        subprocess.run(
+            unit.restart_command, env=systemctl_env, stdin=subprocess.DEVNULL, capture_output=True, text=True,
+            timeout=START_S, check=True,
+        )  # fmt: skip
+    except (OSError, subprocess.SubprocessError) as error:
+        why = str(getattr(error, "stderr", None) or error).strip()
+        raise upgrade.mismatch(peer, env, f"Restarting its service failed: {why}") from None
+    deadline = time.monotonic() + START_S
+    while time.monotonic() < deadline:
+        with suppress(PeerUnreachable), ControlConnection(peer.directory, env) as successor:
+            if successor.protocol == PROTOCOL:
+                return
+            raise from_code(
+                "VersionMismatch",
+                f"The service {unit.name} was restarted, but it runs frogzmq {successor.welcome.who.version} "
+                f"from another installation, and this process uses {frogzmq.__version__}. To make the "
+                "service use this installation, run: frogzmq service install",
+            )
+        time.sleep(10 * POLL_S)
+    failure = last_failure.read(state_dir(peer.directory, env)) or f"did not start within {START_S:g} s"
+    raise PeerUnreachable(
+        f"After `{command}`, the peer {failure}. Its log: journalctl --user --unit {unit.name}"
+    )
+
+
+def _start(folder: Path, env: Mapping[str, str] | None, lasting: bool) -> socket.socket:
+    """Start a peer and connect to it. The caller holds the start lock."""
+    log = folder / LOG_NAME
+    log_offset = log.stat().st_size if log.exists() else 0
+    deadline = time.monotonic() + START_S
+    before = len(_started)
+    try:
+        # In a thread: an interrupt in the middle of Popen would leave a peer that nobody knows of.
+        with ThreadPoolExecutor(1, "frogzmq-start") as apart:
+            child = apart.submit(_spawn, folder, env, lasting).result()
+        while time.monotonic() < deadline and child.poll() is None:
+            sock = _try(folder / SOCKET_NAME)
+            if sock is not None:
+                return sock
+            time.sleep(POLL_S)
+    except BaseException:  # interrupted: nobody will come to that peer
+        for child in _started[before:]:
+            child.terminate()
+        raise
+    code = child.poll()
     if code is None:
-        process.terminate()
+        child.terminate()
+    # Another session may have started this identity's peer in another directory at the same time.
+    sock = _try(locate_runtime_dir(env, folder)[0] / SOCKET_NAME)
+    if sock is not None:
+        return sock
     disk = disk_of(folder)
     if disk.full:  # the log has no room for the reason
         raise StoreFull(f"no peer can start in {folder}: {disk}: make room there")
-    raise PeerUnreachable(
-        f"the peer that this rank started for {folder} {what}; its log {folder / 'peer.log'} ends:\n"
-        f"{_last_lines(folder / 'peer.log')}"
-    )
+    what = f"ended at once with code {code}" if code is not None else f"opened no socket in {START_S:g} s"
+    raise PeerUnreachable(f"This machine's peer {what}. It wrote to {log}:\n{_last_lines(log, log_offset)}")
 
 
 def _try(path: Path) -> socket.socket | None:
@@ -123,7 +224,7 @@ def _start_lock(folder: Path) -> Iterator[None]:
         if not lock(fd, START_S):
             raise PeerUnreachable(
                 f"another process has been starting the peer of {folder} for {START_S:g} s; "
-                f"see {folder / 'peer.log'}"
+                f"see {folder / LOG_NAME}"
             )
         yield
     finally:
@@ -140,8 +241,8 @@ def _spawn(folder: Path, env: Mapping[str, str] | None, lasting: bool) -> subpro
     config = child_env.get("FROGZMQ_CONFIG")
     if config:  # the peer runs in another folder, so a relative path would miss
         child_env["FROGZMQ_CONFIG"] = os.path.abspath(follow(config, child_env, "FROGZMQ_CONFIG"))
-    with open(folder / "peer.log", "ab") as log:
-        process = subprocess.Popen(
+    with open(folder / LOG_NAME, "ab") as log:
+        child = subprocess.Popen(
             # -P: a file named zmq.py or queue.py beside the user's script must not be imported.
             [sys.executable, "-P", "-m", "frogzmq.daemon", *(() if lasting else ("--ephemeral",))],
             stdin=subprocess.DEVNULL,
@@ -151,18 +252,18 @@ def _spawn(folder: Path, env: Mapping[str, str] | None, lasting: bool) -> subpro
             env=child_env,
             cwd="/",
         )
-    _started.append(process)
-    return process
+    _started.append(child)
+    return child
 
 
-def _last_lines(log: Path) -> str:
+def _last_lines(log: Path, offset: int) -> str:
     try:
         with open(log, "rb") as file:
-            file.seek(max(0, log.stat().st_size - 8192))
+            file.seek(max(offset, log.stat().st_size - 8192))
             lines = file.read().decode("utf-8", "replace").splitlines()
     except OSError as error:
         return f"  (cannot be read: {error.strerror})"
-    return "\n".join(f"  {line}" for line in lines[-LOG_LINES:]) or "  (it is empty)"
+    return "\n".join(f"  {line}" for line in lines[-LOG_LINES:]) or "  (nothing)"
 
 
 NOTICE_S = 0.15  # how long after Ctrl-C a main thread that has not moved is taken for one that cannot notice

@@ -17,11 +17,12 @@ from typing import Any
 
 from frogzmq import __version__
 from frogzmq.addresses import as_endpoint, candidate_addresses, is_dialable, netns_id, tcp_endpoint
-from frogzmq.config import SOCKET_NAME, PeerConfig, state_dir
+from frogzmq.config import SOCKET_NAME, PeerConfig
 from frogzmq.core.peer import PeerCore
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.daemon.bandwidth.mtu import BlackHoles
 from frogzmq.daemon.bandwidth.path_check import PathCheck
+from frogzmq.daemon.claim import PeerClaim
 from frogzmq.daemon.discovery.known_hosts import KnownHostsSync
 from frogzmq.daemon.discovery.lan import AddressWatcher, LanDiscovery
 from frogzmq.daemon.driver import Driver, WorkerThreads
@@ -29,6 +30,7 @@ from frogzmq.daemon.loop import Loop, PeriodicTask
 from frogzmq.daemon.ranks.messages import MessageServer
 from frogzmq.daemon.ranks.queries import QueryServer
 from frogzmq.daemon.ranks.server import RankConnection, RankServer
+from frogzmq.daemon.recovery import DirectoryRecovery
 from frogzmq.daemon.transport import aes_port
 from frogzmq.daemon.transport.link import Caller
 from frogzmq.daemon.transport.sockets import TransportSettings
@@ -37,9 +39,10 @@ from frogzmq.daemon.watch.event_log import EventFile, EventLog
 from frogzmq.daemon.watch.publisher import Publisher
 from frogzmq.daemon.watch.reporter import Reporter
 from frogzmq.daemon.watch.status import UplinkTraffic, receipts_snapshot, snapshot
-from frogzmq.keys.keys import KeyPair, load_or_create, peer_id_of, read_key
+from frogzmq.keys.keys import KEY_FILE, KeyPair, load_or_create, peer_id_of, read_key
 from frogzmq.keys.known_hosts import MAX_ADDRESSES, KnownHost, KnownHosts
 from frogzmq.memory.arena import SHARED_MEMORY, Arena, arena_directory
+from frogzmq.runtime import last_failure
 from frogzmq.types import PeerId
 from frogzmq.wire import local
 from frogzmq.wire.limits import clip
@@ -54,16 +57,18 @@ _HOSTS_S = 2.0  # the loop stands still while it waits to change the known hosts
 class Peer:
     """All parts of a running peer. The constructor undoes what it did where it fails."""
 
-    def __init__(self, config: PeerConfig, runtime: Path, ephemeral: bool) -> None:
+    def __init__(self, config: PeerConfig, claim: PeerClaim, ephemeral: bool) -> None:
+        self.wants_restart = False  # it has stopped in order to be built again
+        self._claim = claim
         self._undo: list[Callable[[], object]] = []
         try:
-            self._build(config, runtime, ephemeral)
+            self._build(config, claim.directory, claim.state, ephemeral)
         except BaseException:
             self.close()
             raise
 
-    def _build(self, config: PeerConfig, runtime: Path, ephemeral: bool) -> None:
-        clock, home = time.monotonic, state_dir(runtime)
+    def _build(self, config: PeerConfig, runtime: Path, home: Path, ephemeral: bool) -> None:
+        clock = time.monotonic
         self._started_at = clock()
         keys = load_or_create(home)
         epoll = select.epoll()
@@ -90,7 +95,11 @@ class Peer:
         self._undo.append(ranks.close)
         MessageServer(driver, ranks)
         QueryServer(ranks)
-        ranks.requests |= {local.Peek: self._peek, local.Stop: self._stop}
+        ranks.requests |= {
+            local.Peek: self._peek,
+            local.Stop: self._stop,
+            local.StopIfIdle: self._stop_if_idle,
+        }
 
         listed, seeds = _listed(config)
         hosts = KnownHostsSync(KnownHosts(home, _HOSTS_S), transport, driver, listed)
@@ -105,14 +114,33 @@ class Peer:
             lan = LanDiscovery(hosts, workers)
             self._undo.append(lan.close)
             tasks.append(lan)
-        self.loop = Loop(network, ranks, epoll, [*tasks, *self._watchers(runtime, home)])
+        recovery = self._recovery()  # runs first, so that the other tasks find their files
+        tasks = [recovery, *tasks, *self._watchers(runtime, home)]
+        self.loop = Loop(network, ranks, epoll, tasks, home / KEY_FILE)
         self._undo.append(self.loop.close)
         for endpoint in seeds:
             driver.carry_out(core.seed(endpoint, clock()))
-        hosts.run(clock())
+        now = clock()
+        recovery.run(now)
+        hosts.run(now)
         log.info(
             "peer %s (%s) ready: %s, local %s", me.name, me.peer, ", ".join(me.endpoints), me.local_endpoint
         )
+
+    def _recovery(self) -> DirectoryRecovery:
+        recovery = DirectoryRecovery(self._claim, self.ranks, self.network.transport.sockets)
+        self._undo.append(recovery.close)
+        recovery.on_restored, recovery.restart = self._use_directory, self._restart
+        recovery.stop = lambda reason, failed: self.loop.stop(reason, failed=failed)
+        return recovery
+
+    def _use_directory(self, runtime: Path) -> None:
+        self._publisher.bind(runtime)
+        self.network.transport.relay._folder = runtime
+
+    def _restart(self, reason: str) -> None:
+        self.wants_restart = True
+        self.loop.stop(f"restarting because {reason}")
 
     def _watchers(self, runtime: Path, home: Path) -> list[PeriodicTask]:
         self._traffic, self._events = UplinkTraffic(), EventFile(home, self.driver.core.me.name)
@@ -120,7 +148,7 @@ class Peer:
         event_log = EventLog(self.driver, self._events)
         self.ranks.on_lost = event_log.process_lost
         reporter = Reporter(self.network, self.ranks, event_log, self._snapshot)
-        publisher = Publisher(self.network, runtime, self._snapshot, reporter)
+        self._publisher = publisher = Publisher(self.network, runtime, self._snapshot, reporter)
         self._undo.append(publisher.close)
         return [event_log, publisher]
 
@@ -135,6 +163,12 @@ class Peer:
     def _stop(self, conn: RankConnection, message: local.Stop) -> None:
         self.loop.stop(f"process {conn.pid} asked for it")
 
+    def _stop_if_idle(self, conn: RankConnection, message: local.StopIfIdle) -> None:
+        idle = self.ranks.is_idle
+        conn.send_json(local.StopAnswer(req=message.req, stopping=idle))
+        if idle:
+            self.loop.stop(f"process {conn.pid} is replacing it with a newer release")
+
     def run(self) -> None:
         """Serve until stopped, then say goodbye. Raises what was our own bug."""
         try:
@@ -143,6 +177,8 @@ class Peer:
             self.loop.stop(f"internal error: {error!r}", failed=True)
             raise
         finally:
+            if self.loop.failed:  # before the socket closes: commands then look for the record
+                last_failure.record(self._claim.state, self.loop.why)
             self._say_goodbye(clip(self.loop.why))
             self.loop.flush()
 
@@ -154,6 +190,7 @@ class Peer:
         for member in list(self.ranks.members.values()):
             text = f"the peer of machine {core.me.name} stops: {reason}"
             self.ranks.fail(member, 0, "PeerUnreachable", text)
+        self.ranks.announce_stop(reason)
         for peer in list(transport.attached):
             transport.send(peer, Bye(reason=reason))
 

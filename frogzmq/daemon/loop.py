@@ -11,6 +11,7 @@ import math
 import os
 import select
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Protocol
 
 from frogzmq.core.events import Tick
@@ -45,11 +46,16 @@ class Loop:
     """Runs a driver until ``stop``. ``why`` is the reason, ``failed`` whether it is an error."""
 
     def __init__(
-        self, network: PeerNetwork, ranks: RankServer, epoll: select.epoll, tasks: Sequence[PeriodicTask]
+        self,
+        network: PeerNetwork,
+        ranks: RankServer,
+        epoll: select.epoll,
+        tasks: Sequence[PeriodicTask],
+        key_file: Path,
     ) -> None:
         self.network, self.ranks, self.driver = network, ranks, network.driver
         self.clock, self.why, self.failed = self.driver.clock, "", False
-        self._epoll = epoll
+        self._epoll, self._key_file = epoll, key_file
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         epoll.register(self._wake, select.EPOLLIN)
         epoll.register(network.workers.fd, select.EPOLLIN)
@@ -64,7 +70,7 @@ class Loop:
         """End soon; safe in signal handlers and other threads."""
         if not self.why:
             self.why, self.failed = why, failed
-            self.ranks.closing = True
+            self.ranks.closing, self.ranks.failure = True, why if failed else ""
             os.eventfd_write(self._wake, 1)
 
     def run(self) -> None:
@@ -141,7 +147,7 @@ class Loop:
         if now >= self._task_at:
             self._do_tasks(now)
         if core.peers.fatal:
-            self.stop(core.peers.fatal, failed=True)
+            self.stop(f"{core.peers.fatal}. This peer's key file is {self._key_file}", failed=True)
         if self.ranks.ephemeral:
             self._watch_end(now)
         self._rest(now, core.busy)

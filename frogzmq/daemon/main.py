@@ -3,65 +3,39 @@
 from __future__ import annotations
 
 import argparse
+import errno
 import gc
 import logging
-import os
+import resource
 import signal
-import socket
 import sys
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from frogzmq import files
-from frogzmq.config import SOCKET_NAME, PeerConfig, load_config, runtime_dir, warn_unknown_variables
+from frogzmq.config import (
+    PeerConfig,
+    environment,
+    load_config,
+    runtime_dir,
+    state_dir,
+    warn_unknown_variables,
+)
 from frogzmq.daemon.build import Peer
+from frogzmq.daemon.claim import PeerClaim
 from frogzmq.daemon.transport.sockets import keep_freed_buffers, raise_limit
-from frogzmq.errors import DuplicateIdentity, FrogError
+from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
+from frogzmq.runtime import directories, last_failure, process, upgrade
+from frogzmq.runtime.control import ControlConnection
 
 log = logging.getLogger("frogzmq.peer")
 
-PATIENCE_S = 1.0  # of a peer that finds another one: that may just be stopping
-HANDOVER_S = 20.0
-"""... where a rank has started it: the last one does not listen any more, and takes its time to end on a busy
-machine. Less than the rank's own patience (``client.lifecycle``), which quotes what this one says."""
-
-
-class PeerLock:
-    """One living peer per runtime directory: held as long as the process lives, whatever ends it.
-
-    ``DuplicateIdentity`` where another one holds it for over ``PATIENCE_S``, or ``patience_s`` if it is
-    stopping and does not listen any more.
-    """
-
-    def __init__(self, directory: Path, patience_s: float) -> None:
-        self._fd = os.open(directory / "peer.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        until = time.monotonic() + patience_s
-        while not files.lock(self._fd, PATIENCE_S):
-            if time.monotonic() >= until or _listens(directory):
-                holder = os.pread(self._fd, 32, 0).decode(errors="replace").strip() or "unknown"
-                os.close(self._fd)
-                raise DuplicateIdentity(
-                    f"a peer runs already in {directory}: process {holder}; stop it, or set "
-                    "FROGZMQ_RUNTIME_DIR to another folder for a second one"
-                )
-        os.ftruncate(self._fd, 0)
-        os.pwrite(self._fd, f"{os.getpid()}\n".encode(), 0)
-
-    def release(self) -> None:
-        """Let another peer start; the file stays, so that no two lock different ones."""
-        os.ftruncate(self._fd, 0)
-        os.close(self._fd)
-
-
-def _listens(directory: Path) -> bool:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
-        sock.setblocking(False)
-        try:
-            sock.connect(os.fspath(directory / SOCKET_NAME))
-        except OSError as error:
-            return isinstance(error, BlockingIOError)  # many wait there
-    return True
+CLAIM_TIMEOUT_S = 1.0  # how long to wait for another peer, which may be stopping
+HANDOVER_TIMEOUT_S = 20.0
+"""The same for a peer that a rank started: the last peer can take this long to exit on a busy machine. It is
+shorter than the rank's own timeout (``client.lifecycle``), so that the rank can quote the error."""
+MIN_OPEN_FILES = 48  # an idle peer needs about 35, and ZeroMQ aborts the process if some cannot be opened
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -79,13 +53,49 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run(config_path: Path | None = None, *, ephemeral: bool = False, directory: Path | None = None) -> int:
     """Start a peer in this process's main thread and serve until it is stopped."""
-    config = load_config(config_path)
     directory = runtime_dir(explicit=directory)
-    with files.naming_full_disks(directory):
-        return _serve(config, directory, ephemeral)
+    with _recording_failure(directory), files.naming_full_disks(directory):
+        config = load_config(config_path)
+        _prepare_process(config)
+    if not ephemeral:
+        _stop_outdated_peer(directory)
+    claim = PeerClaim(directory, environment())
+    try:
+        with files.naming_full_disks(directory):
+            claim.acquire(HANDOVER_TIMEOUT_S if ephemeral else CLAIM_TIMEOUT_S)
+        with _recording_failure(directory), files.naming_full_disks(directory):
+            failed = _serve(config, claim, ephemeral)
+        if not failed:
+            last_failure.clear(claim.state)
+    finally:
+        claim.release()
+    return 1 if failed else 0
 
 
-def _serve(config: PeerConfig, directory: Path, ephemeral: bool) -> int:
+@contextmanager
+def _recording_failure(directory: Path) -> Iterator[None]:
+    """Record an error for ``doctor`` and other commands, then let it propagate."""
+    try:
+        yield
+    except Exception as error:
+        if getattr(error, "errno", None) == errno.EMFILE:  # an OSError or a ZMQError
+            too_low = _open_file_limit_error()
+            last_failure.record(state_dir(directory), str(too_low))
+            raise too_low from None
+        reason = str(error) if isinstance(error, FrogError) else f"internal error: {error!r}"
+        last_failure.record(state_dir(directory), reason)
+        raise
+
+
+def _open_file_limit_error() -> ConfigError:
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    return ConfigError(
+        f"The limit of {limit} open files is too low for a peer. Raise it to 4096 or more with `ulimit -n`, "
+        "or with LimitNOFILE= in the systemd unit."
+    )
+
+
+def _prepare_process(config: PeerConfig) -> None:
     logging.basicConfig(
         stream=sys.stderr, level=config.log_level.upper(),
         format="%(asctime)s %(levelname)s %(name)s: %(message)s",
@@ -93,24 +103,43 @@ def _serve(config: PeerConfig, directory: Path, ephemeral: bool) -> int:
     logging.captureWarnings(True)
     warn_unknown_variables()
     keep_freed_buffers()
-    raise_limit()
-    lock = PeerLock(directory, HANDOVER_S if ephemeral else PATIENCE_S)
-    try:
-        early: list[str] = []  # signals while it is being built
-        _stop_on_signals(early.append)
-        peer = Peer(config, directory, ephemeral)
+    if 0 <= raise_limit() < MIN_OPEN_FILES:
+        raise _open_file_limit_error()
+
+
+def _stop_outdated_peer(directory: Path) -> None:
+    """Take over from an idle peer of an older release, unless systemd manages it."""
+    if not directories.is_listening(directory):
+        return
+    env = environment()
+    with suppress(PeerUnreachable, DeadlineExceeded), ControlConnection(directory, env) as peer:
+        if process.systemd_unit_of(peer.pid) is None and upgrade.should_replace(peer, env):
+            log.info("Replacing the idle peer of frogzmq %s (pid %d).", peer.welcome.who.version, peer.pid)
+            peer.stop_if_idle()
+
+
+def _serve(config: PeerConfig, claim: PeerClaim, ephemeral: bool) -> bool:
+    """Run the peer until it stops, building it again if it asks for that. Returns whether it failed."""
+    signals: list[str] = []
+    while True:
+        _stop_on_signals(signals.append)
+        peer = Peer(config, claim, ephemeral)
+
+        def stop(name: str, peer: Peer = peer) -> None:
+            signals.append(name)
+            peer.loop.stop(name)
+
         try:
             _tune()
-            _stop_on_signals(peer.loop.stop)
-            for name in early:
+            _stop_on_signals(stop)
+            for name in signals:  # received while it was being built
                 peer.loop.stop(name)
             peer.run()
         finally:
             peer.close()
-    finally:
-        lock.release()
-    log.log(logging.ERROR if peer.loop.failed else logging.INFO, "stopped: %s", peer.loop.why)
-    return 1 if peer.loop.failed else 0
+        log.log(logging.ERROR if peer.loop.failed else logging.INFO, "stopped: %s", peer.loop.why)
+        if signals or not peer.wants_restart:
+            return peer.loop.failed
 
 
 def _stop_on_signals(stop: Callable[[str], None]) -> None:

@@ -9,7 +9,8 @@ datagrams may come in between. ``encode_*`` trust their callers; decoders trust 
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import starmap
 from typing import Annotated, Any, NamedTuple, ParamSpec, TypeAlias, TypeVar, cast, get_type_hints
@@ -204,6 +205,16 @@ class RoundAnswer(QueryAnswer):
     waiting: U32  #: Participants waiting for the job's next round; 0 if the peer does not know the round.
 
 
+class StopIfIdle(Query):
+    """Ask the peer to stop unless a job is using it. No rank can connect between the check and the stop."""
+
+
+class StopAnswer(QueryAnswer):
+    """Answer to StopIfIdle."""
+
+    stopping: bool
+
+
 class Stepped(RankJson):
     """How a process's training goes, once a second at most; for whoever looks."""
 
@@ -229,6 +240,12 @@ class Examined(RankJson):
 
 class Stop(RankJson):
     """Ask the peer to stop."""
+
+
+class PeerStopping(RankJson):
+    """The peer's last datagram on a connection: why it is stopping."""
+
+    reason: Text
 
 
 class LocalJoin(JoinGroup):
@@ -604,12 +621,12 @@ class StoreReply(JobJson):
 DATAGRAMS: dict[int, type] = {
     1: LocalHello, 2: LocalJoin, 3: Lease, 4: Post, 5: Ready, 6: Consumed, 7: Leave, 8: Explain, 9: LocalBye,
     10: Peek, 11: Stop, 12: Unlease, 13: Got, 14: Met, 15: Stepped,
-    16: GroupQuery, 17: ProcessQuery, 18: RoundQuery,
+    16: GroupQuery, 17: ProcessQuery, 18: RoundQuery, 19: StopIfIdle,
     20: SendMessage, 21: MessageBytes, 22: ReceiveMessage, 23: MessageTaken, 24: MessagesCounted,
     30: Examine, 40: JobJoin, 41: JobLeave, 42: JobLook, 43: StoreRequest, 44: JobClose, 45: TeamSay,
     64: LocalWelcome, 65: LocalJoined, 66: Leased, 67: Result, 68: Failed, 69: Freed, 70: Explained,
     71: Peeked, 72: Error, 73: LocalNote, 74: LocalVerified,
-    75: GroupAnswer, 76: ProcessAnswer, 77: RoundAnswer,
+    75: GroupAnswer, 76: ProcessAnswer, 77: RoundAnswer, 78: PeerStopping, 79: StopAnswer,
     84: MessageArrived, 85: MessageAsked, 86: MessageDone, 87: MessageFailed,
     90: Examined, 110: JobFormed, 111: JobNote, 112: JobFailed, 113: JobNews, 114: JobSeen, 115: StoreReply,
     116: JobOver, 117: TeamHeard,
@@ -861,6 +878,15 @@ def decode(datagram: Buffer) -> Datagram:
     if more:
         raise WireError(f"datagram of kind {kind} is a piece of a longer message")
     return _parse(kind, body)
+
+
+def stop_reason(datagrams: Iterable[bytes]) -> str:
+    """The reason in the PeerStopping among a peer's last datagrams; empty if there is none."""
+    for datagram in datagrams:
+        if datagram[0] == KINDS[PeerStopping]:
+            with suppress(WireError):
+                return cast(PeerStopping, decode(datagram)).reason
+    return ""
 
 
 class Assembler:

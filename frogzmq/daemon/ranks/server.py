@@ -13,7 +13,6 @@ import os
 import resource
 import select
 import socket
-import struct
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -29,6 +28,7 @@ from frogzmq.digests import digest_chunk
 from frogzmq.errors import ConfigError, FrogError, InternalError, StoreFull, VersionMismatch, WireError
 from frogzmq.memory.allocator import Extent
 from frogzmq.memory.arena import Arena
+from frogzmq.runtime.beacon import credentials
 from frogzmq.types import ConnId, Descriptor, GroupId, OpKind, dtype_of, refusal
 from frogzmq.wire import limits, local
 from frogzmq.wire.local import Assembler, Json
@@ -49,7 +49,6 @@ SHUT_S = 1.0  # without a descriptor to refuse callers with, nobody is listened 
 TELL_S = 60.0  # how often the log is told
 MAX_ENDED = 4096  # ended processes remembered, latest last; a number that comes again is forgotten
 _SEND = int(socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)  # worked out once: that costs a quarter of a call
-_CREDENTIALS = struct.Struct("iII")
 _ALIKE = frozenset((OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.BARRIER))  # all ranks give as many bytes
 
 
@@ -85,8 +84,7 @@ class RankConnection:
     def __init__(self, number: int, sock: socket.socket, epoll: select.epoll) -> None:
         self.id = ConnId(number)
         self.sock, self.fd, self._epoll = sock, sock.fileno(), epoll
-        raw = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        self.pid, self.uid, _ = _CREDENTIALS.unpack(raw)  # as the kernel says
+        self.pid, self.uid = credentials(sock)
         self.owner = f"connection {number} of process {self.pid}"
         self.greeted = self.is_rank = self.open = False
         self.software: dict[str, str] = {}  # releases that it runs, by name
@@ -272,9 +270,8 @@ class RankServer:
         self.deadline = math.inf  # when to listen again: see ``run``
         self._spare = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)  # given up while a caller is refused
         self._next, self._told_at, self._epoll = 0, -math.inf, epoll
-        self.listener = _listener(path)
-        self.fd = self.listener.fileno()
-        epoll.register(self.fd, select.EPOLLIN)
+        self.failure = ""  # why the peer is stopping, if that is an error
+        self._bind(path)
         self.requests: dict[type, Callable[[RankConnection, Any], None]] = {  # others enter theirs
             local.LocalHello: self._hello,
             local.LocalJoin: self._join,
@@ -306,6 +303,31 @@ class RankServer:
         }
 
     # ------------------------------------------------------------------ connections
+    def _bind(self, path: Path) -> None:
+        self.listener = _listener(path)
+        self.path, self.fd, self._socket_file = path, self.listener.fileno(), path.stat()
+        self._epoll.register(self.fd, select.EPOLLIN)
+
+    def listen(self, path: Path) -> None:
+        """Accept connections at ``path`` instead of the current socket. Open connections are kept."""
+        former = self.listener
+        self._bind(path)
+        self._epoll.unregister(former)
+        former.close()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no rank is connected and no job or group needs this peer."""
+        return not self.living and not self.core.busy
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether ``path`` still leads to this server's socket."""
+        try:
+            return os.path.samestat(self.path.stat(), self._socket_file)
+        except OSError:
+            return False
+
     def accept(self, now: float) -> None:
         """Take in whoever has connected, while there are descriptors for them."""
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
@@ -478,6 +500,7 @@ class RankServer:
         if conn.greeted:
             raise WireError("second Hello")
         if self.closing:
+            self._refuse_if_failed(conn)
             self._drop(conn, False, "it came when its peer had decided to end")
             return
         conn.greeted, conn.said_pid = True, message.pid
@@ -702,16 +725,32 @@ class RankServer:
             self.fail(member, effect.seq, effect.code, effect.text)
 
     # ----------------------------------------------------------------------- ending
+    def announce_stop(self, reason: str) -> None:
+        """Tell every connected process why the peer is stopping."""
+        self.accept(self.driver.clock())
+        for conn in self.conns.values():
+            if conn.greeted:
+                conn.send_json(local.PeerStopping(reason=reason))
+            else:
+                self._refuse_if_failed(conn)
+
+    def _refuse_if_failed(self, conn: RankConnection) -> None:
+        """Without this, the process would start another peer, which would fail in the same way."""
+        if self.failure:
+            text = limits.clip(f"This machine's peer has stopped: {self.failure}", limits.EXPLAIN_CHARS)
+            conn.send_json(local.Error(code="PeerUnreachable", text=text, req=0))
+
     def close(self) -> None:
         for conn in list(self.conns.values()):
             conn.flush()
             conn.close()
         self.conns.clear()
         self.buffers.close_all()
+        if self.is_reachable:  # otherwise the file may be another peer's
+            self.path.unlink(missing_ok=True)
         self.listener.close()
         if self._spare >= 0:
             os.close(self._spare)
-        self.path.unlink(missing_ok=True)
 
     def snapshot(self) -> list[dict[str, Any]]:
         return [

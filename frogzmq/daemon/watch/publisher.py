@@ -10,9 +10,11 @@ from __future__ import annotations
 import json
 import logging
 import math
+import os
 import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +22,6 @@ import zmq
 
 from frogzmq.daemon.transport.sockets import readable
 from frogzmq.daemon.watch.subscriber import PUB_SOCKET, pub_address
-from frogzmq.files import reason
 from frogzmq.types import GroupId
 
 if TYPE_CHECKING:
@@ -58,7 +59,6 @@ class Publisher:
         self._reporter, reporter.on_news = reporter, self._tell_news
         self.deadline = math.inf
         self._driver, self._transport, self._read_state = network.driver, network.transport, read_state
-        self._path = path = directory / PUB_SOCKET
         self._state_at = self._ask_at = 0.0
         self._subscribers: Counter[str] = Counter()  # topic -> how many subscriptions it matches
         self._numbers: Counter[str] = Counter()
@@ -69,16 +69,26 @@ class Publisher:
         self._local.setsockopt(zmq.SNDHWM, QUEUE)
         self._local.setsockopt(zmq.LINGER, 0)
         self._local.setsockopt(zmq.XPUB_VERBOSER, 1)
-        try:
-            self._local.bind(pub_address(directory))
-            path.chmod(0o600)
-        except OSError as error:  # ZMQError is one, too
-            log.warning("nothing is published at %s: %s", path, reason(error, path))
+        self.bind(directory)
         self._transport.sockets.watch(self._local, self._drain)
         self._transport.listener.on_subscribed = self._subscribed
 
+    def bind(self, directory: Path) -> None:
+        """Accept subscribers in ``directory``. Subscribers that are already connected stay connected."""
+        self._path = path = directory / PUB_SOCKET
+        self._socket_file: os.stat_result | None = None
+        self._transport.sockets.used(self._local)
+        try:
+            self._local.bind(pub_address(directory))
+            path.chmod(0o600)
+            self._socket_file = path.stat()
+        except (OSError, zmq.ZMQError, TypeError) as error:  # pyzmq's TypeError: the directory is gone
+            log.warning("nothing is published at %s: %s", path, error)
+
     def close(self) -> None:
-        self._path.unlink(missing_ok=True)
+        with suppress(OSError):  # after the directory was deleted, the file may be another peer's
+            if self._socket_file is not None and os.path.samestat(self._path.stat(), self._socket_file):
+                self._path.unlink()
 
     def _drain(self) -> bool:
         while readable(self._local):

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from support.fleet import ROOT, Fleet
 
-from frogzmq.config import INNER
+from frogzmq.runtime.directories import INNER
 from frogzmq.wire import local as ranks
 
 MAX_RSS_BYTES = 80 << 20

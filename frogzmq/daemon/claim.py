@@ -1,0 +1,102 @@
+"""Ensures that one peer runs per identity and per runtime directory."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from frogzmq import files
+from frogzmq.errors import DuplicateIdentity
+from frogzmq.runtime import beacon, directories
+from frogzmq.runtime.directories import LOCK_NAME, STATE_LINK
+
+RETRY_S = 1.0  # how long one attempt waits for the current holder
+
+
+class PeerClaim:
+    """This process's hold on its identity (the beacon) and its runtime directory (the lock file).
+
+    The kernel releases both when the process ends. ``beacon`` is None if another user, or a peer in another
+    container, holds the name.
+    """
+
+    def __init__(self, directory: Path, env: Mapping[str, str]) -> None:
+        self.directory = directory
+        self.is_default = directories.is_default(directory, env)
+        self.state = directories.state_dir(directory, env)
+        self.beacon: socket.socket | None = None
+        self._beacon_name = directories.beacon_name(directory, env)
+        self._lock_fd: int | None = None
+
+    def acquire(self, timeout_s: float) -> None:
+        """Wait up to ``timeout_s`` for a stopping peer to exit. ``DuplicateIdentity``: one is running."""
+        deadline = time.monotonic() + timeout_s
+        self._acquire_beacon(deadline)
+        while not self.lock(self.directory, RETRY_S):
+            if time.monotonic() >= deadline or directories.is_listening(self.directory):
+                raise _already_running(self.directory, directories.locking_pid(self.directory))
+
+    def _acquire_beacon(self, deadline: float) -> None:
+        unexplained = 0  # the holder may have just exited, or may be about to listen
+        while unexplained < 3:
+            self.beacon = beacon.bind(self._beacon_name)
+            if self.beacon is not None:
+                return
+            holder = beacon.ask(self._beacon_name, RETRY_S)
+            if holder is None:
+                unexplained += 1
+            elif holder.directory is not None:
+                if directories.is_listening(holder.directory):
+                    raise _already_running(holder.directory, holder.pid)
+                return  # its files are not visible from here, so it cannot serve our ranks
+            elif time.monotonic() >= deadline:
+                raise _already_running(self.directory, holder.pid)
+            time.sleep(0.01)
+
+    @property
+    def holds_lock(self) -> bool:
+        """Whether the lock file in the runtime directory is still the one that this process locked."""
+        try:
+            current = os.stat(self.directory / LOCK_NAME)
+        except OSError:
+            return False
+        return self._lock_fd is not None and os.path.samestat(current, os.fstat(self._lock_fd))
+
+    def lock(self, directory: Path, timeout_s: float = 0.0) -> bool:
+        """Lock ``directory`` and make it the runtime directory. False if another peer holds it."""
+        fd = os.open(directory / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        if not files.lock(fd, timeout_s):
+            os.close(fd)
+            return False
+        self._unlock()
+        self._lock_fd, self.directory = fd, directory
+        os.ftruncate(fd, 0)
+        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+        if self.is_default:
+            (directory / STATE_LINK).unlink(missing_ok=True)
+            (directory / STATE_LINK).symlink_to(self.state)
+        return True
+
+    def release(self) -> None:
+        """Let another peer start. The lock file stays, so that two peers never lock different files."""
+        self._unlock()
+        if self.beacon is not None:
+            self.beacon.close()
+
+    def _unlock(self) -> None:
+        if self._lock_fd is not None:
+            with suppress(OSError):
+                os.ftruncate(self._lock_fd, 0)
+            os.close(self._lock_fd)
+            self._lock_fd = None
+
+
+def _already_running(directory: Path, pid: int | None) -> DuplicateIdentity:
+    return DuplicateIdentity(
+        f"A peer is already running in {directory} (process {pid or 'unknown'}). Stop it with `frogzmq peer "
+        "--stop`, or set FROGZMQ_RUNTIME_DIR to another directory to run a second one."
+    )

@@ -1,0 +1,169 @@
+"""Restores the runtime directory if it is deleted while the peer is running.
+
+The last logout, a cleaner of ``/tmp`` or a user can delete it at any time. Running jobs do not notice,
+because their connections and mapped memory stay valid, but the next job could not find the peer.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import socket
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from frogzmq.daemon.claim import PeerClaim
+from frogzmq.daemon.ranks.server import RankServer
+from frogzmq.daemon.transport.sockets import Sockets
+from frogzmq.errors import DuplicateIdentity, FrogError
+from frogzmq.files import make_private, write_whole
+from frogzmq.keys.keys import KEY_FILE
+from frogzmq.keys.known_hosts import KnownHosts
+from frogzmq.memory.arena import PREFIX, ArenaFolder
+from frogzmq.runtime import beacon, directories
+
+log = logging.getLogger("frogzmq.peer")
+
+POLL_INTERVAL_S = 1.0
+GIVE_UP_S = 10.0  # an idle peer stops if it could not restore its directory for this long
+
+
+class DirectoryRecovery:
+    """A ``PeriodicTask`` that also runs whenever a process asks the beacon, before the answer is sent.
+
+    The owner sets the callbacks. ``on_restored`` receives the runtime directory, which may be a new one.
+    ``stop`` and ``restart`` receive the reason, and are only called while no job is running.
+    """
+
+    on_restored: Callable[[Path], None]
+    stop: Callable[[str, bool], None]  # the second argument: whether it is a failure
+    restart: Callable[[str], None]
+
+    def __init__(self, claim: PeerClaim, ranks: RankServer, sockets: Sockets) -> None:
+        self.deadline = 0.0
+        self._claim, self._ranks, self._sockets = claim, ranks, sockets
+        self._hosts = KnownHosts(claim.state)
+        self._hosts_mark: object = None
+        self._identity_files: dict[Path, str] = {}  # copies, if the originals are in the runtime directory
+        self._logs_to_file = _is_stderr(claim.directory / directories.LOG_NAME)
+        self._failing_since = math.inf
+        self._arena_locks = ExitStack()
+        self._copy_identity()
+
+    def close(self) -> None:
+        self._arena_locks.close()
+
+    def run(self, now: float) -> None:
+        self.deadline = now + POLL_INTERVAL_S
+        if self._claim.beacon is not None:
+            self._sockets.watch_fd(self._claim.beacon.fileno(), self._answer_beacon)
+        self._check(now)
+
+    def _answer_beacon(self) -> bool:
+        listener = self._claim.beacon
+        assert listener is not None
+        try:
+            caller, _ = listener.accept()
+        except BlockingIOError:
+            return False
+        except OSError:  # out of descriptors: stop watching until the next run, or the loop would spin
+            self._sockets.watch_fd(listener.fileno(), None)
+            return False
+        with caller, suppress(OSError):
+            if beacon.credentials(caller)[1] == os.getuid():
+                self._check(self._ranks.driver.clock())
+                if not self._ranks.closing:
+                    caller.send(os.fsencode(self._claim.directory), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+        return False
+
+    def _check(self, now: float) -> None:
+        ranks = self._ranks
+        if ranks.closing:
+            return
+        idle = ranks.is_idle
+        if self._claim.holds_lock and ranks.is_reachable:
+            self._copy_identity()
+        elif idle and ranks.ephemeral and ranks.ever:  # it is about to exit, so leave nothing behind
+            self.stop("its runtime directory was deleted", False)
+            return
+        elif not self._try_restore(now, idle=idle):
+            return
+        if not self._restore_arena() and idle:
+            self.restart("its shared memory files were deleted")
+
+    def _try_restore(self, now: float, *, idle: bool) -> bool:
+        before = self._claim.directory
+        try:
+            self._restore()
+        except (OSError, FrogError) as error:
+            text = f"The runtime directory {before} was deleted and cannot be restored: {error}"
+            if self._failing_since == math.inf:
+                self._failing_since = now
+                log.error("%s", text)
+            if idle and now - self._failing_since >= GIVE_UP_S:
+                self.stop(text, True)
+            return False
+        self._failing_since = math.inf
+        log.warning("The runtime directory %s was deleted. Restored it at %s.", before, self._claim.directory)
+        return True
+
+    def _restore(self) -> None:
+        claim = self._claim
+        if not claim.holds_lock:
+            movable = claim.is_default and not self._identity_files
+            directory = directories.recreate(claim.directory, movable=movable)
+            if not claim.lock(directory):
+                raise DuplicateIdentity(f"process {directories.locking_pid(directory)} has locked it")
+        self._restore_identity()
+        if self._logs_to_file:
+            flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
+            fd = os.open(claim.directory / directories.LOG_NAME, flags, 0o600)
+            os.dup2(fd, sys.stdout.fileno())
+            os.dup2(fd, sys.stderr.fileno())
+            os.close(fd)
+        self.on_restored(claim.directory)
+        self._ranks.listen(claim.directory / directories.SOCKET_NAME)  # last: now processes can connect
+
+    def _copy_identity(self) -> None:
+        """Keep the key and the known hosts in memory if they would be deleted with the runtime directory."""
+        claim = self._claim
+        if claim.state not in (claim.directory, claim.directory.parent):
+            return
+        mark = self._hosts.mark()
+        if mark != self._hosts_mark or not self._identity_files:
+            self._hosts_mark = mark
+            for path in (self._hosts.path, claim.state / KEY_FILE):
+                with suppress(OSError, UnicodeError):
+                    self._identity_files[path] = path.read_text("utf-8")
+
+    def _restore_identity(self) -> None:
+        key = self._claim.state / KEY_FILE
+        if self._identity_files and not key.exists():
+            make_private(key.parent)
+            for path, text in self._identity_files.items():
+                write_whole(path, text, "identity file", private=True)
+
+    def _restore_arena(self) -> bool:
+        """Create missing arena directories again. False if that is not enough, as segments are missing."""
+        missing = [Path(path) for path in self._ranks.arena.paths if not os.path.exists(path)]
+        intact = True
+        for path in missing:
+            if path.name.startswith(PREFIX) or not path.parent.is_dir():
+                intact = False
+                continue
+            folder = ArenaFolder(path)  # its lock keeps exiting ranks from removing the directory
+            with suppress(DuplicateIdentity):
+                folder.open()
+            self._arena_locks.callback(folder.close)
+            intact &= folder.is_open
+        return intact
+
+
+def _is_stderr(path: Path) -> bool:
+    try:
+        return os.path.samestat(path.stat(), os.fstat(sys.stderr.fileno()))
+    except (OSError, ValueError):
+        return False

@@ -1,0 +1,1 @@
+"""How ranks, commands and the peer find and manage this machine's peer process."""

@@ -1,0 +1,77 @@
+"""The beacon: an abstract Unix socket on which a running peer reports its runtime directory.
+
+An abstract socket has no file. It cannot be deleted, it does not depend on ``XDG_RUNTIME_DIR`` or ``TMPDIR``,
+and the kernel releases its name when the process ends. The name is derived from the peer's identity, so
+binding it also keeps a second peer with that identity from starting in another directory.
+
+Abstract sockets have no permissions either, so both ends check the other's user id. A name that another user
+holds is ignored.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+import struct
+from pathlib import Path
+from typing import NamedTuple
+
+from frogzmq.wire.limits import PATH_CHARS
+
+ANSWER_TIMEOUT_S = 3.0
+_CREDENTIALS = struct.Struct("iII")
+
+
+class BeaconAnswer(NamedTuple):
+    """The peer that holds a beacon."""
+
+    pid: int
+    directory: Path | None  # None: it did not answer, because it is starting, stopping or suspended
+
+
+def name_for(identity: str) -> bytes:
+    """The socket name for an identity of this user."""
+    digest = hashlib.sha256(os.fsencode(identity)).hexdigest()[:32]
+    return f"\0frogzmq-{os.getuid()}-{digest}".encode()
+
+
+def credentials(sock: socket.socket) -> tuple[int, int]:
+    """Process id and user id of the other end. The process id is 0 if it is in another pid namespace."""
+    pid, uid, _ = _CREDENTIALS.unpack(
+        sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    )
+    return pid, uid
+
+
+def bind(name: bytes) -> socket.socket | None:
+    """A non-blocking listener on ``name``, or None if the name is taken."""
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+    try:
+        listener.bind(name)
+        listener.listen(128)
+    except OSError:
+        listener.close()
+        return None
+    return listener
+
+
+def ask(name: bytes, timeout_s: float = ANSWER_TIMEOUT_S) -> BeaconAnswer | None:
+    """Ask the peer that holds ``name`` for its runtime directory; None if this user has no such peer.
+
+    The peer restores a deleted runtime directory before it answers.
+    """
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
+        sock.settimeout(timeout_s)
+        try:
+            sock.connect(name)
+            pid, uid = credentials(sock)
+        except OSError:
+            return None
+        if uid != os.getuid():
+            return None
+        try:
+            path = sock.recv(PATH_CHARS)
+        except OSError:
+            path = b""
+    return BeaconAnswer(pid, Path(os.fsdecode(path)) if path else None)

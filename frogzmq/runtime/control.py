@@ -1,0 +1,213 @@
+"""A blocking connection to this machine's peer that works across protocol versions.
+
+Every release understands the same Hello, Peek and Stop datagrams, provided that the Hello carries the peer's
+own protocol number. That is enough to see whether a peer of another release is idle, and to stop it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import platform
+import re
+import socket
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple, Self, TypeVar
+
+import frogzmq
+from frogzmq.errors import DeadlineExceeded, PeerUnreachable, VersionMismatch, WireError, from_code
+from frogzmq.runtime import beacon, directories, last_failure, process
+from frogzmq.wire import limits, local
+from frogzmq.wire.messages import PROTOCOL, Identity
+
+ReplyT = TypeVar("ReplyT", local.LocalWelcome, local.Peeked, local.Examined, local.StopAnswer)
+
+ANSWER_TIMEOUT_S = 5.0  # a peer answers within milliseconds, but an overloaded machine may need seconds
+STOP_TIMEOUT_S = 10.0
+
+
+class NoPeerRunning(PeerUnreachable):
+    """No peer listens in the runtime directory."""
+
+
+class PeerUsage(NamedTuple):
+    """What is using a peer."""
+
+    pids: list[int]  # ranks and launchers on this machine
+    has_job_state: bool  # groups or store keys, which other machines may still need
+
+
+class ControlConnection:
+    """A connection to the peer in ``directory``; a context manager.
+
+    ``protocol`` is the peer's protocol number. ``pid`` is its process id, or 0 if it is in another pid
+    namespace.
+
+    Raises:
+        NoPeerRunning: No peer listens there.
+        DeadlineExceeded: The peer does not answer.
+    """
+
+    def __init__(self, directory: Path, env: Mapping[str, str], timeout_s: float = ANSWER_TIMEOUT_S) -> None:
+        self.directory, self._env, self._timeout_s = directory, env, timeout_s
+        self.protocol = PROTOCOL
+        self._ends_with_its_job = False
+        try:
+            self.welcome = self._open()
+        except VersionMismatch as mismatch:  # every release names both numbers in this text
+            others = {int(number) for number in re.findall(r"speaks (\d+)", str(mismatch))} - {PROTOCOL}
+            if len(others) != 1:
+                raise
+            self.protocol = others.pop()
+            self.welcome = self._open()
+        self._ends_with_its_job = self.welcome.ephemeral
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._link.close()
+
+    def usage(self) -> PeerUsage:
+        """What is using the peer."""
+        snapshot: dict[str, Any] = self._ask(local.Peek(), local.Peeked).snapshot
+        pids = sorted({row["pid"] for row in snapshot["processes"] if row["rank"]})
+        return PeerUsage(pids, bool(snapshot["groups"] or snapshot.get("stores")))
+
+    def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
+        """Ask the peer to stop, and wait until its process has exited."""
+        self._send(local.Stop())
+        self._await_exit(timeout_s)
+
+    def stop_if_idle(self) -> bool:
+        """Like ``stop``, but return False if a job is using the peer.
+
+        A peer with another protocol is stopped regardless. It refuses this release's ranks, so the caller's
+        check of ``usage`` is enough.
+        """
+        if self.protocol != PROTOCOL:
+            self._send(local.Stop())
+        elif not self._ask(local.StopIfIdle(req=1), local.StopAnswer).stopping:
+            return False
+        self._await_exit(STOP_TIMEOUT_S)
+        return True
+
+    def _await_exit(self, timeout_s: float) -> None:
+        pid, deadline = self.welcome.pid, time.monotonic() + timeout_s
+        while process.is_alive(pid):
+            if time.monotonic() > deadline:
+                raise DeadlineExceeded(
+                    f"peer {self.welcome.who.name} (pid {pid}) was asked to stop and still runs after "
+                    f"{timeout_s:.0f} s; end it with: kill -9 {pid}"
+                )
+            time.sleep(0.02)
+
+    def _open(self) -> local.LocalWelcome:
+        self._assembler = local.Assembler(local.FROM_PEER)
+        self._link = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        hello = local.LocalHello.model_construct(
+            protocol=self.protocol,
+            pid=os.getpid(),
+            version=frogzmq.__version__,
+            torch="",
+            python=platform.python_version(),
+        )
+        try:
+            self._link.settimeout(self._timeout_s)
+            self._connect()
+            self.pid = beacon.credentials(self._link)[0]
+            return self._ask(hello, local.LocalWelcome)
+        except BaseException:
+            self._link.close()
+            raise
+
+    def _connect(self) -> None:
+        path = self.directory / directories.SOCKET_NAME
+        try:
+            self._link.connect(os.fspath(path))
+        except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
+            failure = last_failure.read(directories.state_dir(self.directory, self._env))
+            advice = (
+                "start one with `frogzmq peer`, or name the directory of a running one with --runtime-dir or "
+                "FROGZMQ_RUNTIME_DIR"
+            )
+            detail = f"the last one {failure}" if failure else advice
+            raise NoPeerRunning(f"no peer runs for {self.directory}; {detail}") from None
+        except OSError as error:
+            raise PeerUnreachable(f"cannot reach the peer at {path}: {error.strerror or error}") from None
+
+    def _send(self, message: local.Json) -> None:
+        try:
+            for datagram in local.encode_json(message):
+                self._link.send(datagram)
+        except OSError as error:
+            raise self._gone(local.stop_reason(unread_datagrams(self._link)) or error.strerror) from None
+
+    def _ask(self, message: local.Json, kind: type[ReplyT]) -> ReplyT:
+        self._send(message)
+        deadline = time.monotonic() + self._timeout_s
+        while time.monotonic() < deadline:
+            try:
+                datagram = self._link.recv(limits.DATAGRAM_BYTES + 1)
+            except TimeoutError:
+                break
+            except ConnectionResetError:
+                continue  # reported once, before the datagrams that the peer sent last
+            except OSError as error:
+                raise self._gone(error.strerror) from None
+            if not datagram:
+                raise self._gone("it closed the connection")
+            answer = self._decode(datagram)
+            if isinstance(answer, kind):
+                return answer
+            if isinstance(answer, local.Error):
+                raise from_code(answer.code, answer.text)
+            if isinstance(answer, local.PeerStopping):
+                raise self._gone(answer.reason)
+        raise DeadlineExceeded(
+            f"the peer of {self.directory} has not answered for {self._timeout_s:g} s: "
+            "it is stopped (SIGSTOP), or its machine is overloaded"
+        )
+
+    def _decode(self, datagram: bytes) -> local.Datagram | None:
+        if self.protocol == PROTOCOL or datagram[0] != local.KINDS[local.LocalWelcome]:
+            return self._assembler.feed(datagram)
+        try:  # only the fields that every release has
+            fields = json.loads(datagram[2:])
+            who = {name: fields["who"][name] for name in ("peer", "instance", "name", "endpoints", "version")}
+            return local.LocalWelcome.model_construct(
+                protocol=self.protocol,
+                who=Identity(**who),
+                pid=int(fields["pid"]),
+                arena=[],
+                ephemeral=bool(fields["ephemeral"]),
+            )
+        except (ValueError, KeyError, TypeError) as error:
+            raise WireError(f"The peer of {self.directory} sent an unreadable greeting: {error}") from None
+
+    def _gone(self, why: str | None) -> PeerUnreachable:
+        if self._ends_with_its_job and not last_failure.read(
+            directories.state_dir(self.directory, self._env)
+        ):
+            why = "it ends with its last job"
+        return PeerUnreachable(f"the peer of {self.directory} has gone: {why}")
+
+
+def unread_datagrams(sock: socket.socket) -> list[bytes]:
+    """The datagrams that a peer sent before it closed the connection. Call it only after sending failed."""
+    found: list[bytes] = []
+    for _ in range(2):
+        try:
+            while datagram := sock.recv(limits.DATAGRAM_BYTES + 1, socket.MSG_DONTWAIT):
+                found.append(datagram)
+        except ConnectionResetError:
+            continue  # reported once, before the datagrams
+        except OSError:
+            pass
+        break
+    return found

@@ -1,0 +1,270 @@
+"""Where this machine's peer keeps its socket (the runtime directory) and its key (the state directory).
+
+A user has one *default identity* per machine. Its key is in ``$XDG_STATE_HOME/frogzmq``. Its runtime
+directory is wherever its peer is running; a new peer uses ``$XDG_RUNTIME_DIR/frogzmq``, or the temporary
+directory if that variable is not set (cron, ``su``, system units). Any other runtime directory has its own
+identity, whose key is inside it.
+
+Relative paths in XDG variables are ignored, as the specification requires. ``frogzmq.config`` calls these
+functions with the process's environment.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import platform
+import socket
+import stat
+import tempfile
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from frogzmq.errors import ConfigError
+from frogzmq.files import follow, home, read_json, reason
+from frogzmq.runtime import beacon, process
+
+SOCKET_NAME = "peer.sock"
+LOCK_NAME = "peer.lock"  # holds the pid of the running peer
+LOG_NAME = "peer.log"
+STATE_LINK = "state"  # in a runtime directory of the default identity: a link to the state directory in use
+INNER = "frogzmq-private"  # used inside a runtime directory that other users can enter
+MAX_SOCKET_PATH = 107  # bytes that fit into `sockaddr_un.sun_path` on Linux, without the closing zero
+LOGIN_RUNTIME_ROOT = Path("/run/user")  # systemd-logind sets XDG_RUNTIME_DIR to a subdirectory of this
+
+_TEMPORARY = "temporary directory"
+
+
+# ------------------------------------------------------------------------------ runtime directory
+def locate(env: Mapping[str, str], explicit: Path | None = None) -> tuple[Path, str]:
+    """The runtime directory to use, and the setting that selects it. Creates nothing.
+
+    If the peer of the selected identity is running in another directory, that directory is returned.
+    """
+    path, where = _configured(env, explicit)
+    default = is_default(path, env)
+    if is_listening(path) if default else os.path.exists(path / SOCKET_NAME):
+        return path, where
+    answer = beacon.ask(beacon_name(path, env))
+    if answer is not None and answer.directory is not None and is_listening(answer.directory):
+        return answer.directory, where
+    return (_peer_without_beacon(env) if default else None) or path, where
+
+
+def create(path: Path, where: str) -> Path:
+    """Create a runtime directory with mode 0700 if it is missing, and return it.
+
+    Raises:
+        ConfigError: Other users could access it, or its path is too long for a Unix socket.
+    """
+    longest = len(os.fsencode(path / SOCKET_NAME))
+    if longest > MAX_SOCKET_PATH:
+        raise ConfigError(
+            f"{where}: the socket's path {path / SOCKET_NAME} has {longest} bytes, a unix socket allows "
+            f"{MAX_SOCKET_PATH}; set FROGZMQ_RUNTIME_DIR to a shorter directory"
+        )
+    try:
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        # In a world-writable parent, another user could have planted a symbolic link.
+        info = path.lstat() if path == _temporary_default() or path.name == INNER else path.stat()
+    except OSError as error:
+        raise ConfigError(
+            f"{where}: cannot create the directory {path}: {reason(error, path)}; set FROGZMQ_RUNTIME_DIR"
+        ) from None
+    _check_private(path, info, where)
+    return path
+
+
+def recreate(path: Path, *, movable: bool) -> Path:
+    """Create a running peer's deleted runtime directory again, and return the directory to use from now on.
+
+    If the parent is gone too, a ``movable`` peer uses the temporary directory: logind removes
+    ``$XDG_RUNTIME_DIR`` at the last logout, and only logind may create it.
+    """
+    outer = _outer(path)
+    if movable and not (outer.parent.is_dir() and os.access(outer.parent, os.W_OK)):
+        return create(_temporary_default(), _TEMPORARY)
+    if path == _temporary_default():
+        return create(path, _TEMPORARY)
+    return create(_private_part(path) if path == outer else path, "runtime dir")
+
+
+def is_listening(directory: Path) -> bool:
+    """Whether a peer accepts connections in ``directory``."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK) as sock:
+        try:
+            sock.connect(os.fspath(directory / SOCKET_NAME))
+        except OSError as error:
+            return isinstance(error, BlockingIOError)  # its backlog is full
+    return True
+
+
+def locking_pid(directory: Path) -> int | None:
+    """The pid in the lock file. A peer erases it when it exits, unless it is killed."""
+    try:
+        return int((directory / LOCK_NAME).read_bytes())
+    except (OSError, ValueError):
+        return None
+
+
+def _configured(env: Mapping[str, str], explicit: Path | None) -> tuple[Path, str]:
+    if explicit is not None:
+        path, where = follow(explicit, env, "runtime dir").absolute(), "runtime dir"
+    elif env.get("FROGZMQ_RUNTIME_DIR"):
+        where = "FROGZMQ_RUNTIME_DIR"
+        path = follow(env[where], env, where).absolute()
+    else:
+        return _session_default(env)
+    return _private_part(path), where
+
+
+def _session_default(env: Mapping[str, str]) -> tuple[Path, str]:
+    base = env.get("XDG_RUNTIME_DIR", "")
+    if os.path.isabs(base) and os.path.isdir(base) and os.access(base, os.W_OK):
+        return _private_part(Path(base) / "frogzmq"), "XDG_RUNTIME_DIR"
+    return _temporary_default(), _TEMPORARY
+
+
+def _temporary_default() -> Path:
+    return Path(tempfile.gettempdir()).absolute() / f"frogzmq-{os.getuid()}"
+
+
+def _usual_defaults() -> list[Path]:
+    """Where a login shell and a cron job of this user usually have their runtime directories."""
+    return [_private_part(LOGIN_RUNTIME_ROOT / str(os.getuid()) / "frogzmq"), _temporary_default()]
+
+
+def _peer_without_beacon(env: Mapping[str, str]) -> Path | None:
+    """The directory of a running peer of the default identity from a release before 0.3.0."""
+    for path in _usual_defaults():
+        try:
+            _check_private(path, path.lstat(), _TEMPORARY)
+        except (OSError, ConfigError):
+            continue
+        pid = locking_pid(path)
+        theirs = process.environment_of(pid) if pid else {}
+        same_identity = theirs and _state_root(theirs) == _state_root(env) and is_default(path, env)
+        if same_identity and is_listening(path):
+            return path
+    return None
+
+
+def _outer(path: Path) -> Path:
+    return path.parent if path.name == INNER else path
+
+
+def _private_part(path: Path) -> Path:
+    """``path``, or the private directory inside it if other users can (or once could) enter ``path``."""
+    try:
+        info = path.stat()
+    except OSError:
+        return path
+    ours = stat.S_ISDIR(info.st_mode) and info.st_uid == os.getuid()
+    return path / INNER if ours and (info.st_mode & 0o077 or (path / INNER).is_dir()) else path
+
+
+def _check_private(path: Path, info: os.stat_result, where: str) -> None:
+    if not stat.S_ISDIR(info.st_mode):
+        raise ConfigError(f"{where}: {path} is not a directory; set FROGZMQ_RUNTIME_DIR to one")
+    if info.st_uid != os.getuid():
+        shared = info.st_mode & stat.S_ISVTX  # like /tmp
+        own = f", such as {path}/frogzmq-{os.getuid()}" if shared else ""
+        raise ConfigError(
+            f"{where}: {path} belongs to user {info.st_uid}, not to {os.getuid()}; "
+            f"set FROGZMQ_RUNTIME_DIR to a directory of your own{own}"
+        )
+    if info.st_mode & 0o077:
+        raise ConfigError(
+            f"{where}: {path} can be entered by others (mode {stat.S_IMODE(info.st_mode):04o}); "
+            f"run: chmod 700 {path}"
+        )
+
+
+# --------------------------------------------------------------------------------------- identity
+def is_default(runtime: Path, env: Mapping[str, str]) -> bool:
+    """Whether a runtime directory belongs to the default identity, even if a setting names it."""
+    runtime = runtime.absolute()
+    if runtime == _session_default(env)[0] or os.path.islink(runtime / STATE_LINK):
+        return True
+    return runtime in _usual_defaults() and not _has_keys(_own_state(runtime))
+
+
+def beacon_name(runtime: Path, env: Mapping[str, str]) -> bytes:
+    """The name of the beacon of the identity that ``runtime`` belongs to."""
+    if is_default(runtime, env):
+        return beacon.name_for(f"default {_state_root(env)} {_machine()}")
+    return beacon.name_for(os.path.realpath(_outer(runtime)))
+
+
+def state_dir(runtime: Path, env: Mapping[str, str]) -> Path:
+    """The directory with the key and the known hosts of the peer of ``runtime``. Creates nothing."""
+    own = _own_state(runtime)
+    if not is_default(runtime, env):
+        return own
+    with suppress(OSError):
+        in_use = (runtime / STATE_LINK).readlink()
+        if is_listening(runtime):  # commands must edit the files that the running peer reads
+            return in_use
+    candidates = default_state_dirs(env)
+    with_keys = [path for path in candidates if _has_keys(path)]
+    if with_keys:
+        return next((path for path in with_keys if is_paired(path)), with_keys[0])
+    # Without a writable home, the key is created in the runtime directory. It stays valid while it is there.
+    return own if _has_keys(own) or not candidates else candidates[0]
+
+
+def default_state_dirs(env: Mapping[str, str]) -> list[Path]:
+    """Where the default identity's key can be, in order of preference.
+
+    Each machine has its own directory, because several may share a home. Releases before 0.3.0 created a
+    second key in the ``-tmp`` directory when ``XDG_RUNTIME_DIR`` was not set.
+    """
+    root = _state_root(env)
+    return [] if root is None else [root / _machine(), root / f"{_machine()}-tmp"]
+
+
+def is_paired(state: Path) -> bool:
+    """Whether the known hosts in a state directory list any machine."""
+    path = state / "keys" / "known.json"
+    try:
+        return bool(read_json(path, "list of known machines")["machines"])
+    except ConfigError:
+        return os.path.exists(path)  # a damaged list must be reported, not cause a change of identity
+    except (KeyError, TypeError):
+        return False
+
+
+def xdg_dir(variable: str, usual: str, env: Mapping[str, str]) -> Path | None:
+    """An XDG base directory: the value of ``variable``, else ``usual`` in the home directory.
+
+    It may not exist yet. None if it could not be written.
+    """
+    configured, own = env.get(variable, ""), home(env)
+    if os.path.isabs(configured):
+        existing = Path(configured)
+        while not os.path.exists(existing):  # also False inside a directory that this user may not enter
+            existing = existing.parent
+        return Path(configured) if existing.is_dir() and os.access(existing, os.W_OK) else None
+    return Path(own) / usual if os.path.isabs(own) and os.access(own, os.W_OK) else None
+
+
+def _state_root(env: Mapping[str, str]) -> Path | None:
+    base = xdg_dir("XDG_STATE_HOME", ".local/state", env)
+    return None if base is None else base / "frogzmq"
+
+
+def _own_state(runtime: Path) -> Path:
+    return runtime.parent if runtime.name == INNER and _has_keys(runtime.parent) else runtime
+
+
+def _has_keys(state: Path) -> bool:
+    return os.path.isdir(state / "keys")
+
+
+def _machine() -> str:
+    try:
+        machine_id = Path("/etc/machine-id").read_text("ascii").strip()
+    except (OSError, UnicodeDecodeError):
+        machine_id = ""
+    return hashlib.sha256((machine_id or platform.node()).encode()).hexdigest()[:16]

@@ -1,0 +1,86 @@
+"""What ``/proc`` reveals about a running peer, whatever its release."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import NamedTuple
+
+USER_UNIT = "frogzmq-peer.service"
+
+
+class SystemdUnit(NamedTuple):
+    """The systemd service whose main process is the peer."""
+
+    name: str
+    is_user_unit: bool
+
+    @property
+    def restart_command(self) -> list[str]:
+        systemctl = ["systemctl", "--user"] if self.is_user_unit else ["sudo", "systemctl"]
+        return [*systemctl, "restart", self.name]
+
+
+def _read(pid: int, name: str) -> str:
+    """A file in the process's ``/proc`` directory; empty if it cannot be read."""
+    try:
+        return os.fsdecode(Path(f"/proc/{pid}/{name}").read_bytes())
+    except OSError:
+        return ""
+
+
+def is_alive(pid: int) -> bool:
+    """Whether the process is running. A zombie is not."""
+    fields = _read(pid, "stat").rpartition(")")[2].split()
+    return bool(fields) and fields[0] not in ("Z", "X")
+
+
+def environment_of(pid: int) -> dict[str, str]:
+    """The environment that the process was started with."""
+    pairs = (entry.partition("=") for entry in _read(pid, "environ").split("\0") if entry)
+    return {name: value for name, _, value in pairs}
+
+
+def interpreter_of(pid: int) -> Path:
+    """The Python executable as it was called, which identifies the virtual environment."""
+    return Path(_read(pid, "cmdline").partition("\0")[0])
+
+
+def config_file_of(pid: int) -> str:
+    """The path of the settings file that the peer was started with; empty if it has none."""
+    path = environment_of(pid).get("FROGZMQ_CONFIG", "")
+    arguments = _read(pid, "cmdline").split("\0")
+    for argument, following in zip(arguments, [*arguments[1:], ""], strict=True):
+        if argument == "--config":
+            path = following
+        elif argument.startswith("--config="):
+            path = argument.removeprefix("--config=")
+    if not path or path.startswith(("~", "$")):  # expanded when the file is loaded
+        return path
+    return os.path.join(os.path.realpath(f"/proc/{pid}/cwd"), path)
+
+
+def systemd_unit_of(pid: int) -> SystemdUnit | None:
+    """The service that runs the peer, if any.
+
+    A peer that a cron job or an SSH session started is also in a service's cgroup, but is not its main
+    process. Restarting that service would be wrong.
+    """
+    is_main = environment_of(pid).get("SYSTEMD_EXEC_PID") == str(pid)
+    for line in _read(pid, "cgroup").splitlines():
+        parent, _, name = line.rpartition("/")
+        if name == USER_UNIT or (is_main and name.endswith(".service")):
+            return SystemdUnit(name, "/user@" in parent)
+    return None
+
+
+def is_replaceable(pid: int) -> bool:
+    """Whether a process started from here can take this one's place.
+
+    It cannot if the process is in another container or network namespace, or if it is a container's first
+    process, whose exit ends the container.
+    """
+    try:
+        return pid > 1 and os.readlink(f"/proc/{pid}/ns/net") == os.readlink("/proc/self/ns/net")
+    except OSError:
+        return False

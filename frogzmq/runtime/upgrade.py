@@ -1,0 +1,79 @@
+"""Decides whether a running peer of another release may be replaced, and explains it if not."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+import frogzmq
+from frogzmq.errors import FrogError, from_code
+from frogzmq.runtime import directories, process
+from frogzmq.runtime.control import ControlConnection
+from frogzmq.wire.messages import PROTOCOL
+
+IDLE_TIMEOUT_S = 2.0  # a job that has just ended may take this long to leave its peer
+POLL_INTERVAL_S = 0.2
+
+
+def is_older_release(version: str) -> bool:
+    """Whether ``version`` is a release before this one. An unknown version is not."""
+    theirs, ours = ([int(n) for n in re.findall(r"\d+", text)[:3]] for text in (version, frogzmq.__version__))
+    return bool(theirs) and theirs < ours
+
+
+def should_replace(peer: ControlConnection, env: Mapping[str, str]) -> bool:
+    """Whether the peer is outdated and idle. False means that it can be used as it is.
+
+    A newer peer is never replaced, so two installations on one machine do not take turns restarting it. For
+    the same reason, an older peer with this protocol is replaced only if it runs from this installation.
+
+    Raises:
+        VersionMismatch: The peer can be neither used nor replaced.
+    """
+    unit = process.systemd_unit_of(peer.pid)
+    replaceable = process.is_replaceable(peer.pid) and (unit is None or unit.is_user_unit)
+    if peer.protocol == PROTOCOL:
+        upgraded = process.interpreter_of(peer.pid).parent == Path(sys.executable).parent
+        return (
+            replaceable and upgraded and is_older_release(peer.welcome.who.version) and not peer.usage().pids
+        )
+    if peer.protocol > PROTOCOL or not replaceable:
+        raise mismatch(peer, env)
+    deadline = time.monotonic() + IDLE_TIMEOUT_S
+    while True:
+        usage = peer.usage()
+        if usage.pids:
+            pids = ", ".join(map(str, usage.pids[:8]))
+            raise mismatch(peer, env, f"It was not replaced because a job is using it (pid {pids}).")
+        if not usage.has_job_state:
+            return True
+        if time.monotonic() >= deadline:
+            raise mismatch(peer, env, "It was not replaced because a job on other machines is using it.")
+        time.sleep(POLL_INTERVAL_S)
+
+
+def mismatch(peer: ControlConnection, env: Mapping[str, str], detail: str = "") -> FrogError:
+    """The ``VersionMismatch`` for a peer with another protocol, including the command that restarts it."""
+    sentences = [
+        f"This machine's peer (pid {peer.welcome.pid}) runs frogzmq {peer.welcome.who.version} (protocol "
+        f"{peer.protocol}), but this process uses {frogzmq.__version__} (protocol {PROTOCOL}).",
+        detail,
+        "Upgrade frogzmq in this environment, or restart the peer." if peer.protocol > PROTOCOL else "",
+        f"Restarting the peer ends the jobs that use it. To restart it, run: {restart_command(peer, env)}",
+    ]
+    return from_code("VersionMismatch", " ".join(filter(None, sentences)))
+
+
+def restart_command(peer: ControlConnection, env: Mapping[str, str]) -> str:
+    """The shell command that restarts the peer."""
+    unit = process.systemd_unit_of(peer.pid)
+    if unit is not None:
+        return shlex.join(unit.restart_command)
+    command = ["frogzmq", "peer", "--restart"]
+    if not directories.is_default(peer.directory, env):
+        command += ["--runtime-dir", str(peer.directory)]
+    return shlex.join(command)
