@@ -1,0 +1,75 @@
+"""The reason why a peer refused to start, or stopped, reaches the terminal and ``doctor``."""
+
+from __future__ import annotations
+
+import resource
+import shutil
+import socket
+
+import pytest
+from support.accounts import LOOPBACK, Account, account
+from support.local import Local
+
+from frogzmq.client import Client
+from frogzmq.config import state_dir
+from frogzmq.errors import PeerUnreachable
+
+
+def test_a_key_duplicated_by_a_cloned_disk(user: Account) -> None:
+    user.start_peer(user.login, user.login_runtime)
+    with Local(user.login_runtime / "peer.sock") as connection:
+        original = connection.welcome.who
+    with account() as clone:
+        state = state_dir(clone.login_runtime, clone.login)
+        shutil.copytree(state_dir(user.login_runtime, user.login), state)
+        clone.config.write_text(f'{LOOPBACK}peers = ["{original.local_endpoint}"]\n')
+        for command, code in (["run", "--nnodes", "2", "report.py"], 2), (["doctor"], 1), (["peers"], 0):
+            output = clone.frogzmq(clone.login, *command, code=code)
+            assert f"two running peers have the identity {original.peer}" in output
+            assert str(state / "keys" / "peer.key") in output
+
+
+def test_the_open_file_limit(user: Account) -> None:
+    def lower_limit() -> None:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (24, 24))
+
+    output = user.frogzmq(user.login, "run", "report.py", code=2, preexec_fn=lower_limit)
+    assert "The limit of 24 open files is too low" in output
+    assert "Traceback" not in output
+    assert "The limit of 24 open files is too low" in user.frogzmq(user.login, "doctor", code=1)
+
+
+def test_a_port_in_use_is_reported_until_a_peer_has_run(user: Account) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        user.config.write_text(LOOPBACK.replace("\nport = 0", f"\nport = {port}"))
+        for _ in range(2):  # the second error does not quote the first one's output
+            with pytest.raises(PeerUnreachable) as caught:
+                Client(env=user.login)
+            assert str(caught.value).count("cannot listen on") == 1
+    assert f"cannot listen on 127.0.0.1:{port}" in user.frogzmq(user.cron, "doctor", code=1)
+    user.config.write_text(LOOPBACK)
+    peer = user.start_peer(user.login, user.login_runtime)
+    peer.terminate()
+    user.finish(peer)
+    assert "cannot listen" not in user.frogzmq(user.login, "doctor")
+
+
+def test_doctor_notices_a_killed_peer(user: Account) -> None:
+    peer = user.start_peer(user.login, user.login_runtime)
+    peer.kill()
+    peer.wait()
+    assert f"(pid {peer.pid}) was killed" in user.frogzmq(user.login, "doctor")
+
+
+def test_a_rank_that_was_computing_learns_why_its_peer_stopped(user: Account) -> None:
+    """Its next call fails while sending, before it has read the peer's last message."""
+    peer = user.start_peer(user.login, user.login_runtime)
+    client = Client(env=user.login)
+    try:
+        peer.terminate()
+        user.finish(peer)
+        with pytest.raises(PeerUnreachable, match="it has stopped: SIGTERM"):
+            client.peek()
+    finally:
+        client.close()
