@@ -44,6 +44,24 @@ For ranks, launchers and peers alike. `FROGZMQ_MODE`, `FROGZMQ_ORDER`, `FROGZMQ_
 can also be given for each group, by `pg_options=frogzmq.Options(mode="shard", order="rank")`, and must be
 equal on all its ranks.
 """
+DIRECTORIES = """## Directories and identity
+
+| directory | default | contents |
+|---|---|---|
+| runtime | `$XDG_RUNTIME_DIR/frogzmq`, else `$TMPDIR/frogzmq-UID` | the peer's sockets, lock and `peer.log` |
+| state | `~/.local/state/frogzmq/MACHINE` | key, known hosts, event log |
+
+A user has one identity and one peer per machine. A job started from cron, `su` or a system unit has no
+`XDG_RUNTIME_DIR`, but it uses the same key as a login shell, and each finds a peer that the other started.
+`XDG_STATE_HOME` replaces `~/.local/state`; if you set it, set it for cron jobs too.
+
+If there is a second key in `MACHINE-tmp`, the key that is paired with other machines is used. If both or
+neither are paired, the one in `MACHINE` is used. Neither is deleted, and `frogzmq doctor` reports both.
+
+A directory named by `FROGZMQ_RUNTIME_DIR` or `--runtime-dir` is both runtime and state directory, so it is a
+separate machine with its own key, unless it is one of the default runtime directories. If other users can
+enter it, the peer uses the subdirectory `frogzmq-private`.
+"""
 PEER = """## A peer
 
 In a TOML file of any name, on the machine whose peer it is for: `frogzmq peer --config peer.toml`, or its
@@ -165,7 +183,7 @@ def document() -> str:
     """Return the whole of ``docs/SETTINGS.md``."""
     variables = [(f"`{name}`", *texts) for name, texts in config.VARIABLES.items()]
     lines = [INTRO, VARIABLES, *table(("variable", "what", "default"), *variables)]
-    lines += [PEER, *keys(config.PeerConfig), LAYOUT, *keys(layout.Layout)]
+    lines += [DIRECTORIES, PEER, *keys(config.PeerConfig), LAYOUT, *keys(layout.Layout)]
     for name, part in (("hosts", layout.Host), ("paths", layout.PathRule), ("networks", layout.Network)):
         lines += [f"### Each of `{name}`\n", *keys(part)]
     lines += [SCENARIO, *keys(scenario.Scenario), "### `links`\n", *keys(scenario.Links)]
