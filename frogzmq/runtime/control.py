@@ -56,7 +56,10 @@ class ControlConnection:
         self._ends_with_its_job = False
         try:
             self.welcome = self._open()
-        except VersionMismatch as mismatch:  # every release names both numbers in this text
+        except VersionMismatch as mismatch:
+            if mismatch.theirs:  # not the peer's refusal, but a greeting that cannot be decoded
+                raise
+            # Every release names both protocol numbers in the text of its refusal.
             others = {int(number) for number in re.findall(r"speaks (\d+)", str(mismatch))} - {PROTOCOL}
             if len(others) != 1:
                 raise
