@@ -35,7 +35,7 @@ CLAIM_TIMEOUT_S = 1.0  # how long to wait for another peer, which may be stoppin
 HANDOVER_TIMEOUT_S = 20.0
 """The same for a peer that a rank started: the last peer can take this long to exit on a busy machine. It is
 shorter than the rank's own timeout (``client.lifecycle``), so that the rank can quote the error."""
-MIN_OPEN_FILES = 48  # an idle peer needs about 35, and ZeroMQ aborts the process if some cannot be opened
+MIN_OPEN_FILES = 48  # an idle peer needs about 30, and ZeroMQ aborts the process if some cannot be opened
 
 
 def main(argv: Sequence[str] | None = None) -> int:
