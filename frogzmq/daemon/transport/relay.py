@@ -86,7 +86,7 @@ class Relay:
     """Our ends of relayed connections, and what we pass on for others (unless ``helps`` is off)."""
 
     def __init__(self, carrier: Carrier, sockets: Sockets, folder: Path, *, helps: bool) -> None:
-        self._carrier, self._sockets, self._folder, self._helps = carrier, sockets, folder, helps
+        self._carrier, self._sockets, self.directory, self._helps = carrier, sockets, folder, helps
         self.deadline = math.inf  # when to call ``run``: this is a ``PeriodicTask``
         self._names, self._numbers = count(1), count(secrets.randbits(62))
         """Of sockets in the folder; and of connections, none of which passes for one of an earlier start."""
@@ -99,7 +99,7 @@ class Relay:
     def open(self, endpoint: str) -> str:
         """Make a place to connect to for ``via://RELAY/PEER``; returns it in ZeroMQ's words."""
         self.close(endpoint)
-        path = self._folder / f"v{next(self._names)}"
+        path = self.directory / f"v{next(self._names)}"
         path.unlink(missing_ok=True)
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         listener.bind(os.fspath(path))
