@@ -35,8 +35,18 @@ def peer(
     runtime: RuntimeDir = None,
     ephemeral: Annotated[bool, typer.Option("--ephemeral", help="End with the last job.")] = False,
     stop: Annotated[bool, typer.Option("--stop", help="Stop the running peer instead.")] = False,
+    restart: Annotated[
+        bool, typer.Option("--restart", help="Restart the running peer with this release instead.")
+    ] = False,
 ) -> None:
     """Run this machine's peer in the foreground, or stop the one that runs."""
+    if restart:
+        if config is not None or ephemeral or stop:
+            raise ConfigError("--restart goes with --runtime-dir only")
+        from frogzmq.client import lifecycle
+
+        print(f"restarted the peer (pid {lifecycle.restart(locate_runtime_dir(explicit=runtime)[0])})")
+        return
     if stop:
         if config is not None or ephemeral:
             raise ConfigError("--stop goes with --runtime-dir only")

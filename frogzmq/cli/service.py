@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import socket
-import struct
 import sys
 import time
 from pathlib import Path
@@ -19,13 +18,13 @@ from frogzmq.commands import new_app
 from frogzmq.config import SOCKET_NAME, environment, load_config, locate_runtime_dir, runtime_dir, xdg_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
 from frogzmq.files import follow, make_private, reason, write_whole
+from frogzmq.runtime import beacon, process
 
 START_TIMEOUT_S = 60.0
 TAKEOVER_TIMEOUT_S = 3600.0  # then the service exits, and systemd starts it again
 POLL_INTERVAL_S = 0.1
 TAKEOVER_POLL_INTERVAL_S = 1.0
 RESTART_COMMAND = "systemctl --user restart frogzmq-peer"
-_UCRED = struct.Struct("iII")  # pid, uid, gid
 
 app = new_app("Keep this machine's peer running as a systemd user service.")
 
@@ -209,8 +208,8 @@ def _start(runtime: Path | None) -> None:
     other = _peer_pid(directory)  # started by `frogzmq join`, by hand, or by a job
     if other is not None and _is_idle(directory):
         with PeerQuery(directory) as peer:
-            peer.stop()
-        print(f"Stopped the idle peer that was running (pid {other}).")
+            if peer.stop_if_idle():
+                print(f"Stopped the idle peer that was running (pid {other}).")
     systemctl("start", UNIT_NAME)
     deadline = time.monotonic() + START_TIMEOUT_S
     while (pid := _peer_pid(_directory(runtime))) is None:
@@ -238,19 +237,15 @@ def _service_is_busy() -> bool:
     pid = systemd.main_pid()
     if not pid:
         return False
-    try:  # its runtime directory is the one it was started with, which may not be this shell's
-        entries = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")
-    except OSError:
-        return False
-    directory = locate_runtime_dir(dict(entry.partition("=")[::2] for entry in entries))[0]
+    directory = locate_runtime_dir(process.environment_of(pid))[0]  # may differ from this shell's
     return _peer_pid(directory) == pid and not _is_idle(directory)
 
 
 def _is_idle(directory: Path) -> bool:
-    """Whether the peer confirms that no rank or launcher is connected to it."""
+    """Whether the peer confirms that no job is using it, whatever its version."""
     try:
         with PeerQuery(directory) as peer:
-            return not any(process["rank"] for process in peer.snapshot()["processes"])
+            return not any(peer.usage())
     except FrogError:
         return False
 
@@ -263,4 +258,4 @@ def _peer_pid(directory: Path) -> int | None:
             sock.connect(os.fspath(directory / SOCKET_NAME))
         except OSError:
             return None
-        return int(_UCRED.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))[0])
+        return beacon.credentials(sock)[0]

@@ -8,8 +8,9 @@ import subprocess
 from collections.abc import Mapping, Sequence
 
 from frogzmq.errors import ConfigError, DeadlineExceeded
+from frogzmq.runtime.process import USER_UNIT
 
-UNIT_NAME = "frogzmq-peer.service"
+UNIT_NAME = USER_UNIT
 COMMAND_TIMEOUT_S = 60.0
 UNIT_HEADER = (
     "# Written by `frogzmq service install`, which replaces this file.\n"

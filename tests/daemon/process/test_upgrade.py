@@ -15,7 +15,7 @@ from support.fleet import ROOT
 from support.local import Local
 
 import frogzmq
-from frogzmq.client import Client, lifecycle
+from frogzmq.client import Client
 from frogzmq.errors import VersionMismatch
 from frogzmq.runtime import directories, process
 from frogzmq.runtime.control import ControlConnection
@@ -116,10 +116,11 @@ def test_a_busy_peer_is_left_alone_and_can_be_restarted(user: Account, old: dict
     assert "run: frogzmq peer --restart" in user.frogzmq(user.login, "doctor", code=1)
     assert peer.poll() is None
 
-    pid = lifecycle.restart(user.login_runtime, user.login)
+    output = user.frogzmq(user.login, *error.rpartition("run: frogzmq")[2].split())
     assert not is_running(peer.pid)
     seen = user.job(user.login)
-    assert (seen["pid"], seen["ephemeral"]) == (pid, False)
+    assert f"(pid {seen['pid']})" in output
+    assert not seen["ephemeral"]
 
 
 def test_stop_works_on_an_older_peer(user: Account, old: dict[str, str]) -> None:
