@@ -1,0 +1,125 @@
+"""Many jobs on four paired machines whose peers stay up, apart from one that is killed."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import random
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import psutil
+import pytest
+from support.accounts import Account, account, eventually
+from support.netns import CLONE_NEWNET, Lan, refusal
+
+from frogzmq.cli.query import PeerQuery
+
+pytestmark = pytest.mark.netns
+
+# Takes part in one job for each line of input. This saves starting a launcher for most jobs.
+PARTICIPANT = """
+import sys
+from frogzmq.client import Client
+from frogzmq.wire.local import JobJoin
+
+for line in sys.stdin:
+    job, size = line.split()
+    client = Client()
+    join = JobJoin(job=job, slots=1, place=-1, low=int(size), high=int(size), last_call_s=0.0, timeout_s=60.0)
+    formed = client.jobs.join(join)
+    client.jobs.leave(True, "done")
+    client.close(True, "done")
+    print(formed.round, len(formed.seats), flush=True)
+"""
+MEMORY_GROWTH_BYTES = 4 << 20
+
+
+class PairedMachine:
+    def __init__(self, user: Account, lan: Lan, number: int) -> None:
+        self.user, self._namespace = user, Path("/run/netns", lan.name(number))
+        user.config.write_text(f'name = "machine{number}"\ndiscover = false\n')
+        (user.root / "script.py").write_text("")
+        self.participant = self.python("-c", PARTICIPANT)
+
+    def _enter(self) -> None:
+        with self._namespace.open() as namespace:
+            assert ctypes.CDLL(None).setns(namespace.fileno(), CLONE_NEWNET) == 0
+
+    def python(self, *arguments: str) -> subprocess.Popen[str]:
+        return self.user.python(self.user.login, *arguments, preexec_fn=self._enter)
+
+    def frogzmq(self, *arguments: str) -> str:
+        return self.user.finish(self.python("-m", "frogzmq", *arguments))
+
+    def snapshot(self) -> dict:
+        with PeerQuery(self.user.login_runtime) as peer:
+            return peer.snapshot() | {"pid": peer.welcome.pid}
+
+
+@pytest.fixture
+def machines() -> Iterator[list[PairedMachine]]:
+    if refusal():
+        pytest.skip(refusal())
+    with Lan(4) as lan, ExitStack() as stack:
+        machines = [PairedMachine(stack.enter_context(account()), lan, number) for number in range(4)]
+        for machine in machines[1:]:
+            machine.frogzmq("join", machines[0].frogzmq("invite").splitlines()[-1])
+        yield machines
+
+
+def run_job(job: str, machines: list[PairedMachine], rng: random.Random, *, launcher: bool) -> None:
+    size = str(len(machines))
+    if launcher:
+        command = ["-m", "frogzmq", "run", "--job", job, "--nnodes", size, "--timeout", "60", "script.py"]
+        for process in [machine.python(*command) for machine in machines]:
+            Account.finish(process)
+        return
+    for machine in machines:
+        time.sleep(rng.uniform(0, 0.05))
+        print(job, size, file=machine.participant.stdin, flush=True)
+    answers = {machine.participant.stdout.readline() for machine in machines}
+    assert [answer.split()[1:] for answer in answers] == [[size]], (job, answers)
+
+
+def run_jobs(machines: list[PairedMachine], count: int, gaps: int, gap_s: float) -> None:
+    """``count`` jobs in ``gaps + 1`` batches. The last machine's peer is killed in the middle."""
+    rng, stay = random.Random(1), machines[:3]
+    pids = [machine.snapshot()["pid"] for machine in stay]
+    batch, memory = count // (gaps + 1), []
+    for number in range(count):
+        if number == count // 2:
+            os.kill(machines[3].snapshot()["pid"], signal.SIGKILL)
+            shutil.rmtree(machines[3].user.login_runtime)
+        starts_batch = number % batch == 0
+        job = f"lr-{number}" if rng.random() < 0.5 and not starts_batch else f"train-{number % 3}"
+        everyone = starts_batch or number == count // 2
+        chosen = rng.sample(machines, 4 if everyone else rng.randint(2, 4))
+        run_job("train" if starts_batch else job, chosen, rng, launcher=everyone or number % 20 == 0)
+        if (number + 1) % batch == 0:
+            memory.append([psutil.Process(pid).memory_info().rss for pid in pids])
+            print(f"after {number + 1} jobs, resident memory in KiB:", [rss >> 10 for rss in memory[-1]])
+            if number + 1 < count:
+                time.sleep(gap_s)
+                eventually(lambda: not any(one.snapshot()["jobs"] for one in stay), "the tables are empty")
+    assert [machine.snapshot()["pid"] for machine in stay] == pids
+    assert not any(machine.snapshot()["counters"]["internal_errors"] for machine in stay)
+    assert all(last - first < MEMORY_GROWTH_BYTES for first, last in zip(memory[0], memory[-1], strict=True))
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_jobs_start_again_after_all_records_have_expired(machines: list[PairedMachine]) -> None:
+    run_jobs(machines, count=40, gaps=1, gap_s=65.0)
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("exhaustive")
+@pytest.mark.timeout(3600)
+def test_five_hundred_jobs(machines: list[PairedMachine]) -> None:
+    run_jobs(machines, count=500, gaps=3, gap_s=130.0)
