@@ -66,6 +66,7 @@ _SEED = re.compile(
     r"(?:tcp://)?(\[[0-9a-f:.%\w]+\]|[a-z0-9_.-]+):([0-9]{1,5})(?:/([0-9a-f]{64}))?", re.IGNORECASE
 )
 _HOST = re.compile(r"[A-Za-z0-9_.-]+|\*")
+MAX_ERRORS_SHOWN = 5  # a file given by mistake has thousands
 _MOST_SHOWN = 200
 
 
@@ -285,7 +286,11 @@ def as_settings(source: str, data: object, model: type[M]) -> M:
     try:
         return model.model_validate(data)
     except ValidationError as error:
-        raise ConfigError("; ".join(explain(source, each, model, data) for each in error.errors())) from None
+        details = error.errors()
+        texts = [explain(source, each, model, data) for each in details[:MAX_ERRORS_SHOWN]]
+        if len(details) > MAX_ERRORS_SHOWN:
+            texts.append(f"and {len(details) - MAX_ERRORS_SHOWN} more problems")
+        raise ConfigError("; ".join(texts)) from None
 
 
 def explain(source: str, detail: ErrorDetails, model: type[BaseModel], data: object) -> str:

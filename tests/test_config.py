@@ -206,3 +206,11 @@ def test_receipts_are_off_unless_asked_for(name: str) -> None:
     assert not getattr(group_options({variable: "1"}, **{name: False}), name)
     with pytest.raises(ConfigError, match=variable):
         group_options({variable: "maybe"})
+
+
+def test_a_wrong_file_with_thousands_of_keys_gives_a_short_error(tmp_path: Path) -> None:
+    path = tmp_path / "peer.toml"
+    path.write_text("".join(f"key{number} = 1\n" for number in range(3000)))
+    with pytest.raises(ConfigError, match="and 2995 more problems$") as error:
+        load_config(path, {})
+    assert len(str(error.value)) < 3000

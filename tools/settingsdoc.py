@@ -36,7 +36,7 @@ that says where it was written, what is allowed, and for an unknown key the near
     peer.toml: unknown key 'arena_byte' (did you mean 'arena_bytes'?); known: name, bind, port, ...
 
 Only an unknown variable that begins with `FROGZMQ_` is no more than a warning, which names the nearest. Units
-and words may be written in any letter case.
+and words may be written in any letter case. A TOML file may have at most 1 MiB and 32 levels of nesting.
 """
 VARIABLES = """## Environment variables
 

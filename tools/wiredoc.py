@@ -195,7 +195,7 @@ def peer_part() -> Iterator[str]:
     yield from section(f"{frames.SEALED_KIND} sealed chunk announced", frames.announce_sealed)
     shared_objects = (
         messages.Identity, messages.Member, messages.GroupOptions, messages.Participant, messages.StoreCall,
-        messages.StoreOutcome, local.RoundParticipant, messages.HostRecord,
+        messages.StoreOutcome, local.RoundParticipant, messages.HostRecord, messages.Heartbeat,
     )  # fmt: skip
     for shared in shared_objects:
         yield from section(f"Object {shared.__name__}", shared)

@@ -181,7 +181,7 @@ def parse_handles(texts: object) -> list[ReconfigureHandle]:
     twice = next((handle.member for handle in handles if counts[handle.token] > 1), None)
     if twice is not None:
         raise ConfigError(
-            f"reconfigure: handles must be unique, but process {twice.pid} on {twice.host} has several"
+            f"reconfigure: handles must be unique, but process {twice.pid} on {twice.who.name} has several"
         )
     if isinstance(texts, Set):
         handles.sort(key=lambda handle: (handle.member.rank, handle.token))

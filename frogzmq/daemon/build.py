@@ -92,26 +92,15 @@ class Peer:
         network.uplink.steers = config.congestion == "auto"
         # Others could change what travels in the clear: not to be opened before it has been checked.
         network.compressor.allowed = config.packing and config.secrecy != "control"
-        self.ranks = driver.ranks = ranks = RankServer(driver, runtime / SOCKET_NAME, arena, epoll, ephemeral)
-        self._undo.append(ranks.close)
-        MessageServer(driver, ranks)
-        QueryServer(ranks)
-        ranks.requests |= {
-            local.Peek: self._peek,
-            local.Stop: self._stop,
-            local.StopIfIdle: self._stop_if_idle,
-        }
+        ranks = self._rank_server(runtime, arena, epoll, ephemeral)
 
         listed, seeds = _listed(config)
-        hosts = KnownHostsSync(KnownHosts(home, _HOSTS_S), transport, driver, listed)
-        network.on_up, ranks.on_places, transport.listener.on_join = hosts.met, hosts.seek, hosts.redeem
-        self._names = names = MachineNames(hosts)
+        hosts = self._known_hosts(home, listed)
         identity = partial(_identity, config, keys, caller, transport)
-        addresses = AddressWatcher(driver, transport, lambda: names.with_current_name(identity()))
-        hosts.run(clock())
+        addresses = AddressWatcher(driver, transport, lambda: self._names.with_current_name(identity()))
         tasks: list[PeriodicTask] = [
             hosts, addresses, PathCheck(driver, transport, ranks), BlackHoles(network), transport.relay,
-            names,
+            self._names,
         ]  # fmt: skip
         if transport.aes_port.port:
             tasks.append(transport.aes_port)
@@ -130,6 +119,28 @@ class Peer:
         log.info(
             "peer %s (%s) ready: %s, local %s", me.name, me.peer, ", ".join(me.endpoints), me.local_endpoint
         )
+
+    def _rank_server(self, runtime: Path, arena: Arena, epoll: select.epoll, ephemeral: bool) -> RankServer:
+        driver = self.driver
+        self.ranks = driver.ranks = ranks = RankServer(driver, runtime / SOCKET_NAME, arena, epoll, ephemeral)
+        self._undo.append(ranks.close)
+        MessageServer(driver, ranks)
+        QueryServer(ranks)
+        ranks.requests |= {
+            local.Peek: self._peek,
+            local.Stop: self._stop,
+            local.StopIfIdle: self._stop_if_idle,
+        }
+        return ranks
+
+    def _known_hosts(self, home: Path, listed: list[KnownHost]) -> KnownHostsSync:
+        transport = self.network.transport
+        hosts = KnownHostsSync(KnownHosts(home, _HOSTS_S), transport, self.driver, listed)
+        self.network.on_up, self.ranks.on_places = hosts.met, hosts.seek
+        transport.listener.on_join = hosts.redeem
+        self._names = MachineNames(hosts)
+        hosts.run(self.driver.clock())
+        return hosts
 
     def _recovery(self) -> DirectoryRecovery:
         recovery = DirectoryRecovery(self._claim, self.ranks, self.network.transport.sockets)

@@ -258,8 +258,8 @@ class RankMeeting:
     def _taken(self, holder: StoreRecord) -> errors.DuplicateIdentity:
         return errors.DuplicateIdentity(
             f"rank {self._rank} of group {self._name!r} belongs to {_process(holder)}; process "
-            f"{self._here.pid} on host {self._here.host} claims it too. Give each process its own rank "
-            "(RANK, or the rank argument)"
+            f"{self._here.pid} on host {_machine(self._record)} claims it too. Give each process its own "
+            "rank (RANK, or the rank argument)"
         )
 
     def _wait(self) -> bool:
@@ -309,7 +309,7 @@ class RankMeeting:
         )
 
     def _me(self) -> str:
-        return f"rank {self._rank} (process {self._here.pid} on host {self._here.host})"
+        return f"rank {self._rank} (process {self._here.pid} on host {_machine(self._record)})"
 
     # ---------------------------------------------------------------------- its outcome
     def _end(self, outcome: StoreRecord) -> StoreRecord:
@@ -598,8 +598,9 @@ def compare(name: str, rank: int, records: Mapping[int, Mapping[str, object]]) -
     for r, software in every.items():
         theirs = software.get("protocol")
         if theirs != mine:
-            host = _dict(records[r].get("member")).get("host", "?")
-            who = f"rank {r} of group {name!r} on host {host} ({texts[r]}; here {texts[rank]})"
+            who = (
+                f"rank {r} of group {name!r} on host {_machine(records[r])} ({texts[r]}; here {texts[rank]})"
+            )
             raise errors.VersionMismatch(int(mine or 0), theirs if isinstance(theirs, int) else 0, who)
     if rank == 0 and len(set(texts.values())) > 1:
         having = {text: [r for r in texts if texts[r] == text] for text in texts.values()}
@@ -753,8 +754,13 @@ def _members(ranks: Sequence[int]) -> str:
 
 
 def _process(record: StoreRecord) -> str:
-    member = record.get("member", {})
-    return f"process {member.get('pid')} on host {member.get('host')}"
+    return f"process {record.get('member', {}).get('pid')} on host {_machine(record)}"
+
+
+def _machine(record: Mapping[str, object]) -> str:
+    """The name that commands know a rank's machine by; its host name if the record has no other."""
+    member = _dict(record.get("member"))
+    return str(_dict(member.get("who")).get("name") or member.get("host", "?"))
 
 
 def _ranks(ranks: Iterable[int]) -> str:

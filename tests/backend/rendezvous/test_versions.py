@@ -22,6 +22,7 @@ from support.fleet import Fleet
 from support.pool import Pool
 from torch._C._distributed_c10d import HashStore
 
+from frogzmq import __version__
 from frogzmq.backend.rendezvous import new_group
 from frogzmq.client import client
 from frogzmq.errors import VersionMismatch
@@ -86,7 +87,8 @@ def test_a_rank_of_another_protocol_than_its_peer_is_refused(pool: Pool, tmp_pat
         ((kind, text, begin, end),) = pool.run(refused, [0], url, str(newer.runtime_dir), [], init=False)
         log = newer.text()
     assert kind == "VersionMismatch"
-    assert f"this side speaks {PROTOCOL}, this machine's peer speaks {NEXT};" in text
+    assert f"(protocol {NEXT}), but this process uses {__version__} (protocol {PROTOCOL})." in text
+    assert "run: frogzmq peer --restart" in text
     assert f"this side speaks {NEXT}, the rank or command speaks {PROTOCOL};" in log
     assert end - begin < REFUSED_S
 
@@ -168,3 +170,7 @@ def test_a_release_that_says_nothing_of_itself_is_another_protocol() -> None:
         VersionMismatch, match=r"rank 1 of group 'default' on host far .*torch \?.* speaks 0;"
     ):
         new_group.compare("default", 0, {0: here, 1: {"member": {"host": "far"}}})
+    with pytest.raises(VersionMismatch, match="on host far-3fa2 "):  # the name that commands accept
+        new_group.compare(
+            "default", 0, {0: here, 1: {"member": {"host": "far", "who": {"name": "far-3fa2"}}}}
+        )
