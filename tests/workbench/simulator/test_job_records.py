@@ -9,7 +9,7 @@ import pytest
 from support.cluster_life import PairedCluster, Process, formed
 
 from frogzmq.core.events import Received
-from frogzmq.wire.local import JobFailed, JobFormed, JobNews
+from frogzmq.wire.local import JobFormed, JobNews
 from frogzmq.wire.messages import JobRow
 
 
@@ -21,7 +21,7 @@ def holders(cluster: PairedCluster, job: str, owner: str) -> str:
 
 
 def record(cluster: PairedCluster, at: str, job: str, owner: str) -> JobRow:
-    return cluster.peers[at].core.jobs.directory.known(job)[cluster.peers[owner].id]
+    return cluster.peers[at].core.jobs.directory.of(job)[cluster.peers[owner].id]
 
 
 def deliver(cluster: PairedCluster, source: str, target: str, row: JobRow) -> None:
@@ -265,14 +265,3 @@ def test_both_sides_log_that_they_have_no_connection_to_each_other() -> None:
     before = cluster.peers["A"].core.swarm.swim.dissemination.incarnation
     cluster.world.advance(300)
     assert cluster.peers["A"].core.swarm.swim.dissemination.incarnation == before, "B vouches for A"
-
-
-@pytest.mark.parametrize("order", ["AB", "BA"])
-def test_no_round_begins_with_fewer_processes_because_two_claim_one_rank(order: str) -> None:
-    cluster = PairedCluster(2)
-    processes = [
-        one for name in order for rank in (0, 1) for one in cluster.launch("job", name, 4, place=rank)
-    ]
-    cluster.world.advance(5)
-    assert not any(process.received(JobFormed) for process in processes)
-    assert sum(bool(process.received(JobFailed)) for process in processes) == 2

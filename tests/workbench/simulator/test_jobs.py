@@ -75,6 +75,19 @@ def test_the_second_claimant_of_a_place_is_refused_by_name() -> None:
     assert "missing 2, 3" in notes[-1]
 
 
+@pytest.mark.parametrize("order", ["AB", "BA"])
+def test_no_round_begins_with_too_few_processes_because_two_claim_one_rank(order: str) -> None:
+    jobs = Gathered(2, LINE[:1])
+    for name in order:
+        jobs.world.advance(1)
+        for rank in (0, 1):
+            jobs.join(name, rank + 1, low=4, high=4, place=rank)
+    jobs.world.advance(5)
+    told = [type(message) for messages in jobs.told.values() for message in messages]
+    assert JobFormed not in told
+    assert told.count(JobFailed) == 2
+
+
 def test_a_machine_that_dies_and_one_that_comes_back_make_new_rounds() -> None:
     jobs = Gathered(3, LINE[:2])
     for name in "ABC":
