@@ -3,17 +3,31 @@
 from __future__ import annotations
 
 import compileall
+import gc
 import signal
-from collections.abc import Iterator
+import sys
+from collections.abc import Generator, Iterator
+from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
+from support import forked
 from support.pool import Pool
 
 # No test fails because the machine is busy.
 settings.register_profile("frogzmq", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("frogzmq")
+
+FORK_SERVERS = pytest.StashKey[Path]()
+COLD_START = (
+    "tests/daemon/discovery/test_members.py::test_fifty_peers_on_one_machine",
+    "tests/daemon/process/test_cost.py",
+    "tests/daemon/process/test_life.py::test_idle_it_is_small_and_sleeps",
+    "tests/netns/test_strangers.py::test_strangers_with_noise_pickles_and_old_tokens_reach_no_handler",
+)
+"""Tests that measure a peer's memory or start-up time, and are treated as if marked ``cold_start``."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -22,15 +36,52 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--repeats", action="store_true", help="repeat what must hold every time as often as users did"
     )
+    parser.addoption("--cold-start", action="store_true", help="start a new interpreter for every process")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Put bytecode beside the sources, as pip does.
+    """Put bytecode beside the sources, as pip does, and start the fork servers that all workers share.
 
     Where PYTHONDONTWRITEBYTECODE is set, each peer and rank that a test starts would compile them anew.
     """
-    if not hasattr(config, "workerinput"):
-        compileall.compile_dir(Path(__file__).parents[1] / "frogzmq", quiet=2)
+    sys.dont_write_bytecode = False  # pytest then caches the test modules with their rewritten assertions
+    if hasattr(config, "workerinput"):
+        config.stash[FORK_SERVERS] = Path(config.workerinput["fork_servers"])
+        return
+    compileall.compile_dir(Path(__file__).parents[1] / "frogzmq", quiet=2)
+    stack = ExitStack()
+    config.add_cleanup(stack.close)
+    config.stash[FORK_SERVERS] = stack.enter_context(forked.servers())
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node: Any) -> None:
+    """Tell an xdist worker where the fork servers are."""
+    node.workerinput["fork_servers"] = str(node.config.stash[FORK_SERVERS])
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Exempt modules and test items from garbage collection: each full pass over them stalls a worker."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Fork the Python processes of a test and its fixtures, unless the test is about starting them."""
+    cold = item.get_closest_marker("cold_start") or item.nodeid.startswith(COLD_START)
+    if not (cold or item.config.getoption("--cold-start")):
+        forked.enable(item.config.stash[FORK_SERVERS])
+    try:
+        return (yield)
+    finally:
+        forked.disable()
 
 
 def pytest_sessionstart() -> None:

@@ -115,6 +115,7 @@ frogzmq.register(); frogzmq._autoload()
     assert run_python(code).startswith("[] True <class")
 
 
+@pytest.mark.cold_start  # the order of imports matters
 def test_a_destroyed_group_of_gloo_leaves_no_threads() -> None:
     """Where torch keeps the group, its threads outlive Python and now and then abort a finished job."""
     code = """

@@ -92,6 +92,7 @@ def test_a_snapshot_without_groups_is_fine(demo: ModuleType) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.soak
+@pytest.mark.cold_start  # exactly as a user runs it
 def test_the_demo_ends_well() -> None:
     command = [sys.executable, str(TOOL), "--epochs", "1"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)

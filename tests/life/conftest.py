@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 from support.fleet import Fleet, PeerProcess
+from support.forked import COLD
 from support.leftovers import is_idle, nothing_left, wait_gone
 from support.light import LightJob
 from support.ranks import machine_dirs
@@ -27,9 +28,12 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.fixture(scope="package")
 def long_lived(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess]]:
-    """Two machines' peers that serve the jobs of all tests, as they do in life."""
+    """Two machines' peers that serve the jobs of all tests, as they do in life.
+
+    They are not forked, because tests measure their memory.
+    """
     with Fleet(tmp_path_factory.mktemp("peers")) as fleet:
-        two = [fleet.start(name=name, ready=False) for name in ("alpha", "beta")]
+        two = [fleet.start(name=name, env={COLD: "1"}, ready=False) for name in ("alpha", "beta")]
         yield [peer.wait_ready() for peer in two]
 
 

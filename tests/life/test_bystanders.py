@@ -7,7 +7,6 @@ import os
 import random
 import signal
 import sys
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -16,7 +15,7 @@ from typing import Any
 
 import pytest
 from support.pool import Pool, Rank
-from support.rankserver import send
+from support.poolrank import send
 
 pytestmark = pytest.mark.torch
 AT_ONCE = 4
@@ -88,7 +87,7 @@ def is_torn(store: Path) -> bool:
     return at != len(data) or fields % 2 == 1
 
 
-def a_wrong_job(pool: Pool, fork: threading.Lock, machine: str, seed: int, folder: Path) -> None:
+def a_wrong_job(machine: str, seed: int, folder: Path) -> None:
     """Start it and see both its processes end."""
     job = {
         "file": __file__, "name": "go_wrong", "size": 2, "url": "", "backend": "", "options": None,
@@ -96,8 +95,7 @@ def a_wrong_job(pool: Pool, fork: threading.Lock, machine: str, seed: int, folde
     }  # fmt: skip
     ranks = []
     for number in range(2):
-        with fork:
-            ranks.append(Rank(pool._control, folder / "wrong.log"))
+        ranks.append(Rank(folder / "wrong.log"))
         send(ranks[-1].sock, {**job, "args": (seed, number, f"{folder}/store{seed}")})
     try:
         for rank in ranks:
@@ -114,7 +112,7 @@ def a_wrong_job(pool: Pool, fork: threading.Lock, machine: str, seed: int, folde
 
 
 def play(pool: Pool, folder: Path, jobs: int) -> None:
-    machine, fork = os.fspath(pool.machine(0)), threading.Lock()
+    machine = os.fspath(pool.machine(0))
     peer = pool.fleet.peers[0]
     with ThreadPoolExecutor(AT_ONCE + 1) as apart:
         well = apart.submit(pool.run, steady, [0, 0], os.fspath(folder), deadline_s=1200.0)
@@ -125,7 +123,7 @@ def play(pool: Pool, folder: Path, jobs: int) -> None:
                 assert time.monotonic() < until
                 time.sleep(0.01)
             before = peer.peek()
-            todo = [apart.submit(a_wrong_job, pool, fork, machine, seed, folder) for seed in range(jobs // 2)]
+            todo = [apart.submit(a_wrong_job, machine, seed, folder) for seed in range(jobs // 2)]
             for each in todo:
                 each.result()
         finally:

@@ -212,6 +212,7 @@ def test_a_rank_that_meets_a_peer_about_to_end_gets_the_next_one(machines: Machi
     os.kill(new, signal.SIGTERM)  # no rank ever came to it: it would wait for one
 
 
+@pytest.mark.cold_start  # the peer must still be starting
 def test_interrupted_while_it_starts_its_peer(tmp_path: Path, machines: Machines) -> None:
     (folder,) = machines(1)
     env = {k: v for k, v in os.environ.items() if not k.startswith("FROGZMQ_")}

@@ -111,6 +111,7 @@ def usage(peer: PeerProcess) -> dict[str, Any]:
 
 @pytest.mark.usefixtures("exhaustive")
 @pytest.mark.timeout(900)
+@pytest.mark.cold_start  # it measures memory
 def test_forty_eight_of_fifty_machines_are_away(net: Net, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         away = Away(net, fleet, 50)

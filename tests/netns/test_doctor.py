@@ -88,6 +88,7 @@ def test_a_stop_does_not_wait_for_who_cannot_be_reached(net: Net, tmp_path: Path
 
 
 @pytest.mark.soak
+@pytest.mark.cold_start  # it measures memory
 def test_fifty_machines_that_are_gone_cost_next_to_nothing(net: Net, tmp_path: Path) -> None:
     """Half of them refuse, half are black holes. How often each is dialled, ``proto`` tests say."""
     addresses = [f"10.6.2.1:{4000 + n}" for n in range(24)] + [f"10.99.9.{n}:29650" for n in range(1, 25)]

@@ -15,6 +15,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from support.forked import COLD
 from support.local import Local
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -129,7 +130,8 @@ class Fleet:
     ) -> PeerProcess:
         """Start a peer; ``config`` is the text of its TOML file. ``ready``: wait until it accepts ranks.
 
-        ``before``: Python statements that run before the peer's modules are loaded.
+        ``before``: Python statements that run before the peer does. If they mention frogzmq, the peer is
+        not forked, so that they can patch one of its modules before the others import from it.
         """
         number = len(self.peers)
         directory = runtime_dir or self.folder / f"m{number}"
@@ -140,13 +142,14 @@ class Fleet:
         code = f"{before}\nimport sys\nfrom frogzmq.daemon.main import main\nsys.exit(main())"
         how = ["-m", "frogzmq.daemon"] if before == "pass" else ["-c", code]
         command = [sys.executable, "-P", *how, "--config", os.fspath(settings)]
+        cold = {COLD: "1"} if "frogzmq" in before else {}
         with open(log, "wb") as out:
             process = subprocess.Popen(
                 command + ["--ephemeral"] * ephemeral,
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=subprocess.STDOUT,
-                env=_environment(directory) | dict(env or {}),
+                env=_environment(directory) | cold | dict(env or {}),
                 cwd=self.folder,
             )
         peer = PeerProcess(process, directory, log, spoilt)

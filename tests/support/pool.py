@@ -1,19 +1,17 @@
 """A pool of rank processes and peers that live as long as the test session.
 
-Importing torch costs seconds, so one server imports it and forks the ranks (``support.rankserver``), and a
-rank runs one job after the other: each job is a fresh ``init_process_group`` in any placement on up to
-``MACHINES`` machines, that is, peers in runtime folders of their own. Whatever fails is replaced.
+A rank (``support.poolrank``) runs one job after the other. Each job is a fresh ``init_process_group`` in any
+placement on up to ``MACHINES`` machines, that is, peers with separate runtime directories. The ranks of a
+failed job are replaced.
 """
 
 from __future__ import annotations
 
 import inspect
 import itertools
-import json
 import os
 import select
 import shutil
-import signal
 import socket
 import subprocess
 import sys
@@ -24,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from support.fleet import Fleet
-from support.rankserver import receive, send
+from support.poolrank import receive, send
 
 ROOT = Path(__file__).resolve().parents[2]
 MACHINES = 3
@@ -32,21 +30,23 @@ DEADLINE_S = 60.0
 
 
 class Rank:
-    """One forked process."""
+    """One process that runs jobs."""
 
-    def __init__(self, control: socket.socket, log: Path) -> None:
+    def __init__(self, log: Path) -> None:
         self.log = log
+        env = {key: value for key, value in os.environ.items() if not key.startswith("FROGZMQ_")}
+        env |= {"PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'tests'}", "OMP_NUM_THREADS": "1"}
         self.sock, theirs = socket.socketpair()
-        with theirs:
-            socket.send_fds(control, [json.dumps({"log": os.fspath(log)}).encode()], [theirs.fileno()])
-        self.pid = int(control.recv(64))
+        with theirs, open(log, "ab") as out:
+            self.process = subprocess.Popen(
+                [sys.executable, "-m", "support.poolrank"], stdin=theirs, stdout=out, stderr=out, env=env,
+                cwd=log.parent,
+            )  # fmt: skip
 
     def kill(self) -> None:
         """End it whatever it does."""
-        try:
-            os.kill(self.pid, signal.SIGKILL)
-        except ProcessLookupError:
-            pass
+        self.process.kill()
+        self.process.wait(DEADLINE_S)
         self.sock.close()
 
 
@@ -58,14 +58,6 @@ class Pool:
         self.fleet = Fleet(self.folder)
         self._ranks: list[Rank] = []
         self._count = itertools.count()
-        env = {key: value for key, value in os.environ.items() if not key.startswith("FROGZMQ_")}
-        env |= {"PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'tests'}", "OMP_NUM_THREADS": "1"}
-        self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._control.settimeout(DEADLINE_S)
-        with theirs:
-            self._server = subprocess.Popen(
-                [sys.executable, "-m", "support.rankserver"], stdin=theirs, env=env, cwd=self.folder
-            )
 
     def machine(self, index: int) -> Path:
         """The runtime folder of a machine; its peer runs."""
@@ -92,7 +84,7 @@ class Pool:
         size = len(placement)
         number = next(self._count)
         while len(self._ranks) < size:
-            self._ranks.append(Rank(self._control, self.folder / f"rank{next(self._count)}.log"))
+            self._ranks.append(Rank(self.folder / f"rank{next(self._count)}.log"))
         job = {
             "file": inspect.getfile(function), "name": function.__name__, "args": args, "size": size,
             "url": f"file://{self.folder}/store{number}" if init else "", "backend": backend,
@@ -139,14 +131,8 @@ class Pool:
             self._ranks.remove(rank)
 
     def close(self) -> None:
-        """End ranks, server and peers."""
+        """End ranks and peers."""
         self._replace(list(self._ranks))
-        self._control.close()
-        try:
-            self._server.wait(10)
-        except subprocess.TimeoutExpired:
-            self._server.kill()
-            self._server.wait()
         try:
             self.fleet.close()
         finally:

@@ -6,6 +6,8 @@ import logging
 import multiprocessing
 import os
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
@@ -15,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from support.fleet import ROOT
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -23,6 +26,7 @@ from frogzmq.diloco import DiLoCo
 from frogzmq.hooks import QuantizedState
 from frogzmq.team import gradients, membership
 
+MEMBER = "import torch, support.teams; support.teams.main()"
 SAMPLES, BATCH = 101, 16
 _rng = torch.Generator().manual_seed(0)
 X = torch.randn(SAMPLES, 6, dtype=torch.float64, generator=_rng)
@@ -174,8 +178,10 @@ def _train_apart(script: Script, pipe: Connection) -> None:
     pipe.send(("end", learner.numbers()))
 
 
-def _main(script: Script, runtime: Path, pipe: Connection, start: Any) -> None:
-    os.environ["FROGZMQ_RUNTIME_DIR"] = os.fspath(runtime)
+def main() -> None:
+    """A member's process. Its argument is the descriptor of its connection to the test."""
+    pipe = Connection(int(sys.argv[1]))
+    script, runtime, start = pipe.recv()
     multiprocessing.set_start_method("fork", force=True)  # for loaders, as in a script
     logging.getLogger("frogzmq").addHandler(logging.FileHandler(runtime / f"{os.getpid()}.said"))
     torch.set_num_threads(1)
@@ -196,7 +202,7 @@ def _main(script: Script, runtime: Path, pipe: Connection, start: Any) -> None:
 
 @dataclass
 class Started:
-    process: Any
+    process: subprocess.Popen[bytes]
     pipe: Connection
     log: Path
     steps: dict[int, dict[str, Any]] = field(default_factory=dict)
@@ -210,16 +216,19 @@ class Started:
 class Members:
     def __init__(self, runtime: Path) -> None:
         self.runtime, self.all = runtime, list[Started]()
-        self._context = multiprocessing.get_context("forkserver")
-        self._context.set_forkserver_preload(["frogzmq.team.team", "torch._dynamo"])
 
     def start(self, *scripts: Script) -> list[Started]:
-        others = sum(each.process.is_alive() for each in self.all) + len(scripts) - 1
+        others = sum(each.process.poll() is None for each in self.all) + len(scripts) - 1
+        env = os.environ | {
+            "FROGZMQ_RUNTIME_DIR": os.fspath(self.runtime), "OMP_NUM_THREADS": "1",
+            "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'tests'}",
+        }  # fmt: skip
         for script in scripts:
-            ours, theirs = self._context.Pipe(duplex=False)
-            process = self._context.Process(target=_main, args=(script, self.runtime, theirs, others))
-            process.start()
-            theirs.close()
+            ours, theirs = multiprocessing.Pipe()
+            with theirs:
+                command = [sys.executable, "-c", MEMBER, str(theirs.fileno())]
+                process = subprocess.Popen(command, pass_fds=[theirs.fileno()], env=env)
+            ours.send((script, self.runtime, others))
             self.all.append(Started(process, ours, self.runtime / f"{process.pid}.said"))
         return self.all[-len(scripts) :]
 
@@ -231,9 +240,9 @@ class Members:
             for each in [each for each in self.all if each.pipe in ready]:
                 try:
                     step, value = each.pipe.recv()
-                except EOFError:
+                except (EOFError, ConnectionResetError):
                     each.pipe.close()
-                    each.process.join(10)
+                    each.process.wait(10)
                     continue
                 if step == "end":
                     each.end = value
@@ -246,6 +255,6 @@ class Members:
     def close(self) -> None:
         for each in self.all:
             each.process.kill()
-            each.process.join(10)
+            each.process.wait(10)
             each.pipe.close()
             print(f"--- {each.process.pid}\n{each.said}")

@@ -76,6 +76,7 @@ def hear(rank: subprocess.Popen[str]) -> str:
     return line
 
 
+@pytest.mark.cold_start  # it measures memory
 def test_nothing_is_lost_while_the_receiver_is_stopped(fleet: Fleet, pytestconfig: pytest.Config) -> None:
     full = pytestconfig.getoption("--repeats")
     small, large, pause_s = (10_000, 300, 10.0) if full else (1000, 40, 2.0)

@@ -64,6 +64,7 @@ def start(rank: int, folder: os.PathLike[str], *arguments: object) -> subprocess
 
 
 @pytest.mark.parametrize("machines", [[0, 0], [0, 1]], ids=["one peer", "two peers"])
+@pytest.mark.cold_start  # it measures memory
 def test_memory_is_flat(fleet: Fleet, machines: list[int], pytestconfig: pytest.Config) -> None:
     count = 10_000 if pytestconfig.getoption("--repeats") else 1500
     peers = [fleet.start(ready=False) for _ in range(max(machines) + 1)]

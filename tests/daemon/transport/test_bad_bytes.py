@@ -157,6 +157,7 @@ class Nuisance:
         return self.rounds
 
 
+@pytest.mark.cold_start  # it measures memory
 def test_garbage_at_every_port_while_a_job_runs(fleet: Fleet) -> None:
     peers = [fleet.start(ready=False) for _ in range(2)]
     peers = [peer.wait_ready() for peer in peers]
@@ -183,6 +184,7 @@ def test_garbage_at_every_port_while_a_job_runs(fleet: Fleet) -> None:
     assert "Traceback" not in peers[0].text()
 
 
+@pytest.mark.cold_start  # it measures memory
 def test_a_message_that_is_too_large_is_cut_off(fleet: Fleet, context: zmq.Context) -> None:
     peer = fleet.start()
     before = peer.peek()

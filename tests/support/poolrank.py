@@ -1,15 +1,12 @@
-"""The program behind ``support.pool``: imports torch once, then forks ranks, which run functions by name.
+"""A rank of ``support.pool``: runs functions by name.
 
-It is started with a socket as file descriptor 0. Every request carries the descriptor of the new rank's own
-socket; the answer is the rank's pid. A rank lives until its socket ends, and never longer than the server.
+Its standard input is a socket that carries jobs and results. It lives until that socket is closed.
 """
 
 from __future__ import annotations
 
 import ctypes
-import importlib
 import importlib.util
-import json
 import os
 import pickle
 import signal
@@ -55,31 +52,12 @@ def die_with_parent() -> None:
 
 
 def serve() -> None:
-    """Fork a rank for every request until the connection ends."""
-    die_with_parent()
-    for name in ("numpy", "pytest", "torch.distributed", "frogzmq.backend.create"):
-        importlib.import_module(name)
-    sys.modules["torch"].set_num_threads(1)
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps; nobody asks for a status
-    control = socket.socket(fileno=0)
-    while True:
-        data, fds, _, _ = socket.recv_fds(control, 4096, 1)
-        if not data:
-            return
-        pid = os.fork()
-        if pid == 0:
-            control.close()
-            _become_rank(socket.socket(fileno=fds[0]), json.loads(data))
-        os.close(fds[0])
-        control.send(str(pid).encode())
+    """Run jobs until the connection ends."""
+    import torch
 
-
-def _become_rank(sock: socket.socket, spec: Mapping[str, Any]) -> None:
     die_with_parent()
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    log = os.open(spec["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-    os.dup2(log, 1)
-    os.dup2(log, 2)
+    torch.set_num_threads(1)
+    sock = socket.socket(fileno=0)
     try:
         while True:
             job = receive(sock)

@@ -1,0 +1,351 @@
+"""The server behind ``support.forked``: imports modules once, then forks a process for each request.
+
+Requests are datagrams. The first file descriptor in each is a socket for the reply.
+
+- ``fork REQUESTER PLACEHOLDER WORDS FDS``: run the last ``WORDS`` arguments of the placeholder process, with
+  its attributes and the attached descriptors. The reply is the new pid, ``refused``, or a traceback.
+- ``poll PID``: the reply is ``running`` or the exit code.
+
+The server ends when its standard input is closed.
+"""
+
+from __future__ import annotations
+
+import builtins
+import ctypes
+import fcntl
+import gc
+import importlib
+import importlib.machinery
+import io
+import os
+import resource
+import runpy
+import select
+import signal
+import socket
+import struct
+import sys
+import tempfile
+import time
+import traceback
+import types
+from contextlib import suppress
+from pathlib import Path
+
+from support import forked
+
+PRELOAD = {
+    "peer": ("frogzmq.daemon.main", "frogzmq.client.client", "frogzmq.cli.main", "frogzmq.cli.run"),
+    "torch": (
+        "torch", "torch._dynamo", "torch.distributed.run", "frogzmq.backend.create", "frogzmq.team.team",
+    ),
+}  # fmt: skip
+_INTERPRETER_VARIABLES = ("PYTHON", "LD_", "MALLOC_", "GLIBC_", "LANG", "LC_", "NPY_", "NUMPY_")
+IMPORT_VARIABLES = {
+    "peer": _INTERPRETER_VARIABLES,
+    "torch": (
+        *_INTERPRETER_VARIABLES, "TORCH", "PYTORCH", "ATEN_", "CUDA_", "OMP_", "MKL_", "FROGZMQ_AUTOLOAD",
+        "FROGZMQ_AS_GLOO",
+    ),
+}  # fmt: skip
+"""Prefixes of the environment variables that take effect before or during the imports."""
+APPLIED_VARIABLES = ("PYTHONPATH", "PYTHONUNBUFFERED")
+"""Exceptions to ``IMPORT_VARIABLES``: the child applies these itself."""
+REAP_INTERVAL_S = 0.1
+
+_PR_SET_MM, _PR_SET_MM_MAP, _PR_SET_MM_MAP_SIZE = 35, 14, 15
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.sbrk.restype = _libc.malloc.restype = ctypes.c_void_p
+
+
+def _check(result: int) -> None:
+    if result:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def _strings(path: str) -> list[str]:
+    return [os.fsdecode(word) for word in Path(path).read_bytes().split(b"\0")[:-1]]
+
+
+def _environment(pid: int) -> dict[str, str]:
+    return dict(entry.partition("=")[::2] for entry in _strings(f"/proc/{pid}/environ"))
+
+
+def _status(pid: int) -> dict[str, str]:
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return {name: text.strip() for name, _, text in (line.partition(":") for line in lines)}
+
+
+def _is_alive(pid: int) -> bool:
+    try:
+        return not _status(pid)["State"].startswith("Z")
+    except OSError:
+        return False
+
+
+def _shares_namespace(pid: int, kind: str) -> bool:
+    return os.readlink(f"/proc/{pid}/ns/{kind}") == os.readlink(f"/proc/self/ns/{kind}")
+
+
+class Placeholder:
+    """The process whose place a forked child takes."""
+
+    def __init__(self, pid: int, words: int) -> None:
+        self.pid = pid
+        self.argv = _strings(f"/proc/{pid}/cmdline")[-words:]
+        self.env = _environment(pid)
+        self.status = _status(pid)
+        self.cwd = os.readlink(f"/proc/{pid}/cwd")
+        command = forked.parse(self.argv[1:])
+        assert command is not None
+        self.command = command
+
+    def module_path(self) -> list[str]:
+        """The entries that the interpreter would put before the standard ones in ``sys.path``."""
+        listed = self.env["PYTHONPATH"].split(os.pathsep) if self.env.get("PYTHONPATH") else []
+        entries = [os.path.normpath(os.path.join(self.cwd, entry)) for entry in listed]
+        if "-P" in self.command.flags:
+            return entries
+        if self.command.mode:
+            return ["" if self.command.mode == "-c" else self.cwd, *entries]
+        return [os.path.dirname(os.path.realpath(os.path.join(self.cwd, self.command.target))), *entries]
+
+
+def refusal(placeholder: Placeholder, kind: str) -> str:
+    """Why a child of this server would not behave like a new interpreter. Empty if it would."""
+    pid, ours, status = placeholder.pid, _environment(os.getpid()), _status(os.getpid())
+    for name in ours.keys() | placeholder.env.keys():
+        fixed = name.startswith(IMPORT_VARIABLES[kind]) and name not in APPLIED_VARIABLES
+        # The imports export some variables. A requester that made the same imports passes those on.
+        if fixed and placeholder.env.get(name) not in (ours.get(name), os.environ.get(name)):
+            return f"{name} differs"
+    if any(placeholder.status[name] != status[name] for name in ("Uid", "Gid", "CapEff")):
+        return "its privileges differ"
+    if not all(_shares_namespace(pid, name) for name in ("user", "pid", "ipc")):
+        return "it is in a namespace that cannot be entered"
+    if os.getsid(pid) not in (pid, os.getsid(0)):
+        return "it is in a session that cannot be joined"
+    if _libc.prctl(_PR_SET_MM, _PR_SET_MM_MAP_SIZE, ctypes.byref(ctypes.c_uint()), 0, 0):
+        return "this kernel cannot replace /proc/self/environ"
+    for entry in placeholder.module_path():
+        if name := _shadowing(Path(placeholder.cwd, entry)):
+            return f"{name} would change what is imported"
+    return ""
+
+
+def _shadowing(directory: Path) -> str:
+    """A file in a directory of the module path that an interpreter would have used for the imports."""
+    for name in os.listdir(directory) if directory.is_dir() else ():
+        stem = name.removesuffix(".py")
+        if stem == "sitecustomize" or name.endswith(".dist-info"):
+            return name
+        if stem in sys.modules:
+            source = directory / name if stem != name else directory / name / "__init__.py"
+            if source.is_file() and os.fspath(source) != getattr(sys.modules[stem], "__file__", None):
+                return name
+    return ""
+
+
+# ------------------------------------------------------------------------------------------- the server
+def main() -> None:
+    """Serve requests. In a forked child, run its command and return, so that the interpreter shuts down."""
+    kind, number, sock = sys.argv[1], int(sys.argv[2]), socket.socket(fileno=int(sys.argv[3]))
+    directory = Path(sock.getsockname()).parent
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # after Ctrl-C, fixtures still poll their processes
+    if 0 in select.select([0, sock], [], [])[0]:
+        return
+    before = dict(os.environ)
+    gc.disable()
+    for name in PRELOAD[kind]:
+        importlib.import_module(name)
+    gc.freeze()  # collections in the children would otherwise copy most pages
+    gc.enable()
+    del sys.path[:2]
+    exported = {name: text for name, text in os.environ.items() if name not in before}
+    placeholder = _serve(sock, kind)
+    if placeholder is not None:
+        os.environ.update(exported | dict(os.environ))
+        forked.enable(directory, number)
+        _run(placeholder.command, placeholder.cwd)
+
+
+def _serve(sock: socket.socket, kind: str) -> Placeholder | None:
+    """Returns None at the server's end, and in each child the placeholder that it has replaced."""
+    requesters: dict[int, int] = {}  # by child
+    codes: dict[int, int] = {}  # of reaped children, in case two threads poll the same one
+    while 0 not in (ready := select.select([0, sock], [], [], REAP_INTERVAL_S)[0]):
+        _reap_orphans(requesters)
+        if not ready:
+            continue
+        request, (channel, *fds), _, _ = socket.recv_fds(sock, 4096, 64)
+        verb, pid, *rest = request.decode().split()
+        if verb == "poll":
+            _send(channel, _poll(int(pid), requesters, codes))
+        elif (placeholder := _accept(int(rest[0]), int(rest[1]), kind)) is None:
+            _send(channel, "refused")
+        elif child := os.fork():
+            requesters[child] = int(pid)
+        else:
+            sock.close()
+            _replace(placeholder, channel, dict(zip(map(int, rest[2].split(",")), fds, strict=True)))
+            return placeholder
+        for fd in (channel, *fds):
+            os.close(fd)
+    return None
+
+
+def _accept(pid: int, words: int, kind: str) -> Placeholder | None:
+    with suppress(OSError):  # the placeholder may have been killed
+        placeholder = Placeholder(pid, words)
+        if not refusal(placeholder, kind):
+            return placeholder
+    return None
+
+
+def _poll(child: int, requesters: dict[int, int], codes: dict[int, int]) -> str:
+    if child in requesters:
+        ended, status = os.waitpid(child, os.WNOHANG)
+        if not ended:
+            return "running"
+        del requesters[child]
+        codes[child] = os.waitstatus_to_exitcode(status)
+    return str(codes.get(child, 0))  # ``subprocess`` also reports 0 for a child that another process reaped
+
+
+def _reap_orphans(requesters: dict[int, int]) -> None:
+    """Do the job of init for children whose requester has ended. All others stay zombies until polled."""
+    for child, requester in list(requesters.items()):
+        if os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT) and not _is_alive(requester):
+            os.waitpid(child, 0)
+            del requesters[child]
+
+
+def _send(channel: int, text: str) -> None:
+    with suppress(OSError):  # the requester may have been killed
+        os.write(channel, text.encode())
+
+
+# -------------------------------------------------------------------------------------------- the child
+def _replace(placeholder: Placeholder, channel: int, fds: dict[int, int]) -> None:
+    """Take on the placeholder's attributes and then report the new pid. ``fds`` maps wanted to received."""
+    try:
+        channel = _install_descriptors(fds, channel)
+        _copy_attributes(placeholder)
+        _set_command_line(placeholder.argv, placeholder.env)
+        _reset_interpreter(placeholder)
+        _copy_signals(placeholder.status)
+    except BaseException:
+        _send(channel, traceback.format_exc())
+        os._exit(1)
+    _send(channel, str(os.getpid()))
+    os.close(channel)
+
+
+def _install_descriptors(fds: dict[int, int], channel: int) -> int:
+    """Give the received descriptors their original numbers. Returns the new number of ``channel``."""
+    moved = {}
+    for fd in (channel, *fds.values()):
+        moved[fd] = fcntl.fcntl(fd, fcntl.F_DUPFD, max(channel, *fds, *fds.values()) + 1)
+        os.close(fd)
+    for wanted, fd in fds.items():
+        os.dup2(moved[fd], wanted)
+        os.close(moved[fd])
+    return moved[channel]
+
+
+def _copy_attributes(placeholder: Placeholder) -> None:
+    pid = placeholder.pid
+    for kind in ("net", "uts", "mnt"):
+        if not _shares_namespace(pid, kind):
+            with open(f"/proc/{pid}/ns/{kind}", "rb") as namespace:
+                _check(_libc.setns(namespace.fileno(), 0))
+    os.chdir(f"/proc/{pid}/cwd")
+    os.umask(int(placeholder.status["Umask"], 8))
+    if os.getsid(pid) == pid:
+        os.setsid()
+    else:
+        os.setpgid(0, 0 if os.getpgid(pid) == pid else os.getpgid(pid))
+    os.sched_setaffinity(0, os.sched_getaffinity(pid))
+    os.setpriority(os.PRIO_PROCESS, 0, os.getpriority(os.PRIO_PROCESS, pid))
+    for limit in (value for name, value in vars(resource).items() if name.startswith("RLIMIT_")):
+        resource.setrlimit(limit, resource.prlimit(pid, limit))
+
+
+def _copy_signals(status: dict[str, str]) -> None:
+    def members(name: str) -> set[int]:
+        return {number for number in signal.valid_signals() if int(status[name], 16) >> (number - 1) & 1}
+
+    ignored = members("SigIgn")
+    for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
+        default = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
+        signal.signal(number, signal.SIG_IGN if number in ignored else default)
+    signal.pthread_sigmask(signal.SIG_SETMASK, members("SigBlk"))
+
+
+def _set_command_line(argv: list[str], env: dict[str, str]) -> None:
+    """Replace what ``/proc/self/cmdline`` and ``environ`` show: tests find leftover processes by them."""
+    arguments = b"".join(os.fsencode(word) + b"\0" for word in argv)
+    both = arguments + b"".join(os.fsencode(f"{name}={text}") + b"\0" for name, text in env.items())
+    start = _libc.malloc(len(both))
+    ctypes.memmove(start, both, len(both))
+    middle, end = start + len(arguments), start + len(both)
+    # struct prctl_mm_map. All other addresses stay as they are; proc(5) numbers the fields of stat.
+    stat = dict(enumerate(Path("/proc/self/stat").read_text().rpartition(")")[2].split(), 3))
+    code_data_heap = [int(stat[field]) for field in (26, 27, 45, 46, 47)]
+    heap_end = _libc.sbrk(ctypes.c_long(0))
+    layout = struct.pack(
+        "12QIi", *code_data_heap, heap_end, int(stat[28]), start, middle, middle, end, 0, 0, -1
+    )
+    _check(_libc.prctl(_PR_SET_MM, _PR_SET_MM_MAP, layout, len(layout), 0))
+
+
+def _reset_interpreter(placeholder: Placeholder) -> None:
+    """Redo what the interpreter and the preloaded modules derive from their process at start-up."""
+    os.environ.clear()
+    os.environ.update(placeholder.env)
+    time.tzset()
+    tempfile.tempdir = None
+    sys.orig_argv = placeholder.argv
+    first = placeholder.module_path()
+    listed = first if "-P" in placeholder.command.flags else first[1:]
+    sys.path[:] = first + [entry for entry in sys.path if entry not in listed]  # as ``site`` leaves it
+    sys.path_importer_cache.clear()
+    unbuffered = "-u" in placeholder.command.flags or bool(placeholder.env.get("PYTHONUNBUFFERED"))
+    for fd, name in enumerate(("stdin", "stdout", "stderr")):
+        old, direct = getattr(sys, name), unbuffered and fd > 0
+        file = open(fd, "wb" if fd else "rb", buffering=0 if direct else -1, closefd=False)  # noqa: SIM115
+        getattr(file, "raw", file).name = f"<{name}>"
+        by_line = not unbuffered and (fd == 2 or file.isatty())
+        stream = io.TextIOWrapper(file, old.encoding, old.errors, "\n", by_line, unbuffered)
+        stream.mode = old.mode
+        setattr(sys, name, stream)
+        setattr(sys, f"__{name}__", stream)
+    # The module ``random`` reseeds itself after a fork. These two do not.
+    if "numpy.random" in sys.modules:
+        sys.modules["numpy.random"].seed()
+    if "torch" in sys.modules:
+        sys.modules["torch"].default_generator.seed()
+
+
+def _run(command: forked.Command, cwd: str) -> None:
+    """Run a command as ``__main__``, and report an uncaught exception as the interpreter does."""
+    module = sys.modules["__main__"] = types.ModuleType("__main__")
+    module.__builtins__ = builtins
+    sys.argv = [command.mode or command.target, *command.arguments]
+    try:
+        if command.mode == "-m":
+            runpy._run_module_as_main(command.target)
+        elif command.mode == "-c":
+            exec(compile(command.target, "<string>", "exec", dont_inherit=True), vars(module))
+        else:
+            module.__file__ = path = os.path.join(cwd, command.target)
+            module.__loader__ = importlib.machinery.SourceFileLoader("__main__", path)
+            exec(compile(Path(path).read_bytes(), path, "exec", dont_inherit=True), vars(module))
+    except SystemExit:
+        raise
+    except BaseException as error:
+        hook, trace = sys.excepthook, error.__traceback__.tb_next
+        # The interpreter calls the hook and chooses the exit code. The server's frames are left out.
+        sys.excepthook = lambda kind, value, _: hook(kind, value.with_traceback(trace), trace)
+        raise
