@@ -28,9 +28,10 @@ client, rng = Client(), random.Random(number)
 formed = client.jobs.join(
     JobJoin(job="lin", slots=1, place=-1, low=8, high=8, last_call_s=0.0, timeout_s=60.0))
 history, refused, seen, end = [], [], {}, time.monotonic() + 100
-open(f"{out}/ready.{number}", "w").close()
 calls_left = 40  # after the death has been noticed
 while not os.path.exists(f"{out}/stop") and time.monotonic() < end and client.connection.lost is None:
+    if len(history) == 40:  # eight times this many make a history that is long enough on any machine
+        open(f"{out}/ready.{number}", "w").close()
     if calls_left and os.path.exists(f"{out}/noticed"):
         calls_left -= 1
         if not calls_left:
