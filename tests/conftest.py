@@ -51,7 +51,9 @@ def pytest_configure(config: pytest.Config) -> None:
     compileall.compile_dir(Path(__file__).parents[1] / "frogzmq", quiet=2)
     stack = ExitStack()
     config.add_cleanup(stack.close)
-    config.stash[FORK_SERVERS] = stack.enter_context(forked.servers())
+    # In a parallel run the servers load during collection, so that no test's deadline includes their imports.
+    lazy = config.getoption("--cold-start") or not config.getoption("numprocesses", None)
+    config.stash[FORK_SERVERS] = stack.enter_context(forked.servers(lazy=lazy))
 
 
 @pytest.hookimpl(optionalhook=True)

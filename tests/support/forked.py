@@ -220,8 +220,8 @@ def disable() -> None:
 
 
 @contextmanager
-def servers() -> Iterator[Path]:
-    """Run the fork servers and yield their directory. Each imports its modules on its first request."""
+def servers(*, lazy: bool) -> Iterator[Path]:
+    """Run the fork servers and yield their directory. A ``lazy`` one imports nothing until it is needed."""
     directory = Path(tempfile.mkdtemp(prefix="frf-"))
     env = {name: text for name, text in os.environ.items() if not name.startswith(("FROGZMQ_", "PYTHONPATH"))}
     env["OMP_NUM_THREADS"] = "1"  # a process with a thread pool cannot fork safely
@@ -236,6 +236,7 @@ def servers() -> Iterator[Path]:
                 with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
                     sock.bind(os.fspath(directory / f"{kind}{number}"))
                     command = [sys.executable, "-P", "-c", code, kind, str(number), str(sock.fileno())]
+                    command.append("lazy" if lazy else "eager")
                     processes.append(
                         _StandardPopen(command, stdin=subprocess.PIPE, pass_fds=[sock.fileno()], env=env)
                     )

@@ -39,6 +39,7 @@ PRELOAD = {
     "peer": ("frogzmq.daemon.main", "frogzmq.client.client", "frogzmq.cli.main", "frogzmq.cli.run"),
     "torch": (
         "torch", "torch._dynamo", "torch.distributed.run", "frogzmq.backend.create", "frogzmq.team.team",
+        "pytest",  # pooled ranks import test modules
     ),
 }  # fmt: skip
 _INTERPRETER_VARIABLES = ("PYTHON", "LD_", "MALLOC_", "GLIBC_", "LANG", "LC_", "NPY_", "NUMPY_")
@@ -153,7 +154,7 @@ def main() -> None:
     kind, number, sock = sys.argv[1], int(sys.argv[2]), socket.socket(fileno=int(sys.argv[3]))
     directory = Path(sock.getsockname()).parent
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # after Ctrl-C, fixtures still poll their processes
-    if 0 in select.select([0, sock], [], [])[0]:
+    if sys.argv[4] == "lazy" and 0 in select.select([0, sock], [], [])[0]:
         return
     before = dict(os.environ)
     gc.disable()
