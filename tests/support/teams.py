@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import logging
 import multiprocessing
 import os
@@ -180,6 +181,7 @@ def _train_apart(script: Script, pipe: Connection) -> None:
 
 def main() -> None:
     """A member's process. Its argument is the descriptor of its connection to the test."""
+    atexit.register(os._exit, 0)  # runs after frogzmq's own handler, and skips 0.6 s of unloading torch
     pipe = Connection(int(sys.argv[1]))
     script, runtime, start = pipe.recv()
     multiprocessing.set_start_method("fork", force=True)  # for loaders, as in a script
@@ -242,7 +244,7 @@ class Members:
                     step, value = each.pipe.recv()
                 except (EOFError, ConnectionResetError):
                     each.pipe.close()
-                    each.process.wait(10)
+                    each.process.wait(60)
                     continue
                 if step == "end":
                     each.end = value
@@ -255,6 +257,6 @@ class Members:
     def close(self) -> None:
         for each in self.all:
             each.process.kill()
-            each.process.wait(10)
+            each.process.wait(60)
             each.pipe.close()
             print(f"--- {each.process.pid}\n{each.said}")
