@@ -2,6 +2,7 @@
 #   make demo PYTHON=/path/to/python3.12     uses another interpreter for the new .venv
 #   make test ARGS='-k wire'                 hands arguments on
 #   make test JOBS=4                         runs as many test files at a time (two: most tests wait a lot)
+#   make test ARGS=--cold-start              starts a new interpreter for every process instead of forking
 PYTHON ?= python3
 VENV ?= .venv
 ARGS ?=

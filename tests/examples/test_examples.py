@@ -86,6 +86,7 @@ def test_training_with_a_file_for_rendezvous(tmp_path: Path) -> None:
 
 def test_training_without_a_launch_says_how_to() -> None:
     env = {name: value for name, value in os.environ.items() if name not in ("RANK", "WORLD_SIZE")}
+    env["OMP_NUM_THREADS"] = "1"
     command = [sys.executable, str(EXAMPLES / "train_ddp.py")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False, env=env)
     assert done.returncode == 2

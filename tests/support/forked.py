@@ -14,7 +14,8 @@ have. It has fresh random seeds and ends through the interpreter's normal shutdo
 
 If one of these matters, mark the test with ``pytest.mark.cold_start``, or set ``COLD`` in the environment of
 a single process. ``pytest --cold-start`` disables forking altogether. A command that cannot be forked
-faithfully gets a new interpreter automatically: see ``parse`` here and ``refusal`` in ``forkserver``.
+faithfully gets a new interpreter automatically: see ``_choose`` here and ``refusal`` in ``forkserver``. In
+particular, a process that imports torch is forked only if its environment has ``OMP_NUM_THREADS=1``.
 
 How it works: ``Popen`` starts a tiny placeholder process in place of the interpreter, with all the options
 and wrappers (such as ``ip netns exec``) that the caller gave. The placeholder sends its file descriptors to

@@ -70,7 +70,7 @@ def run(folder: Path, what: str, count: int, arena: str) -> int:
         env = {name: text for name, text in os.environ.items() if not name.startswith("FROGZMQ_")}
         env |= {
             "FROGZMQ_RUNTIME_DIR": os.fspath(directory), "FROGZMQ_CONFIG": os.fspath(folder / "peer.toml"),
-            "PYTHONPATH": os.fspath(ROOT),
+            "PYTHONPATH": os.fspath(ROOT), "OMP_NUM_THREADS": "1",
         }  # fmt: skip
         command = [sys.executable, os.fspath(folder / "rank.py"), what, str(count), str(rank)]
         ranks.append(
