@@ -19,6 +19,7 @@ pytestmark = pytest.mark.netns
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
 @pytest.mark.parametrize("command", [["bench"], ["run", "--", "sleep", "100"]], ids=["bench", "run"])
+@pytest.mark.cold_start  # the signal is timed for ranks that are still starting
 def test_nothing_is_left_of_a_lab(tmp_path: Path, command: list[str], number: signal.Signals) -> None:
     if no_nets() or refusal():
         pytest.skip(no_nets() or refusal())
@@ -32,7 +33,7 @@ def test_nothing_is_left_of_a_lab(tmp_path: Path, command: list[str], number: si
     def spaces() -> list[str]:
         return [space for note in notes() if layout.stem in note.name for space in note.namespaces]
 
-    with subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+    with subprocess.Popen(words, stdout=subprocess.DEVNULL) as process:
         until = time.monotonic() + 60
         while not spaces():
             assert process.poll() is None
