@@ -21,13 +21,6 @@ settings.register_profile("frogzmq", deadline=None, suppress_health_check=[Healt
 settings.load_profile("frogzmq")
 
 FORK_SERVERS = pytest.StashKey[Path]()
-COLD_START = (
-    "tests/daemon/discovery/test_members.py::test_fifty_peers_on_one_machine",
-    "tests/daemon/process/test_cost.py",
-    "tests/daemon/process/test_life.py::test_idle_it_is_small_and_sleeps",
-    "tests/netns/test_strangers.py::test_strangers_with_noise_pickles_and_old_tokens_reach_no_handler",
-)
-"""Tests that measure a peer's memory or start-up time, and are treated as if marked ``cold_start``."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -77,7 +70,7 @@ def pytest_collection() -> Generator[None, object, object]:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Fork the Python processes of a test and its fixtures, unless the test is about starting them."""
-    cold = item.get_closest_marker("cold_start") or item.nodeid.startswith(COLD_START)
+    cold = item.get_closest_marker("cold_start")
     if not (cold or item.config.getoption("--cold-start")):
         forked.enable(item.config.stash[FORK_SERVERS])
     try:

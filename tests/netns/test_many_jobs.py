@@ -20,7 +20,7 @@ from support.netns import CLONE_NEWNET, Lan, refusal
 
 from frogzmq.cli.query import PeerQuery
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.cold_start]
 
 # Takes part in one job for each line of input. This saves starting a launcher for most jobs.
 PARTICIPANT = """

@@ -100,6 +100,7 @@ context.destroy(linger=0)
 """
 
 
+@pytest.mark.cold_start  # it measures the peer's memory
 def test_strangers_with_noise_pickles_and_old_tokens_reach_no_handler(net: Net, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         a, b = start(fleet, net, {"a": "", "b": ""})

@@ -137,7 +137,9 @@ class Fleet:
         directory = runtime_dir or self.folder / f"m{number}"
         directory.mkdir(mode=0o700, exist_ok=True)
         settings = self.folder / f"m{number}.toml"
-        settings.write_text(f'name = "{name or f"machine{number}"}"\n{config}\n')
+        # Paired peers announce themselves by multicast, which must not reach the network of the test run.
+        quiet = "" if "setns" in before or "discover" in config else "discover = false\n"
+        settings.write_text(f'name = "{name or f"machine{number}"}"\n{quiet}{config}\n')
         log = self.folder / f"m{number}.log"
         code = f"{before}\nimport sys\nfrom frogzmq.daemon.main import main\nsys.exit(main())"
         how = ["-m", "frogzmq.daemon"] if before == "pass" else ["-c", code]

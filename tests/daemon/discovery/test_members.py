@@ -55,6 +55,7 @@ def test_peers_that_know_one_address_form_one_fabric(fleet: Fleet) -> None:
 
 @pytest.mark.usefixtures("exhaustive")
 @pytest.mark.timeout(900)
+@pytest.mark.cold_start  # it measures the peer's memory
 def test_fifty_peers_on_one_machine(fleet: Fleet) -> None:
     """One fabric, each below 60 MB, and below a tenth of a core together when idle."""
     peers, took = start(fleet, 50, 300.0)

@@ -23,6 +23,7 @@ print(json.dumps({"cpu_s": spent, "loaded": sorted(set(sys.modules) - before)}))
 """
 
 
+@pytest.mark.cold_start  # it measures the peer's start-up or memory
 def test_a_peer_is_ready_soon_small_and_quiet(fleet: Fleet) -> None:
     took = []
     for _ in range(3):
@@ -41,6 +42,7 @@ def test_a_peer_is_ready_soon_small_and_quiet(fleet: Fleet) -> None:
     assert cpu < 0.05, "an idle peer must not poll"
 
 
+@pytest.mark.cold_start  # it measures the peer's start-up or memory
 def test_numpy_is_loaded_for_the_first_rank(fleet: Fleet) -> None:
     peer = fleet.start()
     maps = Path(f"/proc/{peer.pid}/maps")
@@ -51,6 +53,7 @@ def test_numpy_is_loaded_for_the_first_rank(fleet: Fleet) -> None:
 
 
 @pytest.mark.torch
+@pytest.mark.cold_start  # it measures the peer's start-up or memory
 def test_importing_it_adds_nothing_heavy_to_torch() -> None:
     env = os.environ | {"PYTHONPATH": os.fspath(ROOT), "TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}
     done = subprocess.run(

@@ -53,6 +53,7 @@ def test_identity_stays_over_a_restart_and_the_instance_does_not(fleet: Fleet) -
     assert first["instance"] < second["instance"]
 
 
+@pytest.mark.cold_start  # it measures the peer's memory
 def test_idle_it_is_small_and_sleeps(fleet: Fleet) -> None:
     peer = fleet.start()
     before = peer.peek()["process"]
