@@ -20,6 +20,7 @@ from frogzmq.cli.monitor.feed import look_once
 from frogzmq.cli.query import PeerQuery
 from frogzmq.cli.view import BUGS, peer_names, seconds, size, skew, way_to
 from frogzmq.config import environment, runtime_dir, state_dir, unknown_variables
+from frogzmq.core.names import base_name
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import disk_of
 from frogzmq.keys.keys import KEY_FILE, load, peer_id_of
@@ -219,8 +220,8 @@ def _bugs(snapshot: dict[str, Any], directory: Path) -> Iterator[Finding]:
         yield Finding("bad", text, f"report them with what the peer logged: grep -A30 'internal error' {log}")
 
 
-def _others(snapshot: dict[str, Any]) -> Iterator[Finding]:
-    for row in snapshot["peers"]:
+def _others(snapshot: dict[str, Any], rows: list[dict[str, Any]] | None = None) -> Iterator[Finding]:
+    for row in rows or snapshot["peers"]:
         name = row.get("name") or row.get("endpoint")
         if row["state"] in ("up", "slow"):
             how = way_to(row, peer_names(snapshot))
@@ -233,7 +234,20 @@ def _others(snapshot: dict[str, Any]) -> Iterator[Finding]:
         elif row["state"] not in ("self", "known"):
             tried = "; ".join(f"{where}: {why}" for where, why in (row.get("tried") or {}).items())
             why = row.get("reason") or tried or "not tried yet"
-            yield Finding("bad", f"{name} is {row['state']}: {why}", mend(tried))
+            fixes = mend(tried), _reinstalled(row, snapshot)
+            yield Finding("bad", f"{name} is {row['state']}: {why}", "; ".join(filter(None, fixes)))
+
+
+def _reinstalled(row: dict[str, Any], snapshot: dict[str, Any]) -> str:
+    """Advice for an unreachable machine that shares its name with a running one."""
+    if not row.get("peer"):
+        return ""
+    name = base_name(row["name"], row["peer"])
+    running = [other for other in snapshot["peers"] if other["state"] == "up"]
+    for other in (*running, snapshot["me"]):
+        if base_name(other["name"], other["peer"]) == name:
+            return f"if it was reinstalled and is now {other['name']}: frogzmq forget {row['name']}"
+    return ""
 
 
 def _bulk(name: str, at: str, clear: bool, why: str, failed: bool) -> Iterator[Finding]:
@@ -259,7 +273,10 @@ def _bulk(name: str, at: str, clear: bool, why: str, failed: bool) -> Iterator[F
 def mend(text: str) -> str:
     """What to do about the reasons why a machine was not reached; pure."""
     if "not allowed there" in text:
-        return "on the other machine: frogzmq allow KEY, with the key that `frogzmq keygen` prints here"
+        return (
+            "this machine is unknown or denied there; on the other machine: frogzmq allow KEY, with the key "
+            "that `frogzmq keygen` prints here (add --everywhere if it was denied everywhere)"
+        )
     if "has not got the key" in text:
         return "its key has changed, or another machine has its address now: join anew, or allow its new key"
     if "connection refused" in text:
@@ -284,7 +301,7 @@ def between(runtime: Path | None, other: str) -> Iterator[Finding]:
         if row is None or (machine.host and machine.host.barred):
             yield _no_link(machine)
             return
-        yield from _others({"peers": [row]})
+        yield from _others(snapshot, [row])
         if row["state"] not in ("up", "slow"):
             return
         yield _releases(me, row)

@@ -87,6 +87,7 @@ def deny(runtime: Path | None, who: str, *, everywhere: bool) -> None:
     else:
         print(f"denied {machine} on this machine only. Other machines still accept it.")
         print(f"To revoke its key on all known machines, run `frogzmq deny --everywhere {row.peer}`.")
+    print("If it trains in a Team, it continues alone. Stop that job before you allow the machine again.")
 
 
 def forget(runtime: Path | None, who: str) -> None:

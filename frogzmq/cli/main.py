@@ -42,7 +42,10 @@ def peer(
     """Run this machine's peer in the foreground, or stop the one that runs."""
     if restart:
         if config is not None or ephemeral or stop:
-            raise ConfigError("--restart goes with --runtime-dir only")
+            raise ConfigError(
+                "--restart keeps the peer's settings file and goes with --runtime-dir only. To use another "
+                "file, run `frogzmq peer --stop`, then `frogzmq peer --config FILE`."
+            )
         from frogzmq.client import lifecycle
 
         print(f"restarted the peer (pid {lifecycle.restart(locate_runtime_dir(explicit=runtime)[0])})")

@@ -45,3 +45,12 @@ def test_a_disk_is_told_of_once_and_before_it_is_full(
     (found,) = doctor._disks(tmp_path)
     assert found.state == state
     assert text in found.what
+
+
+def test_the_old_entry_of_a_reinstalled_machine_gets_the_advice_to_forget_it() -> None:
+    snapshot = full_snapshot()
+    new = snapshot["peers"][0]
+    old = new | {"peer": "ab" * 8, "state": "down", "reason": "gone"}
+    assert "forget" not in next(doctor._others(snapshot, [old | {"name": "gamma"}])).fix
+    new["name"] = f"beta-{new['peer'][:4]}"
+    assert next(doctor._others(snapshot, [old])).fix.endswith(f"is now {new['name']}: frogzmq forget beta")

@@ -388,7 +388,8 @@ def restarted_text(old: Identity) -> str:
 
 def denied_text(who: Identity, me: Identity) -> str:
     return (
-        f"peer {called(who)} is denied on {me.name}; `frogzmq allow {who.peer}` there lets it be used again"
+        f"peer {called(who)} is denied on {me.name}; to undo that, run `frogzmq allow {who.peer}` there "
+        "(with --everywhere if it was denied everywhere)"
     )
 
 
@@ -397,7 +398,7 @@ def duplicate_text(old: Identity, new: Identity) -> str:
         f"two running peers have the identity {old.peer}: {old.name} (instance {old.instance}, "
         f"{', '.join(old.endpoints) or 'no address'}) and {new.name} (instance {new.instance}, "
         f"{', '.join(new.endpoints) or 'no address'}); stop one of them, or give it a key of its own "
-        "(remove its keys/peer.key)"
+        "(remove its keys/peer.key, then pair it again)"
     )
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 
+from frogzmq.core.connections.contact import Contact
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.jobs.directory import LIVE, JobDirectory, is_active
 from frogzmq.types import ConnId, PeerId
@@ -63,7 +64,8 @@ def closed_in(row: JobRow) -> set[int]:
 def denial_text(denied: Identity, by: Identity) -> str:
     return (
         f"{denied.name} is kept out of the job because {by.name} has denied it "
-        f"(`frogzmq allow {denied.name}` on {by.name} undoes that)"
+        f"(`frogzmq allow {denied.name}` on {by.name} undoes that; add --everywhere if it was denied "
+        "everywhere)"
     )
 
 
@@ -89,9 +91,9 @@ def missing_text(local: LocalParticipant, directory: JobDirectory, peers: PeerTa
             here.append(row.who.name + (f" ({same})" if same > 1 else ""))
     rows = directory.of(join.job)
     others += _elsewhere(rows, peers, [peer for peer in neighbours if peer not in excluded])
-    if not neighbours and join.low > count:
-        others.append("this machine is connected to no other: frogzmq invite there, frogzmq join TOKEN here")
-    text = f"job {join.job!r}: {count} of {_size(join.low, join.high)} here: {_some(here)}"
+    if join.low > count:
+        others += _not_connected(peers, known.keys())
+    text = f"job {join.job!r}: {count} of {_size(join.low, join.high)} here: {_some(here) or 'none'}"
     text = "; ".join([text + _free_places(join, rows), *others])
     if count >= local.most[0]:
         local.most = count, text
@@ -109,6 +111,27 @@ def _elsewhere(rows: Mapping[PeerId, JobRow], peers: PeerTable, neighbours: Sequ
     idle = [peer for peer in neighbours if states.get(peer, set()).isdisjoint(LIVE)]
     absent = [who.name for who in map(peers.who, idle) if who is not None]
     return [f"not started on {_some(absent)}"] if absent else []
+
+
+def _not_connected(peers: PeerTable, mentioned: Container[PeerId]) -> list[str]:
+    """The known machines that cannot be reached, or how to pair one if there are none."""
+    if not peers.reachable() and not any(one.wanted for one in peers.contacts.values()):
+        denied = " that is not denied (see `frogzmq peers`)" if peers.denied else ""
+        return [
+            f"this machine is connected to no other{denied}: frogzmq invite there, frogzmq join TOKEN here"
+        ]
+    contacts = [one for peer, one in peers.contacts.items() if peer not in mentioned]
+    down = [one for one in contacts if one.wanted and not peers.is_up(one.peer)]
+    outdated = [one.who.name for one in down if _has_other_protocol(one)]
+    rest = [one.who.name for one in down if one.who.name not in outdated]
+    texts = [f"another frogzmq release runs on {_some(outdated)}: install the same one"] if outdated else []
+    if rest:
+        texts.append(f"not connected to {_some(rest)} (`frogzmq doctor {rest[0]}` shows why)")
+    return texts
+
+
+def _has_other_protocol(contact: Contact) -> bool:
+    return any("protocol version mismatch" in why for why in (contact.reason, *contact.tried.values()))
 
 
 def _free_places(join: JobJoin, rows: Mapping[PeerId, JobRow]) -> str:

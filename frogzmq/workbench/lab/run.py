@@ -42,7 +42,8 @@ def run(
     peers are told the rates of their lines.
     """
     size = len(lab.layout.hosts) * ranks_per_host
-    with tempfile.TemporaryDirectory(dir=lab.note.folder) as folder:
+    # Peers may still be writing here at the end. The lab removes what is left, after it has ended them.
+    with tempfile.TemporaryDirectory(dir=lab.note.folder, ignore_cleanup_errors=True) as folder:
         processes, readers = [], []
         try:
             for rank in range(size):

@@ -10,7 +10,7 @@ from support.cluster_life import PairedCluster, Process, formed
 
 from frogzmq.core.events import Received
 from frogzmq.wire.local import JobFormed, JobNews
-from frogzmq.wire.messages import JobRow
+from frogzmq.wire.messages import Hello, JobRow
 
 
 def holders(cluster: PairedCluster, job: str, owner: str) -> str:
@@ -86,6 +86,27 @@ def test_the_owner_refutes_a_stale_record_that_it_has_long_dropped() -> None:
     cluster.world.advance(1)
     assert not record(cluster, "C", "train", "A").parties
     cluster.run_job("train", "CD")
+
+
+def test_a_waiting_job_names_paired_machines_that_are_off_or_run_another_release() -> None:
+    cluster = PairedCluster(3)
+
+    def answer_in_another_protocol(event: object) -> None:
+        if isinstance(event, Received) and isinstance(event.message, Hello):
+            link = event.route.decode().split()[1]
+            cluster.call("A", partial(cluster.peers["A"].core.mismatch, link, 2))
+
+    cluster.crash("C")
+    cluster.peers["B"].pause()
+    cluster.peers["B"].event = answer_in_another_protocol
+    cluster.disconnect("A", "B")
+    cluster.world.advance(30)
+    (process,) = cluster.launch("train", "A", size=3)
+    cluster.world.advance(3)
+    assert process.notes() == [
+        "job 'train': 1 of 3 here: A; another frogzmq release runs on B: install the same one; "
+        "not connected to C (`frogzmq doctor C` shows why)"
+    ]
 
 
 # --------------------------------------------------------------------------- lifetimes
