@@ -14,12 +14,14 @@ import hashlib
 import os
 import socket
 import struct
+import time
 from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.wire.limits import PATH_CHARS
 
 ANSWER_TIMEOUT_S = 3.0
+RETRY_INTERVAL_S = 0.02
 _CREDENTIALS = struct.Struct("iII")
 
 
@@ -75,3 +77,13 @@ def ask(name: bytes, timeout_s: float = ANSWER_TIMEOUT_S) -> BeaconAnswer | None
         except OSError:
             path = b""
     return BeaconAnswer(pid, Path(os.fsdecode(path)) if path else None)
+
+
+def ask_until_settled(name: bytes) -> BeaconAnswer | None:
+    """Like ``ask``, but give a peer that is restarting or stopping ``ANSWER_TIMEOUT_S`` to finish."""
+    deadline = time.monotonic() + ANSWER_TIMEOUT_S
+    answer = ask(name)
+    while answer is not None and answer.directory is None and time.monotonic() < deadline:
+        time.sleep(RETRY_INTERVAL_S)
+        answer = ask(name)
+    return answer

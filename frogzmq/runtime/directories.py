@@ -46,7 +46,7 @@ def locate(env: Mapping[str, str], explicit: Path | None = None) -> tuple[Path, 
     default = is_default(path, env)
     if is_listening(path) if default else os.path.exists(path / SOCKET_NAME):
         return path, where
-    answer = beacon.ask(beacon_name(path, env))
+    answer = beacon.ask_until_settled(beacon_name(path, env))
     if answer is not None and answer.directory is not None and is_listening(answer.directory):
         return answer.directory, where
     return (_peer_without_beacon(env) if default else None) or path, where

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from support.accounts import Account
+from support.accounts import Account, eventually
 
 from frogzmq.config import state_dir
 from frogzmq.keys.keys import load_or_create, peer_id_of
@@ -65,6 +65,7 @@ def test_of_two_keys_the_paired_one_is_preferred(user: Account, paired: list[str
 def test_doctor_reports_both_keys_and_neither_is_deleted(user: Account) -> None:
     keys = two_keys(user, ["cron"])
     assert user.job(user.login)["peer"] == keys["cron"][1]
+    eventually(lambda: not user.processes(), "the job's peer has exited")
     report = user.frogzmq(user.login, "doctor")
     assert f"{keys['cron'][1]} in {keys['cron'][0]} (paired, in use)" in report
     assert f"{keys['login'][1]} in {keys['login'][0]} (not paired, unused)" in report

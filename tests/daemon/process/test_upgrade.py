@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from support.accounts import LOOPBACK, Account, accepts, eventually, is_running
 from support.fleet import ROOT
+from support.forked import COLD
 from support.local import Local
 
 import frogzmq
@@ -59,7 +60,7 @@ def start_relabeled_peer(user: Account, version: str, protocol: int) -> subproce
         f"from frogzmq.wire import messages; messages.PROTOCOL = {protocol}\n"
         "from frogzmq.daemon.main import main; main([])"
     )
-    peer = user.python(user.login, "-c", code)
+    peer = user.python(user.login | {COLD: "1"}, "-c", code)  # the changes must precede the other imports
     eventually(lambda: accepts(user.login_runtime), "the peer listens")
     return peer
 

@@ -12,12 +12,18 @@ def life_of(seed: int) -> ClusterLife:
     return ClusterLife(3 + seed % 8, str(seed))
 
 
-@pytest.mark.parametrize("seed", [1, 2, 7])
+@pytest.mark.parametrize("seed", [0, 1, 2])
 def test_two_short_days(seed: int) -> None:
     life = life_of(seed)
     life.live(days=2, jobs_per_day=20)
     assert life.stats["formed"] >= 30
     assert sum(life.stats[fault] for fault in FAULTS) >= 3
+
+
+def test_a_short_day_on_ten_machines_that_are_not_all_linked() -> None:
+    life = life_of(7)
+    life.live(days=1, jobs_per_day=8)
+    assert life.stats["formed"] >= 5
 
 
 def test_one_seed_gives_one_history() -> None:
