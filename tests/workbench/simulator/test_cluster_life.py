@@ -12,7 +12,7 @@ def life_of(seed: int) -> ClusterLife:
     return ClusterLife(3 + seed % 8, str(seed))
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2])
+@pytest.mark.parametrize("seed", [1, 2, 8])
 def test_two_short_days(seed: int) -> None:
     life = life_of(seed)
     life.live(days=2, jobs_per_day=20)
