@@ -1,12 +1,12 @@
 # Every target sets up .venv by itself when it is missing. Only Python 3.11 or later is needed:
 #   make demo PYTHON=/path/to/python3.12     uses another interpreter for the new .venv
 #   make test ARGS='-k wire'                 hands arguments on
-#   make test JOBS=4                         runs as many test files at a time (two: most tests wait a lot)
+#   make test JOBS=4                         runs that many test files at a time (default: 3, and 2 for soak)
 #   make test ARGS=--cold-start              starts a new interpreter for every process instead of forking
 PYTHON ?= python3
 VENV ?= .venv
 ARGS ?=
-JOBS ?= 2
+JOBS ?=
 BIN = $(VENV)/bin
 STAMP = $(VENV)/.frogzmq-installed
 ECOSYSTEM = $(VENV)/.frogzmq-ecosystem
@@ -17,10 +17,10 @@ demo: $(STAMP)
 	@$(BIN)/python tools/demo.py $(ARGS)
 
 test: $(STAMP)
-	@$(BIN)/python -m pytest -n $(JOBS) --dist loadfile $(ARGS)
+	@$(BIN)/python -m pytest -n $(or $(JOBS),3) --dist loadfile $(ARGS)
 
 soak: $(ECOSYSTEM)
-	@$(BIN)/python -m pytest -n $(JOBS) --dist loadfile -m soak $(ARGS)
+	@$(BIN)/python -m pytest -n $(or $(JOBS),2) --dist loadfile -m soak $(ARGS)
 
 check: $(STAMP)
 	$(BIN)/ruff check .
