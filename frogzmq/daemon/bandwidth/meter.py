@@ -127,6 +127,7 @@ class UplinkMeter:
         waiting = waited & self._waits
         self.due = now + EVERY_S if self._waits else math.inf
         self.took, self.queues, self._beside = {}, {}, 0
+        delays: dict[str, float] = {}  # like ``queues``, but also for connections without a backlog
         for key, new in self._infos.items():
             old, machine = before.get(key, unknown), key[1][0]
             if old is None:
@@ -135,9 +136,11 @@ class UplinkMeter:
             self.took[machine] = self.took.get(machine, 0) + took
             backlog = old.waiting or new.waiting or machine in waited | self._waits
             self._beside += 0 if backlog else took
-            if took >= SOME and backlog:
+            if took >= SOME:
                 queue_s = new.rtt_us / 1e6 - self.rtt_s[machine]
-                self.queues[machine] = min(queue_s, self.queues.get(machine, math.inf))
+                delays[machine] = max(queue_s, delays.get(machine, 0.0))
+                if backlog:
+                    self.queues[machine] = min(queue_s, self.queues.get(machine, math.inf))
             busy_us = new.busy_us - new.limited_us - (old.busy_us - old.limited_us)
             if busy_us > 0:
                 self.due = now + EVERY_S
@@ -145,11 +148,26 @@ class UplinkMeter:
                 waiting.add(machine)
         self.total |= {machine: nbytes + self.total.get(machine, 0) for machine, nbytes in self.took.items()}
         self._sent_at |= {machine: now for machine, nbytes in self.took.items() if nbytes >= BULK}
+        self._sent_at |= dict.fromkeys(self._bypassing(delays), now)
         recent = {machine for machine, at in self._sent_at.items() if now - at < RECENT_S}
         queued = {machine for machine, queue_s in self.queues.items() if queue_s >= QUEUE_S}
         self._queued_at |= dict.fromkeys(queued, now)
         before_queued, self._queued = self._queued, queued if recent <= queued else set()
         return (bool(waiting) and recent <= waiting) or bool(before_queued and self._queued)
+
+    def _bypassing(self, delays: dict[str, float]) -> list[str]:
+        """Remote machines whose data arrived without delay while data for another machine was queued.
+
+        A queue on the uplink delays all of them, so this queue is elsewhere: on the other machine's downlink,
+        or on its uplink, where it delays acknowledgments. However little these machines received, they show
+        that the uplink has spare capacity. Machines on the same LAN show nothing: they do not use the uplink.
+        """
+        longest = max(self.queues.values(), default=0.0)
+        return [
+            machine
+            for machine, delay in delays.items()
+            if delay < min(QUEUE_S, longest - QUEUE_S) and self.rtt_s[machine] >= CLOSE_S
+        ]
 
     def apart(self, machine: str) -> bool:
         """Whether the way to a machine does not lead through the uplink that others are behind."""

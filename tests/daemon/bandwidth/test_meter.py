@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import socket
 
 import pytest
@@ -33,6 +34,48 @@ def test_an_uplink_that_is_full_for_less_than_a_second_is_measured() -> None:
     meter.sending(0.0)
     readings = [meter.read(tenth / 10) for tenth in range(1, 9)]
     assert [round(rate / 1e6) for rate in readings if rate is not None] == [40]
+
+
+def rates_with_a_second_destination(rtt_s: float, queue_s: float, interval_s: float = 0.3) -> list[float]:
+    """The finite rates measured in ten seconds with two destinations.
+
+    One is backlogged at 3.6 Mbit/s behind a queue of 90 ms. The other has no backlog and receives one small
+    chunk every ``interval_s``, over a path with a minimum RTT of ``rtt_s`` and a queue of ``queue_s``.
+    """
+    meter = UplinkMeter()
+    meter.rtt_s = {"backlogged": 0.01, "other": rtt_s}
+    meter._read_all = lambda now: {
+        (1, ("backlogged",)): TcpInfo(
+            acked=int(now * 450_000), waiting=1 << 16, busy_us=int(now * 1e6), rtt_us=100_000
+        ),
+        (2, ("other",)): TcpInfo(
+            acked=(int(now / interval_s) + bool(now)) * 32_768, rtt_us=int((rtt_s + queue_s) * 1e6)
+        ),
+    }
+    meter.sending(0.0)
+    readings = [meter.read(tenth / 10) for tenth in range(1, 101)]
+    return [rate for rate in readings if rate is not None and rate < math.inf]
+
+
+@pytest.mark.parametrize("interval_s", [0.1, 0.3, 2.0])
+def test_a_queue_on_one_path_is_not_the_limit_of_the_uplink(interval_s: float) -> None:
+    """A slow machine's full uplink delays its acknowledgments, and its rate was measured as the sender's."""
+    assert rates_with_a_second_destination(rtt_s=0.01, queue_s=0.002, interval_s=interval_s) == []
+
+
+@pytest.mark.parametrize(
+    ("rtt_s", "queue_s"),
+    [
+        pytest.param(0.01, 0.09, id="both-paths-share-the-queue"),
+        pytest.param(0.0003, 0.0, id="the-other-machine-is-on-the-same-lan"),
+    ],
+)
+def test_a_full_uplink_is_measured_while_another_machine_gets_small_chunks(
+    rtt_s: float, queue_s: float
+) -> None:
+    rates = rates_with_a_second_destination(rtt_s, queue_s)
+    assert len(rates) >= 8
+    assert all(3.6e6 <= rate <= 5.0e6 for rate in rates), rates
 
 
 def test_a_connection_may_close_while_it_is_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -60,7 +60,7 @@ def test_a_thin_line_is_noticed_and_reduces_for_nobody() -> None:
     assert 2.5e6 < seen["bits_per_s"][1] < 10e6
     known = next(line for line in lines if line.startswith("KNOWN"))
     assert 2.5e6 < float(known.split()[1]) < 10e6
-    assert seen["shares"][1] < min(seen["shares"][0], seen["shares"][2])
+    assert seen["shares"][1] < min(seen["shares"][0], seen["shares"][2]), seen
 
 
 DROPS = """
@@ -118,7 +118,7 @@ def test_a_line_that_drops_in_mid_run_is_noticed_and_the_plan_changes() -> None:
     took = at["PLANNED"] - at["READY"]
     print(f"a new plan after {ops} ops and {took:.1f} s")
     assert int(ops) <= 20 or took < 40.0  # 8 ops and 7 s where the machine does nothing else
-    assert seen["shares"][2] < min(seen["shares"][:2])
+    assert seen["shares"][2] < min(seen["shares"][:2]), seen
 
 
 LOSSY = """
