@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import compileall
 import gc
+import os
 import signal
 import sys
 from collections.abc import Generator, Iterator
@@ -69,14 +70,22 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Fork the Python processes of a test and its fixtures, unless the test is about starting them."""
+    """Fork the Python processes of a test and its fixtures, unless the test is about starting them.
+
+    The environment is restored after each test. Some libraries set variables when they are imported, which
+    would make the fork servers refuse the processes of all later tests.
+    """
     cold = item.get_closest_marker("cold_start")
     if not (cold or item.config.getoption("--cold-start")):
         forked.enable(item.config.stash[FORK_SERVERS])
+    environment = dict(os.environ)
     try:
         return (yield)
     finally:
         forked.disable()
+        for name in os.environ.keys() - environment.keys():
+            del os.environ[name]
+        os.environ.update(environment)
 
 
 def pytest_sessionstart() -> None:

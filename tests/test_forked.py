@@ -153,3 +153,11 @@ def test_commands_that_are_not_forked() -> None:
 @pytest.mark.cold_start
 def test_the_marker_prevents_a_fork() -> None:
     assert python("-c", WAS_FORKED) == "False\n"
+
+
+@pytest.mark.parametrize("turn", [1, 2])
+def test_a_variable_left_by_an_earlier_test_does_not_prevent_a_fork(turn: int) -> None:
+    """Importing Lightning sets such a variable. The first turn leaves one behind for the second."""
+    assert python("-c", WAS_FORKED) == "True\n"
+    os.environ["PYTHON_LEFT_BY_A_TEST"] = str(turn)
+    assert python("-c", WAS_FORKED) == "False\n"
