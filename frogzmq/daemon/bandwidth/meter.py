@@ -55,7 +55,7 @@ class UplinkMeter:
         self.total: dict[str, int] = {}  # ... and in all readings so far
         self.queues: dict[str, float] = {}  # where something waited: seconds that bytes stand in queues
         self._queued_at: dict[str, float] = {}  # when that was long
-        self._sent_at: dict[str, float] = {}  # when chunks last left for a machine
+        self._sent_at: dict[str, float] = {}  # when a machine last received bulk data or bypassed a queue
         self._queued = set[str]()  # machines to which everything stood in a queue, if that was so for all
         self._waits = set[str]()
         self._infos: dict[Connection, TcpInfo] = {}
