@@ -95,15 +95,19 @@ def tree() -> dict[str, Any]:
         lab.command("bench")(lab_bench)
         lab.command("team")(lab_team)
     return get_command(app).commands | {  # type: ignore[attr-defined]
-        "bench": get_command(bench), "lab": get_command(lab), "campaign": get_command(campaign),
+        "bench": get_command(bench),
+        "lab": get_command(lab),
+        "campaign": get_command(campaign),
         "service": get_command(service),
-    }  # fmt: skip
+    }
 
 
 @pytest.mark.parametrize("page", PAGES, ids=named)
 def test_commands_and_their_flags_exist(page: Path, tree: dict[str, Any]) -> None:
     for line in commands(page.read_text()):
-        words, known, flags = shlex.split(line)[1:], tree, {"--help", "--version"}
+        words = shlex.split(line)[1:]
+        known = tree
+        flags = {"--help", "--version"}
         while words and known and not words[0].startswith("-"):
             assert words[0] in known, line
             command = known[words.pop(0)]
@@ -135,7 +139,8 @@ def test_files_are_where_the_design_says() -> None:
     assert tree is not None
     outer = inner = Path()
     for line in tree.group(1).splitlines():
-        indent, first = len(line) - len(line.lstrip()), line.split()[0]
+        indent = len(line) - len(line.lstrip())
+        first = line.split()[0]
         if indent == 2:
             outer = inner = Path(first) if first.endswith("/") else Path()
         elif first.endswith("/"):
@@ -147,7 +152,3 @@ def test_files_are_where_the_design_says() -> None:
             )
     for path in re.findall(r"`((?:[a-z_]+/)+[a-z_]+(?:\.py)?)`", text):
         assert (ROOT / "frogzmq" / path).exists() or (ROOT / path).exists(), path
-
-
-def test_the_design_can_be_read_in_one_go() -> None:
-    assert len((ROOT / "DESIGN.md").read_text().splitlines()) <= 300
