@@ -26,7 +26,8 @@ def main() -> int:
         import frogzmq  # noqa: F401  registers the backend; the one-line change to a script
 
     dist.init_process_group(args.backend, init_method=args.init)
-    rank, size = dist.get_rank(), dist.get_world_size()
+    rank = dist.get_rank()
+    size = dist.get_world_size()
 
     tensor = torch.full((args.elements,), float(rank + 1))
     began = time.perf_counter()

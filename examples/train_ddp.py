@@ -39,8 +39,12 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--lr", type=float, default=0.1)
     parser.add_argument("--hidden", type=int, default=256, help="width of the first hidden layer")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--bucket-view", action=argparse.BooleanOptionalAction, default=True,
-                        help="gradient_as_bucket_view of DistributedDataParallel")  # fmt: skip
+    parser.add_argument(
+        "--bucket-view",
+        action=argparse.BooleanOptionalAction,
+        default=True,
+        help="gradient_as_bucket_view of DistributedDataParallel",
+    )
     parser.add_argument("--init", default="env://", help="env:// (default), file:///path or tcp://host:port")
     parser.add_argument("--json", metavar="FILE", help="write the outcome; {rank}: every rank writes its own")
     args = parser.parse_args()
@@ -60,7 +64,8 @@ def load_data(seed: int) -> tuple[Tensor, Tensor, Tensor, Tensor]:
     pixels = torch.tensor(digits.data, dtype=torch.float32) / 16
     labels = torch.tensor(digits.target, dtype=torch.int64)
     order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(seed))
-    pixels, labels = pixels[order], labels[order]
+    pixels = pixels[order]
+    labels = labels[order]
     return pixels[:TRAIN_ROWS], labels[:TRAIN_ROWS], pixels[TRAIN_ROWS:], labels[TRAIN_ROWS:]
 
 
@@ -82,8 +87,10 @@ def make_model(hidden: int, seed: int) -> nn.Module:
 
 def evaluate(model: nn.Module, pixels: Tensor, labels: Tensor) -> tuple[float, float]:
     """Mean loss and accuracy over the held-out rows: each rank does its share, all get the same answer."""
-    rank, size = dist.get_rank(), dist.get_world_size()
-    mine_x, mine_y = pixels[rank::size], labels[rank::size]
+    rank = dist.get_rank()
+    size = dist.get_world_size()
+    mine_x = pixels[rank::size]
+    mine_y = labels[rank::size]
     with torch.no_grad():
         scores = model(mine_x)
         loss = nn.functional.cross_entropy(scores, mine_y, reduction="sum").double()
@@ -111,13 +118,16 @@ def gather_hashes(digest: str) -> list[str]:
 
 def train(args: argparse.Namespace) -> dict[str, object]:
     """Train and return the outcome. Rank 0 prints a line per epoch."""
-    rank, size = dist.get_rank(), dist.get_world_size()
+    rank = dist.get_rank()
+    size = dist.get_world_size()
     train_x, train_y, test_x, test_y = load_data(args.seed)
     model = make_model(args.hidden, args.seed)
     ddp = DistributedDataParallel(model, gradient_as_bucket_view=args.bucket_view)
     optimizer = torch.optim.SGD(ddp.parameters(), lr=args.lr, momentum=0.9)
     sampler = DistributedSampler(range(len(train_y)), size, rank, shuffle=True, seed=args.seed)  # type: ignore[arg-type]
-    began, steps, loss = time.perf_counter(), 0, torch.zeros(())
+    began = time.perf_counter()
+    steps = 0
+    loss = torch.zeros(())
     for epoch in range(args.epochs):
         sampler.set_epoch(epoch)
         for rows in torch.tensor(list(sampler)).split(args.batch):
@@ -136,10 +146,18 @@ def train(args: argparse.Namespace) -> dict[str, object]:
     held_out, accuracy = evaluate(model, test_x, test_y)
     digest = parameter_hash(model)
     return {
-        "backend": args.backend, "rank": rank, "world_size": size, "epochs": args.epochs, "steps": steps,
-        "bucket_view": args.bucket_view, "elapsed_s": elapsed, "held_out_loss": held_out,
-        "accuracy": accuracy, "parameter_hash": digest, "hashes": gather_hashes(digest),
-    }  # fmt: skip
+        "backend": args.backend,
+        "rank": rank,
+        "world_size": size,
+        "epochs": args.epochs,
+        "steps": steps,
+        "bucket_view": args.bucket_view,
+        "elapsed_s": elapsed,
+        "held_out_loss": held_out,
+        "accuracy": accuracy,
+        "parameter_hash": digest,
+        "hashes": gather_hashes(digest),
+    }
 
 
 def report(outcome: dict[str, object], rank: int) -> bool:
@@ -148,8 +166,10 @@ def report(outcome: dict[str, object], rank: int) -> bool:
     assert isinstance(hashes, list)
     equal = len(set(hashes)) == 1
     if rank == 0:
-        print(f"held-out loss {outcome['held_out_loss']:.6f}  accuracy {outcome['accuracy']:.4f}  "
-              f"{outcome['steps']} steps in {outcome['elapsed_s']:.2f} s")  # fmt: skip
+        print(
+            f"held-out loss {outcome['held_out_loss']:.6f}  accuracy {outcome['accuracy']:.4f}  "
+            f"{outcome['steps']} steps in {outcome['elapsed_s']:.2f} s"
+        )
         for index, digest in enumerate(hashes):
             print(f"rank {index} parameters {digest[:16]}")
         print("all ranks hold the same parameters" if equal else "RANKS DIFFER", flush=True)
@@ -162,7 +182,8 @@ def main() -> int:
     torch.set_num_threads(1)
     if args.backend == "frogzmq":
         import frogzmq  # noqa: F401  registers the backend; the one-line change to a script
-    rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    rank = int(os.environ["RANK"])
+    size = int(os.environ["WORLD_SIZE"])
     dist.init_process_group(args.backend, init_method=args.init, rank=rank, world_size=size)
     try:
         outcome = train(args)

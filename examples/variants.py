@@ -104,7 +104,8 @@ def diloco(args: argparse.Namespace, model: nn.Module, loss_of: Step) -> str:
 
 def run(name: str, train: Callable[..., str], args: argparse.Namespace) -> None:
     """Train once from the same start; rank 0 prints the row."""
-    rank, size = dist.get_rank(), dist.get_world_size()
+    rank = dist.get_rank()
+    size = dist.get_world_size()
     train_x, train_y, test_x, test_y = load_data(0)
     model = make_model(128, 0)
 

@@ -29,8 +29,19 @@ _PUBLIC = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 _DISCARD_PORT = 9
 INNER = (
-    "docker", "br-", "virbr", "veth", "lxc", "lxdbr", "podman", "cni", "flannel", "cali", "vboxnet", "vmnet",
-)  # fmt: skip
+    "docker",
+    "br-",
+    "virbr",
+    "veth",
+    "lxc",
+    "lxdbr",
+    "podman",
+    "cni",
+    "flannel",
+    "cali",
+    "vboxnet",
+    "vmnet",
+)
 """Names of interfaces that lead to containers and virtual machines, rarely to another machine."""
 TUNNELS = ("tun", "tap", "wg", "tailscale", "zt", "nebula", "ppp", "ipsec", "vxlan", "gre", "sit")
 """Names of interfaces that lead into another network's packets."""
@@ -173,7 +184,8 @@ class Routes:
 
     def refresh(self) -> bool:
         """Read the interfaces anew; whether anything has changed."""
-        before, states = self._interfaces, _interface_states()
+        before = self._interfaces
+        states = _interface_states()
         self._interfaces = {
             row.address: (
                 _network(row.address, row.netmask),
@@ -218,7 +230,8 @@ def as_endpoint(text: str, port: int) -> str:
         pass
     host, colon, number = rest.rpartition(":")
     if not colon:
-        host, number = rest, str(port)
+        host = rest
+        number = str(port)
     good = number.isascii() and number.isdigit() and 0 < int(number) < 1 << 16
     if not good or not _HOST.fullmatch(host):
         raise ConfigError(

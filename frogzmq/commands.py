@@ -61,9 +61,13 @@ class Commands(TyperGroup):
 
 def new_app(text: str) -> typer.Typer:
     app = typer.Typer(
-        cls=Commands, no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False,
-        rich_markup_mode=None, context_settings=HELP,
-    )  # fmt: skip
+        cls=Commands,
+        no_args_is_help=True,
+        add_completion=False,
+        pretty_exceptions_enable=False,
+        rich_markup_mode=None,
+        context_settings=HELP,
+    )
     app.callback(help=text)(_every_command)
     return app
 

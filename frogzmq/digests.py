@@ -53,7 +53,8 @@ def root_of(digests: Sequence[Digest]) -> Digest:
     for place, digest in enumerate(digests):
         if len(digest) != DIGEST_BYTES:
             raise WireError(f"digest {place} of a manifest has {len(digest)} bytes, not {DIGEST_BYTES}")
-    level, row = 0, digests
+    level = 0
+    row = digests
     while len(row) > FANOUT:
         nodes = [row[start : start + FANOUT] for start in range(0, len(row), FANOUT)]
         row = [_hash(b"n", level, len(node), node) for node in nodes]
@@ -79,14 +80,17 @@ class Tally:
 
     def __init__(self) -> None:
         self._digests: list[Digest] = []
-        self._hasher, self._room = _CHUNK.copy(), CHUNK_BYTES
+        self._hasher = _CHUNK.copy()
+        self._room = CHUNK_BYTES
 
     def feed(self, data: NDArray[np.uint8]) -> None:
-        at, size = 0, len(data)
+        at = 0
+        size = len(data)
         while at < size:
             if not self._room:
                 self._digests.append(Digest(self._hasher.digest()))
-                self._hasher, self._room = _CHUNK.copy(), CHUNK_BYTES
+                self._hasher = _CHUNK.copy()
+                self._room = CHUNK_BYTES
             take = min(self._room, size - at)
             self._hasher.update(cast(bytes, data[at : at + take]))
             self._room -= take

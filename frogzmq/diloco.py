@@ -40,7 +40,8 @@ from frogzmq.team.outer.rules import OuterSettings
 from frogzmq.team.outer.state import OuterState
 from frogzmq.wire.limits import TEAM_MEMBERS
 
-OUTER_LR, STREAMING_LR = 0.7, 0.4
+OUTER_LR = 0.7
+STREAMING_LR = 0.4
 MEETING_S = 120.0  # for ranks that have just made a collective call together
 
 
@@ -91,8 +92,12 @@ class DiLoCo:
         )
         if streams:
             _check(self._settings)
-        self.model, self.every, self.overlap = model, every, overlap
-        self.lr, self.momentum, self.nesterov = outer_lr, outer_momentum, nesterov
+        self.model = model
+        self.every = every
+        self.overlap = overlap
+        self.lr = outer_lr
+        self.momentum = outer_momentum
+        self.nesterov = nesterov
         self.group = group
         self.size = dist.get_world_size(group) if dist.is_initialized() else 0
         self.report = Report()
@@ -234,11 +239,15 @@ class _Stream:
     """The ranks of a group as a team of their own, which outlives the group; a new one after ``finish``."""
 
     def __init__(self, state: OuterState, group: FrogProcessGroup, report: Report) -> None:
-        self._state, self._group, self._report = state, group, report
-        self._rank, self._size = dist.get_rank(group), dist.get_world_size(group)
+        self._state = state
+        self._group = group
+        self._report = report
+        self._rank = dist.get_rank(group)
+        self._size = dist.get_world_size(group)
         name = torch.tensor([secrets.randbits(48)], device="cpu")
         dist.broadcast(name, group=group, group_src=0)
-        self._name, self._timeout_s = int(name), group._group.timeout_s
+        self._name = int(name)
+        self._timeout_s = group._group.timeout_s
         self.member: OuterMember | None = None
         member = self._running()
         member.learner.wait(lambda: member.position.step > 0, MEETING_S)
@@ -246,7 +255,8 @@ class _Stream:
     def _running(self) -> OuterMember:
         if self.member is None:
             ranks = self._state.settings.quorum or self._size, self._size
-            job, self._name = f"DiLoCo {self._name:012x}", self._name + 1
+            job = f"DiLoCo {self._name:012x}"
+            self._name = self._name + 1
             settings = TeamSettings(job, (1, TEAM_MEMBERS), None, False, self._timeout_s, ranks)
             self._state.turn = self._state.closed = 0
             self.member = OuterMember(self._state, settings, self._report, place=self._rank)
@@ -276,5 +286,7 @@ class _Stream:
         if dropped > self._state.settings.every:
             logging.getLogger("frogzmq").warning(
                 "DiLoCo: the last %d inner steps of rank %d do not count, as a quorum had finished before; "
-                "leave the loop `if outer.over`", dropped, self._rank,
-            )  # fmt: skip
+                "leave the loop `if outer.over`",
+                dropped,
+                self._rank,
+            )

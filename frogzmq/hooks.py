@@ -24,9 +24,15 @@ from frogzmq.backend.errors import is_inner_pass, untraced
 from frogzmq.quantize import BLOCK, decode, decode_into, encode, runs
 
 __all__ = [
-    "EveryKState", "FreshState", "QuantizedState", "Report", "StepReport",
-    "every_k", "fresh_only", "quantized",
-]  # fmt: skip
+    "EveryKState",
+    "FreshState",
+    "QuantizedState",
+    "Report",
+    "StepReport",
+    "every_k",
+    "fresh_only",
+    "quantized",
+]
 
 KEPT_STEPS = 4096  # steps whose report is kept one by one; the totals cover all
 POLL_S = 0.0005
@@ -188,7 +194,8 @@ class FreshState:
             )
         self.group = dist.new_group() if group is None else group
         self.rank, self.size = dist.get_rank(self.group), dist.get_world_size(self.group)
-        self.grace_s, self.max_behind = grace_s, max_behind
+        self.grace_s = grace_s
+        self.max_behind = max_behind
         self.report = Report()
         self._sources = dist.get_process_group_ranks(self.group)
         self._step: list[_Exchange] = []
@@ -216,7 +223,8 @@ class FreshState:
 
     def _give(self, bucket: GradBucket) -> Future:
         """Every rank broadcasts its buckets; broadcasts end in whatever order they arrive."""
-        buffer, future = bucket.buffer(), Future()
+        buffer = bucket.buffer()
+        future = Future()
         # The own gradient is copied: the buffer takes the outcome while others may still be reading.
         given = [buffer.clone() if r == self.rank else torch.empty_like(buffer) for r in range(self.size)]
         works: list[Any] = [
@@ -311,7 +319,8 @@ class QuantizedState:
     def __init__(self, group: dist.ProcessGroup | None = None, *, bits: int = 8) -> None:
         if not isinstance(bits, int) or bits not in (4, 8):
             raise ValueError(f"quantized needs bits=8 or bits=4, not {bits!r}")
-        self.group, self.bits = group, bits
+        self.group = group
+        self.bits = bits
         self._kept: dict[int, _Kept] = {}
         self._step: list[_SentBucket] = []
         self._passes = Passes(self._finish, self._step.clear)
@@ -324,7 +333,8 @@ class QuantizedState:
 
     def _of(self, bucket: GradBucket, size: int) -> _Kept:
         """What is kept of a bucket. DDP cuts them anew after the first pass: that one's rounding is lost."""
-        kept, parameters = self._kept.get(bucket.index()), bucket.parameters()
+        kept = self._kept.get(bucket.index())
+        parameters = bucket.parameters()
         if kept is None or len(kept.given) != size or [*map(id, kept.parameters)] != [*map(id, parameters)]:
             share = -(-bucket.buffer().numel() // (size * BLOCK))
             zeros = torch.zeros(size + 1, share, BLOCK, dtype=torch.float32, device=bucket.buffer().device)
@@ -332,7 +342,8 @@ class QuantizedState:
         return kept
 
     def _give(self, bucket: GradBucket) -> Future:
-        size, buffer = dist.get_world_size(self.group), bucket.buffer()
+        size = dist.get_world_size(self.group)
+        buffer = bucket.buffer()
         kept = self._of(bucket, size)
         kept.given.view(-1)[: buffer.numel()].add_(buffer.float().div_(size))
         leaving = encode(kept.given.view(-1, BLOCK), self.bits)
@@ -347,7 +358,8 @@ class QuantizedState:
         whole = []
         for sent in step:
             sent.work.wait()
-            summed, given = sent.kept.summed, sent.arriving.view(*sent.kept.given.shape[:2], -1)
+            summed = sent.kept.summed
+            given = sent.arriving.view(*sent.kept.given.shape[:2], -1)
             for run in runs(summed):
                 summed[run].add_(decode(given[:, run], self.bits).sum(0))
             leaving = encode(summed, self.bits)
@@ -367,7 +379,8 @@ def quantized(state: QuantizedState, bucket: GradBucket) -> torch.futures.Future
 
 
 # ------------------------------------------------------------------------------- backward passes
-_NONE, _INNER = -3, -2
+_NONE = -3
+_INNER = -2
 """Instead of a pass's number: there was none yet; it runs within another one, whose number is unknown."""
 
 
@@ -380,8 +393,11 @@ class Passes:
     """
 
     def __init__(self, end: Callable[[], None], begin: Callable[[], None] = lambda: None) -> None:
-        self._begin, self._end = begin, end
-        self._task, self._count, self._open = _NONE, 0, False
+        self._begin = begin
+        self._end = end
+        self._task = _NONE
+        self._count = 0
+        self._open = False
 
     def give(self, bucket: GradBucket, take: Callable[[GradBucket], Future]) -> Future:
         """What a hook does with a bucket: ``take`` it, in its pass.
@@ -397,7 +413,9 @@ class Passes:
         same = not again if _INNER in (task, self._task) else task == self._task
         if not self._open or not same:
             self._begin()
-            self._task, self._count, self._open = _NONE, 0, True
+            self._task = _NONE
+            self._count = 0
+            self._open = True
         elif again:
             raise RuntimeError(
                 "static_graph=True with more than one bucket in the first pass (parameters of several "

@@ -72,7 +72,8 @@ def decode(rows: Tensor, bits: int) -> Tensor:
     """New blocks; leading dimensions stay."""
     if bits == 32:
         return rows.view(torch.float32).clone()
-    body, scale = rows[..., :-4], rows[..., -4:].view(torch.float32)
+    body = rows[..., :-4]
+    scale = rows[..., -4:].view(torch.float32)
     if bits == 4:
         body = _levels(torch.cat([body & 15, body >> 4], -1).view(torch.int8).sub_(8))
     return body.view(torch.int8).float().mul_(scale)

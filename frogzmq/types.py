@@ -203,7 +203,8 @@ class Descriptor:
 
     def gets(self, rank: int, world: int) -> int:
         """Bytes of ``rank``'s result; -1 where it gets no data."""
-        kind, is_root = self.kind, rank == self.root
+        kind = self.kind
+        is_root = rank == self.root
         if kind == OpKind.BARRIER or (kind == OpKind.BROADCAST and is_root):
             return -1
         if kind in (OpKind.REDUCE, OpKind.GATHER) and not is_root:
@@ -232,7 +233,8 @@ class Descriptor:
 
     def misfit(self, ranks: Collection[int]) -> str:
         """Why a group of these ranks cannot run the op; empty where it can."""
-        world, kind = len(ranks), self.kind
+        world = len(ranks)
+        kind = self.kind
         if kind in ROOTED and self.root not in ranks:
             return f"no such root rank in this group of ranks {sorted(ranks)}"
         if self.splits:

@@ -113,9 +113,13 @@ def test_loopback_is_its_own_route():
 
 
 def test_interfaces_that_are_down_are_left_out(monkeypatch):
-    rows = {"eth0": [SimpleNamespace(family=socket.AF_INET, address="10.0.0.7", netmask=None)],
-            "eth1": [SimpleNamespace(family=socket.AF_INET, address="10.0.1.7", netmask=None),
-                     SimpleNamespace(family=socket.AF_PACKET, address="00:11:22:33:44:55")]}  # fmt: skip
+    rows = {
+        "eth0": [SimpleNamespace(family=socket.AF_INET, address="10.0.0.7", netmask=None)],
+        "eth1": [
+            SimpleNamespace(family=socket.AF_INET, address="10.0.1.7", netmask=None),
+            SimpleNamespace(family=socket.AF_PACKET, address="00:11:22:33:44:55"),
+        ],
+    }
     states = {"eth0": SimpleNamespace(isup=False), "eth1": SimpleNamespace(isup=True)}
     monkeypatch.setattr(addresses.psutil, "net_if_addrs", lambda: rows)
     monkeypatch.setattr(addresses.psutil, "net_if_stats", lambda: states)
@@ -158,7 +162,9 @@ def test_which_addresses_are_near(monkeypatch: pytest.MonkeyPatch) -> None:
         (socket.AF_PACKET, "02:00:00:00:00:01", None),
     ):
         one = row()
-        one.family, one.address, one.netmask = family, address, netmask
+        one.family = family
+        one.address = address
+        one.netmask = netmask
         mine.append(one)
     monkeypatch.setattr(addresses.psutil, "net_if_addrs", lambda: {"eth0": mine})
     for near in ("10.1.2.3", "192.168.7.7", "fd00::7", "2606:4700:1::99"):

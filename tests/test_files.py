@@ -48,7 +48,8 @@ def test_a_path_means_what_a_shell_makes_of_it(tmp_path: Path) -> None:
 
 
 def test_a_file_is_found_by_its_name_or_its_path_in_any_letter_case(tmp_path: Path) -> None:
-    shipped, mine = tmp_path / "shipped", tmp_path / "Mine.TOML"
+    shipped = tmp_path / "shipped"
+    mine = tmp_path / "Mine.TOML"
     shipped.mkdir()
     (shipped / "homes.toml").touch()
     mine.touch()

@@ -69,9 +69,12 @@ def test_attributes(arguments: list[str], options: dict[str, Any], tmp_path: Pat
     env = {name: text for name, text in os.environ.items() if name != "PYTHONUNBUFFERED"}
     with open(tmp_path / "passed", "wb") as passed:
         compare(
-            [sys.executable, *arguments, "two words", ""], env=env | {"TMPDIR": os.fspath(tmp_path)},
-            cwd=tmp_path, pass_fds=[passed.fileno()], **options,
-        )  # fmt: skip
+            [sys.executable, *arguments, "two words", ""],
+            env=env | {"TMPDIR": os.fspath(tmp_path)},
+            cwd=tmp_path,
+            pass_fds=[passed.fileno()],
+            **options,
+        )
 
 
 @pytest.mark.netns
@@ -115,7 +118,8 @@ def test_signals_timeouts_and_leftovers(tmp_path: Path) -> None:
 
 def test_an_orphan_is_reaped() -> None:
     code = "import subprocess, sys; print(subprocess.Popen([sys.executable, '-c', 'import frogzmq']).pid)"
-    orphan, deadline = Path("/proc", python("-c", code).strip()), time.monotonic() + 20
+    orphan = Path("/proc", python("-c", code).strip())
+    deadline = time.monotonic() + 20
     while orphan.exists():
         assert time.monotonic() < deadline
         time.sleep(0.02)

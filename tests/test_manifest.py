@@ -40,7 +40,8 @@ def test_roots_are_equal_exactly_when_lists_are(first, second):
 @given(st.sampled_from([FANOUT - 1, FANOUT, FANOUT + 1, 2 * FANOUT, 3 * FANOUT + 7]), st.integers(0, 1 << 20))
 def test_nested_roots_notice_change_removal_and_swap(count, place):
     row = numbered(count)
-    root, place = root_of(row), place % (count - 1)
+    root = root_of(row)
+    place = place % (count - 1)
     changed = [*row[:place], digest_chunk(b"other"), *row[place + 1 :]]
     swapped = [*row[:place], row[place + 1], row[place], *row[place + 2 :]]
     assert len({root, root_of(changed), root_of(swapped), root_of(row[:-1]), root_of([*row, row[-1]])}) == 5

@@ -24,7 +24,9 @@ from frogzmq.workbench.bench.launch import Ranks, free_port
 from frogzmq.workbench.bench.probes import children_of, cpu_seconds
 from frogzmq.workbench.bench.spec import RankLayout
 
-TURN_S, SETTLE_S, START_S = 3.0, 0.5, 120.0
+TURN_S = 3.0
+SETTLE_S = 0.5
+START_S = 120.0
 JOB = """
 import sys, time, torch, torch.distributed as dist
 dist.init_process_group("frogzmq")
@@ -79,7 +81,9 @@ def measure(took: list[float], pids: dict[str, list[int]]) -> Turn:
 
 
 def take_turns(page: Page, pairs: int, pause: float) -> dict[bool, list[Turn]]:
-    browser, port, took = family(os.getpid())[1:], free_port(), list[float]()
+    browser = family(os.getpid())[1:]
+    port = free_port()
+    took = list[float]()
     turns: dict[bool, list[Turn]] = {False: [], True: []}
 
     def hear(_: int, line: str) -> None:

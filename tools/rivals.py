@@ -46,8 +46,10 @@ if TYPE_CHECKING:
     from torch.nn import Module
     from torch.optim import Optimizer
 
-SIZE, SHARE = 4, 32
-STORE_PORT, LIGHTHOUSE_PORT = 29500, 29510
+SIZE = 4
+SHARE = 32
+STORE_PORT = 29500
+LIGHTHOUSE_PORT = 29510
 PATIENCE_S = {"torchft": 5.0, "hivemind": 3.0}  # its default for heartbeats; the least that its guide advises
 Backward = Callable[["Module"], None]
 Steps = Iterator[tuple[int, int]]  # the step's number; machines in its mean, 0: own samples did not count
@@ -87,18 +89,28 @@ def torchft_steps(plan: Plan, host: int, model: Module, adam: Optimizer, backwar
 
     if host == 0:
         _lighthouse = LighthouseServer(
-            f"{plan.addresses[0]}:{LIGHTHOUSE_PORT}", min_replicas=2, join_timeout_ms=10_000,
-            quorum_tick_ms=100, heartbeat_timeout_ms=round(1000 * plan.patience),
-        )  # fmt: skip
+            f"{plan.addresses[0]}:{LIGHTHOUSE_PORT}",
+            min_replicas=2,
+            join_timeout_ms=10_000,
+            quorum_tick_ms=100,
+            heartbeat_timeout_ms=round(1000 * plan.patience),
+        )
         (plan.folder / "first").touch()
     _store = TCPStore(plan.addresses[host], STORE_PORT, is_master=True, wait_for_workers=False)
     manager = torchft.Manager(
-        torchft.ProcessGroupGloo(timeout=timedelta(seconds=plan.patience)), load,
-        lambda: {"model": model.state_dict(), "adam": adam.state_dict()}, min_replica_size=2, rank=0,
-        world_size=1, store_addr=plan.addresses[host], store_port=STORE_PORT, replica_id=f"host{host}",
-        hostname=plan.addresses[host], lighthouse_addr=f"http://{plan.addresses[0]}:{LIGHTHOUSE_PORT}",
+        torchft.ProcessGroupGloo(timeout=timedelta(seconds=plan.patience)),
+        load,
+        lambda: {"model": model.state_dict(), "adam": adam.state_dict()},
+        min_replica_size=2,
+        rank=0,
+        world_size=1,
+        store_addr=plan.addresses[host],
+        store_port=STORE_PORT,
+        replica_id=f"host{host}",
+        hostname=plan.addresses[host],
+        lighthouse_addr=f"http://{plan.addresses[0]}:{LIGHTHOUSE_PORT}",
         init_sync=False,  # all have the same seed
-    )  # fmt: skip
+    )
     optimizer = torchft.Optimizer(manager, adam)
     while True:
         before = manager.current_step()
@@ -129,24 +141,37 @@ def hivemind_steps(plan: Plan, host: int, model: Module, adam: Optimizer, backwa
     P2P._UNIX_SOCKET_PREFIX = f"/unix{plan.folder}/"  # the killed leave their sockets behind
     first = plan.folder / "first"
     dht = DHT(
-        [first.read_text()] if host else None, host_maddrs=[f"/ip4/{plan.addresses[host]}/tcp/0"],
-        auto_nat=False, nat_port_map=False, use_relay=False, start=True,
-    )  # fmt: skip
+        [first.read_text()] if host else None,
+        host_maddrs=[f"/ip4/{plan.addresses[host]}/tcp/0"],
+        auto_nat=False,
+        nat_port_map=False,
+        use_relay=False,
+        start=True,
+    )
     if host == 0:
         first.write_text(str(dht.get_visible_maddrs()[0]))
     group = {"target_group_size": SIZE, "request_timeout": plan.patience / 2}
     optimizer = Together(
-        dht=dht, run_id="rivals", optimizer=adam, target_batch_size=SIZE * SHARE, batch_size_per_step=SHARE,
-        matchmaking_time=plan.patience, averaging_timeout=10.0, load_state_timeout=30.0, verbose=True,
-        average_state_every=100, averager_opts=group,
+        dht=dht,
+        run_id="rivals",
+        optimizer=adam,
+        target_batch_size=SIZE * SHARE,
+        batch_size_per_step=SHARE,
+        matchmaking_time=plan.patience,
+        averaging_timeout=10.0,
+        load_state_timeout=30.0,
+        verbose=True,
+        average_state_every=100,
+        averager_opts=group,
         grad_averager_factory=partial(GradientAverager, **group),
         tracker_opts={"min_refresh_period": 0.1, "default_refresh_period": 0.2, "max_refresh_period": 0.5},
-    )  # fmt: skip
+    )
     (plan.folder / f"ready-{host}").touch()
     while len(list(plan.folder.glob("ready-*"))) < SIZE:  # at the first start, nobody is to run ahead
         time.sleep(0.02)
     while True:
-        before, members = optimizer.local_epoch, 0
+        before = optimizer.local_epoch
+        members = 0
         optimizer.zero_grad()
         backward(model)
         optimizer.step()
@@ -167,7 +192,8 @@ def member(plan: Plan, host: int, beside: int, pipe: Connection, armed: Any) -> 
                 raise LabError(f"cannot enter the {kind} namespace of machine {host + 1}")
     multiprocessing.set_start_method("fork", force=True)  # as in a plain script; hivemind needs it
     importlib.import_module(plan.rival)
-    made, samples = trainings.make(plan.training, seed=0), 0
+    made = trainings.make(plan.training, seed=0)
+    samples = 0
     adam = torch.optim.Adam(made.model.parameters(), lr=1e-4)
     torch.manual_seed(host)
 
@@ -191,7 +217,8 @@ def member(plan: Plan, host: int, beside: int, pipe: Connection, armed: Any) -> 
     pipe.send(Told(host, time.monotonic(), "begins"))
     steps = torchft_steps if plan.rival == "torchft" else hivemind_steps
     for step, members in steps(plan, host, made.model, adam, backward):
-        at, parameters = time.monotonic(), trainings.example().parameter_hash(made.model)
+        at = time.monotonic()
+        parameters = trainings.example().parameter_hash(made.model)
         pipe.send(Told(host, at, "step", step, members, samples, parameters[:16]))
         samples = 0
 
@@ -200,7 +227,9 @@ class Drill:
     """Members are forked from a process that has torch loaded, as in frogzmq's own drills."""
 
     def __init__(self, lab: Lab, plan: Plan, seconds: float) -> None:
-        self.lab, self.plan, self.deadline = lab, plan, time.monotonic() + seconds
+        self.lab = lab
+        self.plan = plan
+        self.deadline = time.monotonic() + seconds
         self.context = multiprocessing.get_context("forkserver")
         self.context.set_forkserver_preload(
             ["torch._dynamo", "scipy.optimize", "sklearn.datasets", "frogzmq.workbench.drills.main"]

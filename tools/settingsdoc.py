@@ -105,13 +105,14 @@ def scaled(units: dict[str, float]) -> Callable[[float], str]:
 
 QUANTITIES: dict[Any, tuple[str, Callable[[Any], str]]] = {
     config.as_bytes: (
-        "bytes, such as `'512MiB'`", scaled({"GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10, "": 1})
+        "bytes, such as `'512MiB'`",
+        scaled({"GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10, "": 1}),
     ),
     config.as_rate: ("rate, such as `'40Mbit'`", scaled({"Gbit": 1e9, "Mbit": 1e6, "kbit": 1e3})),
     config.as_seconds: ("time, such as `'35ms'`", scaled({"min": 60, "s": 1, "ms": 1e-3, "us": 1e-6})),
     config.as_share: ("share, such as `'0.5%'`", lambda value: f"'{value * 100:g}%'"),
     layout._as_queue: ("time or bytes, such as `'100ms'` or `'256KiB'`", scaled({"ms": 1e-3})),
-}  # fmt: skip
+}
 """By the function that reads them: how a key's value is written, and how its default."""
 
 
@@ -128,7 +129,8 @@ def quantity(metadata: list[Any]) -> tuple[str, Callable[[Any], str]] | None:
 
 def value_text(kind: Any, metadata: list[Any]) -> str:
     """Say what a key's value may be."""
-    origin, args = typing.get_origin(kind), typing.get_args(kind)
+    origin = typing.get_origin(kind)
+    args = typing.get_args(kind)
     if origin is typing.Annotated:
         return value_text(args[0], [*flat(args[1:]), *metadata])
     known = quantity(metadata)

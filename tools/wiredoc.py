@@ -108,7 +108,8 @@ def table(*rows: tuple[str, ...]) -> Iterator[str]:
 def type_text(kind: Any, metadata: list[Any]) -> str:
     """Say what a field may hold, with its bounds."""
     kind = getattr(kind, "__supertype__", kind)  # of a NewType
-    origin, args = typing.get_origin(kind), typing.get_args(kind)
+    origin = typing.get_origin(kind)
+    args = typing.get_args(kind)
     if origin is typing.Annotated:
         flat = [
             one for item in args[1:] for one in (item.metadata if isinstance(item, FieldInfo) else [item])
@@ -194,9 +195,16 @@ def peer_part() -> Iterator[str]:
     yield from section(f"{frames.ANNOUNCE_KIND} chunk announced", frames.announce)
     yield from section(f"{frames.SEALED_KIND} sealed chunk announced", frames.announce_sealed)
     shared_objects = (
-        messages.Identity, messages.Member, messages.GroupOptions, messages.Participant, messages.StoreCall,
-        messages.StoreOutcome, local.RoundParticipant, messages.HostRecord, messages.Heartbeat,
-    )  # fmt: skip
+        messages.Identity,
+        messages.Member,
+        messages.GroupOptions,
+        messages.Participant,
+        messages.StoreCall,
+        messages.StoreOutcome,
+        local.RoundParticipant,
+        messages.HostRecord,
+        messages.Heartbeat,
+    )
     for shared in shared_objects:
         yield from section(f"Object {shared.__name__}", shared)
         yield from model_rows(shared)

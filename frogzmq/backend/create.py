@@ -46,13 +46,21 @@ def create_group(options: Any, pg_options: object, asked_as: str = NAME) -> Frog
     shared = _acquire()
     try:
         job = environment().get("TORCHELASTIC_RUN_ID", "")
-        rank, size, ranks = options.group_rank, options.group_size, options.global_ranks_in_group or ()
+        rank = options.group_rank
+        size = options.group_size
+        ranks = options.global_ranks_in_group or ()
 
         def request(met: Meeting) -> JoinGroup:
             return JoinGroup(
-                gid=met.gid, job=job[:256], name=shown[:256], rank=rank, size=size, members=met.members,
-                timeout_s=max(1.0, deadline - time.monotonic()), options=settings,
-            )  # fmt: skip
+                gid=met.gid,
+                job=job[:256],
+                name=shown[:256],
+                rank=rank,
+                size=size,
+                members=met.members,
+                timeout_s=max(1.0, deadline - time.monotonic()),
+                options=settings,
+            )
 
         world = dist.group.WORLD
         if getattr(options, "enable_reconfigure", False):  # torch 2.14: nobody is met before `reconfigure`
@@ -63,10 +71,16 @@ def create_group(options: Any, pg_options: object, asked_as: str = NAME) -> Frog
             handle = shared.client.join(request(met))
         else:
             met, offered = meet(
-                options.store, name, rank, size, shared.identity(), timeout_s, ranks,
+                options.store,
+                name,
+                rank,
+                size,
+                shared.identity(),
+                timeout_s,
+                ranks,
                 PeerLiveness(shared.client, ranks or range(size)),
                 lambda met: shared.client.offer(request(met)),
-            )  # fmt: skip
+            )
             handle = shared.client.join(request(met), offered)
     except BaseException as error:
         shared.release()
@@ -99,7 +113,8 @@ class PeerLiveness(Liveness):
     """
 
     def __init__(self, client: Client, ranks: Sequence[int]) -> None:
-        self._client, self._ranks = client, list(ranks)
+        self._client = client
+        self._ranks = list(ranks)
         world = dist.group.WORLD if dist.is_initialized() else None
         self._world = world._group if isinstance(world, FrogProcessGroup) else None
         self._ask_at = time.monotonic() + PEER_ASK_S
@@ -117,7 +132,8 @@ class PeerLiveness(Liveness):
         error = world.error()
         if error is self._asked_why and time.monotonic() < self._ask_at:
             return {}
-        self._ask_at, self._asked_why = time.monotonic() + PEER_ASK_S, error
+        self._ask_at = time.monotonic() + PEER_ASK_S
+        self._asked_why = error
         try:
             answer = self._client.queries.group(world.gid)
         except DeadlineExceeded:  # a busy peer is no reason to fail

@@ -90,16 +90,26 @@ _MEMBERS = "make another group with new_group(), or change the members of this o
 _MEMORY = "groups hold no memory for tensors; use torch's own, as torch.empty()"
 _HOOKS = "torch's hooks on a group see nothing of this backend; use torch.profiler, or frogzmq.receipts()"
 REFUSED = {
-    "splitGroup": _MEMBERS, "split_group": _MEMBERS, "split": _MEMBERS, "shrink": _MEMBERS,
-    "mergeRemoteGroup": _MEMBERS, "merge_remote_group": _MEMBERS, "merge": _MEMBERS,
-    "allocate_tensor": _MEMORY, "memory_stats": _MEMORY, "suspend": _MEMORY, "resume": _MEMORY,
+    "splitGroup": _MEMBERS,
+    "split_group": _MEMBERS,
+    "split": _MEMBERS,
+    "shrink": _MEMBERS,
+    "mergeRemoteGroup": _MEMBERS,
+    "merge_remote_group": _MEMBERS,
+    "merge": _MEMBERS,
+    "allocate_tensor": _MEMORY,
+    "memory_stats": _MEMORY,
+    "suspend": _MEMORY,
+    "resume": _MEMORY,
     "setUsePgForSymmMemRendezvous": _MEMORY,
     "new_window": "there is no one-sided memory; use send() and recv()",
-    "register_pre_hook": _HOOKS, "register_post_hook": _HOOKS, "register_abort_hook": _HOOKS,
+    "register_pre_hook": _HOOKS,
+    "register_post_hook": _HOOKS,
+    "register_abort_hook": _HOOKS,
     "_register_on_completion_hook": "use Work.get_future().then()",
     "_enable_collectives_timing": "use torch.profiler",
     "_wait_for_pending_works": "wait for each Work, or call barrier()",
-}  # fmt: skip
+}
 """What there is none of, and what to do instead."""
 
 _REDUCE = {
@@ -113,7 +123,8 @@ _CPU = torch.device("cpu")
 _DESCRIPTORS_KEPT = 4096
 
 MAX_TAG = (1 << 31) - 1
-BLOCK_TAGS, BARRIER_TAGS = 1 << 31, (1 << 31) + (1 << 30)
+BLOCK_TAGS = 1 << 31
+BARRIER_TAGS = (1 << 31) + (1 << 30)
 """Tags from here on are those of ``_blocks`` and of ``monitored_barrier``, with the number of the call."""
 COUNTED = (1 << 30) - 1
 
@@ -134,7 +145,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         self._group = group
         # torch keeps no Python reference to a store written in Python; without ours it would be collected.
         self._store = store
-        self._name, self._desc = name, "undefined"
+        self._name = name
+        self._desc = "undefined"
         self.membership = membership
         self._descriptors: dict[Any, Descriptor] = {}
         self._batch: list[Any] | None = None  # works of a coalescing block, while one is open
@@ -146,7 +158,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     def allreduce(self, tensors: Any, opts: Any = None, timeout: Timeout = None) -> GroupWork:
         tensor = _single(tensors)
         if tensor.is_sparse:
-            reduce, timeout_s = _reduce_of(opts), _timeout_of(opts, timeout)
+            reduce = _reduce_of(opts)
+            timeout_s = _timeout_of(opts, timeout)
             return self._tracked(all_reduce_sparse(self._group, tensor, reduce, timeout_s))
         descriptor, given = self._reduction(OpKind.ALL_REDUCE, tensor, opts)
         return self._exchange(descriptor, given, [tensor], opts, timeout)
@@ -164,14 +177,16 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
 
     @collective("reduce")
     def reduce(self, tensors: Any, opts: Any = None, op: Any = None, timeout: Timeout = None) -> FrogWork:
-        tensor, root = _single(tensors), self._root_of(opts)
+        tensor = _single(tensors)
+        root = self._root_of(opts)
         descriptor, given = self._reduction(OpKind.REDUCE, tensor, opts if op is None else op, root)
         outputs = [tensor] if root == self._group.rank else []
         return self._exchange(descriptor, given, outputs, opts, timeout)
 
     @collective("broadcast")
     def broadcast(self, tensors: Any, opts: Any = None, timeout: Timeout = None) -> FrogWork:
-        tensor, root = _single(tensors), self._root_of(opts)
+        tensor = _single(tensors)
+        root = self._root_of(opts)
         descriptor = self._describe(OpKind.BROADCAST, ReduceOp.NONE, tensor, root)
         gives = root == self._group.rank
         src, into = (read(tensor), ((), None)) if gives else (None, None)
@@ -181,7 +196,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     @collective("all_gather")
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None, timeout: Timeout = None) -> FrogWork:
         """Ranks may give different amounts: then every rank's outputs say how much each gives."""
-        tensor, outs = _single(inputs), _flat(outputs, "output")
+        tensor = _single(inputs)
+        outs = _flat(outputs, "output")
         counts = [out.numel() for out in outs]
         if len(outs) != self._group.size or len(set(counts)) == 1:
             self._check_list(outs, tensor)
@@ -238,7 +254,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
 
     @collective("gather")
     def gather(self, outputs: Any, inputs: Any, opts: Any = None, timeout: Timeout = None) -> FrogWork:
-        tensor, root = _single(inputs), self._root_of(opts)
+        tensor = _single(inputs)
+        root = self._root_of(opts)
         outs = self._at_root(root, outputs, tensor, "output")
         descriptor = self._describe(OpKind.GATHER, ReduceOp.NONE, tensor, root)
         return self._exchange(descriptor, tensor, outs, opts, timeout)
@@ -247,7 +264,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     def gather_single(
         self, output: Tensor | None, tensor: Tensor, opts: Any = None, timeout: Timeout = None
     ) -> FrogWork:
-        root, outs = self._root_of(opts), list[Tensor]()
+        root = self._root_of(opts)
+        outs = list[Tensor]()
         if root == self._group.rank:
             if output is None:
                 raise BadTensor("the root needs an output tensor")
@@ -259,7 +277,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     # ------------------------------------------------------------------------ scattering
     @collective("scatter")
     def scatter(self, outputs: Any, inputs: Any, opts: Any = None, timeout: Timeout = None) -> FrogWork:
-        output, root = _single(outputs), self._root_of(opts)
+        output = _single(outputs)
+        root = self._root_of(opts)
         given = self._at_root(root, inputs, output, "input")
         descriptor = self._describe(OpKind.SCATTER, ReduceOp.NONE, output, root)
         src = joined(given, output) if given else None
@@ -270,7 +289,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         self, outputs: Any, inputs: Any, opts: Any = None, timeout: Timeout = None
     ) -> FrogWork:
         """Tensors may have different sizes, the same list of sizes on every rank."""
-        output, given = _single(outputs), _flat(inputs, "input")
+        output = _single(outputs)
+        given = _flat(inputs, "input")
         if len(given) != self._group.size:
             raise BadTensor(f"{len(given)} input tensors for {self._group.size} ranks")
         mine = given[self._group.rank]
@@ -354,7 +374,9 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
 
         A rank that expects another size than it is sent hears of it.
         """
-        rank, size, messages = self._group.rank, self._group.size, self._group.messages
+        rank = self._group.rank
+        size = self._group.size
+        messages = self._group.messages
         for index, tensor in enumerate([*ins, *outs]):
             if tensor.dtype != ins[0].dtype:
                 raise BadTensor(f"tensor {index} is {tensor.dtype}, another {ins[0].dtype}")
@@ -362,8 +384,10 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             raise BadTensor(
                 f"this rank gives itself {ins[rank].numel()} elements and expects {outs[rank].numel()}"
             )
-        name, timeout_s = dtype_name(ins[0]), _timeout_of(opts, None)
-        outs, ins = [carried(tensor.detach()) for tensor in outs], [carried(t.detach()) for t in ins]
+        name = dtype_name(ins[0])
+        timeout_s = _timeout_of(opts, None)
+        outs = [carried(tensor.detach()) for tensor in outs]
+        ins = [carried(t.detach()) for t in ins]
         tag = BLOCK_TAGS + (self._exchanges & COUNTED)
         self._exchanges += 1
         others = [r % size for r in range(rank + 1, rank + size)]
@@ -399,7 +423,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         ``GroupBroken`` on rank 0 names those that did not come in time (``wait_all_ranks``: all of them, else
         the first); elsewhere it points to rank 0. The texts are those of torch's Gloo.
         """
-        group, messages = self._group, self._group.messages
+        group = self._group
+        messages = self._group.messages
         self._barriers += 1
         tag = BARRIER_TAGS + (self._barriers & COUNTED)
         seconds = group.timeout_s if timeout is None else max(0.0, to_seconds(timeout))
@@ -419,7 +444,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             ) from None
 
     def _await_reports(self, tag: int, seconds: float, wait_all_ranks: bool) -> None:
-        until, messages = time.monotonic() + seconds, self._group.messages
+        until = time.monotonic() + seconds
+        messages = self._group.messages
         reports = {r: messages.receive(r, tag, "uint8", [], seconds) for r in range(1, self._group.size)}
         if seconds <= 0:
             raise GroupBroken("[Rank 0]: Rank 0 timed out in monitoredBarrier after 0 ms.")
@@ -469,7 +495,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         self._batch = []
 
     def _end_coalescing(self, device: torch.device) -> JointWork:
-        batch, self._batch = self._batch or [], None
+        batch = self._batch or []
+        self._batch = None
         return JointWork(batch, [tensor for work in batch for tensor in work.outputs], "coalesced")
 
     # --------------------------------------------------------------- what every collective does
@@ -511,9 +538,11 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             src = as_bytes(tensor)
             into = (src,), None
         else:
-            into, place = write_into(outs), 0
+            into = write_into(outs)
+            place = 0
             if outs:  # where it is gathered to, the same bytes are written: FSDP has it there already
-                rank, one = self._group.rank, len(outs) == 1
+                rank = self._group.rank
+                one = len(outs) == 1
                 place = outs[0].data_ptr() + rank * tensor.nbytes if one else outs[rank].data_ptr()
             src = apart(tensor, outs, place)
         return self._post(descriptor, src, outs or [tensor], opts, timeout, into)
@@ -529,7 +558,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     ) -> FrogWork:
         """Post an op. ``into`` (default: the outputs) is where its result goes."""
         sinks, finish = write_into(outputs) if into is None else into
-        timeout_s, waits = _timeout_of(opts, timeout), _waits(opts)
+        timeout_s = _timeout_of(opts, timeout)
+        waits = _waits(opts)
         op = self._group.post(descriptor, src, sinks, timeout_s=timeout_s, finish=finish, waits=waits)
         count_step(self._group)
         return self._tracked(FrogWork(op, outputs, _NAMES[descriptor.kind], descriptor.root))
@@ -561,7 +591,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             raise BadTensor(f"Tag must be nonnegative and at most {MAX_TAG}, got {tag}")
 
     def _check_whole(self, output: Tensor, tensor: Tensor) -> None:
-        want, problem = tensor.numel() * self._group.size, ""
+        want = tensor.numel() * self._group.size
+        problem = ""
         if output.numel() != want:
             problem = f"the output needs {want} elements and has {output.numel()}"
         elif output.dtype != tensor.dtype:
@@ -633,7 +664,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     def setGroupDesc(self, desc: str) -> None:
         self._desc = desc
 
-    group_name, group_desc = property(getGroupName), property(getGroupDesc)
+    group_name = property(getGroupName)
+    group_desc = property(getGroupDesc)
 
     def get_group_store(self) -> Store:
         return self._store
@@ -692,7 +724,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         if opts is not None:
             if not hasattr(opts, "handles"):
                 raise TypeError("reconfigure takes ReconfigureOptions, or the keywords uuid= and handles=")
-            uuid, handles = opts.uuid, opts.handles
+            uuid = opts.uuid
+            handles = opts.handles
         timeout_s = _timeout_of(opts, timeout) or self._group.timeout_s
         before = self.membership.request.members
         with surfaced():
@@ -825,7 +858,8 @@ def all_reduce_sparse(
             f"{tensor.layout} tensors are not supported; call .to_sparse_coo() or .to_dense()"
         )
     mine = tensor.detach().coalesce()
-    indices, values = mine.indices().cpu().t().contiguous(), mine.values().cpu().contiguous()
+    indices = mine.indices().cpu().t().contiguous()
+    values = mine.values().cpu().contiguous()
     dtype_name(values)
     counts = _counts(group, tensor, len(values), timeout_s)
     works: list[FrogWork] = []
@@ -841,7 +875,8 @@ def all_reduce_sparse(
 
     if not sum(counts):
         return JointWork([], [tensor], "all_reduce")
-    all_indices, all_values = gathered(indices), gathered(values)
+    all_indices = gathered(indices)
+    all_values = gathered(values)
 
     def add() -> None:
         with torch.no_grad():

@@ -65,7 +65,8 @@ class GroupParticipant:
         self.request = request
         self.reconfigured = self.destroyed = False
         self._share: ClientShare | None = share
-        self._acquire, self._on_release = acquire, on_release
+        self._acquire = acquire
+        self._on_release = on_release
         self._token = secrets.token_hex(16)
         self._uuids: set[int] = set()
         self._subgroups: Counter[tuple[int, ...]] = Counter()
@@ -98,7 +99,8 @@ class GroupParticipant:
         return share
 
     def handle(self) -> str:
-        who, rank = self._connected().identity(), self.request.rank
+        who = self._connected().identity()
+        rank = self.request.rank
         member = Member(rank=rank, pid=os.getpid(), host=socket.gethostname(), who=who)
         world_rank = dist.get_rank() if dist.is_initialized() else rank
         handle = ReconfigureHandle(token=self._token, member=member, world_rank=world_rank)
@@ -108,7 +110,8 @@ class GroupParticipant:
         self, old: GroupHandle, uuid: object, handles: list[ReconfigureHandle], timeout_s: float
     ) -> GroupHandle:
         """Leave ``old`` and join the group of ``handles``. A ``ConfigError`` of ours leaves all as it was."""
-        deadline, client = time.monotonic() + timeout_s, self._connected().client
+        deadline = time.monotonic() + timeout_s
+        client = self._connected().client
         if not isinstance(uuid, int):
             raise ConfigError(f"reconfigure: uuid must be an integer, equal on all members, not {uuid!r}")
         if uuid in self._uuids:
@@ -132,7 +135,8 @@ class GroupParticipant:
         )
         group = client.join(request)
         group.timeout_s = old.timeout_s
-        self.request, self.reconfigured = request, True
+        self.request = request
+        self.reconfigured = True
         self._subgroups.clear()
         return group
 
@@ -238,7 +242,8 @@ def renumber(
     tables = dist.distributed_c10d._world.pg_group_ranks
     if group not in tables:
         return
-    size, me = dist.get_world_size(), dist.get_rank()
+    size = dist.get_world_size()
+    me = dist.get_rank()
     beyond = itertools.count(size)
     if group is dist.group.WORLD:
         now = {_process(handle.member): rank for rank, handle in enumerate(handles)}

@@ -42,7 +42,8 @@ def _have_torch_ask_groups() -> None:
         group = group or c10d._get_default_group()
         return group if type(group).__module__.startswith("frogzmq.") else None
 
-    barrier, set_timeout = c10d.monitored_barrier, c10d._set_pg_timeout
+    barrier = c10d.monitored_barrier
+    set_timeout = c10d._set_pg_timeout
 
     @wraps(barrier)
     def monitored_barrier(group: Any = None, timeout: Any = None, wait_all_ranks: bool = False) -> None:

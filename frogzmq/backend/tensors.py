@@ -160,7 +160,8 @@ def apart(tensor: Tensor, outputs: Sequence[Tensor], place: int = 0) -> Bytes:
 
     At ``place`` the tensor may stand: the same bytes are written there.
     """
-    data, start = read(tensor), tensor.data_ptr()
+    data = read(tensor)
+    start = tensor.data_ptr()
     if start == place or not is_plain(tensor):
         return data
     return data.copy() if any(touches(out, start, start + tensor.nbytes) for out in outputs) else data
@@ -181,7 +182,8 @@ def _adjacent(tensors: Sequence[Tensor]) -> bool:
     first = tensors[0]
     if not first.numel() or not all(is_plain(t) and t.dtype == first.dtype for t in tensors):
         return False
-    storage, at = first.untyped_storage().data_ptr(), first.storage_offset()
+    storage = first.untyped_storage().data_ptr()
+    at = first.storage_offset()
     for tensor in tensors:
         if tensor.untyped_storage().data_ptr() != storage or tensor.storage_offset() != at:
             return False

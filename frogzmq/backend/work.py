@@ -212,7 +212,10 @@ class FrogWork(GroupWork):
         root: int = -1,
     ) -> None:
         super().__init__()
-        self._op, self.outputs, self._name, self._root = op, outputs, name, root
+        self._op = op
+        self.outputs = outputs
+        self._name = name
+        self._root = root
 
     @waiting
     def wait(self, timeout: Duration | None = None) -> bool:
@@ -276,8 +279,11 @@ class JointWork(GroupWork):
         finish: Callable[[], None] | None = None,
     ) -> None:
         super().__init__()
-        self._works, self.outputs, self._name = works, outputs, name
-        self._then, self._lock = finish, forks.lock()
+        self._works = works
+        self.outputs = outputs
+        self._name = name
+        self._then = finish
+        self._lock = forks.lock()
 
     @waiting
     def wait(self, timeout: Duration | None = None) -> bool:
@@ -357,7 +363,8 @@ class Completer:
             try:
                 job = self._jobs.get(timeout=IDLE_S)
             except queue.Empty:
-                job, told = None, False
+                job = None
+                told = False
             with self._lock:
                 if job is None and self._waiting:
                     if told:  # to end, but not before somebody has taken what waits

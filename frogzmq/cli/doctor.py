@@ -118,7 +118,8 @@ def _system() -> Iterator[Finding]:
 def _private(runtime: Path | None) -> Iterator[Finding]:
     try:
         runtime_dir(explicit=runtime)
-        path, known = places(runtime)[1].path, len(places(runtime)[1].read().machines)
+        path = places(runtime)[1].path
+        known = len(places(runtime)[1].read().machines)
         if (path.parent.parent / KEY_FILE).exists():
             load(path.parent.parent / KEY_FILE)
     except ConfigError as error:
@@ -187,7 +188,8 @@ def _disks(runtime: Path | None) -> Iterator[Finding]:
 
 
 def _running(snapshot: dict[str, Any]) -> Iterator[Finding]:
-    me, fabric = snapshot["me"], snapshot["fabric"]
+    me = snapshot["me"]
+    fabric = snapshot["fabric"]
     yield Finding("ok", f"peer {me['name']} ({me['peer']}) runs, pid {snapshot['process']['pid']}")
     if me["endpoints"]:
         yield Finding("ok", f"others may dial it at {', '.join(me['endpoints'])}")
@@ -196,9 +198,10 @@ def _running(snapshot: dict[str, Any]) -> Iterator[Finding]:
         yield Finding("note", text, "set `bind` and `advertise` in its configuration if it should have one")
     if fabric["port"] != DEFAULT_PORT:
         yield Finding(
-            "note", f"it listens on port {fabric['port']}, not on the usual {DEFAULT_PORT}",
+            "note",
+            f"it listens on port {fabric['port']}, not on the usual {DEFAULT_PORT}",
             "if others are to dial it, set `port` in its configuration, and open that port in firewalls",
-        )  # fmt: skip
+        )
     if not fabric["encrypted"]:
         text = "secrecy is off: whoever reaches its port can read and change what it sends"
         yield Finding(
@@ -206,10 +209,11 @@ def _running(snapshot: dict[str, Any]) -> Iterator[Finding]:
         )
     if me["clear"]:
         yield Finding(
-            "note", "secrecy is 'control': between machines of the local network that all say so, tensors "
+            "note",
+            "secrecy is 'control': between machines of the local network that all say so, tensors "
             f"travel in the clear; here they come in by port {fabric['bulk_port']}",
             "remove `secrecy` from its configuration if somebody there must not read them",
-        )  # fmt: skip
+        )
 
 
 def _bugs(snapshot: dict[str, Any], directory: Path) -> Iterator[Finding]:
@@ -297,7 +301,8 @@ def between(runtime: Path | None, other: str) -> Iterator[Finding]:
         if machine.is_local:
             yield from here(runtime)
             return
-        row, me = _link_to(peer, machine), snapshot["me"]
+        row = _link_to(peer, machine)
+        me = snapshot["me"]
         if row is None or (machine.host and machine.host.barred):
             yield _no_link(machine)
             return
@@ -352,10 +357,11 @@ def _paths(name: str, row: dict[str, Any], report: dict[str, Any]) -> Iterator[F
 
 def _swallowed(way: str) -> Finding:
     return Finding(
-        "bad", f"small messages arrive, large ones {way} do not: a part of the way has a smaller MTU",
+        "bad",
+        f"small messages arrive, large ones {way} do not: a part of the way has a smaller MTU",
         "write `segment = 1180` into the peer's settings on both machines; or lower the MTU of the interface "
         "that leads there, such as: ip link set dev eth0 mtu 1280; or clamp the MSS in the tunnel",
-    )  # fmt: skip
+    )
 
 
 def _rates(report: dict[str, Any], where: str) -> Finding:

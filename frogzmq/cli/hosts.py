@@ -254,14 +254,16 @@ def join(runtime: Path | None, text: str) -> None:
     with places(runtime)[1].edit() as contents:
         contents.allow(token.key, other.name, addresses, "joined with its token")
     print(f"joined {other.name} ({other.peer})")
-    until, row = time.monotonic() + LINK_S, dict[str, Any]()
+    until = time.monotonic() + LINK_S
+    row = dict[str, Any]()
     while time.monotonic() < until and row.get("state") != "up":
         time.sleep(0.2)
         row = _rows(directory).get(other.peer, row)
     if row.get("state") == "up":
         print(f"there is a link to {row['name']}; `frogzmq peers` lists all machines that it introduces")
     else:
-        state, why = row.get("state", "unknown"), row.get("reason") or row.get("tried") or ""
+        state = row.get("state", "unknown")
+        why = row.get("reason") or row.get("tried") or ""
         print(f"frogzmq: there is no link to {other.name} yet ({state}): {why}", file=sys.stderr)
 
 

@@ -48,9 +48,11 @@ def read_machines(directory: Path) -> tuple[list[NamedMachine], str]:
     """Return the machines known to the peer of ``directory``, and why it could not be asked, if so."""
     try:
         with PeerQuery(directory) as peer:
-            snapshot, note = peer.snapshot(), ""
+            snapshot = peer.snapshot()
+            note = ""
     except FrogError as error:
-        snapshot, note = {}, str(error)
+        snapshot = {}
+        note = str(error)
     return list_machines(KnownHosts(state_dir(directory)).read().machines, snapshot), note
 
 
@@ -69,7 +71,8 @@ def list_machines(hosts: Iterable[KnownHost], snapshot: Mapping[str, Any]) -> li
             machine.other_names.append(machine.name)
             machine.name = row["name"] or machine.name
             machine.key = machine.key or row.get("key", "")
-            machine.status, machine.is_local = row, row is me
+            machine.status = row
+            machine.is_local = row is me
         machines[me["peer"]].other_names += snapshot.get("former_names", ())
     names = distinct_names({peer: each.name for peer, each in machines.items() if not each.forgotten})
     for peer, machine in machines.items():

@@ -87,7 +87,8 @@ class LiveSnapshot:
     def __init__(self, peer: PeerQuery) -> None:
         from frogzmq.daemon.watch.subscriber import PUB_SOCKET, Subscriber
 
-        self._peer, self._heard_at = peer, time.monotonic()
+        self._peer = peer
+        self._heard_at = time.monotonic()
         there = (peer.directory / PUB_SOCKET).exists()  # not with a peer of an older release
         self._subscriber = Subscriber(peer.directory, OF_SNAPSHOT) if there else None
         self.state = peer.snapshot()
@@ -107,7 +108,8 @@ class LiveSnapshot:
 
     def _differs(self, counters: dict[str, Any]) -> bool:
         """Take over what changes all the time; whether something else has changed, too."""
-        state, peers = self.state, counters["peers"]
+        state = self.state
+        peers = counters["peers"]
         state |= {name: counters[name] for name in ("uptime_s", "process", "counters", "arena", "traffic")}
         for row in state["peers"]:
             row.update(peers.get(row["peer"], {}))
@@ -131,7 +133,9 @@ def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> No
                 if error := PeekApp(peer, feed, interval_s).run(mouse=False):
                     raise error
             return
-        snapshot, overview = peer.snapshot(), feed.read_whole().overview()  # a short job may end meanwhile
+        # a short job may end meanwhile
+        snapshot = peer.snapshot()
+        overview = feed.read_whole().overview()
         if not as_json:
             out = console()
             out.print(draw(overview, ViewChoice(), out.width), "", render(snapshot))

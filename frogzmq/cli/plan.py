@@ -18,7 +18,9 @@ HEADERS = 1.05  # TCP's, IP's and ours
 PACKED = 0.84  # what is left of float32 (``wire.frames``) on thin lines
 ROUNDED = {8: 260 / 1024, 4: 132 / 1024}  # a block's bytes, of those in float32
 FITS = 0.8  # the part of the time that machines compute
-EVERY, HEADROOM = 30, 1.5  # inner steps of a round, unless its exchanges need more; with so much to spare
+# inner steps of a round, unless its exchanges need more; with so much to spare
+EVERY = 30
+HEADROOM = 1.5
 _PARAMETERS = re.compile(r"(\d+(?:\.\d+)?) ?([kmbg])", re.IGNORECASE)
 
 
@@ -39,7 +41,8 @@ class ExchangeCost(NamedTuple):
 
 def ways(nbytes: int, lines: Sequence[MachineLine], compute_s: float) -> list[ExchangeCost]:
     """The nearest to DDP first. Only streaming is taken to run beside the computing."""
-    size, rates = len(lines), [min(line.up, line.down) / 8 for line in lines]
+    size = len(lines)
+    rates = [min(line.up, line.down) / 8 for line in lines]
     each = 2 * (size - 1) / size * nbytes * HEADERS
     equal_s = each / min(rates)  # all reduce equal shares
     packed = PACKED if is_thin(8 * min(rates)) else 1.0
@@ -62,7 +65,8 @@ def ways(nbytes: int, lines: Sequence[MachineLine], compute_s: float) -> list[Ex
 
 
 def show_plan(model: str, machines: str, step: str, directory: Path) -> None:
-    nbytes, compute_s = _bytes_of(model), _seconds_of(step)
+    nbytes = _bytes_of(model)
+    compute_s = _seconds_of(step)
     lines = _given(machines) if machines else _measured(directory)
     if len(lines) < 2:
         raise ConfigError("one machine exchanges nothing; name two lines or more: --machines 20Mbit,50Mbit")

@@ -104,9 +104,14 @@ class RankProcess:
     def __init__(self, rank: int, command: Sequence[str], env: Mapping[str, str]) -> None:
         self.rank = rank
         self.process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=dict(env),
-            process_group=0, preexec_fn=_die_with_launcher,  # noqa: PLW1509  # no threads run yet
-        )  # fmt: skip
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            env=dict(env),
+            process_group=0,
+            preexec_fn=_die_with_launcher,  # noqa: PLW1509  # no threads run yet
+        )
         self.ended_by_us = self._cleared = False
 
     def code(self) -> int | None:
@@ -175,7 +180,8 @@ class RankProcesses:
             text += b"\n" if text else b""
         *lines, rest = text.replace(b"\r\n", b"\n").replace(b"\r", b"\n").split(b"\n")
         if len(rest) >= MAX_LINE:
-            lines, rest = [*lines, rest], b""
+            lines = [*lines, rest]
+            rest = b""
         if rest:
             self._rest[fd] = rest
         target.write(b"".join(prefix + line + b"\n" for line in lines))
@@ -257,7 +263,8 @@ def _heeding(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]
 def run_members(order: LaunchOrder, most: int, runtime: Path | None) -> int:
     """Run this machine's members of a team. They meet the others by themselves, and each ends alone."""
     env = _rank_environment(order, runtime) | {"FROGZMQ_NNODES": f"{order.nnodes}:{most}"}
-    ranks, kill_at = RankProcesses(prefix_width=len(str(order.nproc - 1))), math.inf
+    ranks = RankProcesses(prefix_width=len(str(order.nproc - 1)))
+    kill_at = math.inf
     signals: deque[int] = deque()
     with _heeding(lambda number, _: signals.append(number)), closing(ranks):
         for local in range(order.nproc):
@@ -281,7 +288,8 @@ class Interrupted(BaseException):
 
 class Launcher:
     def __init__(self, order: LaunchOrder, runtime: Path | None = None) -> None:
-        self.order, self.runtime = order, runtime
+        self.order = order
+        self.runtime = runtime
         self.client = Client(runtime)
         self.client.jobs.on_note = say
         self._gone: dict[int, JobNews] = {}  # launchers that have left, by their place in the job
@@ -328,16 +336,22 @@ class Launcher:
     def _join(self) -> None:
         order = self.order
         join = JobJoin(
-            job=job_name(order.job), slots=order.nproc, place=order.node_rank, low=order.nnodes,
-            high=order.nnodes, last_call_s=0.0, timeout_s=order.timeout_s,
-        )  # fmt: skip
+            job=job_name(order.job),
+            slots=order.nproc,
+            place=order.node_rank,
+            low=order.nnodes,
+            high=order.nnodes,
+            last_call_s=0.0,
+            timeout_s=order.timeout_s,
+        )
         self._formed = self.client.jobs.join(join)
         machines = self._formed.seats
         self._first = sum(machine.slots for machine in machines[: self._formed.here])
         self._world = sum(machine.slots for machine in machines)
         self._here = machines[self._formed.here].name
         if len(machines) > 1:
-            names, last = ", ".join(machine.name for machine in machines), self._first + order.nproc - 1
+            names = ", ".join(machine.name for machine in machines)
+            last = self._first + order.nproc - 1
             many = f"ranks {self._first} to {last} are" if order.nproc > 1 else f"rank {self._first} is"
             say(f"job {order.job!r} begins on {names}; {many} here")
 
@@ -364,20 +378,27 @@ class Launcher:
 
     # ------------------------------------------------------------------------- ranks
     def _start(self, ranks: RankProcesses) -> None:
-        formed, nproc = self._formed, self.order.nproc
+        formed = self._formed
+        nproc = self.order.nproc
         address = host_of(formed.seats[0].address) or "127.0.0.1"
         if formed.here == 0:
             self._call(StoreOp.SET, "master port", value=str(_free_port()).encode())
         port = int(self._call(StoreOp.GET, "master port"))
         machines = len({machine.peer for machine in formed.seats})
         shared = {
-            "WORLD_SIZE": self._world, "FROGZMQ_NNODES": machines, "GROUP_RANK": formed.here,
-            "GROUP_WORLD_SIZE": len(formed.seats), "ROLE_WORLD_SIZE": self._world,
-            "ROLE_NAME": "default", "MASTER_ADDR": address, "MASTER_PORT": port,
-            "TORCHELASTIC_RESTART_COUNT": 0, "TORCHELASTIC_MAX_RESTARTS": 0,
+            "WORLD_SIZE": self._world,
+            "FROGZMQ_NNODES": machines,
+            "GROUP_RANK": formed.here,
+            "GROUP_WORLD_SIZE": len(formed.seats),
+            "ROLE_WORLD_SIZE": self._world,
+            "ROLE_NAME": "default",
+            "MASTER_ADDR": address,
+            "MASTER_PORT": port,
+            "TORCHELASTIC_RESTART_COUNT": 0,
+            "TORCHELASTIC_MAX_RESTARTS": 0,
             "TORCHELASTIC_USE_AGENT_STORE": False,
             "FROGZMQ_STORE": store_variable(formed.round, machines, address, port),
-        }  # fmt: skip
+        }
         env = _rank_environment(self.order, self.runtime)
         env |= {name: str(value) for name, value in shared.items()}
         for local in range(nproc):
@@ -401,7 +422,8 @@ class Launcher:
                 end_at = now + OWN_WORDS_S
             if now >= end_at:
                 ranks.signal(signal.SIGTERM, by_us=True)
-                end_at, kill_at = math.inf, now + TERM_S
+                end_at = math.inf
+                kill_at = now + TERM_S
             if now >= kill_at:
                 ranks.signal(signal.SIGKILL, by_us=True)
         ranks.drain(1.0)
@@ -440,7 +462,8 @@ class Launcher:
 
     def _blame(self, cause: str, code: int) -> None:
         """The job has failed; others get a while to say what became of their ranks."""
-        self._cause, self._code = cause, code
+        self._cause = cause
+        self._code = code
         self._give_up_at = min(self._give_up_at, time.monotonic() + GIVE_UP_S)
 
     def _failed_elsewhere(self) -> bool:
@@ -458,12 +481,14 @@ class Launcher:
 
     # --------------------------------------------------------------------------- end
     def _report(self, ranks: RankProcesses, began: float) -> None:
-        took, shares = time.monotonic() - began, self._shares(began)
+        took = time.monotonic() - began
+        shares = self._shares(began)
         rows = [(one.rank, one.describe(), shares.get(one.rank, 0.0)) for one in ranks.all]
         with suppress(FrogError):
             value = json.dumps(rows).encode()[:VALUE_BYTES]
             self._call(StoreOp.SET, self._end_key(self._formed.here), value=value, wait_s=OUTCOMES_S)
-        machines, here = self._formed.seats, self._formed.here
+        machines = self._formed.seats
+        here = self._formed.here
         found = [rows if place == here else self._outcome(place) for place in range(len(machines))]
         if not self._cause:
             self._failed_elsewhere()
@@ -489,7 +514,9 @@ class Launcher:
 
     def _outcome(self, place: int) -> list[RankOutcome]:
         """What became of another launcher's ranks; waits for it as long as that launcher lives."""
-        machine, report_at, unknown = self._formed.seats[place], time.monotonic() + OUTCOMES_S, ""
+        machine = self._formed.seats[place]
+        report_at = time.monotonic() + OUTCOMES_S
+        unknown = ""
         while not unknown:
             self._heed_signals()
             try:

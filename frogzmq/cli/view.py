@@ -31,11 +31,24 @@ LEAST_SHARE = 0.05  # ranks that were waited for during less of the time are not
 MAX_SKEW_S = 5.0  # clocks that are further apart than this are told of: logs and certificates go wrong by it
 BUGS = "internal_errors"  # counts the peer's own bugs: each has ended something, and is in its log
 _STYLES = {
-    "up": "green", "running": "green", "self": "dim", "known": "dim",
-    "slow": "yellow", "lost": "yellow", "forming": "yellow", "dialling": "yellow",
-    "down": "red", "broken": "red", "alive": "green", "suspect": "yellow", "dead": "red", "left": "dim",
-    "training": "green", "silent": "yellow", "stopped": "red",
-}  # fmt: skip
+    "up": "green",
+    "running": "green",
+    "self": "dim",
+    "known": "dim",
+    "slow": "yellow",
+    "lost": "yellow",
+    "forming": "yellow",
+    "dialling": "yellow",
+    "down": "red",
+    "broken": "red",
+    "alive": "green",
+    "suspect": "yellow",
+    "dead": "red",
+    "left": "dim",
+    "training": "green",
+    "silent": "yellow",
+    "stopped": "red",
+}
 
 
 class _Nothing:
@@ -73,7 +86,8 @@ class Lenient(dict[str, Any]):
 # ------------------------------------------------------------------------ whole
 def render(snapshot: Row) -> RenderableType:
     snapshot = Lenient.of(snapshot)
-    names, groups = peer_names(snapshot), snapshot["groups"]
+    names = peer_names(snapshot)
+    groups = snapshot["groups"]
     blocks = [_peer_panel(snapshot)]
     for group in groups[:MAX_GROUPS] if groups else ():
         blocks += _group_block(group, names)
@@ -134,12 +148,14 @@ def peer_names(snapshot: Row) -> dict[str, str]:
 
 def _cost(snapshot: Row) -> tuple[str, str, str]:
     process = snapshot["process"]
-    up, cpu = seconds(snapshot["uptime_s"]), seconds(process["cpu_s"])
+    up = seconds(snapshot["uptime_s"])
+    cpu = seconds(process["cpu_s"])
     return f"up {up}", size(process["rss_bytes"]), f"cpu {cpu}"
 
 
 def _peer_panel(snapshot: Row) -> RenderableType:
-    me, (up, memory, cpu) = snapshot["me"], _cost(snapshot)
+    me = snapshot["me"]
+    (up, memory, cpu) = _cost(snapshot)
     lines = [
         f"pid {snapshot['process']['pid']} · release {me['version']} · protocol {snapshot['protocol']} · "
         f"{up} · {memory} resident · {cpu} · python {me['python']}",
@@ -188,7 +204,8 @@ def _members_table(snapshot: Row) -> RenderableType:
     """Who is in the swarm, those that are gone first; round trips with ~ are estimated, not measured."""
 
     def rtt(row: Row) -> str:
-        measured, guess = seconds(row["rtt_s"]), seconds(row["estimated_rtt_s"])
+        measured = seconds(row["rtt_s"])
+        guess = seconds(row["estimated_rtt_s"])
         return f"~{guess}" if measured == "-" != guess else measured
 
     def started(row: Row) -> str:
@@ -325,7 +342,8 @@ def skew(row: Row) -> str:
 
 def path(row: Row, names: Names) -> str:
     """How a machine is reached: its address, ``it called`` or ``relayed by NAME``."""
-    endpoint, bulk = str(row.get("endpoint") or "-"), row.get("bulk") or {}
+    endpoint = str(row.get("endpoint") or "-")
+    bulk = row.get("bulk") or {}
     if endpoint.startswith("via://"):
         relay = endpoint.removeprefix("via://").partition("/")[0]
         return f"relayed by {names.get(relay, relay)}"

@@ -62,10 +62,14 @@ class Client(PeerSession):
         self._joins: dict[int, PendingReply] = {}
         self._next_handle = 1
         self._handlers |= {
-            local.LocalJoined: self._on_joined, local.Failed: self._on_joined, local.LocalNote: self._on_note,
-            local.Error: self._on_error, **self.jobs.handlers, **self.queries.handlers,
+            local.LocalJoined: self._on_joined,
+            local.Failed: self._on_joined,
+            local.LocalNote: self._on_note,
+            local.Error: self._on_error,
+            **self.jobs.handlers,
+            **self.queries.handlers,
             local.PeerStopping: self._on_stopping,
-        }  # fmt: skip
+        }
         again_until = time.monotonic() + HANGUP_S
         while not self._connected(find_runtime_dir(env, explicit), env, again_until):
             time.sleep(HANGUP_PAUSE_S)
@@ -155,9 +159,12 @@ class Client(PeerSession):
             if buffer is not None:
                 send = self.connection.send
                 group.intranode = IntranodeOps(
-                    buffer, group.rank, group.order,
-                    lambda seq: send(local.encode_met(group.handle, seq)), self.connection.pump,
-                )  # fmt: skip
+                    buffer,
+                    group.rank,
+                    group.order,
+                    lambda seq: send(local.encode_met(group.handle, seq)),
+                    self.connection.pump,
+                )
         except BaseException as error:
             group.leave(False, lifecycle.reason_of(error))
             raise

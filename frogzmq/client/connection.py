@@ -46,7 +46,8 @@ class PendingReply:
 
     def resolve(self, value: object = None, error: FrogError | None = None) -> None:
         if not self.done:
-            self.value, self.error = value, error
+            self.value = value
+            self.error = error
             self.done = True
 
 
@@ -76,14 +77,27 @@ class Handle:
     """
 
     __slots__ = (
-        "deadline", "done", "error", "finish", "group", "held", "seq", "sinks", "src", "taken", "timeout_s",
+        "deadline",
+        "done",
+        "error",
+        "finish",
+        "group",
+        "held",
+        "seq",
+        "sinks",
+        "src",
+        "taken",
+        "timeout_s",
         "watchers",
-    )  # fmt: skip
+    )
 
     def __init__(
         self, group: HandleGroup, src: Bytes | None, sinks: Sequence[Bytes], timeout_s: float
     ) -> None:
-        self.group, self.src, self.sinks, self.timeout_s = group, src, sinks, timeout_s
+        self.group = group
+        self.src = src
+        self.sinks = sinks
+        self.timeout_s = timeout_s
         self.deadline = math.inf  # when it breaks the group (monotonic seconds)
         self.held = 0.0  # until when an op stays in the queue, as somebody may wait for it: see `GroupHandle`
         self.finish: Callable[[], None] | None = None
@@ -138,7 +152,9 @@ class Handle:
 
     def release(self) -> None:
         """Let go of the caller's memory."""
-        self.src, self.sinks, self.finish = None, (), None
+        self.src = None
+        self.sinks = ()
+        self.finish = None
 
     def describe(self) -> str:
         raise NotImplementedError
@@ -209,7 +225,10 @@ class PeerConnection:
             whole, part = divmod(int(seconds * 1e6), 10**6)
             sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", whole, part))
         self._sock = sock
-        self._dispatch, self._on_tick, self._on_lost, self._on_due = dispatch, on_tick, on_lost, on_due
+        self._dispatch = dispatch
+        self._on_tick = on_tick
+        self._on_lost = on_lost
+        self._on_due = on_due
         self._assembler = local.Assembler(local.FROM_PEER)
         self._buffer = memoryview(bytearray(limits.DATAGRAM_BYTES + 1))
         self._json_lock = forks.lock()
@@ -219,7 +238,8 @@ class PeerConnection:
         self._demand = 0
         self._thread: threading.Thread | None = None
         self._next_tick = time.monotonic() + TICK_S
-        self._due, self._look_s = math.inf, TICK_S
+        self._due = math.inf
+        self._look_s = TICK_S
         self._closed = False
         self.lost: FrogError | None = None  # why nothing can be sent or received any more
 
@@ -363,7 +383,8 @@ class PeerConnection:
 
     def remind(self, at: float) -> None:
         """Have ``on_due`` called soon after ``at`` (monotonic seconds), as long as there is demand."""
-        self._due, self._look_s = min(self._due, at), LOOK_S
+        self._due = min(self._due, at)
+        self._look_s = LOOK_S
 
     def _background(self) -> None:
         while True:
@@ -449,10 +470,12 @@ class PeerSession:
         self._explains: dict[tuple[int, int], list[PendingReply]] = {}
         self._peeks: deque[PendingReply] = deque()
         self._handlers: dict[type, Callable[[Any], None]] = {
-            local.Leased: self._on_leased, local.Explained: self._on_explained, local.Peeked: self._on_peeked,
+            local.Leased: self._on_leased,
+            local.Explained: self._on_explained,
+            local.Peeked: self._on_peeked,
             local.Freed: lambda message: self.posted.done(message.handle, message.seq),
             local.MessageDone: lambda message: self.given.done(message.handle, (message.dst, message.n)),
-        }  # fmt: skip
+        }
 
     @property
     def forked(self) -> bool:

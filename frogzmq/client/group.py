@@ -83,7 +83,8 @@ class OpHandle(Handle):
             return 0, 0
         start, stop, at = self.descriptor.own(self.group.rank, self.group.size)
         if stop > start:
-            self.own, self.own_at = self.src[start:stop], at
+            self.own = self.src[start:stop]
+            self.own_at = at
         return start, stop
 
     def put_runs(self, arena: ArenaMap, runs: Sequence[tuple[int, int, int]], ready: int) -> None:
@@ -99,7 +100,8 @@ class OpHandle(Handle):
         """Copy what is not taken yet of ``data``, the result from byte ``start`` on; its own from ``own``."""
         stop = start + len(data)
         if self.own is not None:
-            first, last = self.own_at, self.own_at + len(self.own)
+            first = self.own_at
+            last = self.own_at + len(self.own)
             if self.taken < first:
                 self.copy(data[self.taken - start : min(stop, first) - start])
             if first <= self.taken < min(stop, last):
@@ -194,7 +196,8 @@ class Series:
 
     def _with_last(self, call: Callable[[], None]) -> Callable[[], None]:
         """What each segment calls once, in any thread and order, so that the last one makes ``call``."""
-        left, lock = len(self.ops), forks.lock()
+        left = len(self.ops)
+        lock = forks.lock()
 
         def one() -> None:
             nonlocal left
@@ -248,11 +251,16 @@ class GroupHandle:
     def __init__(self, client: PeerSession, handle: int, join: JoinGroup) -> None:
         self.client = client
         self.handle = handle
-        self.name, self.gid, self.rank, self.size = join.name, join.gid, join.rank, join.size
-        self.job, self.timeout_s = join.job, join.timeout_s
+        self.name = join.name
+        self.gid = join.gid
+        self.rank = join.rank
+        self.size = join.size
+        self.job = join.job
+        self.timeout_s = join.timeout_s
         self.blocks_training = True  # False: only threads beside the training wait for it
         self.order = join.options.order
-        self.keeps_receipts, self.verify = join.options.keeps_receipts, join.options.verify
+        self.keeps_receipts = join.options.keeps_receipts
+        self.verify = join.options.verify
         self.seq = 0  # number of the latest op; the first is 1
         self._lock = forks.lock()
         self._starter = Starter()
@@ -305,7 +313,8 @@ class GroupHandle:
             ops = whole.ops
         else:
             op = whole = OpHandle(self, descriptor, src, sinks, timeout_s)
-            op.finish, op.fence = finish, fence
+            op.finish = finish
+            op.fence = fence
             ops = [op]
         held = self.intranode is not None and self._hold(self.intranode, ops, waits)
         self._number(ops)
@@ -511,7 +520,8 @@ class GroupHandle:
         """Have the background thread listen while something waits to be started."""
         with self._lock:
             wanted = bool(self._queue) or self.messages.queued
-            changed, self._queue_wanted = wanted != self._queue_wanted, wanted
+            changed = wanted != self._queue_wanted
+            self._queue_wanted = wanted
         if changed and wanted:
             self.client.connection.add_demand()
         elif changed:
@@ -545,7 +555,9 @@ class GroupHandle:
         return True
 
     def _hand_over(self, op: OpHandle, block: LeasedBlock | None) -> None:
-        send, src, encoded = self.client.connection.send, op.src, op.descriptor.encoded
+        send = self.client.connection.send
+        src = op.src
+        encoded = op.descriptor.encoded
         # A receipt is of all that a rank gives; else nobody looks at what it gives to itself.
         own = op.keep_own() if block is not None and not self.keeps_receipts else (0, 0)
         op.src = None
@@ -565,8 +577,10 @@ class GroupHandle:
 
         Bytes ``own`` are left out: see ``OpHandle.keep_own``.
         """
-        client, size = self.client, len(src)
-        send, view = client.connection.send, client.arena.view(block.seg, block.off, size)
+        client = self.client
+        size = len(src)
+        send = client.connection.send
+        view = client.arena.view(block.seg, block.off, size)
         client.posted.hold(self.handle, op.seq, block)
         try:
             for start in range(0, size, COPY_BYTES):
@@ -607,7 +621,8 @@ class GroupHandle:
             if message.flags & FINAL and not message.flags & (INLINE | NODATA) and not self.keeps_receipts:
                 self.client.connection.send(local.encode_consumed(self.handle, message.seq))
             return
-        flags, before = message.flags, op.taken
+        flags = message.flags
+        before = op.taken
         if not flags & NODATA:
             room = sum(map(len, op.sinks))
             if room != message.total:
@@ -681,7 +696,8 @@ class GroupHandle:
         with self._lock:
             seq = min([seq, *(op.first for op in (*self._open.values(), *self._queue) if op.seq >= seq)])
             if self._broken is None or seq < self._broken_from:
-                self._broken, self._broken_from = error, seq
+                self._broken = error
+                self._broken_from = seq
             queued = [op for op in self._queue if op.seq >= seq]
             for op in queued:
                 self._queue.remove(op)
@@ -764,7 +780,8 @@ class GroupHandle:
 
     def _hear(self) -> None:
         """Wait until all others have called what this rank did not wait for, or one called something else."""
-        client, pause = self.client, HEAR_AGAIN_S[0]
+        client = self.client
+        pause = HEAR_AGAIN_S[0]
         if not self._unheard or self.left or client.departed or sys.exc_info()[0] is not None:
             return
         now = time.monotonic()

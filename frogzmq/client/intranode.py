@@ -119,7 +119,8 @@ def solo_results(plan: Plan, inputs: Mapping[int, Bytes], readers: Sequence[int]
 def _dealt(plan: Plan, inputs: Mapping[int, Bytes], readers: Sequence[int]) -> list[bytes]:
     """Results of an op that moves bytes and reduces none."""
     assert plan.layout is not None
-    pieces, known = plan.layout.pieces, {}
+    pieces = plan.layout.pieces
+    known = {}
     for interval in map(plan.layout.intervals.__getitem__, readers):
         if interval not in known:
             rows = pieces[interval.first : interval.last]
@@ -149,7 +150,8 @@ class SharedReduce:
     lag = 1  # `take` needs the others' `reduce`, and so comes a chunk later: they may be behind a bit
 
     def __init__(self, descriptor: Descriptor, rank: int, world: int, kernel: PartKernel) -> None:
-        self._rank, self._kernel = rank, kernel
+        self._rank = rank
+        self._kernel = kernel
         self._reads = descriptor.gets(rank, world) >= 0
         self._nbytes = nbytes = descriptor.nbytes
         self.steps = -(-nbytes // CHUNK_BYTES)
@@ -203,7 +205,8 @@ class Exchange:
     lag = 0
 
     def __init__(self, descriptor: Descriptor, rank: int, world: int, kernel: PartKernel) -> None:
-        self._rank, self._ranks = rank, range(world)
+        self._rank = rank
+        self._ranks = range(world)
         self._kernel = kernel if descriptor.kind == OpKind.REDUCE_SCATTER else None
         reads = descriptor.gets(rank, world) >= 0
         blocks = [
@@ -303,7 +306,9 @@ class IntranodeOps:
         tell: Callable[[int], None],
         look: Callable[[], None],
     ) -> None:
-        self._buffer, self._rank, self._order = buffer, rank, order
+        self._buffer = buffer
+        self._rank = rank
+        self._order = order
         self._tell = tell  # called with the number of an op that is done here and that others have posted
         self._look = look  # takes in what the peer says, and notices who is out of time
         self._looked_at = 0.0
@@ -333,13 +338,18 @@ class IntranodeOps:
         known.level = min(known.level + 1, _RAREST)
 
     def _learn(self, descriptor: Descriptor) -> _Known:
-        settings, world = CoreSettings(), len(self._ranks)
+        settings = CoreSettings()
+        world = len(self._ranks)
         known = _Known()
         if not descriptor.misfit(self._ranks):
             plan = make_plan(
-                descriptor, (Machine(PeerId(""), self._ranks),), Mode.AUTO, self._order,
-                chunk_bytes=settings.chunk_bytes, small_bytes=settings.small_bytes,
-            )  # fmt: skip
+                descriptor,
+                (Machine(PeerId(""), self._ranks),),
+                Mode.AUTO,
+                self._order,
+                chunk_bytes=settings.chunk_bytes,
+                small_bytes=settings.small_bytes,
+            )
             view = LocalPlan(plan, 0)
             if view.small:
                 gives = tuple(descriptor.gives(rank, world) for rank in self._ranks)
@@ -413,9 +423,11 @@ class IntranodeOps:
 
     def _exchange(self, op: HeldOp, known: _Known) -> list[Bytes] | None:
         """Show what this rank gives and return what all gave, by rank; None: not all will show it."""
-        words, gives = self._buffer.words, known.gives
+        words = self._buffer.words
+        gives = known.gives
         at = self._row + PAGES + 2 * self._page
-        own, src = self._buffer.pages[self._rank][self._page][: gives[self._rank]], op.src
+        own = self._buffer.pages[self._rank][self._page][: gives[self._rank]]
+        src = op.src
         if src is not None and len(own):
             own[:] = src
         words[at + 1] = known.tag
@@ -428,7 +440,8 @@ class IntranodeOps:
         if known.rest:
             began = time.monotonic()
             until = began + self._budget.left(began)
-            seen, now = self._see(op, known, known.rest, until, given), time.monotonic()
+            seen = self._see(op, known, known.rest, until, given)
+            now = time.monotonic()
             if seen or now >= until or now - began > BRIEF_S:
                 self._budget.spend(began, now, in_vain=not seen)
             if not seen:
@@ -437,7 +450,8 @@ class IntranodeOps:
 
     def _see(self, op: HeldOp, known: _Known, others: Rows, until: float, given: list[Bytes]) -> bool:
         """Find what ``others`` show for ``op``; False: one is late, has posted it, or means another op."""
-        words, pages = self._buffer.words, self._buffer.pages
+        words = self._buffer.words
+        pages = self._buffer.pages
         for row, other in others:
             page = self._page_of(op, row, other, until)
             if page < 0 or words[row + PAGES + 2 * page + 1] != known.tag:
@@ -447,9 +461,11 @@ class IntranodeOps:
 
     def _page_of(self, op: HeldOp, row: int, other: int, until: float) -> int:
         """Where ``other`` shows what it gives to ``op``; -1: it has posted that, or is late."""
-        words, seq = self._buffer.words, op.seq
+        words = self._buffer.words
+        seq = op.seq
         while True:
-            event, posted = words[row + EVENT], words[row + POSTED] >= seq
+            event = words[row + EVENT]
+            posted = words[row + POSTED] >= seq
             if words[row + PAGES] == seq:
                 return 0
             if words[row + PAGES + 2] == seq:
@@ -472,11 +488,14 @@ class IntranodeOps:
 
     def _by_chunks(self, op: HeldOp, known: _Known, algorithm: Algorithm) -> bool:
         """Do a large op; False: post it. True, too, where it has failed meanwhile."""
-        buffer, words = self._buffer, self._buffer.words
-        src, sinks = op.src, op.sinks
+        buffer = self._buffer
+        words = self._buffer.words
+        src = op.src
+        sinks = op.sinks
         if op.done:  # it has just failed, and its memory is the caller's again
             return False
-        src, rooms = _NOTHING if src is None else src, algorithm.rooms(sinks)
+        src = _NOTHING if src is None else src
+        rooms = algorithm.rooms(sinks)
         if rooms is None or not buffer.claim(self._rank):
             return False
         algorithm.put(src, 0, buffer.places[self._rank][self._place])
@@ -488,9 +507,13 @@ class IntranodeOps:
             return self._run(op, algorithm, src, rooms)
 
     def _run(self, op: HeldOp, algorithm: Algorithm, src: Bytes, rooms: Sequence[Bytes]) -> bool:
-        buffer, words, rank, lag = self._buffer, self._buffer.words, self._rank, algorithm.lag
+        buffer = self._buffer
+        words = self._buffer.words
+        rank = self._rank
+        lag = algorithm.lag
         chunks = self._chunks(tuple(words[shared_buffer.FIRST : len(self._ranks) * ROW : ROW]))
-        base, place = op.seq << _STEPS, self._place
+        base = op.seq << _STEPS
+        place = self._place
         for step in range(algorithm.steps + lag):
             if lag and step and not self._all_at(op, base, step):
                 return op.committed
@@ -524,7 +547,8 @@ class IntranodeOps:
         words = self._buffer.words
         for row, other in self._others:
             while words[row + STEP] < base + step:
-                event, posted = words[row + EVENT], words[row + POSTED] >= op.seq
+                event = words[row + EVENT]
+                posted = words[row + POSTED] >= op.seq
                 if words[row + STEP] >= base + step:  # looked at last: who is through posts later ops
                     break
                 if op.done or (posted and step == 1):

@@ -153,7 +153,8 @@ class JobCalls:
     def store_all(self, round_id: str, calls: Iterable[StoreCall]) -> list[StoreOutcome]:
         """Several operations at a time, in no order among each other; the first error is raised."""
         self._client.check_usable()
-        todo, outcomes = list(calls), []
+        todo = list(calls)
+        outcomes = []
         for start in range(0, len(todo), STORE_CALLS // 2):
             batch = todo[start : start + STORE_CALLS // 2]
             sent = [self._ask(round_id, call) for call in batch]

@@ -144,9 +144,14 @@ def _restart_unit(unit: process.SystemdUnit, peer: ControlConnection, env: Mappi
     systemctl_env = {**env, "XDG_RUNTIME_DIR": session} if session else env
     try:
         subprocess.run(
-            unit.restart_command, env=systemctl_env, stdin=subprocess.DEVNULL, capture_output=True, text=True,
-            timeout=START_S, check=True,
-        )  # fmt: skip
+            unit.restart_command,
+            env=systemctl_env,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=START_S,
+            check=True,
+        )
     except (OSError, subprocess.SubprocessError) as error:
         why = str(getattr(error, "stderr", None) or error).strip()
         raise upgrade.mismatch(peer, env, f"Restarting its service failed: {why}") from None
@@ -361,7 +366,8 @@ class Interrupts:
             return
         read, write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         before = signal.set_wakeup_fd(write, warn_on_full_buffer=False)
-        self._read, self._write = read, write
+        self._read = read
+        self._write = write
         if before != -1:
             self.forget(before)
 
@@ -384,7 +390,8 @@ class Interrupts:
         at = None
         if frame is not None and main is not threading.current_thread():
             at = id(frame), frame.f_lasti
-        stands, self._at = at is not None and at == self._at, at
+        stands = at is not None and at == self._at
+        self._at = at
         try:
             pressed = signal.SIGINT in os.read(self._read, 64)
         except OSError:

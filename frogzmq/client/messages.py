@@ -49,7 +49,10 @@ class MessageHandle(Handle):
         self, group: MessageGroup, rank: int, tag: int, dtype: str, size: int, timeout_s: float | None
     ) -> None:
         super().__init__(group, None, (), group.timeout_s if timeout_s is None else timeout_s)
-        self.rank, self.tag, self.dtype, self.size = rank, tag, dtype, size
+        self.rank = rank
+        self.tag = tag
+        self.dtype = dtype
+        self.size = size
         self.source = rank
         self.n = 0
         self.told = self.asked = False  # the peer knows of the message; its receiver waits for its bytes
@@ -76,8 +79,10 @@ class RankMessages:
     """
 
     def __init__(self, group: MessageGroup) -> None:
-        self.group, self.handle = group, group.handle
-        self._client, self._send = group.client, group.client.connection.send
+        self.group = group
+        self.handle = group.handle
+        self._client = group.client
+        self._send = group.client.connection.send
         self._order = forks.lock()  # held while a message gets its number and is announced
         self._lock = forks.lock()
         self._starter = Starter()
@@ -137,7 +142,8 @@ class RankMessages:
         """
         size = sum(map(len, sinks))
         message = MessageHandle(self.group, src, tag, dtype, size, timeout_s)
-        message.sinks, message.finish = sinks, finish
+        message.sinks = sinks
+        message.finish = finish
         with self._order:
             self._check()
             with self._lock:
@@ -236,7 +242,10 @@ class RankMessages:
 
     def _write(self, message: MessageHandle, data: Bytes, block: LeasedBlock) -> None:
         """Copy into the arena, segment by segment, so that the receiver reads while the rest is copied."""
-        client, size, dst, n = self._client, message.size, message.rank, message.n
+        client = self._client
+        size = message.size
+        dst = message.rank
+        n = message.n
         view = client.arena.view(block.seg, block.off, size)
         try:
             for start in range(0, size, SEGMENT_BYTES):
@@ -286,7 +295,8 @@ class RankMessages:
 
     def on_arrived(self, told: local.MessageArrived) -> None:
         message = self._receiving.get(told.n)
-        flags, error = told.flags, None
+        flags = told.flags
+        error = None
         if message is not None:
             message.source = told.src
             if told.total != message.size:

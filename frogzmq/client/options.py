@@ -41,7 +41,10 @@ class Options:
             raise ConfigError(
                 f"frogzmq.Options: unknown option {name!r}{nearest}; allowed: {', '.join(NAMES)}"
             )
-        self.mode, self.order, self.receipts, self.verify = mode, order, receipts, verify
+        self.mode = mode
+        self.order = order
+        self.receipts = receipts
+        self.verify = verify
         # The given values are checked where they are written; the environment's, when the group is made.
         group_options({}, mode, order, receipts, verify)
 

@@ -16,9 +16,14 @@ MARKS = 6  # a rate is of so many tellings
 ANSWER_S = 0.02  # what the peer says later is taken by a later call
 COUNTERS = ("ops_done", "ops_failed", "repairs_asked")
 OF_PEER = (
-    *COUNTERS, "machines", "sent_bytes", "received_bytes", "sent_bytes_per_s", "received_bytes_per_s",
+    *COUNTERS,
+    "machines",
+    "sent_bytes",
+    "received_bytes",
+    "sent_bytes_per_s",
+    "received_bytes_per_s",
     "rtt_max_s",
-)  # fmt: skip
+)
 
 
 class TrainingProgress:
@@ -28,7 +33,9 @@ class TrainingProgress:
         self.client: PeerSession | None = None
         self.waited_s = 0.0
         self._job: str | None = None
-        self._steps, self._done, self._began = 0, 0.0, 0.0
+        self._steps = 0
+        self._done = 0.0
+        self._began = 0.0
         self._marks: deque[tuple[float, int, float, float]] = deque(maxlen=MARKS)
         self._of_peer = dict.fromkeys(OF_PEER, 0.0)
         self._asked: tuple[PeerSession, PendingReply] | None = None
@@ -36,15 +43,20 @@ class TrainingProgress:
 
     def joined(self, client: PeerSession) -> None:
         if self.client is None or self.client.forked or self.client.connection.lost is not None:
-            self.client, self._job = client, None  # and another training begins
+            # and another training begins
+            self.client = client
+            self._job = None
 
     def stepped(self, client: PeerSession, job: str, steps: int | None = None, done: float = 0.0) -> None:
         """One more step, or ``steps`` in all; ``done``: which part of the training, where that is known."""
         now = time.monotonic()
         if job != self._job:
-            self._job, self._steps, self._began = job, 0, now
+            self._job = job
+            self._steps = 0
+            self._began = now
             self._marks.clear()
-        self._steps, self._done = self._steps + 1 if steps is None else steps, done
+        self._steps = self._steps + 1 if steps is None else steps
+        self._done = done
         if not self._marks or now >= self._marks[-1][0] + TELL_S:
             self._marks.append((now, self._steps, done, self.waited_s))
             client.say(local.Stepped(steps=self._steps, **self._rates(now)))
@@ -53,7 +65,8 @@ class TrainingProgress:
         if not self._marks:
             return dict.fromkeys(("elapsed_s", "steps_per_s", "left_s", "waiting_share"), 0.0)
         then, steps, done, waited_s = self._marks[0]
-        span, gained = max(now - then, 1e-6), self._done - done
+        span = max(now - then, 1e-6)
+        gained = self._done - done
         return {
             "elapsed_s": now - self._began,
             "steps_per_s": max(self._steps - steps, 0) / span,
@@ -62,7 +75,8 @@ class TrainingProgress:
         }
 
     def numbers(self) -> dict[str, float]:
-        now, client = time.monotonic(), self.client
+        now = time.monotonic()
+        client = self.client
         if client is not None and not client.forked and not client.departed:
             with suppress(FrogError):  # the training will tell
                 self._ask_peer(client, now)
@@ -74,17 +88,20 @@ class TrainingProgress:
             client.connection.pump()
             self._take_answer()
         if now >= self._ask_at and not (waits and self._asked):
-            self._ask_at, self._asked = now + TELL_S, (client, client.request(local.Peek()))
+            self._ask_at = now + TELL_S
+            self._asked = (client, client.request(local.Peek()))
             client.connection.wait_for(self._asked[1], now + ANSWER_S)
             self._take_answer()
 
     def _take_answer(self) -> None:
         if self._asked is not None and isinstance(snapshot := self._asked[1].value, dict):
-            self._of_peer, self._asked = _numbers_of(snapshot), None
+            self._of_peer = _numbers_of(snapshot)
+            self._asked = None
 
 
 def _numbers_of(snapshot: dict[str, Any]) -> dict[str, float]:
-    counters, links = snapshot["counters"], [row for row in snapshot["peers"] if row["state"] == "up"]
+    counters = snapshot["counters"]
+    links = [row for row in snapshot["peers"] if row["state"] == "up"]
     return {
         **{name: counters[name] for name in COUNTERS},
         "machines": 1 + len(links),

@@ -250,10 +250,34 @@ class FailMessage:
 
 MessageEffect: TypeAlias = (
     AskBytes | HashMessage | OpenMessage | DeliverMessage | CloseMessage | FailReceive | FailMessage
-)  # fmt: skip
+)
 
 Effect: TypeAlias = (
-    Dial | Hangup | Attach | SendLink | ReplyOn | Send | Publish | SendChunk | OpenOp | ReducePart
-    | ReducePiece | Deliver | HashResult | TellVerified | CloseOp | TellJoined | TellNote | Fail | CloseGroup
-    | PeerUp | PeerDown | MessageEffect | TellProcess | AuthoriseKey | StoreHosts | Warn | Fault
-)  # fmt: skip
+    Dial
+    | Hangup
+    | Attach
+    | SendLink
+    | ReplyOn
+    | Send
+    | Publish
+    | SendChunk
+    | OpenOp
+    | ReducePart
+    | ReducePiece
+    | Deliver
+    | HashResult
+    | TellVerified
+    | CloseOp
+    | TellJoined
+    | TellNote
+    | Fail
+    | CloseGroup
+    | PeerUp
+    | PeerDown
+    | MessageEffect
+    | TellProcess
+    | AuthoriseKey
+    | StoreHosts
+    | Warn
+    | Fault
+)

@@ -247,7 +247,26 @@ class PeerDown:
 
 
 Event: TypeAlias = (
-    Tick | LinkUp | LinkDown | LinkReceived | Received | ChunkReceived | ChunkRejected
-    | RankJoined | RankPosted | RankReady | RankConsumed | RankGot | RankLeft | PartReduced | PieceReduced
-    | ResultHashed | UplinkSample | PeerUp | PeerDown | MessageEvent | JobAsked | JobClosed
-)  # fmt: skip
+    Tick
+    | LinkUp
+    | LinkDown
+    | LinkReceived
+    | Received
+    | ChunkReceived
+    | ChunkRejected
+    | RankJoined
+    | RankPosted
+    | RankReady
+    | RankConsumed
+    | RankGot
+    | RankLeft
+    | PartReduced
+    | PieceReduced
+    | ResultHashed
+    | UplinkSample
+    | PeerUp
+    | PeerDown
+    | MessageEvent
+    | JobAsked
+    | JobClosed
+)

@@ -21,9 +21,14 @@ class GroupState(ABC):
 
     def __init__(self, join: JoinGroup, me: PeerId, settings: CoreSettings) -> None:
         self.gid = GroupId(bytes.fromhex(join.gid))
-        self.hex, self.job, self.name, self.size = join.gid, join.job, join.name, join.size
-        self.options, self.timeout_s = join.options, join.timeout_s
-        self.me, self.settings = me, settings
+        self.hex = join.gid
+        self.job = join.job
+        self.name = join.name
+        self.size = join.size
+        self.options = join.options
+        self.timeout_s = join.timeout_s
+        self.me = me
+        self.settings = settings
         self.members = {member.rank: member for member in with_distinct_names(join.members)}
         self.hosts = make_hosts({rank: PeerId(m.who.peer) for rank, m in self.members.items()})
         self.here = next(i for i, host in enumerate(self.hosts) if host.peer == me)

@@ -30,22 +30,31 @@ REST_S = 0.5
 
 
 LOCAL: dict[type, Callable[[Group, Any, float, list[Effect]], None]] = {
-    events.RankPosted: Group.posted, events.RankReady: Group.ready, events.RankLeft: Group.left,
-    events.PartReduced: Group.part_reduced, events.PieceReduced: Group.piece_reduced,
-    events.RankConsumed: Group.consumed, events.RankGot: Group.consumed,
+    events.RankPosted: Group.posted,
+    events.RankReady: Group.ready,
+    events.RankLeft: Group.left,
+    events.PartReduced: Group.part_reduced,
+    events.PieceReduced: Group.piece_reduced,
+    events.RankConsumed: Group.consumed,
+    events.RankGot: Group.consumed,
     events.ResultHashed: Group.result_hashed,
     **dict.fromkeys(get_args(events.MessageEvent), Group.message_event),
-}  # fmt: skip
+}
 """What local ranks and the driver say about a group."""
 
 REMOTE: dict[type[Control], Callable[[Group, int, Any, float, list[Effect]], None]] = {
-    messages.OpDone: Group.on_done, messages.Manifest: Group.on_manifest, messages.Have: Group.on_have,
-    messages.Want: Group.on_want, messages.Coming: Group.on_coming, messages.Late: Group.on_late,
-    messages.GroupFailed: Group.on_failed, messages.RankGone: Group.on_rank_gone,
+    messages.OpDone: Group.on_done,
+    messages.Manifest: Group.on_manifest,
+    messages.Have: Group.on_have,
+    messages.Want: Group.on_want,
+    messages.Coming: Group.on_coming,
+    messages.Late: Group.on_late,
+    messages.GroupFailed: Group.on_failed,
+    messages.RankGone: Group.on_rank_gone,
     messages.OpDescriptor: Group.on_descriptor,
     **dict.fromkeys(get_args(AboutBandwidth), Group.on_bandwidth),
     **dict.fromkeys(get_args(AboutMessage), Group.on_message),
-}  # fmt: skip
+}
 """What another machine of a group (an index into its hosts) says about it."""
 
 
@@ -76,17 +85,26 @@ class PeerCore:
         self.swarm.on_departed = self.jobs.member_departed
         self.hosts = HostTable(me, self.swarm.anti_entropy)
         self._events: dict[type, Callable[[Any, float, list[Effect]], None]] = {
-            **dict.fromkeys(LOCAL, self._local), **self.jobs.events,
-            events.RankJoined: self._groups.joined, events.UplinkSample: self._groups.uplink_sample,
-            events.ChunkReceived: self._chunk, events.ChunkRejected: self._chunk_rejected,
-            events.Received: self._heard, events.LinkReceived: self._heard, events.Tick: self._tick,
-            events.LinkUp: self._link, events.LinkDown: self._link,
-        }  # fmt: skip
+            **dict.fromkeys(LOCAL, self._local),
+            **self.jobs.events,
+            events.RankJoined: self._groups.joined,
+            events.UplinkSample: self._groups.uplink_sample,
+            events.ChunkReceived: self._chunk,
+            events.ChunkRejected: self._chunk_rejected,
+            events.Received: self._heard,
+            events.LinkReceived: self._heard,
+            events.Tick: self._tick,
+            events.LinkUp: self._link,
+            events.LinkDown: self._link,
+        }
         self._messages: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
-            **dict.fromkeys(REMOTE, self._remote), **self.jobs.messages, messages.Credit: self._on_credit,
-            messages.GroupReady: self._groups.on_ready, messages.OpReceipt: self._groups.on_receipt,
+            **dict.fromkeys(REMOTE, self._remote),
+            **self.jobs.messages,
+            messages.Credit: self._on_credit,
+            messages.GroupReady: self._groups.on_ready,
+            messages.OpReceipt: self._groups.on_receipt,
             messages.HostRows: self.hosts.on_rows,
-        }  # fmt: skip
+        }
         self._rest_until = float("-inf")
 
     # ---------------------------------------------------------------- the machine
@@ -338,7 +356,8 @@ class PeerCore:
 
     def deny(self, peer: PeerId, now: float, *, denied: bool) -> list[Effect]:
         """Drop a machine and let no job name it, or take that back."""
-        changed, out = denied != (peer in self.peers.denied), list[Effect]()
+        changed = denied != (peer in self.peers.denied)
+        out = list[Effect]()
         self._peers(self.peers.deny(peer, now, denied=denied), now, out)
         if changed:
             self.jobs.denials_changed(now, out)
@@ -356,7 +375,8 @@ class PeerCore:
 
     def measured(self) -> Identity:
         """This machine as its ranks tell the others of it: their first plans follow what its uplink took."""
-        me, rate = self.me, self.measured_uplink
+        me = self.me
+        rate = self.measured_uplink
         if me.uplink or me.downlink or not rate:
             return me
         return me.model_copy(update={"uplink": float(f"{rate:.2g}")})

@@ -171,7 +171,8 @@ def dealt(
     number = [[0] * len(spans) for spans in cuts]
     intervals: dict[int, Interval] = {}
     for rank in range(world):
-        host, first = host_of[rank], len(pieces)
+        host = host_of[rank]
+        first = len(pieces)
         start = at = rank * descriptor.nbytes if host == in_place else room[host]
         for part, readers in zip(given, by_reader, strict=True):
             for span in readers[rank]:
@@ -194,7 +195,8 @@ def _cut_blocks(blocks: list[int], where: dict[int, int], step: int, borders: li
     readers: list[list[Span]] = []
     offset = 0
     for rank, nbytes in enumerate(blocks):
-        before, owner = len(spans), where[rank]
+        before = len(spans)
+        owner = where[rank]
         inside = borders[bisect_right(borders, offset) : bisect_left(borders, offset + nbytes)]
         for start, stop in pairwise((offset, *inside, offset + nbytes)):
             cut_run(spans, start, stop, owner, step)
@@ -370,7 +372,8 @@ class Plan:
                 return [(row.part, row.span)]
             span = row.span
         if self.turns:
-            first, world = self.turns[span] - 1, len(self.parts)
+            first = self.turns[span] - 1
+            world = len(self.parts)
             return [((first - step) % world, span) for step in range(world)]
         return [(part.index, span) for part in self.parts]
 
@@ -421,8 +424,12 @@ def make_hosts(places: dict[int, PeerId]) -> tuple[Machine, ...]:
 
 QUICK_BYTES = 256 << 10  # Operands of a piece that is reduced at once, not by a worker.
 EVERYONE_WAITS = (
-    OpKind.ALL_REDUCE, OpKind.ALL_GATHER, OpKind.BARRIER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL,
-)  # fmt: skip
+    OpKind.ALL_REDUCE,
+    OpKind.ALL_GATHER,
+    OpKind.BARRIER,
+    OpKind.REDUCE_SCATTER,
+    OpKind.ALL_TO_ALL,
+)
 """Kinds in which every rank waits for every other, so that nobody can be handed anything earlier."""
 
 
@@ -443,8 +450,10 @@ class LocalPlan:
     """
 
     def __init__(self, plan: Plan, here: int) -> None:
-        self.plan, self.here = plan, here
-        descriptor, ranks = plan.descriptor, plan.hosts[here].ranks
+        self.plan = plan
+        self.here = here
+        descriptor = plan.descriptor
+        ranks = plan.hosts[here].ranks
         mine = [part for part in plan.parts if part.host == here]
         self.part_of: dict[int, Part] = {rank: part for part in mine for rank in part.ranks}
         self.gives = {rank: plan.part_nbytes[part.index] for rank, part in self.part_of.items()}
@@ -511,7 +520,8 @@ class LocalPlan:
         it when its result comes. On the machine of the root of a broadcast or scatter the result *is* the
         contribution.
         """
-        plan, kind = self.plan, self.plan.descriptor.kind
+        plan = self.plan
+        kind = self.plan.descriptor.kind
         if kind in (OpKind.BROADCAST, OpKind.SCATTER):
             return self.here == plan.root_host
         owners = plan.mode == Mode.SHARD and kind == OpKind.ALL_REDUCE
@@ -526,13 +536,15 @@ class LocalPlan:
     @cached_property
     def retained(self) -> int:
         """Bytes that the op may hold besides contributions and result: received, or reduced for others."""
-        plan, retained = self.plan, self.plan.arriving[self.here]
+        plan = self.plan
+        retained = self.plan.arriving[self.here]
         if not plan.needs(self.here) and plan.mode == Mode.SHARD and plan.layout is None:
             retained += sum(span.stop - span.start for span in plan.spans if span.owner == self.here)
         return retained
 
     def _readers(self) -> tuple[tuple[Readers, ...], bytes | list[int]]:
-        plan, same = self.plan, dict[Interval, list[int]]()
+        plan = self.plan
+        same = dict[Interval, list[int]]()
         if plan.descriptor.kind == OpKind.BARRIER:
             return (Readers(plan.hosts[self.here].ranks, 0, 0, plan.pieces),), bytes(plan.pieces)
         for rank, interval in self.reads.items():
@@ -555,7 +567,8 @@ class LocalPlan:
 
 STEPS = 4096  # Shares are whole numbers of these parts, so that every machine rounds alike.
 PLENTY = 64.0  # A line of which nothing is said counts as this many times the fastest of which something is.
-TURN_BYTES, TURN_S = 16 << 10, 0.01
+TURN_BYTES = 16 << 10
+TURN_S = 0.01
 """An owner's turn is worth at least so many bytes, and what the thinnest line takes in so many seconds: a
 chunk costs the peers' loops about half a millisecond together."""
 UNKNOWN_TURN_BYTES = 32 << 10
@@ -577,7 +590,8 @@ def turn_bytes(rates: Sequence[float]) -> int | None:
 
 def slowest(rates: Sequence[float], shares: Sequence[float] | None) -> float:
     """How long the slowest machine is busy where owners have these ``shares`` (None: equal); relative."""
-    lines, count = _lines(rates), len(rates)
+    lines = _lines(rates)
+    count = len(rates)
     total = sum(shares) if shares is not None else count
     parts = shares if shares is not None else [1.0] * count
     return max((1 + (count - 2) * part / total) / line for part, line in zip(parts, lines, strict=True))
@@ -634,7 +648,8 @@ costs no time where sending half a tensor takes longer than the way there. The p
 the op until it has handed out its half."""
 LARGE_CHUNKS = 48  # Chunks of a tensor of that many are twice as large: the pipeline is full anyway.
 TURNS = 24  # Turns of the owners along a tensor, at least, where that leaves each of them worth its while.
-LEAST_TURNS, SHORT_TURN_BYTES = 8, 128 << 10
+LEAST_TURNS = 8
+SHORT_TURN_BYTES = 128 << 10
 """... and so many, however fast the lines, unless an owner's turn would be worth less than so many bytes.
 Results of one turn leave while sources of the next come, so k turns take about 1 + 1/k times the least."""
 LONG_TURN_BYTES = 256 << 10  # More turns than that where each is worth more: lines wait for the last one.

@@ -99,9 +99,13 @@ class Peer:
         identity = partial(_identity, config, keys, caller, transport)
         addresses = AddressWatcher(driver, transport, lambda: self._names.with_current_name(identity()))
         tasks: list[PeriodicTask] = [
-            hosts, addresses, PathCheck(driver, transport, ranks), BlackHoles(network), transport.relay,
+            hosts,
+            addresses,
+            PathCheck(driver, transport, ranks),
+            BlackHoles(network),
+            transport.relay,
             self._names,
-        ]  # fmt: skip
+        ]
         if transport.aes_port.port:
             tasks.append(transport.aes_port)
         if config.discover and config.secrecy != "off":
@@ -136,7 +140,8 @@ class Peer:
     def _known_hosts(self, home: Path, listed: list[KnownHost]) -> KnownHostsSync:
         transport = self.network.transport
         hosts = KnownHostsSync(KnownHosts(home, _HOSTS_S), transport, self.driver, listed)
-        self.network.on_up, self.ranks.on_places = hosts.met, hosts.seek
+        self.network.on_up = hosts.met
+        self.ranks.on_places = hosts.seek
         transport.listener.on_join = hosts.redeem
         self._names = MachineNames(hosts)
         hosts.run(self.driver.clock())
@@ -145,7 +150,8 @@ class Peer:
     def _recovery(self) -> DirectoryRecovery:
         recovery = DirectoryRecovery(self._claim, self.ranks, self.network.transport.sockets)
         self._undo.append(recovery.close)
-        recovery.on_restored, recovery.restart = self._use_directory, self._restart
+        recovery.on_restored = self._use_directory
+        recovery.restart = self._restart
         recovery.stop = lambda reason, failed: self.loop.stop(reason, failed=failed)
         return recovery
 
@@ -199,7 +205,8 @@ class Peer:
             self.loop.flush()
 
     def _say_goodbye(self, reason: str) -> None:
-        core, transport = self.driver.core, self.network.transport
+        core = self.driver.core
+        transport = self.network.transport
         self._events.write("ended", f"its peer: {reason}")
         for whom, size in core.transfer.owed().items():
             log.warning("%d bytes were not delivered to %s", size, self.network.name_of(whom))
@@ -235,10 +242,17 @@ def _listed(config: PeerConfig) -> tuple[list[KnownHost], list[str]]:
 
 def _transport_settings(config: PeerConfig) -> TransportSettings:
     return TransportSettings(
-        config.bind, config.port, config.pub_port, config.secrecy != "off", config.lanes, config.relay,
-        config.secrecy != "off" and aes_port.is_fast(), config.secrecy == "control", config.bulk_port,
+        config.bind,
+        config.port,
+        config.pub_port,
+        config.secrecy != "off",
+        config.lanes,
+        config.relay,
+        config.secrecy != "off" and aes_port.is_fast(),
+        config.secrecy == "control",
+        config.bulk_port,
         config.segment,
-    )  # fmt: skip
+    )
 
 
 def _identity(config: PeerConfig, keys: KeyPair, caller: Caller, transport: Transport) -> Identity:
@@ -276,7 +290,8 @@ def _reachable(bind: str) -> list[str]:
 
 def _arena(config: PeerConfig, runtime: Path) -> Arena:
     """On /dev/shm under a name that belongs to the runtime directory; disk is the fallback."""
-    base, fallback = Path(config.arena_dir or SHARED_MEMORY), runtime / "arena"
+    base = Path(config.arena_dir or SHARED_MEMORY)
+    fallback = runtime / "arena"
     chosen = config.arena_dir or base.is_dir()  # a folder of choice is made
     directory = arena_directory(runtime, base) if chosen else fallback
     return Arena(directory, max_bytes=config.arena_bytes, fallback=fallback, warn=log.warning)

@@ -73,7 +73,8 @@ class PeerClaim:
             os.close(fd)
             return False
         self._unlock()
-        self._lock_fd, self.directory = fd, directory
+        self._lock_fd = fd
+        self.directory = directory
         os.ftruncate(fd, 0)
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
         if self.is_default:

@@ -42,14 +42,19 @@ log = logging.getLogger("frogzmq.peer")
 AT_ONCE = 16  # what follows from an outcome may take the loop milliseconds, and others wait meanwhile
 WORTH_BYTES = 1 << 20
 """Reducing or hashing fewer operand bytes takes less time (0.2 ms) than handing them to a thread and back."""
-CROWDED_BYTES, CROWDED_CORES = 8 << 20, 2  # the same where ranks and the loop fill these few cores already
+# the same where ranks and the loop fill these few cores already
+CROWDED_BYTES = 8 << 20
+CROWDED_CORES = 2
 MAX_THREADS = 8
 RECEIPT_LATER = 1 << 62  # receipts that nobody waits for: hashed when the workers have nothing else to do
 # What says that the bytes of an op or message are not here, or that there is no room for them.
 _LACKS: dict[type, tuple[type[Exception], ...]] = {
-    effects.OpenOp: (StoreFull,), effects.OpenMessage: (StoreFull,), effects.DeliverMessage: (StoreFull,),
-    effects.ReducePart: (LookupError, WireError), effects.ReducePiece: (LookupError, WireError),
-}  # fmt: skip
+    effects.OpenOp: (StoreFull,),
+    effects.OpenMessage: (StoreFull,),
+    effects.DeliverMessage: (StoreFull,),
+    effects.ReducePart: (LookupError, WireError),
+    effects.ReducePiece: (LookupError, WireError),
+}
 # What small ops are made of: only their group's deadline may be another one afterwards.
 _STEPS = (events.RankPosted, events.ChunkReceived, events.PartReduced, events.PieceReduced)
 
@@ -85,7 +90,8 @@ class WorkerThreads:
         self._number = count()
         self._changed = threading.Condition()
         self._closing = False
-        self.submitted, self.size = 0, threads
+        self.submitted = 0
+        self.size = threads
         self._threads = [
             threading.Thread(target=self._run, name=f"frogzmq-worker-{i}", daemon=True)
             for i in range(threads)
@@ -184,7 +190,10 @@ class Driver:
     def __init__(
         self, core: PeerCore, workers: Workers, clock: Callable[[], float], arena: Arena | None
     ) -> None:
-        self.core, self.workers, self.clock, self.arena = core, workers, clock, arena
+        self.core = core
+        self.workers = workers
+        self.clock = clock
+        self.arena = arena
         self.ops: dict[tuple[GroupId, int], effects.OpenOp] = {}
         self.handlers: dict[type[Control], Callable[[events.Received], None]] = {}  # not the core's affair
         self.effects: dict[type, Callable[[Any], None]] = {  # who carries out each kind
@@ -269,7 +278,8 @@ class Driver:
         self._do_all(wanted)
 
     def _do_all(self, wanted: list[effects.Effect]) -> None:
-        do, left = self.effects, iter(wanted)
+        do = self.effects
+        left = iter(wanted)
         while True:
             try:
                 for effect in left:

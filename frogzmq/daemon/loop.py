@@ -25,7 +25,9 @@ EPHEMERAL_GRACE_S = 1.0  # an ephemeral peer ends this long after its last rank 
 EPHEMERAL_FIRST_S = 10.0  # ... or this long after its start, if no rank ever came.
 REST_AFTER_S = 5.0  # a peer without groups gives memory that it kept for the next op back after this long
 TASK_REST_S = 5.0  # a task that has failed is tried again after this long
-FAULTS, FAULTS_S = 20, 1.0  # more bugs than that in so many s, of no group, job or process, end the peer
+# more bugs than that in so many s, of no group, job or process, end the peer
+FAULTS = 20
+FAULTS_S = 1.0
 COUNT_S = 0.25  # how often it is counted what has left for each peer, while the loop is awake
 TASK_SLACK_S = 0.5  # tasks wait so long for something else to wake the loop: that costs more than most do
 FLUSH_S = 0.5  # how long a stopping peer tries to get its last words out
@@ -53,15 +55,22 @@ class Loop:
         tasks: Sequence[PeriodicTask],
         key_file: Path,
     ) -> None:
-        self.network, self.ranks, self.driver = network, ranks, network.driver
-        self.clock, self.why, self.failed = self.driver.clock, "", False
-        self._epoll, self._key_file = epoll, key_file
+        self.network = network
+        self.ranks = ranks
+        self.driver = network.driver
+        self.clock = self.driver.clock
+        self.why = ""
+        self.failed = False
+        self._epoll = epoll
+        self._key_file = key_file
         self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         epoll.register(self._wake, select.EPOLLIN)
         epoll.register(network.workers.fd, select.EPOLLIN)
         self._end_at = self.clock() + EPHEMERAL_FIRST_S if ranks.ephemeral else math.inf
         self._ranks_seen = 0
-        self._worked, self._rest_at = True, math.inf  # starting took memory, too
+        # starting took memory, too
+        self._worked = True
+        self._rest_at = math.inf
         self._faults: list[float] = []
         self._tasks = [*tasks, ranks]
         self._count_at = self._task_at = 0.0
@@ -69,8 +78,10 @@ class Loop:
     def stop(self, why: str, *, failed: bool = False) -> None:
         """End soon; safe in signal handlers and other threads."""
         if not self.why:
-            self.why, self.failed = why, failed
-            self.ranks.closing, self.ranks.failure = True, why if failed else ""
+            self.why = why
+            self.failed = failed
+            self.ranks.closing = True
+            self.ranks.failure = why if failed else ""
             os.eventfd_write(self._wake, 1)
 
     def run(self) -> None:
@@ -86,11 +97,15 @@ class Loop:
                 self.driver.fault(self, error)
 
     def _run(self) -> None:
-        driver, network, clock = self.driver, self.network, self.clock
-        core, sockets = driver.core, network.transport.sockets
+        driver = self.driver
+        network = self.network
+        clock = self.clock
+        core = driver.core
+        sockets = network.transport.sockets
         sockets.drain()
         now = busy_since = clock()
-        due, lull = core.deadline, True
+        due = core.deadline
+        lull = True
         while not self.why:
             if lull:
                 self._tend(now)
@@ -98,7 +113,8 @@ class Loop:
                 while driver.touched:  # one at which a bug is met here ends at the next tick
                     due = min(due, driver.touched.popitem()[1].deadline, core.peers.deadline)
                 if driver.stirred:  # asking everybody costs more than a small op may
-                    driver.stirred, due = False, core.deadline
+                    driver.stirred = False
+                    due = core.deadline
                     self._task_at = min(task.deadline for task in self._tasks)
             deadline = min(due, network.due)
             if sockets.unread:
@@ -122,7 +138,9 @@ class Loop:
 
     def _serve(self, timeout: float) -> bool:
         """Wait for what comes and deal with it; False: nothing did."""
-        ranks, sockets, workers = self.ranks, self.network.transport.sockets, self.network.workers
+        ranks = self.ranks
+        sockets = self.network.transport.sockets
+        workers = self.network.workers
         callers = False
         came = self._epoll.poll(timeout)
         for fd, mask in came:
@@ -165,11 +183,13 @@ class Loop:
     def _rest(self, now: float, busy: bool) -> None:
         """Where nothing lives any more, soon give back what was kept for reuse."""
         if busy or not self._worked:
-            self._worked, self._rest_at = busy, math.inf
+            self._worked = busy
+            self._rest_at = math.inf
         elif self._rest_at == math.inf:
             self._rest_at = now + REST_AFTER_S
         elif now >= self._rest_at:
-            self._worked, self._rest_at = False, math.inf
+            self._worked = False
+            self._rest_at = math.inf
             self.ranks.arena.trim()
             give_back()
 

@@ -97,9 +97,10 @@ def _open_file_limit_error() -> ConfigError:
 
 def _prepare_process(config: PeerConfig) -> None:
     logging.basicConfig(
-        stream=sys.stderr, level=config.log_level.upper(),
+        stream=sys.stderr,
+        level=config.log_level.upper(),
         format="%(asctime)s %(levelname)s %(name)s: %(message)s",
-    )  # fmt: skip
+    )
     logging.captureWarnings(True)
     warn_unknown_variables()
     keep_freed_buffers()

@@ -44,7 +44,9 @@ class DirectoryRecovery:
 
     def __init__(self, claim: PeerClaim, ranks: RankServer, sockets: Sockets) -> None:
         self.deadline = 0.0
-        self._claim, self._ranks, self._sockets = claim, ranks, sockets
+        self._claim = claim
+        self._ranks = ranks
+        self._sockets = sockets
         self._hosts = KnownHosts(claim.state)
         self._hosts_mark: object = None
         self._identity_files: dict[Path, str] = {}  # copies, if the originals are in the runtime directory

@@ -203,7 +203,8 @@ def read_token(text: str) -> Token:
         raw = base64.b64decode(data + "=" * (-len(data) % 4), altchars=b"-_", validate=True)
     except ValueError:
         raw = b""
-    body, check = raw[:-_CHECK_BYTES], raw[-_CHECK_BYTES:]
+    body = raw[:-_CHECK_BYTES]
+    check = raw[-_CHECK_BYTES:]
     begins = found and before.strip("'\"`<") in ("", "frogzmqjoin")
     if not begins or len(body) < 33 + _SECRET_BYTES or check != _check(body):
         raise ConfigError(
@@ -212,7 +213,8 @@ def read_token(text: str) -> Token:
         )
     if body[0] != _VERSION:
         raise ConfigError("this token was made by another release of frogzmq: install one release everywhere")
-    key, rest = z85.encode(body[1:33]).decode(), body[33:]
+    key = z85.encode(body[1:33]).decode()
+    rest = body[33:]
     return Token(key, rest[:_SECRET_BYTES], _unpack(rest[_SECRET_BYTES:]))
 
 
@@ -224,7 +226,8 @@ def _pack(endpoint: str) -> bytes:
     """Length of the host (4 and 16: an address, else 32 + letters of a name), host, port."""
     match = _TEXT.fullmatch(endpoint)
     assert match is not None, endpoint
-    host, port = match[2], _PORT.pack(int(match[3]))
+    host = match[2]
+    port = _PORT.pack(int(match[3]))
     try:
         packed = ipaddress.ip_address(host).packed
         return bytes((len(packed),)) + packed + port
@@ -237,7 +240,8 @@ def _unpack(data: bytes) -> tuple[str, ...]:
     found = []
     while data:
         size = data[0] if data[0] < 32 else data[0] - 32
-        host, port = data[1 : 1 + size], data[1 + size : 3 + size]
+        host = data[1 : 1 + size]
+        port = data[1 + size : 3 + size]
         if len(port) != 2 or (data[0] < 32 and size not in (4, 16)):
             raise ConfigError("this token has an address that cannot be read: ask for a new one")
         text = host.decode("ascii", "replace") if data[0] >= 32 else str(ipaddress.ip_address(host))

@@ -116,9 +116,11 @@ class KnownHost(_Row):
     def merge(self, record: HostRecord) -> None:
         """Apply what is newer in another machine's record."""
         merged = merge_records(self.record(), record)
-        self.name, self.name_version = merged.name, merged.name_version
+        self.name = merged.name
+        self.name_version = merged.name_version
         self.other_names = list(merged.other_names)
-        self.revocations, self.removals = merged.revocations, merged.removals
+        self.revocations = merged.revocations
+        self.removals = merged.removals
         self.addresses = self.addresses or clean(merged.endpoints)
 
 
@@ -185,7 +187,8 @@ class KnownHosts:
     """
 
     def __init__(self, directory: Path, patience_s: float = 30.0) -> None:
-        self.path, self._patience_s = directory / "keys" / "known.json", patience_s
+        self.path = directory / "keys" / "known.json"
+        self._patience_s = patience_s
 
     def mark(self) -> tuple[int, int, int] | None:
         """Changes whenever the file does; None where there is none."""

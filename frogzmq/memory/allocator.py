@@ -135,7 +135,8 @@ class Allocator:
         for block in segment.covering(off, off + size):
             assert block.owner is None, f"{extent} is leased by {block.owner}"
             if not block.warm:
-                start, stop = max(off, block.off), min(off + size, block.off + block.size)
+                start = max(off, block.off)
+                stop = min(off + size, block.off + block.size)
                 ranges.append((start, stop - start))
         return ranges
 
@@ -232,12 +233,14 @@ class Allocator:
         block = segment.blocks[extent.off]
         assert (block.owner, block.warm, block.size) == (None, True, extent.size), extent
         segment.idle -= block.size
-        start, stop = block.off, block.off + block.size
+        start = block.off
+        stop = block.off + block.size
         segment.drop(block)
         for near in (segment.at(start - 1) if start else None, segment.blocks.get(stop)):
             if near is not None and near.owner is None and not near.warm:
                 segment.drop(near)
-                start, stop = min(start, near.off), max(stop, near.off + near.size)
+                start = min(start, near.off)
+                stop = max(stop, near.off + near.size)
         segment.put(_Block(start, stop - start))
 
     def _known(self, seg: int) -> bool:
@@ -252,7 +255,9 @@ class Allocator:
         if not extents:
             del self._owned[owner]
         self._tick += 1
-        block.owner, block.tick, block.doomed = None, self._tick, False
+        block.owner = None
+        block.tick = self._tick
+        block.doomed = False
         segment.recent.setdefault(block.size, []).append(block.off)
         segment.leased -= block.size
         segment.idle += block.size

@@ -232,7 +232,8 @@ class Arena:
         self, directory: Path, *, max_bytes: int | None = None, fallback: Path, warn: Callable[[str], None]
     ) -> None:
         self._folders = [ArenaFolder(path) for path in dict.fromkeys((directory, fallback))]
-        self._warn, self._warned = warn, False
+        self._warn = warn
+        self._warned = False
         self._segments: list[_SegmentFile] = []
         try:
             for folder in self._folders:

@@ -127,7 +127,8 @@ class LeasePool:
                 if not self._idle_bytes:
                     if self._busy:
                         return None
-                    error, self._refused = self._refused[1], None
+                    error = self._refused[1]
+                    self._refused = None
                     raise error
                 returned = self._drain(0)
                 self._refused = None
@@ -184,7 +185,8 @@ class BlocksInUse:
     """
 
     def __init__(self, leases: LeasePool, freed: Callable[[], None]) -> None:
-        self._leases, self._freed = leases, freed
+        self._leases = leases
+        self._freed = freed
         self._lock = forks.lock()
         self._blocks: dict[tuple[int, Hashable], LeasedBlock] = {}
         self._writing: dict[tuple[int, Hashable], bool] = {}  # whether the peer needs them no more meanwhile

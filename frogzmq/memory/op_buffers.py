@@ -70,9 +70,23 @@ class OpBuffers:
     """
 
     __slots__ = (
-        "busy", "chunks", "closed", "done", "early", "early_bytes", "in_arena", "inline", "inputs", "local",
-        "made", "mapped", "pieces", "places", "plan", "result",
-    )  # fmt: skip
+        "busy",
+        "chunks",
+        "closed",
+        "done",
+        "early",
+        "early_bytes",
+        "in_arena",
+        "inline",
+        "inputs",
+        "local",
+        "made",
+        "mapped",
+        "pieces",
+        "places",
+        "plan",
+        "result",
+    )
     plan: Plan
 
     def __init__(self) -> None:
@@ -101,7 +115,8 @@ class OpBuffers:
 
     def settle(self, local: LocalPlan) -> None:
         """Decide where this machine's parts and a result in place stand, as soon as their ranks are here."""
-        plan, made = local.plan, self.made
+        plan = local.plan
+        made = self.made
         for rank, part in local.part_of.items():
             if part.index in made or rank != part.ranks[0]:
                 continue
@@ -132,11 +147,13 @@ class OpBuffers:
 
     def runs(self, rank: int) -> list[tuple[int, int, int]]:
         """What a local rank reads, in order: (rank that gave it, first byte, end) of its contribution."""
-        plan, runs = self.plan, list[tuple[int, int, int]]()
+        plan = self.plan
+        runs = list[tuple[int, int, int]]()
         assert plan.layout is not None
         interval = plan.layout.intervals[rank]
         for row in plan.layout.pieces[interval.first : interval.last]:
-            giver, span = plan.parts[row.part].ranks[0], plan.cuts[row.part][row.span]
+            giver = plan.parts[row.part].ranks[0]
+            span = plan.cuts[row.part][row.span]
             if runs and runs[-1][0] == giver and runs[-1][2] == span.start:
                 runs[-1] = (giver, runs[-1][1], span.stop)
             elif span.stop > span.start:
@@ -152,8 +169,10 @@ class OpBuffers:
     def reduce_part(self, part: int, span: int) -> Bytes:
         """Reduce local ranks over one span into the machine's part, and return it."""
         plan = self.plan
-        start, stop = plan.cuts[part][span].start, plan.cuts[part][span].stop
-        out, ranks = self.made[part][start:stop], plan.parts[part].ranks
+        start = plan.cuts[part][span].start
+        stop = plan.cuts[part][span].stop
+        out = self.made[part][start:stop]
+        ranks = plan.parts[part].ranks
         if len(ranks) > 1 and plan.descriptor.kind in REDUCING:
             reduce = plan.descriptor.reduce
             # The average is taken once, of the sum over all machines.
@@ -165,7 +184,8 @@ class OpBuffers:
 
     def reduce(self, piece: int, leaves: bool) -> Digest | None:
         """Reduce the sources of a piece into its place in the result; its digest where it leaves."""
-        plan, local = self.plan, self.local
+        plan = self.plan
+        local = self.local
         assert local is not None
         if self.mapped:
             return None
@@ -193,7 +213,8 @@ class OpBuffers:
         return digest_chunk(out) if leaves else None
 
     def _inputs(self, sources: Sequence[tuple[int, int]]) -> list[Bytes]:
-        made, chunks = self.made, self.chunks
+        made = self.made
+        chunks = self.chunks
         if self.local is not None and self.local.lone:  # nothing has to be reduced first
             return [made[part] if part in made else chunks[part, 0] for part, _ in sources]
         return [self._source(part, span) for part, span in sources]
@@ -314,7 +335,8 @@ class DataPlane:
     # ------------------------------------------------------------- the op's life
     def open(self, gid: GroupId, seq: int, local: LocalPlan) -> None:
         """Make room for op ``seq``; place what came early. ``StoreFull`` where there is no room."""
-        op, plan = self._entry(gid, seq), local.plan
+        op = self._entry(gid, seq)
+        plan = local.plan
         assert op.local is None, f"op {seq} is opened twice"
         if self._reserved + local.retained > self._max_bytes:
             raise StoreFull(
@@ -333,7 +355,8 @@ class DataPlane:
             else:
                 extent = self._extents[gid, seq] = self._arena.lease(OWNER, size)
                 op.result = self._arena.view(extent.seg, extent.off, size)
-        op.local, op.plan = local, plan
+        op.local = local
+        op.plan = plan
         self._reserved += local.retained
         op.settle(local)
         if op.early:
@@ -364,7 +387,8 @@ class DataPlane:
         False: refused, because chunks of ops not called here fill their bound; treat it as never received.
         ``WireError`` where the op has no such chunk.
         """
-        op, data = self._entry(gid, seq), as_bytes(buf)
+        op = self._entry(gid, seq)
+        data = as_bytes(buf)
         if op.local is not None:
             op.place(op.local, role, part, index, data)
             return True

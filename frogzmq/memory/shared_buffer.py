@@ -45,14 +45,25 @@ from frogzmq.types import Descriptor
 from frogzmq.wire.limits import INLINE_BYTES
 
 MOST_RANKS = 64  # larger groups have none: each rank looks at all others' rows
-EVENT, POSTED, MET, COUNT, STEP, FIRST, UNDER, PAGES = 0, 1, 2, 3, 4, 5, 6, 8
+EVENT = 0
+POSTED = 1
+MET = 2
+COUNT = 3
+STEP = 4
+FIRST = 5
+UNDER = 6
+PAGES = 8
 """Words of a row. EVENT changes with every other change. Then come the latest op posted; the latest done
 without the peer, and how many were; how far a large one is, where its first chunk stands, and which was the
 latest that was begun (``client.intranode``); for each of two pages the op that it belongs to and its tag."""
 ROW = 16
-PLACES, CHUNK_BYTES = 4, 1 << 20  # for a rank's large ops; so small that those of all ranks stay in caches
+# for a rank's large ops; so small that those of all ranks stay in caches
+PLACES = 4
+CHUNK_BYTES = 1 << 20
 AWAY = 1 << 62  # `POSTED` of a rank that shows nothing: it has not come here yet, or has left
-_SYS_FUTEX, _WAIT, _WAKE = 202, 0, 1
+_SYS_FUTEX = 202
+_WAIT = 0
+_WAKE = 1
 _ALL = 1 << 30
 _WORD = 8
 
@@ -70,8 +81,13 @@ def _map(fd: int, size: int) -> ctypes.Array[ctypes.c_char]:
     libc = ctypes.CDLL(None, use_errno=True)
     libc.mmap.restype = ctypes.c_void_p
     libc.mmap.argtypes = (
-        ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long,
-    )  # fmt: skip
+        ctypes.c_void_p,
+        ctypes.c_size_t,
+        ctypes.c_int,
+        ctypes.c_int,
+        ctypes.c_int,
+        ctypes.c_long,
+    )
     libc.munmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
     address = libc.mmap(None, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, fd, 0)
     if address in (None, ctypes.c_void_p(-1).value):
@@ -100,7 +116,8 @@ class SharedBuffer:
 
     def __init__(self, path: Path, ranks: int, *, create: bool = False) -> None:
         flags = os.O_CREAT | os.O_EXCL if create else 0
-        self.path, self.size = path, ranks
+        self.path = path
+        self.size = ranks
         self._data = -(-ranks * ROW * _WORD // mmap.PAGESIZE) * mmap.PAGESIZE
         self._chunks = self._data + ranks * 2 * INLINE_BYTES
         total = self._chunks + ranks * PLACES * CHUNK_BYTES
@@ -127,8 +144,12 @@ class SharedBuffer:
         self._address = ctypes.addressof(self._mapped)
         self._futex = ctypes.CDLL(None).syscall
         self._futex.argtypes = (
-            ctypes.c_long, ctypes.c_void_p, ctypes.c_int, ctypes.c_uint, ctypes.c_void_p,
-        )  # fmt: skip
+            ctypes.c_long,
+            ctypes.c_void_p,
+            ctypes.c_int,
+            ctypes.c_uint,
+            ctypes.c_void_p,
+        )
         self._futex.restype = ctypes.c_long
         self._span = _Timespec()
         if create:
@@ -160,7 +181,8 @@ class SharedBuffer:
 
     def wake(self, rank: int) -> None:
         """Wake who waits for ``rank``, whose row has changed."""
-        words, at = self.words, rank * ROW + EVENT
+        words = self.words
+        at = rank * ROW + EVENT
         words[at] = (words[at] + 1) & 0x7FFFFFFF
         self._futex(_SYS_FUTEX, self._address + at * _WORD, _WAKE, _ALL, None)
 
@@ -190,7 +212,8 @@ class SharedBuffer:
 
         What it gave counts as given, also where it did not live to see the result; but not a part of it.
         """
-        words, row = self.words, rank * ROW
+        words = self.words
+        row = rank * ROW
         last = max(words[row + PAGES], words[row + PAGES + 2])
         if last == words[row + UNDER] > words[row + MET]:
             last -= 1

@@ -65,7 +65,8 @@ def _step(combine: np.ufunc, local: Array, acc: Array) -> None:
 def _reduce_floats(
     out: Bytes, inputs: Sequence[Bytes], kind: np.dtype[Any], reduce: ReduceOp, divide_by: int
 ) -> None:
-    target, xs = out.view(kind), [x.view(kind) for x in inputs]
+    target = out.view(kind)
+    xs = [x.view(kind) for x in inputs]
     step = BLOCK_BYTES // kind.itemsize
     combine = np.multiply if reduce == ReduceOp.PRODUCT else np.add
     for start in range(0, target.size, step):
@@ -88,15 +89,18 @@ def _reduce_floats(
 
 def _reduce_halves(out: Bytes, inputs: Sequence[Bytes], name: str, reduce: ReduceOp, divide_by: int) -> None:
     _, widen, narrow = NARROW[name]
-    target, xs = out.view(np.uint16), [x.view(np.uint16) for x in inputs]
+    target = out.view(np.uint16)
+    xs = [x.view(np.uint16) for x in inputs]
     size = min(BLOCK, target.size)
     scratch = Scratch(size)
-    wide_acc, wide_local = np.empty(size, np.float32), np.empty(size, np.float32)
+    wide_acc = np.empty(size, np.float32)
+    wide_local = np.empty(size, np.float32)
     combine = np.multiply if reduce == ReduceOp.PRODUCT else np.add
     for start in range(0, target.size, BLOCK):
         block = slice(start, start + BLOCK)
         acc = xs[0][block].copy()
-        left, right = wide_acc[: acc.size], wide_local[: acc.size]
+        left = wide_acc[: acc.size]
+        right = wide_local[: acc.size]
         for x in xs[1:]:
             local = x[block]
             if reduce in _COMPARED:

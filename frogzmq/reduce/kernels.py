@@ -60,7 +60,8 @@ def chain(xs: Sequence[Array], out: Array, acc: Array, combine: Combine) -> None
 def _extreme(op: np.ufunc, merge: np.ufunc, a: Array, b: Array, out: Array) -> None:
     """Minimum or maximum that orders -0 before +0: of two zeros the sign bits are merged."""
     unsigned = np.dtype(f"u{a.itemsize}")
-    left, right = a.view(unsigned), b.view(unsigned)
+    left = a.view(unsigned)
+    right = b.view(unsigned)
     both = np.bitwise_or(left, right)
     np.left_shift(both, unsigned.type(1), out=both)
     if not both.size or both.min():
@@ -74,12 +75,16 @@ def _extreme(op: np.ufunc, merge: np.ufunc, a: Array, b: Array, out: Array) -> N
 
 def complex_multiply(a: Array, b: Array, out: Array) -> None:
     """Product of (real, imaginary) pairs by the four real ones: numpy's own loop fuses some of them."""
-    a_re, a_im, b_re, b_im = a[0::2], a[1::2], b[0::2], b[1::2]
+    a_re = a[0::2]
+    a_im = a[1::2]
+    b_re = b[0::2]
+    b_im = b[1::2]
     real = a_re * b_re
     real -= a_im * b_im
     imag = a_re * b_im
     imag += a_im * b_re
-    out[0::2], out[1::2] = real, imag
+    out[0::2] = real
+    out[1::2] = imag
 
 
 def divide(values: Array, by: int, out: Array) -> None:
@@ -149,8 +154,11 @@ _HALF_PLACE = np.uint32(0x7FFF)
 _SIGN_AND_HALF = np.int32(-0x70002000)  # A float16 shifted up by 13, its sign in the uppermost bit.
 _NOT_FINITE16 = np.uint16(0xF800)
 _ONE16 = np.uint16(1)
-_ONE, _13, _16 = np.uint32(1), np.uint32(13), np.uint32(16)
-_13I, _EXPONENT_I = np.int32(13), np.int32(0x7F800000)
+_ONE = np.uint32(1)
+_13 = np.uint32(13)
+_16 = np.uint32(16)
+_13I = np.int32(13)
+_EXPONENT_I = np.int32(0x7F800000)
 
 
 class Scratch:
@@ -166,7 +174,8 @@ class Scratch:
 
 
 def widen_float16(source: U16, out: F32, scratch: Scratch) -> None:
-    bits, magnitude = out.view(np.int32), scratch.halves[: source.size]
+    bits = out.view(np.int32)
+    magnitude = scratch.halves[: source.size]
     np.copyto(bits, source.view(np.int16))  # the sign fills the upper half
     np.left_shift(bits, _13I, out=bits)
     np.bitwise_and(bits, _SIGN_AND_HALF, out=bits)
@@ -182,7 +191,8 @@ def narrow_float16(source: F32, out: U16, scratch: Scratch) -> None:
     if not size:
         return
     bits = source.view(np.uint32)
-    sign, power = scratch.halves[:size], scratch.words[:size]
+    sign = scratch.halves[:size]
+    power = scratch.words[:size]
     np.right_shift(bits, _16, out=power)  # contiguous passes: numpy takes every second half slowly
     np.copyto(sign, power, casting="unsafe")
     np.bitwise_and(sign, _SIGN16, out=sign)
@@ -210,7 +220,8 @@ def narrow_float16(source: F32, out: U16, scratch: Scratch) -> None:
 def widen_bfloat16(source: U16, out: F32, scratch: Scratch) -> None:
     """Write the float32 values of bfloat16 bits: lower halves of words, then upper ones, then a last one."""
     pairs = source.size // 2
-    words, bits = source[: 2 * pairs].view(np.uint32), out.view(np.uint32)
+    words = source[: 2 * pairs].view(np.uint32)
+    bits = out.view(np.uint32)
     np.left_shift(words, _16, out=bits[:pairs])
     np.bitwise_and(words, _UPPER, out=bits[pairs : 2 * pairs])
     if source.size % 2:
@@ -227,7 +238,8 @@ def narrow_bfloat16(source: F32, out: U16, scratch: Scratch) -> None:
     np.add(bits, _HALF_PLACE, out=bits)
     np.add(bits, odd, out=bits)
     pairs = source.size // 2
-    lower, upper = bits[:pairs], bits[pairs : 2 * pairs]
+    lower = bits[:pairs]
+    upper = bits[pairs : 2 * pairs]
     np.right_shift(lower, _16, out=lower)
     np.bitwise_and(upper, _UPPER, out=upper)
     np.bitwise_or(lower, upper, out=out[: 2 * pairs].view(np.uint32))
@@ -272,7 +284,8 @@ def converters(name: str) -> tuple[Callable[[U8, F32, Scratch], None], Callable[
         _look_up(_values(name), source, out, scratch)
 
     def narrow(source: F32, out: U8, scratch: Scratch) -> None:
-        bits, sticky = source.view(np.uint32), scratch.words[: source.size]
+        bits = source.view(np.uint32)
+        sticky = scratch.words[: source.size]
         np.bitwise_and(bits, _LOWER, out=sticky)
         np.minimum(sticky, _ONE, out=sticky)
         np.right_shift(bits, _16, out=bits)
@@ -291,7 +304,8 @@ def _look_up(table: NDArray[Any], places: NDArray[Any], out: NDArray[Any], scrat
 def _magnitudes(form: Format) -> NDArray[np.float64]:
     """Values of the codes from 0 to ``end``, this included as if it were finite too."""
     codes = np.arange(form.end + 1)
-    exponent, fraction = codes >> form.fraction, codes & ((1 << form.fraction) - 1)
+    exponent = codes >> form.fraction
+    fraction = codes & ((1 << form.fraction) - 1)
     hidden = np.where(exponent > 0, 1 << form.fraction, 0)
     values: NDArray[np.float64] = np.ldexp(
         (hidden + fraction).astype(np.float64), np.maximum(exponent, 1) - form.bias - form.fraction
@@ -324,7 +338,8 @@ def _codes(name: str) -> U8:
         values = (upper << _16).view(np.float32).astype(np.float64)
     # Codes follow each other as their values do, so rounding chooses among consecutive whole numbers.
     middles = (magnitudes[:-1] + magnitudes[1:]) / 2
-    low, high = np.searchsorted(middles, values, "left"), np.searchsorted(middles, values, "right")
+    low = np.searchsorted(middles, values, "left")
+    high = np.searchsorted(middles, values, "right")
     code = np.where(low % 2 == 0, low, high)
     code = np.where(code >= form.end, form.beyond, code)
     code[np.isnan(values)] = form.nan
@@ -349,16 +364,19 @@ def reduce_narrow(
     out: Bytes, inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_by: int
 ) -> None:
     bits, widen, narrow = NARROW[dtype.name]
-    target, xs = out.view(bits), [x.view(bits) for x in inputs]
+    target = out.view(bits)
+    xs = [x.view(bits) for x in inputs]
     pairs = dtype.kind == "complex" and reduce == ReduceOp.PRODUCT
     combine = complex_multiply if pairs else combine_for(reduce)
     size = min(BLOCK, target.size)
     scratch = Scratch(size)
-    acc, operand = np.empty(size, np.float32), np.empty(size, np.float32)
+    acc = np.empty(size, np.float32)
+    operand = np.empty(size, np.float32)
     for start in range(0, target.size, BLOCK):
         block = slice(start, start + BLOCK)
         to = target[block]
-        left, right = acc[: to.size], operand[: to.size]
+        left = acc[: to.size]
+        right = operand[: to.size]
         widen(xs[0][block], left, scratch)
         for x in xs[1:]:
             widen(x[block], right, scratch)
@@ -397,10 +415,12 @@ def reduce_into(
         if dtype.name in NARROW:
             reduce_narrow(out, inputs, dtype, reduce, divide_by)
         elif dtype.kind == "int":
-            op, kind = UFUNCS[reduce], np.dtype(dtype.numpy)
+            op = UFUNCS[reduce]
+            kind = np.dtype(dtype.numpy)
             _reduce_arrays(out, inputs, kind, lambda a, b, to: op(a, b, out=to), divide_by, exact=True)
         elif dtype.kind == "bool":  # any byte but 0 is true; what comes out is 0 or 1
-            op, kind = LOGICAL[reduce], np.dtype(np.uint8)
+            op = LOGICAL[reduce]
+            kind = np.dtype(np.uint8)
             _reduce_arrays(out, inputs, kind, lambda a, b, to: op(a, b, out=to.view(np.bool_)), 0, exact=True)
         else:
             real = np.dtype(np.float32 if dtype.name in ("float32", "complex64") else np.float64)
@@ -430,14 +450,17 @@ def _reduce_arrays(
     out: Bytes, inputs: Sequence[Bytes], kind: np.dtype[Any], combine: Combine, divide_by: int, *, exact: bool
 ) -> None:
     """Reduce arrays of ``kind``; ``exact``: without NaNs."""
-    target, xs = out.view(kind), [x.view(kind) for x in inputs]
+    target = out.view(kind)
+    xs = [x.view(kind) for x in inputs]
     step = target.size if exact and len(xs) == 2 and not divide_by else BLOCK_BYTES // kind.itemsize
     acc = np.empty(min(step, target.size) if len(xs) > 2 else 0, kind)
     for start in range(0, target.size, step):
-        to, parts = target, xs
+        to = target
+        parts = xs
         if step < target.size:  # small ops are paid by the call: no slices
             block = slice(start, start + step)
-            to, parts = target[block], [x[block] for x in xs]
+            to = target[block]
+            parts = [x[block] for x in xs]
         if len(parts) == 1:
             divide(parts[0], divide_by, to)
         else:
@@ -469,7 +492,8 @@ def part_kernel(
     if not plain or reduce_refusal(reduce, known):
         return None
     kind: np.dtype[Any] = np.dtype(known.numpy)
-    op, view = UFUNCS[reduce], np.frombuffer
+    op = UFUNCS[reduce]
+    view = np.frombuffer
 
     def kernel(out: Bytes | None, inputs: Sequence[Bytes]) -> Array:
         into = None if out is None else out.view(kind)

@@ -51,7 +51,9 @@ class ControlConnection:
     """
 
     def __init__(self, directory: Path, env: Mapping[str, str], timeout_s: float = ANSWER_TIMEOUT_S) -> None:
-        self.directory, self._env, self._timeout_s = directory, env, timeout_s
+        self.directory = directory
+        self._env = env
+        self._timeout_s = timeout_s
         self.protocol = PROTOCOL
         self._ends_with_its_job = False
         try:
@@ -101,7 +103,8 @@ class ControlConnection:
         return True
 
     def _await_exit(self, timeout_s: float) -> None:
-        pid, deadline = self.welcome.pid, time.monotonic() + timeout_s
+        pid = self.welcome.pid
+        deadline = time.monotonic() + timeout_s
         while process.is_alive(pid):
             if time.monotonic() > deadline:
                 raise DeadlineExceeded(

@@ -110,7 +110,8 @@ def locking_pid(directory: Path) -> int | None:
 
 def _configured(env: Mapping[str, str], explicit: Path | None) -> tuple[Path, str]:
     if explicit is not None:
-        path, where = follow(explicit, env, "runtime dir").absolute(), "runtime dir"
+        path = follow(explicit, env, "runtime dir").absolute()
+        where = "runtime dir"
     elif env.get("FROGZMQ_RUNTIME_DIR"):
         where = "FROGZMQ_RUNTIME_DIR"
         path = follow(env[where], env, where).absolute()
@@ -240,7 +241,8 @@ def xdg_dir(variable: str, usual: str, env: Mapping[str, str]) -> Path | None:
 
     It may not exist yet. None if it could not be written.
     """
-    configured, own = env.get(variable, ""), home(env)
+    configured = env.get(variable, "")
+    own = home(env)
     if os.path.isabs(configured):
         existing = Path(configured)
         while not os.path.exists(existing):  # also False inside a directory that this user may not enter

@@ -102,10 +102,13 @@ class StreamSource:
     about = "a stream"
 
     def __init__(self, dataset: Any, collate: Callable[[list[Any]], Any]) -> None:
-        self._dataset, self._collate = dataset, collate
+        self._dataset = dataset
+        self._collate = collate
         self._stream: Iterator[Any] = iter(())
         self._kept: dict[int, Any] = {}
-        self._epoch, self._first, self._read = -1, 0, 0
+        self._epoch = -1
+        self._first = 0
+        self._read = 0
 
     def samples(self, position: Position, upto: int) -> int:
         """How many the epoch has, read no further than ``upto``."""
@@ -113,7 +116,10 @@ class StreamSource:
         if position.epoch != self._epoch or first < self._first:
             if hasattr(self._dataset, "set_epoch"):
                 self._dataset.set_epoch(position.epoch)
-            self._stream, self._kept, self._epoch, self._read = iter(self._dataset), {}, position.epoch, 0
+            self._stream = iter(self._dataset)
+            self._kept = {}
+            self._epoch = position.epoch
+            self._read = 0
         self._first = first
         self._kept = {place: sample for place, sample in self._kept.items() if place >= first}
         for sample in islice(self._stream, max(0, upto - self._read)):
@@ -129,4 +135,5 @@ class StreamSource:
         return self._collate([self._kept[place] for place in _places(order[1])])
 
     def close(self) -> None:
-        self._stream, self._kept = iter(()), {}
+        self._stream = iter(())
+        self._kept = {}

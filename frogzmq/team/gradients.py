@@ -25,7 +25,9 @@ from frogzmq.team.state.content import host_copy
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 
 BUCKET_BYTES = 25 << 20  # DDP's
-PROBED, PROBE_VALUES = 8, 8  # parameters that members compare, and numbers of each
+# parameters that members compare, and numbers of each
+PROBED = 8
+PROBE_VALUES = 8
 DRIFT = 1e-3  # unlike processors round an optimizer's step differently, by far less than this
 Floats = npt.NDArray[np.float64]
 
@@ -37,7 +39,9 @@ class Replica:
     def __init__(
         self, model: nn.Module, on_gradient: Callable[[str], None], on_end: Callable[[], None]
     ) -> None:
-        self._model, self._on_gradient, self._on_end = model, on_gradient, on_end
+        self._model = model
+        self._on_gradient = on_gradient
+        self._on_end = on_end
         self.parameters = dict(model.named_parameters())
         self._buffers = sorted(dict(model.named_buffers()).keys() & model.state_dict().keys())
         self.trained: list[str] = []
@@ -65,13 +69,15 @@ class Replica:
         trained = [name for name, parameter in self.parameters.items() if parameter.requires_grad]
         if trained == self.trained:
             return
-        self.trained, self.buckets = trained, []
+        self.trained = trained
+        self.buckets = []
         filling: dict[torch.dtype, tuple[list[str], int]] = {}
         for name in reversed(trained):  # as backward mostly reaches them
             parameter = self.parameters[name]
             bucket, size = filling.get(parameter.dtype, ([], 0))
             if not bucket or size + parameter.nbytes > BUCKET_BYTES:
-                bucket, size = [], 0
+                bucket = []
+                size = 0
                 self.buckets.append(bucket)
             bucket.append(name)
             filling[parameter.dtype] = bucket, size + parameter.nbytes
@@ -146,13 +152,16 @@ class Exchanged(NamedTuple):
 
 
 def share_buffers(
-    group: GroupHandle, buffers: dict[str, Tensor], root: int,
+    group: GroupHandle,
+    buffers: dict[str, Tensor],
+    root: int,
     post: Callable[[Descriptor, Bytes | None, list[Bytes]], None],
-) -> dict[str, Tensor]:  # fmt: skip
+) -> dict[str, Tensor]:
     """Copies that are those of ``root`` once the posted operation is done."""
     copies = {name: host_copy(buffer) for name, buffer in buffers.items()}
     parts = [as_bytes(copy) for copy in copies.values()]
-    size, gives = sum(map(len, parts)), root == group.rank
+    size = sum(map(len, parts))
+    gives = root == group.rank
     if size and group.size > 1:
         descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "uint8", (size,), root)
         post(descriptor, np.concatenate(parts) if gives else None, [] if gives else parts)
@@ -184,8 +193,11 @@ class StepExchange:
     def __init__(
         self, replica: Replica, group: GroupHandle, samples: Sequence[int], rounding: RoundedGradients | None
     ) -> None:
-        self._rounding, self._unrounded = rounding, dict[tuple[str, ...], Tensor]()
-        self._replica, self._group, self._samples = replica, group, samples
+        self._rounding = rounding
+        self._unrounded = dict[tuple[str, ...], Tensor]()
+        self._replica = replica
+        self._group = group
+        self._samples = samples
         self._weight = samples[group.rank] / sum(samples)
         self._ops: list[OpHandle | Series] = []
         self._means: dict[str, Tensor] = {}
@@ -235,7 +247,8 @@ class StepExchange:
     def _send_bucket(self) -> None:
         named = {name: self._replica.parameters[name] for name in self._replica.buckets[self._sent]}
         self._sent += 1
-        sizes, dtype = [each.numel() for each in named.values()], next(iter(named.values())).dtype
+        sizes = [each.numel() for each in named.values()]
+        dtype = next(iter(named.values())).dtype
         flat = torch.empty(sum(sizes), dtype=dtype, device="cpu")
         for (name, parameter), part in zip(named.items(), flat.split_with_sizes(sizes), strict=True):
             mean = self._means[name] = part.view(parameter.shape)
@@ -278,16 +291,19 @@ class RoundedSum:
         self.bits = bits
         self._owed = torch.zeros(blocks_of(count), BLOCK, dtype=torch.float32, device="cpu")
         self.owed = self._owed.view(-1)[:count]
-        self._share, self._summed = slice(0, 0), self._owed[:0]
+        self._share = slice(0, 0)
+        self._summed = self._owed[:0]
 
     def round(self) -> Tensor:
         return encode(self._owed, self.bits)
 
     def exchange(self, group: GroupHandle, rows: Tensor | None, weights: Mapping[int, float]) -> Tensor:
         """The rows of the sum, the same on all. ``weights``: of the ranks that give, in the order to add."""
-        blocks, width = len(self._owed), row_bytes(self.bits)
+        blocks = len(self._owed)
+        width = row_bytes(self.bits)
         shares = [slice(blocks * n // group.size, blocks * (n + 1) // group.size) for n in range(group.size)]
-        mine, whole = shares[group.rank], self._owed.new_empty((blocks, width), dtype=torch.uint8)
+        mine = shares[group.rank]
+        whole = self._owed.new_empty((blocks, width), dtype=torch.uint8)
         if mine != self._share:  # the last rounding of another share is lost
             self._share, self._summed = mine, torch.zeros_like(self._owed[mine])
         given = {rank: torch.empty_like(whole[mine]) for rank in weights if rank != group.rank}

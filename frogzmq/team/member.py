@@ -30,7 +30,9 @@ from frogzmq.wire.messages import TeamPhase
 from frogzmq.wire.team import ENDLESS, Position
 
 GAINING = 0.75  # whose backlog does not shrink below this part from fetch to fetch has the team wait for it
-NOTE_S, NEXT_NOTE_S = 12.0, 60.0  # when a member first says what it waits for, and how often then
+# when a member first says what it waits for, and how often then
+NOTE_S = 12.0
+NEXT_NOTE_S = 60.0
 
 
 class ReplicatedState(Protocol):
@@ -66,7 +68,10 @@ class TeamMember(ABC):
     """
 
     def __init__(self, state: ReplicatedState, data: str, plan: str, settings: TeamSettings) -> None:
-        self._state, self._data, self._plan, self._settings = state, data, plan, settings
+        self._state = state
+        self._data = data
+        self._plan = plan
+        self._settings = settings
         self.began = self.position = Position(data=data)
         self.held: Spans = []  # samples that it has computed for the present step
         self.shares: dict[str, int] = {}
@@ -112,10 +117,12 @@ class TeamMember(ABC):
         try:
             content = checkpoint.load()
         except IntegrityError as error:
-            content, self._damaged = None, error
+            content = None
+            self._damaged = error
         if content is None:
             return
-        state, source = content.value, f"the checkpoint in {checkpoint.folder}"
+        state = content.value
+        source = f"the checkpoint in {checkpoint.folder}"
         if not content.position.data:
             from frogzmq.team.state.dcp import restore_keys
 
@@ -133,14 +140,17 @@ class TeamMember(ABC):
     @contextmanager
     def _taking_part(self) -> Iterator[None]:
         """Around all steps: the others hear how they ended."""
-        pid, clean, why = os.getpid(), True, "it has left its training loop"
+        pid = os.getpid()
+        clean = True
+        why = "it has left its training loop"
         try:
             yield
             why = "done"
             if self._settings.checkpoint is not None:
                 self._settings.checkpoint.save_behind(self._donor.copy())
         except (Exception, KeyboardInterrupt) as error:
-            clean, why = False, reason_of(error)
+            clean = False
+            why = reason_of(error)
             raise
         finally:
             if os.getpid() == pid:
@@ -179,7 +189,8 @@ class TeamMember(ABC):
 
     def _view_holds(self) -> bool:
         """Whether to begin a step in the present view. A new one makes at least one, whoever comes."""
-        crew, membership = self._crew, self._session.membership
+        crew = self._crew
+        membership = self._session.membership
         with self._session.changed:
             if crew is None or crew.group.error() or membership.broken(crew.view):
                 return False
@@ -193,7 +204,8 @@ class TeamMember(ABC):
             # From here on bytes count: who has rounded differently fetches what differs.
             self._move(Content.copy_of(self.position, self._state.read()).sealed())
             self._leave_view()
-        self.began, checkpoint = self.position, self._settings.checkpoint
+        self.began = self.position
+        checkpoint = self._settings.checkpoint
         self._donor.stands(self.position)
         if checkpoint is not None and checkpoint.is_due(self.position.step):
             checkpoint.save_behind(self._donor.copy())
@@ -237,7 +249,8 @@ class TeamMember(ABC):
             time.sleep(LOOK_S / 2)  # the heartbeats that tell why are on their way
 
     def _decision(self) -> TeamView | CatchUp | AllDone:
-        session, timeout_s = self._session, self._settings.timeout_s
+        session = self._session
+        timeout_s = self._settings.timeout_s
         note_at = time.monotonic() + (NOTE_S if self.shares else NOTE_S / 3)
         with session.changed:
             while session.failure is None:
@@ -262,12 +275,15 @@ class TeamMember(ABC):
         raise session.failure
 
     def _catch_up(self, decision: CatchUp) -> bool:
-        self._trouble, self._exchange_s = f"catching up with {decision.donors[0]}", 0.0
-        session, checkpoint = self._session, self._settings.checkpoint
+        self._trouble = f"catching up with {decision.donors[0]}"
+        self._exchange_s = 0.0
+        session = self._session
+        checkpoint = self._settings.checkpoint
         self._fetcher.connect(decision)
         steps = self._fetcher.steps(self.position)
         if steps is None:
-            away, self._backlog = session.membership.me.beat.since >= 0, ENDLESS
+            away = session.membership.me.beat.since >= 0
+            self._backlog = ENDLESS
             session.announce(phase=TeamPhase.JOINING, since=-1)
             if not away:  # else it first hears who is there now, as a newcomer does
                 at_hand = [checkpoint.chunk] if checkpoint else []
@@ -285,7 +301,8 @@ class TeamMember(ABC):
         return True
 
     def _form(self, view: TeamView) -> bool:
-        session, step = self._session, self.position.step
+        session = self._session
+        step = self.position.step
         if self._damaged is not None and not step:
             raise self._damaged
         self._fetcher.close()

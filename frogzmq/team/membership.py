@@ -81,15 +81,23 @@ class TeamMembership:
     """
 
     def __init__(
-        self, me: Mate, machines: tuple[int, int], majority: bool, now: float,
+        self,
+        me: Mate,
+        machines: tuple[int, int],
+        majority: bool,
+        now: float,
         ranks: tuple[int, int] | None = None,
-    ) -> None:  # fmt: skip
-        self.me, self._machines, self._majority, self._ranks = me, machines, majority, ranks
+    ) -> None:
+        self.me = me
+        self._machines = machines
+        self._majority = majority
+        self._ranks = ranks
         self.others: dict[str, Mate] = {}
         self.news: list[str] = []
         self._heard_at: dict[str, float] = {}
         self._outsiders: dict[tuple[str, str], float] = {}  # by member and reason: when to report it
-        self._listen_until, self._ticked_at = now + (0.0 if ranks else LISTEN_S), now
+        self._listen_until = now + (0.0 if ranks else LISTEN_S)
+        self._ticked_at = now
 
     def update(self, **changes: Any) -> None:
         self.me = Mate(self.me.who, self.me.beat.model_copy(update=changes))
@@ -99,7 +107,8 @@ class TeamMembership:
 
     # ------------------------------------------------------------------------ what is heard
     def heard(self, mate: Mate, now: float) -> None:
-        beat, before = mate.beat, self.others.get(mate.beat.id)
+        beat = mate.beat
+        before = self.others.get(mate.beat.id)
         if before is not None:
             if (beat.serial, beat.phase in GONE) <= (before.beat.serial, before.beat.phase in GONE):
                 return
@@ -108,7 +117,8 @@ class TeamMembership:
                 self.news.append(f"{mate} {how} at step {self.me.beat.step}: {beat.text}")
             if beat.dropped > before.beat.dropped:
                 self.news.append(dropped_text(str(mate), beat.dropped - before.beat.dropped))
-        self.others[beat.id], self._heard_at[beat.id] = mate, now
+        self.others[beat.id] = mate
+        self._heard_at[beat.id] = now
         if beat.phase == TeamPhase.LOST:
             self.update(lost=[*self.me.beat.lost, (beat.id, beat.serial)][-TEAM_LOSSES:])
         for member, serial in beat.lost:  # the first to notice is believed, until the member speaks again
@@ -195,7 +205,8 @@ class TeamMembership:
         return self._gather(sorted([self.me, *active], key=_seniority))
 
     def _check_setup(self) -> None:
-        mine, senior = self.me.beat, min([self.me, *self._living()], key=_seniority)
+        mine = self.me.beat
+        senior = min([self.me, *self._living()], key=_seniority)
         if senior.beat.setup != mine.setup and mine.since < 0:
             raise Mismatch(
                 f"{senior} trains {senior.beat.setup}; this process {mine.setup}. Start all members with "
@@ -204,7 +215,8 @@ class TeamMembership:
 
     def _unreached(self, active: list[Mate]) -> str:
         """A newcomer that hears only some members would stop them all, as no view could be agreed on."""
-        mine, best = self.me.beat, max((mate.beat for mate in active), key=lambda b: b.step, default=None)
+        mine = self.me.beat
+        best = max((mate.beat for mate in active), key=lambda b: b.step, default=None)
         if best is None or mine.since >= 0 or mine.fetch or not best.view or best.view != best.last_view:
             return ""
         heard = [mate for mate in [*active, self.me] if mate.beat.last_view == best.last_view]
@@ -221,7 +233,8 @@ class TeamMembership:
         return f"waits for a place: the team has its {self._machines[1]} machines"
 
     def _behind(self, active: list[Mate]) -> CatchUp | None:
-        mine, everybody = self.me.beat, [self.me, *active]
+        mine = self.me.beat
+        everybody = [self.me, *active]
         if mine.done and not all(mate.beat.done for mate in active):
             return None  # the bytes that most end with will count
         ended = Counter(mate.beat.lineage for mate in everybody if mate.beat.done)

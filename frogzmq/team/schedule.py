@@ -54,7 +54,8 @@ def shares(total: int, speeds: Sequence[float], least: int) -> list[int]:
     whole = 0.0
     for member in takers:  # sum() rounds differently from Python 3.12 on, and members may differ in that
         whole += rates[member]
-    cut, spare = [0] * len(rates), max(0, total - least * len(takers))
+    cut = [0] * len(rates)
+    spare = max(0, total - least * len(takers))
     for member in takers:
         cut[member] = max(min(least, total), int(spare * rates[member] / whole))
     for _ in range(total - sum(cut)):
@@ -83,7 +84,8 @@ def assign(
     room = min(batch, count(pool))
     if 0 < count(pool) - room < least < room:  # batch norm could not take what would be left
         room = count(pool) - least
-    cut, members = shares(room, weights, least), range(len(weights))
+    cut = shares(room, weights, least)
+    members = range(len(weights))
     given: list[Spans] = [[] for _ in members]
     held = held or list(given)
     for member in sorted(members, key=lambda member: -count(held[member])):
@@ -96,13 +98,18 @@ def assign(
 def advance(position: Position, view: str, given: Sequence[Spans], samples: int) -> Position:
     """The position after a step of ``view``; the epoch has at least ``samples``, or ends there."""
     pool = without(position.pool, [span for spans in given for span in spans])
-    step, ended = position.step + 1, pool[0][0] >= samples
+    step = position.step + 1
+    ended = pool[0][0] >= samples
     views = [*(row for row in position.views if row[0] != view), (view, step)]
     return Position(
-        step=step, epoch=position.epoch + ended, pool=[(0, ENDLESS)] if ended else pool,
-        lineage=name_of(position.lineage, view, given), views=views[-TEAM_VIEWS:], data=position.data,
+        step=step,
+        epoch=position.epoch + ended,
+        pool=[(0, ENDLESS)] if ended else pool,
+        lineage=name_of(position.lineage, view, given),
+        views=views[-TEAM_VIEWS:],
+        data=position.data,
         origin=position.origin or position.lineage,
-    )  # fmt: skip
+    )
 
 
 def steps_apart(mine: Position, theirs: Position) -> int:

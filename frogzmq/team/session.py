@@ -42,7 +42,8 @@ class TeamSession:
     """
 
     def __init__(self, job: str, setup: str, rules: Callable[..., TeamMembership], timeout_s: float) -> None:
-        self.job, self.timeout_s = job, timeout_s
+        self.job = job
+        self.timeout_s = timeout_s
         self.changed = threading.Condition()
         self.failure: Exception | None = None  # why no heartbeat leaves any more
         self.uplink = 0.0
@@ -61,7 +62,8 @@ class TeamSession:
         self._thread: threading.Thread | None = None
 
     def _connect(self) -> None:
-        self.control, self.steps = Client(), Client()
+        self.control = Client()
+        self.steps = Client()
         self.control.jobs.on_heartbeat = self._heard
         self.control.jobs.on_note = self.tell
         self.control.say(
@@ -106,7 +108,8 @@ class TeamSession:
             now = time.monotonic()
             if self.membership.me.beat != self._said or now >= self._say_at:
                 self.membership.update(serial=self._said.serial + 1)
-                self._said, self._say_at = self.membership.me.beat, now + BEAT_S
+                self._said = self.membership.me.beat
+                self._say_at = now + BEAT_S
                 self.control.say(local.TeamSay(beat=self._said))
 
     def _heard(self, heard: local.TeamHeard) -> None:
@@ -186,9 +189,15 @@ class TeamSession:
         if mates[rank].who.instance != client.welcome.who.instance:
             raise PeerUnreachable("this machine's peer has just been replaced")
         request = JoinGroup(
-            gid=gid, job=self.job, name=name, rank=rank, size=len(mates), members=members,
-            timeout_s=FORMING_S, options=GroupOptions(),
-        )  # fmt: skip
+            gid=gid,
+            job=self.job,
+            name=name,
+            rank=rank,
+            size=len(mates),
+            members=members,
+            timeout_s=FORMING_S,
+            options=GroupOptions(),
+        )
         group = client.offer(request)
         group.blocks_training = client is self.steps
         with self.changed:

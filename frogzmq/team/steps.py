@@ -27,20 +27,31 @@ from frogzmq.wire.team import ENDLESS, Position
 
 TIMED_STEPS = 3  # a speed is the median of so many: one slow step moves no share, two do
 PROBE_STEPS = 10  # how often members compare a few numbers of their parameters
-SHARES_S, SHARES_MOVED = 30.0, 0.1  # new shares are told no more often, and from this part of the batch on
+# new shares are told no more often, and from this part of the batch on
+SHARES_S = 30.0
+SHARES_MOVED = 0.1
 
 
 class GradientSteps(TeamMember):
     """``bits``: gradients travel rounded to so many; None: as they are."""
 
     def __init__(
-        self, state: SharedState, source: IndexedSource | StreamSource, batch: int, epochs: int,
-        steps: int | None, settings: TeamSettings, bits: int | None,
-    ) -> None:  # fmt: skip
+        self,
+        state: SharedState,
+        source: IndexedSource | StreamSource,
+        batch: int,
+        epochs: int,
+        steps: int | None,
+        settings: TeamSettings,
+        bits: int | None,
+    ) -> None:
         plan = f"batch={batch}, epochs={epochs}, steps={steps}" + (f", bits={bits}" if bits else "")
         super().__init__(state, source.about, plan, settings)
-        self._shared, self.source = state, source
-        self._batch, self._epochs, self._steps = batch, epochs, steps
+        self._shared = state
+        self.source = source
+        self._batch = batch
+        self._epochs = epochs
+        self._steps = steps
         self._least = min(batch, 1 + any(isinstance(layer, _BatchNorm) for layer in state.model.modules()))
         self._rounding = RoundedGradients(bits) if bits else None
         self.counted: dict[str, Spans] = {}
@@ -98,14 +109,16 @@ class GradientSteps(TeamMember):
     @property
     def _done(self) -> float:
         """Which part of the training; 0 where a stream's length would have to be known."""
-        position, length = self.position, self.source.length
+        position = self.position
+        length = self.source.length
         epochs = position.epoch + position.pool[-1][0] / length if length else 0.0
         return max(epochs / self._epochs, position.step / self._steps if self._steps else 0.0)
 
     # ----------------------------------------------------------------------- between two turns
     def _prepare(self) -> bool:
         """Find out what the next turn is; False: the training is over."""
-        self.held, self.counted = [], {}
+        self.held = []
+        self.counted = {}
         self._shared.extend_schedules()
         if not self._settle():
             return False
@@ -130,7 +143,9 @@ class GradientSteps(TeamMember):
         """Share out the step; what counts of this member."""
         crew = self._crew
         if crew is None:
-            self._exchange, self.shares, self.leads = None, {}, False
+            self._exchange = None
+            self.shares = {}
+            self.leads = False
             return []
         self._given = schedule.assign(
             self._pool(self.position), self._batch, crew.weights, self._least, crew.held
@@ -143,7 +158,9 @@ class GradientSteps(TeamMember):
 
     def _forecast(self) -> Iterator[Batch]:
         """This member's batches after the present one, if the team stays as it is."""
-        crew, position, given = self._crew, self.position, self._given
+        crew = self._crew
+        position = self.position
+        given = self._given
         batch = position.epoch, self.held
         for position in [outcome.position for outcome in self._replay]:
             yield position.epoch, schedule.first(self._pool(position), self._least)
@@ -179,11 +196,13 @@ class GradientSteps(TeamMember):
             self._commit(self._replay.popleft())
         elif self._fetched is not None:  # the team is far ahead: whatever this turn does is written over
             self._donor.changes(None)
-        self._open, self._exchange = False, None
+        self._open = False
+        self._exchange = None
 
     def _average(self) -> bool:
         """Try to end the step in the present view."""
-        crew, began = self._crew, time.monotonic()
+        crew = self._crew
+        began = time.monotonic()
         assert crew is not None
         assert self._exchange is not None
         after = schedule.advance(self.position, crew.view.id, self._given, self._samples(self.position))
@@ -203,14 +222,13 @@ class GradientSteps(TeamMember):
         return True
 
     def _conclude(self, crew: Crew, after: Position, exchanged: Exchanged) -> None:
-        mates, reports = crew.view.mates, exchanged.reports
+        mates = crew.view.mates
+        reports = exchanged.reports
         counted = {mate.beat.id: spans for mate, spans in zip(mates, self._given, strict=True)}
         value = {"gradients": exchanged.gradients, "buffers": exchanged.buffers, "counted": counted}
         self._commit(Content(after, value))
-        crew.weights, crew.held = (
-            schedule.reweigh(self._batch, crew.weights, reports[:, 0].tolist(), self._least),
-            [],
-        )
+        crew.weights = schedule.reweigh(self._batch, crew.weights, reports[:, 0].tolist(), self._least)
+        crew.held = []
         self._tell_shares(crew)
         progress.stepped(self._session.steps, self._session.job, after.step, self._done)
         astray = strays(reports[:, 2:]) if reports.shape[1] > 2 else []
@@ -232,9 +250,13 @@ class GradientSteps(TeamMember):
         gradients, buffers, self.counted = (outcome.value[key] for key in ("gradients", "buffers", "counted"))
         self._donor.changes(outcome, sum(each.nbytes for each in (*gradients.values(), *buffers.values())))
         self._move(
-            outcome.position, last_view=outcome.position.views[-1][0], size=len(self.counted), held=[],
-            share=count(self.counted.get(self._session.id, [])), speed=self._speed,
-        )  # fmt: skip
+            outcome.position,
+            last_view=outcome.position.views[-1][0],
+            size=len(self.counted),
+            held=[],
+            share=count(self.counted.get(self._session.id, [])),
+            speed=self._speed,
+        )
         self._replica.take(gradients, buffers)
         self._trouble = ""
 

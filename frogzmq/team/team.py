@@ -84,7 +84,8 @@ class Team:
                 "Team: with DiLoCo every member steps at its own pace, so only the model is shared. Give it "
                 "the model and the optimizer, and set the learning rate from team.step"
             )
-        env, self._exchange = environment(), exchange
+        env = environment()
+        self._exchange = exchange
         self.model = model
         others = {"optimizer": optimizer} | {f"part{index}": part for index, part in enumerate(more, 3)}
         self._state = SharedState(model, others | named)
@@ -129,7 +130,8 @@ class Team:
                 "epochs=N, and do what ends an epoch under `if team.epoch_ends:` in the loop"
             )
         source = source_of(dataset, seed, shuffle, loader)
-        exchange, plan = self._exchange, (source, batch, epochs or steps or 1, steps, self._settings)
+        exchange = self._exchange
+        plan = (source, batch, epochs or steps or 1, steps, self._settings)
         if isinstance(exchange, OuterExchange):
             state = OuterState(self.model, exchange.for_team(self.model))
             self._member = LeasedBatches(state, *plan, exchange.report)

@@ -28,10 +28,20 @@ MAGIC = b"FZ"
 Buffer: TypeAlias = bytes | memoryview
 
 CHUNK_LAYOUT: tuple[tuple[str, str], ...] = (
-    ("magic", "2s"), ("version", "B"), ("kind", "B"), ("gid", "16s"), ("seq", "Q"), ("role", "B"),
-    ("width", "B"), ("part", "H"), ("index", "I"), ("size", "I"), ("done", "Q"),
-    ("descriptor", "8s"), ("digest", "32s"),
-)  # fmt: skip
+    ("magic", "2s"),
+    ("version", "B"),
+    ("kind", "B"),
+    ("gid", "16s"),
+    ("seq", "Q"),
+    ("role", "B"),
+    ("width", "B"),
+    ("part", "H"),
+    ("index", "I"),
+    ("size", "I"),
+    ("done", "Q"),
+    ("descriptor", "8s"),
+    ("digest", "32s"),
+)
 """Field names and ``struct`` codes of a chunk's first frame. ``width``: 0 where the payload is the chunk as
 it is; else the payload is packed (``pack``), and these are the bytes of one number."""
 _CHUNK = struct.Struct("<" + "".join(code for _, code in CHUNK_LAYOUT))
@@ -90,7 +100,8 @@ def decode(frames: Sequence[Buffer]) -> Message | ChunkFrame:
         return _decode_chunk(frames)
     if len(head) < limits.HEAD_BYTES or not head.startswith(MAGIC):
         raise WireError(f"frame does not begin with {MAGIC!r}: not a frogzmq message")
-    version, kind = head[2], head[3]
+    version = head[2]
+    kind = head[3]
     if version != PROTOCOL:
         raise VersionMismatch(PROTOCOL, version)
     model = _MODELS.get(kind)
@@ -184,8 +195,10 @@ def read_address(raw: bytes) -> tuple[int, str]:
 
 
 # ------------------------------------------- chunks that travel beside the encrypted connection
-ANNOUNCE_KIND, SEALED_KIND = 34, 35
-NAME_BYTES, KEY_BYTES = 16, 32
+ANNOUNCE_KIND = 34
+SEALED_KIND = 35
+NAME_BYTES = 16
+KEY_BYTES = 32
 
 
 class ChunkAnnouncement(NamedTuple):
@@ -253,9 +266,18 @@ class RelayPiece(NamedTuple):
 
 
 RELAY_LAYOUT: tuple[tuple[str, str], ...] = (
-    ("magic", "2s"), ("version", "B"), ("kind", "B"), ("passed", "B"), ("what", "B"), ("opener", "B"),
-    ("reserved", "B"), ("peer", "8s"), ("stream", "Q"), ("offset", "Q"), ("taken", "Q"),
-)  # fmt: skip
+    ("magic", "2s"),
+    ("version", "B"),
+    ("kind", "B"),
+    ("passed", "B"),
+    ("what", "B"),
+    ("opener", "B"),
+    ("reserved", "B"),
+    ("peer", "8s"),
+    ("stream", "Q"),
+    ("offset", "Q"),
+    ("taken", "Q"),
+)
 """Field names and ``struct`` codes of frame 1; ``reserved`` is 0."""
 _PIECE = struct.Struct("<" + "".join(code for _, code in RELAY_LAYOUT))
 
@@ -294,11 +316,20 @@ PLACES = {2: ((0, 1), (1, 1)), 4: ((0, 2), (2, 1), (3, 1)), 8: ((0, 4), (4, 2), 
 """For numbers of so many bytes: where each place begins, and its bytes."""
 WIDTHS = tuple(PLACES)
 WORTH = 0.95  #: Packed bytes by bytes, above which the chunk goes as it is.
-ZEROS, SAMPLE = 4, 16  #: Where one in 4 ends in 0, all places are worth a try; every 16th is looked at.
+#: Where one in 4 ends in 0, all places are worth a try; every 16th is looked at.
+ZEROS = 4
+SAMPLE = 16
 CODED = zstandard.ZstdCompressionParameters(
-    strategy=zstandard.STRATEGY_FAST, window_log=16, chain_log=6, hash_log=6, search_log=1, min_match=7,
-    target_length=0, write_content_size=1, write_checksum=0,
-)  # fmt: skip
+    strategy=zstandard.STRATEGY_FAST,
+    window_log=16,
+    chain_log=6,
+    hash_log=6,
+    search_log=1,
+    min_match=7,
+    target_length=0,
+    write_content_size=1,
+    write_checksum=0,
+)
 """Hardly any search for what repeats, as exponents do not: three times as fast as level 1, and shorter."""
 REPEATED = zstandard.ZstdCompressionParameters.from_level(1, write_content_size=1, write_checksum=0)
 
@@ -327,11 +358,13 @@ def unpack(packed: bytes | memoryview, width: int, size: int) -> bytearray:
     """The ``size`` bytes of which ``pack`` made ``packed``. ``WireError`` where it cannot have."""
     import numpy as np
 
-    view, places = memoryview(packed), PLACES.get(width, ())
+    view = memoryview(packed)
+    places = PLACES.get(width, ())
     at = 4 * len(places)
     if not places or size <= 0 or size % width or len(view) < at:
         raise WireError(f"{len(view)} packed bytes cannot be {size} bytes of numbers of {width}")
-    lengths, count = struct.unpack_from(f"<{len(places)}I", view), size // width
+    lengths = struct.unpack_from(f"<{len(places)}I", view)
+    count = size // width
     if at + sum(lengths) != len(view):
         raise WireError(f"packed chunk of {len(view)} bytes has parts of {lengths}")
     out = bytearray(size)

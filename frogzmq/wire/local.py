@@ -619,18 +619,67 @@ class StoreReply(JobJson):
 
 
 DATAGRAMS: dict[int, type] = {
-    1: LocalHello, 2: LocalJoin, 3: Lease, 4: Post, 5: Ready, 6: Consumed, 7: Leave, 8: Explain, 9: LocalBye,
-    10: Peek, 11: Stop, 12: Unlease, 13: Got, 14: Met, 15: Stepped,
-    16: GroupQuery, 17: ProcessQuery, 18: RoundQuery, 19: StopIfIdle,
-    20: SendMessage, 21: MessageBytes, 22: ReceiveMessage, 23: MessageTaken, 24: MessagesCounted,
-    30: Examine, 40: JobJoin, 41: JobLeave, 42: JobLook, 43: StoreRequest, 44: JobClose, 45: TeamSay,
-    64: LocalWelcome, 65: LocalJoined, 66: Leased, 67: Result, 68: Failed, 69: Freed, 70: Explained,
-    71: Peeked, 72: Error, 73: LocalNote, 74: LocalVerified,
-    75: GroupAnswer, 76: ProcessAnswer, 77: RoundAnswer, 78: PeerStopping, 79: StopAnswer,
-    84: MessageArrived, 85: MessageAsked, 86: MessageDone, 87: MessageFailed,
-    90: Examined, 110: JobFormed, 111: JobNote, 112: JobFailed, 113: JobNews, 114: JobSeen, 115: StoreReply,
-    116: JobOver, 117: TeamHeard,
-}  # fmt: skip
+    1: LocalHello,
+    2: LocalJoin,
+    3: Lease,
+    4: Post,
+    5: Ready,
+    6: Consumed,
+    7: Leave,
+    8: Explain,
+    9: LocalBye,
+    10: Peek,
+    11: Stop,
+    12: Unlease,
+    13: Got,
+    14: Met,
+    15: Stepped,
+    16: GroupQuery,
+    17: ProcessQuery,
+    18: RoundQuery,
+    19: StopIfIdle,
+    20: SendMessage,
+    21: MessageBytes,
+    22: ReceiveMessage,
+    23: MessageTaken,
+    24: MessagesCounted,
+    30: Examine,
+    40: JobJoin,
+    41: JobLeave,
+    42: JobLook,
+    43: StoreRequest,
+    44: JobClose,
+    45: TeamSay,
+    64: LocalWelcome,
+    65: LocalJoined,
+    66: Leased,
+    67: Result,
+    68: Failed,
+    69: Freed,
+    70: Explained,
+    71: Peeked,
+    72: Error,
+    73: LocalNote,
+    74: LocalVerified,
+    75: GroupAnswer,
+    76: ProcessAnswer,
+    77: RoundAnswer,
+    78: PeerStopping,
+    79: StopAnswer,
+    84: MessageArrived,
+    85: MessageAsked,
+    86: MessageDone,
+    87: MessageFailed,
+    90: Examined,
+    110: JobFormed,
+    111: JobNote,
+    112: JobFailed,
+    113: JobNews,
+    114: JobSeen,
+    115: StoreReply,
+    116: JobOver,
+    117: TeamHeard,
+}
 """What the first byte of a datagram says that it is. Ranks send 1 to 63, the peer 64 and up. Append only."""
 KINDS = {cls: kind for kind, cls in DATAGRAMS.items()}
 FROM_RANK = frozenset(kind for kind in DATAGRAMS if kind < 64)
@@ -650,7 +699,8 @@ def packed_fields(cls: type) -> dict[str, Packed]:
 
 _CODES = {cls: "".join(field.code for field in packed_fields(cls).values()) for cls in KINDS}
 _STRUCTS = {cls: struct.Struct("<B" + codes) for cls, codes in _CODES.items() if codes}
-_POST_BYTES, _RESULT_BYTES = _STRUCTS[Post].size, _STRUCTS[Result].size
+_POST_BYTES = _STRUCTS[Post].size
+_RESULT_BYTES = _STRUCTS[Result].size
 _run = struct.Struct("<HQQ")
 
 # ------------------------------------------------------------------------------ encode
@@ -659,8 +709,10 @@ T = TypeVar("T")
 
 
 def _encoder(cls: Callable[P, object]) -> Callable[P, bytes]:
-    kind, fields = cast(type, cls), packed_fields(cast(type, cls))
-    pack, count = partial(_STRUCTS[kind].pack, KINDS[kind]), len(fields)
+    kind = cast(type, cls)
+    fields = packed_fields(cast(type, cls))
+    pack = partial(_STRUCTS[kind].pack, KINDS[kind])
+    count = len(fields)
 
     def encode(*values: Any) -> bytes:
         numbers = [value.encode() if isinstance(value, str) else value for value in values[:count]]
@@ -670,21 +722,39 @@ def _encoder(cls: Callable[P, object]) -> Callable[P, bytes]:
     return cast("Callable[P, bytes]", pack if plain else encode)
 
 
-encode_lease, encode_leased, encode_unlease = _encoder(Lease), _encoder(Leased), _encoder(Unlease)
-encode_ready, encode_freed, encode_consumed = _encoder(Ready), _encoder(Freed), _encoder(Consumed)
-encode_got, encode_met, encode_verified = _encoder(Got), _encoder(Met), _encoder(LocalVerified)
-encode_explain, encode_send_message = _encoder(Explain), _encoder(SendMessage)
-encode_message_bytes, encode_message_arrived = _encoder(MessageBytes), _encoder(MessageArrived)
-encode_message_asked, encode_message_done = _encoder(MessageAsked), _encoder(MessageDone)
-encode_receive_message, encode_message_taken = _encoder(ReceiveMessage), _encoder(MessageTaken)
+encode_lease = _encoder(Lease)
+encode_leased = _encoder(Leased)
+encode_unlease = _encoder(Unlease)
+encode_ready = _encoder(Ready)
+encode_freed = _encoder(Freed)
+encode_consumed = _encoder(Consumed)
+encode_got = _encoder(Got)
+encode_met = _encoder(Met)
+encode_verified = _encoder(LocalVerified)
+encode_explain = _encoder(Explain)
+encode_send_message = _encoder(SendMessage)
+encode_message_bytes = _encoder(MessageBytes)
+encode_message_arrived = _encoder(MessageArrived)
+encode_message_asked = _encoder(MessageAsked)
+encode_message_done = _encoder(MessageDone)
+encode_receive_message = _encoder(ReceiveMessage)
+encode_message_taken = _encoder(MessageTaken)
 encode_messages_counted = _encoder(MessagesCounted)
-_pack_post, _pack_result = _STRUCTS[Post].pack, _STRUCTS[Result].pack
+_pack_post = _STRUCTS[Post].pack
+_pack_result = _STRUCTS[Result].pack
 
 
 def encode_post(
-    handle: int, seq: int, flags: int, seg: int, off: int, nbytes: int, ready: int,
-    descriptor: bytes, payload: Buffer = b"",
-) -> bytes:  # fmt: skip
+    handle: int,
+    seq: int,
+    flags: int,
+    seg: int,
+    off: int,
+    nbytes: int,
+    ready: int,
+    descriptor: bytes,
+    payload: Buffer = b"",
+) -> bytes:
     head = _pack_post(4, handle, seq, flags, seg, off, nbytes, ready, len(descriptor))
     return b"".join((head, descriptor, payload))
 
@@ -702,14 +772,16 @@ def encode_runs(runs: Sequence[tuple[int, int, int]]) -> bytes:
 
 def encode_json(message: Json) -> list[bytes]:
     """The datagrams of a JSON message, in order; ``WireError`` if it is too long, or not for UTF-8."""
-    name, step = type(message).__name__, limits.JSON_PIECE_BYTES
+    name = type(message).__name__
+    step = limits.JSON_PIECE_BYTES
     try:
         body: bytes = message.__pydantic_serializer__.to_json(message)
     except PydanticSerializationError as error:
         raise WireError(f"{name} cannot be written as JSON: {error}") from None
     if len(body) > limits.JSON_BYTES:
         raise WireError(f"{name} of {len(body)} bytes, limit {limits.JSON_BYTES}")
-    kind, last = KINDS[type(message)], max(0, len(body) - 1) // step * step
+    kind = KINDS[type(message)]
+    last = max(0, len(body) - 1) // step * step
     return [bytes((kind, at < last)) + body[at : at + step] for at in range(0, last + 1, step)]
 
 
@@ -799,8 +871,10 @@ def decode_runs(payload: Buffer) -> list[tuple[int, int, int]]:
     return list(_run.iter_unpack(payload))
 
 
-_send_head, _bytes_head = _decoder(SendMessage), _decoder(MessageBytes)
-_receive_head, _arrived_head = _decoder(ReceiveMessage), _decoder(MessageArrived)
+_send_head = _decoder(SendMessage)
+_bytes_head = _decoder(MessageBytes)
+_receive_head = _decoder(ReceiveMessage)
+_arrived_head = _decoder(MessageArrived)
 
 
 def _decode_send_message(datagram: Buffer) -> SendMessage:
@@ -824,7 +898,9 @@ def _decode_receive_message(datagram: Buffer) -> ReceiveMessage:
 
 def _decode_message_arrived(datagram: Buffer) -> MessageArrived:
     head = _arrived_head(datagram)
-    flags, ready, total = head.flags, head.ready, head.total
+    flags = head.flags
+    ready = head.ready
+    total = head.total
     if flags not in (0, FINAL, FINAL | INLINE) or ready > total or (flags and ready != total):
         raise WireError(f"MessageArrived with flags {flags}, {ready} of {total} bytes ready")
     return _new(MessageArrived, (*head, _payload(head, datagram, total)))
@@ -839,7 +915,8 @@ def _dtype(raw: str | bytes) -> str:
 
 
 def _payload(head: SendMessage | MessageBytes | MessageArrived, datagram: Buffer, size: int) -> Buffer:
-    start, name = _STRUCTS[type(head)].size, type(head).__name__
+    start = _STRUCTS[type(head)].size
+    name = type(head).__name__
     rest = len(datagram) - start
     if head.flags & INLINE:
         if not rest == size <= INLINE_BYTES:
@@ -852,10 +929,13 @@ def _payload(head: SendMessage | MessageBytes | MessageArrived, datagram: Buffer
 
 _DECODERS: dict[int, Callable[[Buffer], tuple[Any, ...]]] = {
     **{KINDS[cls]: _decoder(cls) for cls in _STRUCTS},
-    KINDS[Post]: _decode_post, KINDS[Result]: _decode_result, KINDS[SendMessage]: _decode_send_message,
-    KINDS[MessageBytes]: _decode_message_bytes, KINDS[ReceiveMessage]: _decode_receive_message,
+    KINDS[Post]: _decode_post,
+    KINDS[Result]: _decode_result,
+    KINDS[SendMessage]: _decode_send_message,
+    KINDS[MessageBytes]: _decode_message_bytes,
+    KINDS[ReceiveMessage]: _decode_receive_message,
     KINDS[MessageArrived]: _decode_message_arrived,
-}  # fmt: skip
+}
 
 
 def decode(datagram: Buffer) -> Datagram:
@@ -943,7 +1023,8 @@ class Assembler:
 
 
 def _piece(datagram: Buffer) -> tuple[bytes, bool]:
-    kind, size = datagram[0], len(datagram) - 2
+    kind = datagram[0]
+    size = len(datagram) - 2
     if kind not in DATAGRAMS:
         raise WireError(f"unknown datagram kind {kind}")
     if size < 0 or size > limits.JSON_PIECE_BYTES or datagram[1] > 1:

@@ -371,7 +371,9 @@ def _decode(encoded: bytes) -> Descriptor:
 
 
 def _check_whole(descriptor: Descriptor) -> None:
-    kind, whole, segment = descriptor.kind, prod(descriptor.shape), descriptor.segment
+    kind = descriptor.kind
+    whole = prod(descriptor.shape)
+    segment = descriptor.segment
     if whole * descriptor.itemsize > limits.TENSOR_BYTES:
         raise WireError(
             f"descriptor asks for {whole * descriptor.itemsize} bytes, limit {limits.TENSOR_BYTES}"

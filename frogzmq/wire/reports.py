@@ -135,7 +135,8 @@ class MachineNews(Reported):
     def packed(self) -> bytes:
         """What does not fit one message is left out: groups first, then the older events."""
         plain = self.model_dump_json().encode()
-        packed, groups = zlib.compress(plain, 1), self.report.groups
+        packed = zlib.compress(plain, 1)
+        groups = self.report.groups
         if len(packed) <= limits.NEWS_BYTES and len(plain) <= limits.NEWS_JSON_BYTES:
             return packed
         report = self.report.model_copy(update={"groups": groups[: len(groups) // 2]})

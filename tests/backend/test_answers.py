@@ -20,16 +20,36 @@ from frogzmq.backend.work import FrogWork, JointWork
 pytestmark = pytest.mark.torch
 
 INHERITED = {
-    "BackendType", "CUSTOM", "GLOO", "MPI", "NCCL", "UCC", "UNDEFINED", "XCCL", "Options",  # no questions
-    "_backend_id", "_register_backend", "_set_default_backend",  # of groups that torch puts together itself
-    "_has_hooks", "_id", "bound_device_id", "boxed", "unbox", "_pybind11_conduit_v1_",
-}  # fmt: skip
+    "BackendType",
+    "CUSTOM",
+    "GLOO",
+    "MPI",
+    "NCCL",
+    "UCC",
+    "UNDEFINED",
+    "XCCL",
+    "Options",  # no questions
+    "_backend_id",
+    "_register_backend",
+    "_set_default_backend",  # of groups that torch puts together itself
+    "_has_hooks",
+    "_id",
+    "bound_device_id",
+    "boxed",
+    "unbox",
+    "_pybind11_conduit_v1_",
+}
 """Where the answer of torch's own class is right for a group of ours."""
 WORK_INHERITED = {
-    "_pybind11_conduit_v1_", "boxed", "unbox", "_get_op_type",
-    "_get_duration", "_get_sequence_number", "get_future_result",  # torch refuses these by name
+    "_pybind11_conduit_v1_",
+    "boxed",
+    "unbox",
+    "_get_op_type",
+    "_get_duration",
+    "_get_sequence_number",
+    "get_future_result",  # torch refuses these by name
     "block_current_stream",  # for CUDA graphs
-}  # fmt: skip
+}
 
 
 def ours(cls: type) -> set[str]:
@@ -149,7 +169,8 @@ def test_sharded_tensors_stay_where_there_is_a_device(pool: Pool):
 def monitored(rank: int, size: int) -> tuple[str, float, float]:
     dist.monitored_barrier()
     dist.monitored_barrier(timeout=timedelta(seconds=30), wait_all_ranks=True)
-    start, said = time.monotonic(), ""
+    start = time.monotonic()
+    said = ""
     if rank in (0, 2):
         try:
             dist.monitored_barrier(timeout=timedelta(seconds=0.5), wait_all_ranks=True)

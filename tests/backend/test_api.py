@@ -19,12 +19,14 @@ R = dist.ReduceOp
 # -------------------------------------------------------------------- C039: futures
 def collectives(rank: int, size: int, count: int, source: int = 1) -> dict:
     """Every collective: how it is called, and the outputs that its future must hold."""
-    total, ranks = sum(range(size)), range(size)
+    total = sum(range(size))
+    ranks = range(size)
 
     def full(value: float, n: int = count) -> torch.Tensor:
         return torch.full((n,), float(value))
 
-    lists, flat = [full(-1) for _ in ranks], full(-1, size * count)
+    lists = [full(-1) for _ in ranks]
+    flat = full(-1, size * count)
     t = [full(rank) for _ in range(4)]
     stacked = torch.arange(float(size)).repeat_interleave(count)
     return {
@@ -36,16 +38,18 @@ def collectives(rank: int, size: int, count: int, source: int = 1) -> dict:
             [full(size - 1 if rank == 0 else rank)],
         ),
         "all_gather": (
-            lambda g: dist.all_gather(lists, full(rank), group=g, async_op=True), [full(r) for r in ranks],
+            lambda g: dist.all_gather(lists, full(rank), group=g, async_op=True),
+            [full(r) for r in ranks],
         ),
         "into": (lambda g: dist.all_gather_into_tensor(flat, full(rank), group=g, async_op=True), [stacked]),
         "barrier": (lambda g: dist.barrier(group=g, async_op=True), []),
-    }  # fmt: skip
+    }
 
 
 def futures(rank: int, size: int, count: int) -> None:
     seen: list[tuple[str, bool]] = []
-    works, chained = {}, []
+    works = {}
+    chained = []
     for name, (call, want) in collectives(rank, size, count).items():
 
         def look(future, name=name, want=want) -> int:

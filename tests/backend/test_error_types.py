@@ -89,7 +89,8 @@ def futures(rank: int, size: int) -> None:
     def fail() -> None:
         raise RankLost("rank 7 died")
 
-    failed, other = FrogFuture(), FrogFuture()
+    failed = FrogFuture()
+    other = FrogFuture()
     chained = failed.then(lambda f: f.value()[0] + 1).then(lambda f: f.wait() + 1)
     all_of_them = torch.futures.collect_all([other, failed])
     failed.settle(fail)

@@ -19,7 +19,8 @@ pytestmark = pytest.mark.torch
 
 
 def call_with_floats(rank: int, size: int) -> list[float]:
-    group, tensor = dist.group.WORLD, torch.ones(2)
+    group = dist.group.WORLD
+    tensor = torch.ones(2)
     parts = [torch.ones(2) for _ in range(size)]
     group.set_timeout(60.0)
     dist.distributed_c10d._set_pg_timeout(60.0, group)
@@ -46,7 +47,8 @@ def wait_for_an_absent_rank(rank: int, size: int) -> None:
     """The first check is torch's ``test_monitored_barrier_gloo_subgroup``."""
     frogzmq.install(as_gloo=True)
     try:
-        monitored, plain = dist.new_group(backend="gloo"), dist.new_group(backend="gloo")
+        monitored = dist.new_group(backend="gloo")
+        plain = dist.new_group(backend="gloo")
         store = dist.PrefixStore("direct", dist.distributed_c10d._get_default_store())
         direct = dist.distributed_c10d.ProcessGroupGloo(store, rank, size, 45.5)
     finally:

@@ -22,7 +22,8 @@ def overlapping(rank: int, size: int) -> None:
     """
     sets = [[0, 1], [2, 3], [0, 2], [1, 3], [0, 3], [1, 2], [0, 1, 2], [1, 2, 3], [0, 1, 3], [0, 1, 2, 3]]
     groups = [dist.new_group(ranks, use_local_synchronization=n < 6) for n, ranks in enumerate(sets)]
-    works, tensors = [], []
+    works = []
+    tensors = []
     for turn in range(5):
         for n, (ranks, group) in enumerate(zip(sets, groups, strict=True)):
             if rank not in ranks:
@@ -44,7 +45,8 @@ def test_ten_overlapping_groups(pool: Pool, placement: list[int]) -> None:
 
 def swapped(rank: int, size: int, wanted: list[list[int]]) -> tuple[float, str]:
     """Rank 3 makes its two groups in the other order, and waits for an hour if need be."""
-    begin, text = time.monotonic(), ""
+    begin = time.monotonic()
+    text = ""
     long = timedelta(hours=1)
     try:
         groups = [dist.new_group(ranks, timeout=long) for ranks in (wanted[::-1] if rank == 3 else wanted)]
@@ -96,8 +98,12 @@ def every_rooted_call(rank: int, group, members: list[int], root: int, number: d
     outs = [torch.zeros(1) for _ in members] if rank == root else None
     dist.gather(torch.tensor([float(rank)]), outs, group=group, **at("dst"))
     assert outs is None or [int(t) for t in outs] == members
-    dist.scatter(tensor, [torch.tensor([10.0 * r]) for r in members] if rank == root else None,
-                 group=group, **at("src"))  # fmt: skip
+    dist.scatter(
+        tensor,
+        [torch.tensor([10.0 * r]) for r in members] if rank == root else None,
+        group=group,
+        **at("src"),
+    )
     assert tensor.item() == 10 * rank
     objects: list[object] = [rank, "of", rank]
     dist.broadcast_object_list(objects, group=group, **at("src"))
@@ -106,8 +112,9 @@ def every_rooted_call(rank: int, group, members: list[int], root: int, number: d
     dist.gather_object(f"from {rank}", got, group=group, **at("dst"))
     assert got is None or got == [f"from {r}" for r in members]
     one: list[object] = [None]
-    dist.scatter_object_list(one, [f"to {r}" for r in members] if rank == root else None, group=group,
-                             **at("src"))  # fmt: skip
+    dist.scatter_object_list(
+        one, [f"to {r}" for r in members] if rank == root else None, group=group, **at("src")
+    )
     assert one == [f"to {rank}"]
     if rank == root:
         dist.send(torch.tensor([7.0]), group=group, **at("dst", other))

@@ -36,7 +36,8 @@ def waits(rank: int, size: int) -> tuple[dict[str, float], list[str]]:
     }
     groups = {name: dist.new_group(list(range(size))) for name in ways}
     model = DistributedDataParallel(torch.nn.Linear(4, 4), process_group=groups["step"])
-    took, texts = {}, list[str]()
+    took = {}
+    texts = list[str]()
     store = dist.distributed_c10d._get_default_store()
     if rank == 0:
         for name, way in ways.items():

@@ -156,8 +156,11 @@ def test_torch_finds_the_backend_by_itself_at_little_cost() -> None:
     for switches, want in ({}, "True"), ({"FROGZMQ_AUTOLOAD": "0"}, "False"), (torch_off, "False"):
         done = subprocess.run(
             [sys.executable, "-X", "importtime", "-c", code],
-            capture_output=True, text=True, check=True, env={**os.environ, **switches},
-        )  # fmt: skip
+            capture_output=True,
+            text=True,
+            check=True,
+            env={**os.environ, **switches},
+        )
         assert done.stdout.strip() == want, switches
         lines = [line.split("|") for line in done.stderr.splitlines() if "| " in line]
         own = [int(own.split(":")[-1]) for own, _, name in lines if name.strip().startswith("frogzmq")]

@@ -64,7 +64,8 @@ def late(rank: int, size: int) -> tuple[float, str]:
     patient = dist.new_group(timeout=timedelta(hours=1))
     idle = dist.new_group(timeout=timedelta(seconds=2))
     short = dist.new_group(timeout=timedelta(seconds=2))
-    begin, text = time.monotonic(), ""
+    begin = time.monotonic()
+    text = ""
     if rank == 0:
         time.sleep(4)
     else:

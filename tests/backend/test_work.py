@@ -210,7 +210,8 @@ class SlowJobs(queue.SimpleQueue[Callable[[], None] | None]):
 
 
 def test_a_thread_that_is_told_to_end_ends_while_another_takes_a_job() -> None:
-    completer, done = Completer(), Semaphore(0)
+    completer = Completer()
+    done = Semaphore(0)
     completer._jobs = SlowJobs()
     for _ in range(2):
         completer.submit(done.release)

@@ -29,7 +29,8 @@ class StandIn:
     """Answers on a peer's socket as a peer would; ``mute`` and ``protocol`` make it a bad one."""
 
     def __init__(self, directory: Path, pid: int) -> None:
-        self.directory, self.pid = directory, pid
+        self.directory = directory
+        self.pid = pid
         self.mute = False
         self.refusal: local.Error | None = None
         self.protocol = messages.PROTOCOL
@@ -108,8 +109,12 @@ def frogzmq_command(*args: str, **env: str) -> subprocess.CompletedProcess[str]:
     clean = {name: value for name, value in os.environ.items() if not name.startswith("FROGZMQ_")}
     return subprocess.run(
         [sys.executable, "-m", "frogzmq", *args],
-        env=clean | env, capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+        env=clean | env,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
 
 
 # ------------------------------------------------------------------------ asking

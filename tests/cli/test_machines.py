@@ -74,7 +74,9 @@ def test_forgetting_a_denied_machine_keeps_it_denied(tmp_path: Path) -> None:
 
 
 def test_suffixes_are_stable_and_grow_if_peer_ids_start_alike() -> None:
-    one, two, three = PeerId("aaaa" + "1" * 12), PeerId("aaaa" + "2" * 12), PeerId("bbbb" + "3" * 12)
+    one = PeerId("aaaa" + "1" * 12)
+    two = PeerId("aaaa" + "2" * 12)
+    three = PeerId("bbbb" + "3" * 12)
     names = distinct_names(dict.fromkeys((one, two, three), "gpu"))
     assert names == {one: f"gpu-{one}", two: f"gpu-{two}", three: "gpu-bbbb"}
     for peer, name in names.items():

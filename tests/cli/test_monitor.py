@@ -127,9 +127,14 @@ def test_the_page_answers_to_its_own_names_and_changes_nothing(stuck: Any) -> No
 def test_the_widest_row_fits_80_columns(stuck: Any) -> None:
     overview = look_once(stuck[0][0].runtime_dir).overview()
     overview["machines"][0] |= {
-        "name": "workstation-of-the-second-floor-07", "cpu": 1.0, "sent_bytes_per_s": 3e9, "rtt_s": 0.00123,
-        "gpus": [{"busy": 1.0}], "counters": {"internal_errors": 2}, "state": "dialling",
-    }  # fmt: skip
+        "name": "workstation-of-the-second-floor-07",
+        "cpu": 1.0,
+        "sent_bytes_per_s": 3e9,
+        "rtt_s": 0.00123,
+        "gpus": [{"busy": 1.0}],
+        "counters": {"internal_errors": 2},
+        "state": "dialling",
+    }
     console = Console(width=79, record=True)
     console.print(draw(overview, ViewChoice(), 79))
     text = console.export_text()
@@ -193,7 +198,8 @@ def count_steps(rank: int, size: int) -> list[dict[str, float]]:
     from frogzmq import stats
 
     layers = torch.nn.Sequential(*(torch.nn.Linear(64, 64) for _ in range(4)))  # buckets that look alike
-    model, found = torch.nn.parallel.DistributedDataParallel(layers, bucket_cap_mb=0.01), []
+    model = torch.nn.parallel.DistributedDataParallel(layers, bucket_cap_mb=0.01)
+    found = []
     while len(found) < 16:
         time.sleep(0.1 * rank)
         with model.no_sync():

@@ -30,7 +30,8 @@ def allowed_origin(port: int, origin: str) -> str | None:
 
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="needs prometheus")
 def test_other_web_pages_cannot_read_the_metrics(tmp_path: Path) -> None:
-    compose, port = (ROOT / "peers/monitoring/compose.yaml").read_text(), free_port()
+    compose = (ROOT / "peers/monitoring/compose.yaml").read_text()
+    port = free_port()
     flags = [flag.replace("9090", str(port)) for flag in re.findall(r"- (--web\.\S+)", compose)]
     assert f"--web.listen-address=127.0.0.1:{port}" in flags
     (tmp_path / "empty.yml").touch()

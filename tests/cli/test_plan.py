@@ -32,9 +32,13 @@ def test_the_way_nearest_to_ddp_fits(tmp_path: Path, words: str, fits: str) -> N
 @pytest.mark.parametrize(
     ("words", "named"),
     [
-        ("100", "MODEL-SIZE"), ("0MB", "MODEL-SIZE"), ("1GB", "--machines"), ("1GB --step 0", "--step"),
-        ("1GB --machines 20,30", "UP:DOWN"), ("1GB --machines 20Mbit", "two lines"),
+        ("100", "MODEL-SIZE"),
+        ("0MB", "MODEL-SIZE"),
+        ("1GB", "--machines"),
+        ("1GB --step 0", "--step"),
+        ("1GB --machines 20,30", "UP:DOWN"),
+        ("1GB --machines 20Mbit", "two lines"),
     ],
-)  # fmt: skip
+)
 def test_what_is_wrong_is_named(tmp_path: Path, words: str, named: str) -> None:
     assert named in frogzmq(tmp_path, "plan", *words.split(), code=2)

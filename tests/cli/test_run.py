@@ -41,7 +41,8 @@ class Pair:
     """Two machines with running peers; ``launch`` starts two ranks on each."""
 
     def __init__(self, folder: Path, fleet: Fleet) -> None:
-        self.folder, self.fleet = folder, fleet
+        self.folder = folder
+        self.fleet = fleet
         self.daemons = [peer.pid for peer in fleet.peers]
         self.folders = [peer.runtime_dir for peer in fleet.peers]
         self.outputs: list[Path] = []
@@ -51,12 +52,14 @@ class Pair:
         for path in self.folder.glob(f"{what}.*"):
             path.unlink()
         arguments = ["--nnodes", "2", "--nproc-per-node", "2", os.fspath(self.folder / "script.py"), what]
-        started, self.outputs = [], []
+        started = []
+        self.outputs = []
         for machine in machines:
             self.outputs.append(self.folder / f"out{machine}")
             env = os.environ | {
-                "FROGZMQ_RUNTIME_DIR": os.fspath(self.folders[machine]), "PYTHONPATH": os.fspath(ROOT)
-            }  # fmt: skip
+                "FROGZMQ_RUNTIME_DIR": os.fspath(self.folders[machine]),
+                "PYTHONPATH": os.fspath(ROOT),
+            }
             with open(self.outputs[-1], "wb") as out:
                 command = [
                     sys.executable,
@@ -91,7 +94,8 @@ class Pair:
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
     """Machines a and b."""
-    folder, port = tmp_path_factory.mktemp("run"), free_port()
+    folder = tmp_path_factory.mktemp("run")
+    port = free_port()
     with Fleet(folder) as fleet:
         fleet.start(name="a", config=f'secrecy = "off"\nport = {port}')
         fleet.start(name="b", config=f'secrecy = "off"\npeers = ["tcp://127.0.0.1:{port}"]')
@@ -174,7 +178,9 @@ def test_a_launcher_that_slept_does_not_read_that_it_is_gone_itself(
         here=1, seats=[SimpleNamespace(name="alpha"), SimpleNamespace(name="beta")]
     )
     launcher._here = "beta"
-    launcher._gone, launcher._cause, launcher._give_up_at = {}, "", math.inf
+    launcher._gone = {}
+    launcher._cause = ""
+    launcher._give_up_at = math.inf
     launcher._heard = lambda: b"beta is gone: silent for 10 s"
     assert launcher._failed_elsewhere()
     assert "the others went on without this machine: silent for 10 s: the job ends" in capfd.readouterr().err

@@ -37,7 +37,9 @@ class Login:
     """A user's login shell and systemd instance. PATH has the stand-ins only."""
 
     def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.home, self.state, self.bin = root / "my home 100%", root / "systemd", root / "bin"
+        self.home = root / "my home 100%"
+        self.state = root / "systemd"
+        self.bin = root / "bin"
         for directory in (self.home, self.state, self.bin, root / "run"):
             directory.mkdir(mode=0o700)
         self.unit = self.home / ".config/systemd/user/frogzmq-peer.service"

@@ -21,19 +21,48 @@ def drawn(snapshot: dict[str, Any], width: int = 200) -> str:
 def test_the_view_shows_what_there_is_to_know() -> None:
     text = drawn(full_snapshot())
     for part in [
-        "peer alpha", "pid 4242", "up 3m 12s", "50.0 MiB resident", "tcp://192.0.2.1:29650",  # the peer
-        "beta", "31ms", "3.0 MiB", "400ms ago",  # a machine and its path
-        "protocol 1", "python 3.11.7", "0.2.0 (python 3.13.1)",  # what runs where
+        "peer alpha",
+        "pid 4242",
+        "up 3m 12s",
+        "50.0 MiB resident",
+        "tcp://192.0.2.1:29650",  # the peer
+        "beta",
+        "31ms",
+        "3.0 MiB",
+        "400ms ago",  # a machine and its path
+        "protocol 1",
+        "python 3.11.7",
+        "0.2.0 (python 3.13.1)",  # what runs where
         "2 rank processes: torch 2.13.0 · python 3.11.7 · release 0.1.0",
         "1 rank process: torch 2.14.1 · python 3.12.1 · release 0.1.0",
-        "silent for 10 s", "tcp://192.0.2.3:1: refused",  # why another one is down
-        "members: 3 living", "~180ms", "dead", "no answer (says beta)", "delta",
-        "group default of job run-7: 4 ranks", "mode auto", "order machine", "118 ops done", "running",
-        "alpha 0-1 · beta 2-3", "all_reduce(SUM) of float32[1000]", "3/8", "0-1,3",
-        "done 118 barrier", "64.0 MiB leased, 128.0 MiB used of at most 8.0 GiB in /dev/shm/frogzmq-1",
-        "send to 3", "17", "5.0 MiB", "bfloat16", "recv from any rank",  # messages that wait
-        "fallback", "chunks sent 17", "chunk bytes sent 1.0 MiB", "rejected by peer b 2",
-    ]:  # fmt: skip
+        "silent for 10 s",
+        "tcp://192.0.2.3:1: refused",  # why another one is down
+        "members: 3 living",
+        "~180ms",
+        "dead",
+        "no answer (says beta)",
+        "delta",
+        "group default of job run-7: 4 ranks",
+        "mode auto",
+        "order machine",
+        "118 ops done",
+        "running",
+        "alpha 0-1 · beta 2-3",
+        "all_reduce(SUM) of float32[1000]",
+        "3/8",
+        "0-1,3",
+        "done 118 barrier",
+        "64.0 MiB leased, 128.0 MiB used of at most 8.0 GiB in /dev/shm/frogzmq-1",
+        "send to 3",
+        "17",
+        "5.0 MiB",
+        "bfloat16",
+        "recv from any rank",  # messages that wait
+        "fallback",
+        "chunks sent 17",
+        "chunk bytes sent 1.0 MiB",
+        "rejected by peer b 2",
+    ]:
         assert part in text, part
     assert "drops" not in text
 

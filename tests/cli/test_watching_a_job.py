@@ -36,7 +36,8 @@ from frogzmq.workbench.lab.run import common_environment
 
 pytestmark = [pytest.mark.netns, pytest.mark.torch, pytest.mark.soak, pytest.mark.timeout(300)]
 ROOT = Path(__file__).parents[2]
-PICTURES, MONITORING = ROOT / "docs" / "pictures", ROOT / "peers" / "monitoring"
+PICTURES = ROOT / "docs" / "pictures"
+MONITORING = ROOT / "peers" / "monitoring"
 fetch = build_opener(ProxyHandler({})).open
 
 
@@ -109,10 +110,12 @@ def photograph(terminal: Terminal) -> None:
 
 def rates_are_off(job: Job, terminal: Terminal) -> float:
     """The most by which a rate on the screen differs from what the lines count meanwhile."""
-    began, before = time.monotonic(), job.lab.emulator.stats()
+    began = time.monotonic()
+    before = job.lab.emulator.stats()
     while time.monotonic() < began + 5.5:
         terminal.text()
-    seconds, after = time.monotonic() - began, job.lab.emulator.stats()
+    seconds = time.monotonic() - began
+    after = job.lab.emulator.stats()
     shown = re.findall(r"^home-\d\*? +up +\S+ +\S+ +([\d.]+) +([\d.]+)", terminal.text(), re.MULTILINE)
     assert len(shown) == 4, terminal.text()
     return max(
@@ -152,7 +155,8 @@ def test_prometheus_takes_the_metrics_and_every_panel_finds_something(job: Job, 
     if not shutil.which("promtool") or not shutil.which("prometheus"):
         pytest.skip("needs prometheus")
     panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
-    empty, where = {each["expr"] for panel in panels for each in panel["targets"]}, f"127.0.0.1:{free_port()}"
+    empty = {each["expr"] for panel in panels for each in panel["targets"]}
+    where = f"127.0.0.1:{free_port()}"
 
     def finds(query: str) -> bool:
         asked = urlencode({"query": query.replace("$__rate_interval", "1m")})
@@ -187,7 +191,8 @@ def test_prometheus_takes_the_metrics_and_every_panel_finds_something(job: Job, 
 def test_a_browser_sees_a_contribution_come_and_a_machine_die(job: Job, rewrite: bool) -> None:
     """The last one here: the job ends in it."""
     with serving(job.folders[0]) as address, browsing() as page:
-        asked, wrong = [], []
+        asked = []
+        wrong = []
         page.on("request", lambda request: asked.append(request.url))
         page.on("pageerror", lambda error: wrong.append(error))  # noqa: PLW0108
         page.on("console", lambda message: wrong.append(message.text))

@@ -21,7 +21,8 @@ def pool_with(count: int) -> tuple[LeasePool, list[LeasedBlock]]:
 def test_a_block_comes_back_when_it_is_written_and_not_needed(first: str) -> None:
     pool, [block] = pool_with(1)
     freed: list[int] = []
-    blocks, key = BlocksInUse(pool, lambda: freed.append(1)), (3, 1)
+    blocks = BlocksInUse(pool, lambda: freed.append(1))
+    key = (3, 1)
     blocks.hold(9, key, block)
     assert blocks.held(9) == (1, 1 << 20)
     for step in (first, "done" if first == "written" else "written"):

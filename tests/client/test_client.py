@@ -206,7 +206,8 @@ def test_many_threads_wait_for_one_op(folder: Path, peer: FakePeer) -> None:
 
 
 def test_short_wait_leaves_the_op_going_on(folder: Path, peer: FakePeer) -> None:
-    peer.hold, peer.explanation = True, "rank 9 has not called it"
+    peer.hold = True
+    peer.explanation = "rank 9 has not called it"
     groups = join_all(folder, 1)
     op, out = give(groups[0], 10, 1.0)
     with pytest.raises(DeadlineExceeded, match="op 1 .*all_reduce.*rank 9 has not called it"):
@@ -218,7 +219,8 @@ def test_short_wait_leaves_the_op_going_on(folder: Path, peer: FakePeer) -> None
 
 
 def test_ops_own_timeout_names_who_is_missing_and_breaks_the_group(folder: Path, peer: FakePeer) -> None:
-    peer.hold, peer.explanation = True, "rank 9 has not called it"
+    peer.hold = True
+    peer.explanation = "rank 9 has not called it"
     groups = join_all(folder, 1)
     op, _ = give(groups[0], 10, 1.0, timeout_s=0.3)
     with pytest.raises(DeadlineExceeded, match=r"op 1 of group 'test'.*float32\[10\].*rank 9 has not"):
@@ -385,9 +387,12 @@ group = client.join(join_request(0, 1))
 print("joined", flush=True)
 """
     child_env = {
-        **os.environ, "PYTHONPATH": str(ROOT), "TESTS": str(ROOT / "tests"),
-        "FROGZMQ_RUNTIME_DIR": str(folder), **env,
-    }  # fmt: skip
+        **os.environ,
+        "PYTHONPATH": str(ROOT),
+        "TESTS": str(ROOT / "tests"),
+        "FROGZMQ_RUNTIME_DIR": str(folder),
+        **env,
+    }
     return subprocess.Popen(
         [sys.executable, "-c", script + textwrap.dedent(body)],
         env=child_env,
@@ -442,9 +447,12 @@ print("up", flush=True)
 time.sleep(60)
 """
     env = {
-        **os.environ, "PYTHONPATH": str(ROOT), "TESTS": str(ROOT / "tests"),
-        "FROGZMQ_RUNTIME_DIR": str(folder), "TORCHELASTIC_RUN_ID": "x",
-    }  # fmt: skip
+        **os.environ,
+        "PYTHONPATH": str(ROOT),
+        "TESTS": str(ROOT / "tests"),
+        "FROGZMQ_RUNTIME_DIR": str(folder),
+        "TORCHELASTIC_RUN_ID": "x",
+    }
     process = subprocess.Popen(
         [sys.executable, "-c", launcher, worker], env=env, stdout=subprocess.PIPE, text=True
     )

@@ -37,7 +37,9 @@ def exchange(me: LightRank, count: int) -> list[str]:
     """Every kind once, even and uneven; returns what went wrong."""
     from frogzmq.types import Descriptor, OpKind, ReduceOp
 
-    group, rank, world = me.join(timeout_s=60), me.rank, me.size
+    group = me.join(timeout_s=60)
+    rank = me.rank
+    world = me.size
     wrong: list[str] = []
 
     def call(kind: OpKind, numel: int, root: int, splits: tuple[int, ...], give: Any, want: Any) -> None:
@@ -52,7 +54,8 @@ def exchange(me: LightRank, count: int) -> list[str]:
     def block(source: int, target: int, length: int) -> Any:
         return np.arange(length) + 1000 * source + 100 * target
 
-    ranks, root = range(world), world - 1
+    ranks = range(world)
+    root = world - 1
     mine = rank == root
     uneven = tuple(count * r for r in ranks)  # rank 0 has nothing
     matrix = [[count * ((s + 2 * d) % 3) for d in ranks] for s in ranks]

@@ -107,7 +107,8 @@ def _wait(condition: object) -> None:
 def test_the_checker_believes_what_one_copy_did(
     calls: list[tuple[int, float, float]], data: st.DataObject
 ) -> None:
-    value, history = 0, []
+    value = 0
+    history = []
     for at, (amount, before, after) in enumerate(calls):
         value += amount
         lost = data.draw(st.booleans())

@@ -27,7 +27,9 @@ class Arena:
 
 
 class Group:
-    rank, size, name = 1, 3, "g"
+    rank = 1
+    size = 3
+    name = "g"
 
 
 @given(SIZES, SIZES, st.data())
@@ -36,13 +38,15 @@ def test_prefixes_of_runs_fill_the_sinks(runs: list[int], cuts: list[int], data:
     result = np.arange(1, total + 1, dtype=np.uint8)
     arena: Any = Arena(np.zeros(total + 9, np.uint8))
     order = data.draw(st.permutations(range(len(runs))))  # runs stand in any order in the arena
-    places, at = {}, 3
+    places = {}
+    at = 3
     for index in order:
         places[index] = (0, at, runs[index])
         start = sum(runs[:index])
         arena.data[at : at + runs[index]] = result[start : start + runs[index]]
         at += runs[index]
-    sinks, left = [], total
+    sinks = []
+    left = total
     for cut in cuts:
         sinks.append(np.zeros(min(cut, left), np.uint8))
         left -= len(sinks[-1])
@@ -52,9 +56,11 @@ def test_prefixes_of_runs_fill_the_sinks(runs: list[int], cuts: list[int], data:
     if data.draw(st.booleans()):
         first = data.draw(st.integers(0, total))
         last = data.draw(st.integers(first, total))
-        op.own, op.own_at = result[first:last].copy(), first
+        op.own = result[first:last].copy()
+        op.own_at = first
         for place, start in zip([places[i] for i in range(len(runs))], np.cumsum([0, *runs]), strict=False):
-            low, high = max(first, start), min(last, start + place[2])
+            low = max(first, start)
+            high = min(last, start + place[2])
             if low < high:  # what the arena has there is not the rank's own
                 arena.data[place[1] + low - start : place[1] + high - start] = 0
     for ready in [*sorted(data.draw(st.lists(st.integers(0, total), max_size=4))), total]:

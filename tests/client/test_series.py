@@ -53,7 +53,8 @@ def test_which_ops_are_cut() -> None:
 @given(st.lists(st.integers(0, 9), max_size=6), st.data())
 def test_sinks_are_cut_into_views_of_themselves(lengths: list[int], data: st.DataObject) -> None:
     sinks = [np.zeros(n, np.uint8) for n in lengths]
-    total, sizes = sum(lengths), []
+    total = sum(lengths)
+    sizes = []
     while sum(sizes) < total:
         sizes.append(data.draw(st.integers(1, total - sum(sizes))))
     number = 0
@@ -68,10 +69,16 @@ def test_sinks_are_cut_into_views_of_themselves(lengths: list[int], data: st.Dat
 @pytest.mark.parametrize(
     ("segment", "complaint"),
     [
-        ("[0,8]", ""), ("[7,1]", ""), ("[8,1]", "no segment"), ("[0,9]", "no segment"),
-        ("[0,0]", "not [0, 0]"), ("[3]", "not [3]"), ("[0,1,2]", "not [0, 1, 2]"), ("[-1,2]", "wrong types"),
+        ("[0,8]", ""),
+        ("[7,1]", ""),
+        ("[8,1]", "no segment"),
+        ("[0,9]", "no segment"),
+        ("[0,0]", "not [0, 0]"),
+        ("[3]", "not [3]"),
+        ("[0,1,2]", "not [0, 1, 2]"),
+        ("[-1,2]", "wrong types"),
     ],
-)  # fmt: skip
+)
 def test_what_no_segment_can_be_is_refused(segment: str, complaint: str) -> None:
     encoded = f'[{OpKind.ALL_REDUCE:d},{ReduceOp.SUM:d},"uint8",[8],-1,[],{segment}]'.encode()
     if not complaint:

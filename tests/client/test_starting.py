@@ -12,7 +12,8 @@ from frogzmq.client.connection import Starter
 def test_what_comes_free_while_a_thread_gives_up_is_used() -> None:
     """A block is granted between the question for it and the end of the thread's turn."""
     starter = Starter()
-    waiting, blocks = ["op"], list[str]()
+    waiting = ["op"]
+    blocks = list[str]()
 
     def head() -> str | None:
         return waiting[0] if waiting else None
@@ -33,7 +34,8 @@ def test_what_comes_free_while_a_thread_gives_up_is_used() -> None:
 
 
 def test_without_news_a_thread_that_is_stuck_ends_its_turn() -> None:
-    starter, tries = Starter(), list[int]()
+    starter = Starter()
+    tries = list[int]()
 
     def start(op: str) -> bool:
         tries.append(1)

@@ -23,7 +23,9 @@ def wait(budget: WaitBudget, now: float, late_s: float) -> float:
 @given(st.lists(st.tuples(SECONDS, SECONDS), max_size=200))
 def test_it_takes_a_bounded_share_of_the_time(calls: list[tuple[float, float]]) -> None:
     """``calls``: time until the next op, and how late the others come to that."""
-    budget, now, beyond = WaitBudget(), 1000.0, 0.0
+    budget = WaitBudget()
+    now = 1000.0
+    beyond = 0.0
     for gap_s, late_s in calls:
         now += gap_s
         waited = wait(budget, now, late_s)
@@ -41,7 +43,9 @@ def test_short_waits_cost_nothing() -> None:
 
 def test_ranks_that_are_apart_come_together() -> None:
     """While ops go to the peer, one rank is 0.1 s ahead; once it has waited as long, it is no more."""
-    budget, now, tries = WaitBudget(), 0.0, 0
+    budget = WaitBudget()
+    now = 0.0
+    tries = 0
     budget.spend(now, now, in_vain=True)
     while not wait(budget, now, 0.1) >= 0.1:
         now += 0.01

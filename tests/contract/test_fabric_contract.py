@@ -105,7 +105,8 @@ def uneven(kind: OpKind, world: int, count: int, root: int) -> Descriptor:
 @pytest.mark.parametrize("placement", PLACEMENTS, ids=str)
 def test_every_rank_is_dealt_its_own(make: Make, placement: list[int], mode: Mode) -> None:
     fabric = make(placement, mode, Order.MACHINE)
-    world, root = len(placement), len(placement) - 1
+    world = len(placement)
+    root = len(placement) - 1
     hosts = make_hosts({rank: PeerId(f"{host:016x}") for rank, host in enumerate(placement)})
     none = ReduceOp.NONE
     for count in (0, 3, 150_000):

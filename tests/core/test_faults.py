@@ -87,7 +87,8 @@ def test_a_bug_about_one_machine_that_is_gone_hides_no_other_one(
 def test_what_a_rank_may_be_reading_stays_until_it_has_left(
     core: PeerCore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bad, well = alone(core, "ab" * 16, "bad"), alone(core, "cd" * 16, "well")
+    bad = alone(core, "ab" * 16, "bad")
+    well = alone(core, "cd" * 16, "well")
     monkeypatch.setattr(core.groups[bad], "left", bug)
     effects = core.fault(JoinGroup.model_construct(gid=bad.hex()), KeyError("bug"), 0.0)
     (failed,) = [effect for effect in effects if isinstance(effect, Fail)]

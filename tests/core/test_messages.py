@@ -58,9 +58,15 @@ def group_of(hosts: list[int], here: int) -> Group:
             for i in range(count)
         ]
     join = JoinGroup(
-        gid=GID.hex(), job="j", name="g", rank=0, size=len(members), timeout_s=9.0, options=GroupOptions(),
+        gid=GID.hex(),
+        job="j",
+        name="g",
+        rank=0,
+        size=len(members),
+        timeout_s=9.0,
+        options=GroupOptions(),
         members=members,
-    )  # fmt: skip
+    )
     group = Group(join, PeerId(f"{here:016x}"), SETTINGS, FlowControl(1 << 40), Counters(), {})
     group.local = dict.fromkeys(group.hosts[group.here].ranks, True)
     return group
@@ -146,7 +152,8 @@ class Net:
     def hear(self, index: int) -> None:
         """A machine takes one of the things that are under way."""
         source, target, what = self.under_way.pop(index)
-        group, out = self.groups[target], []
+        group = self.groups[target]
+        out = []
         peer = PeerId(f"{source:016x}")
         if isinstance(what, GroupFailed):
             group.fail(what.seq, what.code, what.text, self.now, out, tell=False)
@@ -201,7 +208,9 @@ def test_every_message_arrives_once_and_in_order_whatever_is_lost(data: st.DataO
     wanted: dict[tuple[int, int, int], list[tuple[int, int]]] = defaultdict(list)
     calls: list[tuple[str, int, int, int]] = []
     for _ in range(data.draw(st.integers(1, 12))):
-        src, dst, tag = data.draw(ranks), data.draw(ranks), data.draw(st.integers(0, 2))
+        src = data.draw(ranks)
+        dst = data.draw(ranks)
+        tag = data.draw(st.integers(0, 2))
         # Tag 2 is received from whomever, always, so that no receive is left without a message.
         calls += [("send", src, dst, tag), ("recv", ANY_RANK if tag == 2 else src, dst, tag)]
     for what, src, dst, tag in data.draw(st.permutations(calls)):
@@ -298,7 +307,9 @@ def test_the_matching_queue_matches_in_the_order_of_calls() -> None:
     def receive(n: int, src: int, tag: int) -> PostedReceive:
         return PostedReceive(9, n, src, tag, "uint8", 4, 0.0)
 
-    first, second, other = message(1, 5, 1), message(2, 5, 1), message(1, 6, 2)
+    first = message(1, 5, 1)
+    second = message(2, 5, 1)
+    other = message(1, 6, 2)
     assert [box.arrive(one) for one in (first, second, other)] == [None] * 3
     assert box.messages() == [first, second, other]
     assert box.post(receive(1, 2, 5)) is second

@@ -19,13 +19,20 @@ from frogzmq.wire.messages import GroupOptions, GroupReady, Hello, Identity, Joi
 def joining() -> tuple[Identity, PeerCore, JoinGroup, GroupReady]:
     """Machine b, the core of machine a, what a's rank says to join, and what b says of its own."""
     settings = CoreSettings()
-    a, b = identity(1, "a"), identity(2, "b")
+    a = identity(1, "a")
+    b = identity(2, "b")
     core = PeerCore(a, settings, random.Random(1))
     members = [Member(rank=rank, pid=rank + 1, host=who.name, who=who) for rank, who in enumerate((a, b))]
     join = JoinGroup(
-        gid="ab" * 16, job="", name="default", rank=0, size=2, timeout_s=30.0, options=GroupOptions(),
+        gid="ab" * 16,
+        job="",
+        name="default",
+        rank=0,
+        size=2,
+        timeout_s=30.0,
+        options=GroupOptions(),
         members=members,
-    )  # fmt: skip
+    )
     ready = GroupReady(
         gid=join.gid,
         ranks=[1],

@@ -119,7 +119,8 @@ def test_a_bug_ends_the_group_that_met_it_by_name_and_nobody_else_notices(
 @pytest.mark.parametrize("bugs", [BUGS, BUGS + NO_DEADLINE])
 def test_a_bug_at_every_tick_ends_one_group_and_does_not_spin(fleet: Fleet, bugs: str) -> None:
     peers = [fleet.start(before=bugs, spoilt=True) for _ in range(2)]
-    both, healthy = pair(peers, "bb" * 16), pair(peers, "aa" * 16)
+    both = pair(peers, "bb" * 16)
+    healthy = pair(peers, "aa" * 16)
     for seq in range(1, 7):  # its watermark passes 6, and is told by a timer
         works(both, seq)
     for local in both:

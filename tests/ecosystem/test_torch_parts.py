@@ -141,12 +141,14 @@ def test_without_join_the_waiting_rank_hears_who_left(pool: Pool):
 def unused(rank: int, size: int, detect: bool) -> list[float] | str:
     """A branch that is used on odd steps only, and on rank 1 only."""
     torch.manual_seed(1)
-    one, two = nn.Linear(4, 2), nn.Linear(4, 2)
+    one = nn.Linear(4, 2)
+    two = nn.Linear(4, 2)
 
     class Branching(nn.Module):
         def __init__(self) -> None:
             super().__init__()
-            self.one, self.two = one, two
+            self.one = one
+            self.two = two
 
         def forward(self, x: torch.Tensor, second: bool) -> torch.Tensor:
             return self.one(x) + self.two(x) if second else self.one(x)

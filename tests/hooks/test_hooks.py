@@ -61,7 +61,9 @@ def every_k_run(rank: int, size: int, k: int, steps: int) -> tuple[list[float], 
 
 
 def test_every_k_is_a_step_with_a_larger_batch(pool: Pool):
-    k, steps, placement = 3, 9, [0, 0, 1]
+    k = 3
+    steps = 9
+    placement = [0, 0, 1]
     model = _model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     for start in range(0, steps, k):

@@ -16,7 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 from frogzmq.quantize import BLOCK, CACHED_BLOCKS, LEVELS, decode, decode_into, encode
 
 SIZES = (3 * BLOCK + 7, 11)
-LARGE, SMALL = 100.0, 0.1
+LARGE = 100.0
+SMALL = 0.1
 
 
 class _Given(nn.Module):
@@ -42,7 +43,8 @@ def sums_run(rank: int, size: int, steps: int, view: bool, bits: int) -> tuple[l
 
     ddp = DistributedDataParallel(_Given(), bucket_cap_mb=0.0001, gradient_as_bucket_view=view)
     ddp.register_comm_hook(QuantizedState(bits=bits), quantized)
-    total, same = torch.zeros(sum(SIZES)), True
+    total = torch.zeros(sum(SIZES))
+    same = True
     for _ in range(steps):
         ddp.zero_grad()
         ddp(*_gradients(rank)).backward()
@@ -101,7 +103,8 @@ class _Rarely(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         torch.manual_seed(1)
-        self.a, self.b = nn.Linear(4, 4), nn.Linear(4, 1)
+        self.a = nn.Linear(4, 4)
+        self.b = nn.Linear(4, 1)
 
     def forward(self, x: torch.Tensor, both: bool) -> torch.Tensor:
         return self.b(self.a(x) if both else x)
@@ -111,9 +114,10 @@ def rarely_run(rank: int, size: int, name: str) -> list[float]:
     from frogzmq import hooks
 
     state = {
-        "quantized": hooks.QuantizedState, "fresh_only": lambda: hooks.FreshState(grace_s=20.0),
+        "quantized": hooks.QuantizedState,
+        "fresh_only": lambda: hooks.FreshState(grace_s=20.0),
         "every_k": lambda: hooks.EveryKState(2),
-    }[name]()  # fmt: skip
+    }[name]()
     ddp = DistributedDataParallel(
         _Rarely(), bucket_cap_mb=0.00001, find_unused_parameters=True, skip_all_reduce_unused_params=True
     )
@@ -139,7 +143,8 @@ FLOATS = st.floats(-(2.0**126), 2.0**126, width=32)
 
 @given(st.lists(FLOATS, min_size=BLOCK, max_size=BLOCK))
 def test_rounding_is_off_by_half_a_level_at_most_and_says_by_how_much(numbers: list[float]):
-    values, rest = torch.tensor([numbers]), torch.tensor([numbers])
+    values = torch.tensor([numbers])
+    rest = torch.tensor([numbers])
     read = decode(encode(rest, 8), 8)
     level = values.abs().max().double() / LEVELS
     assert ((values.double() - read.double()).abs() <= level * 0.5001 + 1e-44).all()
@@ -151,7 +156,8 @@ def test_rounding_is_off_by_half_a_level_at_most_and_says_by_how_much(numbers: l
 def test_four_bits_are_the_nearest_float_and_half_of_the_bytes():
     values = torch.randn(CACHED_BLOCKS + 3, BLOCK, generator=torch.Generator().manual_seed(1))
     values[1] = 0
-    rest, read = values.clone(), torch.empty_like(values)
+    rest = values.clone()
+    read = torch.empty_like(values)
     rows = encode(rest, 4)
     decode_into(read.view(-1), rows, 4)
     levels = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6]) * values.abs().amax(1)[:, None, None] / 6

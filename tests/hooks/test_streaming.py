@@ -51,8 +51,11 @@ def descend(rank: int, size: int, options: dict[str, Any], *epochs: list[int]) -
 
 def definition(size: int, steps: int, delay: int) -> torch.Tensor:
     """Three fragments, each once in six steps."""
-    own, anchor, velocity = torch.zeros(size, COUNT), torch.zeros(COUNT), torch.zeros(COUNT)
-    targets, lands = torch.stack([_target(rank) for rank in range(size)]), {}
+    own = torch.zeros(size, COUNT)
+    anchor = torch.zeros(COUNT)
+    velocity = torch.zeros(COUNT)
+    targets = torch.stack([_target(rank) for rank in range(size)])
+    lands = {}
     for step in range(1, steps + 1 + delay):
         if step <= steps:
             own.lerp_(targets, 0.1)
@@ -78,7 +81,8 @@ def definition(size: int, steps: int, delay: int) -> torch.Tensor:
     ],
 )
 def test_it_is_its_definition(pool: Pool, placement: list[int], bits: int, delay: int, error: float) -> None:
-    options, size = {"every": 6, "fragments": 3, "bits": bits, "delay": delay}, len(placement)
+    options = {"every": 6, "fragments": 3, "bits": bits, "delay": delay}
+    size = len(placement)
     first, *others = pool.run(descend, placement, options, [25] * size)
     assert (torch.tensor(first) - definition(size, 25, delay)).abs().mean() < error
     if bits == 4:  # and a fixed delay gives the same bits wherever ranks are
@@ -100,7 +104,8 @@ def one_is_late(rank: int, size: int) -> tuple[Any, ...]:
     """Each rank moves its own column; the last does so once, and takes many exchanges for it."""
     model = nn.ParameterList([torch.zeros(2, size)])
     outer = DiLoCo(model, every=4, fragments=2, quorum=2, outer_lr=1.0, outer_momentum=0.0, mixing=0.0)
-    waited_s, end = frogzmq.stats()["frogzmq/waited_s"], time.monotonic() + 30
+    waited_s = frogzmq.stats()["frogzmq/waited_s"]
+    end = time.monotonic() + 30
     while not outer.over and time.monotonic() < end and (rank == 2 or not model[0][:, 2].all()):
         model[0].data[:, rank] += rank < 2 or not outer.inner_steps
         time.sleep(0.01)
@@ -130,7 +135,8 @@ def one_dies(rank: int, size: int) -> tuple[object, str]:
 
     from frogzmq.diloco import DiLoCo
 
-    model, ended = torch.nn.Linear(40, 40), ""
+    model = torch.nn.Linear(40, 40)
+    ended = ""
     strict = DiLoCo(torch.nn.Linear(4, 4), every=4, bits=8)
     outer = DiLoCo(model, every=4, fragments=4, bits=4, quorum=2)
     while outer.report.count < 20 and not outer.over:

@@ -26,7 +26,8 @@ def test_a_pair_is_made_once_and_then_read(tmp_path):
 
 
 def test_two_directories_make_two_identities(tmp_path):
-    one, two = load_or_create(tmp_path / "a"), load_or_create(tmp_path / "b")
+    one = load_or_create(tmp_path / "a")
+    two = load_or_create(tmp_path / "b")
     assert peer_id_of(one.public) != peer_id_of(two.public)
 
 

@@ -20,7 +20,8 @@ def key() -> str:
 
 
 def test_what_is_written_is_read_and_private(tmp_path: Path) -> None:
-    book, bob = KnownHosts(tmp_path), key()
+    book = KnownHosts(tmp_path)
+    bob = key()
     assert book.mark() is None
     assert book.read().machines == []
     with book.edit() as contents:

@@ -54,7 +54,8 @@ def go_wrong(rank: int, size: int, seed: int, number: int, store: str) -> None:
     import frogzmq
 
     faulthandler.dump_traceback_later(DEADLINE_S - 5)
-    job, mine = random.Random(seed), random.Random(f"{seed} {number}")
+    job = random.Random(seed)
+    mine = random.Random(f"{seed} {number}")
     what = job.choice(["size", "mode", "killed", "killed", "exits", "ops", "leaves", "twice"])
     if what == "killed" and (number == 1 or mine.random() < 0.5):
         signal.signal(signal.SIGALRM, signal.SIG_DFL)  # which ends it at once, whatever it is at
@@ -80,7 +81,9 @@ def go_wrong(rank: int, size: int, seed: int, number: int, store: str) -> None:
 
 def is_torn(store: Path) -> bool:
     """Whether a writer ended within a record. torch's FileStore waits for the rest without a deadline."""
-    data, at, fields = store.read_bytes(), 0, 0
+    data = store.read_bytes()
+    at = 0
+    fields = 0
     while at < len(data):  # keys and values, each behind its length
         at += 4 + int.from_bytes(data[at : at + 4], sys.byteorder)
         fields += 1
@@ -90,9 +93,16 @@ def is_torn(store: Path) -> bool:
 def a_wrong_job(machine: str, seed: int, folder: Path) -> None:
     """Start it and see both its processes end."""
     job = {
-        "file": __file__, "name": "go_wrong", "size": 2, "url": "", "backend": "", "options": None,
-        "timeout_s": 0.0, "rank": 0, "machine": machine,
-    }  # fmt: skip
+        "file": __file__,
+        "name": "go_wrong",
+        "size": 2,
+        "url": "",
+        "backend": "",
+        "options": None,
+        "timeout_s": 0.0,
+        "rank": 0,
+        "machine": machine,
+    }
     ranks = []
     for number in range(2):
         ranks.append(Rank(folder / "wrong.log"))

@@ -191,10 +191,16 @@ def test_a_rank_that_meets_a_peer_about_to_end_gets_the_next_one(machines: Machi
     member = Member(rank=0, pid=os.getpid(), host="h", who=with_rank.welcome.who)
     with_rank.join(
         JoinGroup(
-            gid="ab" * 16, job="j", name="g", rank=0, size=1, timeout_s=20.0, options=GroupOptions(),
+            gid="ab" * 16,
+            job="j",
+            name="g",
+            rank=0,
+            size=1,
+            timeout_s=20.0,
+            options=GroupOptions(),
             members=[member],
         )
-    ).close()  # fmt: skip
+    ).close()
     with_rank.close()
     time.sleep(0.2)
     os.kill(old, signal.SIGSTOP)

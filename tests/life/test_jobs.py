@@ -30,9 +30,12 @@ def many_ops(me: LightRank, count: int, nbytes: int, base: int) -> int:
 
 @repeated(3)
 def test_one_of_two_jobs_is_killed(
-    job: LightJob, peers: list[PeerProcess], caplog: pytest.LogCaptureFixture, run: int,
+    job: LightJob,
+    peers: list[PeerProcess],
+    caplog: pytest.LogCaptureFixture,
+    run: int,
     pytestconfig: pytest.Config,
-) -> None:  # fmt: skip
+) -> None:
     full = pytestconfig.getoption("--repeats")
     count, nbytes = (200, 10_000_000) if full else (40, 2_000_000)
     with caplog.at_level(logging.WARNING, logger="frogzmq"):

@@ -41,7 +41,8 @@ def wait_ranks_gone(job: Torchrun, seconds: float) -> None:
 def test_launchers_are_killed_and_the_next_start_works(
     tmp_path: Path, machines: Machines, nproc: int, run: int
 ) -> None:
-    folders, port = machines(2), free_port()
+    folders = machines(2)
+    port = free_port()
     with Torchrun(tmp_path, folders, nproc, port, "small") as job:
         job.wait("running")
         job.signal(signal.SIGKILL)

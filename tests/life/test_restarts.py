@@ -40,11 +40,25 @@ def test_workers_that_torchrun_starts_again_go_on(
     env |= {"PYTHONPATH": str(ROOT), "FROGZMQ_RUNTIME_DIR": str(machines(1)[0]), "OMP_NUM_THREADS": "1"}
     done = subprocess.run(
         [
-            sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2",
-            "--max-restarts", "1", "--monitor-interval", "0.1", str(tmp_path / "train.py"),
+            sys.executable,
+            "-m",
+            "torch.distributed.run",
+            "--standalone",
+            "--nproc-per-node",
+            "2",
+            "--max-restarts",
+            "1",
+            "--monitor-interval",
+            "0.1",
+            str(tmp_path / "train.py"),
             str(tmp_path / "out"),
         ],
-        check=False, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=120,
-    )  # fmt: skip
+        check=False,
+        env=env,
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
     assert done.returncode == 0, done.stderr
     assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["0 4", "1 4"]

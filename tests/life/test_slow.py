@@ -78,7 +78,9 @@ told = {"free": free, "braked": braked, "weights": hashlib.sha256(weights).hexdi
     not Path("/proc/self/schedstat").exists(), reason="this kernel does not count CPU exactly"
 )
 def test_the_rank_that_all_wait_for_is_named_and_waiting_costs_nothing(tmp_path: Path) -> None:
-    script, port, launchers = tmp_path / "train.py", free_port(), []
+    script = tmp_path / "train.py"
+    port = free_port()
+    launchers = []
     script.write_text(SCRIPT)
     with Fleet(tmp_path) as fleet:
         fleet.start(name="a", config=f'secrecy = "off"\nport = {port}')
@@ -87,14 +89,18 @@ def test_the_rank_that_all_wait_for_is_named_and_waiting_costs_nothing(tmp_path:
         command = [sys.executable, "-m", "frogzmq", "run", "--nnodes", "2", os.fspath(script)]
         for peer in fleet.peers:
             env = os.environ | {
-                "FROGZMQ_RUNTIME_DIR": os.fspath(peer.runtime_dir), "PYTHONPATH": os.fspath(ROOT)
-            }  # fmt: skip
+                "FROGZMQ_RUNTIME_DIR": os.fspath(peer.runtime_dir),
+                "PYTHONPATH": os.fspath(ROOT),
+            }
             launchers.append(
                 subprocess.Popen(
-                    [*command, os.fspath(tmp_path), *pids, BRAKE], env=env, text=True,
-                    stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+                    [*command, os.fspath(tmp_path), *pids, BRAKE],
+                    env=env,
+                    text=True,
+                    stdout=subprocess.PIPE,
+                    stderr=subprocess.STDOUT,
                 )
-            )  # fmt: skip
+            )
         said = [launcher.communicate(timeout=100)[0] for launcher in launchers]
         assert [launcher.returncode for launcher in launchers] == [0, 0], said
         past = [peer.peek()["past_groups"][-1] for peer in fleet.peers]
@@ -110,6 +116,7 @@ def test_the_rank_that_all_wait_for_is_named_and_waiting_costs_nothing(tmp_path:
         print(stragglers(group, {}))
         assert group["waits"]["for"][0]["ranks"] == [1]
     # What the same steps cost while nobody waits is the rank's own work.
-    waited_s, cpu_s = first["braked"][0], first["braked"][1] - first["free"][1]
+    waited_s = first["braked"][0]
+    cpu_s = first["braked"][1] - first["free"][1]
     print(f"free {first['free']}, braked {first['braked']}: {cpu_s / waited_s:.1%} of a core for waiting")
     assert cpu_s / waited_s < 0.1

@@ -42,9 +42,13 @@ def claim(rank: int, size: int, url: str) -> dict[str, object]:
         )
     except dist.DistBackendError as error:
         return {
-            "rank": rank, "pid": os.getpid(), "error": type(error).__name__,  # noqa: F821
-            "text": str(error), **moments, "ended": time.time(),
-        }  # fmt: skip
+            "rank": rank,
+            "pid": os.getpid(),  # noqa: F821
+            "error": type(error).__name__,
+            "text": str(error),
+            **moments,
+            "ended": time.time(),
+        }
     return {}
 
 

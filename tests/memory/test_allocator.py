@@ -240,8 +240,15 @@ def test_addresses_outside_leases_have_no_holder() -> None:
     index, segments = make()
     extent = lease(index, segments, 2 * GRAIN)
     assert index.holder(0, 5, GRAIN) == "a"
-    for seg, off, size in ((0, 0, extent.size + 1), (0, extent.size, 1), (1, 0, 1), (0, -1, 1), (0, 0, -1),
-                           (-1, 0, 1), (0, 1 << 60, 1)):  # fmt: skip
+    for seg, off, size in (
+        (0, 0, extent.size + 1),
+        (0, extent.size, 1),
+        (1, 0, 1),
+        (0, -1, 1),
+        (0, 0, -1),
+        (-1, 0, 1),
+        (0, 1 << 60, 1),
+    ):
         assert index.holder(seg, off, size) is None
     for seg, off in ((0, extent.size), (3, 0), (0, -1)):
         with pytest.raises(ValueError, match="no lease"):

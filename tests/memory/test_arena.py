@@ -26,7 +26,8 @@ class Setup:
 
     def __init__(self, tmp_path: Path, **options: int) -> None:
         self.warnings: list[str] = []
-        self.first, self.second = tmp_path / "first", tmp_path / "second"
+        self.first = tmp_path / "first"
+        self.second = tmp_path / "second"
         self.arena = Arena(self.first, fallback=self.second, warn=self.warnings.append, **options)
 
 
@@ -150,7 +151,8 @@ os._exit(9)
 
 
 def test_what_a_dead_peer_left_is_removed_at_the_next_start(tmp_path: Path) -> None:
-    first, second = tmp_path / "first", tmp_path / "second"
+    first = tmp_path / "first"
+    second = tmp_path / "second"
     done = subprocess.run(
         [sys.executable, "-c", LEAVE_BEHIND, first, second],
         check=False,
@@ -173,7 +175,8 @@ def test_what_a_dead_peer_left_is_removed_at_the_next_start(tmp_path: Path) -> N
 
 def test_what_dead_peers_left_goes_wherever_the_next_one_starts(tmp_path: Path) -> None:
     """Also what an earlier release left; not what lives, nor what is somebody else's."""
-    base, mark = tmp_path / "shm", f"frogzmq-{os.getuid()}-"
+    base = tmp_path / "shm"
+    mark = f"frogzmq-{os.getuid()}-"
     dead, living, other = (base / f"{mark}{name}" for name in ("0123456789ab", "ba9876543210", "with-more"))
     done = subprocess.run(
         [sys.executable, "-c", LEAVE_BEHIND, dead, tmp_path / "no"], check=False, timeout=60
@@ -261,7 +264,8 @@ def test_one_warning_when_the_file_system_says_no(tmp_path: Path, monkeypatch: p
 
 
 def test_the_place_follows_the_runtime_directory(tmp_path: Path) -> None:
-    one, two = arena_directory(tmp_path / "a", tmp_path), arena_directory(tmp_path / "b", tmp_path)
+    one = arena_directory(tmp_path / "a", tmp_path)
+    two = arena_directory(tmp_path / "b", tmp_path)
     assert one == arena_directory(tmp_path / "a", tmp_path)
     assert one != two
     assert one.parent == tmp_path

@@ -29,7 +29,8 @@ def arena(tmp_path: Path) -> Iterator[Arena]:
 
 
 def chunk(index: int, data: np.ndarray) -> ChunkHeader:
-    seq, where = message_seq(KEY.dst, KEY.n), address(0, "uint8")
+    seq = message_seq(KEY.dst, KEY.n)
+    where = address(0, "uint8")
     return ChunkHeader(KEY.gid, seq, Role.MESSAGE, KEY.src, index, len(data), Digest(bytes(32)), where, 0)
 
 
@@ -38,7 +39,8 @@ def test_a_header_names_its_message() -> None:
 
 
 def test_chunks_are_put_where_the_rank_reads(arena: Arena) -> None:
-    buffers, data = MessageBuffers(arena), np.arange(150_000).astype(np.uint8)
+    buffers = MessageBuffers(arena)
+    data = np.arange(150_000).astype(np.uint8)
     buffers.open(KEY, len(data), STEP)
     for index in (2, 0, 1):
         part = data[index * STEP : (index + 1) * STEP]
@@ -53,7 +55,8 @@ def test_chunks_are_put_where_the_rank_reads(arena: Arena) -> None:
 
 @pytest.mark.parametrize("size", [0, 10, 32 << 10, (32 << 10) + 1])
 def test_a_message_that_comes_whole(arena: Arena, size: int) -> None:
-    buffers, data = MessageBuffers(arena), np.arange(size).astype(np.uint8)
+    buffers = MessageBuffers(arena)
+    data = np.arange(size).astype(np.uint8)
     buffers.place(chunk(0, data), data)
     assert (buffers.whole(KEY) == data).all()
     assert (arena.usage()["leased_bytes"] != 0) == (size > 32 << 10), "large ones stand where ranks read"
@@ -62,7 +65,8 @@ def test_a_message_that_comes_whole(arena: Arena, size: int) -> None:
 
 
 def test_a_message_that_comes_whole_waits_for_room(arena: Arena) -> None:
-    buffers, data = MessageBuffers(arena), np.ones(300_000, np.uint8)
+    buffers = MessageBuffers(arena)
+    data = np.ones(300_000, np.uint8)
     full = arena.lease("others", 800_000)
     buffers.place(chunk(0, data), data)
     assert (buffers.whole(KEY) == 1).all()
@@ -74,9 +78,11 @@ def test_a_message_that_comes_whole_waits_for_room(arena: Arena) -> None:
 
 
 def test_room_stays_while_a_thread_writes_there(arena: Arena) -> None:
-    buffers, part = MessageBuffers(arena), np.ones(STEP, np.uint8)
+    buffers = MessageBuffers(arena)
+    part = np.ones(STEP, np.uint8)
     buffers.open(KEY, 2 * STEP, STEP)
-    first, second = buffers.target(chunk(0, part)), buffers.target(chunk(1, part))
+    first = buffers.target(chunk(0, part))
+    second = buffers.target(chunk(1, part))
     assert first is not None
     assert second is not None
     buffers.close(KEY)
@@ -90,7 +96,8 @@ def test_room_stays_while_a_thread_writes_there(arena: Arena) -> None:
 
 
 def test_a_rank_s_message_is_read_from_where_it_stands(arena: Arena) -> None:
-    buffers, lease = MessageBuffers(arena), arena.lease("rank", 100_000)
+    buffers = MessageBuffers(arena)
+    lease = arena.lease("rank", 100_000)
     view = arena.view(lease.seg, lease.off, 100_000)
     buffers.put(KEY, view)
     view[:] = 9

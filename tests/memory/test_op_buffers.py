@@ -46,7 +46,8 @@ def contribute(arena: Arena, plane: DataPlane, seq: int, rank: int, value: float
 
 
 def test_on_one_machine_a_reduction_needs_no_room_of_its_own(arena: Arena) -> None:
-    plane, plan = DataPlane(arena), plan_for("aaaa", OpKind.ALL_REDUCE)
+    plane = DataPlane(arena)
+    plan = plan_for("aaaa", OpKind.ALL_REDUCE)
     where = {rank: contribute(arena, plane, 1, rank, rank + 1.0) for rank in (2, 0, 3, 1)}
     plane.open(GID, 1, LocalPlan(plan, 0))
     assert arena.usage()["leased_bytes"] == 4 * MIB
@@ -60,7 +61,8 @@ def test_on_one_machine_a_reduction_needs_no_room_of_its_own(arena: Arena) -> No
 
 def test_on_the_root_machine_a_broadcast_is_not_copied(arena: Arena) -> None:
     for places in ("aaa", "aab"):
-        plane, plan = DataPlane(arena), plan_for(places, OpKind.BROADCAST, root=1)
+        plane = DataPlane(arena)
+        plan = plan_for(places, OpKind.BROADCAST, root=1)
         plane.open(GID, 1, LocalPlan(plan, plan.root_host))
         where = contribute(arena, plane, 1, 1, 7.0)
         before = arena.usage()["leased_bytes"]
@@ -74,7 +76,8 @@ def test_on_the_root_machine_a_broadcast_is_not_copied(arena: Arena) -> None:
 
 
 def test_a_part_of_several_ranks_is_reduced_in_place_and_counts_when_made(arena: Arena) -> None:
-    plane, plan = DataPlane(arena), plan_for("aab", OpKind.ALL_REDUCE)
+    plane = DataPlane(arena)
+    plan = plan_for("aab", OpKind.ALL_REDUCE)
     plane.open(GID, 1, LocalPlan(plan, 0))
     contribute(arena, plane, 1, 1, 2.0)
     seg, off = contribute(arena, plane, 1, 0, 1.0)
@@ -94,7 +97,8 @@ def test_a_part_of_several_ranks_is_reduced_in_place_and_counts_when_made(arena:
 
 
 def test_where_owners_reduce_a_result_takes_no_room_of_its_own(arena: Arena) -> None:
-    plane, plan = DataPlane(arena), plan_for("aab", OpKind.ALL_REDUCE, mode=Mode.SHARD)
+    plane = DataPlane(arena)
+    plan = plan_for("aab", OpKind.ALL_REDUCE, mode=Mode.SHARD)
     mine, theirs = (next(i for i, span in enumerate(plan.spans) if span.owner == host) for host in (0, 1))
     plane.open(GID, 1, LocalPlan(plan, 0))
     contribute(arena, plane, 1, 1, 2.0)
@@ -118,14 +122,19 @@ def test_where_owners_reduce_a_result_takes_no_room_of_its_own(arena: Arena) -> 
 
 
 def test_chunks_that_the_plan_does_not_have_are_refused(arena: Arena) -> None:
-    plane, plan = DataPlane(arena), plan_for("ab", OpKind.ALL_REDUCE)
+    plane = DataPlane(arena)
+    plan = plan_for("ab", OpKind.ALL_REDUCE)
     plane.open(GID, 1, LocalPlan(plan, 0))
     good = bytes(MIB // 4)
     for role, part, index, data in (
-        (Role.PART, 1, 4, good), (Role.PART, 2, 0, good), (Role.PART, 1, -1, good),
-        (Role.PART, 1, 0, good[1:]), (Role.PART, 1, 0, b""), (Role.RESULT, 0, 4, good),
+        (Role.PART, 1, 4, good),
+        (Role.PART, 2, 0, good),
+        (Role.PART, 1, -1, good),
+        (Role.PART, 1, 0, good[1:]),
+        (Role.PART, 1, 0, b""),
+        (Role.RESULT, 0, 4, good),
         (Role.RESULT, 0, 0, good + b"x"),
-    ):  # fmt: skip
+    ):
         with pytest.raises(WireError, match="float32"):
             plane.put_chunk(GID, 1, role, part, index, data)
     assert plane.usage()["heap_bytes"] == 0
@@ -135,7 +144,8 @@ def test_chunks_that_the_plan_does_not_have_are_refused(arena: Arena) -> None:
 
 
 def test_chunks_before_the_op_are_bounded_and_placed_when_it_opens(arena: Arena) -> None:
-    plane, plan = DataPlane(arena, early_bytes=MIB // 2), plan_for("ab", OpKind.ALL_REDUCE)
+    plane = DataPlane(arena, early_bytes=MIB // 2)
+    plan = plan_for("ab", OpKind.ALL_REDUCE)
     chunk = bytes(MIB // 4)
     assert plane.put_chunk(GID, 1, Role.PART, 1, 0, chunk)
     assert plane.put_chunk(GID, 1, Role.PART, 1, 1, chunk[:5])  # wrong, as will turn out
@@ -174,7 +184,8 @@ def test_ops_that_need_more_than_there_is_are_refused_and_cost_nothing(arena: Ar
 
 
 def test_a_group_is_closed_whole_and_others_stay(arena: Arena) -> None:
-    plane, plan = DataPlane(arena), plan_for("aa", OpKind.ALL_REDUCE)
+    plane = DataPlane(arena)
+    plan = plan_for("aa", OpKind.ALL_REDUCE)
     for seq in (1, 2):
         contribute(arena, plane, seq, 1, 1.0)
         plane.open(GID, seq, LocalPlan(plan, 0))
@@ -188,7 +199,8 @@ def test_a_group_is_closed_whole_and_others_stay(arena: Arena) -> None:
 
 def test_a_reduction_that_was_queued_does_nothing_to_what_comes_after_the_close(arena: Arena) -> None:
     """The call of a slow rank, or a chunk on its way, reaches an op that has just been closed."""
-    plane, plan = DataPlane(arena), plan_for("ab", OpKind.ALL_REDUCE)
+    plane = DataPlane(arena)
+    plan = plan_for("ab", OpKind.ALL_REDUCE)
     for late in ("call", "chunk"):
         contribute(arena, plane, 1, 0, 1.0)
         plane.open(GID, 1, LocalPlan(plan, 0))
@@ -207,11 +219,14 @@ def test_a_reduction_that_was_queued_does_nothing_to_what_comes_after_the_close(
 
 def test_close_waits_for_a_reduction_that_runs(arena: Arena, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the bytes would be leased again while a thread still writes to them."""
-    plane, plan = DataPlane(arena), plan_for("ab", OpKind.ALL_REDUCE)
+    plane = DataPlane(arena)
+    plan = plan_for("ab", OpKind.ALL_REDUCE)
     plane.open(GID, 1, LocalPlan(plan, 0))
     contribute(arena, plane, 1, 0, 1.0)
     plane.put_chunk(GID, 1, Role.PART, 1, 0, bytes(MIB // 4))
-    started, proceed, events = threading.Event(), threading.Event(), []
+    started = threading.Event()
+    proceed = threading.Event()
+    events = []
     real = op_buffers.reduce_into
 
     def slow(*args: object) -> None:

@@ -59,7 +59,8 @@ OPS = [
 
 def make_inputs(descriptor: Descriptor, size: int, seed: int) -> list[np.ndarray]:
     """One uint8 array for each rank, with values that show in which order they were added."""
-    rng, dtype = np.random.default_rng(seed), dtype_of(descriptor.dtype)
+    rng = np.random.default_rng(seed)
+    dtype = dtype_of(descriptor.dtype)
     counts = [descriptor.gives(rank, size) // dtype.itemsize for rank in range(size)]
     if dtype.kind == "int":
         values = [rng.integers(-(1 << 40), 1 << 40, count) for count in counts]
@@ -72,13 +73,17 @@ class Machines:
     """The machines of one op; stands in for the core, the network and the ranks."""
 
     def __init__(self, plan: Plan, arenas: list[Arena | None], seq: int = 1, seed: int = 0) -> None:
-        self.plan, self.arenas, self.seq = plan, arenas, seq
+        self.plan = plan
+        self.arenas = arenas
+        self.seq = seq
         self.planes = [DataPlane(arena) for arena in arenas]
         self.random = random.Random(f"order {seed}")
         self.leases: dict[int, object] = {}
 
     def contribute(self, host: int, rank: int, data: np.ndarray) -> None:
-        arena, plane, buf = self.arenas[host], self.planes[host], data.copy()
+        arena = self.arenas[host]
+        plane = self.planes[host]
+        buf = data.copy()
         if arena is not None and len(data) > INLINE_BYTES:
             extent = arena.lease(f"rank{rank}", len(data))
             self.leases[rank] = extent
@@ -103,7 +108,8 @@ class Machines:
 
     def run(self, inputs: list[np.ndarray], early: int) -> None:
         """Everything of the op. Machine ``early`` is opened only when the others have sent their parts."""
-        plan, hosts = self.plan, range(len(self.plan.hosts))
+        plan = self.plan
+        hosts = range(len(self.plan.hosts))
         late = {early} if len(hosts) > 1 else set()
         for host in hosts:
             self.contribute_all(host, inputs, opens=host not in late)
@@ -141,7 +147,8 @@ class Machines:
                     self.send(host, receiver, Role.RESULT, 0, piece, digest)
 
     def contribute_all(self, host: int, inputs: list[np.ndarray], opens: bool) -> None:
-        plan, ranks = self.plan, list(self.plan.hosts[host].ranks)
+        plan = self.plan
+        ranks = list(self.plan.hosts[host].ranks)
         self.random.shuffle(ranks)
         for index, rank in enumerate(ranks):
             rooted = plan.descriptor.kind in (OpKind.BROADCAST, OpKind.SCATTER)
@@ -152,7 +159,8 @@ class Machines:
 
     def make_and_send(self, part: int, span: int) -> None:
         plan = self.plan
-        host, targets = plan.parts[part].host, plan.part_targets(part, span)
+        host = plan.parts[part].host
+        targets = plan.part_targets(part, span)
         if targets:
             digest = self.planes[host].reduce_part(GID, self.seq, part, span)
             assert digest is not None

@@ -78,14 +78,31 @@ pytestmark = pytest.mark.skipif(
     ("size", "filled", "late"), [("64m", 0, ""), ("16m", 0, ""), ("16m", 16 << 20, ""), ("16m", 0, "late")]
 )
 def test_small_or_full_shared_memory(tmp_path: Path, size: str, filled: int, late: str) -> None:
-    shm, fallback = tmp_path / "shm", tmp_path / "fallback"
+    shm = tmp_path / "shm"
+    fallback = tmp_path / "fallback"
     shm.mkdir()
     mounted = f'mount -t tmpfs -o size={size} tmpfs "{shm}" && exec "$@"'
     done = subprocess.run(
-        ["unshare", "-m", "sh", "-c", mounted, "sh",
-         sys.executable, "-c", SCRIPT, str(shm), str(fallback), str(filled), *([late] if late else [])],
-        check=False, capture_output=True, text=True, timeout=100,
-    )  # fmt: skip
+        [
+            "unshare",
+            "-m",
+            "sh",
+            "-c",
+            mounted,
+            "sh",
+            sys.executable,
+            "-c",
+            SCRIPT,
+            str(shm),
+            str(fallback),
+            str(filled),
+            *([late] if late else []),
+        ],
+        check=False,
+        capture_output=True,
+        text=True,
+        timeout=100,
+    )
     assert done.returncode == 0, f"exit {done.returncode}\n{done.stdout}\n{done.stderr}"
     first, warning = done.stdout.splitlines()
     assert first.startswith("1 "), done.stdout

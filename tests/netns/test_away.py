@@ -33,7 +33,9 @@ class Away:
     """
 
     def __init__(self, net: Net, fleet: Fleet, count: int) -> None:
-        self.net, self.fleet, self.count = net, fleet, count
+        self.net = net
+        self.fleet = fleet
+        self.count = count
         self.refusing = range(2, 2 + (count - 2) // 2)
         self.silent = range(self.refusing.stop, count)
         net.machine("here", "there")
@@ -64,17 +66,22 @@ class Away:
                 time.sleep(0.1)
         listed = ", ".join(f'"tcp://{address(number)}:{PORT}/{key}"' for number, key in enumerate(keys))
         self.here = fleet.start(
-            before=net.entering("here"), name="here", config=f"peers = [{listed}]",
+            before=net.entering("here"),
+            name="here",
+            config=f"peers = [{listed}]",
             runtime_dir=fleet.folder / "here",
-        )  # fmt: skip
+        )
 
     def start(self, number: int) -> PeerProcess:
         """Start the peer of a known machine."""
         config = f'bind = "{address(number)}"\nport = {PORT}\ndiscover = false'
         return self.fleet.start(
-            before=self.net.entering("there"), name=f"known{number}", config=config, ready=False,
+            before=self.net.entering("there"),
+            name=f"known{number}",
+            config=config,
+            ready=False,
             runtime_dir=self.folders[number],
-        )  # fmt: skip
+        )
 
     def dials(self) -> Counter[str]:
         """How often each machine was dialled so far, as seen on the wire."""
@@ -117,7 +124,8 @@ def test_forty_eight_of_fifty_machines_are_away(net: Net, tmp_path: Path) -> Non
         away = Away(net, fleet, 50)
         here = away.here
         here.wait_for(lambda now: now["swarm"]["living"] == 3, 60)
-        began, start = time.monotonic(), usage(here)
+        began = time.monotonic()
+        start = usage(here)
         sizes = []
         while time.monotonic() < began + 300:
             time.sleep(30)

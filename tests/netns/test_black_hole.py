@@ -58,7 +58,8 @@ def test_large_packets_vanish_until_segments_are_smaller(net: Net, tmp_path: Pat
     """1 MB by the connections for chunks, and 20 KB, which take the one of small messages."""
     with Fleet(tmp_path) as fleet:
         a, b, c, d = peers = start(fleet, net, dict.fromkeys("abcd", ""))
-        large, small = list[Result](), list[Result]()
+        large = list[Result]()
+        small = list[Result]()
         other = threading.Thread(target=reduce, args=([c, d], 5_000, small), daemon=True)
         other.start()
         reduce([a, b], 250_000, large)

@@ -38,9 +38,22 @@ def lan() -> Iterator[Lan]:
 def start(machine: Machine, endpoint: str) -> None:
     """torchrun with one rank on each of two machines."""
     machine.start(
-        "torch.distributed.run", "--nnodes", "2", "--nproc-per-node", "1", "--rdzv-backend", "frogzmq",
-        "--rdzv-id", "spelt", "--rdzv-endpoint", endpoint, "--no-python", "python3", "-c", RANK,
-    )  # fmt: skip
+        "torch.distributed.run",
+        "--nnodes",
+        "2",
+        "--nproc-per-node",
+        "1",
+        "--rdzv-backend",
+        "frogzmq",
+        "--rdzv-id",
+        "spelt",
+        "--rdzv-endpoint",
+        endpoint,
+        "--no-python",
+        "python3",
+        "-c",
+        RANK,
+    )
 
 
 def begins(lan: Lan, folder: Path, endpoint: str) -> float:

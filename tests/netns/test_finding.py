@@ -77,9 +77,15 @@ def test_a_known_machine_is_looked_for_where_a_launcher_says(net: Net, tmp_path:
         a, b = start(fleet, net, dict.fromkeys("ab", "discover = false"))
         acquaint([a, b])
         join = JobJoin(
-            job="x", slots=1, place=-1, low=2, high=2, last_call_s=0.0, timeout_s=60.0,
+            job="x",
+            slots=1,
+            place=-1,
+            low=2,
+            high=2,
+            last_call_s=0.0,
+            timeout_s=60.0,
             at=["tcp://10.5.9.2:29400", "tcp://10.5.9.2:29650"],
-        )  # fmt: skip
+        )
         time.sleep(1.5)  # the list is looked at once a second
         assert [row["state"] for row in a.peek()["peers"]] == ["down"]
         with a.local() as launcher:

@@ -67,18 +67,25 @@ class Job:
         for rank, machine in enumerate(places):
             child = {name: text for name, text in os.environ.items() if not name.startswith("FROGZMQ_")}
             child |= {
-                "RANK": str(rank), "WORLD_SIZE": str(len(places)), "MASTER_ADDR": lan.address(places[0]),
-                "MASTER_PORT": "29511", "FROGZMQ_RUNTIME_DIR": os.fspath(self.dirs[machine]),
+                "RANK": str(rank),
+                "WORLD_SIZE": str(len(places)),
+                "MASTER_ADDR": lan.address(places[0]),
+                "MASTER_PORT": "29511",
+                "FROGZMQ_RUNTIME_DIR": os.fspath(self.dirs[machine]),
                 "OMP_NUM_THREADS": "1",
-                "PYTHONPATH": os.fspath(ROOT), **env,
-            }  # fmt: skip
+                "PYTHONPATH": os.fspath(ROOT),
+                **env,
+            }
             with open(self.outputs[rank], "wb") as out:
                 self.processes.append(
                     subprocess.Popen(
                         lan.command(machine, [sys.executable, os.fspath(folder / "rank.py")], folder),
-                        stdin=subprocess.DEVNULL, stdout=out, stderr=subprocess.STDOUT, env=child,
+                        stdin=subprocess.DEVNULL,
+                        stdout=out,
+                        stderr=subprocess.STDOUT,
+                        env=child,
                     )
-                )  # fmt: skip
+                )
 
     def text(self) -> str:
         """Everything that ranks and peers wrote."""

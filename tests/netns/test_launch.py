@@ -117,16 +117,29 @@ class Elastic:
     """A job of one or two machines under torchrun, and how far it has come."""
 
     def __init__(self, machines: list[Machine], folder: Path) -> None:
-        self.machines, self.folder = machines, folder
+        self.machines = machines
+        self.folder = folder
         self.script = folder / "elastic.py"
         self.script.write_text(ELASTIC)
 
     def start(self, number: int) -> None:
         self.machines[number].start(
-            "torch.distributed.run", "--nnodes", "1:2", "--nproc-per-node", "1", "--max-restarts", "100",
-            "--monitor-interval", "0.2", "--rdzv-backend", "frogzmq", "--rdzv-id", "digits",
-            os.fspath(self.script), os.fspath(self.folder),
-        )  # fmt: skip
+            "torch.distributed.run",
+            "--nnodes",
+            "1:2",
+            "--nproc-per-node",
+            "1",
+            "--max-restarts",
+            "100",
+            "--monitor-interval",
+            "0.2",
+            "--rdzv-backend",
+            "frogzmq",
+            "--rdzv-id",
+            "digits",
+            os.fspath(self.script),
+            os.fspath(self.folder),
+        )
 
     def at(self) -> tuple[int, int]:
         path = self.folder / "step"
@@ -137,9 +150,11 @@ class Elastic:
         """Wait until steps are made with ``size`` ranks; how long that took."""
         before = self.at()[0]
         return until(
-            f"steps with {size} ranks", seconds,
-            lambda: self.at()[0] > before and self.at()[1] == size, self.machines,
-        )  # fmt: skip
+            f"steps with {size} ranks",
+            seconds,
+            lambda: self.at()[0] > before and self.at()[1] == size,
+            self.machines,
+        )
 
 
 @pytest.fixture

@@ -26,7 +26,8 @@ class Machines:
     """Three machines on a LAN, each with its own runtime directory."""
 
     def __init__(self, lan: Lan, fleet: Fleet) -> None:
-        self.lan, self.fleet = lan, fleet
+        self.lan = lan
+        self.fleet = fleet
         self.peers: dict[int, PeerProcess] = {}
 
     def boot(self, number: int, name: str, *, reinstalled: bool = False) -> None:

@@ -42,7 +42,8 @@ MEMORY_GROWTH_BYTES = 4 << 20
 
 class PairedMachine:
     def __init__(self, user: Account, lan: Lan, number: int) -> None:
-        self.user, self._namespace = user, Path("/run/netns", lan.name(number))
+        self.user = user
+        self._namespace = Path("/run/netns", lan.name(number))
         user.config.write_text(f'name = "machine{number}"\ndiscover = false\n')
         (user.root / "script.py").write_text("")
         self.participant = self.python("-c", PARTICIPANT)
@@ -89,9 +90,11 @@ def run_job(job: str, machines: list[PairedMachine], rng: random.Random, *, laun
 
 def run_jobs(machines: list[PairedMachine], count: int, gaps: int, gap_s: float) -> None:
     """``count`` jobs in ``gaps + 1`` batches. The last machine's peer is killed in the middle."""
-    rng, stay = random.Random(1), machines[:3]
+    rng = random.Random(1)
+    stay = machines[:3]
     pids = [machine.snapshot()["pid"] for machine in stay]
-    batch, memory = count // (gaps + 1), []
+    batch = count // (gaps + 1)
+    memory = []
     for number in range(count):
         if number == count // 2:
             os.kill(machines[3].snapshot()["pid"], signal.SIGKILL)

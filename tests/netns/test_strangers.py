@@ -107,7 +107,8 @@ def test_strangers_with_noise_pickles_and_old_tokens_reach_no_handler(net: Net, 
         token = frogzmq(a.runtime_dir, "invite").strip()
         frogzmq(b.runtime_dir, "join", token, on=partial(net.command, "b"))
         check_sum([a, b], 300_000)
-        before, proof = a.peek(), tmp_path / "proof"
+        before = a.peek()
+        proof = tmp_path / "proof"
         arguments = [sys.executable, "-c", ATTACK, "10.4.0.1", token, str(proof)]
         attack = subprocess.Popen(
             net.command("c", arguments), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT

@@ -36,16 +36,25 @@ def steps(op: ReduceOp, dtype: DType):
     """torch's function for one step of the reduction."""
     if dtype.kind == "bool":
         return {
-            ReduceOp.SUM: torch.logical_or, ReduceOp.MAX: torch.logical_or, ReduceOp.BOR: torch.bitwise_or,
-            ReduceOp.PRODUCT: torch.logical_and, ReduceOp.MIN: torch.logical_and,
-            ReduceOp.BAND: torch.bitwise_and, ReduceOp.BXOR: torch.bitwise_xor,
-        }[op]  # fmt: skip
+            ReduceOp.SUM: torch.logical_or,
+            ReduceOp.MAX: torch.logical_or,
+            ReduceOp.BOR: torch.bitwise_or,
+            ReduceOp.PRODUCT: torch.logical_and,
+            ReduceOp.MIN: torch.logical_and,
+            ReduceOp.BAND: torch.bitwise_and,
+            ReduceOp.BXOR: torch.bitwise_xor,
+        }[op]
     return {
-        ReduceOp.SUM: torch.add, ReduceOp.AVG: torch.add, ReduceOp.PREMUL_SUM: torch.add,
+        ReduceOp.SUM: torch.add,
+        ReduceOp.AVG: torch.add,
+        ReduceOp.PREMUL_SUM: torch.add,
         ReduceOp.PRODUCT: torch.mul,
-        ReduceOp.MIN: torch.minimum, ReduceOp.MAX: torch.maximum, ReduceOp.BAND: torch.bitwise_and,
-        ReduceOp.BOR: torch.bitwise_or, ReduceOp.BXOR: torch.bitwise_xor,
-    }[op]  # fmt: skip
+        ReduceOp.MIN: torch.minimum,
+        ReduceOp.MAX: torch.maximum,
+        ReduceOp.BAND: torch.bitwise_and,
+        ReduceOp.BOR: torch.bitwise_or,
+        ReduceOp.BXOR: torch.bitwise_xor,
+    }[op]
 
 
 def torch_fold(inputs: list[np.ndarray], dtype: DType, op: ReduceOp):
@@ -81,11 +90,13 @@ def assert_same_bits(ours, theirs, op: ReduceOp) -> None:
     """
     if ours.is_floating_point():
         if ours.element_size() == 1:
-            ours, theirs = ours.float(), theirs.float()
+            ours = ours.float()
+            theirs = theirs.float()
         assert torch.equal(torch.isnan(ours), torch.isnan(theirs))
         ours, theirs = (torch.nan_to_num(x, 0.5, torch.inf, -torch.inf) for x in (ours, theirs))
         if op in (ReduceOp.MIN, ReduceOp.MAX):
-            ours, theirs = ours + 0.0, theirs + 0.0
+            ours = ours + 0.0
+            theirs = theirs + 0.0
     assert torch.equal(ours.view(torch.uint8), theirs.contiguous().view(torch.uint8))
 
 

@@ -10,7 +10,10 @@ from hypothesis import strategies as st
 from frogzmq.reduce.gloo import reduce_ring
 from frogzmq.types import ReduceOp, dtype_of
 
-SUM, PRODUCT, MIN, MAX = ReduceOp.SUM, ReduceOp.PRODUCT, ReduceOp.MIN, ReduceOp.MAX
+SUM = ReduceOp.SUM
+PRODUCT = ReduceOp.PRODUCT
+MIN = ReduceOp.MIN
+MAX = ReduceOp.MAX
 NUMPY = {"float32": np.float32, "float64": np.float64, "float16": np.float16}
 SPECIAL = [0.0, -0.0, 1.0, -1.5, 6e-8, -1e-40, 65504.0, 3e38, float("inf"), float("-inf"), float("nan")]
 
@@ -40,7 +43,8 @@ def rounded(value: np.float32) -> int:
 
 @st.composite
 def columns(draw):
-    world, n = draw(st.integers(2, 6)), draw(st.integers(1, 40))
+    world = draw(st.integers(2, 6))
+    n = draw(st.integers(1, 40))
     value = st.one_of(st.sampled_from(SPECIAL), st.floats(width=32))
     return np.array(draw(st.lists(st.lists(value, min_size=n, max_size=n), min_size=world, max_size=world)))
 
@@ -80,9 +84,13 @@ def test_bfloat16_is_rounded_after_every_step(op: ReduceOp, values) -> None:
     assert out.view(np.uint16).tolist() == expected
 
 
-@pytest.mark.parametrize(("name", "unsigned", "quiet"), [
-    ("float32", np.uint32, 0x7FC00000), ("float64", np.uint64, 0x7FF8 << 48),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("name", "unsigned", "quiet"),
+    [
+        ("float32", np.uint32, 0x7FC00000),
+        ("float64", np.uint64, 0x7FF8 << 48),
+    ],
+)
 @pytest.mark.parametrize("op", [SUM, PRODUCT], ids=lambda op: op.name)
 def test_of_two_nans_the_local_one_is_handed_on_at_every_place(name, unsigned, quiet, op) -> None:
     for n in range(1, 70):

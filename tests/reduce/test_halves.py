@@ -18,7 +18,8 @@ def blocks(size: int):
 
 def narrow(function, values: np.ndarray) -> np.ndarray:
     """Narrow a copy block by block, as the kernels do."""
-    out, scratch = np.empty(values.size, np.uint16), halves.Scratch(halves.BLOCK)
+    out = np.empty(values.size, np.uint16)
+    scratch = halves.Scratch(halves.BLOCK)
     with np.errstate(all="ignore"):
         for block in blocks(values.size):
             function(values[block].copy(), out[block], scratch)
@@ -71,7 +72,9 @@ def test_random_floats_narrow_to_float16_as_numpy_does():
 @pytest.mark.parametrize("size", [0, 1, 2, 3, 17, 1000, 65_535, 65_536])
 def test_every_bfloat16_comes_back(size):
     source = ALL[ALL.size - size :]
-    wide, back, scratch = np.empty(size, np.float32), np.empty(size, np.uint16), halves.Scratch(halves.BLOCK)
+    wide = np.empty(size, np.float32)
+    back = np.empty(size, np.uint16)
+    scratch = halves.Scratch(halves.BLOCK)
     halves.widen_bfloat16(source, wide, scratch)
     expected = (source.astype(np.uint32) << 16).view(np.float32)
     same = np.sort(wide.view(np.uint32)) == np.sort(expected.view(np.uint32))
@@ -88,7 +91,8 @@ def paired(values: np.ndarray) -> np.ndarray:
 def test_every_tie_of_bfloat16_rounds_to_even():
     ties = ((ALL.astype(np.uint32) << 16) | 0x8000).view(np.float32)
     values = neighbourhood(ties)
-    out, scratch = np.empty(values.size, np.uint16), halves.Scratch(halves.BLOCK)
+    out = np.empty(values.size, np.uint16)
+    scratch = halves.Scratch(halves.BLOCK)
     for block in blocks(values.size):
         halves.narrow_bfloat16(paired(values[block]), out[block], scratch)
     with np.errstate(all="ignore"):
@@ -97,7 +101,8 @@ def test_every_tie_of_bfloat16_rounds_to_even():
 
 def test_random_floats_narrow_to_the_nearest_bfloat16():
     values = random_bits(600_000)
-    out, scratch = np.empty(values.size, np.uint16), halves.Scratch(halves.BLOCK)
+    out = np.empty(values.size, np.uint16)
+    scratch = halves.Scratch(halves.BLOCK)
     for block in blocks(values.size):
         halves.narrow_bfloat16(paired(values[block]), out[block], scratch)
     with np.errstate(all="ignore"):

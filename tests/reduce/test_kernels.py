@@ -76,10 +76,12 @@ def test_nans_do_not_tell_where_they_lay(name, op):
     if dtype.kind == "complex" and op in (ReduceOp.MIN, ReduceOp.MAX):
         pytest.skip("complex numbers have no order")
     bits, first, second = {
-        "float32": ("u4", 0x7FC00001, 0xFFC00002), "complex64": ("u4", 0x7FC00001, 0xFFC00002),
+        "float32": ("u4", 0x7FC00001, 0xFFC00002),
+        "complex64": ("u4", 0x7FC00001, 0xFFC00002),
         "float64": ("u8", 0x7FF8000000000001, 0xFFF8000000000002),
-        "float16": ("u2", 0x7E01, 0xFE02), "bfloat16": ("u2", 0x7FC1, 0xFFC2),
-    }[name]  # fmt: skip
+        "float16": ("u2", 0x7E01, 0xFE02),
+        "bfloat16": ("u2", 0x7FC1, 0xFFC2),
+    }[name]
     seen = set()
     for numel in (*range(1, 40), 1003):
         count = numel * (2 if dtype.kind == "complex" else 1)
@@ -95,7 +97,8 @@ def test_nans_do_not_tell_where_they_lay(name, op):
 def test_zeros_have_an_order(name):
     dtype = dtype_of(name)
     top = np.uint64(1 << (8 * dtype.itemsize - 1)).astype(f"u{dtype.itemsize}")
-    minus, plus = np.full(50, top).view(np.uint8), np.zeros(50 * dtype.itemsize, np.uint8)
+    minus = np.full(50, top).view(np.uint8)
+    plus = np.zeros(50 * dtype.itemsize, np.uint8)
     for inputs in ([minus, plus], [plus, minus]):
         out = np.empty_like(plus)
         reduce_into(out, inputs, dtype, ReduceOp.MAX)
@@ -137,7 +140,8 @@ def test_averages_are_quotients_down_to_the_subnormals(name, by):
     dtype = dtype_of(name)
     inputs = [sample(dtype, 2000, seed) for seed in range(2)]
     tiny = np.arange(256 * 16, dtype=np.uint32).view(np.uint8)[: inputs[0].size // 32 * 16]
-    inputs[0][: tiny.size], inputs[1][: tiny.size] = tiny, 0
+    inputs[0][: tiny.size] = tiny
+    inputs[1][: tiny.size] = 0
     for used in (1, 2):
         out = np.empty_like(inputs[0])
         reduce_into(out, inputs[:used], dtype, ReduceOp.AVG, by)
@@ -148,9 +152,11 @@ def test_averages_are_quotients_down_to_the_subnormals(name, by):
 def test_averages_of_integers_are_cut_toward_zero(name):
     """As C and NCCL divide, also where more ranks take part than the type can count."""
     dtype = dtype_of(name)
-    least, most = np.iinfo(name).min, np.iinfo(name).max
+    least = np.iinfo(name).min
+    most = np.iinfo(name).max
     sums = [least, least + 1, most - 1, most, 0, 1, 7, 8, *([-1, -7, -8] if least else [])]
-    raw, zero = np.array(sums, name).view(np.uint8), np.zeros(len(sums), name).view(np.uint8)
+    raw = np.array(sums, name).view(np.uint8)
+    zero = np.zeros(len(sums), name).view(np.uint8)
     for by in (2, 3, 4, 127, 128, 129, 40_000, 65_536):
         want = [int(Fraction(x, by)) for x in sums]
         for inputs in ([raw], [raw, zero], [zero, raw, zero]):
@@ -158,7 +164,8 @@ def test_averages_of_integers_are_cut_toward_zero(name):
             reduce_into(out, inputs, dtype, ReduceOp.AVG, by)
             assert out.view(name).tolist() == want, by
             if len(inputs) > 1:
-                small, part = small_kernel(name, ReduceOp.AVG, by), part_kernel(name, ReduceOp.AVG, by)
+                small = small_kernel(name, ReduceOp.AVG, by)
+                part = part_kernel(name, ReduceOp.AVG, by)
                 assert small(inputs) == out.tobytes()
                 part(again := np.empty_like(raw), inputs)
                 assert again.tobytes() == out.tobytes()
@@ -177,7 +184,8 @@ def test_order_is_left_to_right():
 
 def test_bool_takes_any_byte_but_zero_for_true():
     dtype = dtype_of("bool")
-    two, one = np.array([2, 2, 0], np.uint8), np.array([1, 0, 0], np.uint8)
+    two = np.array([2, 2, 0], np.uint8)
+    one = np.array([1, 0, 0], np.uint8)
     out = np.empty(3, np.uint8)
     reduce_into(out, [two, one], dtype, ReduceOp.BAND)
     assert out.tolist() == [1, 0, 0]
@@ -198,10 +206,15 @@ def test_infinities_and_overflow_do_not_warn():
 
 @pytest.mark.parametrize(
     ("name", "op", "divide_by"),
-    [("float32", ReduceOp.BAND, 0), ("bool", ReduceOp.SUM, 2),
-     ("complex64", ReduceOp.MAX, 0), ("float8_e8m0fnu", ReduceOp.SUM, 0), ("bool", ReduceOp.AVG, 0),
-     ("float32", ReduceOp.NONE, 0)],
-)  # fmt: skip
+    [
+        ("float32", ReduceOp.BAND, 0),
+        ("bool", ReduceOp.SUM, 2),
+        ("complex64", ReduceOp.MAX, 0),
+        ("float8_e8m0fnu", ReduceOp.SUM, 0),
+        ("bool", ReduceOp.AVG, 0),
+        ("float32", ReduceOp.NONE, 0),
+    ],
+)
 def test_unsupported_cells_are_refused_by_name(name, op, divide_by):
     data = np.zeros(16, np.uint8)
     with pytest.raises(WireError, match=name):
@@ -215,7 +228,8 @@ def test_only_sums_are_divided():
 
 
 def test_lengths_must_fit():
-    a, b = np.zeros(8, np.uint8), np.zeros(4, np.uint8)
+    a = np.zeros(8, np.uint8)
+    b = np.zeros(4, np.uint8)
     with pytest.raises(ValueError, match="float32"):
         reduce_into(a.copy(), [a, b], dtype_of("float32"), ReduceOp.SUM)
     with pytest.raises(ValueError, match="float64"):

@@ -39,7 +39,8 @@ def torch_codes(name: str, values: np.ndarray) -> np.ndarray:
 
 @pytest.mark.parametrize("name", FORMATS)
 def test_every_code_has_torchs_value(name: str) -> None:
-    ours, theirs = widen(name, CODES), torch_values(name, CODES)
+    ours = widen(name, CODES)
+    theirs = torch_values(name, CODES)
     assert np.array_equal(ours, theirs, equal_nan=True)
     assert np.array_equal(np.signbit(ours[~np.isnan(ours)]), np.signbit(theirs[~np.isnan(theirs)]))
 

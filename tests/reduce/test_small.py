@@ -33,7 +33,8 @@ def test_cell_equals_reference(cell):
 
 @pytest.mark.parametrize("name", ["float32", "float64"])
 def test_values_that_overflow_or_have_no_sum(name):
-    kind, big = np.dtype(name), np.finfo(name).max
+    kind = np.dtype(name)
+    big = np.finfo(name).max
     rows = [[big, np.inf, np.inf, np.nan, 1.0, -0.0], [big, 1.0, -np.inf, 1.0, -np.nan, -0.0]]
     inputs = [np.array(row, kind).view(np.uint8) for row in rows]
     fold = small_kernel(name, ReduceOp.SUM, 0)

@@ -101,9 +101,15 @@ class Account:
 
     def python(self, env: Env, *arguments: str, **options: Any) -> subprocess.Popen[str]:
         child = subprocess.Popen(
-            [sys.executable, *arguments], env=dict(env), cwd=self.root, stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, **options,
-        )  # fmt: skip
+            [sys.executable, *arguments],
+            env=dict(env),
+            cwd=self.root,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            **options,
+        )
         self._children.append(child)
         return child
 
@@ -141,7 +147,8 @@ class Account:
 
     def processes(self) -> list[int]:
         """The running processes that have this account's home, including peers started in the background."""
-        mark, found = f"HOME={self.cron['HOME']}".encode(), []
+        mark = f"HOME={self.cron['HOME']}".encode()
+        found = []
         for entry in filter(str.isdigit, os.listdir("/proc")):
             with suppress(OSError):
                 if mark in Path(f"/proc/{entry}/environ").read_bytes().split(b"\0"):

@@ -19,13 +19,23 @@ VERSIONS = Versions(
 def record(systems: str = "gloo,auto", **changes: Any) -> Record:
     """A campaign that has not begun; ``changes``: to its settings. Its floor is a second per step."""
     known = {
-        "layout": "pair", "training": "digits", "congestion": "bbr", "steps": 2, "batch": 8, "lr": 0.1,
-        "systems": systems.split(","), "repeats": 2,
-    }  # fmt: skip
+        "layout": "pair",
+        "training": "digits",
+        "congestion": "bbr",
+        "steps": 2,
+        "batch": 8,
+        "lr": 0.1,
+        "systems": systems.split(","),
+        "repeats": 2,
+    }
     return Record(
-        settings=Settings.model_validate(known | changes), layout=LAYOUT, versions=VERSIONS,
-        parameters=250_000, gradient_bytes=1_000_000, floor_s=1.0,
-    )  # fmt: skip
+        settings=Settings.model_validate(known | changes),
+        layout=LAYOUT,
+        versions=VERSIONS,
+        parameters=250_000,
+        gradient_bytes=1_000_000,
+        floor_s=1.0,
+    )
 
 
 def run(
@@ -34,10 +44,17 @@ def run(
     """How a turn ended: seconds of each rank."""
     shards = [
         DataShard(
-            rank=rank, host=rank // turn.ranks_per_host, setup_s=1, elapsed_s=seconds, held_out_loss=loss,
-            accuracy=0.9, parameter_hash=digest, used=used, skipped=used // 3,
+            rank=rank,
+            host=rank // turn.ranks_per_host,
+            setup_s=1,
+            elapsed_s=seconds,
+            held_out_loss=loss,
+            accuracy=0.9,
+            parameter_hash=digest,
+            used=used,
+            skipped=used // 3,
         )
         for rank, seconds in enumerate(elapsed_s)
-    ]  # fmt: skip
+    ]
     counted = {} if error else {"sent": [2_000_000, 1_000_000], "received": [1_000_000, 2_000_000]}
     return Run(turn=turn, began="2026-01-01T00:00:00+00:00", wall_s=10, error=error, shards=shards, **counted)

@@ -139,7 +139,8 @@ def call(spec: Call, tensor: Any, group: Any) -> tuple[Any, Any]:
     if tensor.is_complex() and spec.reduce == ReduceOp.PRODUCT:  # torch's own function refuses this one
         if spec.kind == OpKind.REDUCE:
             options = dist.ReduceOptions()
-            options.reduceOp, options.rootRank = op, spec.root
+            options.reduceOp = op
+            options.rootRank = spec.root
             return group.reduce([tensor], options), tensor
         return group.allreduce([tensor], _all_reduce_options(op)), tensor
     if spec.kind == OpKind.REDUCE:

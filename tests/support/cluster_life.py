@@ -85,7 +85,8 @@ class PairedCluster(Cluster):
     # ------------------------------------------------------------------------ processes
     def launch(self, job: str, names: Iterable[str], size: int = 0, **options: object) -> list[Process]:
         """Start a job on these machines, one after the other as a loop over ssh does."""
-        names, started = list(names), []
+        names = list(names)
+        started = []
         size = size or len(names)
         fields = {"slots": 1, "place": -1, "low": size, "high": size, "last_call_s": 0.0, "timeout_s": 600.0}
         for name in names:
@@ -181,7 +182,9 @@ class ClusterLife:
     def __init__(self, count: int, seed: str) -> None:
         delay_s = 0.02 if int(seed) % 3 == 0 else 0.001
         self.cluster = PairedCluster(count, seed, LinkModel(delay_s=delay_s))
-        self.world, self.rng, self.peers = self.cluster.world, self.cluster.rng, self.cluster.peers
+        self.world = self.cluster.world
+        self.rng = self.cluster.rng
+        self.peers = self.cluster.peers
         self.stats: Counter[str] = Counter()
         self.slowest_s = 0.0  # of the jobs whose machines had no recent fault
         self._side = dict.fromkeys(self.peers, 0)

@@ -29,14 +29,22 @@ def frogzmq(
         from frogzmq.cli.main import app
 
         result = CliRunner().invoke(app, list(arguments), env=env, catch_exceptions=False)
-        ended, out, err = result.exit_code, result.stdout, result.stderr
+        ended = result.exit_code
+        out = result.stdout
+        err = result.stderr
     else:
         command = [sys.executable, "-m", "frogzmq", *arguments]
         clean = {name: text for name, text in os.environ.items() if not name.startswith("FROGZMQ_")}
         done = subprocess.run(
-            on(command), env=clean | env | {"PYTHONPATH": os.fspath(ROOT)}, capture_output=True, text=True,
-            timeout=timeout_s, check=False,
-        )  # fmt: skip
-        ended, out, err = done.returncode, done.stdout, done.stderr
+            on(command),
+            env=clean | env | {"PYTHONPATH": os.fspath(ROOT)},
+            capture_output=True,
+            text=True,
+            timeout=timeout_s,
+            check=False,
+        )
+        ended = done.returncode
+        out = done.stdout
+        err = done.stderr
     assert ended == code, f"{arguments} ended with {ended}\n{out}\n{err}"
     return out + err if code else out

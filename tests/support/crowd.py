@@ -84,7 +84,8 @@ class CrowdMessages(SimMessages):
         seat.peer.event(events.MessagePosted(key, 0, "uint8", size, not withhold))
 
     def receive(self, seat: Seat, src: int, size: int) -> None:
-        gid, rank = GroupId(bytes.fromhex(seat.join.gid)), seat.join.rank
+        gid = GroupId(bytes.fromhex(seat.join.gid))
+        rank = seat.join.rank
         n = self._next("received", gid, rank)
         seat.peer.event(events.ReceivePosted(gid, rank, n, src, 0, "uint8", size))
 
@@ -99,7 +100,8 @@ class CrowdMessages(SimMessages):
                     seat.peer.event(events.MessageReady(key, found.size))
 
     def _got(self, peer: SimPeer, effect: effects.DeliverMessage, data: bytes) -> None:
-        gid, rank = effect.key.gid, effect.key.dst
+        gid = effect.key.gid
+        rank = effect.key.dst
         if effect.inline:
             count = self._next("read", gid, rank)
             peer.soon(1e-5, lambda: peer.event(events.MessagesRead(gid, rank, count)))
@@ -138,9 +140,15 @@ class Crowd:
         seats = []
         for rank, name in enumerate(places):
             join = JoinGroup(
-                gid=gid.hex(), job="", name=f"party {self._parties}", rank=rank, size=len(places),
-                timeout_s=TIMEOUT_S, options=options or GroupOptions(), members=members,
-            )  # fmt: skip
+                gid=gid.hex(),
+                job="",
+                name=f"party {self._parties}",
+                rank=rank,
+                size=len(places),
+                timeout_s=TIMEOUT_S,
+                options=options or GroupOptions(),
+                members=members,
+            )
             seats.append(Seat(self.peers[name], join))
             self.seats[gid, rank, name] = seats[-1]
         return seats
@@ -151,7 +159,8 @@ class Crowd:
 
     def enter(self, seat: Seat) -> None:
         """A rank joins."""
-        seat.asked, seat.starts = True, seat.peer.starts
+        seat.asked = True
+        seat.starts = seat.peer.starts
         seat.peer.event(events.RankJoined(ConnId(len(self.seats)), seat.join))
 
     def leave(self, seat: Seat, *, clean: bool) -> None:
@@ -163,7 +172,10 @@ class Crowd:
     def call(self, seat: Seat, descriptor: Descriptor, data: bytes) -> int:
         """A rank calls its next op."""
         seat.seq += 1
-        gid, rank, seq, peer = GroupId(bytes.fromhex(seat.join.gid)), seat.join.rank, seat.seq, seat.peer
+        gid = GroupId(bytes.fromhex(seat.join.gid))
+        rank = seat.join.rank
+        seq = seat.seq
+        peer = seat.peer
         size = 0 if descriptor.misfit(range(seat.join.size)) else descriptor.gives(rank, seat.join.size)
         seat.given[seq] = data[:size]
         if size:

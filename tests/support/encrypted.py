@@ -39,17 +39,23 @@ class End:
         public, secret = zmq.curve_keypair()
         peer = peer_id_of(public.decode())
         settings = TransportSettings(host, port, pub_port=free_port(host), sealed=False)
-        self.epoll, self.workers = select.epoll(), WorkerThreads(1)
+        self.epoll = select.epoll()
+        self.workers = WorkerThreads(1)
         folder.mkdir(exist_ok=True)
         caller = Caller(peer, "1-x", public, secret)
         self.fabric = Transport(caller, settings, Counters(), self.epoll, folder, self.workers)
-        self.fabric.frames.sink, self.fabric.frames.on_chunk = self._sink, self._chunk
+        self.fabric.frames.sink = self._sink
+        self.fabric.frames.on_chunk = self._chunk
         self.at = tcp_endpoint(host, self.fabric.listener.port)
         pub = tcp_endpoint(host, self.fabric.listener.pub_port)
         self.who = Identity(
-            peer=peer, instance="1-x", name=folder.name, endpoints=[self.at], pub_endpoints=[pub],
+            peer=peer,
+            instance="1-x",
+            name=folder.name,
+            endpoints=[self.at],
+            pub_endpoints=[pub],
             key=public.decode(),
-        )  # fmt: skip
+        )
         self.events: list[Event] = []
         self.heard: list[Message] = []
         self.chunks: list[tuple[ChunkHeader, bytes]] = []

@@ -114,11 +114,17 @@ class ZmqFabric:
         gid = secrets.token_hex(16)
         joins = [
             JoinGroup(
-                gid=gid, job="test", name="default", rank=rank, size=len(members), timeout_s=WAIT_S,
-                options=GroupOptions(mode=mode, order=order), members=members,
+                gid=gid,
+                job="test",
+                name="default",
+                rank=rank,
+                size=len(members),
+                timeout_s=WAIT_S,
+                options=GroupOptions(mode=mode, order=order),
+                members=members,
             )
             for rank in range(len(members))
-        ]  # fmt: skip
+        ]
         self.groups = self._each(
             [lambda c=c, j=j: c.join(j) for c, j in zip(self.clients, joins, strict=True)]
         )
@@ -151,7 +157,8 @@ class ZmqFabric:
 
     def _call(self, rank: int, descriptor: Descriptor, data: bytes) -> Result:
         world = len(self.placement)
-        gives, gets = descriptor.gives(rank, world), descriptor.gets(rank, world)
+        gives = descriptor.gives(rank, world)
+        gets = descriptor.gets(rank, world)
         sink = np.zeros(max(gets, 0), np.uint8)
         src = np.frombuffer(data, np.uint8) if gives else None
         op = self.groups[rank].post(descriptor, src, [sink] if gets >= 0 else [])

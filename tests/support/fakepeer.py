@@ -38,7 +38,7 @@ def join_request(rank: int, size: int, gid: str = "0" * 32, timeout_s: float = 2
     members = [Member(rank=r, pid=1000 + r, host="fake", who=IDENTITY) for r in range(size)]
     return JoinGroup(
         gid=gid, job="", name="test", rank=rank, size=size, timeout_s=timeout_s, options={}, members=members
-    )  # fmt: skip
+    )
 
 
 class _Op:
@@ -53,7 +53,8 @@ class FakePeer:
     """Listens in ``folder``; use as a context manager."""
 
     def __init__(self, folder: Path, *, max_lease: int = ARENA_BYTES) -> None:
-        self.folder, self.max_lease = folder, max_lease
+        self.folder = folder
+        self.max_lease = max_lease
         self.hold = False
         self.explanation = ""
         self.log: list[object] = []

@@ -49,9 +49,19 @@ REPLY_TIMEOUT_S = 100.0  # the first request to a server waits for its imports
 POLL_INTERVAL_S = 0.02
 
 _OPTIONS = {
-    "stdin", "stdout", "stderr", "env", "cwd", "text", "encoding", "errors", "bufsize", "pass_fds",
-    "start_new_session", "process_group",
-}  # fmt: skip
+    "stdin",
+    "stdout",
+    "stderr",
+    "env",
+    "cwd",
+    "text",
+    "encoding",
+    "errors",
+    "bufsize",
+    "pass_fds",
+    "start_new_session",
+    "process_group",
+}
 _IMPORTS_TORCH = re.compile(r"(^|;)\s*(import [\w., ]*\btorch\b|from torch\b)", re.MULTILINE)
 _PLACEHOLDER = """
 import _socket, posix, sys
@@ -171,7 +181,9 @@ class Popen(_StandardPopen):
                 super().wait(REPLY_TIMEOUT_S)
                 if not reply.isdigit():
                     raise RuntimeError(f"The fork server could not start {args}:\n{reply}")
-                self.pid, self.returncode, self._server = int(reply), None, server
+                self.pid = int(reply)
+                self.returncode = None
+                self._server = server
 
     def poll(self) -> int | None:
         if not self._server:
@@ -190,7 +202,8 @@ class Popen(_StandardPopen):
     def wait(self, timeout: float | None = None) -> int:
         if not self._server:
             return super().wait(timeout)
-        began, delay = time.monotonic(), 0.001
+        began = time.monotonic()
+        delay = 0.001
         while (code := self.poll()) is None:
             if timeout is not None and time.monotonic() - began >= timeout:
                 raise subprocess.TimeoutExpired(self.args, timeout)
@@ -210,7 +223,8 @@ def _reply(sock: socket.socket) -> str:
 def enable(directory: Path, first_turn: int | None = None) -> None:
     """Make ``subprocess`` use the servers in ``directory``, optionally beginning with a given one."""
     global _directory
-    _directory, subprocess.Popen = directory, Popen
+    _directory = directory
+    subprocess.Popen = Popen
     if first_turn is not None:
         _turns.update({kind: itertools.count(first_turn) for kind in SERVERS})
 

@@ -38,24 +38,37 @@ from support import forked
 PRELOAD = {
     "peer": ("frogzmq.daemon.main", "frogzmq.client.client", "frogzmq.cli.main", "frogzmq.cli.run"),
     "torch": (
-        "torch", "torch._dynamo", "torch.distributed.run", "frogzmq.backend.create", "frogzmq.team.team",
+        "torch",
+        "torch._dynamo",
+        "torch.distributed.run",
+        "frogzmq.backend.create",
+        "frogzmq.team.team",
         "pytest",  # pooled ranks import test modules
     ),
-}  # fmt: skip
+}
 _INTERPRETER_VARIABLES = ("PYTHON", "LD_", "MALLOC_", "GLIBC_", "LANG", "LC_", "NPY_", "NUMPY_")
 IMPORT_VARIABLES = {
     "peer": _INTERPRETER_VARIABLES,
     "torch": (
-        *_INTERPRETER_VARIABLES, "TORCH", "PYTORCH", "ATEN_", "CUDA_", "OMP_", "MKL_", "FROGZMQ_AUTOLOAD",
+        *_INTERPRETER_VARIABLES,
+        "TORCH",
+        "PYTORCH",
+        "ATEN_",
+        "CUDA_",
+        "OMP_",
+        "MKL_",
+        "FROGZMQ_AUTOLOAD",
         "FROGZMQ_AS_GLOO",
     ),
-}  # fmt: skip
+}
 """Prefixes of the environment variables that take effect before or during the imports."""
 APPLIED_VARIABLES = ("PYTHONPATH", "PYTHONUNBUFFERED")
 """Exceptions to ``IMPORT_VARIABLES``: the child applies these itself."""
 REAP_INTERVAL_S = 0.1
 
-_PR_SET_MM, _PR_SET_MM_MAP, _PR_SET_MM_MAP_SIZE = 35, 14, 15
+_PR_SET_MM = 35
+_PR_SET_MM_MAP = 14
+_PR_SET_MM_MAP_SIZE = 15
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.sbrk.restype = _libc.malloc.restype = ctypes.c_void_p
 
@@ -115,7 +128,9 @@ class Placeholder:
 
 def refusal(placeholder: Placeholder, kind: str) -> str:
     """Why a child of this server would not behave like a new interpreter. Empty if it would."""
-    pid, ours, status = placeholder.pid, _environment(os.getpid()), _status(os.getpid())
+    pid = placeholder.pid
+    ours = _environment(os.getpid())
+    status = _status(os.getpid())
     for name in ours.keys() | placeholder.env.keys():
         fixed = name.startswith(IMPORT_VARIABLES[kind]) and name not in APPLIED_VARIABLES
         # The imports export some variables. A requester that made the same imports passes those on.
@@ -151,7 +166,9 @@ def _shadowing(directory: Path) -> str:
 # ------------------------------------------------------------------------------------------- the server
 def main() -> None:
     """Serve requests. In a forked child, run its command and return, so that the interpreter shuts down."""
-    kind, number, sock = sys.argv[1], int(sys.argv[2]), socket.socket(fileno=int(sys.argv[3]))
+    kind = sys.argv[1]
+    number = int(sys.argv[2])
+    sock = socket.socket(fileno=int(sys.argv[3]))
     directory = Path(sock.getsockname()).parent
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # after Ctrl-C, fixtures still poll their processes
     if sys.argv[4] == "lazy" and 0 in select.select([0, sock], [], [])[0]:
@@ -290,7 +307,8 @@ def _set_command_line(argv: list[str], env: dict[str, str]) -> None:
     both = arguments + b"".join(os.fsencode(f"{name}={text}") + b"\0" for name, text in env.items())
     start = _libc.malloc(len(both))
     ctypes.memmove(start, both, len(both))
-    middle, end = start + len(arguments), start + len(both)
+    middle = start + len(arguments)
+    end = start + len(both)
     # struct prctl_mm_map. All other addresses stay as they are; proc(5) numbers the fields of stat.
     stat = dict(enumerate(Path("/proc/self/stat").read_text().rpartition(")")[2].split(), 3))
     code_data_heap = [int(stat[field]) for field in (26, 27, 45, 46, 47)]
@@ -314,7 +332,8 @@ def _reset_interpreter(placeholder: Placeholder) -> None:
     sys.path_importer_cache.clear()
     unbuffered = "-u" in placeholder.command.flags or bool(placeholder.env.get("PYTHONUNBUFFERED"))
     for fd, name in enumerate(("stdin", "stdout", "stderr")):
-        old, direct = getattr(sys, name), unbuffered and fd > 0
+        old = getattr(sys, name)
+        direct = unbuffered and fd > 0
         file = open(fd, "wb" if fd else "rb", buffering=0 if direct else -1, closefd=False)  # noqa: SIM115
         getattr(file, "raw", file).name = f"<{name}>"
         by_line = not unbuffered and (fd == 2 or file.isatty())
@@ -346,7 +365,8 @@ def _run(command: forked.Command, cwd: str) -> None:
     except SystemExit:
         raise
     except BaseException as error:
-        hook, trace = sys.excepthook, error.__traceback__.tb_next
+        hook = sys.excepthook
+        trace = error.__traceback__.tb_next
         # The interpreter calls the hook and chooses the exit code. The server's frames are left out.
         sys.excepthook = lambda kind, value, _: hook(kind, value.with_traceback(trace), trace)
         raise

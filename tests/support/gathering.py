@@ -17,7 +17,8 @@ class Gathered:
 
     def __init__(self, count: int, knows: Sequence[tuple[str, str]], seed: str = "0") -> None:
         self.cluster = Cluster([1] * count, seed=seed)
-        self.world, self.peers = self.cluster.world, self.cluster.peers
+        self.world = self.cluster.world
+        self.peers = self.cluster.peers
         self.knows = list(knows)
         self.told: dict[tuple[str, int], list[JobJson]] = {}
         self.cluster.on_tell = self._told
@@ -82,7 +83,8 @@ class Gathered:
     def cut(self, one: str, other: str) -> None:
         """Break the links between two machines, until the network heals."""
         self.cluster.network.cut(one, other)
-        a, b = self.peers[one], self.peers[other]
+        a = self.peers[one]
+        b = self.peers[other]
         a.lost(b.endpoint, "cut")
         b.lost(a.endpoint, "cut")
 

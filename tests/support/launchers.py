@@ -23,7 +23,10 @@ class Machine:
     """One machine; ``knows`` are those whose address its configuration names."""
 
     def __init__(self, lan: Lan, folder: Path, number: int, knows: Sequence[int]) -> None:
-        self.lan, self.folder, self.number, self.name = lan, folder, number, NAMES[number]
+        self.lan = lan
+        self.folder = folder
+        self.number = number
+        self.name = NAMES[number]
         self.runtime = folder / f"m{number}"
         self.runtime.mkdir(mode=0o700)
         self.config = folder / f"m{number}.toml"
@@ -38,17 +41,22 @@ class Machine:
         if not entry_points(group="torchrun.handlers", name="frogzmq"):  # installed before there was one
             path += os.pathsep + os.fspath(_entry_point(self.folder))
         return env | {
-            "FROGZMQ_RUNTIME_DIR": os.fspath(self.runtime), "FROGZMQ_CONFIG": os.fspath(self.config),
-            "OMP_NUM_THREADS": "1", "PYTHONPATH": path,
-        }  # fmt: skip
+            "FROGZMQ_RUNTIME_DIR": os.fspath(self.runtime),
+            "FROGZMQ_CONFIG": os.fspath(self.config),
+            "OMP_NUM_THREADS": "1",
+            "PYTHONPATH": path,
+        }
 
     def start(self, *arguments: str) -> subprocess.Popen[bytes]:
         """Start ``python -m ...`` on it; its output is ``text``."""
         with open(self.folder / f"out{self.number}", "ab") as out:
             launcher = subprocess.Popen(
                 self.lan.command(self.number, [sys.executable, "-m", *arguments], self.folder),
-                stdin=subprocess.DEVNULL, stdout=out, stderr=subprocess.STDOUT, env=self.env(),
-            )  # fmt: skip
+                stdin=subprocess.DEVNULL,
+                stdout=out,
+                stderr=subprocess.STDOUT,
+                env=self.env(),
+            )
         self.launchers.append(launcher)
         return launcher
 

@@ -41,7 +41,9 @@ def command(pid: int) -> str:
 
 def wait_gone(folders: Iterable[Path], seconds: float, *, but: Iterable[int] = ()) -> float:
     """Wait until no process of the folders lives; returns how long it took."""
-    folders, allowed, begin = list(folders), set(but), time.monotonic()
+    folders = list(folders)
+    allowed = set(but)
+    begin = time.monotonic()
     while True:
         left = [pid for pid in living(folders) if pid not in allowed]
         waited = time.monotonic() - begin

@@ -55,10 +55,16 @@ class LightRank:
         members = [self.members[r].model_copy(update={"rank": i}) for i, r in enumerate(chosen)]
         return self.client.join(
             JoinGroup(
-                gid=gid, job=self.gid, name=name, rank=chosen.index(self.rank), size=len(chosen),
-                timeout_s=timeout_s, options=GroupOptions(), members=members,
+                gid=gid,
+                job=self.gid,
+                name=name,
+                rank=chosen.index(self.rank),
+                size=len(chosen),
+                timeout_s=timeout_s,
+                options=GroupOptions(),
+                members=members,
             )
-        )  # fmt: skip
+        )
 
     def all_reduce(self, group: GroupHandle, data: np.ndarray) -> OpHandle:
         """Post an in-place SUM of ``data``."""
@@ -136,7 +142,8 @@ class LightProcess(_Told):
 
     def __init__(self, out: Path, folder: Path) -> None:
         super().__init__()
-        self.out, self.folder = out, folder
+        self.out = out
+        self.folder = folder
         env = {
             **{k: v for k, v in os.environ.items() if not k.startswith("FROGZMQ_")},
             "PYTHONPATH": f"{ROOT}{os.pathsep}{TESTS}",
@@ -218,7 +225,8 @@ class LightThread(_Told, LightRank):
 
     def __init__(self, folder: Path) -> None:
         _Told.__init__(self)
-        self.folder, self.pid = folder, os.getpid()
+        self.folder = folder
+        self.pid = os.getpid()
         self._go = threading.Event()
         self._value: Any = None
         self._error: BaseException | None = None

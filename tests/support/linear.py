@@ -50,7 +50,9 @@ def linearizable(history: Sequence[Done], start: int = 0) -> bool:
         if (low, extra, value) in seen:
             continue
         seen.add((low, extra, value))
-        first_end, index, candidates = math.inf, low, []
+        first_end = math.inf
+        index = low
+        candidates = []
         while index < len(ops) and ops[index].called <= first_end:
             if index not in extra:
                 candidates.append(index)
@@ -63,8 +65,10 @@ def linearizable(history: Sequence[Done], start: int = 0) -> bool:
             known = ops[index].got is not None
             if known and returned != ops[index].got:
                 continue
-            inside, next_low = extra | {index}, low
+            inside = extra | {index}
+            next_low = low
             while next_low in inside:
-                inside, next_low = inside - {next_low}, next_low + 1
+                inside = inside - {next_low}
+                next_low = next_low + 1
             stack.append((next_low, inside, after, count + known))
     return False

@@ -83,10 +83,17 @@ class Local:
         members = [Member(rank=i, pid=pid or os.getpid(), host=w.name, who=w) for i, w in enumerate(who)]
         self.say(
             local.LocalJoin(
-                handle=handle, gid=gid, job="test", name="default", rank=rank, size=len(who), timeout_s=30.0,
-                options=GroupOptions(), members=members,
+                handle=handle,
+                gid=gid,
+                job="test",
+                name="default",
+                rank=rank,
+                size=len(who),
+                timeout_s=30.0,
+                options=GroupOptions(),
+                members=members,
             )
-        )  # fmt: skip
+        )
 
     def post(self, seq: int, descriptor: Descriptor, data: bytes, *, handle: int = 1) -> None:
         """Call an op with its bytes inline."""

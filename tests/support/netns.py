@@ -64,7 +64,8 @@ class Lan:
         _ip("-n", switch, "link", "add", "br0", "type", "bridge")
         _ip("-n", switch, "link", "set", "br0", "up")
         for number in range(self.count):
-            name, port = self._namespace(str(number)), f"p{number}"
+            name = self._namespace(str(number))
+            port = f"p{number}"
             _ip("link", "add", port, "netns", switch, "type", "veth", "peer", "name", "eth0", "netns", name)
             _ip("-n", switch, "link", "set", port, "master", "br0", "up")
             _ip("-n", name, "address", "add", f"{self.address(number)}/24", "dev", "eth0")

@@ -71,9 +71,19 @@ class Net:
         ends = [(a, at_a, f"w{self._wires}a"), (b, at_b, f"w{self._wires}b")]
         (first, _, name), (second, _, other) = ends
         _ip(
-            "link", "add", name, "netns", self.space(first), "type", "veth",
-            "peer", "name", other, "netns", self.space(second),
-        )  # fmt: skip
+            "link",
+            "add",
+            name,
+            "netns",
+            self.space(first),
+            "type",
+            "veth",
+            "peer",
+            "name",
+            other,
+            "netns",
+            self.space(second),
+        )
         for machine, addresses, interface in ends:
             for address in addresses.split():
                 more = ["nodad"] if ":" in address else []

@@ -11,8 +11,12 @@ def full_snapshot() -> dict[str, Any]:
         "protocol": 1,
         "uptime_s": 192.0,
         "me": {
-            "peer": "a" * 16, "name": "alpha", "instance": "i1", "version": "0.1.0",
-            "python": "3.11.7", "endpoints": ["tcp://192.0.2.1:29650"],
+            "peer": "a" * 16,
+            "name": "alpha",
+            "instance": "i1",
+            "version": "0.1.0",
+            "python": "3.11.7",
+            "endpoints": ["tcp://192.0.2.1:29650"],
         },
         "process": {"pid": 4242, "rss_bytes": 50 << 20, "cpu_s": 1.5},
         "processes": [
@@ -23,13 +27,26 @@ def full_snapshot() -> dict[str, Any]:
         ],
         "peers": [
             {
-                "peer": "b" * 16, "name": "beta", "version": "0.2.0", "python": "3.13.1",
-                "state": "up", "endpoint": "tcp://192.0.2.2:29650",
-                "rtt_s": 0.031, "heard_s_ago": 0.4, "sent_bytes_per_s": 3 << 20, "received_bytes_per_s": 0,
+                "peer": "b" * 16,
+                "name": "beta",
+                "version": "0.2.0",
+                "python": "3.13.1",
+                "state": "up",
+                "endpoint": "tcp://192.0.2.2:29650",
+                "rtt_s": 0.031,
+                "heard_s_ago": 0.4,
+                "sent_bytes_per_s": 3 << 20,
+                "received_bytes_per_s": 0,
             },
             {
-                "peer": "c" * 16, "name": "gamma", "state": "down", "endpoint": "", "rtt_s": None,
-                "heard_s_ago": None, "reason": "silent for 10 s", "tried": {"tcp://192.0.2.3:1": "refused"},
+                "peer": "c" * 16,
+                "name": "gamma",
+                "state": "down",
+                "endpoint": "",
+                "rtt_s": None,
+                "heard_s_ago": None,
+                "reason": "silent for 10 s",
+                "tried": {"tcp://192.0.2.3:1": "refused"},
             },
         ],
         "swarm": {
@@ -37,8 +54,15 @@ def full_snapshot() -> dict[str, Any]:
             "members": [
                 {"peer": "a" * 16, "name": "alpha", "state": "self"},
                 {
-                    "peer": "b" * 16, "name": "beta", "state": "alive", "watched": True, "rtt_s": 0.031,
-                    "estimated_rtt_s": 0.03, "started_s": 1.7e9, "refuted": 2, "reason": "",
+                    "peer": "b" * 16,
+                    "name": "beta",
+                    "state": "alive",
+                    "watched": True,
+                    "rtt_s": 0.031,
+                    "estimated_rtt_s": 0.03,
+                    "started_s": 1.7e9,
+                    "refuted": 2,
+                    "reason": "",
                 },
                 {"peer": "d" * 16, "name": "delta", "state": "alive", "rtt_s": None, "estimated_rtt_s": 0.18},
                 {"peer": "c" * 16, "name": "gamma", "state": "dead", "reason": "no answer (says beta)"},
@@ -46,14 +70,22 @@ def full_snapshot() -> dict[str, Any]:
         },
         "groups": [
             {
-                "gid": "0" * 32, "job": "run-7", "name": "default", "size": 4, "mode": "auto",
-                "order": "machine", "state": "running", "error": "", "ops_done": 118,
+                "gid": "0" * 32,
+                "job": "run-7",
+                "name": "default",
+                "size": 4,
+                "mode": "auto",
+                "order": "machine",
+                "state": "running",
+                "error": "",
+                "ops_done": 118,
                 "hosts": [
                     {"peer": "a" * 16, "name": "alpha", "ranks": [0, 1]},
                     {"peer": "b" * 16, "name": "beta", "ranks": [2, 3]},
                 ],
                 "waits": {
-                    "began_at": 10.0, "time_s": 20.0,
+                    "began_at": 10.0,
+                    "time_s": 20.0,
                     "for": [
                         {"ranks": [1], "peer": "a" * 16, "local": True, "waited_s": 14.2, "share": 0.71},
                         {"ranks": [2, 3], "peer": "b" * 16, "local": False, "waited_s": 3.6, "share": 0.18},
@@ -63,8 +95,12 @@ def full_snapshot() -> dict[str, Any]:
                 "ops_in_flight": 2,
                 "ops": [
                     {
-                        "seq": 119, "what": "all_reduce(SUM) of float32[1000]", "mode": "faithful",
-                        "age_s": 0.05, "pieces": 8, "pieces_done": 3,
+                        "seq": 119,
+                        "what": "all_reduce(SUM) of float32[1000]",
+                        "mode": "faithful",
+                        "age_s": 0.05,
+                        "pieces": 8,
+                        "pieces_done": 3,
                         "observed": [
                             {"ranks": [0, 1], "peer": "a" * 16, "local": True, "at_s": 0.0312},
                             {"ranks": [2, 3], "peer": "b" * 16, "local": False, "at_s": 0.0021},
@@ -72,36 +108,60 @@ def full_snapshot() -> dict[str, Any]:
                         "missing": [],
                     },
                     {
-                        "seq": 120, "what": "not called here yet", "mode": "", "age_s": 0.01, "pieces": 0,
-                        "pieces_done": 0, "observed": [], "missing": [0, 1, 3],
+                        "seq": 120,
+                        "what": "not called here yet",
+                        "mode": "",
+                        "age_s": 0.01,
+                        "pieces": 0,
+                        "pieces_done": 0,
+                        "observed": [],
+                        "missing": [0, 1, 3],
                     },
                 ],
                 "mail": {
-                    "sent": 3, "received": 1, "waits": 2,
+                    "sent": 3,
+                    "received": 1,
+                    "waits": 2,
                     "waiting": [
                         {
-                            "what": "send", "rank": 0, "peer_rank": 3, "tag": 17, "bytes": 5 << 20,
-                            "dtype": "bfloat16", "age_s": 2.0,
+                            "what": "send",
+                            "rank": 0,
+                            "peer_rank": 3,
+                            "tag": 17,
+                            "bytes": 5 << 20,
+                            "dtype": "bfloat16",
+                            "age_s": 2.0,
                         },
                         {
-                            "what": "recv", "rank": 1, "peer_rank": -1, "tag": 4, "bytes": 4,
-                            "dtype": "int32", "age_s": 1.0,
+                            "what": "recv",
+                            "rank": 1,
+                            "peer_rank": -1,
+                            "tag": 4,
+                            "bytes": 4,
+                            "dtype": "int32",
+                            "age_s": 1.0,
                         },
                     ],
                 },
                 "recent": [
                     {
-                        "seq": 118, "what": "barrier",
+                        "seq": 118,
+                        "what": "barrier",
                         "observed": [{"ranks": [2], "peer": "b" * 16, "local": False, "at_s": 0.5}],
                     }
                 ],
             }
         ],
         "arena": {
-            "max_bytes": 1 << 33, "leased_bytes": 64 << 20, "fallback": True,
+            "max_bytes": 1 << 33,
+            "leased_bytes": 64 << 20,
+            "fallback": True,
             "places": [{"directory": "/dev/shm/frogzmq-1", "used_bytes": 128 << 20}],
         },
         "counters": {
-            "chunks_sent": 17, "chunk_bytes_sent": 1 << 20, "drops": 0, "rejected_by_peer": {"b": 2},
+            "chunks_sent": 17,
+            "chunk_bytes_sent": 1 << 20,
+            "drops": 0,
+            "rejected_by_peer": {"b": 2},
         },
-    }  # fmt: skip
+    }

@@ -22,16 +22,22 @@ def identity(number: int, name: str, instance: str = "1", endpoints: list[str] |
     listening = [f"tcp://10.0.0.{number}:7000"] if endpoints is None else endpoints
     pubs = [endpoint.replace(":7000", ":7001") for endpoint in listening] + ["tcp://127.0.0.1:7001"]
     return Identity(
-        peer=f"{number:016x}", instance=instance, name=name, endpoints=listening, pub_endpoints=pubs,
-        local_endpoint="tcp://127.0.0.1:7000", netns=f"net{number}",
-    )  # fmt: skip
+        peer=f"{number:016x}",
+        instance=instance,
+        name=name,
+        endpoints=listening,
+        pub_endpoints=pubs,
+        local_endpoint="tcp://127.0.0.1:7000",
+        netns=f"net{number}",
+    )
 
 
 class Node:
     """One running peer table and what it told the rest of its core."""
 
     def __init__(self, net: Network, who: Identity, settings: CoreSettings) -> None:
-        self.net, self.who = net, who
+        self.net = net
+        self.who = who
         self.table = PeerTable(who, settings, Random(f"{who.peer}/{who.instance}"))
         self.links: dict[str, Node | None] = {}
         self.notices: list[PeerUp | PeerDown] = []
@@ -84,7 +90,8 @@ class Network:
     def __init__(self, seed: int = 1, delay_s: float = 0.01, loss: float = 0.0) -> None:
         self.now = 0.0
         self.rng = Random(seed)
-        self.delay_s, self.loss = delay_s, loss
+        self.delay_s = delay_s
+        self.loss = loss
         self.listening: dict[str, Node] = {}
         self.holes: set[str] = set()
         """Endpoints that swallow every packet."""
@@ -156,9 +163,11 @@ class Network:
             self._stalled.setdefault(link, self.now)
             return False
         if link in self._stalled:
-            since, pause = self._stalled[link], 0.2
+            since = self._stalled[link]
+            pause = 0.2
             while since < self.healed_at:  # tried again after 0.2, 0.4, 0.8 ... s
-                since, pause = since + pause, 2 * pause
+                since = since + pause
+                pause = 2 * pause
             if self.now < since:
                 return False
             del self._stalled[link]

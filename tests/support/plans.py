@@ -29,7 +29,8 @@ def descriptors(draw: st.DrawFn, kind: OpKind, size: int, dtype: str = "float32"
         if count <= 64:
             splits = tuple(draw(st.lists(sizes, min_size=count, max_size=count)))
         else:
-            rng, top = random.Random(draw(st.integers(0, 1 << 30))), draw(st.integers(1, 8))
+            rng = random.Random(draw(st.integers(0, 1 << 30)))
+            top = draw(st.integers(1, 8))
             splits = tuple(max(0, rng.randint(-top, top)) for _ in range(count))
         return Descriptor(kind, reduce, dtype, (sum(splits),), root, splits)
     numel = 0 if kind == OpKind.BARRIER else draw(st.integers(0, 40) | st.integers(0, most))
@@ -66,7 +67,8 @@ class Paper:
     """The bytes that each machine of a plan holds, and how many it sent and received."""
 
     def __init__(self, plan: Plan, inputs: Sequence[np.ndarray], fold: Fold) -> None:
-        self.plan, self.fold = plan, fold
+        self.plan = plan
+        self.fold = fold
         self.sent: dict[int, int] = defaultdict(int)
         self.received: dict[int, int] = defaultdict(int)
         self._parts: dict[tuple[int, int, int], np.ndarray] = {}
@@ -76,7 +78,8 @@ class Paper:
 
     def result(self, rank: int) -> bytes:
         """What the rank reads; KeyError where a piece of it never reached its machine."""
-        plan, interval = self.plan, self.plan.interval(rank)
+        plan = self.plan
+        interval = self.plan.interval(rank)
         host = next(i for i, host in enumerate(plan.hosts) if rank in host.ranks)
         assert interval is not None
         out = np.full(interval.stop - interval.start, 0xA5, np.uint8)

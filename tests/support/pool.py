@@ -39,9 +39,13 @@ class Rank:
         self.sock, theirs = socket.socketpair()
         with theirs, open(log, "ab") as out:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "support.poolrank"], stdin=theirs, stdout=out, stderr=out, env=env,
+                [sys.executable, "-m", "support.poolrank"],
+                stdin=theirs,
+                stdout=out,
+                stderr=out,
+                env=env,
                 cwd=log.parent,
-            )  # fmt: skip
+            )
 
     def kill(self) -> None:
         """End it whatever it does."""
@@ -86,10 +90,15 @@ class Pool:
         while len(self._ranks) < size:
             self._ranks.append(Rank(self.folder / f"rank{next(self._count)}.log"))
         job = {
-            "file": inspect.getfile(function), "name": function.__name__, "args": args, "size": size,
-            "url": f"file://{self.folder}/store{number}" if init else "", "backend": backend,
-            "options": options, "timeout_s": timeout_s,
-        }  # fmt: skip
+            "file": inspect.getfile(function),
+            "name": function.__name__,
+            "args": args,
+            "size": size,
+            "url": f"file://{self.folder}/store{number}" if init else "",
+            "backend": backend,
+            "options": options,
+            "timeout_s": timeout_s,
+        }
         ranks = self._ranks[:size]
         for index, rank in enumerate(ranks):
             send(rank.sock, {**job, "rank": index, "machine": os.fspath(self.machine(placement[index]))})

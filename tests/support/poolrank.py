@@ -74,9 +74,13 @@ def _run(job: Mapping[str, Any]) -> tuple[bool, Any]:
     try:
         if job["url"]:
             dist.init_process_group(
-                job["backend"], init_method=job["url"], rank=job["rank"], world_size=job["size"],
-                timeout=timedelta(seconds=job["timeout_s"]), pg_options=job["options"],
-            )  # fmt: skip
+                job["backend"],
+                init_method=job["url"],
+                rank=job["rank"],
+                world_size=job["size"],
+                timeout=timedelta(seconds=job["timeout_s"]),
+                pg_options=job["options"],
+            )
         value = getattr(_load(job["file"]), job["name"])(job["rank"], job["size"], *job["args"])
         return True, value
     except BaseException:

@@ -98,11 +98,17 @@ class Ranks:
         for index, number in enumerate(numbers if numbers is not None else range(size)):
             out = self.folder / f"out{count + index}"
             spec = {
-                "rank": number, "size": size, "url": "" if url == "none" else url, "out": str(out),
-                "source": textwrap.dedent(inspect.getsource(function)), "name": function.__name__,
-                "args": pickle.dumps(args).hex(), "timeout_s": timeout_s, "destroy": destroy,
+                "rank": number,
+                "size": size,
+                "url": "" if url == "none" else url,
+                "out": str(out),
+                "source": textwrap.dedent(inspect.getsource(function)),
+                "name": function.__name__,
+                "args": pickle.dumps(args).hex(),
+                "timeout_s": timeout_s,
+                "destroy": destroy,
                 "backend": backend,
-            }  # fmt: skip
+            }
             machine = machines[number * len(machines) // size]
             child_env = {
                 **os.environ,

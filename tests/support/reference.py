@@ -26,7 +26,8 @@ def reference(
 
     ``inputs[r]`` is what rank r gives; ``hosts`` lists each machine's ranks.
     """
-    kind, dtype = descriptor.kind, dtype_of(descriptor.dtype)
+    kind = descriptor.kind
+    dtype = dtype_of(descriptor.dtype)
     raw = [
         np.frombuffer(x, np.uint8) if isinstance(x, bytes) else x.reshape(-1).view(np.uint8) for x in inputs
     ]
@@ -51,7 +52,8 @@ def reference(
 
 def each_rank(descriptor: Descriptor, raw: Sequence[np.ndarray]) -> list[bytes]:
     """What each rank gets of an all_to_all."""
-    world, itemsize = len(raw), dtype_of(descriptor.dtype).itemsize
+    world = len(raw)
+    itemsize = dtype_of(descriptor.dtype).itemsize
     even = descriptor.numel // world
     matrix = np.array(descriptor.splits or [even] * world**2).reshape(world, world) * itemsize
     starts = np.concatenate([np.zeros((world, 1), int), matrix.cumsum(axis=1)], axis=1)
@@ -68,7 +70,8 @@ def results(
     order: Order = Order.MACHINE,
 ) -> list[bytes | None]:
     """What each rank reads; None where it gets no data."""
-    kind, world = descriptor.kind, len(inputs)
+    kind = descriptor.kind
+    world = len(inputs)
     whole = reference(descriptor, inputs, hosts, order)
     if kind == OpKind.BARRIER:
         return [None] * world
@@ -142,7 +145,8 @@ def nearest_bfloat16(values: np.ndarray) -> np.ndarray:
     above = (up << 16).view(np.float32).astype(np.float64)
     # Beyond the largest finite value the next step is infinity, which counts as 2**128 away from zero.
     above = np.where(np.isinf(above), np.sign(above) * 2.0**128, above)
-    to_below, to_above = np.abs(exact - below), np.abs(above - exact)
+    to_below = np.abs(exact - below)
+    to_above = np.abs(above - exact)
     pick_up = (to_above < to_below) | ((to_above == to_below) & (down % 2 == 1))
     chosen = np.where(pick_up & np.isfinite(values), up, down).astype(np.uint16)
     return np.where(np.isnan(values), np.uint16(0x7FC0), chosen)
@@ -152,11 +156,13 @@ def nearest_bfloat16(values: np.ndarray) -> np.ndarray:
 def quarters(name: str) -> tuple[float, ...]:
     """The value of each code of a float8 format, from its definition."""
     fraction = 3 if "e4m3" in name else 2
-    finite_only, fnuz = name == "float8_e4m3fn", name.endswith("uz")
+    finite_only = name == "float8_e4m3fn"
+    fnuz = name.endswith("uz")
     bias = 2 ** (6 - fraction) - 1 + fnuz
     found = []
     for code in range(256):
-        exponent, bits = (code & 127) >> fraction, code & ((1 << fraction) - 1)
+        exponent = (code & 127) >> fraction
+        bits = code & ((1 << fraction) - 1)
         scale = 2.0 ** (max(exponent, 1) - bias - fraction)
         value = scale * (bits + (exponent > 0) * 2**fraction)
         if (finite_only and code & 127 == 127) or (fnuz and code == 128):
@@ -177,7 +183,8 @@ def nearest_quarter(values: np.ndarray, name: str) -> np.ndarray:
     halfway = (steps[1:] + steps[:-1]) / 2
     exact = np.abs(values.astype(np.float64))
     # How many half-way points lie below, and how many not above: they differ where it stands on one.
-    below, upto = np.searchsorted(halfway, exact, "left"), np.searchsorted(halfway, exact, "right")
+    below = np.searchsorted(halfway, exact, "left")
+    upto = np.searchsorted(halfway, exact, "right")
     codes = np.where(below % 2 == 0, below, upto).astype(np.uint8)
     nan = 0x80 if name.endswith("uz") else 0x7F
     too_large = {"float8_e5m2": 0x7C, "float8_e4m3fn": 0x7E}.get(name, nan)

@@ -29,9 +29,13 @@ class Terminal:
             name: text for name, text in os.environ.items() if name not in ("COLUMNS", "LINES", "NO_COLOR")
         }
         self.process = subprocess.Popen(
-            [*PEEK, folder], stdin=theirs, stdout=theirs, stderr=theirs, start_new_session=True,
+            [*PEEK, folder],
+            stdin=theirs,
+            stdout=theirs,
+            stderr=theirs,
+            start_new_session=True,
             env=env | {"TERM": "xterm-256color", "COLORTERM": "truecolor"},
-        )  # fmt: skip
+        )
         os.close(theirs)
         self.screen = pyte.Screen(columns, lines)
         self._stream = pyte.ByteStream(self.screen)

@@ -84,8 +84,11 @@ class Machine:
     """One peer core and its wires."""
 
     def __init__(self, name: str, number: int, settings: CoreSettings, start: int = 1) -> None:
-        self.number, self.start = number, start
-        self.name, self.endpoint, self.alive = name, f"tcp://{name}:1", True
+        self.number = number
+        self.start = start
+        self.name = name
+        self.endpoint = f"tcp://{name}:1"
+        self.alive = True
         self.attached: dict[str, str] = {}
         self.id = PeerId(f"{number:016x}")
         self.who = Identity(peer=self.id, instance=f"{name}{start}", name=name, endpoints=[self.endpoint])
@@ -267,9 +270,15 @@ class Script:
         if self.join is None or self.join.gid != gid:
             self.next_seq = {}
         self.join = JoinGroup(
-            gid=gid, job="script", name=name, rank=0, size=len(members), timeout_s=60.0,
-            options=GroupOptions(**options), members=members,
-        )  # fmt: skip
+            gid=gid,
+            job="script",
+            name=name,
+            rank=0,
+            size=len(members),
+            timeout_s=60.0,
+            options=GroupOptions(**options),
+            members=members,
+        )
         joining = words[words.index("/") + 1 :] if "/" in words else places
         for place in joining:
             for rank in map(int, place.split(":")[1].split(",")):
@@ -310,7 +319,8 @@ class Script:
         n = self.mail_count[src, dst] = self.mail_count.get((src, dst), 0) + 1
         key = events.MessageKey(self.gid, src, dst, n)
         self.withheld[key] = int(size)
-        given, dtype = "withhold" not in words, options.get("dtype", "uint8")
+        given = "withhold" not in words
+        dtype = options.get("dtype", "uint8")
         self._event(
             self.home[src], events.MessagePosted(key, int(options.get("tag", 0)), dtype, int(size), given)
         )
@@ -318,9 +328,11 @@ class Script:
     def do_recv(self, path: str, size: str, *words: str) -> None:
         options = dict(word.split("=") for word in words if "=" in word)
         rank, source = path.split("<-")
-        dst, src = int(rank), events.ANY_RANK if source == "any" else int(source)
+        dst = int(rank)
+        src = events.ANY_RANK if source == "any" else int(source)
         n = self.mail_count[dst, events.ANY_RANK] = self.mail_count.get((dst, events.ANY_RANK), 0) + 1
-        tag, dtype = int(options.get("tag", 0)), options.get("dtype", "uint8")
+        tag = int(options.get("tag", 0))
+        dtype = options.get("dtype", "uint8")
         self._event(self.home[dst], events.ReceivePosted(self.gid, dst, n, src, tag, dtype, int(size)))
 
     def do_ready(self, rank: str, seq: str, nbytes: str) -> None:

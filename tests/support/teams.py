@@ -28,7 +28,8 @@ from frogzmq.hooks import QuantizedState
 from frogzmq.team import gradients, membership
 
 MEMBER = "import torch, support.teams; support.teams.main()"
-SAMPLES, BATCH = 101, 16
+SAMPLES = 101
+BATCH = 16
 _rng = torch.Generator().manual_seed(0)
 X = torch.randn(SAMPLES, 6, dtype=torch.float64, generator=_rng)
 ROWS = [(x, x.sum().sin()) for x in X]
@@ -44,8 +45,11 @@ class Net(nn.Module):
 
     def __init__(self, norm: bool, reentrant: bool) -> None:
         super().__init__()
-        self.unused, self.first, self.twice = nn.Linear(2, 2), nn.Linear(6, 8), nn.Linear(8, 8)
-        self.norm, self.last = nn.BatchNorm1d(8) if norm else nn.Identity(), nn.Linear(8, 1)
+        self.unused = nn.Linear(2, 2)
+        self.first = nn.Linear(6, 8)
+        self.twice = nn.Linear(8, 8)
+        self.norm = nn.BatchNorm1d(8) if norm else nn.Identity()
+        self.last = nn.Linear(8, 1)
         self.first.bias.requires_grad_(False)
         self.reentrant = reentrant
 
@@ -115,7 +119,8 @@ def alone(steps: list[list[int]]) -> list[float]:
 
 
 def _train(script: Script, pipe: Connection) -> None:
-    learner, finish = Learner(script), gradients.StepExchange.finish
+    learner = Learner(script)
+    finish = gradients.StepExchange.finish
     team = frogzmq.Team(
         learner.model,
         learner.optimizer,
@@ -195,7 +200,8 @@ def main() -> None:
             decide(self, now) if len(self.others) >= start else membership.KeepWaiting("waits for the test")
         )
 
-    membership.TeamMembership.decide, membership.LISTEN_S = decide_together, 0.1
+    membership.TeamMembership.decide = decide_together
+    membership.LISTEN_S = 0.1
     try:
         (_train_apart if script.diloco else _train)(script, pipe)
     except frogzmq.FrogError as error:
@@ -217,14 +223,16 @@ class Started:
 
 class Members:
     def __init__(self, runtime: Path) -> None:
-        self.runtime, self.all = runtime, list[Started]()
+        self.runtime = runtime
+        self.all = list[Started]()
 
     def start(self, *scripts: Script) -> list[Started]:
         others = sum(each.process.poll() is None for each in self.all) + len(scripts) - 1
         env = os.environ | {
-            "FROGZMQ_RUNTIME_DIR": os.fspath(self.runtime), "OMP_NUM_THREADS": "1",
+            "FROGZMQ_RUNTIME_DIR": os.fspath(self.runtime),
+            "OMP_NUM_THREADS": "1",
             "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'tests'}",
-        }  # fmt: skip
+        }
         for script in scripts:
             ours, theirs = multiprocessing.Pipe()
             with theirs:

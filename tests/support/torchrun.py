@@ -67,17 +67,35 @@ class Torchrun:
     ) -> None:
         self.out = tmp / f"{what}{time.monotonic_ns()}"
         self.out.mkdir()
-        self.machines, self.size = list(machines), nproc * len(machines)
+        self.machines = list(machines)
+        self.size = nproc * len(machines)
         script = self.out / "train.py"
         script.write_text(textwrap.dedent(SCRIPT))
         self.launchers = []
         for node, folder in enumerate(machines):
             command = [
-                sys.executable, "-m", "torch.distributed.run", "--nnodes", str(len(machines)),
-                "--node-rank", str(node), "--nproc-per-node", str(nproc), "--master-addr", "127.0.0.1",
-                "--master-port", str(port), "--max-restarts", "0", "--monitor-interval", "0.1",
-                str(script), what, str(self.out), str(steps),
-            ]  # fmt: skip
+                sys.executable,
+                "-m",
+                "torch.distributed.run",
+                "--nnodes",
+                str(len(machines)),
+                "--node-rank",
+                str(node),
+                "--nproc-per-node",
+                str(nproc),
+                "--master-addr",
+                "127.0.0.1",
+                "--master-port",
+                str(port),
+                "--max-restarts",
+                "0",
+                "--monitor-interval",
+                "0.1",
+                str(script),
+                what,
+                str(self.out),
+                str(steps),
+            ]
             env = {k: v for k, v in os.environ.items() if not k.startswith(("FROGZMQ_", "TORCHELASTIC_"))}
             env |= {"PYTHONPATH": str(ROOT), "FROGZMQ_RUNTIME_DIR": str(folder), "OMP_NUM_THREADS": "1"}
             with open(self.out / f"node{node}.log", "wb") as log:

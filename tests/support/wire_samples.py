@@ -13,7 +13,8 @@ from frogzmq.wire.messages import PROTOCOL, ChunkHeader
 
 VECTORS = Path(__file__).resolve().parents[1] / "wire" / "vectors"
 
-GID, DIGEST = "00112233445566778899aabbccddeeff", "0123456789abcdef" * 4
+GID = "00112233445566778899aabbccddeeff"
+DIGEST = "0123456789abcdef" * 4
 WHO = messages.Identity(
     peer="0123456789abcdef",
     instance="i-1",
@@ -45,10 +46,17 @@ CHUNK = ChunkHeader(
 )
 
 PARTY = jobs.Participant(
-    id=5, pid=4711, slots=2, place=-1, low=2, high=3, state=jobs.ParticipantState.RUNNING, round=GID,
+    id=5,
+    pid=4711,
+    slots=2,
+    place=-1,
+    low=2,
+    high=3,
+    state=jobs.ParticipantState.RUNNING,
+    round=GID,
     waited_s=1.5,
     text="",
-)  # fmt: skip
+)
 BEAT = jobs.Heartbeat(id=WHO.peer, pid=4711, setup="digits", step=3, lineage=GID, held=[(64, 96)])
 CALL = jobs.StoreCall(
     op=jobs.StoreOp.COMPARE_SET, key="lock", value=PAYLOAD, expected=b"\xff", amount=-1, wait_s=300.0

@@ -41,7 +41,8 @@ def model(cls: type[BaseModel]) -> st.SearchStrategy[Any]:
 
 def _annotation(kind: Any, metadata: list[Any]) -> st.SearchStrategy[Any]:
     kind = getattr(kind, "__supertype__", kind)  # of a NewType
-    origin, args = typing.get_origin(kind), typing.get_args(kind)
+    origin = typing.get_origin(kind)
+    args = typing.get_args(kind)
     if origin is typing.Annotated:
         flat: list[Any] = []
         for item in args[1:]:
@@ -98,7 +99,8 @@ RANK_JSON: st.SearchStrategy[Any] = st.one_of(
     *(model(cls) for cls in local.KINDS if not issubclass(cls, tuple))
 )
 
-_u16, _u32 = st.integers(0, (1 << 16) - 1), st.integers(0, (1 << 32) - 1)
+_u16 = st.integers(0, (1 << 16) - 1)
+_u32 = st.integers(0, (1 << 32) - 1)
 _u63 = st.integers(0, (1 << 63) - 1)
 _seq = st.integers(1, (1 << 63) - 1)
 _size = st.integers(0, limits.TENSOR_BYTES)
@@ -128,9 +130,12 @@ def chunks(draw: st.DrawFn) -> tuple[ChunkHeader, bytes]:
 @st.composite
 def posts(draw: st.DrawFn) -> local.Post:
     """Return a valid Post: inline, without data, or in the arena."""
-    handle, seq, descriptor = draw(_u32), draw(_seq), draw(st.binary(max_size=1024))
+    handle = draw(_u32)
+    seq = draw(_seq)
+    descriptor = draw(st.binary(max_size=1024))
     flags = draw(st.sampled_from([0, local.INLINE, local.NODATA]))
-    seg, off = draw(_u16), draw(_u63)
+    seg = draw(_u16)
+    off = draw(_u63)
     if flags == local.INLINE:
         payload = draw(_inline)
         return local.Post(handle, seq, flags, seg, off, len(payload), len(payload), descriptor, payload)
@@ -141,7 +146,10 @@ def posts(draw: st.DrawFn) -> local.Post:
 @st.composite
 def results(draw: st.DrawFn) -> local.Result:
     """Return a valid Result: inline, without data, partly or fully in the arena."""
-    handle, seq, seg, off = draw(_u32), draw(_seq), draw(_u16), draw(_u63)
+    handle = draw(_u32)
+    seq = draw(_seq)
+    seg = draw(_u16)
+    off = draw(_u63)
     flags = draw(st.sampled_from([0, local.FINAL, local.FINAL | local.INLINE, local.FINAL | local.NODATA]))
     if flags & local.INLINE:
         payload = draw(_inline)
@@ -154,9 +162,14 @@ def results(draw: st.DrawFn) -> local.Result:
 @st.composite
 def messages(draw: st.DrawFn) -> local.SendMessage | local.MessageBytes | local.MessageArrived:
     """Return a valid SendMessage, MessageBytes or MessageArrived: inline, or in the arena."""
-    handle, n, seg, off, rank = draw(_u32), draw(_number), draw(_u16), draw(_u63), draw(st.integers(0, 65534))
+    handle = draw(_u32)
+    n = draw(_number)
+    seg = draw(_u16)
+    off = draw(_u63)
+    rank = draw(st.integers(0, 65534))
     payload = draw(_inline)
-    size, inline = draw(_size), draw(st.booleans())
+    size = draw(_size)
+    inline = draw(st.booleans())
     size, payload = (len(payload), payload) if inline else (size, b"")
     kind = draw(st.sampled_from([local.SendMessage, local.MessageBytes, local.MessageArrived]))
     if kind is local.SendMessage:

@@ -35,7 +35,8 @@ def settle(team: list[TeamMembership], rng: random.Random) -> list[Any]:
     decisions: list[Any] = [None] * len(team)
     for _ in range(600):
         index = rng.randrange(len(team))
-        one, view = team[index], decisions[index]
+        one = team[index]
+        view = decisions[index]
         if isinstance(view, TeamView) and (one.broken(view) or one.wanted(view)):
             one.leave_view()
         if one.me.beat.phase != TeamPhase.TRAINING:
@@ -106,7 +107,8 @@ def test_of_two_parts_the_further_counts_and_then_the_larger(step: int, size: in
 def test_a_newcomer_stands_by_until_it_hears_all_and_minds_no_stranger() -> None:
     training = {"step": 5, "size": 2, "since": 0, "phase": TeamPhase.TRAINING}
     a, b = (member(n, **training, lineage="b" * 32, view="c" * 32, last_view="c" * 32) for n in (2, 3))
-    new, stranger = member(1), member(0)
+    new = member(1)
+    stranger = member(0)
     stranger.update(setup="letters")
     speak(a, new)
     speak(stranger, new)
@@ -147,7 +149,9 @@ def test_shares_follow_speeds() -> None:
 
 @given(st.integers(1, 200), st.integers(2, 40), st.integers(1, 2), st.integers())
 def test_each_sample_counts_once_whoever_dies(samples: int, batch: int, least: int, seed: int) -> None:
-    position, seen, rng = Position(), [], random.Random(seed)
+    position = Position()
+    seen = []
+    rng = random.Random(seed)
     while not position.epoch:
         pool = schedule.without(position.pool, [(samples, ENDLESS)])
         speeds = [rng.choice([0, 1, 3, 500]) for _ in range(rng.randint(1, 6))]

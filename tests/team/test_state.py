@@ -43,7 +43,9 @@ def test_a_state_comes_back_as_it_was_and_only_from_its_own_bytes() -> None:
 
 
 def test_only_what_changed_is_written_and_a_torn_checkpoint_gives_way(tmp_path: Path) -> None:
-    kept, frozen, written = Checkpoint(tmp_path), torch.rand(300_000), set()
+    kept = Checkpoint(tmp_path)
+    frozen = torch.rand(300_000)
+    written = set()
     for step in (1, 2, 3):
         content = Content.copy_of(Position(step=step), [frozen, torch.tensor(step)])
         kept.save(content)
@@ -73,12 +75,11 @@ def test_strays_are_the_fewer_the_junior_and_who_has_nan() -> None:
 
 
 def test_other_rates_and_disabled_scalers_are_other_trainings() -> None:
-    model, setups = nn.Linear(2, 1), set()
+    model = nn.Linear(2, 1)
+    setups = set()
     for rate, enabled in ((0.1, True), (0.2, True), (0.1, False)):
-        optimizer, scaler = (
-            torch.optim.SGD(model.parameters(), rate),
-            torch.amp.GradScaler("cpu", enabled=enabled),
-        )
+        optimizer = torch.optim.SGD(model.parameters(), rate)
+        scaler = torch.amp.GradScaler("cpu", enabled=enabled)
         setups.add(SharedState(model, {"optimizer": optimizer, "scaler": scaler}).describe())
     assert len(setups) == 3
 
@@ -150,7 +151,8 @@ def test_gradients_are_not_carried_into_the_next_step(machine: None) -> None:
 
 
 def test_a_schedule_of_fixed_length_outlasts_added_steps(machine: None) -> None:
-    model, rates = nn.Linear(2, 1), []
+    model = nn.Linear(2, 1)
+    rates = []
     optimizer = torch.optim.SGD(model.parameters())
     cycle = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=5)
     for x in Team(model, optimizer, cycle).batches(ROWS, 3, steps=8):

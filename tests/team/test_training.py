@@ -162,7 +162,8 @@ def test_after_a_power_cut_the_newest_checkpoint_counts(members: Members, tmp_pa
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
 def test_torchs_checkpoints_go_in_and_out(members: Members, tmp_path: Path) -> None:
-    kept, learner = frogzmq.Checkpoint(tmp_path), Learner(Script())
+    kept = frogzmq.Checkpoint(tmp_path)
+    learner = Learner(Script())
     given = {"model": learner.model, "optimizer": learner.optimizer, "part3": learner.schedule}
     dcp.save(given, storage_writer=kept.writer(), no_dist=True)
     team = members.start(Script(seed=5, team={"checkpoint": kept}), Script(seed=6))
@@ -174,7 +175,8 @@ def test_torchs_checkpoints_go_in_and_out(members: Members, tmp_path: Path) -> N
 
 # ------------------------------------------------------------------------------ over thin lines
 def loss_of(numbers: list[float], script: Script) -> float:
-    model, left = Learner(script).model.eval(), iter(numbers)
+    model = Learner(script).model.eval()
+    left = iter(numbers)
     for tensor in model.state_dict().values():
         tensor.view(-1).copy_(torch.tensor([next(left) for _ in range(tensor.numel())]))
     return (model(X) - X.sum(1).sin()).square().mean().item()

@@ -36,7 +36,9 @@ class Suite:
     """
 
     def __init__(self, ranks: int, backend: str, ours: bool) -> None:
-        self.ranks, self.backend, self.ours = ranks, backend, ours
+        self.ranks = ranks
+        self.backend = backend
+        self.ours = ours
         self.processes: list[subprocess.Popen[bytes]] = []
         self.tests: list[str] = []
         self._buffers: list[bytes] = []
@@ -56,10 +58,15 @@ class Suite:
             (self.folder / name).mkdir(mode=0o700)
         env = {key: value for key, value in os.environ.items() if not key.startswith(("FROGZMQ_", "TORCH"))}
         env |= {
-            "BACKEND": self.backend, "WORLD_SIZE": str(self.ranks), "TEMP_DIR": os.fspath(self.folder),
-            "MASTER_ADDR": "127.0.0.1", "OMP_NUM_THREADS": "1", "TORCH_DEVICE_BACKEND_AUTOLOAD": "0",
-            "FROGZMQ_RUNTIME_DIR": os.fspath(self.folder / "peer"), "PYTHONPATH": os.fspath(ROOT),
-        }  # fmt: skip
+            "BACKEND": self.backend,
+            "WORLD_SIZE": str(self.ranks),
+            "TEMP_DIR": os.fspath(self.folder),
+            "MASTER_ADDR": "127.0.0.1",
+            "OMP_NUM_THREADS": "1",
+            "TORCH_DEVICE_BACKEND_AUTOLOAD": "0",
+            "FROGZMQ_RUNTIME_DIR": os.fspath(self.folder / "peer"),
+            "PYTHONPATH": os.fspath(ROOT),
+        }
         argv = [sys.executable, os.fspath(WORKER)]
         self.processes = []
         with (self.folder / "log").open("wb") as log:

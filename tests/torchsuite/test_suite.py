@@ -19,12 +19,22 @@ EXCEPTIONS: dict[str, str] = json.loads((HERE / "exceptions.json").read_text())
 BY_NAME = {2: 66, 3: 80, 4: 81}
 """How many of them torch lets a third-party name run; the others are written for a list of names."""
 SELECTION = [
-    "test_accumulate_gradients_no_sync_allreduce_hook", "test_all_gather_coalesced_with_empty",
-    "test_all_reduce_coalesced_group_sum", "test_barrier_timeout_group", "test_batch_isend_irecv_gloo_tags",
-    "test_DistributedDataParallelCPU_grad_is_view", "test_gather_group", "test_get_future", "test_isend",
-    "test_monitored_barrier_wait_all_ranks", "test_reduce_group_max", "test_scatter_object_list",
-    "test_send_recv_any_source", "test_sparse_all_reduce_sum", "test_monitored_barrier_gloo_subgroup",
-]  # fmt: skip
+    "test_accumulate_gradients_no_sync_allreduce_hook",
+    "test_all_gather_coalesced_with_empty",
+    "test_all_reduce_coalesced_group_sum",
+    "test_barrier_timeout_group",
+    "test_batch_isend_irecv_gloo_tags",
+    "test_DistributedDataParallelCPU_grad_is_view",
+    "test_gather_group",
+    "test_get_future",
+    "test_isend",
+    "test_monitored_barrier_wait_all_ranks",
+    "test_reduce_group_max",
+    "test_scatter_object_list",
+    "test_send_recv_any_source",
+    "test_sparse_all_reduce_sum",
+    "test_monitored_barrier_gloo_subgroup",
+]
 pytestmark = [pytest.mark.torch, pytest.mark.torchsuite, pytest.mark.timeout(900)]
 
 

@@ -21,7 +21,9 @@ def main() -> int:
     """Serve until the end of input."""
     answers = os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)  # tests print
-    rank, folder, ours = int(sys.argv[1]), Path(sys.argv[2]), bool(sys.argv[3])
+    rank = int(sys.argv[1])
+    folder = Path(sys.argv[2])
+    ours = bool(sys.argv[3])
     backend = os.environ["BACKEND"]
     common, suite, case = load(backend, ours)
     names = sorted(name for name in dir(case) if name.startswith("test_"))
@@ -34,7 +36,8 @@ def main() -> int:
             if suite.dist.is_initialized():
                 suite.dist.destroy_process_group()
         except Exception:
-            outcome, text = "fail", text + traceback.format_exc()
+            outcome = "fail"
+            text = text + traceback.format_exc()
         print(json.dumps({"test": name, "outcome": outcome, "text": text}), file=answers)
     return 0
 
@@ -90,7 +93,9 @@ def run(suite: Any, case: Any, name: str, rank: int, folder: Path, backend: str)
 
     if getattr(getattr(type(case), name), "__unittest_skip__", False):
         raise unittest.SkipTest(getattr(type(case), name).__unittest_skip_why__)
-    case.rank, case.file_name = rank, os.fspath(folder / name)  # with a rank, the method runs here
+    # with a rank, the method runs here
+    case.rank = rank
+    case.file_name = os.fspath(folder / name)
     seconds = suite.CUSTOM_PG_TIMEOUT.get(name, suite.default_pg_timeout)
     suite.dist.init_process_group(
         init_method=f"file://{case.file_name}",

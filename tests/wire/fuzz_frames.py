@@ -31,7 +31,9 @@ from support.wire_samples import VECTORS, encode_datagrams
 from frogzmq.errors import WireError
 from frogzmq.wire import frames, local
 
-LOCAL, PEER, SPLIT = 0, 1, 2
+LOCAL = 0
+PEER = 1
+SPLIT = 2
 """First byte of an input: datagram, one frame, or two frames (then two bytes say where frame 1 ends)."""
 TOKENS = (
     b"null",
@@ -51,7 +53,8 @@ def check(data: bytes) -> bool:
     """Decode one input; True where it was a message. Any exception but ``WireError`` is a finding."""
     if not data:
         return False
-    mode, body = data[0] % 3, data[1:]
+    mode = data[0] % 3
+    body = data[1:]
     try:
         if mode == LOCAL:
             return _check_datagram(body)
@@ -113,7 +116,8 @@ def mutate(data: bytes, rng: random.Random) -> bytes:
 
 def run(seconds: float, seed: int) -> tuple[int, int]:
     """Mutate for so long; return inputs tried and how many were messages."""
-    rng, seeds = random.Random(seed), corpus()
+    rng = random.Random(seed)
+    seeds = corpus()
     tried = accepted = 0
     end = time.monotonic() + seconds
     while time.monotonic() < end:

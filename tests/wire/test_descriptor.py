@@ -41,9 +41,11 @@ def uneven(draw):
 
 @st.composite
 def segments(draw):
-    first, count = draw(st.integers(0, 2000)), draw(st.integers(1, 2000))
+    first = draw(st.integers(0, 2000))
+    count = draw(st.integers(1, 2000))
     shape = (first + count + draw(st.integers(0, 2000)),)
-    kind, dtype = draw(st.sampled_from(SEGMENTED)), draw(st.sampled_from(list(DTYPES)))
+    kind = draw(st.sampled_from(SEGMENTED))
+    dtype = draw(st.sampled_from(list(DTYPES)))
     return Descriptor(kind, ReduceOp.NONE, dtype, shape, -1, segment=(first, count))
 
 
@@ -240,7 +242,8 @@ def test_long_splits_are_described_briefly_and_told_apart():
 
 @given(st.integers(1, 6), st.data())
 def test_what_a_rank_deals_out_to_itself(world, data):
-    uneven, kind = data.draw(st.booleans()), data.draw(st.sampled_from([OpKind.SCATTER, OpKind.ALL_TO_ALL]))
+    uneven = data.draw(st.booleans())
+    kind = data.draw(st.sampled_from([OpKind.SCATTER, OpKind.ALL_TO_ALL]))
     splits = ()
     if kind == OpKind.ALL_TO_ALL and uneven:
         splits = tuple(data.draw(st.lists(st.integers(0, 5), min_size=world**2, max_size=world**2)))

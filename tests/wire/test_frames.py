@@ -102,7 +102,7 @@ def test_other_versions_are_named_whatever_follows(kind: int, version: int) -> N
         ([b"FZ" + bytes((PROTOCOL, 4)) + b'{"nonce":' + b"9" * 100_000 + b',"sent":0}'], "Ping is malformed"),
         ([b"FZ" + bytes((PROTOCOL, 6)) + b'{"reason":"\xff"}'], "Bye is malformed"),
     ],
-)  # fmt: skip
+)
 def test_refusals(parts: list[bytes], complaint: str) -> None:
     with pytest.raises(WireError) as caught:
         frames.decode(parts)
@@ -119,12 +119,16 @@ def test_many_wrong_fields_are_counted_not_listed() -> None:
 
 def longest(cls: type[messages.Control]) -> messages.Control:
     """Build the message of a kind whose JSON is as long as its model allows."""
-    text, name, number = "\0" * limits.TEXT_CHARS, "\0" * limits.NAME_CHARS, -1.2345678901234567e-300
+    text = "\0" * limits.TEXT_CHARS
+    name = "\0" * limits.NAME_CHARS
+    number = -1.2345678901234567e-300
     endpoints = ["\0" * limits.ENDPOINT_CHARS] * limits.ENDPOINTS
     who = dict(WHO, endpoints=endpoints, pub_endpoints=endpoints, local_endpoint=endpoints[0])
     who |= dict.fromkeys(("instance", "name", "key", "netns", "python", "version"), name)
     who |= dict.fromkeys(("uplink", "downlink"), 1.2345678901234567e-300)
-    u63, rank, u32 = (1 << 63) - 1, limits.RANKS - 1, (1 << 32) - 1
+    u63 = (1 << 63) - 1
+    rank = limits.RANKS - 1
+    u32 = (1 << 32) - 1
     values = {
         "arrived": True,
         "after": number,
@@ -189,9 +193,14 @@ def longest(cls: type[messages.Control]) -> messages.Control:
     if cls is messages.HostRows:
         host = "\0" * limits.HOST_NAME_CHARS
         record = messages.HostRecord(
-            key="<" * 40, name=host, name_version=u63, revocations=u63, removals=u63,
-            other_names=[host] * limits.HOST_NAMES, endpoints=endpoints[: limits.HOST_ENDPOINTS],
-        )  # fmt: skip
+            key="<" * 40,
+            name=host,
+            name_version=u63,
+            revocations=u63,
+            removals=u63,
+            other_names=[host] * limits.HOST_NAMES,
+            endpoints=endpoints[: limits.HOST_ENDPOINTS],
+        )
         return messages.HostRows(rows=[record] * limits.HOST_ROWS)
     values |= longest_of_jobs(cls, text, values["who"])
     return cls(**{field: values[field] for field in cls.model_fields})
@@ -199,7 +208,9 @@ def longest(cls: type[messages.Control]) -> messages.Control:
 
 def longest_of_members(cls: type[messages.Control]) -> dict[str, object]:
     """The fields that only messages about members have, or that mean something else there."""
-    u63, u32, tiny = (1 << 63) - 1, (1 << 32) - 1, 1.2345678901234567e-300
+    u63 = (1 << 63) - 1
+    u32 = (1 << 32) - 1
+    tiny = 1.2345678901234567e-300
     row = (WHO.peer, u63, 3, WHO.peer, "x" * limits.WHY_CHARS)
     riding = cls in (swarm.Probe, swarm.Alive)
     return {
@@ -223,20 +234,34 @@ def longest_of_members(cls: type[messages.Control]) -> dict[str, object]:
 
 def longest_of_jobs(cls: type[messages.Control], text: str, who: object) -> dict[str, object]:
     """The same for messages about jobs, whose fields are other things by the same names."""
-    u63, u32, job, seconds = (1 << 63) - 1, (1 << 32) - 1, '"' * 64, 123456789.12345678
+    u63 = (1 << 63) - 1
+    u32 = (1 << 32) - 1
+    job = '"' * 64
+    seconds = 123456789.12345678
     party = jobs.Participant(
-        id=u32, pid=u32, slots=limits.MEMBERS, place=limits.MEMBERS - 1, low=limits.MEMBERS,
-        high=limits.MEMBERS, state=jobs.ParticipantState.WAITING, round=GID, waited_s=seconds,
+        id=u32,
+        pid=u32,
+        slots=limits.MEMBERS,
+        place=limits.MEMBERS - 1,
+        low=limits.MEMBERS,
+        high=limits.MEMBERS,
+        state=jobs.ParticipantState.WAITING,
+        round=GID,
+        waited_s=seconds,
         text="\0" * limits.PARTICIPANT_CHARS,
-    )  # fmt: skip
-    key, value = "\0" * limits.KEY_CHARS, b"x" * limits.VALUE_BYTES
+    )
+    key = "\0" * limits.KEY_CHARS
+    value = b"x" * limits.VALUE_BYTES
     call = jobs.StoreCall(
         op=jobs.StoreOp.COMPARE_SET, key=key, value=value, expected=value, amount=-(1 << 63), wait_s=seconds
     )
     outcome = jobs.StoreOutcome(
-        code="\0" * limits.NAME_CHARS, text=text, value=value, number=-(1 << 63),
+        code="\0" * limits.NAME_CHARS,
+        text=text,
+        value=value,
+        number=-(1 << 63),
         keys=[key] * limits.STORE_KEYS_PAGE,
-    )  # fmt: skip
+    )
     common: dict[str, object] = {"job": job, "round": GID, "call": call, "outcome": outcome, "n": u63}
     common |= {"who": who, "once": u63, "version": u63, "yes": False, "go": False}
     common |= {"parties": [party] * limits.PARTICIPANTS, "peers": [WHO.peer] * limits.ROUND_PEERS}
@@ -244,11 +269,27 @@ def longest_of_jobs(cls: type[messages.Control], text: str, who: object) -> dict
     common |= {"lifetime_s": 299.99999999999994, "denies": [WHO.peer] * limits.JOB_DENIALS}
     name = common["instance"] = "\0" * limits.NAME_CHARS
     common["beat"] = jobs.Heartbeat(
-        id=WHO.peer, pid=u32, setup=name, serial=u63, step=u63, lineage=GID, attempt=u63, view=GID,
-        last_view=GID, size=limits.MEMBERS, since=u63, held=[(u63, u63)] * limits.TEAM_SPANS, share=u32,
-        speed=seconds, uplink=seconds, fetch=GID, donors=[WHO.peer] * limits.TEAM_DONORS,
-        lost=[(WHO.peer, u63)] * limits.TEAM_LOSSES, dropped=u63, text=name,
-    )  # fmt: skip
+        id=WHO.peer,
+        pid=u32,
+        setup=name,
+        serial=u63,
+        step=u63,
+        lineage=GID,
+        attempt=u63,
+        view=GID,
+        last_view=GID,
+        size=limits.MEMBERS,
+        since=u63,
+        held=[(u63, u63)] * limits.TEAM_SPANS,
+        share=u32,
+        speed=seconds,
+        uplink=seconds,
+        fetch=GID,
+        donors=[WHO.peer] * limits.TEAM_DONORS,
+        lost=[(WHO.peer, u63)] * limits.TEAM_LOSSES,
+        dropped=u63,
+        text=name,
+    )
     return common if 48 <= cls.KIND <= 55 else {}
 
 

@@ -129,7 +129,8 @@ def test_the_fuzz_corpus_is_made_of_messages() -> None:
 
 
 def test_mutants_are_neither_all_messages_nor_all_refused() -> None:
-    rng, seeds = random.Random(7), fuzz.corpus()
+    rng = random.Random(7)
+    seeds = fuzz.corpus()
     accepted = sum(fuzz.check(fuzz.mutate(rng.choice(seeds), rng)) for _ in range(5000))
     assert 100 < accepted < 4900
 
@@ -137,8 +138,11 @@ def test_mutants_are_neither_all_messages_nor_all_refused() -> None:
 def test_the_fuzz_target_runs_by_itself() -> None:
     done = subprocess.run(
         [sys.executable, str(FUZZ), "--seconds", "1", "--seed", "1"],
-        capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     if importlib.util.find_spec("atheris") is None:
         found = re.search(r"(\d+) inputs, (\d+) of them messages, no finding", done.stdout)

@@ -16,7 +16,10 @@ from frogzmq.wire import limits, local
 from frogzmq.wire.messages import PROTOCOL, JoinGroup
 
 N = len(PAYLOAD)
-F, D, L, M = local.INLINE, local.NODATA, local.FINAL, local.MAPPED
+F = local.INLINE
+D = local.NODATA
+L = local.FINAL
+M = local.MAPPED
 RUN = local.encode_runs([(0, 4096, 5)])
 HUGE = limits.TENSOR_BYTES + 1
 BEYOND = 1 << 63
@@ -156,7 +159,7 @@ def test_the_largest_post_and_result_fit() -> None:
         (b"\x47\x00" + b'{"snapshot":' + b'{"a":' * 5000, "Peeked is malformed"),
         (b"\x0a\x00" + bytes(limits.JSON_PIECE_BYTES + 1), "kind 10 is malformed"),
     ],
-)  # fmt: skip
+)
 def test_refusals(datagram: bytes, complaint: str) -> None:
     with pytest.raises(WireError) as caught:
         local.decode(datagram)
@@ -237,7 +240,8 @@ def test_kinds_of_the_other_direction_are_refused(accept: str, wrong: frozenset[
 
 def test_the_sum_of_pieces_is_bounded() -> None:
     piece = b"\x47\x01" + bytes(limits.JSON_PIECE_BYTES)
-    assembler, fed = local.Assembler(), 0
+    assembler = local.Assembler()
+    fed = 0
     tracemalloc.start()
     try:
         with pytest.raises(WireError, match="longer than 16777216 bytes"):  # noqa: PT012

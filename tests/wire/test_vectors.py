@@ -39,7 +39,8 @@ def test_control(message: messages.Message) -> None:
 
 def test_chunk() -> None:
     stored = (VECTORS / "peer-chunk.bin").read_bytes()
-    head, payload = stored[: frames.CHUNK_HEADER_BYTES], stored[frames.CHUNK_HEADER_BYTES :]
+    head = stored[: frames.CHUNK_HEADER_BYTES]
+    payload = stored[frames.CHUNK_HEADER_BYTES :]
     assert frames.encode_chunk(CHUNK) == head, HINT
     assert frames.decode([head, payload]) == frames.ChunkFrame(CHUNK, PAYLOAD)
 
@@ -48,7 +49,8 @@ def test_announcement_of_a_chunk() -> None:
     head = frames.encode_chunk(CHUNK)
     assert announce(head) == b"FZ\x03\x22" + head[4:], HINT
     assert announced(announce(head)) == ChunkAnnouncement(head, head)
-    name, key = bytes(range(16)), bytes(range(32))
+    name = bytes(range(16))
+    key = bytes(range(32))
     assert announce_sealed(name, key, head) == b"FZ\x03\x23" + name + key + head[4:], HINT
     assert announced(announce_sealed(name, key, head)) == ChunkAnnouncement(name, head, key)
 

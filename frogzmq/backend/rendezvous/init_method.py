@@ -74,15 +74,21 @@ def _meet(url: str, timeout: timedelta) -> tuple[Store, int, int]:
     gone: dict[int, str] = {}
     client.jobs.on_news = lambda news: gone.update({news.seat: news.text})
     request = JobJoin(
-        job=job, slots=1, place=rank, low=low, high=high, last_call_s=last_call_s,
+        job=job,
+        slots=1,
+        place=rank,
+        low=low,
+        high=high,
+        last_call_s=last_call_s,
         timeout_s=to_seconds(timeout),
-    )  # fmt: skip
+    )
     try:
         formed = client.jobs.join(request)
     except BaseException:
         client.close(False, "it did not come about")
         raise
-    _clients[key], _gone[key] = client, gone
+    _clients[key] = client
+    _gone[key] = gone
     return FrogStore.of(client, formed, timeout), formed.here, len(formed.seats)
 
 
@@ -183,14 +189,17 @@ def open_store(
 
 
 def _await_master(host: str, port: int, timeout_s: float) -> None:
-    begin, pause, report = time.monotonic(), 0.01, REPORT_S
+    begin = time.monotonic()
+    pause = 0.01
+    report = REPORT_S
     while True:
         try:
             patience = max(1.0, min(0.5 * (time.monotonic() - begin), ANSWER_S))
             socket.create_connection((host, port), timeout=patience).close()
             return
         except OSError as error:
-            why, unknown = error.strerror or str(error), isinstance(error, socket.gaierror)
+            why = error.strerror or str(error)
+            unknown = isinstance(error, socket.gaierror)
         waited = time.monotonic() - begin
         if waited >= timeout_s or (unknown and waited >= NAME_S):
             raise PeerUnreachable(
@@ -221,7 +230,8 @@ def meet_by_environment(
     if not round_id:
         yield from original(url, timeout=timeout, **more)
         return
-    rank, size = int(query.get("rank") or env["RANK"]), int(query.get("world_size") or env["WORLD_SIZE"])
+    rank = int(query.get("rank") or env["RANK"])
+    size = int(query.get("world_size") or env["WORLD_SIZE"])
     with surfaced():
         client = Client()
     store: Store = FrogStore(client, round_id, machines, timeout)

@@ -55,15 +55,22 @@ from frogzmq.wire.messages import Identity, Member
 
 logger = logging.getLogger("frogzmq")
 
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.0005, 0.2  # between looks at the store, each 1.5 times the one before
+# between looks at the store, each 1.5 times the one before
+FIRST_PAUSE_S = 0.0005
+LONGEST_PAUSE_S = 0.2
 LOOK_S = 1.0  # how often a rank that waits says that it lives, and looks whether the others do
 SILENT_S = 15.0  # a process on another kernel that gives no sign for so long is dead: as a silent machine is
-HEAR_S, MISMATCH_HEAR_S = 1.0, 4.0
+HEAR_S = 1.0
+MISMATCH_HEAR_S = 4.0
 """How long rank 0, which mostly has the store, lets the others read there why the group failed; the second
 where they are still to come."""
 CLAIM_S = 4.0  # how long a second claimant of a rank waits for a sign of a first one on another kernel
-REPORT_S, LONGEST_REPORT_S = 5.0, 30.0  # how soon a rank says who is missing, and how often later on
-FIRST_ASK_S, ASK_S = 2.0, 5.0  # when a rank that waits looks for what the others may be doing instead
+# how soon a rank says who is missing, and how often later on
+REPORT_S = 5.0
+LONGEST_REPORT_S = 30.0
+# when a rank that waits looks for what the others may be doing instead
+FIRST_ASK_S = 2.0
+ASK_S = 5.0
 LOOKS_PER_S = 20_000  # most that all ranks together ask of the store: large groups look less often
 _CONTEXT = "frogzmq 2026 v1 group id"
 
@@ -148,13 +155,25 @@ class RankMeeting:
     """One rank's way through the generations of a group (see the module), until one is formed."""
 
     def __init__(
-        self, store: Store, name: str, rank: int, size: int, record: StoreRecord, here: ThisProcess,
+        self,
+        store: Store,
+        name: str,
+        rank: int,
+        size: int,
+        record: StoreRecord,
+        here: ThisProcess,
         all_here: Callable[[str, dict[int, StoreRecord]], Any],
-        checks: Sequence[DeadlockCheck | FirstReleaseCheck] = (), liveness: Liveness | None = None,
-    ) -> None:  # fmt: skip
+        checks: Sequence[DeadlockCheck | FirstReleaseCheck] = (),
+        liveness: Liveness | None = None,
+    ) -> None:
         self._keys = Keys(store)
-        self._name, self._rank, self._size, self._record = name, rank, size, record
-        self._here, self._checks, self._liveness = here, checks, liveness or Liveness()
+        self._name = name
+        self._rank = rank
+        self._size = size
+        self._record = record
+        self._here = here
+        self._checks = checks
+        self._liveness = liveness or Liveness()
         self._all_here = all_here  # called with the name of the group to be, and with every rank's record
         self._offered: Any = None
         self._since = max(here.begun, _told_at)
@@ -173,11 +192,13 @@ class RankMeeting:
     def run(self, timeout_s: float) -> None:
         """Return when a group is formed with this rank in it: the last that ``all_here`` was told of."""
         global _told_at
-        now, self._timeout_s = self._here.clock(), timeout_s
+        now = self._here.clock()
+        self._timeout_s = timeout_s
         self._deadline = now + timeout_s
         self._beat_at = self._look_at = now + LOOK_S / 4
         self._ask_at = now + FIRST_ASK_S
-        self._report_at, self._report_s = now + REPORT_S, REPORT_S
+        self._report_at = now + REPORT_S
+        self._report_s = REPORT_S
         self._number = self._keys.add("generation", 0)
         try:
             while not self._generation():
@@ -209,7 +230,8 @@ class RankMeeting:
     # ------------------------------------------------------------------ one generation
     def _generation(self) -> bool:
         """Take part in the current generation; True where the group is formed."""
-        self._claims, self._awaited = {}, set()
+        self._claims = {}
+        self._awaited = set()
         self._claimed = self._agreed = self._lived = formed = False
         why = "the group did not come about"
         try:
@@ -243,7 +265,8 @@ class RankMeeting:
             if self._keys.add(self._key("here"), 1) >= self._size:  # more: a larger start has left claims
                 self._keys.put(self._key("all"), secrets.token_hex(16))
             return True
-        until, pause = self._here.clock() + CLAIM_S, FIRST_PAUSE_S
+        until = self._here.clock() + CLAIM_S
+        pause = FIRST_PAUSE_S
         while self._keys.look(self._key("end")) is None:
             lives = holder["token"] != self._here.token and self._lives(self._rank, holder)
             if lives:
@@ -268,7 +291,8 @@ class RankMeeting:
             session = None if self._agreed else self._keys.look(self._key("all"))
             if session is not None and self._everybody():
                 self._offered = self._all_here(session, self._claims)
-                self._agreed, pause = True, FIRST_PAUSE_S
+                self._agreed = True
+                pause = FIRST_PAUSE_S
                 if self._keys.add(self._key("yes"), 1) == self._size:
                     return self._ended(self._end({"formed": True}))
             end = self._keys.look(self._key("end"))
@@ -385,8 +409,12 @@ class RankMeeting:
             self._report_at = now + self._report_s
             logger.warning(
                 "group %r: waiting for %s (%d of %d are here)%s",
-                self._name, _ranks(self._missing()), len(self._claims), self._size, self._quitters(),
-            )  # fmt: skip
+                self._name,
+                _ranks(self._missing()),
+                len(self._claims),
+                self._size,
+                self._quitters(),
+            )
 
     def _read_claims(self) -> None:
         for rank in range(self._size):
@@ -402,11 +430,14 @@ class RankMeeting:
         lives = self._here.lives(record["life"])
         if lives is not None:
             return lives
-        now, key = self._here.clock(), (self._number, rank)
+        now = self._here.clock()
+        key = (self._number, rank)
         beat = self._keys.look(self._key(rank, "beat")) or ""
         last, at, heard = self._pulses.get(key, (beat, now, False))
         if beat != last:
-            last, at, heard = beat, now, True
+            last = beat
+            at = now
+            heard = True
         self._pulses[key] = last, at, heard
         return False if now - at >= SILENT_S else heard or None
 
@@ -505,7 +536,8 @@ class ThisProcess:
 
     def __init__(self) -> None:
         global _token
-        self.pid, self.host = os.getpid(), socket.gethostname()[:256]
+        self.pid = os.getpid()
+        self.host = socket.gethostname()[:256]
         if _token[1] != self.pid:
             _token = (secrets.token_hex(8), self.pid)
         self.token = _token[0]  # tells the process from an earlier one with the same number
@@ -619,7 +651,8 @@ class FirstReleaseCheck:
 
     def __init__(self, store: Store, name: str, ranks: Sequence[int], rank: int, record: StoreRecord) -> None:
         self._keys = Keys(PrefixStore(f"of {_members(ranks)}", store) if ranks else store)
-        self._name, self._rank = name, rank
+        self._name = name
+        self._rank = rank
         self._mine = dict(record, software=dict(record["software"], protocol=max(2, messages.PROTOCOL)))
         self._told = False
 
@@ -671,8 +704,10 @@ class DeadlockCheck:
         # Of groups that their members make alone, torch's names differ from rank to rank.
         self._alone = is_hashed(name)
         self._group = f"{'group' if self._alone else f'group {name!r}'} of ranks {list(ranks)}"
-        self._ranks, self._me = ranks, ranks[rank] if ranks else rank
-        self._token, self._beat = token, 0
+        self._ranks = ranks
+        self._me = ranks[rank] if ranks else rank
+        self._token = token
+        self._beat = 0
         self._seen: dict[int, int] = {}
 
     def __enter__(self) -> DeadlockCheck:
@@ -721,9 +756,13 @@ class DeadlockCheck:
     def _write(self, missing: Sequence[int], against: Sequence[str] = ()) -> None:
         assert self._keys is not None
         record = {
-            "group": self._group, "missing": missing, "beat": self._beat, "open": _waiting,
-            "token": self._token, "against": against,
-        }  # fmt: skip
+            "group": self._group,
+            "missing": missing,
+            "beat": self._beat,
+            "open": _waiting,
+            "token": self._token,
+            "against": against,
+        }
         self._keys.set(f"frogzmq asks/{self._me}", record)
 
     def _read(self, ranks: Iterable[int]) -> list[tuple[int, StoreRecord]]:

@@ -40,7 +40,9 @@ class FrogStore(Store):
         self, client: Client, round_id: str, machines: int, timeout: timedelta = timedelta(seconds=300)
     ) -> None:
         super().__init__()
-        self.client, self.round, self.machines = client, round_id, machines
+        self.client = client
+        self.round = round_id
+        self.machines = machines
         self.set_timeout(timeout)
         _kept.append(self)
 
@@ -59,7 +61,8 @@ class FrogStore(Store):
         return self._one(StoreOp.ADD, key, amount=amount).number
 
     def compare_set(self, key: str, expected: str | bytes, desired: str | bytes) -> bytes:
-        value, expected = _encoded(desired), _encoded(expected)
+        value = _encoded(desired)
+        expected = _encoded(expected)
         return self._one(StoreOp.COMPARE_SET, key, value=value, expected=expected).value
 
     def append(self, key: str, value: str | bytes) -> None:
@@ -127,9 +130,14 @@ class FrogStore(Store):
         return timeout
 
     def _call(
-        self, op: StoreOp, key: str, value: bytes = b"", expected: bytes = b"", amount: int = 0,
+        self,
+        op: StoreOp,
+        key: str,
+        value: bytes = b"",
+        expected: bytes = b"",
+        amount: int = 0,
         timeout: Duration | None = None,
-    ) -> StoreCall:  # fmt: skip
+    ) -> StoreCall:
         if len(key) > KEY_CHARS or max(len(value), len(expected)) > VALUE_BYTES:
             raise surface(
                 errors.ConfigError(

@@ -103,10 +103,17 @@ class FrogRendezvous(RendezvousHandler):
             raise RendezvousClosedError(f"job {self._job!r} was closed here")
         client = self._connected()
         request = JobJoin(
-            job=self._job, slots=1, place=-1, low=self._parameters.min_nodes, high=self._parameters.max_nodes,
-            last_call_s=self._last_call_s, timeout_s=self._join_s, at=self._at, stays=True,
+            job=self._job,
+            slots=1,
+            place=-1,
+            low=self._parameters.min_nodes,
+            high=self._parameters.max_nodes,
+            last_call_s=self._last_call_s,
+            timeout_s=self._join_s,
+            at=self._at,
+            stays=True,
             team=jobs.job_of("team", self._parameters.run_id),
-        )  # fmt: skip
+        )
         try:
             formed = client.jobs.join(request)
         except errors.DeadlineExceeded as error:
@@ -124,13 +131,17 @@ class FrogRendezvous(RendezvousHandler):
         first = host_of(formed.seats[0].address)
         # Nothing listens there: for scripts that read MASTER_ADDR, or open a store of their own.
         master = RendezvousStoreInfo.build(formed.here, PrefixStore("launcher", store), first)
-        address, port = master.master_addr, master.master_port
+        address = master.master_addr
+        port = master.master_port
         set_for_children("FROGZMQ_STORE", store_variable(formed.round, store.machines, address, port))
         set_for_children("FROGZMQ_NNODES", f"{request.low}:{request.high}")
         logger.warning(
             "job %r begins on %s: this is machine %d of %d",
-            self._job, ", ".join(seat.name for seat in formed.seats), formed.here, len(formed.seats),
-        )  # fmt: skip
+            self._job,
+            ", ".join(seat.name for seat in formed.seats),
+            formed.here,
+            len(formed.seats),
+        )
         return RendezvousInfo(store, formed.here, len(formed.seats), master)
 
     def _connected(self) -> Client:

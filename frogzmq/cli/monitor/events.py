@@ -25,7 +25,8 @@ FOLLOW_S = 0.3
 
 
 def show_events(directory: Path, *, follow: bool, everywhere: bool, machine: str, as_json: bool) -> None:
-    out, shown = console(), set[LogEntry]()
+    out = console()
+    shown = set[LogEntry]()
     looks = (
         _of_fabric(directory, machine) if everywhere or machine else _of_file(state_dir(directory), follow)
     )
@@ -49,7 +50,8 @@ def _read(folder: Path) -> set[LogEntry]:
 
 def _of_file(folder: Path, follow: bool) -> Iterator[set[LogEntry]]:
     """Needs no peer: it is read after a crash."""
-    entries, size = _read(folder), -1
+    entries = _read(folder)
+    size = -1
     if not entries and not follow and not any((folder / name).exists() for name in (NEWER, OLDER)):
         raise ConfigError(
             f"no peer has written an event log in {folder}; name its folder with --runtime-dir or "

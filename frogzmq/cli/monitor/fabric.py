@@ -16,7 +16,8 @@ Row = dict[str, Any]
 SILENT_S = 4.0  # a report that is older says nothing of the present
 WAITING_S = 1.0  # an operation that is open for less is not worth a word
 HISTORY = 60  # reports of each machine whose rates are kept
-SHOWN_EVENTS, KEPT_EVENTS = 50, limits.EVENTS_TOLD * (limits.WATCHED + 1)
+SHOWN_EVENTS = 50
+KEPT_EVENTS = limits.EVENTS_TOLD * (limits.WATCHED + 1)
 GONE = ("lost", "down", "dead", "left")
 
 
@@ -32,7 +33,8 @@ class FabricState:
     """Takes what a peer publishes. Times are seconds of any monotonic clock."""
 
     def __init__(self) -> None:
-        self.here, self.now = "", 0.0
+        self.here = ""
+        self.now = 0.0
         self.events: dict[LogEntry, str] = {}  # in order of arrival, each with the peer that logged it
         self._machines: dict[str, HeardMachine] = {}
 
@@ -43,9 +45,12 @@ class FabricState:
             if len(self.events) > KEPT_EVENTS:
                 del self.events[next(iter(self.events))]
             return
-        peer, report = message["peer"], MachineReport.model_validate(message["report"])
+        peer = message["peer"]
+        report = MachineReport.model_validate(message["report"])
         machine = self._machines.setdefault(peer, HeardMachine(message["name"], report, self.now))
-        machine.name, machine.report, machine.at = message["name"], report, self.now
+        machine.name = message["name"]
+        machine.report = report
+        machine.at = self.now
         machine.rates.append((round(report.load.sent_bytes_per_s), round(report.load.received_bytes_per_s)))
         if message["local"]:
             self.here = peer
@@ -71,7 +76,8 @@ class FabricState:
 
     def overview(self) -> Row:
         """Plain values; docs/LOOKING_INSIDE.md has the keys."""
-        answering, links = self._answering, self._links
+        answering = self._answering
+        links = self._links
         machines = [self._machine(peer, answering, links.get(peer)) for peer in {**self._machines, **links}]
         groups = defaultdict[str, dict[str, GroupReport]](dict)
         for peer, machine in answering.items():
@@ -88,17 +94,30 @@ class FabricState:
         }
 
     def _machine(self, peer: str, answering: dict[str, HeardMachine], link: LinkReport | None) -> Row:
-        known, answers = self._machines.get(peer), peer in answering
+        known = self._machines.get(peer)
+        answers = peer in answering
         row: Row = {
-            "peer": peer, "name": known.name if known else (link and link.name) or peer, "state": "up",
-            "here": peer == self.here, "answers": answers, "reason": "", "links": [], "history": [],
-        }  # fmt: skip
+            "peer": peer,
+            "name": known.name if known else (link and link.name) or peer,
+            "state": "up",
+            "here": peer == self.here,
+            "answers": answers,
+            "reason": "",
+            "links": [],
+            "history": [],
+        }
         if known is not None and answers:
             report = known.report
-            return row | report.load.model_dump() | {
-                "rtt_s": link and link.rtt_s, "counters": report.counters, "history": list(known.rates),
-                "links": [each.model_dump() for each in report.links if each.way],
-            }  # fmt: skip
+            return (
+                row
+                | report.load.model_dump()
+                | {
+                    "rtt_s": link and link.rtt_s,
+                    "counters": report.counters,
+                    "history": list(known.rates),
+                    "links": [each.model_dump() for each in report.links if each.way],
+                }
+            )
         if link is not None and link.state not in ("up", "alive", "slow"):
             return row | {"state": link.state, "reason": link.reason}
         why = f"no report for {self.now - known.at:.0f} s" if known else "no report yet"
@@ -116,7 +135,8 @@ class FabricState:
             own = [group for views in groups.values() for group in views.values() if group.job == name]
             rates = [row["steps_per_s"] for row in rows if row["steps"]]
             job = {
-                "name": name, "steps": max(row["steps"] for row in rows),
+                "name": name,
+                "steps": max(row["steps"] for row in rows),
                 "steps_per_s": median(rates or [0.0]),
                 "elapsed_s": max([row["elapsed_s"] for row in rows] + [group.elapsed_s for group in own]),
                 "left_s": median([row["left_s"] for row in rows if row["left_s"]] or [0.0]),
@@ -124,7 +144,7 @@ class FabricState:
                 "error": next((group.error for group in own if group.error), ""),
                 "peers": sorted({row["peer"] for row in rows} | {h.peer for each in own for h in each.hosts}),
                 "processes": sorted(rows, key=lambda row: (row["rank"] or 0, row["machine"], row["pid"])),
-            }  # fmt: skip
+            }
             jobs.append(job)
         return jobs
 
@@ -140,7 +160,8 @@ class FabricState:
             return
         op, began, peer = min(waits, key=lambda wait: (not wait[0].seq, wait[0].seq, wait[1]))
         same = [wait for wait in waits if (wait[0].seq, wait[0].what) == (op.seq, op.what)]
-        group, lacked = views[peer], {rank for wait in same for rank in wait[0].missing}
+        group = views[peer]
+        lacked = {rank for wait in same for rank in wait[0].missing}
         whys = [
             (rank, host, self._why(views, host.peer, rank, op, began))
             for host in group.hosts
@@ -150,11 +171,18 @@ class FabricState:
         absent = [each for each in whys if each[2]]
         for rank, host, why in absent or [each for each in whys if each[0] in lacked]:
             yield {
-                "job": group.job, "group": group.name, "op": op.seq, "what": op.what, "rank": rank,
-                "machine": host.name, "peer": host.peer, "why": why or "its bytes are under way",
-                "absent": bool(why), "for_s": self.now - began,
+                "job": group.job,
+                "group": group.name,
+                "op": op.seq,
+                "what": op.what,
+                "rank": rank,
+                "machine": host.name,
+                "peer": host.peer,
+                "why": why or "its bytes are under way",
+                "absent": bool(why),
+                "for_s": self.now - began,
                 "waiters": sorted(self._machines[wait[2]].name for wait in same),
-            }  # fmt: skip
+            }
 
     def _why(self, views: dict[str, GroupReport], peer: str, rank: int, op: OpReport, began: float) -> str:
         if peer not in views:
@@ -176,9 +204,11 @@ class FabricState:
             for op in reversed(group.ops):
                 arrivals = sorted(op.observed, key=lambda each: each.at_s)
                 yield op.model_dump() | {
-                    "job": group.job, "group": group.name, "seen_by": peer,
+                    "job": group.job,
+                    "group": group.name,
+                    "seen_by": peer,
                     "observed": [x.model_dump() | {"machine": names.get(x.peer, "?")} for x in arrivals],
-                }  # fmt: skip
+                }
 
 
 def _process(
@@ -192,9 +222,13 @@ def _process(
     ]
     stands = process.steps_per_s * (process.told_s_ago - 2) > 3  # three steps are overdue
     return process.model_dump(exclude={"job", "told_s_ago"}) | {
-        "peer": peer, "machine": machine.name, "rank": widest[1].rank if widest else None,
-        "steps_per_s": 0.0 if stands else process.steps_per_s, "left_s": 0.0 if stands else process.left_s,
+        "peer": peer,
+        "machine": machine.name,
+        "rank": widest[1].rank if widest else None,
+        "steps_per_s": 0.0 if stands else process.steps_per_s,
+        "left_s": 0.0 if stands else process.left_s,
         "elapsed_s": process.elapsed_s + process.told_s_ago,
         "waiting_share": process.waiting_share if process.steps_per_s and not stands else None,
-        "waited_for_s": sum(waited), "grouped_s": widest[0].elapsed_s if widest else 0.0,
-    }  # fmt: skip
+        "waited_for_s": sum(waited),
+        "grouped_s": widest[0].elapsed_s if widest else 0.0,
+    }

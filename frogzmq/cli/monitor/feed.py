@@ -16,7 +16,8 @@ class FabricFeed:
     """The peer asks the other machines for as long as this is open."""
 
     def __init__(self, directory: Path) -> None:
-        self.state, self._directory = FabricState(), directory
+        self.state = FabricState()
+        self._directory = directory
         self._subscriber = Subscriber(directory, ("event", "machine"))
 
     def read(self, seconds: float = 0.0) -> FabricState:

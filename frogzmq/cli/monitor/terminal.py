@@ -57,8 +57,11 @@ class PeekApp(App[FrogError]):
 
     def __init__(self, peer: PeerQuery, feed: FabricFeed, interval_s: float) -> None:
         super().__init__()
-        self._peer, self._feed, self._interval_s = peer, feed, interval_s
-        self._choice, self._page = ViewChoice(), ""
+        self._peer = peer
+        self._feed = feed
+        self._interval_s = interval_s
+        self._choice = ViewChoice()
+        self._page = ""
         self.animation_level = "none"
 
     def compose(self) -> ComposeResult:

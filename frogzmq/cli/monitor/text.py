@@ -15,7 +15,8 @@ from rich.text import Text
 from frogzmq.cli.view import BUGS, Columns, Row, ranks_text, seconds, state_text
 
 BARS = "▁▂▃▄▅▆"
-MOST_OPS, MOST_EVENTS = 6, 20
+MOST_OPS = 6
+MOST_EVENTS = 20
 SORTS: dict[str, Callable[[Row], Any]] = {
     "name": lambda row: row["name"],
     "CPU": lambda row: -(row.get("cpu") or 0),
@@ -67,7 +68,8 @@ def _title(text: str) -> Text:
 
 
 def _job(job: Row, waiting: list[Row]) -> Iterator[Text]:
-    rate, many = job["steps_per_s"], len(job["peers"])
+    rate = job["steps_per_s"]
+    many = len(job["peers"])
     pace = f"{seconds(1 / rate)} a step" if 0 < rate < 0.1 else f"{rate:.2f} steps/s"
     facts = [f"step {job['steps']}", pace] if job["steps"] else [f"{job['ops_done']} ops done"]
     facts += [f"{many} machine{'s' * (many != 1)}", f"for {seconds(job['elapsed_s'])}"]
@@ -129,9 +131,12 @@ def _machines(machines: list[Row], width: int) -> Iterator[RenderableType]:
 
 def _links(machine: Row) -> Iterator[RenderableType]:
     columns: Columns = {
-        "machine": lambda row: row["name"], "state": state_text, "way": lambda row: row["way"],
-        "sent": lambda row: _mbit(row["sent_bytes_per_s"]), "RTT": lambda row: seconds(row["rtt_s"]),
-    }  # fmt: skip
+        "machine": lambda row: row["name"],
+        "state": state_text,
+        "way": lambda row: row["way"],
+        "sent": lambda row: _mbit(row["sent_bytes_per_s"]),
+        "RTT": lambda row: seconds(row["rtt_s"]),
+    }
     yield _table(columns, machine["links"])
     for gpu in machine.get("gpus", ()):
         memory = f"{gpu['memory_bytes'] / 2**30:.1f} of {gpu['memory_total_bytes'] / 2**30:.0f} GiB"
@@ -160,7 +165,8 @@ PROCESSES: Columns = {
 
 
 def event_line(event: Row, clock: str = "%H:%M:%S") -> Text:
-    when, kind = datetime.fromtimestamp(event["at"]).strftime(clock), event["kind"]
+    when = datetime.fromtimestamp(event["at"]).strftime(clock)
+    kind = event["kind"]
     return Text.assemble(
         (f"{when} {event['machine']} | ", "dim"), (kind, EVENT_STYLES.get(kind, "")), f": {event['text']}"
     )

@@ -30,7 +30,9 @@ PORT = 29660
 LOCAL = ("localhost", "127.0.0.1", "::1")
 EVERY_S = 1.0  # machines report no more often
 LINGER_S = 30.0  # so long after the last look, peers are left alone again
-CALLERS, CALLER_S = 32, 10.0  # connections at a time; how long one may take to ask, or to read
+# connections at a time; how long one may take to ask, or to read
+CALLERS = 32
+CALLER_S = 10.0
 PAGE = {
     "/": ("index.html", "text/html"),
     "/page.css": ("page.css", "text/css"),
@@ -79,7 +81,8 @@ class PageServer(ThreadingTCPServer):
     def __init__(self, bind: str, port: int, hosts: Sequence[str]) -> None:
         self.address_family = socket.AF_INET6 if ":" in bind else socket.AF_INET
         self.hosts = {*LOCAL, socket.gethostname().lower(), *hosts}
-        self.latest, self._places = LatestOverview(), threading.Semaphore(CALLERS)
+        self.latest = LatestOverview()
+        self._places = threading.Semaphore(CALLERS)
         super().__init__((bind, port), PageRequest)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
@@ -144,7 +147,8 @@ def serve(directory: Path, bind: str, port: int | None, hosts: Sequence[str]) ->
     for host in hosts:
         if not _host_of(host):
             raise ConfigError(f"--host: {host!r} is not allowed; give a name or an address, as 192.168.1.7")
-    names, port = list(map(_host_of, hosts)), PORT if port is None else port
+    names = list(map(_host_of, hosts))
+    port = PORT if port is None else port
     everywhere = "::" if any(":" in name for name in names) else "0.0.0.0"
     bind = bind.strip("[]") or (everywhere if set(names) - set(LOCAL) else "127.0.0.1")
     names = ["127.0.0.1" if bind in ("0.0.0.0", "::") else bind.lower(), *names]
@@ -214,7 +218,11 @@ class FabricMetrics(Collector):
         self._overview = overview
 
     def collect(self) -> Iterator[Metric]:
-        machines, gpus, links, jobs, ranks = [], [], [], [], []
+        machines = []
+        gpus = []
+        links = []
+        jobs = []
+        ranks = []
         for row in self._overview["machines"]:
             who = {"machine": row["name"], "peer": row["peer"]}
             machines.append(

@@ -32,7 +32,8 @@ CHANGED = 1.1  # A machine says what its line takes when it is so many times mor
 REPEAT_S = 1.0  # After this long without an answer, words are repeated: a connection may have broken.
 REST_S = 2.0  # Time between two tables, at least.
 GATHER_S = 0.3  # What one machine says is heard together with what the others say soon after.
-FIRST_S, PERSIST_S = 4.0, 3.0
+FIRST_S = 4.0
+PERSIST_S = 3.0
 """Later than so long after the last line became known, a new table must have been worth it for ``PERSIST_S``:
 in the course of a job measurements are too low now and then. First ones are so by up to a half, while
 connections gather speed: unequal shares for lines that differ by less have to last as well."""
@@ -105,7 +106,8 @@ class GroupPlans:
         self.deadline = math.inf
         self._offer: TableOffer | None = None
         self._held: BandwidthOffer | None = None
-        self._told, self._told_at = 0.0, -math.inf
+        self._told = 0.0
+        self._told_at = -math.inf
         self._rest_until = -math.inf
         self._new_line_at = math.inf  # When a line was last heard of for the first time.
         self._worth_at = math.inf  # Since when a new table has been worth it.
@@ -118,13 +120,18 @@ class GroupPlans:
             table = next((table for table in reversed(self.tables) if seq >= table.first), self.tables[0])
         local = table.plans.get(descriptor)
         if local is None:
-            group, settings = self.group, self.group.settings
+            group = self.group
+            settings = self.group.settings
             plan = make_plan(
-                descriptor, group.hosts, group.options.mode, group.options.order,
-                chunk_bytes=settings.chunk_bytes, small_bytes=settings.small_bytes,
+                descriptor,
+                group.hosts,
+                group.options.mode,
+                group.options.order,
+                chunk_bytes=settings.chunk_bytes,
+                small_bytes=settings.small_bytes,
                 shares=table.shares if descriptor.kind == OpKind.ALL_REDUCE else table.passing,
                 turn_bytes=table.turn_bytes,
-            )  # fmt: skip
+            )
             if len(table.plans) >= MAX_PLANS or table.pieces >= MAX_PIECES:
                 table.plans.clear()
                 table.pieces = 0
@@ -135,7 +142,8 @@ class GroupPlans:
     def holds(self, seq: int, descriptor: Descriptor) -> bool:
         if seq < self.hold_from:
             return False
-        settings, group = self.group.settings, self.group
+        settings = self.group.settings
+        group = self.group
         return has_owners(descriptor, len(group.hosts), group.options.mode, settings.small_bytes)
 
     def measured(self, rate: float, now: float, out: list[Effect]) -> None:
@@ -145,7 +153,8 @@ class GroupPlans:
         if self.group.here == 0:
             self._learn(0, rate, now)
         elif not self._told / CHANGED < rate < self._told * CHANGED or now - self._told_at > 3 * REPEAT_S:
-            self._told, self._told_at = rate, now
+            self._told = rate
+            self._told_at = now
             out.append(Send(self.group.hosts[0].peer, BandwidthReport(gid=self.group.hex, rate=rate)))
 
     def handle(self, host: int, message: AboutBandwidth, now: float, out: list[Effect]) -> bool:
@@ -206,10 +215,12 @@ class GroupPlans:
 
     def _is_worth(self, rates: list[float]) -> bool:
         present = self.tables[-1]
-        now_turn, best_turn = present.turn_bytes or 1, turn_bytes(rates) or 1
+        now_turn = present.turn_bytes or 1
+        best_turn = turn_bytes(rates) or 1
         if not now_turn / COARSER < best_turn < now_turn * COARSER:
             return True
-        shares, pairs = worthy_shares(rates), zip(present.rates, rates, strict=True)
+        shares = worthy_shares(rates)
+        pairs = zip(present.rates, rates, strict=True)
         refuted = any(then and not then / REFUTED < rate < then * REFUTED for then, rate in pairs)
         if slowest(rates, present.shares) > EVEN * slowest(rates, shares if refuted else None):
             return True
@@ -220,7 +231,8 @@ class GroupPlans:
         return first
 
     def _repeat(self, now: float, out: list[Effect]) -> None:
-        self.deadline, group = now + REPEAT_S, self.group
+        self.deadline = now + REPEAT_S
+        group = self.group
         if self._offer is not None:
             message = BandwidthOffer(gid=group.hex, version=self._offer.version, rates=self._offer.rates)
             for index, host in enumerate(group.hosts):
@@ -239,7 +251,8 @@ class GroupPlans:
         self._repeat(now, out)  # perhaps of an older table, whose start was lost: that comes first
 
     def _held_there(self, host: int, message: BandwidthHold, now: float, out: list[Effect]) -> bool:
-        offer, present = self._offer, self.tables[-1]
+        offer = self._offer
+        present = self.tables[-1]
         if offer is not None and message.version == offer.version:
             offer.holds[host] = message.first
             return self._settle(offer, now, out)

@@ -32,7 +32,8 @@ def agreed(join: JoinGroup, settings: CoreSettings) -> str:
 
 def members_digests(join: JoinGroup) -> list[str]:
     """Digests of the member table's first row, its first two, and so on: of the tables of smaller worlds."""
-    hasher, digests = blake3(derive_key_context="frogzmq 2026 v1 members"), []
+    hasher = blake3(derive_key_context="frogzmq 2026 v1 members")
+    digests = []
     for member in sorted(join.members, key=lambda m: m.rank):
         who = member.who
         line = f"{member.rank} {who.peer} {who.instance} {member.pid} {who.uplink!r} {who.downlink!r}\n"
@@ -81,7 +82,9 @@ class Forming:
     """The forming of one group, seen from one machine."""
 
     def __init__(self, group: GroupState, join: JoinGroup, peers: PeerTable, now: float) -> None:
-        self.group, self.peers, self.join = group, peers, join
+        self.group = group
+        self.peers = peers
+        self.join = join
         self._digests = members_digests(join)
         self.members = self._digests[-1]
         self.options = agreed(join, group.settings)
@@ -129,7 +132,8 @@ class Forming:
 
     def _contradiction(self, join: JoinGroup) -> str:
         """How what a rank was given differs from what the first one here was given; empty: not at all."""
-        first, mine = self.join, agreed(join, self.group.settings)
+        first = self.join
+        mine = agreed(join, self.group.settings)
         sides = [_rank(table, table.rank) for table in (first, join)]
         if join.size != first.size:
             return _sizes(first.size, sides[0], join.size, sides[1])
@@ -149,9 +153,12 @@ class Forming:
     def _message(self) -> GroupReady:
         group = self.group
         return GroupReady(
-            gid=group.hex, ranks=list(group.hosts[group.here].ranks), members=self.members,
-            options=self.options, settled=self.settled,
-        )  # fmt: skip
+            gid=group.hex,
+            ranks=list(group.hosts[group.here].ranks),
+            members=self.members,
+            options=self.options,
+            settled=self.settled,
+        )
 
     def ready(self, host: int, message: GroupReady, now: float, out: list[Effect]) -> None:
         group = self.group
@@ -165,7 +172,8 @@ class Forming:
         self._settle(now, out)
 
     def _disagree(self, host: int, message: GroupReady, now: float, out: list[Effect]) -> None:
-        group, join = self.group, self.join
+        group = self.group
+        join = self.join
         peer = group.hosts[host].peer
         ours = _rank(join, min(group.local, default=join.rank))
         theirs = _rank(join, group.hosts[host].ranks[0])

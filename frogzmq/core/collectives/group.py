@@ -123,7 +123,9 @@ class Group(GroupState):
         heard: dict[PeerId, float],
     ) -> None:
         super().__init__(join, me, settings)
-        self.transfer, self.stats, self.heard = transfer, stats, heard
+        self.transfer = transfer
+        self.stats = stats
+        self.heard = heard
         self.forming: Forming | None = None
         """Until every machine has heard every other."""
         self.messages = GroupMessages(self, transfer, self._fail_from_here)
@@ -159,7 +161,9 @@ class Group(GroupState):
     # --------------------------------------------------------------- what local ranks say
     def posted(self, event: RankPosted, now: float, out: list[Effect]) -> None:
         """A local rank called an op."""
-        rank, seq, descriptor = event.rank, event.seq, event.descriptor
+        rank = event.rank
+        seq = event.seq
+        descriptor = event.descriptor
         if self.limit is not None and seq >= self.limit[0]:
             self._posted_in_vain(event, out)
             return
@@ -281,7 +285,8 @@ class Group(GroupState):
     # ------------------------------------------------------------------------- chunks
     def accepts(self, peer: PeerId, header: ChunkHeader) -> bool:
         """Whether a chunk's bytes should be kept; False for duplicates and for what was never due."""
-        host, seq = self.host_of.get(peer), header.seq
+        host = self.host_of.get(peer)
+        seq = header.seq
         if host is None or host == self.here or seq < 1:
             return False
         if header.role == Role.MESSAGE:
@@ -300,7 +305,8 @@ class Group(GroupState):
 
     def chunk(self, event: ChunkReceived, now: float, out: list[Effect]) -> None:
         """A verified chunk, or one whose bytes the driver dropped because ``accepts`` had said no."""
-        peer, header = event.peer, event.header
+        peer = event.peer
+        header = event.header
         host = self.host_of.get(peer)
         if host is None:
             return
@@ -454,7 +460,8 @@ class Group(GroupState):
         return self._others_done() <= op.seq
 
     def _others_done(self) -> int:
-        there, here = self.done_there, self.here
+        there = self.done_there
+        here = self.here
         return min(there[:here] + there[here + 1 :], default=PAST_ALL)
 
     def close_ready(self, out: list[Effect]) -> None:
@@ -510,7 +517,9 @@ class Group(GroupState):
 
     def tells(self, peer: PeerId) -> int:
         """A chunk leaves for another machine, and says how far this one is: this watermark."""
-        done, told, host = self.done, self.told, self.host_of.get(peer, self.here)
+        done = self.done
+        told = self.told
+        host = self.host_of.get(peer, self.here)
         if told[host] < done:
             told[host] = done
             if min(told) == done:
@@ -541,11 +550,13 @@ class Group(GroupState):
 
     def on_want(self, host: int, message: Want, now: float, out: list[Effect]) -> None:
         """Another machine asks for chunks of an op: send what is here, and say whom we wait for ourselves."""
-        op, peer = self.ops.get(message.seq), self.hosts[host].peer
+        op = self.ops.get(message.seq)
+        peer = self.hosts[host].peer
         if op is not None:
             if not message.arrived and any(op.holds(item) for item in message.items):
                 self.asked_again(host, op.seq, now)
-            plan, coming = op.plan, False
+            plan = op.plan
+            coming = False
             if plan is not None and any(not plan.due(host, *item) for item in message.items):
                 # Our plan owes it none of that kind: it has called another op. Where each waits for the other
                 # (two machines that gather to different roots), no chunk would ever tell them.
@@ -648,7 +659,8 @@ class Group(GroupState):
         patience; then the maker says so (``Coming``), and its turn comes again.
         """
         for maker, keys in sorted(op.lacking().items()):
-            alive, last = self.done_there[maker] < PAST_ALL, self.heard.get(self.hosts[maker].peer)
+            alive = self.done_there[maker] < PAST_ALL
+            last = self.heard.get(self.hosts[maker].peer)
             if alive and last is not None and now - last < self.settings.repair_after_s:
                 continue
             turn = op.asked[maker] = op.asked.get(maker, -1) + 1
@@ -717,7 +729,9 @@ class Group(GroupState):
             if self.broken and self.limit[0] <= seq:
                 return
             seq = min(seq, self.limit[0])  # what a clean leave has ended does not begin again
-        self.limit, self.broken, self.closes_late = (seq, code, text), True, False
+        self.limit = (seq, code, text)
+        self.broken = True
+        self.closes_late = False
         out.extend(Fail(self.gid, rank, seq, code, text) for rank in self.living)
         for op in [op for op in self.ops.values() if op.seq >= seq]:
             # A rank that was told of its complete result may not have read it yet: its bytes stay till then.
@@ -741,7 +755,8 @@ class Group(GroupState):
 
     def on_failed(self, host: int, message: GroupFailed, now: float, out: list[Effect]) -> None:
         """The group failed elsewhere. Whoever slept is not to read that it is gone itself."""
-        here, text = self.machine(self.here), message.text
+        here = self.machine(self.here)
+        text = message.text
         gone = f"{here} is gone: "
         if text.startswith(gone):
             text = f"{self.machine(host)} went on without {here}, of which it says: {text.removeprefix(gone)}"
@@ -756,7 +771,8 @@ class Group(GroupState):
         if op.descriptor is None or not op.posted:
             return
         self.disputed = min(self.disputed, op.seq)
-        rank, text = next(iter(op.posted)), op.descriptor.encoded.decode()
+        rank = next(iter(op.posted))
+        text = op.descriptor.encoded.decode()
         message = OpDescriptor(gid=self.hex, seq=op.seq, rank=rank, descriptor=text)
         out.append(Send(self.hosts[host].peer, message))
 
@@ -799,14 +815,17 @@ class Group(GroupState):
 
     def _leave(self, event: RankLeft, now: float, out: list[Effect]) -> None:
         """A local rank takes no further part; its peers on other machines are told."""
-        rank, clean, reason = event.rank, event.clean, event.reason
+        rank = event.rank
+        clean = event.clean
+        reason = event.reason
         if any(held.rank == rank for held in self.waiting):
             self.waiting.append(event)  # what it called before is called first
             return
         if not self.local.get(rank):
             return
         self.local[rank] = self.closes_late = False
-        last, sent = self._last_handed_over(rank), self.messages.sender.sent_by(rank)
+        last = self._last_handed_over(rank)
+        sent = self.messages.sender.sent_by(rank)
         if self.broken and self.limit is not None and self.limit[1] != "RankLost":
             # Who has not heard why would take the leave for the reason. What somebody's absence broke is each
             # machine's own affair: one that called fewer ops may have nothing to fail.
@@ -835,7 +854,9 @@ class Group(GroupState):
     def on_rank_gone(self, host: int, message: RankGone, now: float, out: list[Effect]) -> None:
         """A rank of another machine takes no further part."""
         if message.rank in self.hosts[host].ranks:
-            last, clean, reason = message.last_seq, message.clean, message.reason
+            last = message.last_seq
+            clean = message.clean
+            reason = message.reason
             self._rank_gone(message.rank, last, clean, reason, message.mail, now, out)
 
     def _rank_gone(
@@ -860,7 +881,8 @@ class Group(GroupState):
 
     def peer_gone(self, host: int, reason: str, now: float, out: list[Effect]) -> None:
         """A machine is gone: what it still owes never comes; what it gave stays."""
-        text, ranks = f"{self.machine(host)} is gone: {reason}", self.hosts[host].ranks
+        text = f"{self.machine(host)} is gone: {reason}"
+        ranks = self.hosts[host].ranks
         if self.done_there[host] < PAST_ALL:
             self.given_up[host], self.done_there[host] = self.done_there[host], PAST_ALL
             owed = self._owed(host, text, now)

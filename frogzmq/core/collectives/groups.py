@@ -55,8 +55,12 @@ class Groups:
         transfer: FlowControl,
         learn: Learn,
     ) -> None:
-        self.id, self.settings, self.stats = me, settings, stats
-        self.peers, self.transfer, self.learn = peers, transfer, learn
+        self.id = me
+        self.settings = settings
+        self.stats = stats
+        self.peers = peers
+        self.transfer = transfer
+        self.learn = learn
         self.groups: dict[GroupId, Group] = {}
         self.heard: dict[PeerId, float] = {}
         """When each peer's last chunk came."""
@@ -110,7 +114,8 @@ class Groups:
     def joined(self, event: RankJoined, now: float, out: list[Effect]) -> None:
         join = event.join
         gid = GroupId(bytes.fromhex(join.gid))
-        group, failed = self.groups.get(gid), self._failed.get(join.gid)
+        group = self.groups.get(gid)
+        failed = self._failed.get(join.gid)
         refusal = self._join_refusal(join)
         if refusal:
             out.append(Fail(gid, join.rank, 0, "ConfigError", refusal))

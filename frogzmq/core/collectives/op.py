@@ -33,17 +33,53 @@ class Op:
     """
 
     __slots__ = (
-        "asked", "awaited", "complete", "delivered", "descriptor", "done_at", "early", "early_tags", "final",
-        "gid", "have", "held", "here", "hold", "holders", "local", "missing", "next_span", "observed",
-        "opened_at", "part_left", "parts_left", "piece_done", "pieces_left", "plan", "posted", "prefix",
-        "ready", "receipt", "rejects", "repair_at", "repair_wait", "seq", "tag", "unconsumed", "unheard",
+        "asked",
+        "awaited",
+        "complete",
+        "delivered",
+        "descriptor",
+        "done_at",
+        "early",
+        "early_tags",
+        "final",
+        "gid",
+        "have",
+        "held",
+        "here",
+        "hold",
+        "holders",
+        "local",
+        "missing",
+        "next_span",
+        "observed",
+        "opened_at",
+        "part_left",
+        "parts_left",
+        "piece_done",
+        "pieces_left",
+        "plan",
+        "posted",
+        "prefix",
+        "ready",
+        "receipt",
+        "rejects",
+        "repair_at",
+        "repair_wait",
+        "seq",
+        "tag",
+        "unconsumed",
+        "unheard",
         "watched",
-    )  # fmt: skip
+    )
     local: LocalPlan
     """Set with ``plan``."""
 
     def __init__(self, gid: GroupId, seq: int, here: int, now: float, repair_after: float) -> None:
-        self.gid, self.seq, self.here, self.opened_at, self.done_at = gid, seq, here, now, 0.0
+        self.gid = gid
+        self.seq = seq
+        self.here = here
+        self.opened_at = now
+        self.done_at = 0.0
         self.plan: Plan | None = None
         self.descriptor: Descriptor | None = None
         self.tag = b""
@@ -67,7 +103,8 @@ class Op:
         self.hold = False
         """Whether ranks that only give have to wait before they are told that they are done."""
         self.held: list[int] = []
-        self.repair_wait, self.repair_at = repair_after, now + repair_after
+        self.repair_wait = repair_after
+        self.repair_at = now + repair_after
         self.rejects: dict[Key, list[int]] = {}
         self.asked: dict[int, int] = {}
         """How often chunks that a machine owes were asked for, there or elsewhere."""
@@ -78,14 +115,19 @@ class Op:
 
     def open(self, descriptor: Descriptor, local: LocalPlan, out: list[Effect]) -> None:
         """The first local rank called the op: its plan is known from now on."""
-        self.descriptor, self.local, self.plan = descriptor, local, local.plan
+        self.descriptor = descriptor
+        self.local = local
+        self.plan = local.plan
         self.tag = descriptor.digest(self.seq)[:8]
-        self.parts_left, self.pieces_left, self.unheard = local.parts_left, local.pieces_left, local.unheard
+        self.parts_left = local.parts_left
+        self.pieces_left = local.pieces_left
+        self.unheard = local.unheard
         self.piece_done = bytearray(local.plan.pieces)
         self.next_span = local.none_made.copy()
         self.prefix = local.firsts.copy()
         """For each group of readers, the first piece that is not there."""
-        self.missing, self.part_left = local.missing.copy(), local.part_left.copy()
+        self.missing = local.missing.copy()
+        self.part_left = local.part_left.copy()
         out.append(OpenOp(self.gid, self.seq, local, self.tag))
         if self.early:
             early, self.early = self.early, {}
@@ -123,14 +165,16 @@ class Op:
 
     def _make(self, part: Part, now: float, out: list[Effect], digest: Digest | None) -> None:
         """Have the part's chunks made, as far as all its ranks have written them."""
-        ready, local = self.ready, self.local
+        ready = self.ready
+        local = self.local
         if len(part.ranks) == 1:
             upto = ready[part.ranks[0]]
         elif any(rank not in ready for rank in part.ranks):
             return
         else:
             upto = min(ready[rank] for rank in part.ranks)
-        spans, targets = local.plan.cuts[part.index], local.targets[part.index]
+        spans = local.plan.cuts[part.index]
+        targets = local.targets[part.index]
         index = self.next_span[part.index]
         if len(spans) > 1 or len(part.ranks) > 1:
             digest = None
@@ -158,7 +202,9 @@ class Op:
     # ------------------------------------------------------------------ arrivals
     def wanted(self, header: ChunkHeader) -> bool:
         """Whether a chunk is one that this machine lacks; False: a duplicate, or nothing it was due."""
-        plan, part, index = self.plan, header.part, header.index
+        plan = self.plan
+        part = header.part
+        index = header.index
         if plan is None:
             return (int(header.role), part, index) not in self.early
         start, stop = plan.chunk_bounds(header.role, part, index)
@@ -182,7 +228,8 @@ class Op:
         self.complete = not self.parts_left and not self.pieces_left
 
     def _observe(self, part: int, span: int, digest: Digest | None, now: float, out: list[Effect]) -> None:
-        local, plan = self.local, self.local.plan
+        local = self.local
+        plan = self.local.plan
         self.have[part, span] = digest
         piece = plan.piece_of(part, span)
         if not local.reduces[piece]:
@@ -234,7 +281,8 @@ class Op:
         index = local.reader.get(rank)
         if index is None or rank in self.final or self.unheard:
             return
-        readers, prefix = local.readers[index], self.prefix[index]
+        readers = local.readers[index]
+        prefix = self.prefix[index]
         if prefix == readers.last:
             if self.ready[rank] >= local.gives.get(rank, 0):  # else it would stop copying what it gives
                 self._done(rank, out)
@@ -277,7 +325,8 @@ class Op:
 
     def lacking(self) -> dict[int, list[Key]]:
         """Chunks from other machines that are still to come, by the host that owes them."""
-        plan, lacking = self.plan, dict[int, list[Key]]()
+        plan = self.plan
+        lacking = dict[int, list[Key]]()
         for piece in range(plan.pieces) if plan is not None else ():
             assert plan is not None
             if self.piece_done[piece]:

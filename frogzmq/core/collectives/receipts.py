@@ -152,7 +152,8 @@ def describe(found: Divergence, machines: Sequence[str]) -> str:
     names = " and ".join(machines[host] for host in found.hosts)
     several = len(found.ranks if found.what == "rank" else found.hosts) > 1
     if found.what == "rank":
-        which, whose = ", ".join(map(str, found.ranks)), "their" if several else "its"
+        which = ", ".join(map(str, found.ranks))
+        whose = "their" if several else "its"
         return f"rank{'s' * several} {which} got other bytes than {whose} machine holds"
     things, other = _WORDS[found.what]
     if not found.certain:
@@ -197,7 +198,8 @@ def first_difference(logs: Iterable[Sequence[Row]]) -> Difference | None:
     for group, gid, seq in sorted(ops):
         rows = ops[group, gid, seq]
         row = next(iter(rows.values()))
-        machines, what = row["machines"], str(row["what"])
+        machines = row["machines"]
+        what = str(row["what"])
         said = {host: OpDigests.read(each["said"]) for host, each in rows.items()}
         source = int(row["root"]) if row["kind"] == "broadcast" else -1
         found = compare([machine["ranks"] for machine in machines], len(row["parts"]), said, source)
@@ -252,7 +254,9 @@ class ReceiptLog:
         self._completing = 0  # The op being completed: its group closes it afterwards, not we.
 
     def completed(self, op: Op, now: float, out: list[Effect]) -> None:
-        local, plan, group = op.local, op.local.plan, self.group
+        local = op.local
+        plan = op.local.plan
+        group = self.group
         record = self._record(op.seq)
         if record is None:
             return
@@ -311,7 +315,9 @@ class ReceiptLog:
             self._say(watch, now, out)
 
     def _say(self, watch: Watch, now: float, out: list[Effect]) -> None:
-        op, plan, here = watch.op, watch.op.local.plan, self.group.here
+        op = watch.op
+        plan = watch.op.local.plan
+        here = self.group.here
         record = self.records.get(op.seq)
         assert watch.roots is not None
         if record is not None and here not in record.heard:
@@ -365,7 +371,8 @@ class ReceiptLog:
 
     def _judge(self, record: OpRecord, now: float, out: list[Effect]) -> None:
         """When every machine has spoken: agreed, or not."""
-        plan, group = record.plan, self.group
+        plan = record.plan
+        group = self.group
         if plan is None or record.state != "kept" or len(record.heard) < len(group.hosts):
             return
         source = plan.descriptor.root if plan.descriptor.kind == OpKind.BROADCAST else -1
@@ -388,7 +395,8 @@ class ReceiptLog:
 
     def answer(self, host: int, seq: int, out: list[Effect], *, ask: bool = False) -> None:
         """Say our digests (again), if they are taken; ``ask`` for that machine's."""
-        record, group = self.records.get(seq), self.group
+        record = self.records.get(seq)
+        group = self.group
         if record is not None and group.here in record.heard:
             message = OpReceipt(gid=group.hex, seq=seq, ask=ask, **record.heard[group.here].plain())
             out.append(Send(group.hosts[host].peer, message))

@@ -44,7 +44,8 @@ def _elsewhere(group: Group, op: Op, peers: PeerTable) -> list[str]:
     known = any(op.awaited.get(host) for host in lacking)
     words = []
     for host in lacking:
-        late, up = op.awaited.get(host), peers.is_up(group.hosts[host].peer)
+        late = op.awaited.get(host)
+        up = peers.is_up(group.hosts[host].peer)
         if late and up:
             name = group.members[group.hosts[host].ranks[0]].who.name
             ranks = f"ranks {', '.join(map(str, late))}" if len(late) > 1 else f"rank {late[0]}"
@@ -143,7 +144,8 @@ def receipts_of(group: Group) -> list[dict[str, Any]]:
 
 def _receipt(group: Group, record: OpRecord, plan: Plan) -> dict[str, Any]:
     descriptor = plan.descriptor
-    digest, result = descriptor.digest(record.seq), record.result
+    digest = descriptor.digest(record.seq)
+    result = record.result
     roots = [record.parts.get(part.index) for part in plan.parts]
     known = [root for root in roots if root is not None]
     whole = receipt_digest(record.seq, digest, known, result) if result and len(known) == len(roots) else None
@@ -178,7 +180,8 @@ def _receipt(group: Group, record: OpRecord, plan: Plan) -> dict[str, Any]:
 
 
 def _op_snapshot(group: Group, op: Op, now: float) -> dict[str, Any]:
-    plan, missing = op.plan, list[int]()
+    plan = op.plan
+    missing = list[int]()
     if plan is not None:
         seen = {rank for ranks, _, _ in op.observed for rank in ranks}
         due = [part for part in plan.parts if part.host == group.here or part.index in op.local.part_left]

@@ -60,7 +60,8 @@ class Stragglers:
             self._look(op)
 
     def _look(self, op: Op) -> None:
-        step, key = self._step, id(op.local)
+        step = self._step
+        key = id(op.local)
         if not step:
             self._ended = op.done_at  # the first one
         if key in step or not step or len(step) >= STEP_OPS:

@@ -241,7 +241,8 @@ class Contact:
 
     def pub_endpoint(self, endpoint: str) -> str:
         """The announcement socket that goes with ``endpoint``; empty where it has none."""
-        pubs, endpoint = self.who.pub_endpoints, address_of(endpoint)
+        pubs = self.who.pub_endpoints
+        endpoint = address_of(endpoint)
         if not pubs or way_of(endpoint) != "direct":
             return ""
         if endpoint == self.who.local_endpoint:
@@ -255,7 +256,8 @@ class Contact:
     @property
     def why(self) -> str:
         """Why it is reached in this way and no other."""
-        way, used = way_of(self.endpoint), address_of(self.endpoint)
+        way = way_of(self.endpoint)
+        used = address_of(self.endpoint)
         if way == "called":
             return "it cannot be dialled from here, but has called"
         if way == "relayed":
@@ -348,8 +350,10 @@ def _families(endpoints: Iterable[str]) -> set[str]:
 
 
 def unreachable_text(contact: Contact, me: Identity, now: float) -> str:
-    who, waited = contact.who, f"{now - contact.since:.1f} s"
-    way, way_back = f"{me.name} -> {who.name}", f"{who.name} -> {me.name}"
+    who = contact.who
+    waited = f"{now - contact.since:.1f} s"
+    way = f"{me.name} -> {who.name}"
+    way_back = f"{who.name} -> {me.name}"
     if not contact.tried:
         return (
             f"peer {called(who)} has no address that {me.name} can dial, and has not called in {waited} "
@@ -362,7 +366,8 @@ def unreachable_text(contact: Contact, me: Identity, now: float) -> str:
         else f"nothing came from it to us either ({way_back}); "
         "a known machine that both can reach would relay between them"
     )
-    ours, theirs = _families(me.endpoints), _families(who.endpoints)
+    ours = _families(me.endpoints)
+    theirs = _families(who.endpoints)
     if ours and theirs and not ours & theirs:
         back += (
             f". {me.name} has only {ours.pop()} and {who.name} only {theirs.pop()}: "

@@ -47,11 +47,13 @@ class Dialer:
     """All links of one peer, dialled and connected; what is to be done is appended to ``out``."""
 
     def __init__(self, me: Identity, settings: CoreSettings, rng: Random) -> None:
-        self.me, self.settings = me, settings
+        self.me = me
+        self.settings = settings
         self.links: dict[str, Contact | Seed] = {}  # who uses the link to an endpoint
         self.out: list[Effect] = []
         self.route: Callable[[str], Route] = lambda endpoint: Route()  # the kernel's word on the way there
-        self._rng, self._others = rng, 0
+        self._rng = rng
+        self._others = 0
 
     def dial(self, owner: Contact | Seed, endpoint: str, key: str) -> None:
         """Begin to make a link; ``key``: encrypt to its holder."""
@@ -81,7 +83,8 @@ class Dialer:
         """
         contact.queue = [endpoint for endpoint, _ in contact.candidates(self.me)]
         contact.queue.sort(key=lambda endpoint: not self.route(endpoint).direct)
-        contact.round_at, contact.deadline = now, math.inf
+        contact.round_at = now
+        contact.deadline = math.inf
         contact.spare = [RETURN + contact.peer, *self._relays(contact, others)]
         # Where nobody listened, its peer may only have started later: a second refusal costs no time.
         closed = all("refused" in contact.tried.get(endpoint, "").lower() for endpoint in contact.queue)
@@ -143,16 +146,20 @@ class Dialer:
 
     def pause(self, rounds: int, *, eager: bool = False) -> float:
         """Exponential back-off with jitter, so that many peers do not dial in step."""
-        first, longest = self.settings.redial_min_s, self.settings.redial_max_s
+        first = self.settings.redial_min_s
+        longest = self.settings.redial_max_s
         if eager:
-            first, longest = EAGER_REDIAL_S, EAGER_REDIAL_MAX_S
+            first = EAGER_REDIAL_S
+            longest = EAGER_REDIAL_MAX_S
         return min(longest, first * float(2 ** min(rounds, 16))) * self._rng.uniform(0.8, 1.0)
 
     def drop_attempts(self, contact: Contact) -> None:
         for endpoint in contact.trying:
             self.hang_up(endpoint)
         contact.trying.clear()
-        contact.queue, contact.spare, contact.next_at = [], [], math.inf
+        contact.queue = []
+        contact.spare = []
+        contact.next_at = math.inf
 
     # ------------------------------------------------------- beside a silent link
     # After an outage TCP sends again only after a pause as long as that was, so fresh connections are begun
@@ -179,11 +186,13 @@ class Dialer:
 
         Who goes on calling us though none of them answers is reached by its own connection.
         """
-        contact.again_at, contact.stale = now + AGAIN_S * (1 + contact.rounds // RENEWALS), True
+        contact.again_at = now + AGAIN_S * (1 + contact.rounds // RENEWALS)
+        contact.stale = True
         if contact.rounds >= RENEWALS and now < contact.answered_at + self.settings.slow_after_s:
             self.keep(contact)
             return
-        used, keys = address_of(contact.endpoint), dict(contact.candidates(self.me))
+        used = address_of(contact.endpoint)
+        keys = dict(contact.candidates(self.me))
         others = [address for address in keys if address != used]
         addresses = [used] if way_of(used) != "called" else []  # its caller must call again
         addresses += others[contact.rounds % IN_TURN :: IN_TURN]
@@ -219,10 +228,16 @@ class Dialer:
 # search is made more rarely after each in vain and after each change, so nothing goes back and forth.
 
 FIRST_LOOK_S = 1.0  # from the first link of a job to the first search
-PAUSE_S, LONGEST_PAUSE_S = 5.0, 120.0  # from a search or a change to the next search: doubled each time
+# from a search or a change to the next search: doubled each time
+PAUSE_S = 5.0
+LONGEST_PAUSE_S = 120.0
 CALM_S = 600.0  # a link that stood for so long is no sign of going back and forth
-AT_ONCE, MOST = 4, 32  # addresses of one peer that are tried at a time, and about so many of all
-PATIENCE_S, EVERY_S, ANSWERS = 5.0, 0.3, 6
+# addresses of one peer that are tried at a time, and about so many of all
+AT_ONCE = 4
+MOST = 32
+PATIENCE_S = 5.0
+EVERY_S = 0.3
+ANSWERS = 6
 """How long a search may take, time between two pings on each path, and answers that are compared: a gain that
 does not last two seconds is none."""
 
@@ -302,7 +317,8 @@ class PathSearch:
             return
         contact.look_at = now + contact.pause_s
         contact.pause_s = min(2 * contact.pause_s, LONGEST_PAUSE_S)
-        used, dialer = address_of(contact.endpoint), self._dialer
+        used = address_of(contact.endpoint)
+        dialer = self._dialer
         if used == contact.who.local_endpoint:
             contact.look_at = math.inf
             return
@@ -353,6 +369,7 @@ class PathSearch:
             if endpoint != best or not why:
                 self._drop(contact, endpoint)
         if why:
-            trials[best].why, trials[best].ping_at = why, math.inf
+            trials[best].why = why
+            trials[best].ping_at = math.inf
             trials[best].deadline = now + PATIENCE_S
             self._dialer.greet(best)

@@ -76,7 +76,8 @@ class _Flow:
     def is_stuck(self, now: float) -> bool:
         """Whether nothing was taken off the link since somebody asked ``STUCK_S`` ago."""
         if self.taken_there != self.moved_to:
-            self.moved_to, self.moved_at = self.taken_there, now
+            self.moved_to = self.taken_there
+            self.moved_at = now
         return now - self.moved_at >= STUCK_S
 
 
@@ -84,7 +85,8 @@ class FlowControl:
     """Windows and queues towards all peers. ``leaves`` is given each chunk that leaves, to complete it."""
 
     def __init__(self, window: int, leaves: Callable[[SendChunk], SendChunk] = lambda effect: effect) -> None:
-        self.window, self._leaves = window, leaves
+        self.window = window
+        self._leaves = leaves
         self._flows: defaultdict[PeerId, _Flow] = defaultdict(_Flow)
         self._count = 0
 
@@ -182,7 +184,8 @@ class FlowControl:
         """The driver sees bytes of chunks arrive at ``peer``, though perhaps no whole one yet."""
         flow = self._flows.get(peer)
         if flow is not None:
-            flow.moved_to, flow.moved_at = flow.taken_there, now
+            flow.moved_to = flow.taken_there
+            flow.moved_at = now
 
     def coming(
         self, peer: PeerId, gid: bytes, seq: int, key: tuple[int, int, int], now: float, *, arrived: bool

@@ -11,10 +11,18 @@ from dataclasses import dataclass
 
 CHUNK_BITS = 8 << 20  # a chunk of a large tensor ...
 ROUNDS = 8  # ... and the round trips that an operation waits for count as one: see ``seconds``
-GAIN, LEAST_GAIN_S = 1.5, 0.002  # a better way takes so much less of them, or is not worth the change
-WIRELESS_BPS, ROUTED_BPS, TUNNEL_BPS, RELAYED_BPS = 2e8, 1e8, 9e7, 2e7  # assumed until both are measured
+# a better way takes so much less of them, or is not worth the change
+GAIN = 1.5
+LEAST_GAIN_S = 0.002
+# assumed until both are measured
+WIRELESS_BPS = 2e8
+ROUTED_BPS = 1e8
+TUNNEL_BPS = 9e7
+RELAYED_BPS = 2e7
 SMALL_MTU = 1400  # interfaces with smaller packets lead into a tunnel, whatever they say
-NEAR_S, FAR_S = 0.0002, 0.002  # round trips of untried addresses, on this network and beyond a router
+# round trips of untried addresses, on this network and beyond a router
+NEAR_S = 0.0002
+FAR_S = 0.002
 
 SAME_NETWORK = "on the same network"
 
@@ -63,7 +71,8 @@ def better(new: NetworkPath, old: NetworkPath) -> str:
     if old.rtt_s == math.inf:
         return f"{old.host} does not answer"
     both = new.measured > 0 and old.measured > 0  # what one carries says nothing about the other
-    now, then = old.seconds(measured=both), new.seconds(measured=both)
+    now = old.seconds(measured=both)
+    then = new.seconds(measured=both)
     if now < GAIN * then or now - then < LEAST_GAIN_S:
         return ""
     if new.route.direct and not old.route.direct:

@@ -120,7 +120,8 @@ class PeerTable:
             if who.instance != contact.who.instance:
                 self._challenge(contact, who, b"", now)
         elif contact.unmet and contact.state == State.DIALLING:
-            contact.who, contact.since = who, now
+            contact.who = who
+            contact.since = now
         elif contact.state == State.DOWN or who.instance != contact.who.instance:
             contact.who = who
             self._start(contact, now)
@@ -151,7 +152,8 @@ class PeerTable:
         return self._finish(now)
 
     def _try_soon(self, seed: Seed, now: float) -> None:
-        seed.peer, seed.deadline = None, now
+        seed.peer = None
+        seed.deadline = now
         self._changed.append(seed)
 
     def call_seeds(self, now: float) -> list[Effect]:
@@ -240,7 +242,8 @@ class PeerTable:
             return
         contact.lent_at = now
         if contact.idle and contact.state in REACHABLE:
-            contact.idle, contact.lent = False, True
+            contact.idle = False
+            contact.lent = True
             contact.heard_at = contact.answered_at = contact.ping_at = now
             self._arm(contact)
 
@@ -445,7 +448,8 @@ class PeerTable:
     def _take_over(self, contact: Contact, challenger: Challenger, now: float) -> None:
         if contact.state in ATTACHED:
             self._dialer.out.append(PeerDown(contact.peer, restarted_text(contact.who)))
-        contact.who, contact.challenger = challenger.who, None
+        contact.who = challenger.who
+        contact.challenger = None
         if challenger.route:
             contact.called_at = now
             self._reply(challenger.route, Welcome(who=self.me))
@@ -485,7 +489,9 @@ class PeerTable:
             self._failed(owner, endpoint, reason, now)
         elif owner.state in REACHABLE:
             self._search.stop(owner)
-            owner.state, owner.reason, owner.lost_at = State.LOST, reason, now
+            owner.state = State.LOST
+            owner.reason = reason
+            owner.lost_at = now
             owner.deadline = now + self.settings.lost_after_s
             owner.pings.clear()
             if owner.challenger is not None:
@@ -550,7 +556,10 @@ class PeerTable:
         if contact is None:
             self._seed_failed(seed, self._full_text(), now)
             return
-        seed.peer, seed.error, seed.failures, seed.dialled = PeerId(who.peer), "", 0, False
+        seed.peer = PeerId(who.peer)
+        seed.error = ""
+        seed.failures = 0
+        seed.dialled = False
         contact.seeds[seed.endpoint] = ""
         if contact.state in REACHABLE:  # a second address of a peer that we have: one link is enough
             self._dialer.hang_up(seed.endpoint)
@@ -577,8 +586,12 @@ class PeerTable:
             return
         self._change_link(contact, endpoint, now)
         contact.who = who
-        contact.state, contact.greeting = State.UP, False
-        contact.reason, contact.rounds, contact.refusals, contact.resting = "", 0, 0, False
+        contact.state = State.UP
+        contact.greeting = False
+        contact.reason = ""
+        contact.rounds = 0
+        contact.refusals = 0
+        contact.resting = False
         contact.stale = False
         contact.heard_at = contact.answered_at = contact.ping_at = now
         contact.pings.clear()
@@ -625,7 +638,10 @@ class PeerTable:
     # ----------------------------------------------------------- dialling, and giving up
     def _start(self, contact: Contact, now: float) -> None:
         self._hang_up(contact)
-        contact.state, contact.since, contact.rounds, contact.resting = State.DIALLING, now, 0, False
+        contact.state = State.DIALLING
+        contact.since = now
+        contact.rounds = 0
+        contact.resting = False
         contact.refusals = 0
         contact.tried.clear()
         self._begin_round(contact, now)
@@ -661,7 +677,9 @@ class PeerTable:
     def _hang_up(self, contact: Contact) -> None:
         if contact.endpoint:
             self._dialer.hang_up(contact.endpoint)
-        contact.endpoint, contact.greeting, contact.gain = "", False, ""
+        contact.endpoint = ""
+        contact.greeting = False
+        contact.gain = ""
         contact.pings.clear()
         self._dialer.drop_attempts(contact)
         self._search.stop(contact)
@@ -676,11 +694,15 @@ class PeerTable:
     def _down(self, contact: Contact, reason: str, now: float, *, bye: bool = False) -> None:
         """Tell once that a peer is gone, and dial it again later."""
         challenger, contact.challenger = contact.challenger, None
-        contact.idle, contact.lent = contact.idle or contact.lent, False
+        contact.idle = contact.idle or contact.lent
+        contact.lent = False
         self._hang_up(contact)
         tried = contact.idle and contact.state == State.DIALLING  # nobody was promised anything
         contact.resting |= contact.idle and not contact.wanted
-        contact.state, contact.reason, contact.since, contact.rounds = State.DOWN, reason, now, 0
+        contact.state = State.DOWN
+        contact.reason = reason
+        contact.since = now
+        contact.rounds = 0
         contact.deadline = now + self._dialer.pause_after(contact)
         if tried:
             contact.rounds = 1  # that was the first
@@ -693,7 +715,10 @@ class PeerTable:
         """Nobody (of use) answered at a configured address: try again later."""
         if seed.dialled:
             self._dialer.hang_up(seed.endpoint)
-        seed.dialled, seed.connected, seed.error, seed.peer = False, False, why, None
+        seed.dialled = False
+        seed.connected = False
+        seed.error = why
+        seed.peer = None
         seed.deadline = now + self._dialer.pause(seed.failures)
         seed.failures += 1
 
@@ -788,7 +813,8 @@ class PeerTable:
             seed.deadline = now + self.settings.hello_timeout_s
         else:
             patience = min(seed.failures + 1, MAX_PATIENCE)
-            seed.dialled, seed.deadline = True, now + self.settings.hello_timeout_s * patience
+            seed.dialled = True
+            seed.deadline = now + self.settings.hello_timeout_s * patience
             self._dialer.dial(seed, seed.endpoint, "")
 
     def _on_time(self, contact: Contact, now: float) -> None:
@@ -818,12 +844,14 @@ class PeerTable:
             self._next(contact, now)
 
     def _on_attached_time(self, contact: Contact, now: float) -> None:
-        settings, challenger = self.settings, contact.challenger
+        settings = self.settings
+        challenger = contact.challenger
         if challenger is not None and now >= challenger.deadline:
             self._take_over(contact, challenger, now)
             return
         if contact.lent and now > contact.lent_at + LENT_S:
-            contact.idle, contact.lent = True, False
+            contact.idle = True
+            contact.lent = False
             self._dialer.keep(contact)
             self._search.stop(contact)
         if contact.idle:  # one Ping, for the round trip; membership does the rest

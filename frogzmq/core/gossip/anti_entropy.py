@@ -30,7 +30,9 @@ from frogzmq.wire.messages import Compare, Compared, Control, Digests, TableId
 
 MARK_MASK = (1 << 53) - 1  # any JSON reader represents such numbers exactly
 ANNOUNCE_DELAY_S = 0.2  # changes within this time are announced together
-RETRY_MIN_S, RETRY_MAX_S = 2.0, 60.0  # backoff while the same two digests keep differing
+# backoff while the same two digests keep differing
+RETRY_MIN_S = 2.0
+RETRY_MAX_S = 60.0
 MAX_ATTEMPTS = 256  # pairs of peer and table whose last comparison is remembered
 
 RowT = TypeVar("RowT")
@@ -95,7 +97,8 @@ class AntiEntropy:
     """Synchronizes the tables that were added to it. ``neighbors`` lists the peers to announce changes to."""
 
     def __init__(self, runtime: Runtime, neighbors: Callable[[], Sequence[PeerId]]) -> None:
-        self._runtime, self._neighbors = runtime, neighbors
+        self._runtime = runtime
+        self._neighbors = neighbors
         self._tables: dict[TableId, ReplicatedTable[Any]] = {}
         self._differs_since: dict[TableId, float] = {}
         self._attempts: dict[tuple[PeerId, TableId], _Attempt] = {}
@@ -153,7 +156,8 @@ class AntiEntropy:
                 self._attempt(source, number, (table.digest.total, digests[number]), now)
 
     def _attempt(self, peer: PeerId, table: TableId, digests: tuple[int, int], now: float) -> None:
-        last, backoff_s = self._attempts.get((peer, table)), RETRY_MIN_S
+        last = self._attempts.get((peer, table))
+        backoff_s = RETRY_MIN_S
         if last is not None and last.digests == digests:
             if now < last.retry_at:
                 return

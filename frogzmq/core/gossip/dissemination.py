@@ -127,7 +127,9 @@ class Dissemination:
     """Owner of the member list: every change of it happens here."""
 
     def __init__(self, runtime: Runtime, members: MemberList) -> None:
-        self.runtime, self.members, self.me = runtime, members, members.me
+        self.runtime = runtime
+        self.members = members
+        self.me = members.me
         self.rumours = Rumours()
         self.suspects: dict[PeerId, Suspicion] = {}
         self.unknown: dict[PeerId, tuple[PeerId, int]] = {}  # living -> who is asked who it is, and how often
@@ -221,7 +223,8 @@ class Dissemination:
         return old.who if old is not None and same_process(old.incarnation, incarnation) else None
 
     def _alive(self, peer: PeerId, incarnation: int, source: PeerId, now: float) -> None:
-        old, who = self.members.records.get(peer), self._who(peer, incarnation)
+        old = self.members.records.get(peer)
+        who = self._who(peer, incarnation)
         self.suspects.pop(peer, None)
         self.members.put(peer, MemberState(incarnation, ALIVE, who))
         if old is not None and old.standing <= SUSPECT and not same_process(old.incarnation, incarnation):
@@ -233,7 +236,8 @@ class Dissemination:
 
     def _welcome(self, peer: PeerId, who: Identity, now: float) -> None:
         """Tell the driver; a member that comes and goes must have stayed for a while first."""
-        departure, pace = self.members.gone.get(peer), self.runtime.pace
+        departure = self.members.gone.get(peer)
+        pace = self.runtime.pace
         flaps = departure.flaps_at(now, pace) if departure is not None else 0.0
         if flaps > 2:
             hold = min(pace.hold_most_s, pace.hold_s * 2 ** (flaps - 2))
@@ -313,7 +317,8 @@ class Dissemination:
         self.on_card(who.peer, Card(incarnation=incarnation, who=who), now)
 
     def on_card(self, source: PeerId, message: Card, now: float) -> None:
-        peer, member = message.who.peer, self.members.records.get(message.who.peer)
+        peer = message.who.peer
+        member = self.members.records.get(message.who.peer)
         if member is None or member.who or not same_process(message.incarnation, member.incarnation):
             return
         self.members.records[peer] = member._replace(who=message.who)
@@ -338,7 +343,8 @@ class Dissemination:
         self._asking = bool(self.unknown)
         if not self._asking:
             return
-        members, batches = self.members, dict[PeerId, list[PeerId]]()
+        members = self.members
+        batches = dict[PeerId, list[PeerId]]()
         for peer, (source, tries) in list(self.unknown.items()):
             if tries >= IDENTITY_TRIES:
                 incarnation = members.records[peer].incarnation

@@ -37,7 +37,8 @@ def round_trip(a: Coordinates, b: Coordinates) -> float:
 def moved(mine: Coordinates, other: Coordinates, rtt_s: float, rng: Random) -> Coordinates:
     """Where this member is after it measured a round trip to one at ``other``."""
     x, y, height, error = mine
-    dx, dy = x - other[0], y - other[1]
+    dx = x - other[0]
+    dy = y - other[1]
     flat = (dx * dx + dy * dy) ** 0.5
     guess = flat + height + other[2]
     weight = error / (error + other[3]) if error + other[3] > 0 else 0.5
@@ -45,11 +46,13 @@ def moved(mine: Coordinates, other: Coordinates, rtt_s: float, rng: Random) -> C
     error = min(1.5, wrong * GAIN * weight + error * (1 - GAIN * weight))
     force = GAIN * weight * (rtt_s - guess)
     if flat < 1e-6:  # at the same place: away in any direction
-        dx, dy = rng.uniform(-1, 1), rng.uniform(-1, 1)
+        dx = rng.uniform(-1, 1)
+        dy = rng.uniform(-1, 1)
         guess = (dx * dx + dy * dy) ** 0.5 or 1.0
     else:
         height += force * (height + other[2]) / guess
-    x, y = x + force * dx / guess, y + force * dy / guess
+    x = x + force * dx / guess
+    y = y + force * dy / guess
     return _bounded(x), _bounded(y), _bounded(max(LEAST_HEIGHT_S, height)), round(error, 3)
 
 
@@ -80,7 +83,9 @@ class Asked:
 class FailureDetector:
     def __init__(self, runtime: Runtime, dissemination: Dissemination, anti_entropy: AntiEntropy) -> None:
         self.anti_entropy = anti_entropy
-        self.runtime, self.dissemination, self.members = runtime, dissemination, dissemination.members
+        self.runtime = runtime
+        self.dissemination = dissemination
+        self.members = dissemination.members
         self.here: Coordinates = START
         self.located: dict[PeerId, tuple[Coordinates, float]] = {}  # where members were, and at what time
         self._tour: Iterator[PeerId] = iter(())
@@ -116,7 +121,8 @@ class FailureDetector:
             for suspicion in self.dissemination.suspects.values():
                 suspicion.since += late
         if not self.members.watched:
-            self.resting, self._timer = True, None
+            self.resting = True
+            self._timer = None
             return
         self._due = max(now, self._due) + self.runtime.pace.probe_s * (1 + self.runtime.doubt)
         self._timer = self.runtime.call_at(self._due, self._on_period)
@@ -125,7 +131,8 @@ class FailureDetector:
             self.ask(peer, now)
 
     def _next(self) -> PeerId | None:
-        members, known = self.members, self._exchanged
+        members = self.members
+        known = self._exchanged
         ready = [peer for peer in members.watched if peer not in self.asked and members.can_reach(peer)]
         if len(known) > 4 * max(4, len(members.watched)):
             self._exchanged = known = {peer: known[peer] for peer in ready if peer in known}
@@ -144,7 +151,9 @@ class FailureDetector:
         asked.timer = self.runtime.call_at(now + self._patience(peer), self._on_silence, asked)
 
     def _send(self, kind: type[ProbeBase], peer: PeerId, nonce: int, now: float) -> None:
-        others, claims, digests = self._another(now), self._riders(peer), self.anti_entropy.digests(peer)
+        others = self._another(now)
+        claims = self._riders(peer)
+        digests = self.anti_entropy.digests(peer)
         message = kind(nonce=nonce, digests=digests, spot=self.here, others=others, rows=claims)
         self.runtime.send(peer, message)
 
@@ -163,7 +172,8 @@ class FailureDetector:
 
     def _on_silence(self, asked: Asked, now: float) -> None:
         asked.step += 1
-        peer, wait = asked.peer, self._patience(asked.peer)
+        peer = asked.peer
+        wait = self._patience(asked.peer)
         if asked.lives or self.members.is_gone(peer):
             del self.asked[peer]
             return

@@ -104,7 +104,8 @@ class HostTable(ReplicatedTable[HostRecord]):
         if trusted != self._trusted:
             self._sync.retry(self.TABLE)
             self._sync.changed(now)
-        self._denied, self._trusted = denied, trusted
+        self._denied = denied
+        self._trusted = trusted
         self._rehash(now)
 
     def moved(self, me: Identity, now: float) -> None:
@@ -113,7 +114,8 @@ class HostTable(ReplicatedTable[HostRecord]):
         self._rehash(now)
 
     def _update_own(self, me: Identity) -> None:
-        own, name = self.own, me.name[: limits.HOST_NAME_CHARS]
+        own = self.own
+        name = me.name[: limits.HOST_NAME_CHARS]
         self.own = own.model_copy(
             update={
                 "name": name,

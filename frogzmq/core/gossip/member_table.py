@@ -25,7 +25,9 @@ class MemberTable(ReplicatedTable[Claim]):
     TABLE = TableId.MEMBERS
 
     def __init__(self, runtime: Runtime, dissemination: Dissemination) -> None:
-        self.runtime, self.dissemination, self.members = runtime, dissemination, dissemination.members
+        self.runtime = runtime
+        self.dissemination = dissemination
+        self.members = dissemination.members
         self.digest = self.members.digest
         self._yields_until = -math.inf
         self.resting = True  # no member is dead, so there is none to recall
@@ -39,7 +41,8 @@ class MemberTable(ReplicatedTable[Claim]):
                 yield bucket, (peer, member.incarnation, standing, me, "")
 
     def pack(self, rows: list[Claim]) -> Iterator[Share]:
-        living, doubt = self.members.living, self.runtime.doubt
+        living = self.members.living
+        doubt = self.runtime.doubt
         for start in range(0, len(rows), MEMBER_ROWS):
             yield Share(living=living, doubt=doubt, rows=rows[start : start + MEMBER_ROWS])
 
@@ -53,7 +56,9 @@ class MemberTable(ReplicatedTable[Claim]):
         The exception is a side that was clearly the one cut off: it withdraws its verdicts on the others.
         Otherwise one machine that was away for a while would make every member refute its own failure.
         """
-        me, mine, doubt = self.members.me, self.members.living, self.runtime.doubt
+        me = self.members.me
+        mine = self.members.living
+        doubt = self.runtime.doubt
         if 2 * mine <= message.living or doubt >= message.doubt + CLEARLY:
             self._yields_until = now + 10 * self.runtime.pace.settle_s
         if now < self._yields_until:
@@ -83,7 +88,9 @@ class MemberTable(ReplicatedTable[Claim]):
 
     def _on_recall(self, _: None, now: float) -> None:
         """The cluster as a whole probes one dead member every ``recall_s``, whatever its size."""
-        pace, rng, members = self.runtime.pace, self.runtime.rng, self.members
+        pace = self.runtime.pace
+        rng = self.runtime.rng
+        members = self.members
         if not members.gone:
             self.resting = True
             return
@@ -92,6 +99,7 @@ class MemberTable(ReplicatedTable[Claim]):
         if rng.random() * members.living * pace.recall_s < pace.recall_least_s:
             dead = [p for p in members.gone if members.records[p].standing == DEAD and members.can_reach(p)]
             if dead:
-                spot, digests = (0.0, 0.0, 0.0, 1.5), [self.digest.total] + [0] * (len(TableId) - 1)
+                spot = (0.0, 0.0, 0.0, 1.5)
+                digests = [self.digest.total] + [0] * (len(TableId) - 1)
                 probe = Probe(nonce=RECALL, digests=digests, spot=spot, others=[], rows=[])
                 self.runtime.send(rng.choice(dead), probe)

@@ -138,9 +138,12 @@ class MemberList:
 
     def adopt(self, members: dict[PeerId, MemberState], digest: TableDigest, beside: list[Near]) -> None:
         """Take over a whole list of living members: how a simulated swarm starts."""
-        self.records, self.living = members, len(members)
-        self.digest.buckets, self.digest.total = list(digest.buckets), digest.total
-        self.beside, self._watched = beside, None
+        self.records = members
+        self.living = len(members)
+        self.digest.buckets = list(digest.buckets)
+        self.digest.total = digest.total
+        self.beside = beside
+        self._watched = None
 
     def _forget(self, peer: PeerId) -> None:
         del self.gone[peer]

@@ -13,7 +13,9 @@ from frogzmq.types import PeerId
 from frogzmq.wire.limits import DOUBT
 from frogzmq.wire.messages import Control, Identity
 
-FAR_S, NEAR_S = 0.015, 0.008  # median round trips above which the pace is the internet's, and below a LAN's
+# median round trips above which the pace is the internet's, and below a LAN's
+FAR_S = 0.015
+NEAR_S = 0.008
 
 
 @dataclass(frozen=True, slots=True)

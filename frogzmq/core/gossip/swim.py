@@ -98,8 +98,10 @@ class Swim:
 
     def take(self) -> tuple[list[tuple[PeerId, Control]], list[Notice]]:
         runtime = self.runtime
-        out, notices = runtime.out, runtime.notices
-        runtime.out, runtime.notices = [], []
+        out = runtime.out
+        notices = runtime.notices
+        runtime.out = []
+        runtime.notices = []
         return out, notices
 
     def _on_probe(self, source: PeerId, message: messages.Probe, now: float) -> None:
@@ -123,7 +125,8 @@ class Swim:
                 self.detector.ask(peer, now)
 
     def snapshot(self, now: float) -> list[dict[str, Any]]:
-        rows, states = [], ("alive", "suspect", "dead", "left")
+        rows = []
+        states = ("alive", "suspect", "dead", "left")
         for peer, member in self.members.records.items():
             departure = self.members.gone.get(peer)
             there = self.detector.here if peer == self.me else self.detector.located.get(peer, (None,))[0]
@@ -153,7 +156,8 @@ class Swim:
         self.members.check()
         for peer, suspicion in self.dissemination.suspects.items():
             assert self.members.records[peer][:2] == (suspicion.incarnation, SUSPECT)
-        rumours, limit = self.dissemination.rumours.active.values(), self.dissemination.limit
+        rumours = self.dissemination.rumours.active.values()
+        limit = self.dissemination.limit
         assert all(rumour.told < limit + 8 for rumour in rumours)
 
 
@@ -179,9 +183,12 @@ class Membership:
     """``relay`` takes effects of the peer table to the rest of the core."""
 
     def __init__(self, me: Identity, peers: PeerTable, rng: Random, relay: TakeEffects) -> None:
-        self.me, self.peers, self._relay = me, peers, relay
+        self.me = me
+        self.peers = peers
+        self._relay = relay
         self.swim = Swim(me, first_incarnation(start_ms(me)), rng)
-        self.members, self.anti_entropy = self.swim.members, self.swim.anti_entropy
+        self.members = self.swim.members
+        self.anti_entropy = self.swim.anti_entropy
         self.on_departed: Callable[[PeerId, float, list[Effect]], None] = lambda peer, now, out: None
         self.held: set[PeerId] = set()  # machines that a job named, for as long as any job lives here
         self._waiting: dict[PeerId, tuple[float, deque[Control]]] = {}

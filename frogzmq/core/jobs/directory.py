@@ -60,7 +60,8 @@ class JobRecord:
 
     def aged(self, now: float) -> JobRow:
         """The record with its lifetime and waiting times as of ``now``."""
-        age_s, lifetime_s = now - self.received_at, min(self.expires_at - now, ACTIVE_LIFETIME_S)
+        age_s = now - self.received_at
+        lifetime_s = min(self.expires_at - now, ACTIVE_LIFETIME_S)
         parties = [one.model_copy(update={"waited_s": one.waited_s + age_s}) for one in self.row.parties]
         return self.row.model_copy(update={"lifetime_s": lifetime_s, "parties": parties})
 
@@ -93,7 +94,10 @@ class JobDirectory(ReplicatedTable[JobRow]):
         self.evicted = 0  # records of finished jobs that were removed early because the table was full
         self.dropped = 0  # records of active jobs that did not fit
         self.deadline = math.inf
-        self._peers, self._members, self._anti_entropy, self._awaited = peers, members, anti_entropy, awaited
+        self._peers = peers
+        self._members = members
+        self._anti_entropy = anti_entropy
+        self._awaited = awaited
         self._by_job: dict[str, dict[PeerId, JobRecord]] = {}
         self._version = start_ms(me) * VERSIONS_PER_MS
         anti_entropy.add(self)
@@ -142,9 +146,13 @@ class JobDirectory(ReplicatedTable[JobRow]):
         active = any(one.state in LIVE for one in parties)
         lifetime_s = ACTIVE_LIFETIME_S if active else FINISHED_LIFETIME_S
         row = JobRow(
-            job=job, who=self.me, version=self._version, lifetime_s=lifetime_s, parties=parties,
+            job=job,
+            who=self.me,
+            version=self._version,
+            lifetime_s=lifetime_s,
+            parties=parties,
             denies=self._denied() if active else [],
-        )  # fmt: skip
+        )
         self._make_room(row, now)  # this machine's records are stored in any case
         self._store(row, now, refresh_at=now + lifetime_s / REFRESHES if in_use else math.inf)
         return row
@@ -205,7 +213,8 @@ class JobDirectory(ReplicatedTable[JobRow]):
         incoming = self._priority(row, now + row.lifetime_s)
         lowest, victim = min(candidates, default=(incoming, None))
         if victim is None or lowest >= incoming:
-            victim, lost = None, row
+            victim = None
+            lost = row
         else:
             lost = self.records[victim].row
             self._remove(victim)

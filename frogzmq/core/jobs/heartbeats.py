@@ -31,7 +31,9 @@ class HeartbeatRelay:
         participants: Mapping[ConnId, LocalParticipant],
         measured: Callable[[], Identity],
     ) -> None:
-        self._directory, self._peers, self._participants = directory, peers, participants
+        self._directory = directory
+        self._peers = peers
+        self._participants = participants
         self._measured = measured
         self._own: dict[ConnId, Heartbeat] = {}
         self._latest: dict[str, dict[str, tuple[local.TeamHeard, float]]] = {}
@@ -94,7 +96,8 @@ class HeartbeatRelay:
         ]
 
     def _reason(self, row: JobRow) -> str:
-        me, excluded = self._directory.me, self._directory.excluded(row.job)
+        me = self._directory.me
+        excluded = self._directory.excluded(row.job)
         for who in (row.who, me):
             if who.peer in excluded:
                 return denial_text(who, excluded[who.peer])
@@ -121,7 +124,8 @@ class HeartbeatRelay:
         if not here:
             self._latest.pop(job, None)
             return
-        heard, members = local.TeamHeard(who=who, beat=beat), self._latest.setdefault(job, {})
+        heard = local.TeamHeard(who=who, beat=beat)
+        members = self._latest.setdefault(job, {})
         members.pop(beat.id, None)
         members[beat.id] = heard, now
         if len(members) > limits.TEAM_MEMBERS:

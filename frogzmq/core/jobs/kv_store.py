@@ -148,7 +148,8 @@ class OwnedKeys:
             return _full(f"it has {len(self.values)} keys")
         if size > limits.STORE_BYTES or len(value) > limits.VALUE_BYTES:
             return _full(f"{key!r} would have {len(value)} bytes, all values {size}")
-        self.values[key], self.size = value, size
+        self.values[key] = value
+        self.size = size
         return done
 
     def _add(self, call: StoreCall) -> StoreOutcome:
@@ -245,7 +246,10 @@ class RoundStore:
     def __init__(
         self, round_id: str, me: PeerId, peers: Sequence[PeerId], name_of: Callable[[PeerId], str]
     ) -> None:
-        self.round, self.me, self.peers, self._name_of = round_id, me, list(peers), name_of
+        self.round = round_id
+        self.me = me
+        self.peers = list(peers)
+        self._name_of = name_of
         self.mine = OwnedKeys()
         self.down: dict[PeerId, str] = {}  # machines that cannot be asked now, with the reason
         self._questions: dict[int, _Question] = {}

@@ -71,8 +71,12 @@ def denial_text(denied: Identity, by: Identity) -> str:
 
 def missing_text(local: LocalParticipant, directory: JobDirectory, peers: PeerTable, *, late: bool) -> str:
     """Who is there, who is not, and what to do about it; ``late``: who was there when most were."""
-    join, count, neighbours = local.join, 0, peers.reachable()
-    me, known, excluded = directory.me.peer, directory.known(join.job), directory.excluded(join.job)
+    join = local.join
+    count = 0
+    neighbours = peers.reachable()
+    me = directory.me.peer
+    known = directory.known(join.job)
+    excluded = directory.excluded(join.job)
     here: list[str] = []
     others = [denial_text(known[peer].who, by) for peer, by in excluded.items() if is_active(known[peer])]
     for peer, row in known.items():

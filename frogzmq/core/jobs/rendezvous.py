@@ -47,7 +47,9 @@ REPEAT_S = 1.0  # pause between two times that a proposal or a vote is sent
 PATIENCE_S = 8.0  # how long a proposal waits for all votes
 RETRY_S = (0.1, 0.6)  # bounds of the random pause after a round was not agreed on
 CLOSING_S = 5.0  # who comes to a closed job waits so long for its processes to end: then a new one begins
-FIRST_NOTE_S, NOTE_S = 2.0, 5.0  # while it waits, a process is told every so often who is missing
+# while it waits, a process is told every so often who is missing
+FIRST_NOTE_S = 2.0
+NOTE_S = 5.0
 PUSHES = 32  # a change is told at once to so many neighbours; the others hear of it from them
 FULL_WARNING_INTERVAL_S = 600.0  # a job table that stays full is reported again after this time
 
@@ -86,7 +88,8 @@ class Round:
 
     def awaits(self, peer: PeerId) -> bool:
         """Whether a process of that machine has not left yet."""
-        seats, peers = enumerate(self.message.seats), self.message.peers
+        seats = enumerate(self.message.seats)
+        peers = self.message.peers
         return any(peers[index] == peer and place not in self.gone for place, (index, _, _) in seats)
 
     def leaves(self, peer: PeerId, row: JobRow | None, why: str = "") -> list[local.JobNews]:
@@ -130,7 +133,10 @@ class Jobs:
     def __init__(
         self, me: Identity, swarm: Membership, rng: Random, learn: Learn, measured: Callable[[], Identity]
     ) -> None:
-        self.me, self.id, self.peers, self.learn = me, me.peer, swarm.peers, learn
+        self.me = me
+        self.id = me.peer
+        self.peers = swarm.peers
+        self.learn = learn
         self.directory = JobDirectory(me, self.peers, swarm.members, swarm.anti_entropy, self._awaited)
         self.participants: dict[ConnId, LocalParticipant] = {}
         self.teams = HeartbeatRelay(self.directory, self.peers, self.participants, measured)
@@ -145,7 +151,8 @@ class Jobs:
         self._not_before: dict[str, float] = {}  # when to propose again, after a round that was not agreed on
         self._again: dict[str, float] = {}  # when to look at a job again
         self._rounds_proposed = 0
-        self._overflow_reported, self._warn_at = 0, -math.inf
+        self._overflow_reported = 0
+        self._warn_at = -math.inf
         self._numbers = rng.randrange(1 << 30)  # the last local participant's; unlike a former instance's
         self.events: dict[type, Callable[..., None]] = {JobAsked: self._asked, JobClosed: self._closed}
         self._requests: dict[type, Callable[[JobAsked, Any, float, list[Effect]], None]] = {
@@ -245,7 +252,8 @@ class Jobs:
     def _look(self, event: JobAsked, look: local.JobLook, now: float, out: list[Effect]) -> None:
         one = self.participants.get(event.conn)
         round_ = self.rounds.get(one.round) if one is not None else None
-        waiting, team = 0, one is not None and self.teams.runs(one.join.team)
+        waiting = 0
+        team = one is not None and self.teams.runs(one.join.team)
         if one is not None and round_ is not None and not team:
             room = one.join.high - len(round_.message.seats) + len(round_.gone)
             waiting = min(max(0, room), len(self._waiting(one)))
@@ -258,7 +266,9 @@ class Jobs:
 
     def _close(self, event: JobAsked, close: local.JobClose, now: float, out: list[Effect]) -> None:
         """All who take part now, here and elsewhere, are to begin no further round."""
-        job, one, gone = close.job, self.participants.get(event.conn), list[Participant]()
+        job = close.job
+        one = self.participants.get(event.conn)
+        gone = list[Participant]()
         if one is None or one.join.job != job:  # it has just given up, and others still wait
             self._numbers += 1
             left = {"id": self._numbers, "pid": event.pid, "state": ParticipantState.LEFT, "closed": True}
@@ -311,7 +321,8 @@ class Jobs:
         table = self.directory
         if table.evicted + table.dropped == self._overflow_reported or now < self._warn_at:
             return
-        self._overflow_reported, self._warn_at = table.evicted + table.dropped, now + FULL_WARNING_INTERVAL_S
+        self._overflow_reported = table.evicted + table.dropped
+        self._warn_at = now + FULL_WARNING_INTERVAL_S
         out.append(Warn(table.full_text()))
 
     def _awaited(self, job: str, peer: PeerId) -> bool:
@@ -422,7 +433,9 @@ class Jobs:
         if self.teams.runs(mine[0].join.team):  # its workers join that team by themselves
             self._propose(job, [(self.id, mine[0].record(now))], now, out)
             return
-        listed, waiting, join = self.directory.listed(job), self._waiting(mine[0]), mine[0].join
+        listed = self.directory.listed(job)
+        waiting = self._waiting(mine[0])
+        join = mine[0].join
         running = {(who.peer, one.id) for who, one in listed if one.state == ParticipantState.RUNNING}
         who = frozenset(running | {(peer, one.id) for peer, one in waiting})
         if self._changed.get(job, (None,))[0] != who:
@@ -520,10 +533,12 @@ class Jobs:
 
     def _listed(self, message: RoundPropose) -> list[local.RoundParticipant]:
         """Who takes part in a round, as its processes are told."""
-        rows, listed = self.directory.of(message.job), []
+        rows = self.directory.of(message.job)
+        listed = []
         for index, number, slots in message.seats:
             row = rows[message.peers[index]]
-            who, pid = row.who, next(one.pid for one in row.parties if one.id == number)
+            who = row.who
+            pid = next(one.pid for one in row.parties if one.id == number)
             address = who.endpoints[0] if who.endpoints else who.local_endpoint
             listed.append(
                 local.RoundParticipant(peer=who.peer, name=who.name, address=address, slots=slots, pid=pid)
@@ -556,7 +571,9 @@ class Jobs:
         for place, (index, number, _) in enumerate(message.seats):
             one = named.get(number) if message.peers[index] == self.id else None
             if one is not None:
-                one.state, one.round, one.bound = ParticipantState.RUNNING, message.round, ""
+                one.state = ParticipantState.RUNNING
+                one.round = message.round
+                one.bound = ""
                 one.apart_until = 0.0  # a round begins when nobody is left in the last one
                 round_.conns[place] = one.conn
                 formed = local.JobFormed(round=message.round, here=place, seats=promise.participants)
@@ -686,7 +703,8 @@ class Jobs:
             out.append(TellProcess(one.conn, local.JobFailed(code="DeadlineExceeded", text=text)))
             self._depart(one.conn, False, "it had waited long enough", now, out)
         elif self.teams.runs(one.join.team):  # heard of only since it began to wait
-            one.note_at, self._again[one.join.job] = now + FIRST_NOTE_S, now
+            one.note_at = now + FIRST_NOTE_S
+            self._again[one.join.job] = now
         else:
             one.note_at = now + NOTE_S
             out.append(TellProcess(one.conn, local.JobNote(text=text)))

@@ -85,7 +85,8 @@ class MatchingQueue:
         return bool(self.held) or not self.has_room
 
     def arrive(self, message: RankMessage) -> PostedReceive | None:
-        src, tag = message.key.src, message.tag
+        src = message.key.src
+        tag = message.tag
         named = self._receives.get((src, tag))
         other = self._receives.get((ANY_RANK, tag))
         if named and other:

@@ -37,7 +37,8 @@ class GroupMessages:
     """All messages of a group on this machine. ``fail`` ends the group: code, text, time, effects."""
 
     def __init__(self, group: GroupState, transfer: FlowControl, fail: FailGroup) -> None:
-        self.group, self._fail = group, fail
+        self.group = group
+        self._fail = fail
         here = group.hosts[group.here].ranks
         self.queues = {rank: MatchingQueue() for rank in here}
         self.sender = MessageSender(group, transfer)

@@ -67,7 +67,8 @@ class MessagePairs:
     """The pairs of a group that have one rank here and one elsewhere, in one direction."""
 
     def __init__(self, group: GroupState, transfer: FlowControl) -> None:
-        self.group, self.transfer = group, transfer
+        self.group = group
+        self.transfer = transfer
         self.pairs: dict[tuple[int, int], Pair] = {}
         self.deadline = float("inf")
         self.repairs = 0  # Chunks that were asked for, or sent, once more.
@@ -132,7 +133,8 @@ class MessageSender(MessagePairs):
         cost = message.size + MESSAGE_COST
         if message.wanted or not message.complete or message.chunks > 1 or pair.early + cost > pair.room:
             return False
-        message.cost, message.wanted = cost, True
+        message.cost = cost
+        message.wanted = True
         pair.early += cost
         self._hash(message, out)
         return True
@@ -140,9 +142,14 @@ class MessageSender(MessagePairs):
     def _offer(self, message: RankMessage, out: list[Effect]) -> None:
         key = message.key
         offer = MessageOffer(
-            gid=self.group.hex, src=key.src, dst=key.dst, n=key.n, tag=message.tag, size=message.size,
+            gid=self.group.hex,
+            src=key.src,
+            dst=key.dst,
+            n=key.n,
+            tag=message.tag,
+            size=message.size,
             dtype=message.dtype,
-        )  # fmt: skip
+        )
         self.tell(key.dst, offer, out)
 
     def _hash(self, message: RankMessage, out: list[Effect]) -> None:
@@ -162,12 +169,20 @@ class MessageSender(MessagePairs):
             self._push(message, index, out)
 
     def _push(self, message: RankMessage, index: int, out: list[Effect]) -> None:
-        key, step = message.key, self.group.settings.chunk_bytes
+        key = message.key
+        step = self.group.settings.chunk_bytes
         size = min(step, message.size - index * step)
         header = ChunkHeader(
-            key.gid, message_seq(key.dst, key.n), Role.MESSAGE, key.src, index, size, message.digests[index],
-            address(message.tag, message.dtype), 0,
-        )  # fmt: skip
+            key.gid,
+            message_seq(key.dst, key.n),
+            Role.MESSAGE,
+            key.src,
+            index,
+            size,
+            message.digests[index],
+            address(message.tag, message.dtype),
+            0,
+        )
         out.append(SendChunk(self.peer(key.dst), header))
 
     def _push_again(
@@ -175,7 +190,8 @@ class MessageSender(MessagePairs):
     ) -> None:
         """Repeat a chunk that went before, unless it is still on its way."""
         key = message.key
-        seq, chunk = message_seq(key.dst, key.n), (int(Role.MESSAGE), key.src, index)
+        seq = message_seq(key.dst, key.n)
+        chunk = (int(Role.MESSAGE), key.src, index)
         if index in message.digests and not self.transfer.coming(
             self.peer(key.dst), key.gid, seq, chunk, now, arrived=arrived
         ):
@@ -234,7 +250,8 @@ class MessageSender(MessagePairs):
                         out.append(FailMessage(message.key, "RankLost", text))
                     self._close(message, out)
                 pair.messages.clear()
-                pair.early, pair.at = 0, float("inf")
+                pair.early = 0
+                pair.at = float("inf")
 
     def rank_left(self, rank: int, out: list[Effect]) -> None:
         for message in self.messages():
@@ -355,7 +372,8 @@ class MessageReceiver(MessagePairs):
             self._learn(message, now, out)
             return None
         if message.have is None:  # it was offered, and comes whole before it was asked for
-            message.ready, message.cost = message.size, message.size + MESSAGE_COST
+            message.ready = message.size
+            message.cost = message.size + MESSAGE_COST
             self.pair(key.src, key.dst).early += message.cost
             if message in self.queue:
                 self.queue.remove(message)
@@ -467,11 +485,17 @@ class MessageReceiver(MessagePairs):
         for start in range(0, max(1, len(pair.taken)), MESSAGE_ITEMS):
             numbers = pair.taken[start : start + MESSAGE_ITEMS]
             seen = MessageSeen(
-                gid=self.group.hex, src=src, dst=dst, known=pair.known, numbers=numbers,
+                gid=self.group.hex,
+                src=src,
+                dst=dst,
+                known=pair.known,
+                numbers=numbers,
                 answers=0 if start else answers,
-            )  # fmt: skip
+            )
             self.tell(src, seen, out)
-        pair.taken, pair.taken_bytes, pair.at = [], 0, float("inf")
+        pair.taken = []
+        pair.taken_bytes = 0
+        pair.at = float("inf")
 
     def ask(self, peer: PeerId, ask: MessageAsk, out: list[Effect]) -> None:
         if self._sent_by(peer, ask.src, ask.dst):

@@ -21,18 +21,25 @@ LOOK_S = 1.0  # how long the list of connections is taken to be right
 SPAN_S = 1.0  # busy time that makes one measurement: acknowledgements come in lumps, and some of them late
 FIRST_SPAN_S = 0.4  # ... and the first: plans wait for all lines, and fast ones are busy for a moment only
 SETTLED = 2  # readings that a backlog must last to count: how a transfer begins tells of round trips
-SLACK, SLACK_READINGS = 0.3, 15  # an uplink that was the limit in fewer of so many readings has slack
+# an uplink that was the limit in fewer of so many readings has slack
+SLACK = 0.3
+SLACK_READINGS = 15
 BUSY = 0.8  # part of the time for which a connection must have had bytes under way
 RECENT_S = 3.0  # all that were sent chunks so lately must be waiting, or the uplink has slack
 BULK = 1 << 16  # bytes in one reading that are chunks, not talk, on an uplink that could be the limit
 SOME = 1 << 12  # ... and on any, however thin
 QUEUE_S = 0.025  # with such a queue, an uplink is full
 APART_S = 10.0  # a near machine without a queue for so long is on the same LAN, not behind the uplink
-LOSSY, MANY = 0.002, 300  # a path is lossy where this part of at least so many packets was repeated
-FAR_S, BBR = 0.04, b"bbr"
+# a path is lossy where this part of at least so many packets was repeated
+LOSSY = 0.002
+MANY = 300
+FAR_S = 0.04
+BBR = b"bbr"
 """Round trip above which a path is long, and congestion control for lossy ones: the usual ones take every
 lost packet for a full queue (Cardwell et al. 2016)."""
-CLOSE_S, CUBIC = 0.002, b"cubic"  # ... and below this one: there BBR has perhaps four packets under way
+# ... and below this one: there BBR has perhaps four packets under way
+CLOSE_S = 0.002
+CUBIC = b"cubic"
 
 Connection: TypeAlias = tuple[int, tuple[Any, ...]]  # descriptor, and name of the other end
 
@@ -66,8 +73,12 @@ class UplinkMeter:
         # The present measurement
         self.full = False  # there was a queue during all of the last one
         self._queue_s = math.inf  # the shortest in this one
-        self._acked, self._spent = 0, 0.0  # bytes that left in busy time, and that time
-        self._little, self._still_s = 0, 0.0  # the same since bytes worth speaking of arrived anywhere
+        # bytes that left in busy time, and that time
+        self._acked = 0
+        self._spent = 0.0
+        # the same since bytes worth speaking of arrived anywhere
+        self._little = 0
+        self._still_s = 0.0
         self._span_s = FIRST_SPAN_S  # how much of it is needed
         self._full = 0  # readings in a row with a backlog
         self._readings = self._limits = 0  # before the first rate; and those at the limit
@@ -77,7 +88,8 @@ class UplinkMeter:
             self._infos = self._read_all(now)
             # While nothing is sent there is no queue, and that says nothing about the way: see ``apart``.
             self._queued_at = {machine: at + now - self.read_at for machine, at in self._queued_at.items()}
-            self.read_at, self.due = now, now + EVERY_S
+            self.read_at = now
+            self.due = now + EVERY_S
 
     def read(self, now: float) -> float | None:
         """Bits per second that left in the last ``SPAN_S`` of busy time; None where that is not over.
@@ -98,24 +110,33 @@ class UplinkMeter:
             return None
         took = sum(self.took.values())
         if self._is_still(took - self._beside, passed):
-            self._full, self._acked, self._spent, self._queue_s = 0, 0, 0.0, math.inf
+            self._full = 0
+            self._acked = 0
+            self._spent = 0.0
+            self._queue_s = math.inf
             return None
         self._acked += took
         self._spent += passed
         self._queue_s = min(self._queue_s, *self.queues.values()) if self.queues else 0.0
         if self._spent < self._span_s or self._still_s:  # ... or an outage may have begun
             return None
-        self._readings, self._span_s = SLACK_READINGS, SPAN_S
-        rate, self._acked, self._spent = self._acked * 8 / self._spent, 0, 0.0
-        self.full, self._queue_s = self._queue_s >= QUEUE_S, math.inf
+        self._readings = SLACK_READINGS
+        self._span_s = SPAN_S
+        rate = self._acked * 8 / self._spent
+        self._acked = 0
+        self._spent = 0.0
+        self.full = self._queue_s >= QUEUE_S
+        self._queue_s = math.inf
         return rate
 
     def _is_still(self, took: int, passed: float) -> bool:
         """Whether nothing has arrived for long: an outage, which says nothing of what the uplink takes."""
-        self._little, self._still_s = self._little + took, self._still_s + passed
+        self._little = self._little + took
+        self._still_s = self._still_s + passed
         still = self._little < SOME
         if not still:
-            self._little, self._still_s = 0, 0.0
+            self._little = 0
+            self._still_s = 0.0
         return still and self._still_s >= SPAN_S
 
     def _compare(self, now: float, passed: float) -> bool:
@@ -126,10 +147,13 @@ class UplinkMeter:
         waited, self._waits = self._waits, self.waits()
         waiting = waited & self._waits
         self.due = now + EVERY_S if self._waits else math.inf
-        self.took, self.queues, self._beside = {}, {}, 0
+        self.took = {}
+        self.queues = {}
+        self._beside = 0
         delays: dict[str, float] = {}  # like ``queues``, but also for connections without a backlog
         for key, new in self._infos.items():
-            old, machine = before.get(key, unknown), key[1][0]
+            old = before.get(key, unknown)
+            machine = key[1][0]
             if old is None:
                 continue
             took = max(_arrived(new) - _arrived(old), 0)

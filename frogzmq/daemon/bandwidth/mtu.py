@@ -32,14 +32,18 @@ log = logging.getLogger("frogzmq.transport")
 
 EVERY_S = 1.0  # time between two readings, and between probes of a machine
 LOOK_S = 0.2  # time between two looks at probes
-STALLED_S, REPEATS = 7.0, 4  # when a connection stands still: its oldest packet was repeated so often
+# when a connection stands still: its oldest packet was repeated so often
+STALLED_S = 7.0
+REPEATS = 4
 LOST = 9  # full packets in a row that must be lost, each on a new connection; the kernel repeats every one
 AT_ONCE = 3  # probes of one machine that begin together
 MACHINES = 16  # machines that are probed at the same time
 PROBE_S = 2.0  # how long a full packet has to arrive: three repeats on a LAN
 LEFT_S = 12.0  # by then the connection that replaces a stalled one has its large packet
 IDLE_S = 30.0  # a connection on which nothing has moved for so long may have been forgotten by a router
-CALM_S, CALM_PART = 0.01, 0.125  # round trips on an idle path: the shortest, plus this, plus this part
+# round trips on an idle path: the shortest, plus this, plus this part
+CALM_S = 0.01
+CALM_PART = 0.125
 
 Key: TypeAlias = tuple[str, int, int]  # a connection: address of the other machine, port there, port here
 
@@ -103,7 +107,8 @@ class Judge:
             if machine in machines and not busy and info.least_rtt_us:
                 calm_s = info.least_rtt_us / 1e6 * (1 + CALM_PART) + CALM_S
                 suspects[machine] = min(calm_s, suspects.get(machine, math.inf))
-        stale, lost = set[Key](), set[str]()
+        stale = set[Key]()
+        lost = set[str]()
         for key, stall in self._stalls.items():
             if now - stall.first >= STALLED_S and infos[key].repeats + stall.earlier >= REPEATS:
                 failures = self._failures.get(key[0])
@@ -124,7 +129,8 @@ class Judge:
     def _leave(self, before: dict[Key, TcpInfo], now: float) -> None:
         """Remember what was closed while it stood still; forget it where something moves."""
         for key, stall in self._stalls.items():
-            machine, new = key[0], self._before.get(key)
+            machine = key[0]
+            new = self._before.get(key)
             if new is None:
                 repeats = stall.earlier + before[key].repeats
                 left = self._left.get(machine)
@@ -140,7 +146,9 @@ class MtuProbe:
     """A connection of its own, on which one full packet is sent if it opens within ``calm_s``."""
 
     def __init__(self, machine: str, port: int, calm_s: float, now: float) -> None:
-        self.machine, self.calm_s, self.until = machine, calm_s, now + PROBE_S
+        self.machine = machine
+        self.calm_s = calm_s
+        self.until = now + PROBE_S
         self.sock, _ = attempt(tcp_endpoint(machine, port))
         self.size = 0
 
@@ -155,7 +163,8 @@ class MtuProbe:
             if info is None or info.least_rtt_us / 1e6 > self.calm_s:
                 raise ConnectionAbortedError("a queue on the way is full")
             size = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
-            self.size, self.until = self.sock.send(bytes(size)), now + PROBE_S
+            self.size = self.sock.send(bytes(size))
+            self.until = now + PROBE_S
             return None
         reset = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)  # these bytes mean nothing there
         info = tcp_info(self.sock.fileno())
@@ -168,7 +177,8 @@ class BlackHoles:
     """A ``PeriodicTask``: looks at the connections while chunks are under way."""
 
     def __init__(self, network: PeerNetwork) -> None:
-        self.network, self._judge = network, Judge()
+        self.network = network
+        self._judge = Judge()
         self.deadline = self._read_at = network.driver.clock() + EVERY_S
         self._probes: list[MtuProbe] = []
 

@@ -36,7 +36,8 @@ class FillerStream:
         """Take a piece; whether that was the last."""
         now = time.monotonic()
         if not self.got:
-            self.first, self.began = size, now
+            self.first = size
+            self.began = now
         self.got += size
         self.seconds = now - self.began
         return self.got >= self.total
@@ -62,7 +63,8 @@ class PathCheck:
     """Measures the way to a peer for a command, and answers other peers' measurements."""
 
     def __init__(self, driver: Driver, transport: Transport, ranks: RankServer) -> None:
-        self.driver, self.transport = driver, transport
+        self.driver = driver
+        self.transport = transport
         self.deadline = float("inf")
         self._runs: dict[int, Measurement] = {}
         self._streams: dict[tuple[PeerId, int], FillerStream] = {}
@@ -74,7 +76,8 @@ class PathCheck:
         if not self.driver.core.peers.is_up(peer) or len(self._runs) >= MAX_RUNS:
             conn.send_json(local.Examined(report={}))
             return
-        nonce, until = secrets.randbits(62), self.driver.clock() + PATIENCE_S
+        nonce = secrets.randbits(62)
+        until = self.driver.clock() + PATIENCE_S
         self._runs[nonce] = Measurement(conn, peer, until, FillerStream(message.size))
         self.deadline = min(self.deadline, until)
         self._send(peer, nonce, message.size, back=False)
@@ -85,7 +88,8 @@ class PathCheck:
             self.transport.send(peer, Filler(nonce=nonce, total=size, back=back, filler=filler), bulk=True)
 
     def _probe(self, event: Received) -> None:
-        probe, peer = event.message, event.peer
+        probe = event.message
+        peer = event.peer
         assert isinstance(probe, Filler)
         if probe.back:
             run = self._runs.get(probe.nonce)
@@ -100,7 +104,8 @@ class PathCheck:
         del self._streams[peer, probe.nonce]
         rows = self.driver.core.peers.snapshot(self.driver.clock())
         row = next((row for row in rows if row["peer"] == peer), {})
-        way, endpoint = str(row.get("way", "")), str(row.get("endpoint", ""))
+        way = str(row.get("way", ""))
+        endpoint = str(row.get("endpoint", ""))
         rate = stream.row()["bytes_per_s"] or 0.0
         answer = Filled(nonce=probe.nonce, size=stream.got, rate=rate, way=way, endpoint=endpoint)
         self.transport.send(peer, answer)
@@ -112,9 +117,11 @@ class PathCheck:
         run = self._runs.get(answer.nonce)
         if run is not None and run.peer == event.peer:
             run.there = {
-                "bytes": answer.size, "bytes_per_s": answer.rate or None,
-                "way": answer.way, "endpoint": answer.endpoint,
-            }  # fmt: skip
+                "bytes": answer.size,
+                "bytes_per_s": answer.rate or None,
+                "way": answer.way,
+                "endpoint": answer.endpoint,
+            }
             if run.back.got >= run.back.total:
                 self._finish(answer.nonce)
 

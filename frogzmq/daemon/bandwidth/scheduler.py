@@ -18,9 +18,15 @@ from frogzmq.types import DTYPES
 from frogzmq.wire.frames import WIDTHS, mark_of, pack
 from frogzmq.wire.messages import ChunkHeader
 
-FASTER, SLOWER = 1.1, 0.7  # so many times the uplink's rate leaves while its queue is short, and long
-SHORT_S, LONG_S = 0.005, 0.08  # queues in time on the uplink: a change shows late, so changes are small
-EMPTY_S, GROWTH, MOST_MORE = 0.015, 1.03, 16.0
+# so many times the uplink's rate leaves while its queue is short, and long
+FASTER = 1.1
+SLOWER = 0.7
+# queues in time on the uplink: a change shows late, so changes are small
+SHORT_S = 0.005
+LONG_S = 0.08
+EMPTY_S = 0.015
+GROWTH = 1.03
+MOST_MORE = 16.0
 """After every reading with so short a queue, while chunks wait, so many times more leaves: the uplink may
 take more than is known. So many times more at most: connections may be the limit."""
 PATIENCE = 12  # after so many readings in which the queue stays long, it is somebody else's
@@ -60,7 +66,8 @@ class Pacer:
         # While nothing is held back our own chunks make the queue long.
         self._long = self._long + 1 if queue_s >= LONG_S and now >= self._rest_until else 0
         if self._long > PATIENCE:
-            self._long, self._rest_until = 0, now + REST_S
+            self._long = 0
+            self._rest_until = now + REST_S
         if not measured or now < self._rest_until:
             self.rate = self._least = math.inf
             return
@@ -74,7 +81,9 @@ class Pacer:
 
 
 LOOK_S = 0.005  # how often the kernel is asked while chunks wait
-AHEAD_S, AHEAD_BYTES = 0.01, 32 << 10  # may wait at a connection, the larger one: enough till the next look
+# may wait at a connection, the larger one: enough till the next look
+AHEAD_S = 0.01
+AHEAD_BYTES = 32 << 10
 ARRIVES_S = 0.003  # what was handed to ZeroMQ has reached the kernel after this long
 COPIED_BYTES = 256 << 10  # smaller ones are copied: to hear from ZeroMQ that one has left takes longer
 UNKNOWN = 1e9  # bytes per second that a connection is taken for where the kernel tells of none
@@ -88,7 +97,9 @@ class ChunkConnection:
     __slots__ = ("flying", "fresh", "given_at", "mark", "rate", "route", "socket", "waiting")
 
     def __init__(self, sock: ZmqSocket, route: bytes = b"") -> None:
-        self.socket, self.route, self.mark = sock, route, next(_marks)
+        self.socket = sock
+        self.route = route
+        self.mark = next(_marks)
         self.waiting = self.fresh = 0  # bytes that the kernel has not sent; or may not have got
         self.flying = 0  # bytes that the kernel has sent and nobody has acknowledged
         self.given_at = 0.0
@@ -99,7 +110,8 @@ class ChunkConnection:
         self.rate = 0.0
         info = None if fd is None else tcp_info(fd)
         if info is not None:
-            self.waiting, self.flying = info.waiting, info.unacked * info.mss
+            self.waiting = info.waiting
+            self.flying = info.unacked * info.mss
             self.rate = max(min(info.pacing, info.window * info.mss * 1e6 / max(info.rtt_us, 1)), 1.0)
             if now - self.given_at > ARRIVES_S:
                 self.fresh = 0
@@ -304,15 +316,19 @@ class SendScheduler:
         self.uplink_rate: Callable[[], float] = lambda: 0.0  # bits per second; 0: not known
         self.uplink = UplinkMeter()
         self.uplink.waits = self.waits
-        self.stats, self.used = stats, used
+        self.stats = stats
+        self.used = used
         self.pacer = Pacer()
         self._waiting: set[ChunkConnections] = set()
         self._ops: dict[OpKey, int] = {}  # by their first chunks: what is left of old ones goes first
         self._dropped = False  # whether a connection's queue was full since the last ``forget``
         self._count = count()
-        self._room, self._at = 0.0, 0.0  # bytes that may leave, and when that was right
+        # bytes that may leave, and when that was right
+        self._room = 0.0
+        self._at = 0.0
         self._left_at = 0.0  # when a chunk last left
-        self._largest, self._counted = 0, False
+        self._largest = 0
+        self._counted = False
         """Bytes of the largest chunk that left since the last reading, or of the last one before;
         and whether a reading has taken note of it. It may be on the uplink for several."""
 
@@ -361,7 +377,8 @@ class SendScheduler:
             self._room -= size
             if size:
                 self._left_at = now
-                self._largest, self._counted = size if self._counted else max(self._largest, size), False
+                self._largest = size if self._counted else max(self._largest, size)
+                self._counted = False
             if not size or not peer.waits:
                 able.discard(peer)
         self._waiting = {peer for peer in self._waiting if peer.waits}
@@ -375,7 +392,9 @@ class SendScheduler:
         return not any(each.waiting or each.flying for each in peer.all)
 
     def steer(self, now: float) -> None:
-        uplink, paced = self.uplink, self.waits()  # what waits here is paced, also once its machine is apart
+        # what waits here is paced, also once its machine is apart
+        uplink = self.uplink
+        paced = self.waits()
         took = {at: nbytes for at, nbytes in uplink.took.items() if at in paced or not uplink.apart(at)}
         if max(took.values(), default=0) >= SOME:
             queue_s = min((queue_s for m, queue_s in uplink.queues.items() if m in took), default=0.0)

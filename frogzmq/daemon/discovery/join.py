@@ -63,7 +63,8 @@ class _Calls:
     """Connections to all addresses of one machine at once; to all that a name leads to."""
 
     def __init__(self, caller: Caller, key: str, endpoints: Sequence[str]) -> None:
-        self._caller, self._key = caller, key
+        self._caller = caller
+        self._key = key
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._poller = zmq.Poller()
         self._links: list[Link] = []

@@ -36,7 +36,9 @@ class KnownHostsSync:
     def __init__(
         self, file: KnownHosts, transport: Transport, driver: Driver, fixed: Sequence[KnownHost] = ()
     ) -> None:
-        self.file, self.transport, self.driver = file, transport, driver
+        self.file = file
+        self.transport = transport
+        self.driver = driver
         self.gate = transport.allow_list
         self.deadline = 0.0
         self.hosts: dict[PeerId, KnownHost] = {}  # including denied, revoked and forgotten machines
@@ -48,7 +50,8 @@ class KnownHostsSync:
         self._met: dict[str, tuple[str, list[str]]] = {}
         self._unsaved: dict[str, tuple[HostRecord, str]] = {}
         """Received records that are not in the file, by key, with their origin. They apply all the same."""
-        self._save_at, self._save_backoff_s = math.inf, POLL_INTERVAL_S
+        self._save_at = math.inf
+        self._save_backoff_s = POLL_INTERVAL_S
         driver.handlers[HostRows] = self._received
         driver.effects[StoreHosts] = self._store
 
@@ -101,7 +104,8 @@ class KnownHostsSync:
         self.driver.stirred = True  # the table may have scheduled an announcement
 
     def _apply_invites(self, invites: list[Invite]) -> None:
-        gate, wall = self.gate, time.time()
+        gate = self.gate
+        wall = time.time()
         gate.invited = frozenset(row.key for row in invites if row.until > wall and not row.used_by)
         gate.spent = frozenset(row.key for row in invites) - gate.invited
         self._expires = min((row.until for row in invites if row.key in gate.invited), default=math.inf)
@@ -192,7 +196,8 @@ class KnownHostsSync:
 
     def _save(self) -> None:
         """Write received records to the file."""
-        self._save_at, saved = math.inf, []
+        self._save_at = math.inf
+        saved = []
         try:
             with self.file.edit() as contents:
                 for key, (record, how) in self._unsaved.items():
@@ -206,7 +211,8 @@ class KnownHostsSync:
             self._save_at = self.driver.clock() + self._save_backoff_s
             log.warning("Changes to the known machines are in effect, but could not be saved yet: %s", error)
             return
-        self._contents, self._save_backoff_s = contents, POLL_INTERVAL_S
+        self._contents = contents
+        self._save_backoff_s = POLL_INTERVAL_S
         for key in saved:
             del self._unsaved[key]
 

@@ -48,7 +48,8 @@ class Lan:
     """Announces one peer (``port`` 0: none) and tells of all others, until closed."""
 
     def __init__(self, peer: str, port: int, found: Found, addresses: Iterable[str]) -> None:
-        self.peer, self._found = peer, found
+        self.peer = peer
+        self._found = found
         self._cleanups: list[Callable[[], None]] = []  # run in reverse order
         self._closed = False
         for address in addresses:
@@ -64,9 +65,13 @@ class Lan:
         self._cleanups.append(zeroconf.close)
         if port:
             info = ServiceInfo(
-                SERVICE, f"{self.peer}.{SERVICE}", port, addresses=[socket.inet_aton(address)],
-                properties={"peer": self.peer}, server=f"frogzmq-{self.peer}.local.",
-            )  # fmt: skip
+                SERVICE,
+                f"{self.peer}.{SERVICE}",
+                port,
+                addresses=[socket.inet_aton(address)],
+                properties={"peer": self.peer},
+                server=f"frogzmq-{self.peer}.local.",
+            )
             # The same name on two interfaces of one network is no conflict: both lead here.
             zeroconf.register_service(info, cooperating_responders=True)
         # The browser has its own thread, which Zeroconf.close() does not stop.
@@ -114,7 +119,9 @@ class LanDiscovery:
     """Announces this peer while it knows or invites somebody, and has known ones dialled that are seen."""
 
     def __init__(self, known_hosts: KnownHostsSync, workers: WorkerThreads) -> None:
-        self.known_hosts, self.driver, self._workers = known_hosts, known_hosts.driver, workers
+        self.known_hosts = known_hosts
+        self.driver = known_hosts.driver
+        self._workers = workers
         self.deadline = 0.0
         self._lan: Lan | None = None
         self._addresses: list[str] = []
@@ -139,8 +146,9 @@ class LanDiscovery:
             if missing:
                 log.info(
                     "no other machine is heard on this LAN; multicast may be blocked. %s: dialled at listed "
-                    "addresses only (`frogzmq allow NAME ADDRESS` adds one)", ", ".join(missing[:10]),
-                )  # fmt: skip
+                    "addresses only (`frogzmq allow NAME ADDRESS` adds one)",
+                    ", ".join(missing[:10]),
+                )
 
     def _restart(self) -> None:
         """In a thread: the library takes a second to see that a name is free."""
@@ -148,7 +156,8 @@ class LanDiscovery:
         if lan is not None:
             lan.close()
         if self._addresses:
-            me, port = self.driver.core.me.peer, self.known_hosts.transport.listener.port
+            me = self.driver.core.me.peer
+            port = self.known_hosts.transport.listener.port
             self._lan = Lan(me, port, self._seen, self._addresses)
 
     def _seen(self, peer: PeerId, endpoints: list[str]) -> None:
@@ -173,7 +182,10 @@ class AddressWatcher:
     """Tells the other peers and new jobs where this one is now: after a cable, another Wi-Fi, a tunnel."""
 
     def __init__(self, driver: Driver, transport: Transport, find: Callable[[], Identity]) -> None:
-        self.driver, self.transport, self._find, self._routes = driver, transport, find, Routes()
+        self.driver = driver
+        self.transport = transport
+        self._find = find
+        self._routes = Routes()
         driver.core.peers.routes(self._route)
         self.run(driver.clock())
         self.deadline = driver.clock() + 1.0  # an interface that was just set up shows its address late
@@ -182,7 +194,8 @@ class AddressWatcher:
         self.deadline = now + ADDRESSES_S
         port = self.transport.listener.port
         self.transport.own = frozenset(tcp_endpoint(row.address, port) for row in interface_addresses())
-        me, found = self.driver.core.me, self._find()
+        me = self.driver.core.me
+        found = self._find()
         changed = self._routes.refresh()
         if found.endpoints != me.endpoints:
             log.info("this machine is at %s now", ", ".join(found.endpoints) or "no address")

@@ -20,7 +20,9 @@ class MachineNames:
     """A ``PeriodicTask`` that adds or removes this peer's name suffix (see ``core.names``)."""
 
     def __init__(self, known_hosts: KnownHostsSync) -> None:
-        self._known_hosts, self._driver, self._core = known_hosts, known_hosts.driver, known_hosts.driver.core
+        self._known_hosts = known_hosts
+        self._driver = known_hosts.driver
+        self._core = known_hosts.driver.core
         self._configured_name = self._core.me.name
         self._renamed_at = 0.0
         self._unconfirmed: set[PeerId] = set()  # contacts that may still have the previous name
@@ -75,7 +77,8 @@ class MachineNames:
 
     def annotate(self, snapshot: dict[str, Any]) -> dict[str, Any]:
         """Give a snapshot's machines their current names and authorized keys, and omit forgotten ones."""
-        gate, swarm = self._known_hosts.gate, snapshot["swarm"]
+        gate = self._known_hosts.gate
+        swarm = snapshot["swarm"]
         members = swarm.get("members", [])
         names = {row["peer"]: row["name"] for row in members if row["peer"] not in self._known_hosts.hosts}
         names = distinct_names(names | self._other_names() | {self._core.id: self._core.me.name})

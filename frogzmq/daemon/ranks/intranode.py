@@ -26,7 +26,9 @@ class SharedBuffers:
     """Of a peer's groups; the rank server calls this."""
 
     def __init__(self, driver: Driver, arena: Arena) -> None:
-        self._driver, self._core, self._arena = driver, driver.core, arena
+        self._driver = driver
+        self._core = driver.core
+        self._arena = arena
         self._buffers: dict[GroupId, SharedBuffer | None] = {}
         self._through: set[tuple[GroupId, int, int]] = set()  # (group, op, rank) that need no answer
 
@@ -37,7 +39,8 @@ class SharedBuffers:
         self._buffers[gid] = None  # for good: its ranks must all see the same
         from frogzmq.memory import shared_buffer  # needs numpy, which a peer without ranks does not load
 
-        group, directory = self._core.groups.get(gid), self._arena.directory
+        group = self._core.groups.get(gid)
+        directory = self._arena.directory
         if group is None or len(group.hosts) > 1 or group.receipts is not None or directory is None:
             return None
         if 2 <= group.size <= shared_buffer.MOST_RANKS and shared_buffer.supported():
@@ -49,7 +52,8 @@ class SharedBuffers:
 
     def gather(self, gid: GroupId, seq: int) -> None:
         """An op was posted, or is said to be done: take what ranks gave that are through with it."""
-        buffer, group = self._buffers.get(gid), self._core.groups.get(gid)
+        buffer = self._buffers.get(gid)
+        group = self._core.groups.get(gid)
         op = None if group is None else group.ops.get(seq)
         if buffer is None or op is None or op.plan is None or not op.local.small:
             return
@@ -83,7 +87,8 @@ class SharedBuffers:
 
     def count(self, row: dict[str, Any]) -> int:
         """Add to a group's snapshot what its ranks did among themselves; return by how much it has grown."""
-        buffer, before = self._buffers.get(GroupId(bytes.fromhex(row["gid"]))), int(row["ops_done"])
+        buffer = self._buffers.get(GroupId(bytes.fromhex(row["gid"])))
+        before = int(row["ops_done"])
         latest, row["ops_direct"] = (0, 0) if buffer is None else buffer.progress()
         row["ops_done"] = max(before, latest - row["ops_in_flight"])
         return int(row["ops_done"]) - before

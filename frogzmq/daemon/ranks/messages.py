@@ -30,7 +30,9 @@ class _SentMessage:
 
 class MessageServer:
     def __init__(self, driver: Driver, ranks: RankServer) -> None:
-        self.driver, self.core, self.ranks = driver, driver.core, ranks
+        self.driver = driver
+        self.core = driver.core
+        self.ranks = ranks
         self._sent: dict[events.MessageKey, _SentMessage] = {}  # that are not over
         feed = driver.feed
         ranks.rank_requests |= {
@@ -57,7 +59,8 @@ class MessageServer:
             raise WireError(f"rank {other} is not in the group of {group.size} ranks")
 
     def _send(self, member: GroupMembership, sent: local.SendMessage) -> None:
-        counts, inline = member.messages, bool(sent.flags & local.INLINE)
+        counts = member.messages
+        inline = bool(sent.flags & local.INLINE)
         self._check_rank(member, sent.dst)
         dtype_of(sent.dtype)
         last = counts.sent.get(sent.dst, 0)
@@ -79,7 +82,8 @@ class MessageServer:
 
     def _bytes(self, member: GroupMembership, given: local.MessageBytes) -> None:
         key = events.MessageKey(member.gid, member.rank, given.dst, given.n)
-        message, inline = self._sent.get(key), bool(given.flags & local.INLINE)
+        message = self._sent.get(key)
+        inline = bool(given.flags & local.INLINE)
         if message is None:
             if given.n > member.messages.sent.get(given.dst, 0):
                 raise WireError(f"bytes of message {given.n} to rank {given.dst}, which was not sent")
@@ -103,7 +107,10 @@ class MessageServer:
         self.driver.feed(events.MessageReady(key, given.ready))
 
     def _receive(self, member: GroupMembership, receive: local.ReceiveMessage) -> None:
-        gid, rank, n, counts = member.gid, member.rank, receive.n, member.messages
+        gid = member.gid
+        rank = member.rank
+        n = receive.n
+        counts = member.messages
         src = events.ANY_RANK if receive.src == local.ANY else receive.src
         self._check_rank(member, src)
         if n != counts.received + 1:
@@ -117,19 +124,23 @@ class MessageServer:
 
     # --------------------------------------------------------------------- effects
     def _ask(self, effect: effects.AskBytes) -> None:
-        key, message = effect.key, self._sent.get(effect.key)
+        key = effect.key
+        message = self._sent.get(effect.key)
         if message is not None:
             message.asked = True
             member = message.member
             self.ranks.send(member, local.encode_message_asked(member.handle, key.n, key.dst))
 
     def _deliver(self, effect: effects.DeliverMessage) -> None:
-        key, n, size = effect.key, effect.n, effect.size
+        key = effect.key
+        n = effect.n
+        size = effect.size
         member = self.ranks.members.get((key.gid, key.dst))
         if member is None:
             return
         if effect.inline:
-            data, flags = self.driver.messages.whole(key).tobytes(), local.INLINE | local.FINAL
+            data = self.driver.messages.whole(key).tobytes()
+            flags = local.INLINE | local.FINAL
             datagram = local.encode_message_arrived(member.handle, n, flags, key.src, 0, 0, size, size, data)
         else:
             seg, off = self.driver.messages.where(key)
@@ -165,7 +176,10 @@ class MessageServer:
 
     def _fail(self, about: effects.FailReceive | effects.FailMessage) -> None:
         if isinstance(about, effects.FailReceive):
-            gid, rank, n, dst = about.gid, about.rank, about.n, -1
+            gid = about.gid
+            rank = about.rank
+            n = about.n
+            dst = -1
         else:
             gid, rank, dst, n = about.key
         member = self.ranks.members.get((gid, rank))

@@ -12,7 +12,8 @@ class QueryServer:
     """Registers its handlers with the rank server. No query changes any state."""
 
     def __init__(self, ranks: RankServer) -> None:
-        self._ranks, self._core = ranks, ranks.core
+        self._ranks = ranks
+        self._core = ranks.core
         ranks.requests |= {
             local.GroupQuery: self._group,
             local.ProcessQuery: self._process,

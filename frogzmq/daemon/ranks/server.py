@@ -83,7 +83,9 @@ class RankConnection:
 
     def __init__(self, number: int, sock: socket.socket, epoll: select.epoll) -> None:
         self.id = ConnId(number)
-        self.sock, self.fd, self._epoll = sock, sock.fileno(), epoll
+        self.sock = sock
+        self.fd = sock.fileno()
+        self._epoll = epoll
         self.pid, self.uid = credentials(sock)
         self.owner = f"connection {number} of process {self.pid}"
         self.greeted = self.is_rank = self.open = False
@@ -252,7 +254,9 @@ class RankServer:
         self, driver: Driver, path: Path, arena: Arena, epoll: select.epoll, ephemeral: bool
     ) -> None:
         self.driver, self.core, self.stats = driver, driver.core, driver.core.stats
-        self.path, self.arena, self.ephemeral = path, arena, ephemeral
+        self.path = path
+        self.arena = arena
+        self.ephemeral = ephemeral
         self.buffers = SharedBuffers(driver, arena)
         self.on_places: Callable[[list[str]], None]  # told where a process says that machines of its job are
         self.on_lost: Callable[[int, str], None] = lambda pid, reason: None  # a rank has died
@@ -269,7 +273,9 @@ class RankServer:
         self.ever = self.living = 0  # connections of ranks (not of commands): in all, and open now
         self.deadline = math.inf  # when to listen again: see ``run``
         self._spare = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)  # given up while a caller is refused
-        self._next, self._told_at, self._epoll = 0, -math.inf, epoll
+        self._next = 0
+        self._told_at = -math.inf
+        self._epoll = epoll
         self.failure = ""  # why the peer is stopping, if that is an error
         self._bind(path)
         self.requests: dict[type, Callable[[RankConnection, Any], None]] = {  # others enter theirs
@@ -503,15 +509,19 @@ class RankServer:
             self._refuse_if_failed(conn)
             self._drop(conn, False, "it came when its peer had decided to end")
             return
-        conn.greeted, conn.said_pid = True, message.pid
+        conn.greeted = True
+        conn.said_pid = message.pid
         conn.software = {"version": message.version, "torch": message.torch, "python": message.python}
         self._dead.came(message.pid)
         conn.send_json(
             local.LocalWelcome(
-                protocol=PROTOCOL, who=self.core.measured(), pid=os.getpid(), arena=self.arena.paths,
+                protocol=PROTOCOL,
+                who=self.core.measured(),
+                pid=os.getpid(),
+                arena=self.arena.paths,
                 ephemeral=self.ephemeral,
             )
-        )  # fmt: skip
+        )
         if message.torch:
             self._stays(conn)
             self.driver.expect()
@@ -524,7 +534,8 @@ class RankServer:
             self.living += 1
 
     def _join(self, conn: RankConnection, message: local.LocalJoin) -> None:
-        gid, me = GroupId(bytes.fromhex(message.gid)), self.core.me
+        gid = GroupId(bytes.fromhex(message.gid))
+        me = self.core.me
         if message.handle in conn.members or message.handle in conn.former or message.rank >= message.size:
             raise WireError(f"handle {message.handle} is in use, or rank {message.rank} is not in the group")
         if (gid, message.rank) in self.members:
@@ -580,7 +591,9 @@ class RankServer:
 
     def _post(self, member: GroupMembership, post: local.Post) -> None:
         descriptor = _known(post.descriptor)
-        gid, rank, seq = member.gid, member.rank, post.seq
+        gid = member.gid
+        rank = member.rank
+        seq = post.seq
         self._check_post(member, post, descriptor)
         member.last = seq
         member.in_flight += 1
@@ -610,7 +623,8 @@ class RankServer:
             raise WireError(f"op {post.seq} posted after op {member.last}: ops are numbered one by one")
         if member.in_flight >= 2 * limits.WINDOW:
             raise WireError(f"more than {2 * limits.WINDOW} ops in flight in one group")
-        size, given = post.nbytes, descriptor.nbytes
+        size = post.nbytes
+        given = descriptor.nbytes
         if descriptor.kind not in _ALIKE:
             # An op that the group cannot run: the core fails it, on all ranks.
             unfit = descriptor.misfit(range(member.size))
@@ -632,7 +646,8 @@ class RankServer:
         self.driver.feed(events.RankReady(member.gid, member.rank, message.seq, message.ready))
 
     def _explain(self, member: GroupMembership, message: local.Explain) -> None:
-        gid, seq = member.gid, message.seq
+        gid = member.gid
+        seq = message.seq
         text = limits.clip(self.core.explain(gid, seq, self.driver.clock()), limits.EXPLAIN_CHARS)
         past = self.core.past(gid, seq)
         member.conn.send_json(local.Explained(handle=member.handle, seq=seq, text=text, past=past))
@@ -658,7 +673,9 @@ class RankServer:
         self.tell(member.conn, local.Failed(handle=member.handle, seq=seq, code=code, text=text))
 
     def deliver(self, effect: effects.Deliver) -> None:
-        member, seq, upto = self.members.get((effect.gid, effect.rank)), effect.seq, effect.upto
+        member = self.members.get((effect.gid, effect.rank))
+        seq = effect.seq
+        upto = effect.upto
         if member is None or (effect.final and self.buffers.through(effect.gid, seq, effect.rank)):
             return
         flags = local.FINAL if effect.final else 0
@@ -667,7 +684,8 @@ class RankServer:
             datagram = local.encode_result(member.handle, seq, local.NODATA | local.FINAL, 0, 0, 0, 0)
         else:
             result = self.driver.plane.result(effect.gid, seq, effect.rank)
-            total, inline = result.total, result.inline
+            total = result.total
+            inline = result.inline
             if inline is None:
                 flags |= local.MAPPED if result.runs else 0
                 runs = local.encode_runs(result.runs)
@@ -755,8 +773,12 @@ class RankServer:
     def snapshot(self) -> list[dict[str, Any]]:
         return [
             {
-                "pid": conn.pid, "rank": conn.is_rank, "groups": len(conn.members), **conn.software,
-                "leases": len(conn.leases), "leased_bytes": sum(e.size for e in conn.leases.values()),
+                "pid": conn.pid,
+                "rank": conn.is_rank,
+                "groups": len(conn.members),
+                **conn.software,
+                "leases": len(conn.leases),
+                "leased_bytes": sum(e.size for e in conn.leases.values()),
             }
             for conn in self.conns.values()
-        ]  # fmt: skip
+        ]

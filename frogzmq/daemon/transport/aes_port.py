@@ -92,8 +92,12 @@ MAX_EARLY_BYTES = 32 << 20
 EARLY_S = 10.0  # how long a chunk waits for its announcement, which is small and left at the same moment
 AES_DOMAIN = b"chunks"  # ZAP domain: callers have no key here, but an address (see ``AllowList``)
 WAITING_CHUNKS = 16  # chunks of one caller that wait in ZeroMQ: the rest waits at the sender's end
-CHUNKS_AT_ONCE, FRAMES_AT_ONCE = 8, 1024  # then others get their turn; a message may have any number
-PULSE_MS, PULSELESS_MS = 10_000, 30_000  # between signs of life, and when who gives none is cut off
+# then others get their turn; a message may have any number
+CHUNKS_AT_ONCE = 8
+FRAMES_AT_ONCE = 1024
+# between signs of life, and when who gives none is cut off
+PULSE_MS = 10_000
+PULSELESS_MS = 30_000
 
 
 class AesPort:
@@ -105,7 +109,8 @@ class AesPort:
     """
 
     def __init__(self, clock: Callable[[], float], *, clear: bool) -> None:
-        self._clock, self._clear = clock, clear
+        self._clock = clock
+        self._clear = clear
         self.port = 0  # 0: this peer has none
         self.deliver: Callable[[PeerId, ChunkHeader, memoryview], None] = lambda peer, header, payload: None
         self.deadline = math.inf
@@ -131,8 +136,9 @@ class AesPort:
             log.warning(
                 "secrecy is 'control': between this machine and those of its local network that have the "
                 "same setting, large chunks travel in the clear (port %d): others can read them, but not "
-                "change them", self.port,
-            )  # fmt: skip
+                "change them",
+                self.port,
+            )
 
     def _drain(self, socket: ZmqSocket) -> bool:
         chunks = 0
@@ -191,7 +197,8 @@ class AesPort:
     def _take(self, peer: str, announcement: ChunkAnnouncement, payload: memoryview) -> bool:
         """False: it is not the one that was announced."""
         try:
-            head, key = announcement.head, announcement.key
+            head = announcement.head
+            key = announcement.key
             chunk = codec.decode([head, opened(payload, key, head) if key else payload])
         except WireError:
             self.garbage += 1
@@ -212,9 +219,12 @@ class AesPort:
 
     def snapshot(self) -> dict[str, int]:
         return {
-            "vouches": self._count, "early": len(self._early), "early_bytes": self._early_bytes,
-            "garbage": self.garbage, "unvouched": self.unannounced,
-        }  # fmt: skip
+            "vouches": self._count,
+            "early": len(self._early),
+            "early_bytes": self._early_bytes,
+            "garbage": self.garbage,
+            "unvouched": self.unannounced,
+        }
 
 
 def _is_chunk(head: bytes, payload: zmq.Frame) -> bool:
@@ -229,8 +239,12 @@ def _is_chunk(head: bytes, payload: zmq.Frame) -> bool:
 
 
 AHEAD = 16  # chunks that wait for one connection, sealed copies; those beyond take the encrypted ones
-REST_S, MAX_REST_S = 30.0, 600.0  # how long those are used after a failure: twice as long each time
-MAX_REPEATS, REPEATS_PER = 4, 16  # 4 chunks, and one in 16, may be repeated before that is one
+# how long those are used after a failure: twice as long each time
+REST_S = 30.0
+MAX_REST_S = 600.0
+# 4 chunks, and one in 16, may be repeated before that is one
+MAX_REPEATS = 4
+REPEATS_PER = 16
 LATELY = 256  # chunks after which what went before counts half
 REMEMBERED = 1024  # chunks of which a repeat is seen as such: as many as can be under way
 SILENT_MS = 30_000
@@ -270,7 +284,8 @@ class AesSender:
     """
 
     def __init__(self, sockets: Sockets, settings: TransportSettings) -> None:
-        self._sockets, self._settings = sockets, settings
+        self._sockets = sockets
+        self._settings = settings
         self._links: dict[str, AesLink] = {}
         self.on_lost: Callable[[str], None] = lambda peer: None
 
@@ -313,10 +328,13 @@ class AesSender:
             self._waits(link)
             return b""
         if link.clear:
-            first_frame, announcement = head, codec.announce(head)
+            first_frame = head
+            announcement = codec.announce(head)
         else:
-            first_frame, key = secrets.token_bytes(NAME_BYTES), secrets.token_bytes(KEY_BYTES)
-            payload, announcement = sealed(payload, key, head), codec.announce_sealed(first_frame, key, head)
+            first_frame = secrets.token_bytes(NAME_BYTES)
+            key = secrets.token_bytes(KEY_BYTES)
+            payload = sealed(payload, key, head)
+            announcement = codec.announce_sealed(first_frame, key, head)
         try:
             first(link.socket, first_frame, AND_MORE)
             link.socket.send(payload, zmq.NOBLOCK, copy=False)
@@ -333,7 +351,8 @@ class AesSender:
             del link.sent[next(iter(link.sent))]
         link.count += 1
         if link.count >= LATELY:
-            link.count, link.again = link.count // 2, link.again // 2
+            link.count = link.count // 2
+            link.again = link.again // 2
         if link.why:
             link.why = ""
             how = "in the clear" if link.clear else "sealed"
@@ -349,7 +368,9 @@ class AesSender:
         now = time.monotonic()
         if now < link.rest_until:
             return False
-        link.opened, link.count, link.again = now, 0, 0
+        link.opened = now
+        link.count = 0
+        link.again = 0
         try:
             self._connect(link)
         except zmq.ZMQError as error:  # this process has too many open

@@ -124,7 +124,8 @@ def host_name(endpoint: str) -> str:
 
 def look_up(endpoint: str) -> list[str]:
     """``endpoint`` with each address of its host, both IP versions in turns; ``OSError``: it has none."""
-    name, port = host_name(endpoint), int(address_of(endpoint).rpartition(":")[2])
+    name = host_name(endpoint)
+    port = int(address_of(endpoint).rpartition(":")[2])
     try:
         rows = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
@@ -141,13 +142,15 @@ def first_to_answer(
 ) -> tuple[str, str]:
     """Where somebody listens; or nowhere, and what happened at each place. Ends soon if not ``wanted``."""
     said = dict.fromkeys(places, "no answer in time")
-    waiting, tried = list(places), dict[int, tuple[str, socket.socket]]()
+    waiting = list(places)
+    tried = dict[int, tuple[str, socket.socket]]()
     poll = select.poll()
     began = next_at = time.monotonic()
     try:
         while (waiting or tried) and time.monotonic() < began + patience_s and wanted():
             if waiting and (time.monotonic() >= next_at or not tried):
-                place, next_at = waiting.pop(0), time.monotonic() + STAGGER_S
+                place = waiting.pop(0)
+                next_at = time.monotonic() + STAGGER_S
                 try:
                     sock, code = attempt(place)
                 except (OSError, ValueError) as error:
@@ -182,7 +185,8 @@ class Resolver:
     """
 
     def __init__(self, workers: WorkerThreads, is_own: Callable[[str], bool]) -> None:
-        self._workers, self._is_own = workers, is_own
+        self._workers = workers
+        self._is_own = is_own
         self._wanted: dict[str, object] = {}  # endpoint -> mark of the latest question for its address
         self._doubtful: dict[str, str] = {}  # endpoint -> address at which somebody else was, the last time
         self._threads = 0

@@ -29,10 +29,13 @@ from frogzmq.daemon.transport.sockets import (
 )
 
 _MONITORED = (
-    zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
-    | zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    zmq.EVENT_HANDSHAKE_SUCCEEDED
+    | zmq.EVENT_DISCONNECTED
+    | zmq.EVENT_CONNECT_RETRIED
+    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
-)  # fmt: skip
+)
 NOT_ALLOWED = "this machine's key is not allowed there"
 INVITATION_OVER = "the invitation was used or has expired"
 _FAILURES: dict[int, str] = {
@@ -98,7 +101,9 @@ class Link:
         connections: int,
         at: str = "",
     ) -> None:
-        self.endpoint, self.key, self.at = endpoint, key, at or endpoint
+        self.endpoint = endpoint
+        self.key = key
+        self.at = at or endpoint
         self.encrypted = bool(key)
         self.host = host_of(self.at)
         self.bulk = ChunkConnections(self.host)
@@ -110,9 +115,12 @@ class Link:
         self.shared = self._wide = False
         self.reason = ""  # why it is down
         self.messages_out = self.bytes_out = 0
-        self._context, self._caller, self._connections = context, caller, connections
+        self._context = context
+        self._caller = caller
+        self._connections = connections
         self._name = f"{caller.peer}:{caller.instance}:{next(_numbers)}"
-        self._turn, self._carries = 0, False
+        self._turn = 0
+        self._carries = False
         self._sub: ZmqSocket | None = None
         self._sub_at = ""
         # IMMEDIATE: nothing is queued for a connection that is down, so nothing stale arrives later.
@@ -150,7 +158,8 @@ class Link:
                 self.reached = code != zmq.EVENT_CONNECT_RETRIED
             if code == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                 self._drop_bulk()
-                self.up, self.reason = True, ""
+                self.up = True
+                self.reason = ""
                 if self._carries:
                     self.open_bulk()
                 changes.append((True, ""))
@@ -161,7 +170,8 @@ class Link:
                 worse = code != zmq.EVENT_DISCONNECTED and reason != self.reason
                 if self.up is not False or worse:
                     self._drop_bulk()
-                    self.up, self.reason = False, reason
+                    self.up = False
+                    self.reason = reason
                     changes.append((False, reason))
         return changes
 
@@ -202,7 +212,8 @@ class Link:
         self._drop(self._sub)
         # The host has been found for the link already, whatever its name.
         at = f"{self.at.rpartition(':')[0]}:{endpoint.rpartition(':')[2]}"
-        self._sub, self._sub_at = self._socket(zmq.SUB, CONTROL_HWM, at), endpoint
+        self._sub = self._socket(zmq.SUB, CONTROL_HWM, at)
+        self._sub_at = endpoint
         self._sub.setsockopt(zmq.SUBSCRIBE, b"")
         self._sub.connect(at)
         return self._sub

@@ -66,7 +66,8 @@ class AllowList:
     """
 
     def __init__(self, sockets: Sockets, caller: Caller) -> None:
-        self._peer, self._stats = caller.peer.encode(), sockets.stats
+        self._peer = caller.peer.encode()
+        self._stats = sockets.stats
         self.allowed = {caller.public.decode()} if caller.public else set[str]()  # and what jobs have named
         self.known: frozenset[str] = frozenset()  # machines of the list
         self.barred: frozenset[str] = frozenset()  # machines that were denied
@@ -109,7 +110,8 @@ class AllowList:
             return b"200" if near else b"400", b"", b""
         if len(frames) != 7 or frames[0] != b"1.0" or frames[5] != b"CURVE" or len(frames[6]) != 32:
             return b"400", b"only CURVE is accepted here", b""
-        key, address = z85.encode(frames[6]).decode(), _address(frames[3])
+        key = z85.encode(frames[6]).decode()
+        address = _address(frames[3])
         if frames[2] == DOMAIN and (self.lets_in(key) or key in self.invited):
             if self.lets_in(key):
                 self._places[address] = self._places.pop(address, set()) | {key}
@@ -153,7 +155,8 @@ def _address(frame: bytes) -> str:
     return plain(frame.decode("ascii", "replace"))
 
 
-_CHUNK, _PIECE = codec.CHUNK_HEAD[3:], bytes((codec.RELAY_KIND,))
+_CHUNK = codec.CHUNK_HEAD[3:]
+_PIECE = bytes((codec.RELAY_KIND,))
 _ANNOUNCEMENTS = (bytes((codec.ANNOUNCE_KIND,)), bytes((codec.SEALED_KIND,)))
 TakeChunk: TypeAlias = Callable[[PeerId, ChunkHeader, memoryview], None]
 
@@ -162,7 +165,8 @@ class InboundFrames:
     """Decodes what comes from peers that may speak, and hands it on. Garbage counts against its sender."""
 
     def __init__(self, stats: Counters, aes_port: AesPort) -> None:
-        self.stats, self._aes_port = stats, aes_port
+        self.stats = stats
+        self._aes_port = aes_port
         self.sink: Callable[[Event], None] = lambda event: None  # takes events for the core
         self.on_chunk: TakeChunk = lambda peer, header, payload: None  # the digest is not checked yet
         self.on_mismatch: Callable[[str, int], None] = lambda who, version: None
@@ -250,7 +254,10 @@ class Listener:
     def __init__(
         self, sockets: Sockets, caller: Caller, settings: TransportSettings, frames: InboundFrames
     ) -> None:
-        self._sockets, self._caller, self._settings, self._frames = sockets, caller, settings, frames
+        self._sockets = sockets
+        self._caller = caller
+        self._settings = settings
+        self._frames = frames
         self.allow_list = AllowList(sockets, caller)
         self.on_join: Callable[[str, Identity], Message] = lambda key, who: Refuse(
             code="ConfigError", text="nobody may join here"
@@ -271,8 +278,9 @@ class Listener:
         if not settings.encrypted:
             log.warning(
                 "secrecy is off: what this peer sends to other machines and takes from them is unencrypted "
-                "and unauthenticated; anyone who reaches %s can read and change it", settings.bind
-            )  # fmt: skip
+                "and unauthenticated; anyone who reaches %s can read and change it",
+                settings.bind,
+            )
         ports = [DEFAULT_PORT, 0] if settings.port is None else [settings.port]
         self._outer, self.port = self._listen(b"o", settings.bind, *ports)
         events = zmq.EVENT_ACCEPTED | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
@@ -310,7 +318,8 @@ class Listener:
         """Peers subscribe to everything, and get what is meant for peers; others get what they name."""
         while readable(pub):
             word = pub.recv(zmq.NOBLOCK)
-            begins, prefix = word[:1] == b"\1", word[1:] or codec.MAGIC
+            begins = word[:1] == b"\1"
+            prefix = word[1:] or codec.MAGIC
             pub.setsockopt(zmq.SUBSCRIBE if begins else zmq.UNSUBSCRIBE, prefix)
             self.on_subscribed(prefix, 1 if begins else -1)
         return False
@@ -324,8 +333,11 @@ class Listener:
                 if self._latest not in self._strays:
                     log.warning(
                         "%s: a caller from %s expects another key than this machine's (%s); it may know an "
-                        "older one", AUTH_FAILED, self._latest, self._caller.peer,
-                    )  # fmt: skip
+                        "older one",
+                        AUTH_FAILED,
+                        self._latest,
+                        self._caller.peer,
+                    )
                 self._strays.add(self._latest)
         return False
 
@@ -433,7 +445,8 @@ class Listener:
             return False
         self._callers[link.peer] = left
         router, link.instance, link.route = left[-1]
-        link.router, link.encrypted = router.socket, router.encrypted
+        link.router = router.socket
+        link.encrypted = router.encrypted
         link.close()
         return True
 

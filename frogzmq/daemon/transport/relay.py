@@ -86,9 +86,13 @@ class Relay:
     """Our ends of relayed connections, and what we pass on for others (unless ``helps`` is off)."""
 
     def __init__(self, carrier: Carrier, sockets: Sockets, folder: Path, *, helps: bool) -> None:
-        self._carrier, self._sockets, self.directory, self._helps = carrier, sockets, folder, helps
+        self._carrier = carrier
+        self._sockets = sockets
+        self.directory = folder
+        self._helps = helps
         self.deadline = math.inf  # when to call ``run``: this is a ``PeriodicTask``
-        self._names, self._numbers = count(1), count(secrets.randbits(62))
+        self._names = count(1)
+        self._numbers = count(secrets.randbits(62))
         """Of sockets in the folder; and of connections, none of which passes for one of an earlier start."""
         self._listeners: dict[str, tuple[socket.socket, Path]] = {}
         self._streams: dict[tuple[str, str, int, bool], RelayedConnection] = {}

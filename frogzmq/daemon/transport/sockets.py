@@ -101,7 +101,8 @@ def connections() -> Iterator[tuple[socket.socket, tuple[Any, ...], bool]]:
     """Those that are connected, with the name of the other end, and whether that is another machine."""
     for sock in tcp_sockets():
         try:
-            here, there = sock.getsockname(), sock.getpeername()
+            here = sock.getsockname()
+            there = sock.getpeername()
         except OSError:
             continue
         yield sock, (plain(there[0]), *there[1:]), here[0] != there[0]
@@ -134,7 +135,8 @@ ZmqSocket = zmq.Socket[bytes]
 ZmqContext = zmq.Context[ZmqSocket]
 
 AND_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)  # joined here: for each frame it would cost as much as sending it
-_EVENTS, _READABLE = int(zmq.EVENTS), int(zmq.POLLIN)
+_EVENTS = int(zmq.EVENTS)
+_READABLE = int(zmq.POLLIN)
 BUDGET = 64  # messages taken from one socket before the others get their turn
 CONTROL_HWM = 20_000  # messages that wait at each end of a connection that is not for chunks
 
@@ -349,7 +351,10 @@ class TransportSettings:
 
 
 # ---------------------------------------------------------------------------------- memory and descriptors
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # from malloc.h of glibc
+# from malloc.h of glibc
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
+M_ARENA_MAX = -8
 KEEP_BYTES = 256 << 20  # free heap above this is given back at once
 MMAP_BYTES = 32 << 20  # buffers up to this size (glibc's largest threshold) come from the heap
 

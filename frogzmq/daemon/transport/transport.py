@@ -33,7 +33,8 @@ from frogzmq.wire import frames as codec
 from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL, ChunkHeader, Hello, Identity, Message, Pong, Refuse, Welcome
 
-log, peer_log = logging.getLogger("frogzmq.fabric"), logging.getLogger("frogzmq.peer")
+log = logging.getLogger("frogzmq.fabric")
+peer_log = logging.getLogger("frogzmq.peer")
 
 SMALL_CHUNK = 32 << 10  # chunks up to this size use the control connection, so that they overtake larger ones
 TIDY_LINKS = 8  # after so many closed links their memory (60 KB each) goes back to the kernel
@@ -56,7 +57,9 @@ class Transport:
         folder: Path,
         workers: WorkerThreads,
     ) -> None:
-        self.settings, self._caller, self._stats = settings, caller, stats
+        self.settings = settings
+        self._caller = caller
+        self._stats = stats
         self.links: dict[str, AnyLink] = {}
         self.attached: dict[str, AnyLink] = {}  # the link that is used for each peer
         self.own: frozenset[str] = frozenset()  # where this peer itself listens
@@ -200,7 +203,8 @@ class Transport:
         if isinstance(message, Welcome):
             who = message.who
             if not link.key or key_owner(link.key) == who.peer:
-                link.peer, link.instance = who.peer, who.instance
+                link.peer = who.peer
+                link.instance = who.instance
                 if link.key and self.aes_port.port:
                     self.aes_sender.found(link.endpoint, link.at, who)
         if isinstance(message, ANSWERS):
@@ -292,7 +296,8 @@ class Transport:
 
     def publish(self, message: Message) -> None:
         """Announce to all; may be lost."""
-        frame, pub = codec.encode(message), self.listener.pub
+        frame = codec.encode(message)
+        pub = self.listener.pub
         if pub is not None:
             self.sockets.publish(pub, frame)
             return
@@ -367,8 +372,12 @@ class PeerNetwork:
     """
 
     def __init__(self, driver: Driver, transport: Transport, workers: WorkerThreads) -> None:
-        self.driver, self.core, self.transport, self.workers = driver, driver.core, transport, workers
-        self.uplink, self.compressor = transport.scheduler.uplink, Compressor()
+        self.driver = driver
+        self.core = driver.core
+        self.transport = transport
+        self.workers = workers
+        self.uplink = transport.scheduler.uplink
+        self.compressor = Compressor()
         self.on_up: Callable[[Identity, str], None] = lambda who, endpoint: None
         self.rejected = transport.frames.rejected
         self._moved: dict[str, int] = {}  # address -> bytes taken when the core was last told of any
@@ -387,7 +396,8 @@ class PeerNetwork:
             events.PeerUp: self._peer_up,
             events.PeerDown: self._peer_down,
         }
-        transport.frames.sink, transport.frames.on_chunk = driver.feed, driver.on_chunk
+        transport.frames.sink = driver.feed
+        transport.frames.on_chunk = driver.on_chunk
         transport.frames.on_mismatch = self._mismatch
         transport.scheduler.uplink_rate = lambda: self.core.me.uplink or self.core.measured_uplink
         transport.relay.on_use = lambda peer: self.core.peers.lend(PeerId(peer), driver.clock())
@@ -470,7 +480,9 @@ class PeerNetwork:
 
     def measure(self, now: float) -> None:
         """Let chunks go; take a reading of the uplink, if it is time, and tell the core of it."""
-        core, transport, uplink = self.core, self.transport, self.uplink
+        core = self.core
+        transport = self.transport
+        uplink = self.uplink
         transport.scheduler.let_go(now)  # what waits in a reading has found no room
         if now < uplink.due:
             return

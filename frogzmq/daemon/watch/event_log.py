@@ -30,16 +30,21 @@ class EventLog:
 
     def __init__(self, driver: Driver, file: EventFile) -> None:
         self.deadline = math.inf
-        self._core, self.file = driver.core, file
+        self._core = driver.core
+        self.file = file
         self._last: dict[Hashable, tuple[str, str]] = {}
         self._slow: set[str] = set()
         self._rate = 0.0
         seers: dict[type, Callable[[Any], None]] = {
-            events.PeerUp: self._peer_up, events.PeerDown: self._peer_down, effects.Fail: self._failed,
+            events.PeerUp: self._peer_up,
+            events.PeerDown: self._peer_down,
+            effects.Fail: self._failed,
             effects.CloseGroup: self._closed,
-            effects.TellJoined: self._formed, effects.TellProcess: self._told, effects.Fault: self._fault,
+            effects.TellJoined: self._formed,
+            effects.TellProcess: self._told,
+            effects.Fault: self._fault,
             effects.Warn: lambda effect: self.file.write("warning", effect.text),
-        }  # fmt: skip
+        }
         for kind, see in seers.items():
             driver.effects[kind] = partial(_both, see, driver.effects[kind])
 
@@ -66,7 +71,8 @@ class EventLog:
         self._once(effect.peer, "left" if effect.said_bye else "lost", effect.reason)
 
     def _formed(self, effect: effects.TellJoined) -> None:
-        group, self.deadline = self._core.groups.get(effect.gid), 0.0
+        group = self._core.groups.get(effect.gid)
+        self.deadline = 0.0
         if group is not None and not self._core.jobs.teams.runs(group.job):
             names = ", ".join(group.members[host.ranks[0]].who.name for host in group.hosts)
             job = f" of job {group.job}" if group.job else ""
@@ -89,7 +95,8 @@ class EventLog:
         self._once(pid, "lost", reason if str(pid) in reason else f"process {pid}: {reason}")
 
     def _told(self, effect: effects.TellProcess) -> None:
-        heard, one = effect.message, self._core.jobs.participants.get(effect.conn)
+        heard = effect.message
+        one = self._core.jobs.participants.get(effect.conn)
         if one is not None and isinstance(heard, local.TeamHeard):
             beat = heard.beat
             kind = "joined" if beat.phase == TeamPhase.TRAINING else str(beat.phase)
@@ -102,7 +109,8 @@ class EventLog:
         self._once(repr(effect.error), "failed", f"internal error about {effect.what}: {effect.error!r}")
 
     def run(self, now: float) -> None:
-        core, write = self._core, self.file.write
+        core = self._core
+        write = self.file.write
         self.deadline = now + LINES_S if core.groups else math.inf
         before, self._slow = self._slow, set()
         for peer, contact in core.peers.contacts.items():
@@ -112,9 +120,11 @@ class EventLog:
                     write("slow", f"machine {contact.who.name} is silent for {now - contact.heard_at:.0f} s")
             elif peer in before and contact.state == State.UP:
                 write("line", f"machine {contact.who.name} answers again")
-        rate, old = core.measured_uplink, self._rate
+        rate = core.measured_uplink
+        old = self._rate
         if 0 < rate < PLENTY_BPS and not old / CHANGED < rate < old * CHANGED:
-            self._rate, took = rate, f", and took {old / 1e6:,.1f}" if old else ""
+            self._rate = rate
+            took = f", and took {old / 1e6:,.1f}" if old else ""
             write("slow" if rate < old else "line", f"the uplink takes {rate / 1e6:,.1f} Mbit/s{took}")
 
 
@@ -129,12 +139,14 @@ def _both(see: Callable[[Any], None], do: Callable[[Any], None], effect: object)
 # The event log on disk: JSON lines, in two files of which the older gives way.
 
 FILE_BYTES = 1 << 20
-NEWER, OLDER = "events.jsonl", "events.1.jsonl"
+NEWER = "events.jsonl"
+OLDER = "events.1.jsonl"
 
 
 def read_log(folder: Path, most: int = 2 * FILE_BYTES) -> list[LogEntry]:
     """The last entries, oldest first; lines that a power cut has torn are left out."""
-    lines, entries = list[bytes](), []
+    lines = list[bytes]()
+    entries = []
     for name in (OLDER, NEWER):
         with suppress(FileNotFoundError, NotADirectoryError):
             lines += (folder / name).read_bytes().splitlines()
@@ -148,7 +160,9 @@ class EventFile:
     """What a full disk does not take is still told to whoever looks."""
 
     def __init__(self, folder: Path, machine: str) -> None:
-        self._folder, self._machine, self._at = folder, machine, 0.0
+        self._folder = folder
+        self._machine = machine
+        self._at = 0.0
         self._recent: deque[LogEntry] | None = None
 
     def rename(self, machine: str) -> None:

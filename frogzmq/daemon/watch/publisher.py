@@ -56,9 +56,12 @@ class Publisher:
         read_state: Callable[[], dict[str, Any]],
         reporter: Reporter,
     ) -> None:
-        self._reporter, reporter.on_news = reporter, self._tell_news
+        self._reporter = reporter
+        reporter.on_news = self._tell_news
         self.deadline = math.inf
-        self._driver, self._transport, self._read_state = network.driver, network.transport, read_state
+        self._driver = network.driver
+        self._transport = network.transport
+        self._read_state = read_state
         self._state_at = self._ask_at = 0.0
         self._subscribers: Counter[str] = Counter()  # topic -> how many subscriptions it matches
         self._numbers: Counter[str] = Counter()
@@ -145,8 +148,10 @@ class Publisher:
         self._send("machine", time.time(), who | {"report": news.report.model_dump()})
 
     def _tell_ops(self, now: float) -> None:
-        before, fresh = self._told, {}
-        left, wall = MAX_TOLD, time.time() - now
+        before = self._told
+        fresh = {}
+        left = MAX_TOLD
+        wall = time.time() - now
         for gid, group in self._driver.core.groups.items():
             for op in [*(op for _, op in group.recent), *group.ops.values()]:
                 told = fresh[gid, op.seq] = (before or {}).get((gid, op.seq), set())
@@ -162,7 +167,8 @@ class Publisher:
     def _tell_state(self, state: dict[str, Any]) -> None:
         at = time.time()
         for topic, rows in _rows_of(state).items():
-            before, self._rows[topic] = self._rows.get(topic, {}), rows
+            before = self._rows.get(topic, {})
+            self._rows[topic] = rows
             for key, row in rows.items():
                 if before.get(key) != row:
                     self._send(topic, at, row)
@@ -188,13 +194,17 @@ def _news(group: Group, op: Op, told: set[int]) -> Iterator[tuple[int, str, floa
             continue  # it is being hashed
         after = max(seen[rank] for rank in part.ranks)
         fields: dict[str, Any] = {
-            "ranks": list(part.ranks), "peer": group.hosts[part.host].peer, "local": part.host == op.here,
+            "ranks": list(part.ranks),
+            "peer": group.hosts[part.host].peer,
+            "local": part.host == op.here,
             "after_s": after,
-            "chunks": len(digests), "digests": [digest.hex() for digest in digests[:64]],
-        }  # fmt: skip
+            "chunks": len(digests),
+            "digests": [digest.hex() for digest in digests[:64]],
+        }
         yield part.index, "contribution", after, fields
     if op.done_at:
-        took, descriptor = op.done_at - op.opened_at, plan.descriptor
+        took = op.done_at - op.opened_at
+        descriptor = plan.descriptor
         yield -1, "op", took, {"what": descriptor.describe(), "bytes": descriptor.nbytes, "time_s": took}
 
 
@@ -203,31 +213,38 @@ def _pick(row: dict[str, Any], *names: str) -> dict[str, Any]:
 
 
 def _rows_of(state: dict[str, Any]) -> dict[str, dict[Hashable, dict[str, Any]]]:
-    members, peers = state["swarm"].get("members", ()), [row for row in state["peers"] if row["peer"]]
+    members = state["swarm"].get("members", ())
+    peers = [row for row in state["peers"] if row["peer"]]
     return {
         "group": {row["gid"]: _group(row) for row in [*state["past_groups"], *state["groups"]]},
         "peer": {row["peer"]: _pick(row, "peer", "name", "state", "endpoint", "reason") for row in peers},
         "member": {row["peer"]: _pick(row, "peer", "name", "state", "reason") for row in members},
         "job": {
             (row["job"], row["machine"]): {
-                "job": row["job"], "machine": row["machine"],
+                "job": row["job"],
+                "machine": row["machine"],
                 "participants": [
                     {name: one[name] for name in ("pid", "ranks", "state")} for one in row["parties"]
                 ],
             }
             for row in state["jobs"]
         },
-    }  # fmt: skip
+    }
 
 
 def _group(row: dict[str, Any]) -> dict[str, Any]:
     messages = row.get("mail") or {"sent": 0, "received": 0, "waits": 0}  # what is kept of a past one is less
     return {
-        "group": row["gid"], "size": row["size"], **_pick(row, "name", "job", "error"),
-        "state": row.get("state", "over"), "machines": row["hosts"],
-        "ops_done": row["ops_done"], "ops_in_flight": row.get("ops_in_flight", 0),
-        "messages": messages["sent"] + messages["received"], "messages_waiting": messages["waits"],
-    }  # fmt: skip
+        "group": row["gid"],
+        "size": row["size"],
+        **_pick(row, "name", "job", "error"),
+        "state": row.get("state", "over"),
+        "machines": row["hosts"],
+        "ops_done": row["ops_done"],
+        "ops_in_flight": row.get("ops_in_flight", 0),
+        "messages": messages["sent"] + messages["received"],
+        "messages_waiting": messages["waits"],
+    }
 
 
 def _counters(state: dict[str, Any]) -> dict[str, Any]:
@@ -236,5 +253,6 @@ def _counters(state: dict[str, Any]) -> dict[str, Any]:
     return {
         **{name: state[name] for name in ("uptime_s", "process", "counters", "arena", "traffic")},
         "peers": {row["peer"]: {name: row[name] for name in shown} for row in linked},
-        "processes": len(state["processes"]), "members": state["swarm"].get("living", 0),
-    }  # fmt: skip
+        "processes": len(state["processes"]),
+        "members": state["swarm"].get("living", 0),
+    }

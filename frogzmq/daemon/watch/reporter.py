@@ -19,7 +19,10 @@ from frogzmq.wire import limits
 from frogzmq.wire.messages import ReportAnswer, ReportAsk
 from frogzmq.wire.reports import MachineNews, MachineReport, printable
 
-MOST_GROUPS, MOST_PROCESSES, MOST_OPS = 16, 128, 4  # the last: of a group, done and not done each
+# the last: of a group, done and not done each
+MOST_GROUPS = 16
+MOST_PROCESSES = 128
+MOST_OPS = 4
 Row = dict[str, Any]
 
 
@@ -29,8 +32,12 @@ class Reporter:
     def __init__(
         self, network: PeerNetwork, ranks: RankServer, log: EventLog, read_state: Callable[[], Row]
     ) -> None:
-        self._network, self._driver, self._core = network, network.driver, network.core
-        self._ranks, self._log, self._read_state = ranks, log, read_state
+        self._network = network
+        self._driver = network.driver
+        self._core = network.core
+        self._ranks = ranks
+        self._log = log
+        self._read_state = read_state
         self.on_news: Callable[[str, str, MachineNews], None]
         self.told_upto: dict[PeerId, float] = {}  # of each machine that is asked, its last event that came
         self._load = ComputeLoad()
@@ -39,7 +46,8 @@ class Reporter:
         self._driver.handlers |= {ReportAsk: self._asked, ReportAnswer: self._answered}
 
     def ask(self, now: float) -> None:
-        core, out = self._core, list[Effect]()
+        core = self._core
+        out = list[Effect]()
         peers = sorted(core.peers.reachable(), key=lambda peer: core.peers.contacts[peer].idle)
         peers = peers[: limits.WATCHED]
         core.swarm.link_up(limits.WATCHED, now, out)
@@ -72,11 +80,13 @@ class Reporter:
     def _news(self, after: float) -> MachineNews:
         now = self._driver.clock()
         if now >= self._made_at + FRESH_S:
-            self._made, self._made_at = MachineReport.model_validate(self._report(now)), now
+            self._made = MachineReport.model_validate(self._report(now))
+            self._made_at = now
         return MachineNews(report=self._made, events=self._log.file.after(after))
 
     def _report(self, now: float) -> Row:
-        state, me = self._read_state(), self._core.me
+        state = self._read_state()
+        me = self._core.me
         uplink = me.uplink or (self._core.measured_uplink if self._core.measured_uplink < PLENTY_BPS else 0.0)
         processes = self._processes(state, now)
         groups = sorted(state["groups"], key=lambda group: not group["ops"])[:MOST_GROUPS]
@@ -122,11 +132,16 @@ def _group(group: Row, processes: dict[int, Row], of_team: bool, now: float) -> 
     waited = {rank: row["waited_s"] for row in group["waits"]["for"] for rank in row["ranks"]}
     jobs = (processes[rank["pid"]]["job"] for rank in group["ranks"] if rank["pid"] in processes)
     receives = [
-        {"seq": 0, "what": f"recv of rank {row['rank']} with tag {row['tag']}", "complete": False,
-         "age_s": row["age_s"], "missing": [row["peer_rank"]]}
+        {
+            "seq": 0,
+            "what": f"recv of rank {row['rank']} with tag {row['tag']}",
+            "complete": False,
+            "age_s": row["age_s"],
+            "missing": [row["peer_rank"]],
+        }
         for row in group["mail"]["waiting"]
         if row["what"] == "recv" and row["peer_rank"] >= 0 and not of_team  # members always listen
-    ]  # fmt: skip
+    ]
     called = [op for op in group["ops"] if op["mode"] and not op["complete"]]
     done = {op["seq"]: op for op in [*group["recent"], *group["ops"]] if op.get("complete", True)}
     return group | {

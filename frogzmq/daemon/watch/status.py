@@ -48,22 +48,29 @@ def process_facts() -> dict[str, Any]:
 def transport_facts(transport: Transport) -> dict[str, Any]:
     return {
         "bind": transport.settings.bind,
-        "port": transport.listener.port, "local_port": transport.listener.local_port,
+        "port": transport.listener.port,
+        "local_port": transport.listener.local_port,
         "pub_port": transport.listener.pub_port,
-        "encrypted": transport.settings.encrypted, "lanes": transport.settings.lanes,
-        "bulk_port": transport.aes_port.port, "bulk": transport.aes_port.snapshot(),
+        "encrypted": transport.settings.encrypted,
+        "lanes": transport.settings.lanes,
+        "bulk_port": transport.aes_port.port,
+        "bulk": transport.aes_port.snapshot(),
         "relayed_bytes": transport.relay.passed,
-        "allowed_keys": len(transport.allow_list.allowed), "denied_keys": transport.allow_list.denied,
+        "allowed_keys": len(transport.allow_list.allowed),
+        "denied_keys": transport.allow_list.denied,
         "links": [
             {
-                "endpoint": link.endpoint, "encrypted": link.encrypted, "up": bool(link.up),
+                "endpoint": link.endpoint,
+                "encrypted": link.encrypted,
+                "up": bool(link.up),
                 "peers": [peer for peer, other in transport.attached.items() if other is link],
-                "messages_sent": link.messages_out, "bytes_sent": link.bytes_out - link.bulk.saved,
+                "messages_sent": link.messages_out,
+                "bytes_sent": link.bytes_out - link.bulk.saved,
                 **({"bulk": transport.aes_sender.row(link.endpoint)} if transport.aes_port.port else {}),
             }
             for link in transport.links.values()
         ],
-    }  # fmt: skip
+    }
 
 
 PLANE = ("ops", "heap_bytes", "reserved_bytes", "early_bytes", "max_bytes")
@@ -74,7 +81,8 @@ MAX_RECEIPT_BYTES = 8 << 20  # about how much JSON one answer has; the oldest re
 def receipts_snapshot(core: PeerCore, gid: str) -> dict[str, Any]:
     """The receipts of one group (``gid`` in hex) or of all, oldest first; plain JSON values."""
     found: list[dict[str, Any]] = []
-    left, left_off = MAX_RECEIPT_BYTES, 0
+    left = MAX_RECEIPT_BYTES
+    left_off = 0
     for group in reversed(core.groups_with_receipts()):
         if gid in ("", group.hex):
             rows = receipts_of(group)
@@ -89,7 +97,9 @@ def snapshot(
     network: PeerNetwork, ranks: RankServer, traffic: UplinkTraffic, started_at: float
 ) -> dict[str, Any]:
     """Plain JSON values; ``started_at`` on the driver's clock."""
-    driver, transport, workers = network.driver, network.transport, network.workers
+    driver = network.driver
+    transport = network.transport
+    workers = network.workers
     now = driver.clock()
     network.count_sent(now)
     core = driver.core.snapshot(now)
@@ -161,7 +171,8 @@ class UplinkTraffic:
         _, sent, received = self._totals[-1]
         for key, (out, back) in (found[True] or found[False]).items():  # else its others are on this machine
             before = self._counts.get(key, (0, 0))
-            sent, received = sent + max(out - before[0], 0), received + max(back - before[1], 0)
+            sent = sent + max(out - before[0], 0)
+            received = received + max(back - before[1], 0)
         self._counts = found[True] | found[False]
         self._totals.append((now, sent, received))
 
@@ -180,12 +191,16 @@ class ComputeLoad:
 
         if self._asking.acquire(blocking=False):
             threading.Thread(target=self._ask_gpus, name="frogzmq-gpus", daemon=True).start()
-        memory, since_last = psutil.virtual_memory(), psutil.cpu_percent() / 100
-        recent, self._read_at = now - self._read_at < RATE_S, now
+        memory = psutil.virtual_memory()
+        since_last = psutil.cpu_percent() / 100
+        recent = now - self._read_at < RATE_S
+        self._read_at = now
         return {
-            "cpu": since_last if recent else None, "gpus": self._gpus if recent else [],
-            "memory_bytes": memory.total - memory.available, "memory_total_bytes": memory.total,
-        }  # fmt: skip
+            "cpu": since_last if recent else None,
+            "gpus": self._gpus if recent else [],
+            "memory_bytes": memory.total - memory.available,
+            "memory_total_bytes": memory.total,
+        }
 
     def _ask_gpus(self) -> None:
         import pynvml
@@ -197,7 +212,8 @@ class ComputeLoad:
                 self._begun = True
             for gpu in map(pynvml.nvmlDeviceGetHandleByIndex, range(pynvml.nvmlDeviceGetCount())):
                 with suppress(pynvml.NVMLError):  # not every one tells
-                    memory, name = pynvml.nvmlDeviceGetMemoryInfo(gpu), pynvml.nvmlDeviceGetName(gpu)
+                    memory = pynvml.nvmlDeviceGetMemoryInfo(gpu)
+                    name = pynvml.nvmlDeviceGetName(gpu)
                     sizes = {"memory_bytes": memory.used, "memory_total_bytes": memory.total}
                     busy = pynvml.nvmlDeviceGetUtilizationRates(gpu).gpu / 100
                     found.append({"name": name, "busy": busy, **sizes})

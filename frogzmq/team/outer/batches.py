@@ -19,15 +19,23 @@ class LeasedBatches(OuterMember):
     """``number``: of the present batch. An epoch's batches differ in size by one sample at most."""
 
     def __init__(
-        self, state: OuterState, source: IndexedSource | StreamSource, batch: int, epochs: int,
-        steps: int | None, settings: TeamSettings, report: Report,
-    ) -> None:  # fmt: skip
+        self,
+        state: OuterState,
+        source: IndexedSource | StreamSource,
+        batch: int,
+        epochs: int,
+        steps: int | None,
+        settings: TeamSettings,
+        report: Report,
+    ) -> None:
         if not source.length:
             raise ConfigError("batches(): DiLoCo needs a dataset with __getitem__ and a __len__ above 0")
-        self.source, self._per_epoch = source, -(-source.length // batch)
+        self.source = source
+        self._per_epoch = -(-source.length // batch)
         total = min(epochs * self._per_epoch, steps or epochs * self._per_epoch)
         super().__init__(state, settings, report, data=f"{source.about}, {batch} at a time", batches=total)
-        self.number, self.syncs = 0, True
+        self.number = 0
+        self.syncs = True
 
     def run(self) -> Generator[Any, None, None]:
         self.start()

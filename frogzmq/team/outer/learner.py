@@ -25,7 +25,9 @@ class Learner:
     """
 
     def __init__(self, state: OuterState, *, in_step: bool, timeout_s: float) -> None:
-        self._state, self.in_step, self._timeout_s = state, in_step, timeout_s
+        self._state = state
+        self.in_step = in_step
+        self._timeout_s = timeout_s
         self.news = threading.Event()
         self.steps = self._turn = 0
         self.due_at = state.settings.every / state.settings.fragments
@@ -40,7 +42,8 @@ class Learner:
         self.current: Spans = []
         self.done: Spans = []
         self._times: deque[float] = deque(maxlen=TIMED_STEPS)
-        self._began, self._moved = time.monotonic(), False
+        self._began = time.monotonic()
+        self._moved = False
 
     @property
     def speed(self) -> float:
@@ -51,9 +54,11 @@ class Learner:
         """An inner step is over. Whether parameters were moved."""
         with self._state.lock:
             self._times.append(time.monotonic() - self._began)
-            self.steps, self._moved = self.steps + 1, False
+            self.steps = self.steps + 1
+            self._moved = False
             self.idle = bool(self.current) and not self.held  # the last batch is told of with all fragments
-            self.done, self.current = joined(self.done + self.current), []
+            self.done = joined(self.done + self.current)
+            self.current = []
             self._tend()
             if self.in_step:
                 self._keep_step()
@@ -61,12 +66,14 @@ class Learner:
             return self._moved
 
     def _keep_step(self) -> None:
-        settings, fragments = self._state.settings, self._state.fragments
+        settings = self._state.settings
+        fragments = self._state.fragments
         if self.steps >= settings.due_at(self._turn):
             fragment = fragments[self._turn % len(fragments)]
             self.wait(lambda: fragment.free and not fragment.due)
             self._give(fragment)
-            fragment.due, self._turn = True, self._turn + 1
+            fragment.due = True
+            self._turn = self._turn + 1
         if settings.delay is not None:
             self.wait(lambda: not any(each.due and self._is_ripe(each) for each in fragments))
 
@@ -75,7 +82,8 @@ class Learner:
         with self._state.lock:
             self._rest(lambda: bool(self.held) or self.ended)
             self.current = first(self.held, 1)
-            self.held, self._began = without(self.held, self.current), time.monotonic()
+            self.held = without(self.held, self.current)
+            self._began = time.monotonic()
             return None if self.ended else self.current[0][0]
 
     def finish(self) -> int:

@@ -38,18 +38,29 @@ from frogzmq.wire.team import ENDLESS, LEASE_SPANS, REPORT_BYTES, OuterReport, R
 NOTICE_TAG = 2
 QUIET_S = 10.0  # a member asks for a step after so long without one: no group runs into its timeout
 LEASE_S = 30.0  # its batches last so long beyond the next exchanges, through another member's silence
-GRACE_STEPS, LEAST_GRACE_S = 2.0, 0.02  # how long an exchange waits for who is in the middle of a step
+# how long an exchange waits for who is in the middle of a step
+GRACE_STEPS = 2.0
+LEAST_GRACE_S = 0.02
 
 
 class OuterMember(TeamMember):
     """``batches``: how many the team has to train; None: each rank (``place``) has a loop of its own."""
 
     def __init__(
-        self, state: OuterState, settings: TeamSettings, report: Report, *, data: str = "its own data",
-        batches: int | None = None, place: int = -1,
-    ) -> None:  # fmt: skip
+        self,
+        state: OuterState,
+        settings: TeamSettings,
+        report: Report,
+        *,
+        data: str = "its own data",
+        batches: int | None = None,
+        place: int = -1,
+    ) -> None:
         super().__init__(state, data, f"{batches} batches", settings)
-        self._outer, self._report, self._batches, self._place = state, report, batches, place
+        self._outer = state
+        self._report = report
+        self._batches = batches
+        self._place = place
         in_step = batches is None and state.settings.quorum is None
         self.learner = Learner(state, in_step=in_step, timeout_s=settings.timeout_s)
         self._speeds: list[float] = []
@@ -69,7 +80,8 @@ class OuterMember(TeamMember):
 
     def step(self) -> bool:
         """For the training thread: an inner step is over."""
-        moved, total = self.learner.step(), self._batches
+        moved = self.learner.step()
+        total = self._batches
         done = self.finished if total else self.learner.steps
         progress.stepped(self._session.control, self._session.job, done, done / total if total else 0.0)
         return moved
@@ -81,7 +93,8 @@ class OuterMember(TeamMember):
             return (self._batches or 0) - count(without(self._left(self.position.pool), self.learner.done))
 
     def _run(self) -> None:
-        learner, failure = self.learner, None
+        learner = self.learner
+        failure = None
         try:
             with self._taking_part():
                 while self._settle():
@@ -92,7 +105,8 @@ class OuterMember(TeamMember):
         except BaseException as error:  # the training thread raises it
             failure = error
         with self._outer.lock:
-            learner.ended, learner.failure = True, failure
+            learner.ended = True
+            learner.failure = failure
             self._outer.lock.notify_all()
 
     def _left(self, pool: Spans) -> Spans:
@@ -118,7 +132,8 @@ class OuterMember(TeamMember):
         except FrogError as error:
             self._survive(error)
             return False
-        crew.held, self.leads = [], crew.group.rank == 0
+        crew.held = []
+        self.leads = crew.group.rank == 0
         self._speeds = [report.speed for report in reports]
         late = [m for m, r in zip(crew.view.mates, reports, strict=True) if r.readiness == Readiness.TRAINS]
         self.learner.awaited = ", ".join(map(str, late)) or "the others"
@@ -139,7 +154,8 @@ class OuterMember(TeamMember):
 
     def _notices(self, crew: Crew) -> list[Readiness] | None:
         """What all members say, when all have; None: the view is to be left."""
-        group, news = crew.group, self.learner.news
+        group = crew.group
+        news = self.learner.news
         said = np.zeros(group.size, np.uint8)
         others = [rank for rank in range(group.size) if rank != group.rank]
         coming = [group.messages.receive(n, NOTICE_TAG, "uint8", [said[n : n + 1]]) for n in others]
@@ -173,7 +189,9 @@ class OuterMember(TeamMember):
         return self._batches is None and (enough or self._outer.closed > 0)
 
     def _own_report(self, crew: Crew, said: list[Readiness]) -> OuterReport:
-        learner, fragment, size = self.learner, self._outer.next, crew.group.size
+        learner = self.learner
+        fragment = self._outer.next
+        size = crew.group.size
         pace = sorted(self._speeds, reverse=True)[: self._quorum(size)][-1:]
         with self._outer.lock:
             speed = max(learner.speed, *pace, 0.0)
@@ -188,38 +206,51 @@ class OuterMember(TeamMember):
                 )
             # A training thread that rests gives at once.
             self._outer.lock.wait_for(lambda: not learner.idle or fragment.taken or fragment.free, QUIET_S)
-            learner.called, fragment.taken = False, fragment.given > 0
+            learner.called = False
+            fragment.taken = fragment.given > 0
             wants = self._wanted(size)
             learner.held = first(learner.held, wants)
             return OuterReport(
-                place=self._place, readiness=self._readiness(), steps=fragment.given, speed=learner.speed,
-                done=learner.done[:LEASE_SPANS], held=rules.joined(learner.current + learner.held),
+                place=self._place,
+                readiness=self._readiness(),
+                steps=fragment.given,
+                speed=learner.speed,
+                done=learner.done[:LEASE_SPANS],
+                held=rules.joined(learner.current + learner.held),
                 wants=wants,
-            )  # fmt: skip
+            )
 
     def _wanted(self, size: int) -> int:
         """Enough batches that it never waits, and no more than its part of what is left."""
-        speed, every = self.learner.speed, self._outer.settings.every
+        speed = self.learner.speed
+        every = self._outer.settings.every
         known = speed and len(self._speeds) == size and all(self._speeds)
         part = min(speed / sum(self._speeds), 1.0) if known else 1 / size
         ahead = 2 * every + speed * (LEASE_S + 3 * self._exchange_s)
         return math.ceil(min(ahead, part * count(self._left(self.position.pool))))
 
     def _outcome(self, crew: Crew, reports: list[OuterReport]) -> Content:
-        group, fragment, ids = crew.group, self._outer.next, [mate.beat.id for mate in crew.view.mates]
+        group = crew.group
+        fragment = self._outer.next
+        ids = [mate.beat.id for mate in crew.view.mates]
         after = schedule.advance(self.position, crew.view.id, [each.done for each in reports], ENDLESS)
-        said, left = [each.readiness for each in reports], self._left(after.pool)
+        said = [each.readiness for each in reports]
+        left = self._left(after.pool)
         last = self._ends(said) if self._batches is None else not left
         moves = last or rules.has_quorum(said, self._quorum(group.size))
         order = sorted(range(group.size), key=lambda rank: reports[rank].place)
         steps = {rank: reports[rank].steps for rank in order if moves and reports[rank].steps}
         value: dict[str, Any] = {
-            "last": last, "rows": None, "buffers": {}, "steps": {ids[n]: each for n, each in steps.items()},
+            "last": last,
+            "rows": None,
+            "buffers": {},
+            "steps": {ids[n]: each for n, each in steps.items()},
             "leases": dict(zip(ids, rules.lease(left, reports), strict=True)),
-        }  # fmt: skip
+        }
         if steps:
             self._schedule_next()
-            began, rows = time.monotonic(), fragment.rounded() if group.rank in steps else None
+            began = time.monotonic()
+            rows = fragment.rounded() if group.rank in steps else None
             weights = {rank: each / sum(steps.values()) for rank, each in steps.items()}
             value["rows"] = fragment.sum.exchange(group, rows, weights)
             if fragment is self._outer.fragments[0]:
@@ -231,18 +262,24 @@ class OuterMember(TeamMember):
         return Content(after, value)
 
     def _schedule_next(self) -> None:
-        learner, apart = self.learner, self._outer.settings.every / self._outer.settings.fragments
+        learner = self.learner
+        apart = self._outer.settings.every / self._outer.settings.fragments
         with self._outer.lock:
             on_time = 0 <= learner.steps - learner.due_at < apart
-            learner.asked, learner.due_at = None, (learner.due_at if on_time else learner.steps) + apart
+            learner.asked = None
+            learner.due_at = (learner.due_at if on_time else learner.steps) + apart
 
     def _commit(self, outcome: Content) -> None:
-        state, learner, fragment, me = self._outer, self.learner, self._outer.next, self._session.id
+        state = self._outer
+        learner = self.learner
+        fragment = self._outer.next
+        me = self._session.id
         rows, last, steps, leases = (outcome.value[key] for key in ("rows", "last", "steps", "leases"))
         self._donor.changes(outcome, 0 if rows is None else rows.nbytes)
         if rows is not None:
             with state.lock:
-                learner.asked, fragment.taken = None, True
+                learner.asked = None
+                fragment.taken = True
             fragment.move(rows, counted=me in steps, last=last)
             self._session.update(share=steps.get(me, 0))
         with state.lock:
@@ -255,7 +292,8 @@ class OuterMember(TeamMember):
             state.buffers = outcome.value["buffers"] or state.buffers
             learner.done = rules.within(learner.done, outcome.position.pool)
             learner.held = without(leases.get(me, []), learner.done + learner.current)
-            view, self._trouble = outcome.position.views[-1][0], ""
+            view = outcome.position.views[-1][0]
+            self._trouble = ""
             self._move(outcome.position, last_view=view, size=len(leases), speed=learner.speed)
             state.lock.notify_all()
 

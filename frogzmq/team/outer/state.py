@@ -27,14 +27,16 @@ def _rows(parameter: Tensor) -> Tensor:
 
 def cut(parameters: list[Tensor], fragments: int) -> list[list[Rows]]:
     """Runs of layers of about equal size; a large layer is cut between two of its rows. None is empty."""
-    total, before = sum(each.numel() for each in parameters), 0
+    total = sum(each.numel() for each in parameters)
+    before = 0
     found: list[list[Rows]] = [[] for _ in range(fragments)]
     for parameter in parameters:
         rows = len(_rows(parameter))
         width = parameter.numel() // rows
         borders = [(total * number // fragments - before) // width for number in range(fragments + 1)]
         for number, pieces in enumerate(found):
-            start, stop = max(borders[number], 0), min(borders[number + 1], rows)
+            start = max(borders[number], 0)
+            stop = min(borders[number + 1], rows)
             if start < stop:
                 pieces.append((parameter, start, stop))
         before += parameter.numel()
@@ -48,7 +50,10 @@ class Fragment:
     """
 
     def __init__(self, pieces: list[Rows], anchor: Tensor, velocity: Tensor, settings: OuterSettings) -> None:
-        self._pieces, self._anchor, self._velocity, self._settings = pieces, anchor, velocity, settings
+        self._pieces = pieces
+        self._anchor = anchor
+        self._velocity = velocity
+        self._settings = settings
         self._copy = torch.empty_like(anchor)  # what was given; until a shift lands, the anchor as it was
         self.sum = RoundedSum(len(anchor), settings.bits)
         self.counted_at = self.given_at = 0  # the inner steps that are in the anchor, and in what was given
@@ -113,7 +118,8 @@ class Fragment:
         settings = self._settings
         for run in runs(rows):
             span = slice(run.start * BLOCK, run.stop * BLOCK)
-            anchor, velocity = self._anchor[span], self._velocity[span]
+            anchor = self._anchor[span]
+            velocity = self._velocity[span]
             move = decode(rows[run], settings.bits).view(-1)[: len(anchor)]
             if not last:
                 velocity.mul_(settings.outer_momentum).add_(move)
@@ -128,7 +134,10 @@ class Fragment:
         if lands == "mix":
             self.counted_at = self.given_at
         self.lands = self.lands or lands if lands == "shift" else lands
-        self.given_at, self.due, self.taken, self._rounded = self.counted_at, False, False, None
+        self.given_at = self.counted_at
+        self.due = False
+        self.taken = False
+        self._rounded = None
 
 
 class OuterState:
@@ -136,7 +145,8 @@ class OuterState:
 
     def __init__(self, model: nn.Module, settings: OuterSettings) -> None:
         self.model: nn.Module = getattr(model, "_orig_mod", model)
-        self.settings, self.lock = settings, threading.Condition()
+        self.settings = settings
+        self.lock = threading.Condition()
         self.turn = self.closed = 0
         self._trained = trained = self._trainable()
         if any(each.is_complex() for each in trained):
@@ -187,7 +197,8 @@ class OuterState:
                 fragment.moved("replace")
 
     def land_others(self) -> None:
-        own, self.replaced = self._tensors(), False
+        own = self._tensors()
+        self.replaced = False
         for name, value in (self._others | self.buffers).items():
             own[name].detach().copy_(value)
 
@@ -203,7 +214,8 @@ class OuterState:
 
     def load(self, state: dict[str, Any], source: str) -> None:
         own = self.read()
-        model, outer = state.get("model", {}), state.get("outer", own["outer"])
+        model = state.get("model", {})
+        outer = state.get("outer", own["outer"])
         theirs = model | {"momentum": outer["velocity"]}
         for name, each in (own["model"] | {"momentum": self._velocity}).items():
             if getattr(theirs.get(name), "shape", None) != each.shape:
@@ -214,5 +226,6 @@ class OuterState:
             self._velocity.copy_(outer["velocity"])
             self._others = {name: model[name] for name in self._others}
             self.buffers = {name: model[name] for name in self.buffers}
-            self.turn, self.closed = outer["turn"], outer["closed"]
+            self.turn = outer["turn"]
+            self.closed = outer["closed"]
             self.replace()

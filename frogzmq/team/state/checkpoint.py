@@ -35,7 +35,8 @@ logger = logging.getLogger("frogzmq")
 KEPT = 2
 DEFAULT_S = 60.0
 DISK_S = 600.0  # for one writing, by this process or another that shares the folder
-_MANIFEST, _CHUNK = re.compile(r"step-\d{12}\.json"), re.compile(r"[0-9a-f]{64}")
+_MANIFEST = re.compile(r"step-\d{12}\.json")
+_CHUNK = re.compile(r"[0-9a-f]{64}")
 
 
 class Checkpoint:
@@ -51,12 +52,14 @@ class Checkpoint:
             if value is not None and not (isinstance(value, int | float) and value > 0):
                 raise ConfigError(f"Checkpoint: {name}={value!r} is not allowed; it must be a number above 0")
         self.folder = follow(os.fspath(folder), environment(), "checkpoint").absolute()
-        self.steps, self.seconds = steps, seconds or (None if steps else DEFAULT_S)
+        self.steps = steps
+        self.seconds = seconds or (None if steps else DEFAULT_S)
         self._chunks = self.folder / "chunks"
         self._verified: set[str] = set()  # chunks that this process has written or read whole
         self._damaged: list[Path] = []  # put aside by the next writing: they would push whole ones out
         self._writing: threading.Thread | None = None
-        self._step, self._at = 0, time.monotonic()
+        self._step = 0
+        self._at = time.monotonic()
 
     def reader(self) -> CheckpointReader:
         """The newest state, as ``storage_reader`` of ``torch.distributed.checkpoint.load``."""
@@ -86,7 +89,8 @@ class Checkpoint:
                     assembly = Assembly([manifest])
                     assembly.fill(self.chunk)
                     if not assembly.missing:
-                        self._verified, self._step = set(assembly.found), manifest.position.step
+                        self._verified = set(assembly.found)
+                        self._step = manifest.position.step
                         return assembly.contents()[0]
                 self._damaged.append(path)
                 logger.warning("checkpoint %s is damaged, or of a later release", path)
@@ -125,7 +129,8 @@ class Checkpoint:
                 logger.warning("step %d is not kept: %s", content.position.step, error)
 
         self.wait()
-        self._step, self._at = content.position.step, time.monotonic()
+        self._step = content.position.step
+        self._at = time.monotonic()
         self._writing = threading.Thread(target=write, name="frogzmq-checkpoint", daemon=True)
         self._writing.start()
 
@@ -137,10 +142,8 @@ class Checkpoint:
 
     def save(self, content: Content) -> None:
         """Write the chunks that are not there yet, then the manifest; drop what is older."""
-        text, path = (
-            content.manifest.model_dump_json(),
-            self.folder / f"step-{content.position.step:012}.json",
-        )
+        text = content.manifest.model_dump_json()
+        path = self.folder / f"step-{content.position.step:012}.json"
         with self._locked():
             try:
                 new = [

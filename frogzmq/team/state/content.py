@@ -92,7 +92,8 @@ class StateChunk(NamedTuple):
 
 
 def _chunks(tensor: torch.Tensor) -> Iterator[StateChunk]:
-    data, dtype = as_bytes(tensor), dtype_name(tensor)
+    data = as_bytes(tensor)
+    dtype = dtype_name(tensor)
     return (
         StateChunk(data[at : at + STATE_CHUNK_BYTES], dtype) for at in range(0, len(data), STATE_CHUNK_BYTES)
     )
@@ -109,7 +110,8 @@ class Content:
     """
 
     def __init__(self, position: Position, value: Any) -> None:
-        self.position, self.value = position, value
+        self.position = position
+        self.value = value
 
     @classmethod
     def copy_of(cls, position: Position, value: Any) -> Content:
@@ -120,7 +122,9 @@ class Content:
     @cached_property
     def _hashed(self) -> tuple[StateManifest, dict[str, StateChunk]]:
         tensors: list[torch.Tensor] = []
-        tree, entries, chunks = encode(self.value, tensors, "state"), [], dict[str, StateChunk]()
+        tree = encode(self.value, tensors, "state")
+        entries = []
+        chunks = dict[str, StateChunk]()
         for tensor in tensors:
             named = [(digest_chunk(chunk.data).hex(), chunk) for chunk in _chunks(tensor)]
             digests = [digest for digest, _ in named]

@@ -98,7 +98,8 @@ class CheckpointWriter(_Storage, StorageWriter):
             if isinstance(entry, TensorStorageMetadata)
         }
         for result in (result for of_rank in results for result in of_rank):
-            name, data = result.index.fqn, result.storage_data
+            name = result.index.fqn
+            data = result.storage_data
             if isinstance(data, bytes):
                 flat[name] = torch.load(io.BytesIO(data), weights_only=True)
             else:

@@ -36,13 +36,17 @@ from frogzmq.wire.team import REQUEST_BYTES, STATE_CHUNK_BYTES, Position, StateO
 T = TypeVar("T")
 
 KEPT_STEPS = 2  # outcomes that are always kept: who missed more has as little to fetch with the state
-MOST_STEPS, MOST_BYTES = 8, 128 << 20  # kept for who fetches; beyond both, the team waits for it
+# kept for who fetches; beyond both, the team waits for it
+MOST_STEPS = 8
+MOST_BYTES = 128 << 20
 STEP_BYTES = 64 << 10  # what an outcome costs beside its tensors
 OFFERED_STEPS = 64
 SOON_S = 0.3  # time for a request to reach all donors, so that they copy the state of one step
 PATIENCE_S = 2.0  # how long a donor waits to reach that step
 YIELDED = 0.3  # part of an exchange's time for which a donor leaves its line to a newcomer after each step
-WINDOW_BYTES, WINDOW_CHUNKS = 4 * STATE_CHUNK_BYTES, 32  # asked of one donor at a time
+# asked of one donor at a time
+WINDOW_BYTES = 4 * STATE_CHUNK_BYTES
+WINDOW_CHUNKS = 32
 
 
 def _send(group: GroupHandle, data: bytes) -> None:
@@ -69,7 +73,9 @@ class Donor:
     """A member's side that gives. ``state`` reads the state dicts, in any thread while they stand still."""
 
     def __init__(self, session: TeamSession, position: Position, state: Callable[[], Any]) -> None:
-        self._session, self._position, self._state = session, position, state
+        self._session = session
+        self._position = position
+        self._state = state
         self._turn = threading.Condition()
         self._still = False
         self._log: deque[LoggedStep] = deque()
@@ -83,7 +89,8 @@ class Donor:
     def stands(self, position: Position) -> None:
         """The state is that of ``position`` until ``changes``: a step alters it only after backward."""
         with self._turn:
-            self._position, self._still = position, True
+            self._position = position
+            self._still = True
             self._turn.notify_all()
             self._turn.wait_for(lambda: all(at > position.step for at in self._awaited.values()), PATIENCE_S)
 
@@ -161,12 +168,16 @@ class Donor:
             getattr(ctypes.CDLL(None), "malloc_trim", int)(0)
 
     def _serve(self, fetch: str, pair: list[Mate]) -> None:
-        session, group = self._session, None
+        session = self._session
+        group = None
         try:
             group = session.join(
-                session.control, name_of(fetch, session.id), "catching up", pair,
+                session.control,
+                name_of(fetch, session.id),
+                "catching up",
+                pair,
                 lambda: "" if fetch in self._asking() else "nothing more is fetched",
-            )  # fmt: skip
+            )
             offered: dict[str, StateChunk] = {}
             while True:
                 request = StateRequest.model_validate_json(_receive(group, REQUEST_BYTES))
@@ -217,7 +228,9 @@ class Donor:
 
     def _soon(self) -> int:
         with self._turn:
-            step, times, now = self._position.step, list(self._stepped_at), time.monotonic()
+            step = self._position.step
+            times = list(self._stepped_at)
+            now = time.monotonic()
         if not times or self._session.membership.me.beat.phase != TeamPhase.TRAINING:
             return step
         return step + int(SOON_S * (len(times) - 1) / max(now - times[0], 1e-3))
@@ -238,7 +251,8 @@ class Fetcher:
         if decision.ahead & self._groups.keys():
             return
         self.close()
-        session, fetch = self._session, secrets.token_hex(16)
+        session = self._session
+        fetch = secrets.token_hex(16)
         donors = {mate.beat.id: mate for mate in decision.donors}
         self._names = {donor: str(mate) for donor, mate in donors.items()}
         session.announce(fetch=fetch, donors=list(donors))
@@ -272,7 +286,8 @@ class Fetcher:
 
     def state(self, own: Content, *at_hand: Callable[[str], Bytes | None]) -> Content | None:
         """The donors' state, but for what is in ``own`` or ``at_hand``; None where they were lost."""
-        began, offers = time.monotonic(), self._ask(StateRequest(what="state", step=self._soon))
+        began = time.monotonic()
+        offers = self._ask(StateRequest(what="state", step=self._soon))
         manifests = [manifest for offer in offers.values() for manifest in offer.manifests or ()]
         manifests = [manifest for manifest in manifests if manifest.position.step >= own.position.step]
         if not manifests:
@@ -287,7 +302,8 @@ class Fetcher:
         assembly.fill(mine.get)
         for look_up in at_hand:
             assembly.fill(look_up)
-        lacked, givers = assembly.missing_bytes, self._gather(assembly, offers)
+        lacked = assembly.missing_bytes
+        givers = self._gather(assembly, offers)
         self._salvaged = assembly.found if assembly.missing else {}
         if assembly.missing:
             return None
@@ -334,7 +350,8 @@ class Fetcher:
         claims: dict[str, str] = {}
 
         def draw(donor: str) -> None:
-            group, window = self._groups[donor], deque[tuple[str, Bytes, MessageHandle]]()
+            group = self._groups[donor]
+            window = deque[tuple[str, Bytes, MessageHandle]]()
             entries = [entry for manifest in offers[donor].manifests or () for entry in manifest.tensors]
 
             def take() -> None:

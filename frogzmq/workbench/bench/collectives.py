@@ -40,7 +40,10 @@ class CollectiveCase:
     """
 
     def __init__(self, collective: str, nbytes: int, rank: int, ranks: int) -> None:
-        self.collective, self.nbytes, self.rank, self.ranks = collective, nbytes, rank, ranks
+        self.collective = collective
+        self.nbytes = nbytes
+        self.rank = rank
+        self.ranks = ranks
         numel = nbytes // 4
         self.part = numel // ranks
         self.base = pattern(numel)
@@ -101,10 +104,8 @@ class CollectiveCase:
         tolerance = 0.0 if self.ranks & (self.ranks - 1) == 0 else 1e-6 * runs
         for index, piece in enumerate(self.pieces(runs)):
             for start in range(0, piece.got.numel(), _CHECK):
-                got, expected = (
-                    piece.got[start : start + _CHECK],
-                    piece.base[start : start + _CHECK] * piece.factor,
-                )
+                got = piece.got[start : start + _CHECK]
+                expected = piece.base[start : start + _CHECK] * piece.factor
                 if not torch.allclose(got, expected, rtol=tolerance, atol=0.0):
                     wrong = (got - expected).abs() > tolerance * expected
                     at = int((wrong | got.isnan()).nonzero()[0])
@@ -157,10 +158,13 @@ class Layers(torch.nn.Module):
 class DdpCase:
     """A step of DistributedDataParallel, forward and backward, with ``nbytes`` of gradients."""
 
-    collective, spoils = DDP, False
+    collective = DDP
+    spoils = False
 
     def __init__(self, nbytes: int, rank: int, ranks: int) -> None:
-        self.nbytes, self._rank, self._mean = nbytes, rank, (ranks + 1) / 2
+        self.nbytes = nbytes
+        self._rank = rank
+        self._mean = (ranks + 1) / 2
         self._models: dict[Any, torch.nn.parallel.DistributedDataParallel] = {}
         self._last: Any = None
 

@@ -107,16 +107,28 @@ class Ranks:
         for name in [n for n in env if n.startswith(("TORCHELASTIC_", "PMI_"))]:
             del env[name]
         env |= {
-            "RANK": str(rank), "WORLD_SIZE": str(self.layout.ranks), "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": port, "LOCAL_RANK": str(local.index(rank)), "LOCAL_WORLD_SIZE": str(len(local)),
-            "FROGZMQ_RUNTIME_DIR": str(self.runtime_dirs[host]), "OMP_NUM_THREADS": "1",
-            "GLOO_SOCKET_IFNAME": "lo", "PYTHONUNBUFFERED": "1",
-        } | self._env  # fmt: skip
+            "RANK": str(rank),
+            "WORLD_SIZE": str(self.layout.ranks),
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": port,
+            "LOCAL_RANK": str(local.index(rank)),
+            "LOCAL_WORLD_SIZE": str(len(local)),
+            "FROGZMQ_RUNTIME_DIR": str(self.runtime_dirs[host]),
+            "OMP_NUM_THREADS": "1",
+            "GLOO_SOCKET_IFNAME": "lo",
+            "PYTHONUNBUFFERED": "1",
+        } | self._env
         # A session of its own: Ctrl-C reaches this process, which then ends the ranks in order.
         process = subprocess.Popen(
-            self.command, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-            text=True, errors="replace", start_new_session=True,
-        )  # fmt: skip
+            self.command,
+            env=env,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            errors="replace",
+            start_new_session=True,
+        )
         self.processes.append(process)
         reader = threading.Thread(target=self._read, args=(rank, process), daemon=True)
         reader.start()

@@ -177,7 +177,9 @@ class _teller:
     """Shows how far a layout is: a live line in a terminal, a line per cell elsewhere."""
 
     def __init__(self, console: Console, status: Status, title: str) -> None:
-        self.console, self.status, self.title = console, status, title
+        self.console = console
+        self.status = status
+        self.title = title
         self.said = ("", 0)
 
     def __call__(self, collective: str, nbytes: int, share: float, turns: int) -> None:

@@ -47,14 +47,16 @@ def micro(seconds: float = 0.3) -> dict[str, float]:
     figures = {name: _rate(job, seconds) for name, job in jobs.items()}
     # Random float32 bytes read as halves would hold NaNs and infinities: ones of float16 instead.
     halves = np.full(_TOTAL // 2, 0x3C00, dtype=np.uint16).view(np.uint8)
-    left[:], right[:] = halves, halves
+    left[:] = halves
+    right[:] = halves
     for dtype in ("bfloat16", "float16"):
         figures[f"fold {dtype}"] = _rate(over_chunks(reduce(dtype)), seconds)
     return figures
 
 
 def _rate(job: Callable[[], None], seconds: float) -> float:
-    best, until = float("inf"), time.perf_counter() + seconds
+    best = float("inf")
+    until = time.perf_counter() + seconds
     while True:
         began = time.perf_counter()
         job()

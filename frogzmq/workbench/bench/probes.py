@@ -19,7 +19,9 @@ from frogzmq.wire import limits, local, messages
 # ----------------------------------------------------------------------------------------------------
 # What Linux says about processes and sockets: CPU time, private memory, bytes sent over TCP.
 
-_SENT, _RESENT, _INFO_BYTES = 200, 208, 216
+_SENT = 200
+_RESENT = 208
+_INFO_BYTES = 216
 """Byte offsets of tcpi_bytes_sent and tcpi_bytes_retrans in struct tcp_info (Linux 4.19), and of the next."""
 
 
@@ -82,7 +84,8 @@ def tcp_sockets() -> list[tuple[int, int, int]]:
             try:
                 if probe.family not in (socket.AF_INET, socket.AF_INET6) or probe.type != socket.SOCK_STREAM:
                     continue
-                local, remote = probe.getsockname()[1], probe.getpeername()[1]
+                local = probe.getsockname()[1]
+                remote = probe.getpeername()[1]
                 info = probe.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
             except OSError:
                 continue
@@ -130,9 +133,12 @@ def ask_peer(runtime_dir: Path, *, stop: bool = False, deadline_s: float = 2.0) 
         try:
             link.connect(os.fspath(runtime_dir / SOCKET))
             hello = local.LocalHello(
-                protocol=messages.PROTOCOL, pid=os.getpid(), version=frogzmq.__version__, torch="",
+                protocol=messages.PROTOCOL,
+                pid=os.getpid(),
+                version=frogzmq.__version__,
+                torch="",
                 python=platform.python_version(),
-            )  # fmt: skip
+            )
             for message in (hello, local.Stop() if stop else local.Peek()):
                 for datagram in local.encode_json(message):
                     link.send(datagram)

@@ -39,7 +39,8 @@ def layout_table(outcome: LayoutOutcome) -> Table:
     collectives = {collective for collective, _ in outcome.cells}
     sizes = {nbytes for _, nbytes in outcome.cells}
     # A column where rows differ, and for sizes always where there is one collective; else in the title.
-    named, sized = len(collectives) > 1, len(collectives) == 1 or len(sizes) > 1
+    named = len(collectives) > 1
+    sized = len(collectives) == 1 or len(sizes) > 1
     what = "collectives" if named else "".join(collectives)
     at = "" if sized else f" of {''.join(map(format_size, sizes))}"
     table = _table(f"{what}{at}, {outcome.layout.describe()}")
@@ -69,9 +70,13 @@ def layout_table(outcome: LayoutOutcome) -> Table:
 
 def _table(title: str) -> Table:
     return Table(
-        title=title, title_justify="left", header_style="bold", box=box.SIMPLE_HEAD, pad_edge=False,
+        title=title,
+        title_justify="left",
+        header_style="bold",
+        box=box.SIMPLE_HEAD,
+        pad_edge=False,
         collapse_padding=True,
-    )  # fmt: skip
+    )
 
 
 def _ms(seconds: float) -> str:

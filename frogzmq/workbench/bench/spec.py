@@ -12,7 +12,8 @@ SIZES = (4, 4 << 10, 256 << 10, 4 << 20, 64 << 20)
 """Bytes of the tensor."""
 COLLECTIVES_SIZE = 64 << 20
 """Bytes of the tensor where the collectives are measured side by side."""
-DDP, DDP_SIZE = "ddp", 40 << 20
+DDP = "ddp"
+DDP_SIZE = 40 << 20
 """A step of DistributedDataParallel in place of a collective, and bytes of its gradients."""
 MARK = "@"
 """First character of a line that a rank prints for the command."""

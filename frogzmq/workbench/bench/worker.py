@@ -108,17 +108,21 @@ class BenchRank:
 
     def block(self, contender: Contender, case: CollectiveCase | DdpCase, count: int) -> dict[str, Any]:
         """One turn: ``count`` timed iterations back to back, after one that starts all ranks together."""
-        group, clock = contender.group, time.perf_counter
+        group = contender.group
+        clock = time.perf_counter
         case.fill()
         before = self._sent_at_rest(contender)
         dist.barrier()
-        sent, cpu, began = self._sent_by_rank(contender), self.cpu(contender), time.monotonic()
+        sent = self._sent_by_rank(contender)
+        cpu = self.cpu(contender)
+        began = time.monotonic()
         case.run(group)
         stamps = [clock()]
         for _ in range(count):
             case.run(group)
             stamps.append(clock())
-        ended, cpu = time.monotonic(), self.cpu(contender) - cpu
+        ended = time.monotonic()
+        cpu = self.cpu(contender) - cpu
         sent = self._sent_by_rank(contender) - sent
         sent += self._sent_at_rest(contender) - before
         if case.spoils:
@@ -126,10 +130,17 @@ class BenchRank:
             case.run(group)
         case.check(contender.label, 1 if case.spoils else count + 1)
         return {
-            "label": contender.label, "collective": case.collective, "nbytes": case.nbytes,
-            "host": self.host, "rank": self.rank, "began": began, "ended": ended, "cpu_s": cpu, "sent": sent,
+            "label": contender.label,
+            "collective": case.collective,
+            "nbytes": case.nbytes,
+            "host": self.host,
+            "rank": self.rank,
+            "began": began,
+            "ended": ended,
+            "cpu_s": cpu,
+            "sent": sent,
             "iterations": [after - before for before, after in pairwise(stamps)],
-        }  # fmt: skip
+        }
 
     def cell(self, collective: str, nbytes: int) -> None:
         """All turns of a cell: warm up, agree on the length of turns, alternate until the time is over."""
@@ -139,7 +150,9 @@ class BenchRank:
             warm = [min(self.block(contender, case, 2)["iterations"]) for _ in range(2)]
             length = block_length(min(warm), self.spec.block_s, self.layout.ranks)
             lengths[contender.label] = int(self.agree(length))
-        began, turn, over = time.monotonic(), 0, False
+        began = time.monotonic()
+        turn = 0
+        over = False
         while not over:
             # Who goes first changes every round: a block inherits caches and clock from the one before it.
             for contender in self.contenders[:: 1 if turn % 2 == 0 else -1]:

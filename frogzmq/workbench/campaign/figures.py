@@ -97,7 +97,11 @@ def _row(name: str, runs: Sequence[Run], gloo: Sequence[Run], record: Record) ->
     all_hashes = set().union(*hashes)
     losses = _losses(good)
     return FigureRow(
-        system=name, done=len(good), failed=len(runs) - len(good), times_s=times, median_s=median,
+        system=name,
+        done=len(good),
+        failed=len(runs) - len(good),
+        times_s=times,
+        median_s=median,
         steps_per_s=record.settings.steps / statistics.median(map(_stepping, good)) if good else None,
         band=(max(times) - min(times)) / median if median else None,
         ratio=base / median if base and median else None,
@@ -109,10 +113,11 @@ def _row(name: str, runs: Sequence[Run], gloo: Sequence[Run], record: Record) ->
         repeats_equal=len(all_hashes) == 1 if good else None,
         as_gloo=all_hashes == _hashes(gloo) if good and gloo else None,
         hashes=sorted(all_hashes),
-        sent=_medians([run.sent for run in good]), received=_medians([run.received for run in good]),
+        sent=_medians([run.sent for run in good]),
+        received=_medians([run.received for run in good]),
         used=sum(shard.used for run in good for shard in run.shards),
         skipped=sum(shard.skipped for run in good for shard in run.shards),
-    )  # fmt: skip
+    )
 
 
 def _stepping(run: Run) -> float:

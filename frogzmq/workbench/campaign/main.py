@@ -92,12 +92,20 @@ def run(  # noqa: PLR0913  what can be chosen
     name = _training(training)
     usual = USUAL[name]
     settings = Settings(
-        layout=Path(layout).stem, training=name, congestion=congestion_of(cc, read),
-        steps=steps or usual.steps, batch=batch or usual.batch, lr=lr or usual.lr, every=every,
+        layout=Path(layout).stem,
+        training=name,
+        congestion=congestion_of(cc, read),
+        steps=steps or usual.steps,
+        batch=batch or usual.batch,
+        lr=lr or usual.lr,
+        every=every,
         systems=[system(word).name for word in _words(systems)],
-        ranks_per_host=_numbers(ranks_per_host), bucket_view=_switches(bucket_view), repeats=repeats,
-        declare=declare, pace=pace,
-    )  # fmt: skip
+        ranks_per_host=_numbers(ranks_per_host),
+        bucket_view=_switches(bucket_view),
+        repeats=repeats,
+        declare=declare,
+        pace=pace,
+    )
     _check_systems(settings)
     refused = refusal()
     if refused:
@@ -174,10 +182,13 @@ def new_record(settings: Settings, layout: Layout) -> Record:
 
     parameters, nbytes = size_of(settings.training)
     return Record(
-        settings=settings, layout=Layout.model_validate(layout.written()), versions=found,
-        parameters=parameters, gradient_bytes=nbytes,
+        settings=settings,
+        layout=Layout.model_validate(layout.written()),
+        versions=found,
+        parameters=parameters,
+        gradient_bytes=nbytes,
         floor_s=max(layout.floor_s(nbytes), layout.together_s(nbytes)),
-    )  # fmt: skip
+    )
 
 
 def _play(record: Record, path: Path, timeout_s: float) -> None:
@@ -189,7 +200,8 @@ def _play(record: Record, path: Path, timeout_s: float) -> None:
     try:
         play(record, path, timeout_s or patience_s(record), _say)
     except KeyboardInterrupt:
-        done, left = len(record.runs), len(record.waiting())
+        done = len(record.runs)
+        left = len(record.waiting())
         _say(f"interrupted; {path} has {done} of {done + left} runs, and the same command goes on with it")
         raise
     _say(f"{path} has all runs; `frogzmq campaign report {path}` makes a report of it")

@@ -92,9 +92,10 @@ def take(turn: Turn, record: Record, timeout_s: float) -> Run:
     results = [heard.results[rank] for rank in sorted(heard.results)]
     told = {
         "shards": [result["shard"] for result in results],
-        "sent": results[0]["sent"], "received": results[0]["received"],
+        "sent": results[0]["sent"],
+        "received": results[0]["received"],
         "arrivals": [arrival for result in results for arrival in result["arrivals"]],
-    }  # fmt: skip
+    }
     try:
         return Run.model_validate(done.model_dump() | told)
     except ValueError as error:  # a loss that is no number, for one
@@ -104,16 +105,21 @@ def take(turn: Turn, record: Record, timeout_s: float) -> Run:
 
 def _run(turn: Turn, record: Record, timeout_s: float, heard: Heard) -> str:
     """Why it failed; empty where it did not."""
-    settings, size = record.settings, turn.ranks_per_host * len(record.layout.hosts)
+    settings = record.settings
+    size = turn.ranks_per_host * len(record.layout.hosts)
     name = f"campaign-{os.getpid()}"
     # Packets are lost by the same dice for every system of a repeat, and by others in the next one.
     with Lab(record.layout, name, congestion=settings.congestion, seed=turn.repeat + 1) as lab:
         words = [str(lab.note.control), settings.model_dump_json(), turn.model_dump_json()]
         command = [sys.executable, "-P", "-m", "frogzmq.workbench.campaign.worker", *words]
         code = run(
-            lab, command, turn.ranks_per_host, timeout_s=timeout_s, on_line=heard.line,
+            lab,
+            command,
+            turn.ranks_per_host,
+            timeout_s=timeout_s,
+            on_line=heard.line,
             declare=settings.declare,
-        )  # fmt: skip
+        )
         overflow = lab.emulator.stats().overflow
     if overflow:
         return f"the link emulator had no memory for {overflow} packets, so this run measured nothing"

@@ -166,7 +166,8 @@ def go_on(path: Path, fresh: Record) -> Record:
     new = fresh.model_copy(
         update={"settings": fresh.settings.model_copy(update={"repeats": repeats}), "runs": old.runs}
     )
-    before, after = _decisive(old), _decisive(new)
+    before = _decisive(old)
+    after = _decisive(new)
     other = [f"{key} was {before[key]!r} and is {after[key]!r}" for key in after if before[key] != after[key]]
     if other:
         raise ConfigError(
@@ -189,9 +190,14 @@ def versions() -> Versions:
     except PackageNotFoundError:
         raise ConfigError("a campaign needs torch: pip install 'frogzmq[torch]'") from None
     return Versions(
-        frogzmq=frogzmq.__version__, commit=_commit(), torch=torch, python=platform.python_version(),
-        kernel=platform.release(), processor=platform.machine(), cores=os.cpu_count() or 0,
-    )  # fmt: skip
+        frogzmq=frogzmq.__version__,
+        commit=_commit(),
+        torch=torch,
+        python=platform.python_version(),
+        kernel=platform.release(),
+        processor=platform.machine(),
+        cores=os.cpu_count() or 0,
+    )
 
 
 def _commit() -> str:

@@ -125,7 +125,8 @@ def _section(record: Record, pictures: Sequence[str]) -> list[str]:
 
 
 def _setting(record: Record) -> str:
-    settings, ran = record.settings, record.versions
+    settings = record.settings
+    ran = record.versions
     planned = len(record.waiting()) + len(record.runs)
     parts = [
         f"{record.layout.about or settings.layout}. {record.parameters:,} parameters, "
@@ -149,12 +150,17 @@ def times(cell: Cell) -> Table:
     head = ["system", "runs", "median, s", "range, s", "band", "Gloo by it", "of floor", "ranks apart, s"]
     rows = [
         [
-            row.system, _runs(row), _number(row.median_s), _range(row), _share(row.band),
-            "" if row.system == GLOO else _number(row.ratio), _number(row.of_floor),
+            row.system,
+            _runs(row),
+            _number(row.median_s),
+            _range(row),
+            _share(row.band),
+            "" if row.system == GLOO else _number(row.ratio),
+            _number(row.of_floor),
             _number(row.ranks_apart_s),
         ]
         for row in cell.rows
-    ]  # fmt: skip
+    ]
     return [head, *rows]
 
 
@@ -163,19 +169,23 @@ def results(cell: Cell) -> Table:
     head = ["system", "held-out loss", "loss as Gloo's", "ranks", "repeats", "parameters", "bits as Gloo's"]
     rows = [
         [
-            row.system, _losses(row), "" if row.system == GLOO else _answer(row.same_loss),
-            _equal(row.ranks_equal), _equal(row.repeats_equal),
+            row.system,
+            _losses(row),
+            "" if row.system == GLOO else _answer(row.same_loss),
+            _equal(row.ranks_equal),
+            _equal(row.repeats_equal),
             f"`{row.hashes[0][:12]}`" if len(row.hashes) == 1 else "-",
             "" if row.system == GLOO else _answer(row.as_gloo),
         ]
         for row in cell.rows
-    ]  # fmt: skip
+    ]
     return [head, *rows]
 
 
 def _traffic(cell: Cell, record: Record) -> Table:
     """MB per step and host, and the most that a host sent by what it had to give."""
-    steps, size = record.settings.steps, record.gradient_bytes
+    steps = record.settings.steps
+    size = record.gradient_bytes
     hosts = [f"{host.name}, sent / received" for host in record.layout.hosts]
     table = [["MB per step", *hosts, "most sent by gradients"]]
     for row in cell.rows:

@@ -26,26 +26,47 @@ class TorchftDiLoCo:
     """
 
     def __init__(self, model: nn.Module, every: int) -> None:
-        rank, size, master = dist.get_rank(), dist.get_world_size(), environment()["MASTER_ADDR"]
-        here, lighthouse = source_addresses(master)[0], f"{master}:{LIGHTHOUSE_PORT}"
+        rank = dist.get_rank()
+        size = dist.get_world_size()
+        master = environment()["MASTER_ADDR"]
+        here = source_addresses(master)[0]
+        lighthouse = f"{master}:{LIGHTHOUSE_PORT}"
         if rank == 0:
             self._lighthouse = LighthouseServer(lighthouse, min_replicas=size, heartbeat_timeout_ms=60_000)
         dist.barrier()
-        self._model, self._store = model, TCPStore(here, 0, is_master=True, wait_for_workers=False)
+        self._model = model
+        self._store = TCPStore(here, 0, is_master=True, wait_for_workers=False)
         self._manager = torchft.Manager(
-            torchft.ProcessGroupGloo(timeout=PATIENCE), model.load_state_dict, model.state_dict,
-            min_replica_size=size, use_async_quorum=False, timeout=PATIENCE, quorum_timeout=PATIENCE, rank=0,
-            world_size=1, store_addr=here, store_port=self._store.port, replica_id=f"rank{rank}",
-            hostname=here, lighthouse_addr=f"http://{lighthouse}", init_sync=False,  # all have the same seed
-        )  # fmt: skip
+            torchft.ProcessGroupGloo(timeout=PATIENCE),
+            model.load_state_dict,
+            model.state_dict,
+            min_replica_size=size,
+            use_async_quorum=False,
+            timeout=PATIENCE,
+            quorum_timeout=PATIENCE,
+            rank=0,
+            world_size=1,
+            store_addr=here,
+            store_port=self._store.port,
+            replica_id=f"rank{rank}",
+            hostname=here,
+            lighthouse_addr=f"http://{lighthouse}",
+            init_sync=False,  # all have the same seed
+        )
         fragments = _fragments(model, next(count for count in (4, 3, 2, 1) if every % count == 0))
-        self._steps, self._period = 0, every // len(fragments)
+        self._steps = 0
+        self._period = every // len(fragments)
         self._clock = SGD([nn.Parameter()])  # it counts the steps of an optimizer
         outer = [SGD(each.parameters(), lr=0.4, momentum=0.9, nesterov=True) for each in fragments]
         DiLoCo(
-            self._manager, fragments, self._clock, outer, every, fragment_sync_delay=self._period - 1,
+            self._manager,
+            fragments,
+            self._clock,
+            outer,
+            every,
+            fragment_sync_delay=self._period - 1,
             fragment_update_alpha=0.5,
-        ).__enter__()  # fmt: skip
+        ).__enter__()
 
     def step(self) -> None:
         self._steps += 1

@@ -11,7 +11,8 @@ from frogzmq.errors import ConfigError
 from frogzmq.types import Mode, Order
 from frogzmq.workbench.lab.layout import Congestion
 
-GLOO, TORCHFT = "gloo", "torchft"
+GLOO = "gloo"
+TORCHFT = "torchft"
 APART = ("diloco", "streaming", "quorum", "alone")  # without DistributedDataParallel
 VARIANTS = ("fresh_only", "every_k", "quantized", "quantized:4", *APART, TORCHFT)
 """Training that changes what a step computes: never compared with what keeps DDP's meaning."""

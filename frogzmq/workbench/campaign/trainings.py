@@ -60,9 +60,13 @@ def make_model(name: TrainingName, seed: int) -> nn.Module:
     torch.manual_seed(seed)
     first, second = HIDDEN
     return nn.Sequential(
-        _Bytes(), nn.Linear(CONTEXT * WIDTH, first), nn.GELU(), nn.Linear(first, second), nn.GELU(),
+        _Bytes(),
+        nn.Linear(CONTEXT * WIDTH, first),
+        nn.GELU(),
+        nn.Linear(first, second),
+        nn.GELU(),
         nn.Linear(second, 256),
-    )  # fmt: skip
+    )
 
 
 class _Bytes(nn.Module):

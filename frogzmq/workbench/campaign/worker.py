@@ -105,7 +105,8 @@ class RankCounters:
 
 def train(training: Training, how: GradientExchange, settings: Settings) -> float:
     """Take all steps; the seconds that they took here."""
-    rank, size = dist.get_rank(), dist.get_world_size()
+    rank = dist.get_rank()
+    size = dist.get_world_size()
     optimizer = torch.optim.SGD(how.module.parameters(), lr=settings.lr, momentum=0.9)
     began = time.perf_counter()
     for step in range(settings.steps):
@@ -139,7 +140,8 @@ def arrivals(per_host: int) -> list[dict[str, Any]]:
 def main(control: str, settings_json: str, turn_json: str) -> None:
     """Train once, and print a line of results."""
     torch.set_num_threads(1)
-    settings, turn = Settings.model_validate_json(settings_json), Turn.model_validate_json(turn_json)
+    settings = Settings.model_validate_json(settings_json)
+    turn = Turn.model_validate_json(turn_json)
     chosen = system(turn.system)
     frogzmq.install(as_gloo=False)  # whatever the environment says: Gloo's turn is Gloo's
     options = None
@@ -151,18 +153,23 @@ def main(control: str, settings_json: str, turn_json: str) -> None:
     how = exchange(chosen.variant, training.model, settings, turn.bucket_view)
     counters = RankCounters(Path(control))
     setup_s = time.perf_counter() - began
-    stepping_s, began = train(training, how, settings), time.perf_counter()
+    stepping_s = train(training, how, settings)
+    began = time.perf_counter()
     how.finish()
     finish_s = time.perf_counter() - began
     sent, received = counters.since()
     seen = arrivals(turn.ranks_per_host) if chosen.mode and not chosen.variant else []
     loss, accuracy = example().evaluate(training.model, training.test_x, training.test_y)
     shard = {
-        "rank": dist.get_rank(), "host": dist.get_rank() // turn.ranks_per_host, "setup_s": setup_s,
-        "elapsed_s": stepping_s + finish_s, "finish_s": finish_s,
-        "held_out_loss": loss, "accuracy": accuracy,
+        "rank": dist.get_rank(),
+        "host": dist.get_rank() // turn.ranks_per_host,
+        "setup_s": setup_s,
+        "elapsed_s": stepping_s + finish_s,
+        "finish_s": finish_s,
+        "held_out_loss": loss,
+        "accuracy": accuracy,
         "parameter_hash": example().parameter_hash(training.model),
-    }  # fmt: skip
+    }
     if how.report is not None:
         shard |= {"used": how.report.used, "skipped": how.report.skipped}
     told = {"shard": shard, "sent": sent, "received": received, "arrivals": seen}

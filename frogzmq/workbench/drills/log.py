@@ -64,7 +64,8 @@ def verify(turns: Sequence[StepRecord]) -> str:
         other = first.setdefault(turn.lineage, turn)
         if (turn.parameters, turn.entered) != (other.parameters, other.entered):
             raise LabError(f"machines {other.host + 1} and {turn.host + 1} differ after step {turn.step}")
-    steps, epochs = history(turns), defaultdict[int, list[int]](list)
+    steps = history(turns)
+    epochs = defaultdict[int, list[int]](list)
     if steps[0].step != 1:
         raise LabError(f"nobody made the step before step {steps[0].step}")
     for turn in steps:

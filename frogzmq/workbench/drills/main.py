@@ -107,7 +107,8 @@ class Drills:
 
     def faults(self, fault: str, times: int) -> None:
         """Strike each machine in turn in the middle of a backward pass, and bring it back."""
-        usual, struck = list[float](), list[float]()
+        usual = list[float]()
+        struck = list[float]()
         with self._squad(alone="wait", least=2) as squad:  # a machine by itself would outrun the others
             squad.start(*squad.hosts)
             for number in range(times):
@@ -144,7 +145,8 @@ class Drills:
         squad.until(
             "all to tell", lambda: len({t.host for t in squad.turns if t.step >= back}) == len(squad.hosts)
         )
-        counting, took = {turn.lineage for turn in history(squad.turns)}, []
+        counting = {turn.lineage for turn in history(squad.turns)}
+        took = []
         for host in set(squad.hosts) - {victim}:
             turns = [turn for turn in squad.turns if turn.host == host and turn.step >= step]
             if any(turn.step != n or turn.lineage not in counting for n, turn in enumerate(turns, step)):
@@ -176,7 +178,8 @@ class Drills:
             usual = median(_gaps(squad.steps(4, 1)))
             squad.pause(usual / 4)  # the others end that step, too
             squad.start(0)
-            began, has = squad.hear(0, "begins").at, squad.hear(0, "said", "has the state")
+            began = squad.hear(0, "begins").at
+            has = squad.hear(0, "said", "has the state")
             print(f"while the others compute step 5, {has.at - began:.1f} s after its start: {has.value}")
             squad.pause(1.0)
             for knobs in squad.knobs:
@@ -193,13 +196,15 @@ class Drills:
 
     def speeds(self) -> None:
         """Equal speeds; then the same training at 4 : 2 : 1 : 1, and after 8 steps the other way round."""
-        size, batch = len(self.layout.hosts), 96
+        size = len(self.layout.hosts)
+        batch = 96
         with self._squad(least=size, batch=batch, samples=15 * batch, epochs=1) as squad:
             squad.start(*squad.hosts)
             bare = median(_gaps(squad.steps(6, 0)))
             print(f"equal speeds: a step takes {bare:.2f} s; held-out loss {squad.finish():.6f}")
         with self._squad(least=size, batch=batch, samples=15 * batch, epochs=1) as squad:
-            ratios, ideal = [4, 2, *[1] * (size - 2)], COMPUTE_BOUND * bare
+            ratios = [4, 2, *[1] * (size - 2)]
+            ideal = COMPUTE_BOUND * bare
             print(f"slowed to {ideal:.1f} s a step together; equal shares allow {size / sum(ratios):.0%}")
             squad.start(*squad.hosts)
             for order, count in ((ratios, 8), (ratios[::-1], 7)):
@@ -223,7 +228,8 @@ class Drills:
             squad.until("step 13", lambda: squad.turns and squad.turns[-1].step >= 13)
             squad.kill(*squad.hosts)
             squad.pause(0.5)
-            since, order = len(squad.turns), random.sample(squad.hosts, len(squad.hosts))
+            since = len(squad.turns)
+            order = random.sample(squad.hosts, len(squad.hosts))
             for host in order:
                 squad.start(host)
                 squad.pause(1.5)
@@ -262,7 +268,9 @@ class Drills:
 
     def churn(self, seconds: float, every: tuple[float, float]) -> None:
         """Kill and start machines at random. The first one stays, so that a leak would show there."""
-        rng, events, memory = random.Random(1), 0, list[tuple[int, int]]()
+        rng = random.Random(1)
+        events = 0
+        memory = list[tuple[int, int]]()
         with self._squad() as squad:
             squad.start(0)
             squad.steps(1, 0)

@@ -67,7 +67,9 @@ class Squad:
     """Members are forked from a process that has torch loaded: imports would take the others' cores."""
 
     def __init__(self, lab: Lab, folder: Path, exercise: Exercise, *, verbose: bool) -> None:
-        self.lab, self.exercise, self._verbose = lab, exercise, verbose
+        self.lab = lab
+        self.exercise = exercise
+        self._verbose = verbose
         self.names = [host.name for host in lab.layout.hosts]
         self.hosts = range(len(self.names))
         self.turns: list[StepRecord] = []
@@ -189,7 +191,8 @@ class Squad:
 
     def steps(self, count: int, host: int, members: int = 0) -> list[StepRecord]:
         """The next steps of a machine in which all that run take part, or ``members``."""
-        since, wanted = len(self.turns), (host, members or len(self.running))
+        since = len(self.turns)
+        wanted = (host, members or len(self.running))
 
         def found() -> list[StepRecord]:
             return [turn for turn in self.turns[since:] if (turn.host, turn.members) == wanted]

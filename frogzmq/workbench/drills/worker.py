@@ -40,7 +40,8 @@ def train(exercise: Exercise, host: int, folder: Path, tell: Tell, knobs: Any) -
     torch.set_num_threads(1)
     logging.getLogger("frogzmq").addHandler(_Forward(tell))
     made = trainings.make(exercise.training, seed=0)
-    model, samples = made.model, min(exercise.samples, len(made.train_y))
+    model = made.model
+    samples = min(exercise.samples, len(made.train_y))
     rows = torch.arange(samples) * (len(made.train_y) // samples)
     dataset = TensorDataset(made.train_x[rows], made.train_y[rows], torch.arange(samples))
     optimizer = torch.optim.Adam(model.parameters(), lr=1e-4)
@@ -71,15 +72,26 @@ def train(exercise: Exercise, host: int, folder: Path, tell: Tell, knobs: Any) -
             time.sleep(0.05)
         loss: Any = nn.functional.cross_entropy(model(x), y) + tally[index].mean()
         loss.backward()
-        at, entered = time.monotonic(), _entered(tally, team.counted)
+        at = time.monotonic()
+        entered = _entered(tally, team.counted)
         optimizer.step()
         model.zero_grad()
         if entered:
             turn = StepRecord(
-                host, os.getpid(), at, team.step + 1, team.epoch, parent, team.lineage, entered,
-                samples * team.epoch_ends, len(x), len(team.shares),
-                trainings.example().parameter_hash(model), psutil.Process().memory_info().rss,
-            )  # fmt: skip
+                host,
+                os.getpid(),
+                at,
+                team.step + 1,
+                team.epoch,
+                parent,
+                team.lineage,
+                entered,
+                samples * team.epoch_ends,
+                len(x),
+                len(team.shares),
+                trainings.example().parameter_hash(model),
+                psutil.Process().memory_info().rss,
+            )
             tell("turn", turn)
     with torch.no_grad():
         tell("loss", nn.functional.cross_entropy(model(made.test_x), made.test_y).item())
@@ -90,7 +102,8 @@ def train_apart(exercise: Exercise, tell: Tell, knobs: Any) -> None:
     torch.set_num_threads(1)
     logging.getLogger("frogzmq").addHandler(_Forward(tell))
     made = trainings.make(exercise.training, seed=0)
-    model, dataset = made.model, TensorDataset(made.train_x, made.train_y)
+    model = made.model
+    dataset = TensorDataset(made.train_x, made.train_y)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     team = Team(model, optimizer, job="drill", exchange=DiLoCo(model, every=30, fragments=4, bits=4))
     for x, y in team.batches(dataset, exercise.batch, steps=exercise.inner_steps):

@@ -126,7 +126,8 @@ class Emulator:
 
     def set_host(self, number: int, host: Host) -> None:
         """Rates and queues of one host's line, from now on."""
-        up, down = host.queue_bytes(host.up), host.queue_bytes(host.down)
+        up = host.queue_bytes(host.up)
+        down = host.queue_bytes(host.down)
         self.say(f"host {number} up {host.up:.0f} down {host.down:.0f} upq {up} downq {down}")
 
     def set_path(self, source: int, to: int, way: Way) -> None:

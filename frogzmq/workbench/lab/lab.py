@@ -126,7 +126,8 @@ class Lab:
     ) -> None:
         if not _NAME.fullmatch(name):
             raise ConfigError(f"{name!r} cannot name a lab; use small letters, digits and dashes, at most 40")
-        self.layout, self.seed = layout, seed
+        self.layout = layout
+        self.seed = seed
         self.congestion = congestion or layout.congestion
         self.note = LabNote(name, layout.about)
         self.emulator = Emulator(self.note.control)

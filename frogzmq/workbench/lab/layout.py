@@ -211,8 +211,10 @@ class Layout(_Part):
         line = {"up": its.up, "down": its.down, "queue": its.queue}
         return Layout.model_construct(
             hosts=[host.model_copy(update=line) for host in self.hosts],
-            delay=its.delay, jitter=its.jitter, loss=its.loss,
-        )  # fmt: skip
+            delay=its.delay,
+            jitter=its.jitter,
+            loss=its.loss,
+        )
 
     def changed(self, what: str, changes: Mapping[str, str]) -> Layout:
         """The same with other values for a host, a network, or what ``"a:b"`` (both ways) or ``"a>b"`` joins.
@@ -243,7 +245,9 @@ class Layout(_Part):
 
     def path(self, source: int, to: int) -> Way:
         """What holds from one host (by number) to another."""
-        delay, jitter, loss = self.delay, self.jitter, self.loss
+        delay = self.delay
+        jitter = self.jitter
+        loss = self.loss
         here, there = ({self.hosts[i].name, self.hosts[i].site} for i in (source, to))
         for rule in self.paths:
             if any(first in here and second in there for first, second in rule.ends):

@@ -44,7 +44,8 @@ def run(
     size = len(lab.layout.hosts) * ranks_per_host
     # Peers may still be writing here at the end. The lab removes what is left, after it has ended them.
     with tempfile.TemporaryDirectory(dir=lab.note.folder, ignore_cleanup_errors=True) as folder:
-        processes, readers = [], []
+        processes = []
+        readers = []
         try:
             for rank in range(size):
                 process = _start(lab, command, rank, ranks_per_host, size, Path(folder), declare)
@@ -77,9 +78,13 @@ def end(processes: Sequence[subprocess.Popen[str]]) -> None:
 def common_environment(lab: Lab) -> dict[str, str]:
     """What ranks are told on every machine of a lab."""
     return dict(environment()) | {
-        "MASTER_ADDR": lab.address(0, lab.layout.master), "MASTER_PORT": str(PORT), "OMP_NUM_THREADS": "1",
-        "GLOO_SOCKET_IFNAME": DEVICE, "TP_SOCKET_IFNAME": DEVICE, "PYTHONUNBUFFERED": "1",
-    }  # fmt: skip
+        "MASTER_ADDR": lab.address(0, lab.layout.master),
+        "MASTER_PORT": str(PORT),
+        "OMP_NUM_THREADS": "1",
+        "GLOO_SOCKET_IFNAME": DEVICE,
+        "TP_SOCKET_IFNAME": DEVICE,
+        "PYTHONUNBUFFERED": "1",
+    }
 
 
 def _start(
@@ -89,18 +94,28 @@ def _start(
     runtime = folder / str(host)
     runtime.mkdir(mode=0o700, exist_ok=True)
     env = common_environment(lab) | {
-        "RANK": str(rank), "WORLD_SIZE": str(size), "LOCAL_RANK": str(rank % per_host),
-        "LOCAL_WORLD_SIZE": str(per_host), "GROUP_RANK": str(host), "FROGZMQ_RUNTIME_DIR": os.fspath(runtime),
-    }  # fmt: skip
+        "RANK": str(rank),
+        "WORLD_SIZE": str(size),
+        "LOCAL_RANK": str(rank % per_host),
+        "LOCAL_WORLD_SIZE": str(per_host),
+        "GROUP_RANK": str(host),
+        "FROGZMQ_RUNTIME_DIR": os.fspath(runtime),
+    }
     if declare:
         line = lab.layout.hosts[host]
         config = folder / f"{host}.toml"
         config.write_text(f'uplink = "{line.up:.0f}bit"\ndownlink = "{line.down:.0f}bit"\n')
         env["FROGZMQ_CONFIG"] = os.fspath(config)
     return subprocess.Popen(
-        lab.command(host, command), env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT, text=True, errors="replace", start_new_session=True,
-    )  # fmt: skip
+        lab.command(host, command),
+        env=env,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        errors="replace",
+        start_new_session=True,
+    )
 
 
 def _read(process: subprocess.Popen[str], tell: Callable[[str], None]) -> None:

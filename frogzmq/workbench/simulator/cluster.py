@@ -48,8 +48,12 @@ class SimPeer:
     worth = 0
 
     def __init__(self, cluster: Cluster, name: str, peer: PeerId, settings: CoreSettings) -> None:
-        self.cluster, self.world, self.network = cluster, cluster.world, cluster.network
-        self.name, self.id, self.endpoint = name, peer, f"tcp://{name}:1"
+        self.cluster = cluster
+        self.world = cluster.world
+        self.network = cluster.network
+        self.name = name
+        self.id = peer
+        self.endpoint = f"tcp://{name}:1"
         self.starts = 0
         self.settings = settings
         self.wall_clock_error_s = 0.0  # only the instance of the next start depends on the wall clock
@@ -67,14 +71,17 @@ class SimPeer:
         started_ms = round((EPOCH_S + self.world.now + self.wall_clock_error_s) * 1000) + self.starts
         instance = f"{started_ms * 10**6:020d}-{self.name}.{self.starts}"
         self.me = Identity(
-            peer=self.id, instance=instance, name=self.name,
+            peer=self.id,
+            instance=instance,
+            name=self.name,
             endpoints=[self.endpoint] if endpoints is None else endpoints,
-        )  # fmt: skip
+        )
         rng = self.world.rng(f"peer {self.name}.{self.starts}")
         self.core = PeerCore(self.me, self.settings, rng)
         self.driver = Driver(self.core, self, lambda: self.now, None)
         self.driver.network = self.driver.ranks = self
-        cluster, messages = self.cluster, self.cluster.messages
+        cluster = self.cluster
+        messages = self.cluster.messages
         self.driver.effects |= {
             effects.Dial: self._dial,
             effects.Hangup: self._hangup,
@@ -113,11 +120,13 @@ class SimPeer:
 
     def pause(self) -> None:
         """Stop the process, as SIGSTOP does; whatever happens to it waits until ``resume``."""
-        self._backlog, self._paused_at = [], self.world.now
+        self._backlog = []
+        self._paused_at = self.world.now
 
     def resume(self, *, clock_stopped: bool = False) -> None:
         """Continue. ``clock_stopped``: the monotonic clock stood still too, as on a suspended laptop."""
-        backlog, self._backlog = self._backlog or [], None
+        backlog = self._backlog or []
+        self._backlog = None
         if clock_stopped:
             self.monotonic_offset_s -= self.world.now - self._paused_at
         for action in [self._wake, *backlog]:
@@ -181,7 +190,8 @@ class SimPeer:
             self._backlog.append(partial(self.dial_again, endpoint))
             return
         other = self.cluster.at(endpoint)
-        delay, cut = 2 * self.network.default.delay_s, False
+        delay = 2 * self.network.default.delay_s
+        cut = False
         if other is not None:
             cut = self.network.is_cut(self.name, other.name)
             if other.alive and not cut:
@@ -211,7 +221,8 @@ class SimPeer:
         other = self.cluster.at(endpoint)
         if other is None:
             return
-        starts, mine = other.starts, self.starts
+        starts = other.starts
+        mine = self.starts
 
         def arrive(_: bool) -> None:
             if other.starts != starts:
@@ -248,7 +259,8 @@ class SimPeer:
         other = self.cluster.at(self.attached.get(peer, ""))
         if other is None:
             return
-        data, starts = bytes(payload), other.starts
+        data = bytes(payload)
+        starts = other.starts
 
         def arrive(damaged: bool) -> None:
             got = bytearray(data)
@@ -291,7 +303,8 @@ class SimPeer:
 
     def deliver(self, effect: effects.Deliver) -> None:
         if effect.final:
-            data, plane = None, self.plane
+            data = None
+            plane = self.plane
             if effect.upto >= 0:
                 result = plane.result(effect.gid, effect.seq, effect.rank)
                 data = result.inline
@@ -364,9 +377,15 @@ class Cluster:
             Member(rank=r, pid=1000 + r, host=peer.name, who=peer.me) for r, peer in self.host_of.items()
         ]
         return JoinGroup(
-            gid=self.gid.hex(), job="sim", name="default", rank=rank, size=self.size, timeout_s=30.0,
-            options=options or self.options, members=members,
-        )  # fmt: skip
+            gid=self.gid.hex(),
+            job="sim",
+            name="default",
+            rank=rank,
+            size=self.size,
+            timeout_s=30.0,
+            options=options or self.options,
+            members=members,
+        )
 
     def join(self, *, options: dict[int, GroupOptions] | None = None) -> None:
         """All ranks join; returns when the group is settled or has failed."""
@@ -381,7 +400,8 @@ class Cluster:
         ``ready``: how much of it can be read now (default: all; see ``more``).
         """
         self.seq[rank] += 1
-        seq, peer = self.seq[rank], self.host_of[rank]
+        seq = self.seq[rank]
+        peer = self.host_of[rank]
         size = 0 if descriptor.misfit(range(self.size)) else descriptor.gives(rank, self.size)
         if size:
             peer.plane.put_input(self.gid, seq, rank, np.frombuffer(bytearray(data), np.uint8))
@@ -518,7 +538,9 @@ class SimMessages:
                 self.unsent[effect.key] = from_code(effect.code, effect.text)
 
     def _got(self, peer: SimPeer, effect: effects.DeliverMessage, data: bytes) -> None:
-        gid, rank, n = self.cluster.gid, effect.key.dst, effect.n
+        gid = self.cluster.gid
+        rank = effect.key.dst
+        n = effect.n
         assert (rank, n) not in self.received, "a receive gets one message"
         self.received[rank, n] = (effect.key.src, data)
         if effect.inline:

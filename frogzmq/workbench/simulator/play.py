@@ -59,18 +59,21 @@ class PlayReport:
 
     def as_json(self) -> dict[str, Any]:
         return {
-            "about": self.scenario.about, "peers": self.scenario.peers, "seed": self.scenario.seed,
+            "about": self.scenario.about,
+            "peers": self.scenario.peers,
+            "seed": self.scenario.seed,
             "measures": {k: v if math.isfinite(v) else None for k, v in self.measures.items()},
             "per_peer_and_second": {k: {"messages": m, "bytes": b} for k, (m, b) in self.kinds.items()},
             "broken": self.broken,
-        }  # fmt: skip
+        }
 
 
 class Play:
     """One run of a scenario. ``progress(virtual seconds)`` is called every now and then."""
 
     def __init__(self, scenario: Scenario, progress: Callable[[float], None] = lambda now: None) -> None:
-        self.scenario, self.progress = scenario, progress
+        self.scenario = scenario
+        self.progress = progress
         self.swarm = Swarm(scenario.peers, scenario.links, scenario.seed)
         self.swarm.notify = self._on_notice
         self._pick = self.swarm.rng("events")
@@ -87,7 +90,8 @@ class Play:
 
     def run(self) -> PlayReport:
         """From start to end; raises ``AssertionError`` where an invariant is broken."""
-        swarm, scenario = self.swarm, self.scenario
+        swarm = self.swarm
+        scenario = self.scenario
         collecting = gc.isenabled()
         gc.disable()  # millions of tuples, no cycles
         try:
@@ -168,7 +172,8 @@ class Play:
 
     def _look(self, told: tuple[PeerId, int], now: float) -> None:
         """Note who has heard of an announcement, and look again soon."""
-        news, (peer, incarnation) = self.told[told], told
+        news = self.told[told]
+        (peer, incarnation) = told
         for node in [self.swarm.nodes[index] for index in sorted(news.waiting)]:
             member = node.swim.members.records.get(peer)
             if member is not None and member.incarnation >= incarnation:
@@ -216,7 +221,8 @@ class Play:
 
     # -------------------------------------------------------------------------- report
     def _report(self) -> PlayReport:
-        swarm, report = self.swarm, PlayReport(self.scenario)
+        swarm = self.swarm
+        report = PlayReport(self.scenario)
         measures = report.measures
         for name, news in (("death", self.deaths), ("birth", self.births), ("announcement", self.told)):
             if news:

@@ -46,10 +46,14 @@ EPOCH_MS = 1_700_000_000_000
 
 
 SIZES: dict[type[messages.Control], int] = {
-    messages.Probe: 187, messages.Alive: 187, messages.News: 14, messages.Compare: 1124,
+    messages.Probe: 187,
+    messages.Alive: 187,
+    messages.News: 14,
+    messages.Compare: 1124,
     messages.Compared: 1134,
-    messages.AskCards: 16, messages.Card: 480,
-}  # fmt: skip
+    messages.AskCards: 16,
+    messages.Card: 480,
+}
 """Bytes of a message without the claims and peers that it lists, where these are not 60."""
 
 
@@ -66,12 +70,26 @@ def size_of(message: messages.Control) -> int:
 
 class Node:
     __slots__ = (
-        "alive", "born", "bytes", "free_at", "index", "links", "messages", "peer", "side", "swim", "wake_at",
-        "x", "y",
-    )  # fmt: skip
+        "alive",
+        "born",
+        "bytes",
+        "free_at",
+        "index",
+        "links",
+        "messages",
+        "peer",
+        "side",
+        "swim",
+        "wake_at",
+        "x",
+        "y",
+    )
 
     def __init__(self, index: int, peer: PeerId, x: float, y: float) -> None:
-        self.index, self.peer, self.x, self.y = index, peer, x, y
+        self.index = index
+        self.peer = peer
+        self.x = x
+        self.y = y
         self.alive = False
         self.side = 0
         self.born = 0.0
@@ -86,7 +104,8 @@ class Swarm:
     """``notify(node, notice, now)`` is told what the machines tell their drivers."""
 
     def __init__(self, count: int, links: Links, seed: str) -> None:
-        self.links, self.seed = links, seed
+        self.links = links
+        self.seed = seed
         self.now = 0.0
         self.steps = 0
         self.notify: Callable[[Node, Notice, float], None] = lambda node, notice, now: None
@@ -108,7 +127,8 @@ class Swarm:
         """One more peer, somewhere; ``begin`` starts it."""
         index = len(self.nodes)
         peer = PeerId(blake3(f"{self.seed}:{index}".encode()).hexdigest()[:16])
-        angle, radius = place.uniform(0, 2 * math.pi), self.links.across / 2 * place.random() ** 0.5
+        angle = place.uniform(0, 2 * math.pi)
+        radius = self.links.across / 2 * place.random() ** 0.5
         node = Node(index, peer, radius * math.cos(angle), radius * math.sin(angle))
         self.nodes.append(node)
         self.by_peer[peer] = node
@@ -121,7 +141,9 @@ class Swarm:
         who = messages.Identity(peer=node.peer, instance=str(start), name=f"node{node.index}", endpoints=[])
         rng = self.rng(f"peer {node.index} {start}")
         node.swim = Swim(who, first_incarnation(start), rng)
-        node.alive, node.born, node.wake_at = True, self.now, math.inf
+        node.alive = True
+        node.born = self.now
+        node.wake_at = math.inf
         node.links.clear()
         node.swim.start(self.now)
         self.carry(node)
@@ -179,7 +201,8 @@ class Swarm:
         heappush(self._heap, (when, self._count, None, None, action))
 
     def run(self, until: float) -> None:
-        heap, carry = self._heap, self.carry
+        heap = self._heap
+        carry = self.carry
         steps = 0
         while heap and heap[0][0] <= until:
             now, _, node, source, word = heappop(heap)
@@ -202,7 +225,8 @@ class Swarm:
 
     def carry(self, node: Node) -> None:
         """Send what a machine wants sent, hand its notices on, and see to it that it is woken."""
-        now, runtime = self.now, node.swim.runtime
+        now = self.now
+        runtime = node.swim.runtime
         if runtime.out:
             out, runtime.out = runtime.out, []
             for to, message in out:
@@ -218,7 +242,8 @@ class Swarm:
             heappush(self._heap, (deadline, self._count, node, None, None))
 
     def _send(self, node: Node, to: PeerId, message: messages.Control, now: float) -> None:
-        links, other = self.links, self.by_peer[to]
+        links = self.links
+        other = self.by_peer[to]
         size = size_of(message)
         delay = links.delay
         if links.across:
@@ -262,7 +287,8 @@ class Swarm:
         for start in self.nodes[:16]:
             node = start
             for _ in range(3):
-                x, y = node.x, node.y
+                x = node.x
+                y = node.y
                 distance, _, node = max((math.hypot(n.x - x, n.y - y), n.index, n) for n in self.nodes)
                 farthest = max(farthest, distance)
         return self.links.delay + self.links.jitter + farthest

@@ -23,9 +23,13 @@ R = ReduceOp
 def bounded(examples: int) -> settings:
     """As many examples, the same in every run; a smaller failing one is not looked for (it takes long)."""
     return settings(
-        max_examples=examples, derandomize=True, deadline=None, database=None,
-        phases=[Phase.explicit, Phase.generate], suppress_health_check=list(HealthCheck),
-    )  # fmt: skip
+        max_examples=examples,
+        derandomize=True,
+        deadline=None,
+        database=None,
+        phases=[Phase.explicit, Phase.generate],
+        suppress_health_check=list(HealthCheck),
+    )
 
 
 def check(
@@ -107,7 +111,7 @@ def test_100003_elements_in_every_cell(pool: Pool) -> None:
         ([0, 0, 0, 0], "machine", [(OpKind.ALL_REDUCE, R.SUM, "float16"), (OpKind.REDUCE, R.MIN, "int8", 1)]),
         ([0, 1, 0], "machine", [(OpKind.ALL_GATHER, R.NONE, "int8"), (OpKind.REDUCE, R.AVG, "float64", 2)]),
     ],
-)  # fmt: skip
+)
 def test_5_million_elements(pool: Pool, placement: list[int], order: str, calls: list[tuple]) -> None:
     wanted = [Call(kind, reduce, dtype, 5_000_000, *root) for kind, reduce, dtype, *root in calls]
     check(pool, placement, wanted, order=order, depth=0, delays=[0.0, 0.05, 0.0])
@@ -167,10 +171,13 @@ def test_every_placement_in_every_cell(pool: Pool, size: int, order: str) -> Non
 @pytest.mark.parametrize(
     ("placement", "order"),
     [
-        ([0], "machine"), ([1, 0], "machine"), ([0, 1, 0], "rank"), ([0, 1, 2, 0], "machine"),
+        ([0], "machine"),
+        ([1, 0], "machine"),
+        ([0, 1, 0], "rank"),
+        ([0, 1, 2, 0], "machine"),
         ([0, 0, 1, 2, 1], "machine"),
     ],
-)  # fmt: skip
+)
 def test_5_million_elements_in_every_cell(pool: Pool, placement: list[int], order: str) -> None:
     calls = all_calls(5_000_000, len(placement))
     calls.sort(key=lambda spec: spec.dtype)  # what a rank gives is made once for each dtype

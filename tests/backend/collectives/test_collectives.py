@@ -126,7 +126,8 @@ def every_kind(rank: int, size: int) -> None:  # noqa: C901, PLR0915 - one start
 
 
 def strides(rank: int, size: int) -> None:
-    n, ranks = 6, range(size)
+    n = 6
+    ranks = range(size)
     base = lambda r: torch.arange(float(n * n)).reshape(n, n) * 10 + r  # noqa: E731
     views = {
         "column": lambda t: t[:, 2],

@@ -90,10 +90,16 @@ def locally(op: str, tensors: list[torch.Tensor]) -> torch.Tensor:
     if op == "PREMUL_SUM":
         tensors = [tensor * factor for tensor, factor in zip(tensors, FACTORS, strict=True)]
     fold: dict[str, Callable[..., torch.Tensor]] = {
-        "SUM": torch.add, "AVG": torch.add, "PREMUL_SUM": torch.add, "PRODUCT": torch.mul,
-        "MIN": torch.minimum, "MAX": torch.maximum,
-        "BAND": torch.bitwise_and, "BOR": torch.bitwise_or, "BXOR": torch.bitwise_xor,
-    }  # fmt: skip
+        "SUM": torch.add,
+        "AVG": torch.add,
+        "PREMUL_SUM": torch.add,
+        "PRODUCT": torch.mul,
+        "MIN": torch.minimum,
+        "MAX": torch.maximum,
+        "BAND": torch.bitwise_and,
+        "BOR": torch.bitwise_or,
+        "BXOR": torch.bitwise_xor,
+    }
     total = tensors[0]
     for tensor in tensors[1:]:
         total = fold[op](total, tensor)
@@ -124,7 +130,9 @@ def reduce_op(op: str, rank: int) -> dist.ReduceOp:
 def moved(rank: int, dtype: torch.dtype, what: str) -> bool:
     """Whether a call that moves bytes brings what it should."""
     every = [given(r, dtype) for r in range(SIZE)]
-    mine, ahead, behind = given(rank, dtype), (rank + 1) % SIZE, (rank - 1) % SIZE
+    mine = given(rank, dtype)
+    ahead = (rank + 1) % SIZE
+    behind = (rank - 1) % SIZE
     outs = [torch.empty_like(mine) for _ in range(SIZE)]
     if what == "broadcast":
         dist.broadcast(mine, 1)
@@ -167,7 +175,8 @@ def blocks(tensor: torch.Tensor) -> list[torch.Tensor]:
 
 def reduced(rank: int, dtype: torch.dtype, what: str, op: str) -> bool:
     """Whether a call that reduces gives what torch does."""
-    mine, reduce = given(rank, dtype), reduce_op(op, rank)
+    mine = given(rank, dtype)
+    reduce = reduce_op(op, rank)
     out = torch.empty(2, dtype=dtype)
     if what == "reduce_scatter":
         dist.reduce_scatter(out, blocks(mine), reduce)

@@ -40,11 +40,13 @@ def compare(
 ) -> list[str]:
     """Differing cells; the number of compared ones last."""
     gloo = dist.new_group(backend="gloo")
-    bad, count = [], 0
+    bad = []
+    count = 0
     for n in sizes:
         for name in names:
             for op in ops:
-                dtype, reduce = getattr(torch, name), getattr(dist.ReduceOp, op)
+                dtype = getattr(torch, name)
+                reduce = getattr(dist.ReduceOp, op)
                 for what, call in CALLS.items():
                     if what.startswith("reduce_scatter") and not n:
                         continue
@@ -82,9 +84,11 @@ def _reduce_scatter_list(rank, size, tensor, reduce, group):
 
 
 CALLS = {
-    "all_reduce": _all_reduce, "reduce": _reduce, "reduce_scatter_tensor": _reduce_scatter,
+    "all_reduce": _all_reduce,
+    "reduce": _reduce,
+    "reduce_scatter_tensor": _reduce_scatter,
     "reduce_scatter": _reduce_scatter_list,
-}  # fmt: skip
+}
 NAMES = [str(dtype).removeprefix("torch.") for dtype in FLOATS]
 
 
@@ -92,9 +96,15 @@ def check(
     pool: Pool, placement: Sequence[int], sizes: Sequence[int], ops=OPS, names=tuple(NAMES), **options
 ) -> None:
     outcomes = pool.run(
-        compare, placement, list(sizes), list(ops), list(names),
-        options={"order": "gloo", **options}, deadline_s=500.0, timeout_s=120.0,
-    )  # fmt: skip
+        compare,
+        placement,
+        list(sizes),
+        list(ops),
+        list(names),
+        options={"order": "gloo", **options},
+        deadline_s=500.0,
+        timeout_s=120.0,
+    )
     for *bad, count in outcomes:
         assert not bad, f"{len(bad)} of {count} cells differ:\n" + "\n".join(bad[:20])
         assert int(count) >= len(ops) * len(names)
@@ -103,7 +113,8 @@ def check(
 def compare_others(rank: int, size: int, sizes: Sequence[int]) -> list[str]:
     """As ``compare``, of all_reduce: integers, averages, and NaNs that differ from rank to rank."""
     gloo = dist.new_group(backend="gloo")
-    bad, count = [], 0
+    bad = []
+    count = 0
 
     def cell(label: str, tensor: torch.Tensor, op: str) -> None:
         nonlocal count
@@ -138,9 +149,11 @@ def compare_others(rank: int, size: int, sizes: Sequence[int]) -> list[str]:
 
 
 NANS = {
-    torch.float32: (torch.int32, 0x7FC00000), torch.float64: (torch.int64, 0x7FF8 << 48),
-    torch.float16: (torch.int16, 0x7E00), torch.bfloat16: (torch.int16, 0x7FC0),
-}  # fmt: skip
+    torch.float32: (torch.int32, 0x7FC00000),
+    torch.float64: (torch.int64, 0x7FF8 << 48),
+    torch.float16: (torch.int16, 0x7E00),
+    torch.bfloat16: (torch.int16, 0x7FC0),
+}
 
 
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1, 0]], ids=str)
@@ -188,7 +201,8 @@ def train(rank: int, size: int, bucket_view: bool, steps: int) -> tuple[str, str
     from torch.nn.parallel import DistributedDataParallel
 
     data = load_digits()
-    pixels, labels = torch.tensor(data.data, dtype=torch.float32) / 16, torch.tensor(data.target)
+    pixels = torch.tensor(data.data, dtype=torch.float32) / 16
+    labels = torch.tensor(data.target)
     gloo = dist.new_group(backend="gloo")
     hashes = []
     for group in (gloo, None):

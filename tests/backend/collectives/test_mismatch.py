@@ -29,10 +29,12 @@ def unequal_calls(rank: int, odd: bool) -> dict[str, tuple]:
     t = full((4,), torch.float64) if odd else full((8,))
     calls["equal bytes"] = ([t], lambda g, t=t: dist.all_reduce(t, group=g))
     n = 5 if odd else 3
-    t, outs = full((n,)), [full((n,)) for _ in range(dist.get_world_size())]
+    t = full((n,))
+    outs = [full((n,)) for _ in range(dist.get_world_size())]
     calls["all_gather"] = ([t, *outs], lambda g, t=t, outs=outs: dist.all_gather(outs, t, group=g))
     n = 300_000 if odd else 400_000
-    t, out = full((n,)), full((n * dist.get_world_size(),))
+    t = full((n,))
+    out = full((n * dist.get_world_size(),))
     calls["large all_gather"] = (
         [t, out],
         lambda g, t=t, out=out: dist.all_gather_into_tensor(out, t, group=g),
@@ -45,8 +47,9 @@ def unequal_calls(rank: int, odd: bool) -> dict[str, tuple]:
     calls["transposed shape"] = ([t], lambda g, t=t: dist.reduce(t, 0, group=g))
     t = full((2_000_000,))
     calls["kinds"] = (
-        [t], lambda g, t=t: dist.broadcast(t, 1, group=g) if odd else dist.all_reduce(t, group=g)
-    )  # fmt: skip
+        [t],
+        lambda g, t=t: dist.broadcast(t, 1, group=g) if odd else dist.all_reduce(t, group=g),
+    )
     t = full((6,))
     calls["barrier"] = ([t], lambda g, t=t: dist.barrier(group=g) if odd else dist.all_reduce(t, group=g))
     t = full((0,) if odd else (6,))
@@ -165,7 +168,8 @@ def test_a_broadcast_that_is_over_at_its_source(pool: Pool, placement: list[int]
 
 def gives_and_leaves(rank: int, size: int) -> dict[str, str]:
     """Rank 0 only gives, and leaves at once; the others call something else a moment later."""
-    t, parts = torch.ones(1000), [torch.ones(1000) for _ in range(size)]
+    t = torch.ones(1000)
+    parts = [torch.ones(1000) for _ in range(size)]
     gifts = {
         "broadcast": lambda group: dist.broadcast(t, 0, group=group),
         "reduce": lambda group: dist.reduce(t, 1, group=group),
@@ -220,7 +224,8 @@ def test_leaving_is_quick_and_never_waits_long_for_who_is_late(pool: Pool, place
 
 def leaves_with_one_open(rank: int, size: int) -> None:
     """Rank 0 leaves while an operation waits for rank 1, which then calls that and what came before it."""
-    group, t = dist.new_group(), torch.ones(1000)
+    group = dist.new_group()
+    t = torch.ones(1000)
     if rank:
         time.sleep(0.5)
     dist.broadcast(t, 0, group=group)

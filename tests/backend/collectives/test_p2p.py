@@ -51,7 +51,8 @@ def kinds(rank: int, size: int) -> None:
             dist.send(want.reshape(-1)[0], 1, tag=number)
         else:
             raw = torch.uint8 if name.startswith("float8") else dtype
-            got, turned = torch.zeros(3, 4, dtype=dtype), torch.zeros(3, 4, dtype=dtype).t()
+            got = torch.zeros(3, 4, dtype=dtype)
+            turned = torch.zeros(3, 4, dtype=dtype).t()
             lone = torch.ones((), dtype=dtype)
             for tensor in (got, turned, lone):
                 dist.recv(tensor, 0, tag=number)
@@ -74,7 +75,8 @@ def c_tags(rank: int, size: int) -> None:
             numel = int(torch.randint(0, 50_000, (1,), generator=generator))
             dist.send(torch.full((numel,), float(number)), 1, tag=3)
     elif rank == 1:
-        small, large = torch.zeros(1), torch.zeros(25 << 20)
+        small = torch.zeros(1)
+        large = torch.zeros(25 << 20)
         dist.recv(small, 0, tag=2)
         assert small == 2
         dist.recv(large, 0, tag=1)
@@ -106,9 +108,11 @@ def test_tags_do_not_wait_for_each_other_and_any_source_names_the_sender(
 
 
 def rings(rank: int, size: int) -> None:
-    left, right = (rank - 1) % size, (rank + 1) % size
+    left = (rank - 1) % size
+    right = (rank + 1) % size
     for numel in (1, 300_000):
-        out, back = torch.full((numel,), float(rank)), torch.zeros(numel)
+        out = torch.full((numel,), float(rank))
+        back = torch.zeros(numel)
         dist.send(out, right)  # all send first
         dist.recv(back, left)
         assert bool((back == left).all())
@@ -156,7 +160,9 @@ def test_many_outstanding_in_the_opposite_order(pool: Pool, placement: list[int]
 
 
 def large_ones(rank: int, size: int) -> None:
-    count, numel = 6, 16 << 20  # 64 MiB each: more than is given unasked
+    # 64 MiB each: more than is given unasked
+    count = 6
+    numel = 16 << 20
     if rank == 0:
         works = [dist.isend(torch.full((numel,), float(n)), 1, tag=n) for n in range(count)]
         for work in works:
@@ -230,7 +236,8 @@ def test_threads_beside_collectives(pool: Pool, placement: list[int]) -> None:
 
 
 def mismatched(rank: int, size: int, sent: int, dtype: str, received: int) -> list[str]:
-    texts, got = [], torch.full((received,), 7.0)
+    texts = []
+    got = torch.full((received,), 7.0)
     try:
         if rank == 0:
             dist.send(torch.ones(sent, dtype=getattr(torch, dtype)), 1, tag=4)
@@ -318,7 +325,8 @@ def pipeline(rank: int, size: int, kind: str) -> None:
     stage = PipelineStage(layers[rank], rank, size, torch.device("cpu"))
     schedule = {"gpipe": ScheduleGPipe, "1f1b": Schedule1F1B}[kind]
     runner = schedule(stage, 4, loss_fn=torch.nn.functional.mse_loss)
-    x, y = torch.randn(16, 32), torch.randn(16, 32)
+    x = torch.randn(16, 32)
+    y = torch.randn(16, 32)
     for _ in range(3):
         layers[rank].zero_grad()
         given = {0: [x], size - 1: []}.get(rank, [])

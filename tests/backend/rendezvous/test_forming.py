@@ -185,7 +185,8 @@ def test_who_gave_up_meets_the_others_at_the_next_try(pool: Pool, tmp_path: Path
 # -------------------------------------------------------------------- a rank that is taken
 def claimed(rank: int, size: int, url: str, folder: str) -> int:
     """While the group runs, one more process wants to be rank 1; then it is, as the group is over."""
-    running, over = Path(folder) / "running", Path(folder) / "over"
+    running = Path(folder) / "running"
+    over = Path(folder) / "over"
 
     def claims() -> None:
         while not running.exists():

@@ -31,10 +31,17 @@ class Process(ThisProcess):
 
     def __init__(self, play: Play, number: int, kernel: str) -> None:
         self._play = play
-        self.pid, self.token, self.host, self.kernel = number, f"token {number}", f"host-{kernel}", kernel
-        self.started, self.born = number, play.now
-        self.turn, self.done = threading.Semaphore(0), threading.Semaphore(0)
-        self.wakes, self.killed, self.over = 0.0, False, False
+        self.pid = number
+        self.token = f"token {number}"
+        self.host = f"host-{kernel}"
+        self.kernel = kernel
+        self.started = number
+        self.born = play.now
+        self.turn = threading.Semaphore(0)
+        self.done = threading.Semaphore(0)
+        self.wakes = 0.0
+        self.killed = False
+        self.over = False
         self.result: Any = None
 
     @property
@@ -83,7 +90,8 @@ class Steps:
     """The store as one process calls it."""
 
     def __init__(self, store: HashStore, process: Process) -> None:
-        self._store, self._process = store, process
+        self._store = store
+        self._process = process
 
     def __getattr__(self, name: str) -> Any:
         def call(*args: Any) -> Any:
@@ -97,7 +105,8 @@ class Offer:
     """A group that a process has told its peer to join."""
 
     def __init__(self, offers: list[Offer], session: str, records: dict[int, Any]) -> None:
-        self.session, self.pids = session, [records[rank]["member"]["pid"] for rank in sorted(records)]
+        self.session = session
+        self.pids = [records[rank]["member"]["pid"] for rank in sorted(records)]
         self.valid = True
         offers.append(self)
 
@@ -110,7 +119,8 @@ class Play:
     """Processes that share a store, and the order in which they take their steps."""
 
     def __init__(self, seed: int) -> None:
-        self.random, self.store = random.Random(seed), HashStore()
+        self.random = random.Random(seed)
+        self.store = HashStore()
         self.began = self.now = 100.0
         self.processes: list[Process] = []
 
@@ -249,7 +259,8 @@ def test_of_two_living_processes_that_claim_a_rank_the_second_is_refused(seed: i
     play = Play(seed)
     first = play.enter(1, 3)
     play.go_on(seconds(play, play.random.uniform(0.1, 9)))
-    second, came = play.enter(1, 3), play.now
+    second = play.enter(1, 3)
+    came = play.now
     play.go_on(lambda: second.over)
     assert play.now - came < 5
     assert isinstance(second.result, errors.DuplicateIdentity)

@@ -154,7 +154,8 @@ def test_a_group_goes_on_after_a_peer_was_killed(pool: Pool, fleet: Fleet, tmp_p
 
 def mistakes(me: int, size: int, folder: Path) -> None:
     handles = exchange(folder, 1, me, [0, 1])
-    mine, other = handles[me], handles[1 - me]
+    mine = handles[me]
+    other = handles[1 - me]
     for given, text in [
         ([], "got 0 handles"),
         ([mine, "gloo:1:-1:1:"], "handle 1 is not what"),
@@ -249,7 +250,8 @@ def test_each_round_has_whoever_lives_or_waits(pool: Pool, tmp_path: Path) -> No
 
 def under_a_launcher(me: int, size: int) -> None:
     join = JobJoin(job="launched", slots=1, place=-1, low=1, high=2, last_call_s=0.0, timeout_s=40.0)
-    first, second = Client(), Client()
+    first = Client()
+    second = Client()
     store = store_variable(first.jobs.join(join).round, 1, "127.0.0.1", 1)
     env = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1", "RANK": "0", "WORLD_SIZE": "1"}
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor() as threads:

@@ -55,7 +55,9 @@ class Later:
     """What a call returns or raises, in a thread of its own."""
 
     def __init__(self, call: Callable[[], Any]) -> None:
-        self._call, self._value, self._error = call, None, None
+        self._call = call
+        self._value = None
+        self._error = None
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
@@ -91,7 +93,8 @@ def soon(what: Callable[[], bool]) -> None:
 
 
 def test_a_closed_rendezvous_is_closed_for_all_and_its_name_free_after_them(launchers: Launchers) -> None:
-    first, second = launchers.new(2, 2), launchers.new(2, 2)
+    first = launchers.new(2, 2)
+    second = launchers.new(2, 2)
     infos = begin(first, second)
     assert sorted(info.rank for info in infos) == [0, 1]
     assert not second.is_closed()
@@ -112,7 +115,8 @@ def test_a_closed_rendezvous_is_closed_for_all_and_its_name_free_after_them(laun
 
 
 def test_who_gives_up_closes_it_for_who_waits(launchers: Launchers) -> None:
-    hasty, other = launchers.new(3, 3, join_timeout=2), launchers.new(3, 3)
+    hasty = launchers.new(3, 3, join_timeout=2)
+    other = launchers.new(3, 3)
     waiting = Later(other.next_rendezvous)
     with pytest.raises(RendezvousTimeoutError, match="2 of 3 here"):
         hasty.next_rendezvous()

@@ -99,7 +99,8 @@ def released(rank: int, size: int, folder: str) -> list[str]:
     handler = logging.Handler()
     handler.emit = lambda record: lines.append(record.getMessage())  # type: ignore[method-assign]
     logging.getLogger("frogzmq").addHandler(handler)
-    own, version = new_group.own, torch.__version__
+    own = new_group.own
+    version = torch.__version__
     if rank == 1:
         new_group.own = lambda: own() | {"torch": "2.99.1"}
         torch.__version__ = "2.99.1"  # what the rank tells its peer
@@ -116,7 +117,8 @@ def released(rank: int, size: int, folder: str) -> list[str]:
         dist.destroy_process_group()
     finally:
         logging.getLogger("frogzmq").removeHandler(handler)
-        new_group.own, torch.__version__ = own, version
+        new_group.own = own
+        torch.__version__ = version
     return lines
 
 
@@ -151,7 +153,9 @@ def test_releases_are_exchanged_and_shown(own_pool: Pool, tmp_path: Path) -> Non
 
 
 def test_ranks_of_the_first_release_that_wait_elsewhere_in_the_store_are_refused() -> None:
-    store, gone = HashStore(), 1 << 22  # no process has such a number
+    # no process has such a number
+    store = HashStore()
+    gone = 1 << 22
     member = {"pid": os.getpid(), "host": socket.gethostname()}
     theirs = {"member": member, "software": new_group.own() | {"protocol": 1, "frogzmq": "0.1.0"}}
     store.set("rank/1/1", json.dumps(theirs))

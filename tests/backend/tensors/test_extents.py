@@ -70,7 +70,8 @@ def everything(rank: int, size: int) -> None:
         assert torch.equal(tensor, total + size * rank)
         dist.all_to_all(outs, [every[rank] + 10 * d for d in range(size)])
         assert all(torch.equal(out, every[s] + 10 * rank) for s, out in enumerate(outs))
-        ahead, behind = (rank + 1) % size, (rank - 1) % size
+        ahead = (rank + 1) % size
+        behind = (rank - 1) % size
         sent = dist.isend(every[rank], ahead)
         dist.recv(tensor, behind)
         sent.wait()

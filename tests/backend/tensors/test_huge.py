@@ -69,16 +69,21 @@ def run(folder: Path, what: str, count: int, arena: str) -> int:
         directory.mkdir(mode=0o700)
         env = {name: text for name, text in os.environ.items() if not name.startswith("FROGZMQ_")}
         env |= {
-            "FROGZMQ_RUNTIME_DIR": os.fspath(directory), "FROGZMQ_CONFIG": os.fspath(folder / "peer.toml"),
-            "PYTHONPATH": os.fspath(ROOT), "OMP_NUM_THREADS": "1",
-        }  # fmt: skip
+            "FROGZMQ_RUNTIME_DIR": os.fspath(directory),
+            "FROGZMQ_CONFIG": os.fspath(folder / "peer.toml"),
+            "PYTHONPATH": os.fspath(ROOT),
+            "OMP_NUM_THREADS": "1",
+        }
         command = [sys.executable, os.fspath(folder / "rank.py"), what, str(count), str(rank)]
         ranks.append(
             subprocess.Popen(
                 [*command, os.fspath(folder / "store")],
-                stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=env,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+                env=env,
             )
-        )  # fmt: skip
+        )
     try:
         texts = [rank.communicate(timeout=800)[0] for rank in ranks]
     finally:

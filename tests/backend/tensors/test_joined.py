@@ -32,7 +32,8 @@ def test_neighbours_are_lent(dtype: torch.dtype, counts: list[int]) -> None:
 
 def test_parameters_are_lent_and_kept() -> None:
     views = list(torch.arange(6.0, requires_grad=True).reshape(3, 2).unbind())
-    expected, lent = bytes_of([view.detach() for view in views]), joined(views, torch.empty(2))
+    expected = bytes_of([view.detach() for view in views])
+    lent = joined(views, torch.empty(2))
     del views
     assert lent.tobytes() == expected
 

@@ -47,7 +47,8 @@ class Queue:
     """A stream or an event."""
 
     def __init__(self, recorder: Recorder, name: str) -> None:
-        self.recorder, self.name = recorder, name
+        self.recorder = recorder
+        self.name = name
 
     def wait_event(self, event: Queue) -> None:
         self.recorder.note(f"{self.name} waits for {event.name}")
@@ -81,8 +82,13 @@ def test_a_result_lands_after_what_the_caller_queued_and_before_the_op_is_done()
     landing.put()
     assert (tensor == 5).all()
     assert gpu.log == [
-        "mark 1", "pinned 1", "side waits for event 1", "begin 1", "end 5", "host waits for side 5",
-    ]  # fmt: skip
+        "mark 1",
+        "pinned 1",
+        "side waits for event 1",
+        "begin 1",
+        "end 5",
+        "host waits for side 5",
+    ]
 
 
 @pytest.mark.cuda

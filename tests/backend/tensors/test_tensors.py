@@ -190,9 +190,14 @@ def masks(rank: int, size: int) -> None:
     stack = torch.stack([mask(r) for r in ranks])
     odd = stack.sum(0) % 2 == 1
     want = {
-        R.SUM: stack.any(0), R.MAX: stack.any(0), R.BOR: stack.any(0),
-        R.PRODUCT: stack.all(0), R.MIN: stack.all(0), R.BAND: stack.all(0), R.BXOR: odd,
-    }  # fmt: skip
+        R.SUM: stack.any(0),
+        R.MAX: stack.any(0),
+        R.BOR: stack.any(0),
+        R.PRODUCT: stack.all(0),
+        R.MIN: stack.all(0),
+        R.BAND: stack.all(0),
+        R.BXOR: odd,
+    }
     for op, result in want.items():
         t = mask(rank)
         dist.all_reduce(t, op)
@@ -330,7 +335,8 @@ def factors(rank: int, size: int) -> None:
         t = given(rank, dtype)
         dist.all_reduce(t, dist._make_nccl_premul_sum(torch.tensor([scale[rank]], dtype=dtype)))
         assert torch.equal(t, want), dtype
-        t, other = given(rank, dtype), given(rank, dtype)[::3]
+        t = given(rank, dtype)
+        other = given(rank, dtype)[::3]
         dist.all_reduce_coalesced([t, other], dist._make_nccl_premul_sum(scale[rank]))
         assert torch.equal(t, want), dtype
         assert torch.equal(other, want[::3]), dtype

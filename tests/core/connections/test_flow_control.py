@@ -19,9 +19,16 @@ WINDOW = 2 * SIZE
 
 def chunk(index: int, seq: int = 1, size: int = SIZE) -> SendChunk:
     header = ChunkHeader(
-        gid=GID, seq=seq, role=Role.PART, part=0, index=index, size=size,
-        digest=Digest(blake3(b"x").digest()), descriptor=bytes(8), done=1,
-    )  # fmt: skip
+        gid=GID,
+        seq=seq,
+        role=Role.PART,
+        part=0,
+        index=index,
+        size=size,
+        digest=Digest(blake3(b"x").digest()),
+        descriptor=bytes(8),
+        done=1,
+    )
     return SendChunk(BOB, header)
 
 
@@ -36,7 +43,8 @@ def asked(transfer: FlowControl, index: int, now: float, arrived: bool = False) 
 
 def filled(count: int) -> tuple[FlowControl, list[Effect]]:
     """A link that was given ``count`` chunks, of which it takes two at a time."""
-    transfer, out = FlowControl(WINDOW), list[Effect]()
+    transfer = FlowControl(WINDOW)
+    out = list[Effect]()
     for index in range(count):
         transfer.send(chunk(index), out)
     return transfer, out
@@ -123,7 +131,8 @@ def test_a_new_link_has_nothing_under_way() -> None:
 
 @given(st.lists(st.integers(0, 3 * SIZE), max_size=30), st.randoms(use_true_random=False))
 def test_all_goes_once_in_order_and_never_beyond_the_window(sizes: list[int], random: object) -> None:
-    transfer, out = FlowControl(WINDOW), list[Effect]()
+    transfer = FlowControl(WINDOW)
+    out = list[Effect]()
     for index, size in enumerate(sizes):
         transfer.send(chunk(index, size=size), out)
     taken = known = 0
@@ -164,7 +173,8 @@ def test_chunks_that_never_left_open_the_window_to_others() -> None:
 
 def test_counts_go_on_with_a_machine_that_slept_and_begin_anew_with_one_that_restarted() -> None:
     for instance, told in (("first", [Send(BOB, Credit(cost=SIZE))]), ("second", [])):
-        transfer, out = FlowControl(WINDOW), list[Effect]()
+        transfer = FlowControl(WINDOW)
+        out = list[Effect]()
         transfer.met(BOB, "first")
         transfer.took(BOB, chunk(0).header, [])
         transfer.forget(BOB)

@@ -48,12 +48,21 @@ def way(route: Route, rtt_ms: float, measured: float = 0.0, *, relayed: bool = F
         (way(WIFI, 2, 2e8), way(CABLE, 3, 3e7), "200 Mbit/s instead of 30 by H"),
     ],
     ids=[
-        "LAN and Tailscale over it", "LAN and Tailscale by a far relay", "LAN and WireGuard over it",
-        "Wi-Fi and WireGuard over it", "Wi-Fi and the router's outer address", "cable and Wi-Fi", "two LANs",
-        "a shorter way through a VPN", "a VPN that goes round by a relay", "direct and by a third machine",
-        "two networks of a lab", "containers on one host", "an adapter that says 1 Gbit/s and carries 30",
+        "LAN and Tailscale over it",
+        "LAN and Tailscale by a far relay",
+        "LAN and WireGuard over it",
+        "Wi-Fi and WireGuard over it",
+        "Wi-Fi and the router's outer address",
+        "cable and Wi-Fi",
+        "two LANs",
+        "a shorter way through a VPN",
+        "a VPN that goes round by a relay",
+        "direct and by a third machine",
+        "two networks of a lab",
+        "containers on one host",
+        "an adapter that says 1 Gbit/s and carries 30",
     ],
-)  # fmt: skip
+)
 def test_a_clear_gain_is_one_in_one_direction_only(best: NetworkPath, other: NetworkPath, why: str) -> None:
     assert better(best, other) == why
     assert not better(other, best)
@@ -70,10 +79,14 @@ def test_a_clear_gain_is_one_in_one_direction_only(best: NetworkPath, other: Net
         (way(CABLE, 0.3, 9e8), way(Route("eth1", near=True, speed=1e9), 0.3)),
     ],
     ids=[
-        "IPv4 and IPv6 of one cable", "two LANs of one speed", "two homes, with and without a VPN",
-        "two families over the internet", "Wi-Fi on a good and a bad day", "one measured and one not",
+        "IPv4 and IPv6 of one cable",
+        "two LANs of one speed",
+        "two homes, with and without a VPN",
+        "two families over the internet",
+        "Wi-Fi on a good and a bad day",
+        "one measured and one not",
     ],
-)  # fmt: skip
+)
 def test_what_is_about_the_same_stays(one: NetworkPath, another: NetworkPath) -> None:
     assert not better(one, another)
     assert not better(another, one)
@@ -90,9 +103,11 @@ def test_nobody_tries_what_cannot_be_better() -> None:
 
 
 # ---------------------------------------------------------------------------- the search
-LAN, VPN = "tcp://192.168.1.2:7000", "tcp://100.64.0.2:7000"
+LAN = "tcp://192.168.1.2:7000"
+VPN = "tcp://100.64.0.2:7000"
 ROUTES = {"192.168.1.2": CABLE, "100.64.0.2": TAILSCALE}
-ALICE, BOB = identity(1, "alice"), identity(2, "bob", endpoints=[VPN, LAN])
+ALICE = identity(1, "alice")
+BOB = identity(2, "bob", endpoints=[VPN, LAN])
 BOB_ID = PeerId(BOB.peer)
 
 
@@ -102,7 +117,9 @@ class World:
     def __init__(self, rtts: dict[str, float], routes: dict[str, Route]) -> None:
         self.alice = PeerTable(ALICE, CoreSettings(), Random(1))
         self.alice.routes(lambda endpoint: routes.get(endpoint[6:].partition(":")[0], Route()))
-        self.rtts, self.now, self.bob = rtts, 0.0, BOB
+        self.rtts = rtts
+        self.now = 0.0
+        self.bob = BOB
         self.dials: list[str] = []
         self.notices: list[PeerUp | PeerDown] = []
         self.open: set[str] = set()

@@ -103,7 +103,8 @@ def test_a_refused_address_gives_way_to_the_next_at_once():
 
 
 def test_addresses_are_raced_and_the_first_that_answers_wins():
-    first, second = "tcp://10.0.0.2:7000", "tcp://192.168.0.2:7000"
+    first = "tcp://10.0.0.2:7000"
+    second = "tcp://192.168.0.2:7000"
     bob = identity(2, "bob", endpoints=[first, second])
     alice = table()
     assert alice.learn(bob, 0.0) == [Dial(first, "")]
@@ -126,7 +127,8 @@ def test_a_silent_address_is_given_up_after_the_hello_timeout():
 
 
 def test_who_cannot_be_dialled_is_reached_by_its_own_connection():
-    alice, back = table(), f"from://{BOB.peer}"
+    alice = table()
+    back = f"from://{BOB.peer}"
     alice.learn(BOB, 0.0)
     alice.handle(Received(BOB_ID, "1", b"r", Hello(who=BOB)), 0.5)
     assert alice.handle(LinkDown(AT_BOB, "connection refused"), 0.6) == [Hangup(AT_BOB), Dial(back, "")]
@@ -150,11 +152,13 @@ def test_who_only_started_later_is_dialled_and_not_reached_by_its_own_connection
 
 
 def test_who_neither_answers_nor_calls_is_reached_through_a_third():
-    alice, carol = attached(), identity(3, "carol", endpoints=["tcp://10.0.0.3:7000"])
+    alice = attached()
+    carol = identity(3, "carol", endpoints=["tcp://10.0.0.3:7000"])
     carol = carol.model_copy(update={"key": "k" * 40})
     via = f"via://{BOB.peer}/{carol.peer}"
     alice.learn(carol, 0.0)
-    now, out = 0.0, []
+    now = 0.0
+    out = []
     while Dial(via, carol.key) not in out:
         now = alice.deadline
         alice.heard(BOB_ID, now)
@@ -169,7 +173,9 @@ def test_who_neither_answers_nor_calls_is_reached_through_a_third():
 def test_a_refused_key_is_tried_six_times_a_minute_at_most():
     alice = table()
     alice.know(identity(2, "bob", instance=""), [AT_BOB], 0.0)
-    now, dials, out = 0.0, [0.0], []
+    now = 0.0
+    dials = [0.0]
+    out = []
     while now < 180.0:
         out = alice.handle(LinkDown(AT_BOB, f"{AUTH_FAILED}: no"), now)
         while not only(out, Dial):
@@ -182,7 +188,8 @@ def test_a_refused_key_is_tried_six_times_a_minute_at_most():
 def test_unreachable_names_every_address_what_happened_and_the_direction():
     bob = identity(2, "bob", endpoints=["tcp://10.0.0.2:7000", "tcp://192.168.0.2:7000"])
     alice = table()
-    now, out = 0.0, alice.learn(bob, 0.0)
+    now = 0.0
+    out = alice.learn(bob, 0.0)
     while not only(out, PeerDown):
         for effect in only(out, Dial):
             if effect.endpoint.startswith("tcp://10."):
@@ -293,7 +300,9 @@ def test_a_reconnection_whose_loss_went_unnoticed_is_a_new_epoch_too():
 
 def test_a_peer_that_answers_slowly_is_given_more_time_in_every_round():
     alice = table()
-    now, out, dialled = 0.0, alice.learn(BOB, 0.0), 0.0
+    now = 0.0
+    out = alice.learn(BOB, 0.0)
+    dialled = 0.0
     while now - dialled < 5.0:
         dialled = now if only(out, Dial) else dialled
         now = alice.deadline
@@ -463,7 +472,8 @@ def test_a_job_that_names_a_clone_of_ourselves_fails():
 def test_seeds_are_dialled_for_ever_but_not_often():
     alice = table()
     out = list(alice.seed(AT_BOB, 0.0))
-    now, dials = 0.0, 0
+    now = 0.0
+    dials = 0
     while now < 300.0:
         dials += len(only(out, Dial))
         out = [e for d in only(out, Dial) for e in alice.handle(LinkDown(d.endpoint, "refused"), now)]
@@ -568,7 +578,8 @@ def test_settings_that_cannot_work_are_refused_by_name(name, value):
 # -------------------------------------------------------------------- two and more
 def test_two_tables_meet_and_stay_up():
     net = Network()
-    alice, bob = net.start(ALICE), net.start(BOB)
+    alice = net.start(ALICE)
+    bob = net.start(BOB)
     alice.take(alice.table.learn(BOB, 0.0))
     net.run(60.0)
     assert alice.ups() == [1]
@@ -581,7 +592,8 @@ def test_two_tables_meet_and_stay_up():
 
 def test_a_killed_peer_is_noticed_soon_and_its_successor_at_once():
     net = Network()
-    alice, bob = net.start(ALICE), net.start(BOB)
+    alice = net.start(ALICE)
+    bob = net.start(BOB)
     alice.take(alice.table.learn(BOB, 0.0))
     net.run(5.0)
     net.kill(bob)
@@ -599,7 +611,8 @@ def test_a_killed_peer_is_noticed_soon_and_its_successor_at_once():
 @pytest.mark.parametrize("seed", range(5))
 def test_a_restart_within_half_a_second_takes_over(seed, stopped):
     net = Network(seed)
-    alice, bob = net.start(ALICE), net.start(BOB)
+    alice = net.start(ALICE)
+    bob = net.start(BOB)
     alice.take(alice.table.learn(BOB, 0.0))
     net.run(3.0)
     alice.paused = stopped
@@ -620,7 +633,8 @@ def test_a_restart_within_half_a_second_takes_over(seed, stopped):
 
 def test_of_two_living_peers_with_one_identity_the_newcomer_stops():
     net = Network()
-    alice, bob = net.start(ALICE), net.start(BOB)
+    alice = net.start(ALICE)
+    bob = net.start(BOB)
     alice.take(alice.table.learn(BOB, 0.0))
     net.run(3.0)
     clone = net.start(identity(2, "clone", "2", endpoints=["tcp://10.0.0.9:7000"]))
@@ -635,7 +649,8 @@ def test_of_two_living_peers_with_one_identity_the_newcomer_stops():
 
 def test_a_cut_is_a_death_on_both_sides_and_healing_brings_both_back():
     net = Network()
-    alice, bob = net.start(ALICE), net.start(BOB)
+    alice = net.start(ALICE)
+    bob = net.start(BOB)
     alice.take(alice.table.learn(BOB, 0.0))
     bob.take(bob.table.learn(ALICE, 0.0))
     net.run(5.0)
@@ -651,7 +666,8 @@ def test_a_cut_is_a_death_on_both_sides_and_healing_brings_both_back():
 
 def test_a_peer_that_stalls_for_eight_seconds_is_slow_and_not_dead():
     net = Network()
-    alice, bob = net.start(ALICE), net.start(BOB)
+    alice = net.start(ALICE)
+    bob = net.start(BOB)
     alice.take(alice.table.learn(BOB, 0.0))
     net.run(5.0)
     bob.paused = True
@@ -671,7 +687,8 @@ def test_a_peer_that_stalls_for_eight_seconds_is_slow_and_not_dead():
 def test_an_outage_of_ten_seconds_ends_nothing(outage_s, delay_s, begin_s):
     """Though TCP's own next try may be as far away as the outage was long."""
     net = Network(1, delay_s)
-    alice, bob = net.start(ALICE), net.start(BOB)
+    alice = net.start(ALICE)
+    bob = net.start(BOB)
     alice.take(alice.table.learn(BOB, 0.0))
     net.run(begin_s)
     net.silent.add(frozenset(("alice", "bob")))
@@ -824,7 +841,8 @@ def test_fifty_machines_that_were_away_are_all_connected_within_a_minute(known):
 )
 def test_whatever_happens_everyone_is_up_again_after_healing(seed, loss, delay, faults):
     net = Network(seed, delay, loss)
-    alice, bob = net.start(ALICE), net.start(BOB)
+    alice = net.start(ALICE)
+    bob = net.start(BOB)
     alice.take(alice.table.seed(AT_BOB, 0.0))
     bob.take(bob.table.seed(ALICE.endpoints[0], 0.0))
     starts = 1

@@ -24,7 +24,10 @@ class Replica(ReplicatedTable[tuple[int, int]]):
     TABLE = TableId.JOBS
 
     def __init__(self, versions: dict[int, int], rejects: Container[int] = ()) -> None:
-        self.digest, self.versions, self.rejects, self.shared = TableDigest(), {}, rejects, True
+        self.digest = TableDigest()
+        self.versions = {}
+        self.rejects = rejects
+        self.shared = True
         self.runtime = Runtime(Random(1))
         self.sync = AntiEntropy(self.runtime, lambda: [OTHER])
         self.sync.add(self)
@@ -76,7 +79,8 @@ VERSIONS = st.dictionaries(st.integers(0, 200), st.integers(0, 5), max_size=40)
 
 @given(VERSIONS, VERSIONS)
 def test_one_exchange_makes_two_replicas_equal(mine: dict[int, int], theirs: dict[int, int]) -> None:
-    one, other = Replica(mine), Replica(theirs)
+    one = Replica(mine)
+    other = Replica(theirs)
     probe(one, other)
     newest = {key: max(mine.get(key, -1), theirs.get(key, -1)) for key in mine | theirs}
     assert one.versions == other.versions == newest
@@ -101,7 +105,8 @@ def test_one_changed_record_costs_one_bucket_and_equal_tables_cost_nothing() -> 
 
 
 def test_a_difference_that_cannot_be_removed_is_retried_with_backoff_until_something_changes() -> None:
-    one, other = Replica({}, rejects={1}), Replica({1: 1})
+    one = Replica({}, rejects={1})
+    other = Replica({1: 1})
     for second in range(600):
         probe(one, other, second)
     assert 10 <= one.sent[Compare] <= 16
@@ -111,7 +116,8 @@ def test_a_difference_that_cannot_be_removed_is_retried_with_backoff_until_somet
 
 
 def test_a_table_is_not_revealed_to_a_peer_that_it_is_not_shared_with() -> None:
-    one, other = Replica({1: 1}), Replica({2: 1})
+    one = Replica({1: 1})
+    other = Replica({2: 1})
     other.shared = False
     assert other.sync.digests(OTHER) == [0] * len(TableId)
     probe(one, other)

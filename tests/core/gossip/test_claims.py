@@ -31,7 +31,8 @@ def name(number: int) -> PeerId:
     return PeerId(blake3(str(number).encode()).hexdigest()[:16])
 
 
-ME, NAMES = name(0), [name(number) for number in range(1, 5)]
+ME = name(0)
+NAMES = [name(number) for number in range(1, 5)]
 
 
 def told_of(peers: list[PeerId], me: PeerId = ME) -> Dissemination:
@@ -63,8 +64,11 @@ def test_the_order_and_the_number_of_claims_do_not_matter(claims: list, random: 
     one, other = lists
     assert {p: m[:2] for p, m in one.records.items()} == {p: m[:2] for p, m in other.records.items()}
     assert (one.digest.total, one.digest.buckets, one.living, one.watched) == (
-        other.digest.total, other.digest.buckets, other.living, other.watched,
-    )  # fmt: skip
+        other.digest.total,
+        other.digest.buckets,
+        other.living,
+        other.watched,
+    )
     for peer in NAMES:
         heard = [(0, ALIVE), *(claim[1:] for claim in claims if claim[0] == peer)]
         assert one.records[peer][:2] == max(heard)
@@ -88,7 +92,8 @@ def test_a_goodbye_from_somebody_unknown_is_no_news() -> None:
 
 
 def test_a_later_start_is_another_life() -> None:
-    first, second = first_incarnation(1000), first_incarnation(1001)
+    first = first_incarnation(1000)
+    second = first_incarnation(1001)
     assert same_process(first, first + 7)
     assert not same_process(first, second)
     assert second > first + 60_000
@@ -116,7 +121,8 @@ def test_watching_is_mutual_and_follows_from_the_list_alone(count: int, leave: i
         for other in members.watched:
             assert me in lists[other].watched
             assert set(members.watchers(other)) == set(lists[other].watched) - {me}
-    reached, edge = {stay[0]}, [stay[0]]
+    reached = {stay[0]}
+    edge = [stay[0]]
     while edge:
         edge = [peer for peer in {p for at in edge for p in lists[at].watched} if peer not in reached]
         reached.update(edge)
@@ -147,7 +153,9 @@ def test_self_doubt_is_bounded() -> None:
 
 @pytest.mark.parametrize("members", [2, 9, 1000, 10_000])
 def test_a_rumour_is_passed_on_a_bounded_number_of_times(members: int) -> None:
-    rumours, limit, told = Rumours(), retell_limit(members), 0
+    rumours = Rumours()
+    limit = retell_limit(members)
+    told = 0
     rumours.add((NAMES[0], 1, DEAD, ME, ""), NAMES[1])
     for _, rows in rumours.flush(tuple(NAMES), limit):
         told += len(rows)

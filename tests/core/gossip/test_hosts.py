@@ -27,12 +27,15 @@ class Machine:
     """A table and its engine. ``file`` stands in for the known-hosts file and survives restarts."""
 
     def __init__(self, number: int) -> None:
-        self.key, self.peer = key_of(number), peer_id_of(key_of(number))
-        self.file, self.online = Contents(), True
+        self.key = key_of(number)
+        self.peer = peer_id_of(key_of(number))
+        self.file = Contents()
+        self.online = True
         self.restart(f"m{number}")
 
     def restart(self, name: str) -> None:
-        self.name, self.runtime = name, Runtime(Random(0))
+        self.name = name
+        self.runtime = Runtime(Random(0))
         self.sync = AntiEntropy(self.runtime, list)
         me = Identity(peer=self.peer, instance="1", name=name, endpoints=[], key=self.key)
         self.table = HostTable(me, self.sync)
@@ -70,7 +73,9 @@ class Network:
 
     def __init__(self, count: int, seed: int = 0) -> None:
         self.machines = [Machine(number) for number in range(count)]
-        self.rng, self.now, self.loss = Random(seed), 0.0, 0.0
+        self.rng = Random(seed)
+        self.now = 0.0
+        self.loss = 0.0
         self.sent: Counter[type] = Counter()
         for one, other in zip(self.machines, self.machines[1:], strict=False):
             one.file.allow(other.key)
@@ -122,7 +127,9 @@ def test_a_machine_that_was_offline_cannot_undo_a_revocation_that_it_has_not_see
     network.run(30)
     offline.entry(stolen).set_forgotten(True)
     offline.file.allow(stolen.key)
-    offline.online, one.online = True, False  # the revocation arrives through a third machine
+    # the revocation arrives through a third machine
+    offline.online = True
+    one.online = False
     network.run(30)
     assert [each.entry(stolen).revoked for each in (one, two, offline)] == [True] * 3
 
@@ -163,7 +170,9 @@ def test_a_full_table_evicts_a_forgotten_machine(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.parametrize("seed", range(10))
 def test_concurrent_changes_converge_despite_loss_and_restarts(seed: int) -> None:
     network = Network(5, seed)
-    rng, machines, network.loss = network.rng, network.machines, 0.2
+    rng = network.rng
+    machines = network.machines
+    network.loss = 0.2
     for _ in range(40):
         machine = rng.choice(machines)
         host = machine.file.entry(key_of(rng.randrange(100, 104)))

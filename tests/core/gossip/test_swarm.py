@@ -87,7 +87,8 @@ def test_a_restart_is_told_apart_and_reaches_everyone_with_its_new_card() -> Non
 
 def test_a_member_that_comes_and_goes_is_announced_ever_more_rarely() -> None:
     swarm = Watched(12)
-    node, other = swarm.nodes[5], swarm.nodes[0]
+    node = swarm.nodes[5]
+    other = swarm.nodes[0]
     for _ in range(8):
         swarm.stop(node, closes=False)
         swarm.run(swarm.now + 12.0)
@@ -106,7 +107,8 @@ def test_a_process_that_was_stopped_blames_nobody() -> None:
     sleeper = swarm.nodes[4]
     sleeper.alive = False
     swarm.run(12.0)
-    sleeper.alive, sleeper.wake_at = True, 0.0
+    sleeper.alive = True
+    sleeper.wake_at = 0.0
     swarm.run(12.001)
     sleeper.swim.tick(swarm.now)
     swarm.carry(sleeper)

@@ -63,7 +63,8 @@ DEALT_OUT = (OpKind.GATHER, OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO
 @draws(plans(kinds=DEALT_OUT), st.integers(0, 1 << 30))
 def test_only_what_another_machine_reads_crosses_to_it_and_once(plan, seed):
     """Every machine receives exactly what its ranks read of others, reduced per machine where it can be."""
-    descriptor, world = plan.descriptor, plan.size
+    descriptor = plan.descriptor
+    world = plan.size
     paper = carry_out(plan, given(plan, seed))
     for index, host in enumerate(plan.hosts):
         foreign = [part for part in plan.parts if part.host != index]

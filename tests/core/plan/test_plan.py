@@ -57,7 +57,8 @@ def test_spans_hold_whole_elements_and_begin_at_cache_lines(plan):
 @given(plans())
 def test_pieces_cover_what_each_rank_reads_once(plan):
     for rank in range(plan.size):
-        interval, size = plan.interval(rank), plan.descriptor.gets(rank, plan.size)
+        interval = plan.interval(rank)
+        size = plan.descriptor.gets(rank, plan.size)
         assert (interval is None) == (size < 0)
         if interval is None:
             continue
@@ -112,7 +113,8 @@ def test_every_part_chunk_goes_into_exactly_one_piece(plan):
 @given(plans())
 def test_every_piece_reaches_every_machine_that_needs_it(plan):
     for piece in range(plan.pieces):
-        folders, receivers = plan.reducers(piece), plan.receivers(piece)
+        folders = plan.reducers(piece)
+        receivers = plan.receivers(piece)
         assert folders
         assert len({*folders, *receivers}) == len(folders) + len(receivers), "nobody gets it twice"
         needy = {h for h in range(len(plan.hosts)) if plan.needs(h)}
@@ -125,7 +127,8 @@ def test_every_piece_reaches_every_machine_that_needs_it(plan):
 def test_parts_are_pushed_to_those_who_reduce_them_and_to_nobody_else(plan):
     for piece in range(plan.pieces):
         for part, span in plan.sources(piece):
-            origin, targets = plan.parts[part].host, plan.part_targets(part, span)
+            origin = plan.parts[part].host
+            targets = plan.part_targets(part, span)
             assert origin not in targets
             assert len(set(targets)) == len(targets)
             assert {*targets, origin} == {*plan.reducers(piece), origin}

@@ -20,12 +20,11 @@ def named(text: str) -> Digest:
     return digest_chunk(text.encode())
 
 
-OP, SUM = named("op"), named("sum")
+OP = named("op")
+SUM = named("sum")
 PARTS = [named(text) for text in "abc"]
 CASE = (((0, 1), (2,), (3,)), 3)
-GOOD = {
-    host: Said(OP, ((host, PARTS[host]),), digest_parts(PARTS), SUM) for host in range(3)
-}  # fmt: skip
+GOOD = {host: Said(OP, ((host, PARTS[host]),), digest_parts(PARTS), SUM) for host in range(3)}
 NAMES = ["machine ada (ranks 0, 1)", "machine bob (rank 2)", "machine cyd (rank 3)"]
 
 
@@ -74,9 +73,12 @@ def test_golden_receipt() -> None:
     digest = receipt_digest(7, OP, PARTS, SUM)
     assert digest.hex() == "223196fd42add2e60756fe55de965c395315fc0cf4706f7883ddf3ddb11e1fbe"
     others = [
-        (8, OP, PARTS, SUM), (7, named("other"), PARTS, SUM), (7, OP, PARTS[:2], SUM), (7, OP, PARTS, OP),
+        (8, OP, PARTS, SUM),
+        (7, named("other"), PARTS, SUM),
+        (7, OP, PARTS[:2], SUM),
+        (7, OP, PARTS, OP),
         (7, OP, [PARTS[0], OP, PARTS[2]], SUM),
-    ]  # fmt: skip
+    ]
     assert len({digest, *(receipt_digest(*other) for other in others)}) == 6
 
 

@@ -59,8 +59,11 @@ def start(rank: int, folder: Path, gid: str, small: int, large: int) -> subproce
     env = os.environ | {"PYTHONPATH": os.fspath(ROOT), "FROGZMQ_RUNTIME_DIR": os.fspath(folder)}
     return subprocess.Popen(
         [sys.executable, "-c", RANK, str(rank), gid, str(small), str(large)],
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env,
-    )  # fmt: skip
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        env=env,
+    )
 
 
 def say(rank: subprocess.Popen[str], line: str) -> None:

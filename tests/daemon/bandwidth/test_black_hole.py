@@ -14,15 +14,17 @@ from frogzmq.daemon.bandwidth.mtu import CALM_S, IDLE_S, LEFT_S, LOST, REPEATS, 
 from frogzmq.daemon.transport.sockets import TcpInfo, limit_segments
 
 BOB = "10.0.0.2"
-BULK, OTHER = (BOB, 29650, 5001), ("10.0.0.3", 29650, 5002)
+BULK = (BOB, 29650, 5001)
+OTHER = ("10.0.0.3", 29650, 5002)
 BACKLOG = 80_000
 
 
 def reading(acked: int, waiting: int, repeats: int, silent_s: float, rtt_s: float) -> TcpInfo:
-    silent_ms, least_rtt_us = round(silent_s * 1e3), round(rtt_s * 1e6)
+    silent_ms = round(silent_s * 1e3)
+    least_rtt_us = round(rtt_s * 1e6)
     return TcpInfo(
         acked=acked, waiting=waiting, repeats=repeats, silent_ms=silent_ms, least_rtt_us=least_rtt_us
-    )  # fmt: skip
+    )
 
 
 def stands_still(judge: Judge, seconds: int, *, arrived: bool | None, silent_s: float = 0.0) -> list[Verdict]:
@@ -45,7 +47,8 @@ def replaced(judge: Judge, seconds: int, *, arrived: bool | None) -> list[Verdic
     """Connections that stand still and are replaced every three seconds, with three probes a second."""
     said = []
     for now in range(seconds):
-        key, age = (BOB, 29650, 5001 + now // 3), now % 3
+        key = (BOB, 29650, 5001 + now // 3)
+        age = now % 3
         readings = {key: reading(900 + now // 3, BACKLOG if age else 0, age, 0.1 + age, 0.02)}
         said.append(judge.read(readings, float(now)))
         for _ in range(3 if arrived is not None and said[-1].suspects else 0):
@@ -84,7 +87,8 @@ def test_where_one_arrives_a_connection_that_was_idle_is_opened_anew() -> None:
 @given(st.lists(st.tuples(st.integers(1, 3), st.booleans()), min_size=20, max_size=60), st.integers(1, 3))
 def test_a_thin_line_is_no_black_hole(steps: list[tuple[int, bool]], gap: int) -> None:
     """One of two connections gets a packet through every few seconds, perhaps to another machine."""
-    judge, acked = Judge(), {BULK: 619, OTHER: 619}
+    judge = Judge()
+    acked = {BULK: 619, OTHER: 619}
     for step, (repeats, which) in enumerate(steps):
         if step % gap == 0:
             acked[BULK if which else OTHER] += 1448
@@ -103,7 +107,8 @@ def test_a_peer_takes_a_full_packet_of_a_probe_and_stays_well(fleet: Fleet, secr
     peer = fleet.start(config=f'secrecy = "{secrecy}"\nport = 0')
     probe = MtuProbe("127.0.0.1", peer.peek()["fabric"]["port"], 10.0, time.monotonic())
     try:
-        outcome, until = None, time.monotonic() + 20
+        outcome = None
+        until = time.monotonic() + 20
         while outcome is None and time.monotonic() < until:
             time.sleep(0.1)
             outcome = probe.outcome(0.0)  # time does not pass: only an answer counts

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from frogzmq.core.connections.contact import BandwidthEstimate
 from frogzmq.daemon.bandwidth.scheduler import PATIENCE, REST_S, Pacer
 
-STEP_S, QUEUE_S = 0.1, 0.1
+STEP_S = 0.1
+QUEUE_S = 0.1
 
 
 def drive(pace: Pacer, takes: float, measured: float, late: int, seconds: float) -> tuple[float, float]:
@@ -19,7 +20,9 @@ def drive(pace: Pacer, takes: float, measured: float, late: int, seconds: float)
     ``late``: readings until its queue is seen. Returns the part of the line that was used in the second half,
     and the mean queue meanwhile.
     """
-    queue, queues, left = 0.0, [0.0] * late, list[float]()
+    queue = 0.0
+    queues = [0.0] * late
+    left = list[float]()
     for step in range(int(seconds / STEP_S)):
         comes = min(pace.rate, 3 * takes)
         used = min(comes + queue * takes / STEP_S, takes)
@@ -47,7 +50,8 @@ def test_a_line_that_becomes_faster_is_used() -> None:
 
 
 def test_where_somebody_else_fills_the_queue_connections_fight_for_their_part() -> None:
-    pace, now = Pacer(), 0.0
+    pace = Pacer()
+    now = 0.0
     for _ in range(PATIENCE + 1):
         assert pace.rate == math.inf or pace.rate < 1e6
         now += STEP_S
@@ -59,7 +63,8 @@ def test_where_somebody_else_fills_the_queue_connections_fight_for_their_part() 
 
 def test_a_path_that_has_become_longer_does_not_slow_it_down_ever_more() -> None:
     """What leaves as slowly as it is let go says nothing of the line, but would be measured next."""
-    pace, line = Pacer(), BandwidthEstimate()
+    pace = Pacer()
+    line = BandwidthEstimate()
     line.sample(8e6, 0.0)
     for step in range(1, 2000):
         now = step * STEP_S
@@ -72,7 +77,10 @@ def test_a_path_that_has_become_longer_does_not_slow_it_down_ever_more() -> None
 
 def test_large_chunks_are_not_taken_for_a_full_line() -> None:
     """A chunk of 1 MiB stands in the queue of a line of 100 Mbit/s for 84 ms, however slowly they leave."""
-    pace, line, takes, chunk = Pacer(), BandwidthEstimate(), 12.5e6, 1 << 20
+    pace = Pacer()
+    line = BandwidthEstimate()
+    takes = 12.5e6
+    chunk = 1 << 20
     line.sample(takes * 8, 0.0)
     for step in range(1, 600):
         now = step * STEP_S
@@ -93,7 +101,8 @@ def test_a_queue_that_stays_empty_is_no_reason_to_send_ever_faster() -> None:
 
 def test_after_somebody_else_has_left_the_queue_it_is_kept_short_again() -> None:
     """While nothing is held back our own chunks fill it."""
-    pace, paced = Pacer(), 0
+    pace = Pacer()
+    paced = 0
     for step in range(600):
         pace.step(step * STEP_S, QUEUE_S if pace.rate > 1e6 or step < 30 else 0.0, 1e6, waits=True)
         paced += pace.rate < math.inf

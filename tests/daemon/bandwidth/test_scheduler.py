@@ -29,13 +29,15 @@ from frogzmq.daemon.bandwidth.scheduler import (
 from frogzmq.daemon.transport.sockets import lent
 from frogzmq.daemon.transport.transport import PeerNetwork
 
-CHUNK, CHUNKS = 100_000, 100
+CHUNK = 100_000
+CHUNKS = 100
 SO_MAX_PACING_RATE = 47
 
 
 def lane(waiting: int, rate: float) -> ChunkConnection:
     made = ChunkConnection(cast(Any, Wire()))
-    made.waiting, made.rate = waiting, rate
+    made.waiting = waiting
+    made.rate = rate
     return made
 
 
@@ -71,13 +73,15 @@ def test_a_chunk_goes_where_it_arrives_first_or_at_least_holds_nobody_up(
 def test_a_connection_that_crawls_gets_nothing_while_another_delivers_sooner() -> None:
     """Seen on a path of 80 ms: BBR thought that one of four connections took 1.4 Mbit/s, and half a megabyte
     waited there for a second."""
-    fast, slow = lane(2 * AHEAD_BYTES, 4e6), lane(0, 175e3)
+    fast = lane(2 * AHEAD_BYTES, 4e6)
+    slow = lane(0, 175e3)
     assert choose([fast, slow], CHUNK, CHUNK) is None
     assert choose([fast, slow], CHUNK, 40 * CHUNK) is slow, "there is enough to do for both"
 
 
 def test_earlier_ops_leave_first() -> None:
-    lanes, one = ChunkConnections("there"), lane(0, math.inf)
+    lanes = ChunkConnections("there")
+    one = lane(0, math.inf)
     lanes.all.append(one)
     for seq in (3, 1, 2, 1):
         lanes.put(seq, b"%d" % seq, b"x" * seq)
@@ -98,7 +102,9 @@ class Gone(Wire):
 
 
 def test_a_connection_that_has_gone_leaves_the_chunk_to_the_others() -> None:
-    lanes, gone, other = ChunkConnections("there"), ChunkConnection(cast(Any, Gone()), b"route"), lane(0, 1e3)
+    lanes = ChunkConnections("there")
+    gone = ChunkConnection(cast(Any, Gone()), b"route")
+    other = lane(0, 1e3)
     gone.rate = 1e9
     lanes.all += [gone, other]
     packed = iter([(b"head", bytes(CHUNK // 2))])  # asked for once
@@ -112,7 +118,8 @@ def test_a_connection_that_has_gone_leaves_the_chunk_to_the_others() -> None:
 
 def scheduler(rate: float, *hosts: str) -> tuple[SendScheduler, list[ChunkConnections]]:
     """One that lets go ``rate`` bytes per second, and a connection to each of ``hosts``."""
-    made, found = SendScheduler(Counters(), lambda socket: None), []
+    made = SendScheduler(Counters(), lambda socket: None)
+    found = []
     made.pacer.rate = rate
     for host in hosts:
         lanes = ChunkConnections(host)
@@ -198,7 +205,9 @@ def test_what_an_op_that_is_over_held_of_the_window_is_told() -> None:
 def test_a_pause_says_nothing_about_the_way_to_a_near_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     meter = UplinkMeter()
     monkeypatch.setattr(meter, "_read_all", lambda now: {})
-    meter.rtt_s["near"], meter._queued_at["near"], meter.read_at = 0.001, 8.0, 10.0
+    meter.rtt_s["near"] = 0.001
+    meter._queued_at["near"] = 8.0
+    meter.read_at = 10.0
     assert not meter.apart("near")
     meter.sending(1000.0)
     assert not meter.apart("near"), "its last chunks stood in a queue"
@@ -225,11 +234,14 @@ def test_whatever_is_thought_of_the_line_chunks_leave_while_nothing_is_under_way
 
 
 def test_an_outage_says_nothing_of_what_a_line_takes(monkeypatch: pytest.MonkeyPatch) -> None:
-    meter, now, rates = UplinkMeter(), 0.0, list[float]()
+    meter = UplinkMeter()
+    now = 0.0
+    rates = list[float]()
 
     def compare(at: float, passed: float) -> bool:
         out = 2.05 < at < 12.05
-        meter.took, meter.read_at = {"home": 20 if out else 100_000}, at
+        meter.took = {"home": 20 if out else 100_000}
+        meter.read_at = at
         return True
 
     monkeypatch.setattr(meter, "_compare", compare)
@@ -284,9 +296,11 @@ def test_real_connections_of_which_one_is_slow() -> None:
     """The kernel tells of each, by the mark that ZeroMQ was given."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     try:
-        lanes, takers = ChunkConnections("127.0.0.2"), []
+        lanes = ChunkConnections("127.0.0.2")
+        takers = []
         for _ in range(2):
-            taker, giver = context.socket(zmq.PULL), context.socket(zmq.PUSH)
+            taker = context.socket(zmq.PULL)
+            giver = context.socket(zmq.PUSH)
             port = taker.bind_to_random_port("tcp://127.0.0.2")  # not where it comes from: another machine's
             lanes.all.append(ChunkConnection(giver))
             giver.setsockopt(zmq.TCP_KEEPALIVE, 1)

@@ -27,7 +27,8 @@ def address(peer: PeerProcess) -> str:
 
 
 def test_machines_allow_and_deny_each_other_while_they_run(fleet: Fleet) -> None:
-    one, two = fleet.start(name="alpha"), fleet.start(name="beta")
+    one = fleet.start(name="alpha")
+    two = fleet.start(name="beta")
     keys = [frogzmq(peer.runtime_dir, "keygen").strip() for peer in (one, two)]
     frogzmq(one.runtime_dir, "allow", keys[1], address(two), "--name", "beta")
     one.wait_for(lambda now: "authentication failed" in str(now["peers"]))
@@ -56,7 +57,8 @@ def test_machines_allow_and_deny_each_other_while_they_run(fleet: Fleet) -> None
 
 
 def test_a_known_machine_is_found_again_after_a_restart(fleet: Fleet) -> None:
-    one, two = fleet.start(name="alpha"), fleet.start(name="beta")
+    one = fleet.start(name="alpha")
+    two = fleet.start(name="beta")
     keys = [frogzmq(peer.runtime_dir, "keygen").strip() for peer in (one, two)]
     frogzmq(two.runtime_dir, "allow", keys[0])
     frogzmq(one.runtime_dir, "allow", keys[1], address(two))

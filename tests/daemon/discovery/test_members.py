@@ -61,7 +61,8 @@ def test_fifty_peers_on_one_machine(fleet: Fleet) -> None:
     peers, took = start(fleet, 50, 300.0)
     spent = sum(peer.peek()["process"]["cpu_s"] for peer in peers)
     time.sleep(90.0)  # links that were only needed to meet are closed
-    before, since = sum(map(cpu_s, peers)), time.monotonic()
+    before = sum(map(cpu_s, peers))
+    since = time.monotonic()
     time.sleep(30.0)
     cpu = (sum(map(cpu_s, peers)) - before) / (time.monotonic() - since)
     after = [peer.peek() for peer in peers]

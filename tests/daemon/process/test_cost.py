@@ -30,9 +30,11 @@ def test_a_peer_is_ready_soon_small_and_quiet(fleet: Fleet) -> None:
         started = time.monotonic()
         peer = fleet.start()
         took.append(time.monotonic() - started)
-    before, started = peer.peek()["process"], time.monotonic()
+    before = peer.peek()["process"]
+    started = time.monotonic()
     time.sleep(5.0)
-    after, passed = peer.peek()["process"], time.monotonic() - started
+    after = peer.peek()["process"]
+    passed = time.monotonic() - started
     cpu = (after["cpu_s"] - before["cpu_s"]) / passed
     print(
         f"ready in {min(took):.2f} s (of {[f'{t:.2f}' for t in took]}), {after['rss_bytes'] / 1e6:.0f} MB "

@@ -32,9 +32,15 @@ def test_no_room_for_a_result_of_which_chunks_are_here_already(fleet: Fleet) -> 
 
     def run(rank: int) -> None:
         join = JoinGroup(
-            gid=gid, job="j", name="g", rank=rank, size=3, timeout_s=20.0,
-            options=GroupOptions(mode=Mode.SHARD), members=members,
-        )  # fmt: skip
+            gid=gid,
+            job="j",
+            name="g",
+            rank=rank,
+            size=3,
+            timeout_s=20.0,
+            options=GroupOptions(mode=Mode.SHARD),
+            members=members,
+        )
         try:
             group = clients[rank].join(join)
             if rank == 2:

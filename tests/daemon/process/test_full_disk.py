@@ -38,8 +38,11 @@ def test_a_full_disk_is_named_in_a_line(tmp_path: Path) -> None:
     done = subprocess.run(
         ["unshare", "--mount", "sh", "-c", COMMANDS, sys.executable],
         env=clean | {"FROGZMQ_RUNTIME_DIR": str(tmp_path), "PYTHONPATH": str(ROOT)},
-        capture_output=True, text=True, timeout=100, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+    )
     peer, invite, daemon, doctor = done.stdout.split("== ")[1:]
     said = f"the disk {tmp_path} is full (0 of 1 MiB free)"
     assert (peer.count("\n"), invite.count("\n"), daemon.count("\n")) == (3, 3, 3), done.stdout

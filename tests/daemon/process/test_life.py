@@ -121,7 +121,8 @@ def test_secrecy_off_is_said_aloud(fleet: Fleet) -> None:
 
 def test_an_ephemeral_peer_ends_with_its_last_rank(fleet: Fleet) -> None:
     peer = fleet.start(ephemeral=True)
-    first, second = peer.local(torch="2.13"), peer.local(torch="2.13")
+    first = peer.local(torch="2.13")
+    second = peer.local(torch="2.13")
     assert first.welcome.ephemeral
     first.close()
     time.sleep(1.5)

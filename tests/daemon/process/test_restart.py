@@ -85,7 +85,8 @@ def test_a_restarted_peer_takes_over_at_once(fleet: Fleet, pytestconfig: pytest.
 
 
 def test_a_job_finds_a_peer_that_restarted_though_nothing_is_configured(fleet: Fleet) -> None:
-    a, b = fleet.start(name="a"), fleet.start(name="b")
+    a = fleet.start(name="a")
+    b = fleet.start(name="b")
     for _ in range(2):
         run_job(a, b)
         b.process.kill()
@@ -109,7 +110,8 @@ def test_a_second_living_peer_with_one_key_is_refused_on_the_newcomer(fleet: Fle
 
 
 def test_a_job_meets_a_second_living_peer_with_one_key(fleet: Fleet) -> None:
-    a, b = fleet.start(name="a"), fleet.start(name="b")
+    a = fleet.start(name="a")
+    b = fleet.start(name="b")
     run_job(a, b)
     copy = fleet.folder / "copy"
     copy.mkdir(mode=0o700)

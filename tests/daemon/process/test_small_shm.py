@@ -81,10 +81,26 @@ def test_two_ranks_reduce_256_mb_where_shared_memory_is_tiny(tmp_path: Path, meg
     mount = f"mount -t tmpfs -o size={megabytes}m none /dev/shm"
     env = os.environ | {"PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'tests'}"}
     done = subprocess.run(
-        ["unshare", "--mount", "--propagation", "private", "sh", "-c", f'{mount} && exec "$@"', "sh",
-         sys.executable, "-c", SCRIPT, os.fspath(tmp_path)],
-        capture_output=True, text=True, env=env, timeout=110, check=False,
-    )  # fmt: skip
+        [
+            "unshare",
+            "--mount",
+            "--propagation",
+            "private",
+            "sh",
+            "-c",
+            f'{mount} && exec "$@"',
+            "sh",
+            sys.executable,
+            "-c",
+            SCRIPT,
+            os.fspath(tmp_path),
+        ],
+        capture_output=True,
+        text=True,
+        env=env,
+        timeout=110,
+        check=False,
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     assert f"room {megabytes << 20}" in done.stdout
     assert "failures []" in done.stdout, done.stdout

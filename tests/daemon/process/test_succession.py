@@ -55,7 +55,8 @@ def test_who_comes_in_the_moment_in_which_a_peer_ends_gets_one_that_stays(folder
 def test_a_peer_that_was_told_to_stop_greets_nobody(fleet: Fleet) -> None:
     """What was sent in the same moment is read in the same turn: to stop comes first."""
     peer = fleet.start()
-    leaving, coming = peer.local(), peer.local(hello=False)
+    leaving = peer.local()
+    coming = peer.local(hello=False)
     os.kill(peer.pid, signal.SIGSTOP)
     leaving.say(ranks.Stop())
     coming.say(

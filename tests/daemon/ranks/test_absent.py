@@ -5,7 +5,8 @@ from __future__ import annotations
 from frogzmq.daemon.ranks.server import MAX_ENDED, DeadBeforeJoining
 from frogzmq.types import GroupId
 
-A, B = GroupId(b"a" * 16), GroupId(b"b" * 16)
+A = GroupId(b"a" * 16)
+B = GroupId(b"b" * 16)
 
 
 def test_a_process_that_ends_gives_up_every_seat_it_was_awaited_for() -> None:

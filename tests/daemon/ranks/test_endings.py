@@ -22,7 +22,8 @@ SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
 
 def test_a_goodbye_counts_though_the_rank_had_not_read_everything(fleet: Fleet) -> None:
     peer = fleet.start()
-    other, local = peer.local(), peer.local()
+    other = peer.local()
+    local = peer.local()
     for rank, conn in enumerate((other, local)):
         conn.join(rank, [conn.welcome.who] * 2)
     other.expect(ranks.LocalJoined)
@@ -39,10 +40,16 @@ def test_a_rank_hears_why_though_the_peer_had_not_read_everything(fleet: Fleet) 
     member = Member(rank=0, pid=os.getpid(), host="test", who=client.welcome.who)
     group = client.join(
         JoinGroup(
-            gid=secrets.token_hex(16), job="", name="default", rank=0, size=1, timeout_s=20.0,
-            options=GroupOptions(), members=[member],
+            gid=secrets.token_hex(16),
+            job="",
+            name="default",
+            rank=0,
+            size=1,
+            timeout_s=20.0,
+            options=GroupOptions(),
+            members=[member],
         )
-    )  # fmt: skip
+    )
     client.connection.send(b"garbage" * 10)  # answered, and the connection is closed ...
     for _ in range(50):  # ... with some of these unread
         try:
@@ -70,9 +77,15 @@ def test_ctrl_c_ends_the_wait_for_a_group(fleet: Fleet) -> None:
     client = Client(peer.runtime_dir)
     members = [Member(rank=r, pid=os.getpid(), host="test", who=client.welcome.who) for r in range(2)]
     request = JoinGroup(
-        gid=secrets.token_hex(16), job="", name="default", rank=0, size=2, timeout_s=60.0,
-        options=GroupOptions(), members=members,
-    )  # fmt: skip
+        gid=secrets.token_hex(16),
+        job="",
+        name="default",
+        rank=0,
+        size=2,
+        timeout_s=60.0,
+        options=GroupOptions(),
+        members=members,
+    )
     pressed: list[float] = []
 
     def press() -> None:

@@ -43,7 +43,8 @@ def in_a_child(work: Callable[[], None]) -> int:
 @contextmanager
 def held_elsewhere(locks: list[threading.Lock]) -> Iterator[None]:
     """Another thread has them."""
-    ready, over = threading.Event(), threading.Event()
+    ready = threading.Event()
+    over = threading.Event()
 
     def hold() -> None:
         taken = [each for each in locks if each.acquire(timeout=5.0)]
@@ -67,10 +68,16 @@ def alone(client: Client) -> GroupHandle:
     members = [Member(rank=0, pid=os.getpid(), host="test", who=client.welcome.who)]
     return client.join(
         JoinGroup(
-            gid=os.urandom(16).hex(), job="", name="default", rank=0, size=1, timeout_s=20.0,
-            options=GroupOptions(), members=members,
+            gid=os.urandom(16).hex(),
+            job="",
+            name="default",
+            rank=0,
+            size=1,
+            timeout_s=20.0,
+            options=GroupOptions(),
+            members=members,
         )
-    )  # fmt: skip
+    )
 
 
 def test_a_child_finds_every_lock_free(fleet: Fleet) -> None:

@@ -83,11 +83,17 @@ class Ranks:
         ]
         joins = [
             JoinGroup(
-                gid="cd" * 16, job="", name="default", rank=rank, size=size, timeout_s=20.0,
-                options=options or GroupOptions(), members=members,
+                gid="cd" * 16,
+                job="",
+                name="default",
+                rank=rank,
+                size=size,
+                timeout_s=20.0,
+                options=options or GroupOptions(),
+                members=members,
             )
             for rank in range(size)
-        ]  # fmt: skip
+        ]
         self.groups = self.each(lambda rank: self.clients[rank].join(joins[rank]))
 
     def each(self, do: Callable[[int], object]) -> list:
@@ -120,7 +126,8 @@ class Ranks:
         ``waits``: at once; False: never, so that it goes to the peer; None: perhaps later.
         """
         world = len(self.clients)
-        given, gets = what.gives(rank, world), what.gets(rank, world)
+        given = what.gives(rank, world)
+        gets = what.gets(rank, world)
         values = np.random.default_rng([rank, seed]).integers(1, 100, 1 + given // what.itemsize)
         kinds = {"bfloat16": np.uint16}
         raw = values.astype(kinds.get(what.dtype, what.dtype)).view(np.uint8)[:given].copy()
@@ -130,7 +137,8 @@ class Ranks:
         )
         fence = what.kind == OpKind.BARRIER
         group = self.groups[rank]
-        given, sinks = None if silent else raw, [out] if gets >= 0 else ()
+        given = None if silent else raw
+        sinks = [out] if gets >= 0 else ()
         op = group.post(what, given, sinks, fence=fence, waits=bool(waits))
         if waits is False:
             group.release(group.seq)
@@ -173,7 +181,8 @@ def test_most_ops_need_no_peer_and_are_counted(fleet: Fleet) -> None:
 
 def test_a_root_that_is_ahead_waits_for_nobody(fleet: Fleet) -> None:
     ranks = Ranks(fleet.start(), 3)
-    what, ahead = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 1), threading.Event()
+    what = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 1)
+    ahead = threading.Event()
 
     def run(rank: int) -> list[bytes]:
         if rank != 1:
@@ -226,7 +235,8 @@ def test_what_a_rank_shows_stays_until_all_have_read_it(
 def test_who_is_late_keeps_no_other_receiver(fleet: Fleet) -> None:
     """Rank 0 comes to the broadcast when rank 2 is through with it."""
     ranks = Ranks(fleet.start(), 3)
-    what, through = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 1), threading.Event()
+    what = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 1)
+    through = threading.Event()
 
     def run(rank: int) -> bytes:
         if rank == 0:
@@ -263,7 +273,8 @@ def test_who_is_ahead_is_not_taken_for_who_is_here(fleet: Fleet) -> None:
 
 def test_a_wait_that_ends_because_another_posts_is_counted(fleet: Fleet) -> None:
     ranks = Ranks(fleet.start(), 2)
-    side, what = ranks.groups[0].intranode, Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
+    side = ranks.groups[0].intranode
+    what = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
     assert side is not None
 
     def run(rank: int) -> float:
@@ -286,7 +297,8 @@ def test_any_mixture_of_late_and_absent_minded_ranks_ends_well(fleet: Fleet, see
     whats = [plan.choice(KINDS) for _ in range(150)]
 
     def run(rank: int) -> list[bytes]:
-        own, side = random.Random(f"{seed} {rank}"), ranks.groups[rank].intranode
+        own = random.Random(f"{seed} {rank}")
+        side = ranks.groups[rank].intranode
         assert side is not None
         for name in ("_exchange", "_page_of", "_through"):
             stalling(side, name, lambda: own.choice((0.0003, 0.001, 0.006, 0.03)) * (own.random() < 0.03))
@@ -342,7 +354,8 @@ def test_an_op_that_nobody_waits_for_is_done(fleet: Fleet) -> None:
 
         def run(rank: int, waited: bool = waited, done: list[threading.Event] = done) -> float:
             tensor = np.full(50_000, rank + 1, np.float32)
-            raw, group = tensor.view(np.uint8), ranks.groups[rank]
+            raw = tensor.view(np.uint8)
+            group = ranks.groups[rank]
             what = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (50_000,))
             op = group.post(what, raw, [raw])
             op.add_done_callback(lambda _: done[rank].set(), waited=waited)
@@ -359,7 +372,8 @@ def test_who_asks_for_an_op_behind_a_held_one_gets_it(fleet: Fleet, asks: str) -
     ranks = Ranks(fleet.start(), 2)
 
     def run(rank: int) -> float:
-        group, began = ranks.groups[rank], time.monotonic()
+        group = ranks.groups[rank]
+        began = time.monotonic()
         assert group.intranode is not None
         ranks.post(rank, SUM, 0, waits=None)
         with group._lock:
@@ -508,7 +522,8 @@ def test_groups_that_keep_receipts_have_no_shared_buffer(fleet: Fleet) -> None:
 
 def hooked(monkeypatch: pytest.MonkeyPatch, hook: Callable[[int], None]) -> None:
     """Call ``hook(n)`` before reduction n of a rank whose thread has the name "odd"."""
-    real, count = intranode.share_kernel, [0]
+    real = intranode.share_kernel
+    count = [0]
 
     def share_kernel(plan: Plan) -> PartKernel:
         fold = real(plan)
@@ -653,8 +668,10 @@ def test_who_is_preempted_does_not_take_the_next_op_for_this_one(fleet: Fleet) -
     first_side, second_side = (group.intranode for group in ranks.groups)
     assert first_side is not None
     assert second_side is not None
-    shared, run_second = first_side._buffer, second_side._run
-    real, second_row = shared.words, shared_buffer.ROW
+    shared = first_side._buffer
+    run_second = second_side._run
+    real = shared.words
+    second_row = shared_buffer.ROW
 
     class Slow:
         def __getitem__(self, at: int) -> int:

@@ -37,10 +37,16 @@ def join_both(clients: list[Client], number: int) -> list[GroupHandle]:
     def join(rank: int) -> None:
         groups[rank] = clients[rank].join(
             JoinGroup(
-                gid=f"{number:032x}", job="", name=f"g{number}", rank=rank, size=2, timeout_s=30.0,
-                options=GroupOptions(), members=members,
+                gid=f"{number:032x}",
+                job="",
+                name=f"g{number}",
+                rank=rank,
+                size=2,
+                timeout_s=30.0,
+                options=GroupOptions(),
+                members=members,
             )
-        )  # fmt: skip
+        )
 
     other = threading.Thread(target=join, args=(1,))
     other.start()

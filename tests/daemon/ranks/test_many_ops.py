@@ -59,8 +59,11 @@ def start(rank: int, folder: os.PathLike[str], *arguments: object) -> subprocess
     env = os.environ | {"PYTHONPATH": os.fspath(ROOT), "FROGZMQ_RUNTIME_DIR": os.fspath(folder)}
     return subprocess.Popen(
         [sys.executable, "-c", RANK, str(rank), *map(str, arguments)],
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env,
-    )  # fmt: skip
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+        env=env,
+    )
 
 
 @pytest.mark.parametrize("machines", [[0, 0], [0, 1]], ids=["one peer", "two peers"])

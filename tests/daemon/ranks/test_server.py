@@ -184,7 +184,8 @@ def test_another_protocol_version_is_shown_both_versions(fleet: Fleet) -> None:
 
 
 def wrong_posts() -> dict[str, bytes]:
-    encoded, data = SUM4.encoded, ones(1)
+    encoded = SUM4.encoded
+    data = ones(1)
     bad_cell = Descriptor(OpKind.ALL_REDUCE, ReduceOp.BXOR, "float32", (4,)).encoded
     inline = ranks.INLINE
     return {
@@ -212,7 +213,8 @@ def test_a_post_that_makes_no_sense_fails_its_rank_and_spares_the_peer(fleet: Fl
 
 def test_one_rank_twice_is_refused(fleet: Fleet) -> None:
     peer = fleet.start()
-    first, second = peer.local(), peer.local()
+    first = peer.local()
+    second = peer.local()
     first.join(0, [first.welcome.who] * 2)
     first.peek()  # its answer comes after the join was taken in
     second.join(0, [first.welcome.who] * 2)

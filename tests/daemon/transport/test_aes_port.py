@@ -23,8 +23,10 @@ from frogzmq.wire.frames import announce, announce_sealed, announced, pack
 from frogzmq.wire.messages import PROTOCOL, ChunkHeader
 
 HEAD = frames.encode_chunk(CHUNK)
-ONE, TWO = "00000000000000aa", "00000000000000bb"
-NAME, KEY = bytes(range(16)), bytes(range(32))
+ONE = "00000000000000aa"
+TWO = "00000000000000bb"
+NAME = bytes(range(16))
+KEY = bytes(range(32))
 SEALED = (bytes(sealed(PAYLOAD, KEY, HEAD)), announce_sealed(NAME, KEY, HEAD))
 both = pytest.mark.parametrize("clear", [True, False])
 """In the clear, and sealed."""
@@ -64,16 +66,24 @@ def test_a_header_that_differs_in_anything_is_not_vouched_for() -> None:
     here = Port()
     here.port.announced(ONE, announce(HEAD))
     others = [
-        CHUNK._replace(index=4), CHUNK._replace(seq=8), CHUNK._replace(done=7), CHUNK._replace(gid=bytes(16)),
-        CHUNK._replace(digest=bytes(32)), CHUNK._replace(descriptor=bytes(8)),
-    ]  # fmt: skip
+        CHUNK._replace(index=4),
+        CHUNK._replace(seq=8),
+        CHUNK._replace(done=7),
+        CHUNK._replace(gid=bytes(16)),
+        CHUNK._replace(digest=bytes(32)),
+        CHUNK._replace(descriptor=bytes(8)),
+    ]
     for other in others:
         here.arrives(frames.encode_chunk(other), PAYLOAD)
     assert here.got == []
     here.port.run(here.now + aes_port.EARLY_S)
     assert here.port.snapshot() == {
-        "vouches": 1, "early": 0, "early_bytes": 0, "garbage": 0, "unvouched": len(others),
-    }  # fmt: skip
+        "vouches": 1,
+        "early": 0,
+        "early_bytes": 0,
+        "garbage": 0,
+        "unvouched": len(others),
+    }
 
 
 @pytest.mark.parametrize("early", [False, True])
@@ -82,10 +92,14 @@ def test_a_sealed_chunk_that_was_changed_is_not_used_and_the_true_one_is(early: 
     payload, word = SEALED
     header = CHUNK._replace(index=4)
     made_up = [
-        payload[:-1] + bytes((payload[-1] ^ 1,)), bytes((payload[0] ^ 1,)) + payload[1:], b"", payload[:-1],
-        sealed(PAYLOAD, KEY, frames.encode_chunk(header)), sealed(PAYLOAD, bytes(32), HEAD),
+        payload[:-1] + bytes((payload[-1] ^ 1,)),
+        bytes((payload[0] ^ 1,)) + payload[1:],
+        b"",
+        payload[:-1],
+        sealed(PAYLOAD, KEY, frames.encode_chunk(header)),
+        sealed(PAYLOAD, bytes(32), HEAD),
         sealed(PAYLOAD + b"x", KEY, HEAD),
-    ]  # fmt: skip
+    ]
     for number, wrong in enumerate(made_up, 1):
         if early:
             here.arrives(NAME, wrong)
@@ -102,8 +116,10 @@ def test_a_sealed_chunk_that_was_changed_is_not_used_and_the_true_one_is(early: 
 
 
 def test_a_sealed_chunk_may_be_packed() -> None:
-    here, plain = Port(clear=False), bytes(400)
-    head, payload = frames.encode_chunk(CHUNK._replace(size=400), 4), pack(plain, 4)
+    here = Port(clear=False)
+    plain = bytes(400)
+    head = frames.encode_chunk(CHUNK._replace(size=400), 4)
+    payload = pack(plain, 4)
     assert payload is not None
     here.port.announced(ONE, announce_sealed(NAME, KEY, head))
     here.arrives(NAME, sealed(payload, KEY, head))
@@ -117,8 +133,12 @@ def test_who_has_not_asked_for_it_takes_nothing_in_the_clear() -> None:
         here.port.announced(ONE, announce(HEAD))
     assert here.got == []
     assert here.port.snapshot() == {
-        "vouches": 0, "early": 0, "early_bytes": 0, "garbage": 1, "unvouched": 0,
-    }  # fmt: skip
+        "vouches": 0,
+        "early": 0,
+        "early_bytes": 0,
+        "garbage": 1,
+        "unvouched": 0,
+    }
 
 
 def test_anything_but_a_chunk_is_garbage() -> None:
@@ -126,11 +146,19 @@ def test_anything_but_a_chunk_is_garbage() -> None:
     hello = frames.MAGIC + bytes((PROTOCOL, 1)) + b"{}"
     later = HEAD[:2] + bytes((PROTOCOL + 1,)) + HEAD[3:]
     garbage = [
-        (b"",), (hello,), (hello, b"x"), (HEAD,), (HEAD, PAYLOAD, b""), (HEAD, PAYLOAD + b"x"),
-        (HEAD[:50], b""), (later, PAYLOAD), (announce(HEAD),), (announce(HEAD), PAYLOAD),
+        (b"",),
+        (hello,),
+        (hello, b"x"),
+        (HEAD,),
+        (HEAD, PAYLOAD, b""),
+        (HEAD, PAYLOAD + b"x"),
+        (HEAD[:50], b""),
+        (later, PAYLOAD),
+        (announce(HEAD),),
+        (announce(HEAD), PAYLOAD),
         # Packed: a few bytes may open to many, before anybody has vouched for them.
         (frames.encode_chunk(CHUNK._replace(size=400), 4), pack(bytes(400), 4) or b""),
-    ]  # fmt: skip
+    ]
     for parts in garbage:
         here.arrives(*parts)
     assert here.port.snapshot()["garbage"] == len(garbage)
@@ -213,7 +241,8 @@ def listener(context: zmq.Context) -> zmq.Socket:
 
 def met(context: zmq.Context, how: Sequence[str], **who: object) -> tuple[Sender, zmq.Socket]:
     """A sender that has found a peer, and that peer's port."""
-    sender, port = Sender(context, *how), listener(context)
+    sender = Sender(context, *how)
+    port = listener(context)
     number = port.bind_to_random_port("tcp://127.0.0.1")
     sender.lanes.found("link", "tcp://127.0.0.1:1", WHO.model_copy(update={"bulk_port": number, **who}))
     return sender, port
@@ -223,7 +252,8 @@ def met(context: zmq.Context, how: Sequence[str], **who: object) -> tuple[Sender
 def test_chunks_take_other_ways_until_there_is_a_connection_and_after_it_broke(
     context: zmq.Context, how: str
 ) -> None:
-    sender, port = Sender(context, how), listener(context)
+    sender = Sender(context, how)
+    port = listener(context)
     assert not sender.send(0), "nobody has said where"
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -235,7 +265,8 @@ def test_chunks_take_other_ways_until_there_is_a_connection_and_after_it_broke(
     port.bind(f"tcp://127.0.0.1:{number}")
     sender.until(lambda: sender.send(1))
     name, payload = port.recv_multipart()
-    expected, announcement = frames.encode_chunk(CHUNK._replace(index=1)), announced(sender.words[0])
+    expected = frames.encode_chunk(CHUNK._replace(index=1))
+    announcement = announced(sender.words[0])
     assert (name, announcement.head) == (announcement.name, expected)
     if how == "clear":
         assert (name, payload) == (expected, PAYLOAD)
@@ -246,8 +277,11 @@ def test_chunks_take_other_ways_until_there_is_a_connection_and_after_it_broke(
         "link", "tcp://127.0.0.1:1", WHO.model_copy(update={"bulk_port": number, how: True})
     )  # once more
     assert sender.lanes.row("link") == {
-        "at": f"tcp://127.0.0.1:{number}", "clear": how == "clear", "why": "", "failed": False,
-    }  # fmt: skip
+        "at": f"tcp://127.0.0.1:{number}",
+        "clear": how == "clear",
+        "why": "",
+        "failed": False,
+    }
     port.close(0)
     sender.until(lambda: bool(sender.lost))
     for _ in range(MAX_REPEATS + 2):  # what was lost comes again, which is no fault of its own
@@ -321,12 +355,15 @@ def test_a_receiver_may_be_full_for_longer_than_a_machine_is_waited_for(context:
 def test_a_connection_outlives_a_receiver_that_takes_nothing_for_ten_seconds(context: zmq.Context) -> None:
     sender, port = met(context, ["clear"], clear=True)
     sender.until(lambda: sender.send(0))
-    sent, chunk, full_at = 1, bytes(1 << 20), time.monotonic()
+    sent = 1
+    chunk = bytes(1 << 20)
+    full_at = time.monotonic()
 
     def stalls() -> bool:
         nonlocal sent, full_at
         if sender.send(sent, chunk):  # until every queue on the way is full
-            sent, full_at = sent + 1, time.monotonic()
+            sent = sent + 1
+            full_at = time.monotonic()
         return time.monotonic() > full_at + 10
 
     sender.until(stalls)

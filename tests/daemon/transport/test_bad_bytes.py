@@ -58,7 +58,8 @@ def exact(world: int, count: int) -> list[bytes]:
 
 @pytest.mark.parametrize("count", [100, 700_000])
 def test_a_damaged_chunk_is_dropped_counted_and_fetched_elsewhere(fleet: Fleet, count: int) -> None:
-    a, b = fleet.start(name="alpha"), fleet.start(name="beta")
+    a = fleet.start(name="alpha")
+    b = fleet.start(name="beta")
     victim = a.peek()["me"]["peer"]
     c = fleet.start(name="gamma", before=FLIP.format(victims=[victim]))
     fabric = ZmqFabric([0, 1, 2], Mode.FAITHFUL, Order.MACHINE, [a, b, c])
@@ -190,7 +191,8 @@ def test_a_message_that_is_too_large_is_cut_off(fleet: Fleet, context: zmq.Conte
     before = peer.peek()
     with context.socket(zmq.DEALER) as sock:
         sock.identity = b"00000000000000aa:1-x:c"
-        sock.linger, sock.rcvtimeo = 0, 10_000
+        sock.linger = 0
+        sock.rcvtimeo = 10_000
         with sock.get_monitor_socket(zmq.EVENT_DISCONNECTED) as monitor:
             sock.connect(before["me"]["local_endpoint"])
             sock.send(frames.encode(Hello(who=ME)))

@@ -39,7 +39,8 @@ def listener() -> Iterator[socket.socket]:
 
 
 def knock(endpoint: str) -> list[str]:
-    epoll, said = Epoll(), []
+    epoll = Epoll()
+    said = []
     knocker = ConnectProbe(epoll)
     knocker.ask(endpoint, endpoint, said.append)
     while not said:
@@ -57,7 +58,8 @@ def test_who_listens_is_found_and_who_does_not_is_told_why(listener: socket.sock
 
 
 def test_nothing_is_heard_of_an_attempt_that_was_given_up() -> None:
-    epoll, said = Epoll(), []
+    epoll = Epoll()
+    said = []
     knocker = ConnectProbe(epoll)
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full:
         endpoint = f"tcp://127.0.0.1:{full.getsockname()[1]}"

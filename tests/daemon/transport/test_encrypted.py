@@ -21,7 +21,8 @@ from frogzmq.wire.messages import Bye, Control, Have
 @pytest.fixture
 def ends(tmp_path: Path) -> Iterator[tuple[End, End]]:
     """Two machines; the first has dialled the second."""
-    one, two = End(tmp_path / "one"), End(tmp_path / "two")
+    one = End(tmp_path / "one")
+    two = End(tmp_path / "two")
     join(one, two)
     yield one, two
     one.close()
@@ -47,7 +48,8 @@ def test_the_largest_chunk_arrives_whichever_side_has_dialled(ends: tuple[End, E
 
 def test_the_largest_message_and_announcement_arrive(ends: tuple[End, End]) -> None:
     one, two = ends
-    bye, have = Bye(reason="enough"), Have(peer=two.who.peer, gid=GID, seq=1, parts=[0])
+    bye = Bye(reason="enough")
+    have = Have(peer=two.who.peer, gid=GID, seq=1, parts=[0])
     one.fabric.attached[two.who.peer].control.send(padded(bye))
     until(lambda: bye in two.heard, one, two)
 

@@ -29,7 +29,8 @@ class Machine:
     """A relay with its carrier: what it sends waits in ``out`` of the net."""
 
     def __init__(self, net: Net, name: str, folder: Path) -> None:
-        self.net, self.name = net, name
+        self.net = net
+        self.name = name
         self.attached: dict[str, Any] = {}
         self.ready: dict[int, Callable[[], bool]] = {}
         self.epoll = select.epoll()

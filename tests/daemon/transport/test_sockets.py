@@ -40,7 +40,8 @@ def test_an_error_in_reading_one_socket_silences_none() -> None:
 def test_a_socket_that_is_reported_without_a_message_tells_of_the_next_ones() -> None:
     with select.epoll() as epoll:
         sockets = Sockets(Counters(), epoll)
-        reader, writer = sockets.context.socket(zmq.PULL), sockets.context.socket(zmq.PUSH)
+        reader = sockets.context.socket(zmq.PULL)
+        writer = sockets.context.socket(zmq.PUSH)
         read: list[bytes] = []
         reader.bind("inproc://chunks")
         sockets.watch_messages(reader, lambda frame, more: read.append(frame.bytes))

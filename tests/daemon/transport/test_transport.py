@@ -68,7 +68,8 @@ def pair(a: PeerProcess, b: PeerProcess, **changes: object) -> tuple[Local, Loca
 
 
 def test_two_peers_reduce_and_take_leave(fleet: Fleet) -> None:
-    one, two = fleet.start(), fleet.start()
+    one = fleet.start()
+    two = fleet.start()
     a, b = pair(one, two)
     for seq in range(1, 4):
         for value, local in ((1, a), (2, b)):
@@ -83,7 +84,8 @@ def test_two_peers_reduce_and_take_leave(fleet: Fleet) -> None:
 
 def test_peers_on_other_machines_talk_encrypted(fleet: Fleet) -> None:
     one, two = (fleet.start(config='advertise = ["127.0.0.1"]') for _ in range(2))
-    a, b = one.local(), two.local()
+    a = one.local()
+    b = two.local()
     who = [local.welcome.who.model_copy(update={"netns": "elsewhere"}) for local in (a, b)]
     # What a peer says of itself is the truth, and dialled in the clear from then on: so the one looked at
     # must call first, and the other must let it in.
@@ -168,10 +170,16 @@ def test_garbage_is_counted_against_its_sender_and_nobody_else_notices(
     assert isinstance(frames.decode([socket.recv()]), Welcome)
     chunk = frames.MAGIC + bytes((PROTOCOL, 32))
     garbage = [
-        [b""], [b"GET / HTTP/1.1"], [frames.MAGIC + bytes((PROTOCOL, 200))], [chunk], [chunk, b"x" * 100],
-        [frames.MAGIC + bytes((PROTOCOL, 4)) + b"{"], [b"x"] * 40, [os.urandom(90), os.urandom(1000)],
+        [b""],
+        [b"GET / HTTP/1.1"],
+        [frames.MAGIC + bytes((PROTOCOL, 200))],
+        [chunk],
+        [chunk, b"x" * 100],
+        [frames.MAGIC + bytes((PROTOCOL, 4)) + b"{"],
+        [b"x"] * 40,
+        [os.urandom(90), os.urandom(1000)],
         [frames.MAGIC + bytes((PROTOCOL, 4)) + b"{}" + bytes(limits.CONTROL_BYTES)],
-    ]  # fmt: skip
+    ]
     for parts in garbage:
         socket.send_multipart(parts)
     snapshot = peer.wait_for(lambda now: now["counters"]["rejected_frames"] >= len(garbage))
@@ -215,7 +223,8 @@ def test_a_configured_address_where_nobody_is_does_no_harm(fleet: Fleet) -> None
 
 
 def test_a_killed_peer_is_named_to_the_ranks_that_need_it(fleet: Fleet) -> None:
-    one, two = fleet.start(), fleet.start(name="beta")
+    one = fleet.start()
+    two = fleet.start(name="beta")
     a, _ = pair(one, two)
     a.post(1, SUM, bytes(16))
     started = time.monotonic()
@@ -227,7 +236,8 @@ def test_a_killed_peer_is_named_to_the_ranks_that_need_it(fleet: Fleet) -> None:
 
 
 def test_sigterm_under_load_is_clean(fleet: Fleet) -> None:
-    one, two = fleet.start(), fleet.start()
+    one = fleet.start()
+    two = fleet.start()
     a, b = pair(one, two)
     data = np.ones(4, np.float32).tobytes()
     for seq in range(1, 61):

@@ -76,8 +76,9 @@ def test_who_subscribes_hears_what_happens_on_a_machine(fleet: Fleet, tmp_path: 
         hear(one, heard[0], lambda: any(row["state"] == "over" for row in of(0, "group")))
 
     assert [(op["op"], op["what"], op["bytes"]) for op in of(0, "op")] == [
-        (1, "all_reduce(SUM) of float32[1000]", 4000), (2, "all_reduce(SUM) of float32[1000000]", 4_000_000)
-    ]  # fmt: skip
+        (1, "all_reduce(SUM) of float32[1000]", 4000),
+        (2, "all_reduce(SUM) of float32[1000000]", 4_000_000),
+    ]
     given = [
         {(row["op"], *row["ranks"]): row["digests"] for row in of(machine, "contribution")}
         for machine in (0, 1)

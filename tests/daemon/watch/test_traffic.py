@@ -10,7 +10,8 @@ from frogzmq.memory.client import ArenaMap
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire import local as ranks
 
-OPS, COUNT = 6, 1 << 20
+OPS = 6
+COUNT = 1 << 20
 SIZE = 4 * COUNT
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (COUNT,))
 

@@ -20,8 +20,15 @@ from frogzmq.workbench.bench.spec import COLLECTIVES, GIVES, RankLayout, Spec, t
 
 UNIT = 2.0**-20
 NAMES = (
-    "all_reduce", "broadcast", "reduce", "all_gather", "gather", "scatter", "reduce_scatter", "all_to_all",
-)  # fmt: skip
+    "all_reduce",
+    "broadcast",
+    "reduce",
+    "all_gather",
+    "gather",
+    "scatter",
+    "reduce_scatter",
+    "all_to_all",
+)
 
 
 def test_eight_collectives_at_64_mib_unless_told() -> None:
@@ -49,9 +56,16 @@ def test_the_command_says_so_before_it_starts_anything() -> None:
 
 @pytest.mark.parametrize(
     ("collective", "held"),
-    [("all_reduce", 600), ("broadcast", 600), ("all_gather", 700), ("gather", 500), ("scatter", 500),
-     ("reduce_scatter", 700), ("all_to_all", 900)],
-)  # fmt: skip
+    [
+        ("all_reduce", 600),
+        ("broadcast", 600),
+        ("all_gather", 700),
+        ("gather", 500),
+        ("scatter", 500),
+        ("reduce_scatter", 700),
+        ("all_to_all", 900),
+    ],
+)
 def test_own_tensors_are_counted(collective: str, held: int) -> None:
     assert tensor_bytes(collective, 100, 3) == held
 

@@ -43,8 +43,11 @@ def test_ranks_get_their_places_and_lines_come_back() -> None:
         ranks.wait(60)
         dirs = [str(path) for path in ranks.runtime_dirs]
     assert [lines[rank] for rank in range(4)] == [
-        f"0@4@0@2@{dirs[0]}", f"1@4@1@2@{dirs[0]}", f"2@4@0@2@{dirs[1]}", f"3@4@1@2@{dirs[1]}",
-    ]  # fmt: skip
+        f"0@4@0@2@{dirs[0]}",
+        f"1@4@1@2@{dirs[0]}",
+        f"2@4@0@2@{dirs[1]}",
+        f"3@4@1@2@{dirs[1]}",
+    ]
     assert not folder.exists()
 
 

@@ -57,10 +57,17 @@ def test_the_slowest_rank_counts_iteration_by_iteration() -> None:
 
 def row(rank: int, host: int, **changes: Any) -> dict[str, Any]:
     base = {
-        "label": "gloo", "collective": "reduce", "nbytes": 8, "rank": rank, "host": host,
-        "began": 1.0 + rank, "ended": 5.0 + rank,
-        "cpu_s": 0.5, "sent": 100, "iterations": [1.0 + rank, 2.0 - rank],
-    }  # fmt: skip
+        "label": "gloo",
+        "collective": "reduce",
+        "nbytes": 8,
+        "rank": rank,
+        "host": host,
+        "began": 1.0 + rank,
+        "ended": 5.0 + rank,
+        "cpu_s": 0.5,
+        "sent": 100,
+        "iterations": [1.0 + rank, 2.0 - rank],
+    }
     return base | changes
 
 
@@ -76,9 +83,11 @@ def test_ranks_that_disagree_on_what_they_measured_are_an_error() -> None:
 
 def test_figures_come_from_the_own_blocks_only() -> None:
     blocks = [
-        block("gloo", [2.0, 4.0], cpu=6.0), block("frogzmq", [1.0, 2.0], cpu=3.0),
-        block("gloo", [6.0], cpu=4.0), block("gloo", [100.0], nbytes=4),
-    ]  # fmt: skip
+        block("gloo", [2.0, 4.0], cpu=6.0),
+        block("frogzmq", [1.0, 2.0], cpu=3.0),
+        block("gloo", [6.0], cpu=4.0),
+        block("gloo", [100.0], nbytes=4),
+    ]
     gloo = summarise("gloo", 1 << 20, blocks)
     frogzmq = summarise("frogzmq", 1 << 20, blocks)
     assert (gloo.count, gloo.median_s) == (3, 4.0)

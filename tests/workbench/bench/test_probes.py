@@ -64,7 +64,8 @@ def test_allocated_bytes_see_through_holes(tmp_path: Path) -> None:
 
 
 def test_arena_files_are_the_segments_in_its_directories(tmp_path: Path) -> None:
-    first, second = tmp_path / "memory", tmp_path / "disk"
+    first = tmp_path / "memory"
+    second = tmp_path / "disk"
     for path in (first / "arena.0", first / "arena.2", second / "arena.1", second / "other.0"):
         path.parent.mkdir(exist_ok=True)
         path.touch()

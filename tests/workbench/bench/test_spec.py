@@ -33,9 +33,16 @@ def test_sizes_are_read(text: str, nbytes: int) -> None:
 
 @pytest.mark.parametrize(
     ("text", "why"),
-    [("", "not understood"), ("4x", "not understood"), ("-4", "not understood"), ("3", "multiple of 4"),
-     ("0", "at least 4"), ("8g", "above the limit"), ("4k,", "not understood")],
-)  # fmt: skip
+    [
+        ("", "not understood"),
+        ("4x", "not understood"),
+        ("-4", "not understood"),
+        ("3", "multiple of 4"),
+        ("0", "at least 4"),
+        ("8g", "above the limit"),
+        ("4k,", "not understood"),
+    ],
+)
 def test_wrong_sizes_say_why(text: str, why: str) -> None:
     with pytest.raises(ValueError, match=why) as caught:
         parse_size(text)
@@ -49,8 +56,13 @@ def test_a_size_reads_back_as_bytes(nbytes: int) -> None:
 
 def test_format_size_keeps_three_digits() -> None:
     assert [format_size(n) for n in (4, 1000, 4096, 256 << 10, 6.4 * (1 << 20), 64 << 20)] == [
-        "4 B", "1000 B", "4 KiB", "256 KiB", "6.4 MiB", "64 MiB",
-    ]  # fmt: skip
+        "4 B",
+        "1000 B",
+        "4 KiB",
+        "256 KiB",
+        "6.4 MiB",
+        "64 MiB",
+    ]
 
 
 @given(st.integers(1, 9), st.integers(1, 9))

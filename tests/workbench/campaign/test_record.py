@@ -86,7 +86,9 @@ def test_another_file_is_no_record(tmp_path: Path, text: str, why: str) -> None:
 
 
 def test_an_interrupted_campaign_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path, said, taken = tmp_path / "record.json", list[str](), list[Turn]()
+    path = tmp_path / "record.json"
+    said = list[str]()
+    taken = list[Turn]()
 
     def take(turn: Turn, whole: Record, timeout_s: float) -> Run:
         if len(taken) == 2:

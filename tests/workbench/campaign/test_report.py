@@ -38,9 +38,10 @@ def test_medians_ratios_and_bands() -> None:
 
 def test_losses_are_equal_to_the_last_printed_digit_or_not() -> None:
     outcomes = {
-        "gloo": {"s": 1, "loss": 0.1234561}, "auto": {"s": 1, "loss": 0.1234559, "digest": "bb"},
+        "gloo": {"s": 1, "loss": 0.1234561},
+        "auto": {"s": 1, "loss": 0.1234559, "digest": "bb"},
         "shard": {"s": 1, "loss": 0.123457},
-    }  # fmt: skip
+    }
     (cell,) = cells(told("gloo,auto,shard", **outcomes))
     assert [row.losses for row in cell.rows] == [["0.123456"], ["0.123456"], ["0.123457"]]
     assert [row.same_loss for row in cell.rows] == [True, True, False]
@@ -74,7 +75,8 @@ def test_failed_runs_are_neither_counted_nor_dropped() -> None:
         in text
     )
     for each in whole.runs:
-        each.error, each.shards = "burnt", []
+        each.error = "burnt"
+        each.shards = []
     text = markdown([whole], [[]])
     assert "| auto | 0, 2 FAILED | - | - | - | - | - | - |" in text
 

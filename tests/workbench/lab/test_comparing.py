@@ -26,7 +26,8 @@ hosts = [
 
 def compare(folder: Path, *options: str) -> list[dict[str, Any]]:
     """The rows of a record of all_reduces between two machines."""
-    layout, record = folder / "two.toml", folder / "two.json"
+    layout = folder / "two.toml"
+    record = folder / "two.json"
     layout.write_text(LAYOUT)
     command = [sys.executable, "-m", "frogzmq", "lab", "bench", layout, "--cc", "bbr", "--rounds", "1"]
     subprocess.run(
@@ -48,8 +49,11 @@ def test_a_hundred_small_operations_in_a_row(tmp_path: Path) -> None:
     """The sums of a hundred sums would be no numbers any more."""
     rows = compare(tmp_path, "--sizes", "4,64KB", "--ops", "130")
     assert sorted((row["backend"], row["nbytes"]) for row in rows) == [
-        ("frogzmq", 4), ("frogzmq", 64_000), ("gloo", 4), ("gloo", 64_000),
-    ]  # fmt: skip
+        ("frogzmq", 4),
+        ("frogzmq", 64_000),
+        ("gloo", 4),
+        ("gloo", 64_000),
+    ]
 
 
 @pytest.mark.soak

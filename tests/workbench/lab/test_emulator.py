@@ -256,8 +256,11 @@ def test_machines_have_names_and_a_second_network() -> None:
         assert 0.030 <= hosts.rtts(network="vpn")[0] < 0.040
         said = subprocess.run(
             lab.command(1, ["sh", "-c", "hostname; getent hosts a a.vpn; cat /sys/class/net/frog*/mtu"]),
-            capture_output=True, text=True, check=True, timeout=30,
-        ).stdout  # fmt: skip
+            capture_output=True,
+            text=True,
+            check=True,
+            timeout=30,
+        ).stdout
         assert said.split() == ["b", "10.77.0.1", "a", "10.77.1.1", "a.vpn", "1500", "1280"]
         assert command("set", NAME, "vpn", "loss=100%").exit_code == 0
         assert hosts.rtts(1, network="vpn") == []  # cut, and the other one is not
@@ -283,8 +286,9 @@ def test_a_detached_lab_stays_until_it_is_taken_down() -> None:
         ping = ["ip", "netns", "exec", note.namespaces[0], sys.executable, "-c", PROBE]
         echo = subprocess.Popen(
             ["ip", "netns", "exec", note.namespaces[3], sys.executable, "-c", PROBE, "echo", "-"],
-            stdout=subprocess.PIPE, text=True,
-        )  # fmt: skip
+            stdout=subprocess.PIPE,
+            text=True,
+        )
         assert echo.stdout is not None
         assert echo.stdout.readline() == "listening\n"
         asked = subprocess.run(
@@ -314,7 +318,8 @@ def test_a_refused_command_says_so(lab: Lab) -> None:
 def test_a_name_is_taken_once_and_everything_goes(lab: Lab) -> None:
     with pytest.raises(ConfigError, match=f"a lab called '{NAME}' is up already"), Lab(lab.layout, NAME):
         pass
-    spaces, pid = lab.note.namespaces, lab.note.emulator
+    spaces = lab.note.namespaces
+    pid = lab.note.emulator
     sleeper = Hosts(lab).start(0, "echo", "-")
     lab.close()
     sleeper.communicate(timeout=10)
@@ -328,8 +333,10 @@ def test_what_a_killed_command_left_is_taken_down() -> None:
     name = f"{NAME}-killed"
     process = subprocess.Popen(
         [sys.executable, "-m", "frogzmq", "lab", "up", "lan", "--name", name],
-        stdout=subprocess.PIPE, text=True, cwd=ROOT,
-    )  # fmt: skip
+        stdout=subprocess.PIPE,
+        text=True,
+        cwd=ROOT,
+    )
     assert process.stdout is not None
     for line in process.stdout:
         if line.startswith("up;"):
@@ -372,9 +379,13 @@ def test_run_starts_every_rank_and_says_who_printed_what() -> None:
     done = lab_run("--ranks-per-host", "2", "--", sys.executable, "-c", RANK, "-", "0")
     assert done.returncode == 0, done.stderr
     assert sorted(done.stdout.splitlines()) == [
-        "newyork.4 | 4 0 6", "newyork.5 | 5 1 6", "seattle-1.0 | 0 0 6", "seattle-1.1 | 1 1 6",
-        "seattle-2.2 | 2 0 6", "seattle-2.3 | 3 1 6",
-    ]  # fmt: skip
+        "newyork.4 | 4 0 6",
+        "newyork.5 | 5 1 6",
+        "seattle-1.0 | 0 0 6",
+        "seattle-1.1 | 1 1 6",
+        "seattle-2.2 | 2 0 6",
+        "seattle-2.3 | 3 1 6",
+    ]
 
 
 def test_run_ends_all_when_one_fails_or_time_is_over() -> None:

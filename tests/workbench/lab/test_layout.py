@@ -15,9 +15,13 @@ from frogzmq.workbench.lab.main import app
 
 FLOORS = {
     "gigabit": 0.064,
-    "homes": 3.2, "lan": 0.32, "lan-and-vpn": 0.064, "seattle-newyork": 1.6, "transatlantic": 0.64,
+    "homes": 3.2,
+    "lan": 0.32,
+    "lan-and-vpn": 0.064,
+    "seattle-newyork": 1.6,
+    "transatlantic": 0.64,
     "wifi": 64 / 15,
-}  # fmt: skip
+}
 """Seconds for 8 MB without latency: 64 Mbit at the slowest direction of any host."""
 
 
@@ -107,7 +111,7 @@ def test_what_a_file_says(tmp_path: Path) -> None:
         ('queue = "20ms"', 'queue = "many"', r"hosts.1.queue = 'many' .*a number of bytes"),
         ("[[hosts]]", "[[host", r"not a TOML file"),
     ],
-)  # fmt: skip
+)
 def test_what_is_wrong_is_said_with_its_place(tmp_path: Path, old: str, new: str, complaint: str) -> None:
     assert old in TEXT
     with pytest.raises(ConfigError, match=complaint) as caught:
@@ -141,7 +145,7 @@ def test_single_lines_and_paths_change(tmp_path: Path) -> None:
         ("a:z", "loss", "1%", "a:z: .*a path names 'z'"),
         ("a>c", "delay", "1", "a>c: paths.2.delay = '1' .*a time such as"),
     ],
-)  # fmt: skip
+)
 def test_a_wrong_change_is_refused(tmp_path: Path, what: str, key: str, value: str, complaint: str) -> None:
     with pytest.raises(ConfigError, match=complaint):
         read(tmp_path, TEXT).changed(what, {key: value})

@@ -85,7 +85,8 @@ def settled(lab: Lab, source: int) -> LinkStats:
     deadline = time.monotonic() + 10
     while True:
         stats = lab.emulator.stats()
-        way, line = stats.paths[source][1 - source], stats.down[1 - source]
+        way = stats.paths[source][1 - source]
+        line = stats.down[1 - source]
         if line.packets + line.dropped == way.packets or time.monotonic() > deadline:
             return stats
         time.sleep(0.02)
@@ -151,10 +152,11 @@ def test_four_hosts_keep_their_lines_full_both_ways() -> None:
         givers = [
             subprocess.Popen(
                 lab.command(i, [*start, "give", str(size), lab.address((i + 1) % 4)]),
-                stdout=subprocess.PIPE, text=True,
+                stdout=subprocess.PIPE,
+                text=True,
             )
             for i in range(4)
-        ]  # fmt: skip
+        ]
         sent = [json.loads(giver.communicate(timeout=100)[0]) for giver in givers]
         got = [json.loads(sink.communicate(timeout=100)[0]) for sink in sinks]
         used = sum(psutil.Process(lab.note.emulator).cpu_times()[:2])

@@ -49,9 +49,12 @@ def spread(size: int, turns: int, rate: str) -> tuple[list[float], list[dict[str
     said: dict[int, list[str]] = {rank: [] for rank in range(HOSTS)}
     with Lab(layout, f"spread-{os.getpid()}") as lab:
         code = run(
-            lab, [sys.executable, "-c", RANK, str(size), str(turns)], timeout_s=100 + turns * 30,
-            on_line=lambda rank, line: said[rank].append(line), declare=True,
-        )  # fmt: skip
+            lab,
+            [sys.executable, "-c", RANK, str(size), str(turns)],
+            timeout_s=100 + turns * 30,
+            on_line=lambda rank, line: said[rank].append(line),
+            declare=True,
+        )
         came = [line.bytes / size / turns for line in Emulator(lab.note.control).stats().down]
     assert code == 0, said
     took = [float(line.split()[1]) for line in said[0] if line.startswith("took")]

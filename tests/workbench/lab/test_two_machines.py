@@ -76,6 +76,8 @@ def test_an_all_reduce_costs_its_bytes_and_the_float16_hook_halves_them(
     seen = {line.split()[1]: json.loads(line.split(" ", 2)[2]) for line in lines if line.startswith("SEEN")}
     for name, part in {"all_reduce": 1.0, "float16": 0.5}.items():
         least_s = part * nbytes * 8 / rate
-        print(f"{name}: {seen[name]['s'] / least_s:.2f} of the least time, "
-              f"{max(seen[name]['sent']) / (part * nbytes):.3f} times the bytes")  # fmt: skip
+        print(
+            f"{name}: {seen[name]['s'] / least_s:.2f} of the least time, "
+            f"{max(seen[name]['sent']) / (part * nbytes):.3f} times the bytes"
+        )
         assert max(seen[name]["sent"]) < 1.08 * part * nbytes  # packets have headers, and are acknowledged

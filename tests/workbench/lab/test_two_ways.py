@@ -42,12 +42,14 @@ dist.destroy_process_group()
 def test_bytes_take_the_fast_network_and_go_on_over_the_slow_one(tmp_path) -> None:
     if refusal():
         pytest.skip(refusal())
-    layout, over = load_layout("lan-and-vpn"), tmp_path / "over"
+    layout = load_layout("lan-and-vpn")
+    over = tmp_path / "over"
     said: list[list] = []
 
     def at(network: str | None, seconds: float) -> str:
         """Wait until rank 0 reaches the other machine by that network; why it does."""
-        until, address = time.monotonic() + seconds, lab.address(1, network)
+        until = time.monotonic() + seconds
+        address = lab.address(1, network)
         while not said or f"/{address}:" not in said[-1][1]:
             assert time.monotonic() < until, said
             time.sleep(0.1)

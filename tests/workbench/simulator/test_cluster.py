@@ -48,9 +48,16 @@ def want(cluster: Cluster, descriptor: Descriptor, data: list[bytes]) -> bytes:
     seed=st.integers(0, 1 << 30),
 )
 def test_any_mode_route_delay_and_fault_gives_the_same_bits(
-    hosts: list[int], mode: Mode, order: Order, counts: list[int], delays: list[float],
-    loss: float, damage: float, duplicate: float, seed: int,
-) -> None:  # fmt: skip
+    hosts: list[int],
+    mode: Mode,
+    order: Order,
+    counts: list[int],
+    delays: list[float],
+    loss: float,
+    damage: float,
+    duplicate: float,
+    seed: int,
+) -> None:
     link = LinkModel(delay_s=0.01, jitter_s=0.005, rate=50e6, loss=loss, damage=damage, duplicate=duplicate)
     cluster = Cluster(hosts, seed=str(seed), link=link, mode=mode, order=order)
     cluster.join()

@@ -27,7 +27,8 @@ def test_a_short_day_on_ten_machines_that_are_not_all_linked() -> None:
 
 
 def test_one_seed_gives_one_history() -> None:
-    one, other = life_of(0), life_of(0)
+    one = life_of(0)
+    other = life_of(0)
     for life in (one, other):
         life.live(days=1, jobs_per_day=30)
     assert (one.stats, one.world.steps, one.world.now) == (other.stats, other.world.steps, other.world.now)

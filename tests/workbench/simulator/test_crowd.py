@@ -73,7 +73,8 @@ class Machines(RuleBasedStateMachine):
         self.odd.append(seats)
 
     def _contradict(self, seat: Seat, data: st.DataObject) -> None:
-        join, members = seat.join, list(seat.join.members)
+        join = seat.join
+        members = list(seat.join.members)
         what = data.draw(st.sampled_from(["no", "no", "less", "more", "options", "pid", "moved", "order"]))
         if what == "less" and join.rank < join.size - 1:
             members.pop()

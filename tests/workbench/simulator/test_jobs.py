@@ -145,13 +145,16 @@ class Storm:
     """Machines that die, come back, and lose their links, while their processes start anew."""
 
     def __init__(self, seed: int) -> None:
-        self.rng, self.alive, self.cuts = random.Random(seed), set("ABCDE"), list[tuple[str, str]]()
+        self.rng = random.Random(seed)
+        self.alive = set("ABCDE")
+        self.cuts = list[tuple[str, str]]()
         self.jobs = Gathered(5, LINE, f"storm {seed}")
         for name in "ABCDE":
             self.jobs.join(name, low=2, high=5)
 
     def one_thing(self) -> None:
-        what, name = self.rng.randrange(5), self.rng.choice("ABCDE")
+        what = self.rng.randrange(5)
+        name = self.rng.choice("ABCDE")
         if what == 0 and len(self.alive) > 2 and name in self.alive:
             self.jobs.peers[name].kill()
             self.alive.discard(name)
@@ -239,7 +242,8 @@ def test_a_change_is_made_once_though_links_break() -> None:
         jobs.join(name, low=2, high=2)
     jobs.world.run(lambda: jobs.together("AB"), limit_s=10)
     (key,) = keys_of(jobs, "A", "B", 1)
-    rng, asked = random.Random(3), []
+    rng = random.Random(3)
+    asked = []
     for _ in range(40):
         asked.append(jobs.ask("A", StoreOp.ADD, key, amount=1))
         jobs.world.advance(rng.uniform(0, 0.003))
@@ -261,7 +265,8 @@ def test_keys_of_a_dead_machine_are_errors_and_the_others_stay() -> None:
     for name in "ABC":
         jobs.join(name, low=3, high=3)
     jobs.world.run(lambda: jobs.together("ABC"), limit_s=10)
-    of_b, of_c = keys_of(jobs, "A", "B", 1)[0], keys_of(jobs, "A", "C", 1)[0]
+    of_b = keys_of(jobs, "A", "B", 1)[0]
+    of_c = keys_of(jobs, "A", "C", 1)[0]
     jobs.world.advance(0.1)
     for key in (of_b, of_c):
         jobs.ask("A", StoreOp.SET, key, value=b"x")

@@ -62,14 +62,22 @@ def jobs(draw: st.DrawFn) -> tuple[list[int], list[Descriptor]]:
     seed=st.integers(0, 1 << 30),
 )
 def test_every_rank_gets_its_bytes_whatever_happens_on_the_way(
-    job: tuple[list[int], list[Descriptor]], mode: Mode, order: Order, delays: list[float],
-    loss: float, damage: float, duplicate: float, chunk: int, seed: int,
-) -> None:  # fmt: skip
+    job: tuple[list[int], list[Descriptor]],
+    mode: Mode,
+    order: Order,
+    delays: list[float],
+    loss: float,
+    damage: float,
+    duplicate: float,
+    chunk: int,
+    seed: int,
+) -> None:
     placement, calls = job
     link = LinkModel(delay_s=0.01, jitter_s=0.005, rate=50e6, loss=loss, damage=damage, duplicate=duplicate)
     core = CoreSettings(chunk_bytes=chunk)
-    cluster = Cluster([0, 0, 0], seed=str(seed), link=link, settings=core, mode=mode, order=order,
-                      placement=placement)  # fmt: skip
+    cluster = Cluster(
+        [0, 0, 0], seed=str(seed), link=link, settings=core, mode=mode, order=order, placement=placement
+    )
     cluster.join()
     assert not cluster.errors
     data = [inputs(call, cluster.size, seed + index) for index, call in enumerate(calls)]

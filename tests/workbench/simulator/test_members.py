@@ -27,7 +27,8 @@ class Seeded(Cluster):
 
     def watch(self, peer: SimPeer) -> None:
         effects = peer.driver.effects
-        dial, ignore = effects[Dial], effects[PeerDown]
+        dial = effects[Dial]
+        ignore = effects[PeerDown]
 
         def dialled(effect: Dial) -> None:
             self.dials.append((self.world.now, peer.name, effect.endpoint))
@@ -149,7 +150,8 @@ def test_a_peer_that_lost_everyone_calls_the_addresses_of_its_settings() -> None
 def test_halves_that_were_cut_find_each_other_again() -> None:
     cluster = Seeded([0] * 12)
     cluster.world.run(lambda: cluster.living() == {12}, 10.0)
-    left, right = "ABCDEF", "GHIJKL"
+    left = "ABCDEF"
+    right = "GHIJKL"
     for a in left:
         for b in right:
             cluster.network.cut(a, b)

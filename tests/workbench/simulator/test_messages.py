@@ -128,8 +128,10 @@ def test_every_message_is_received_once_and_in_order(data: st.DataObject) -> Non
     link = data.draw(st.sampled_from([LinkModel(), BAD]))
     seed = str(data.draw(st.integers(0, 1 << 20)))
     cluster = joined(hosts, settings=SMALL, link=link, seed=seed)
-    messages, size = cluster.messages, cluster.size
-    rank, tag = st.integers(0, size - 1), st.integers(0, 2)
+    messages = cluster.messages
+    size = cluster.size
+    rank = st.integers(0, size - 1)
+    tag = st.integers(0, 2)
     sizes = st.sampled_from([0, 1, 5000, 40_000, 100_000])
     plan = data.draw(st.lists(st.tuples(rank, rank, tag, st.booleans(), st.booleans()), max_size=30))
     bytes_of = {(dst, tag): data.draw(sizes) for dst in range(size) for tag in range(3)}
@@ -248,8 +250,14 @@ def test_messages_between_collectives_take_none_of_their_numbers() -> None:
     waits = cluster.peers["B"].core.snapshot(cluster.world.now)["groups"][0]["mail"]
     assert (waits["waits"], waits["received"]) == (2, 1)
     assert waits["waiting"][0] | {"age_s": 0} == {
-        "what": "send", "rank": 0, "peer_rank": 1, "tag": 0, "bytes": 4, "dtype": "uint8", "age_s": 0,
-    }  # fmt: skip
+        "what": "send",
+        "rank": 0,
+        "peer_rank": 1,
+        "tag": 0,
+        "bytes": 4,
+        "dtype": "uint8",
+        "age_s": 0,
+    }
 
 
 @pytest.mark.parametrize("hosts", [[3], [2, 1], [1, 2]])
@@ -271,7 +279,8 @@ def test_bytes_that_a_rank_is_reading_outlive_the_group(hosts: list[int], size: 
 @pytest.mark.parametrize("hosts", [[2], [1, 1]])
 def test_small_messages_are_asked_for_as_fast_as_they_are_read(hosts: list[int]) -> None:
     cluster = joined(hosts)
-    messages, count = cluster.messages, 300
+    messages = cluster.messages
+    count = 300
     messages.read_small_s = 0.01
     got = [messages.receive(1, 0, 20_000) for _ in range(count)]
     for number in range(count):
@@ -290,14 +299,16 @@ def test_whatever_ends_nothing_is_left_and_nobody_hangs(data: st.DataObject) -> 
     hosts = data.draw(st.sampled_from([[3], [1, 1], [2, 1], [1, 1, 1]]))
     link = data.draw(st.sampled_from([LinkModel(), LinkModel(loss=0.1, jitter_s=0.003)]))
     cluster = joined(hosts, settings=SMALL, link=link, seed=str(data.draw(st.integers(0, 1000))))
-    messages, ranks = cluster.messages, list(range(cluster.size))
+    messages = cluster.messages
+    ranks = list(range(cluster.size))
     there: list[int] = list(ranks)
     got: list[tuple[int, int]] = []
     from_oneself: dict[tuple[int, int], bool] = {}
     for _ in range(data.draw(st.integers(1, 25))):
         if len(there) < 2:
             break
-        src, dst = data.draw(st.sampled_from(there)), data.draw(st.sampled_from(ranks))
+        src = data.draw(st.sampled_from(there))
+        dst = data.draw(st.sampled_from(ranks))
         size = data.draw(st.sampled_from([0, 100, 40_000, 200_000]))
         what = data.draw(
             st.sampled_from(["send", "send", "withhold", "recv", "anyone", "leave", "wait", "wait"])

@@ -142,9 +142,14 @@ def test_small_ops_never_wait_and_large_ones_two_round_trips() -> None:
     seed=st.integers(0, 1 << 30),
 )
 def test_any_change_at_any_time_gives_the_same_bits(
-    hosts: list[int], changes: list[tuple[float, int, float]], counts: list[int], pause: float,
-    cuts: list[tuple[float, int]], loss: float, seed: int,
-) -> None:  # fmt: skip
+    hosts: list[int],
+    changes: list[tuple[float, int, float]],
+    counts: list[int],
+    pause: float,
+    cuts: list[tuple[float, int]],
+    loss: float,
+    seed: int,
+) -> None:
     link = LinkModel(delay_s=0.03, jitter_s=0.02, rate=50e6, loss=loss)
     cluster = Cluster(hosts, seed=str(seed), link=link, mode=Mode.SHARD)
     cluster.join()

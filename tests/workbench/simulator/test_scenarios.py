@@ -91,8 +91,10 @@ def test_another_number_of_peers_keeps_what_happens_in_proportion() -> None:
         return [event.peers for event in read(name).sized(peers).events]
 
     assert (many("birth", 200), many("birth", 20), many("birth", 2000)) == (
-        [10, 10, 20, 20], [1, 1, 2, 2], [10, 10, 20, 20],
-    )  # fmt: skip
+        [10, 10, 20, 20],
+        [1, 1, 2, 2],
+        [10, 10, 20, 20],
+    )
     assert (many("split", 1000)[0], many("split", 100)[0], many("split", 4000)[0]) == (500, 50, 2000)
 
 

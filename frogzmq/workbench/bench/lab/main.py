@@ -104,18 +104,23 @@ class Pccl:
 
     def __call__(self, tensor: torch.Tensor) -> None:
         """Sum in as many parts as there are connections: each takes one."""
-        pccl, kind = self._pccl, self._pccl.DataType.FLOAT
+        pccl = self._pccl
+        kind = self._pccl.DataType.FLOAT
         parts = tensor.chunk(POOL)
         ops = [
             pccl.ReduceOpDescriptor.from_torch(
-                part, part,
+                part,
+                part,
                 pccl.ReduceDescriptor(
-                    part.numel(), pccl.ReduceOp.SUM, tag, pccl.ReduceOperandDescriptor(kind),
+                    part.numel(),
+                    pccl.ReduceOp.SUM,
+                    tag,
+                    pccl.ReduceOperandDescriptor(kind),
                     pccl.QuantizationOptions(kind, pccl.QuantizationAlgorithm.NONE),
                 ),
             )
             for tag, part in enumerate(parts)
-        ]  # fmt: skip
+        ]
         self._comm.all_reduce_multiple_with_retry(ops, max_in_flight=POOL)
 
     def close(self) -> None:
@@ -135,7 +140,8 @@ class Pccl:
 MARK = "frogzmq-lab-bench "
 """What a line of results begins with."""
 BACKENDS = ("gloo", "frogzmq")
-RIVAL_S, PATIENCE = 120.0, 10.0
+RIVAL_S = 120.0
+PATIENCE = 10.0
 """Another system has so long, and so many times as long as these two took together."""
 
 
@@ -216,24 +222,28 @@ def _measure(
         rows.append(row)
         print(
             f"{name} {control} {row['backend']} {row['nbytes']} bytes: {row['median_s']:.3f} s "
-            f"({row['median_s'] / row['floor_s']:.2f} of the floor)", file=sys.stderr, flush=True,
-        )  # fmt: skip
+            f"({row['median_s'] / row['floor_s']:.2f} of the floor)",
+            file=sys.stderr,
+            flush=True,
+        )
 
     with Lab(layout, f"bench-{name.rsplit('/', 1)[-1].removesuffix('.toml')}", congestion=control) as lab:
         words = [str(lab.note.control), ",".join(map(str, sizes)), str(rounds), str(ops)]
 
         def ranks(systems: str, limit_s: float = 0.0) -> int:
-            python, worker = (
-                [sys.executable, "-P", "-m"],
-                ["frogzmq.workbench.bench.lab.worker", systems, *words],
-            )
+            python = [sys.executable, "-P", "-m"]
+            worker = ["frogzmq.workbench.bench.lab.worker", systems, *words]
             if systems == "mpi":  # mpi4py ends all ranks when one fails
                 command = [*python, "mpi4py", "-m", *worker]
                 return launch(lab, command, per_host, partial(heard, systems), limit_s)
             return run(
-                lab, [*python, *worker], per_host, timeout_s=limit_s, declare=declare,
+                lab,
+                [*python, *worker],
+                per_host,
+                timeout_s=limit_s,
+                declare=declare,
                 on_line=lambda rank, line: heard(f"rank {rank}", line),
-            )  # fmt: skip
+            )
 
         began = time.monotonic()
         code = ranks(",".join(BACKENDS))
@@ -259,16 +269,25 @@ def table(rows: list[dict[str, Any]]) -> Table:
         gloo = [r["median_s"] for r in rows if r["backend"] == "gloo" and all(r[k] == row[k] for k in same)]
         ratio = f"{gloo[0] / row['median_s']:.2f}" if gloo and row["backend"] != "gloo" else ""
         out.add_row(
-            row["layout"], row["cc"], decimal(row["nbytes"]), row["backend"],
-            f"{row['median_s']:.3f}", f"{min(row['times_s']):.3f}-{max(row['times_s']):.3f}", ratio,
-            f"{row['median_s'] / row['floor_s']:.2f}", f"{max(row['sent']) / row['nbytes']:.2f} x",
-        )  # fmt: skip
+            row["layout"],
+            row["cc"],
+            decimal(row["nbytes"]),
+            row["backend"],
+            f"{row['median_s']:.3f}",
+            f"{min(row['times_s']):.3f}-{max(row['times_s']):.3f}",
+            ratio,
+            f"{row['median_s'] / row['floor_s']:.2f}",
+            f"{max(row['sent']) / row['nbytes']:.2f} x",
+        )
     return out
 
 
 def summary(label: str, nbytes: int, times: list[float], sent: list[float]) -> dict[str, Any]:
     """One row: seconds of the slowest rank of each op; bytes that each host sent per op."""
     return {
-        "backend": label, "nbytes": nbytes, "times_s": times, "median_s": statistics.median(times),
+        "backend": label,
+        "nbytes": nbytes,
+        "times_s": times,
+        "median_s": statistics.median(times),
         "sent": sent,
-    }  # fmt: skip
+    }

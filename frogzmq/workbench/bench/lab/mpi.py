@@ -34,15 +34,40 @@ def launch(
     """Run ``command`` as ranks of one MPI job, and return its exit code; ``on_line`` gets what they print."""
     machines = lab.note.namespaces
     words = [
-        launcher(), "--allow-run-as-root", "--timeout", f"{timeout_s:.0f}", "--host", ",".join(machines),
-        "--map-by", f"ppr:{per_host}:node:oversubscribe", "--bind-to", "none",
-        "--mca", "pml", "ob1", "--mca", "btl_tcp_if_include", DEVICE, "--prtemca", "prte_if_include", DEVICE,
-        "--prtemca", "plm_ssh_agent", f"{sys.executable} -P -m frogzmq.workbench.bench.lab.mpi", *command,
-    ]  # fmt: skip
+        launcher(),
+        "--allow-run-as-root",
+        "--timeout",
+        f"{timeout_s:.0f}",
+        "--host",
+        ",".join(machines),
+        "--map-by",
+        f"ppr:{per_host}:node:oversubscribe",
+        "--bind-to",
+        "none",
+        "--mca",
+        "pml",
+        "ob1",
+        "--mca",
+        "btl_tcp_if_include",
+        DEVICE,
+        "--prtemca",
+        "prte_if_include",
+        DEVICE,
+        "--prtemca",
+        "plm_ssh_agent",
+        f"{sys.executable} -P -m frogzmq.workbench.bench.lab.mpi",
+        *command,
+    ]
     process = subprocess.Popen(
-        named(machines[0], words), env=common_environment(lab), stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", start_new_session=True,
-    )  # fmt: skip
+        named(machines[0], words),
+        env=common_environment(lab),
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        errors="replace",
+        start_new_session=True,
+    )
     try:
         assert process.stdout is not None
         with process.stdout:

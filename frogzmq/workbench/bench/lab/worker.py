@@ -31,7 +31,8 @@ class PathRank:
 
     def __init__(self, control: Path, systems: list[str]) -> None:
         dist.init_process_group("gloo", timeout=TIMEOUT)
-        self.rank, self.size = dist.get_rank(), dist.get_world_size()
+        self.rank = dist.get_rank()
+        self.size = dist.get_world_size()
         self.emulator = Emulator(control)
         self.systems = {name: self._joined(name) for name in systems}
         for reduce in self.systems.values():
@@ -66,7 +67,8 @@ class PathRank:
         dist.barrier()
         before = self.sent()
         dist.barrier()
-        each, began = [], time.perf_counter()
+        each = []
+        began = time.perf_counter()
         for _ in range(ops + 1):
             start = time.perf_counter()
             reduce(tensor)
