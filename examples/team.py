@@ -35,14 +35,14 @@ def main() -> None:
     checkpoint = frogzmq.Checkpoint(args.checkpoint, seconds=5) if args.checkpoint else None
 
     team = frogzmq.Team(model, optimizer, checkpoint=checkpoint)
-    for x, y in team.batches(TensorDataset(train_x, train_y), batch=128, epochs=args.epochs):
+    for x, y in team.batches(TensorDataset(train_x, train_y), global_batch_size=128, epochs=args.epochs):
         time.sleep(len(x) * args.slow * 2e-4)
         nn.functional.cross_entropy(team.model(x), y).backward()
         optimizer.step()
         optimizer.zero_grad()
-        if team.shares:  # not while it catches up
+        if team.local_batch_sizes:  # not while it catches up
             time.sleep(0.1)
-        if team.epoch_ends and (team.epoch + 1) % 5 == 0:
+        if team.is_epoch_end and (team.epoch + 1) % 5 == 0:
             accuracy = (model(test_x).argmax(1) == test_y).float().mean()
             print(f"epoch {team.epoch + 1}/{args.epochs}  held-out accuracy {accuracy:.4f}", flush=True)
     print(f"parameters {parameter_hash(model)}")

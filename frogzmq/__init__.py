@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from frogzmq.backend.receipts import compare_fingerprints, compare_receipts, fingerprint, receipts
-    from frogzmq.backend.rendezvous.init_method import waiting
+    from frogzmq.backend.rendezvous.init_method import num_nodes_waiting, waiting
     from frogzmq.client.client import Client
     from frogzmq.client.options import Options
     from frogzmq.client.progress import stats
@@ -61,6 +61,7 @@ __all__ = [
     "compare_receipts",
     "fingerprint",
     "install",
+    "num_nodes_waiting",
     "receipts",
     "register",
     "stats",
@@ -75,6 +76,7 @@ _HOMES = {
     "compare_fingerprints": "frogzmq.backend.receipts",
     "compare_receipts": "frogzmq.backend.receipts",
     "fingerprint": "frogzmq.backend.receipts",
+    "num_nodes_waiting": "frogzmq.backend.rendezvous.init_method",
     "receipts": "frogzmq.backend.receipts",
     "stats": "frogzmq.client.progress",
     "waiting": "frogzmq.backend.rendezvous.init_method",

@@ -15,9 +15,19 @@ import re
 import warnings
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Annotated, Literal, TypeVar, get_args
+from typing import Annotated, Any, Literal, TypeVar, get_args
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
+from pydantic import (
+    AliasChoices,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    SerializerFunctionWrapHandler,
+    ValidationError,
+    model_serializer,
+    model_validator,
+)
 from pydantic_core import ErrorDetails
 
 from frogzmq.errors import ConfigError
@@ -51,6 +61,7 @@ VARIABLES: dict[str, tuple[str, str]] = {
 """What each environment variable sets, and its default, as docs/SETTINGS.md has them."""
 
 LogLevel = Literal["debug", "info", "warning", "error"]
+Encryption = Literal["full", "control", "off"]
 
 _AMOUNT = re.compile(r"\s*(\d+(?:\.\d+)?)\s*(\D*?)\s*")
 _BYTES = {"": 1, "b": 1}
@@ -158,6 +169,14 @@ Rate = Annotated[float, BeforeValidator(as_rate), Field(ge=1e3, le=1e12)]  # bit
 Address = Annotated[str, BeforeValidator(_as_host)]
 Port = Annotated[int, Field(ge=0, lt=1 << 16)]
 
+_OLD_KEYS = {"encryption": "secrecy", "compression": "packing", "tcp_mss": "segment"}
+"""The older spelling of each setting that has two."""
+
+
+def _either_spelling(key: str) -> Any:
+    """Field metadata that accepts ``key`` and its older spelling. Errors name the one that was used."""
+    return Field(validation_alias=AliasChoices(key, _OLD_KEYS[key]))
+
 
 class PeerConfig(BaseModel):
     """What one machine's peer is told; every value has a default that works on a plain LAN.
@@ -188,7 +207,7 @@ class PeerConfig(BaseModel):
     """On the LAN, announce this machine and look for known ones (multicast DNS), while it knows any."""
     relay: bool = True
     """Pass connections on between machines that cannot dial each other; what is in them stays sealed."""
-    secrecy: Annotated[Literal["full", "control", "off"], BeforeValidator(as_word)] = "full"
+    encryption: Annotated[Encryption, BeforeValidator(as_word), _either_spelling("encryption")] = "full"
     """``full``: every byte between machines is encrypted and authenticated. ``control``: between machines of
     a local network that all say so, tensors travel in the clear and are still checked against digests that
     came encrypted. ``off``: nothing is encrypted, for a trusted network."""
@@ -204,13 +223,13 @@ class PeerConfig(BaseModel):
     congestion: Annotated[Literal["auto", "system"], BeforeValidator(as_word)] = "auto"
     """``auto``: connections that lose packets use BBR and those on a LAN cubic, if the kernel lets them;
     ``system``: its default."""
-    segment: Annotated[int, BeforeValidator(_as_segment)] = 0
+    tcp_mss: Annotated[int, BeforeValidator(_as_segment), _either_spelling("tcp_mss")] = 0
     """Most bytes in one TCP packet, such as ``1180``, where a path swallows larger ones; set it on both
     machines; 0: the system's choice."""
     lanes: Annotated[int, Field(ge=1, le=32)] = 2
     """Connections per pair of machines for chunks; twice as many over long paths that lose packets. More are
     slower on clean thin lines."""
-    packing: bool = True
+    compression: Annotated[bool, _either_spelling("compression")] = True
     """On lines below 600 Mbit/s, floats travel in a sixth fewer bytes (bfloat16: a third), without loss;
     never with ``secrecy = "control"``."""
     workers: Annotated[int, Field(ge=0, le=256)] = 0
@@ -222,6 +241,34 @@ class PeerConfig(BaseModel):
     begins at the folder of this file."""
     log_level: Annotated[LogLevel, BeforeValidator(as_word)] = "info"
     """Least severe line that the peer writes to stderr."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _reject_both_spellings(cls, data: object) -> object:
+        for key, old_key in _OLD_KEYS.items():
+            if isinstance(data, Mapping) and key in data and old_key in data:
+                raise ValueError(f"{key} and {old_key} are two names for the same setting. Keep only {key}")
+        return data
+
+    @model_serializer(mode="wrap")
+    def _dump_with_old_keys(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Use the older spellings in dumps, because every release can read those."""
+        return {_OLD_KEYS.get(key, key): value for key, value in dump(self).items()}
+
+    @property
+    def secrecy(self) -> Encryption:
+        """Alias of ``encryption``."""
+        return self.encryption
+
+    @property
+    def packing(self) -> bool:
+        """Alias of ``compression``."""
+        return self.compression
+
+    @property
+    def segment(self) -> int:
+        """Alias of ``tcp_mss``."""
+        return self.tcp_mss
 
 
 def environment(env: Mapping[str, str] | None = None) -> Mapping[str, str]:
@@ -304,7 +351,7 @@ def explain(source: str, detail: ErrorDetails, model: type[BaseModel], data: obj
     if detail["type"] == "missing":
         return f"{source}: {key} is missing"
     if isinstance(found, (dict, list)):
-        return f"{source}: {key or 'as a whole'}: {message}"
+        return f"{source}: {key}: {message}" if key else f"{source}: {message}"
     shown = f"{source}: {key} = {repr(found)[:_MOST_SHOWN]} is not allowed"
     if detail["type"] == "value_error" or message.startswith("Input should be "):
         return f"{shown}; it must be {message.removeprefix('Input should be ')}"

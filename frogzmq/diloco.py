@@ -132,10 +132,15 @@ class DiLoCo:
         return self._settings
 
     @property
-    def over(self) -> bool:
+    def finished(self) -> bool:
         """Whether a quorum has called ``finish``. Further inner steps do not count: call it, too."""
         member = self._stream.member if self._stream else None
         return member is not None and member.learner.ended
+
+    @property
+    def over(self) -> bool:
+        """Alias of `finished`."""
+        return self.finished
 
     def step(self) -> bool:
         """Count one inner step; at the end of a round, exchange. Whether parameters were moved by it."""
@@ -286,7 +291,7 @@ class _Stream:
         if dropped > self._state.settings.every:
             logging.getLogger("frogzmq").warning(
                 "DiLoCo: the last %d inner steps of rank %d do not count, as a quorum had finished before; "
-                "leave the loop `if outer.over`",
+                "leave the loop `if outer.finished`",
                 dropped,
                 self._rank,
             )

@@ -36,11 +36,27 @@ class OuterExchange(Protocol):
     def for_team(self, model: nn.Module) -> OuterSettings: ...
 
 
+def _batch_size_argument(global_batch_size: int | None, batch: int | None) -> tuple[str, int]:
+    """Return the name under which the caller of ``batches()`` passed the batch size, and its value."""
+    if global_batch_size is not None and batch is not None:
+        raise ConfigError(
+            "batches(): global_batch_size and batch are two names for the same argument. "
+            "Pass only global_batch_size."
+        )
+    if global_batch_size is not None:
+        return "global_batch_size", global_batch_size
+    if batch is not None:
+        return "batch", batch
+    raise ConfigError(
+        "batches(): global_batch_size is missing. Pass the number of samples per step across all members."
+    )
+
+
 class Team:
     """Data-parallel training whose members come, go and differ in speed (docs/TEAM.md)::
 
         team = frogzmq.Team(model, optimizer)
-        for x, y in team.batches(dataset, batch=256, epochs=10):
+        for x, y in team.batches(dataset, global_batch_size=256, epochs=10):
             loss_of(team.model(x), y).backward()
             optimizer.step()
             optimizer.zero_grad()
@@ -103,12 +119,13 @@ class Team:
     def batches(
         self,
         dataset: Any,
-        batch: int,
+        global_batch_size: int | None = None,
         epochs: int | None = None,
         *,
         steps: int | None = None,
         shuffle: bool = True,
         seed: int = 0,
+        batch: int | None = None,
         **loader: Any,
     ) -> Iterator[Any]:
         """This member's share of every step, from wherever the team is to the end of the last epoch.
@@ -118,8 +135,9 @@ class Team:
         It ends after ``epochs`` or ``steps``, whichever comes first; with neither, after one epoch.
         With DiLoCo a step is one member's, on a whole ``batch``.
         """
+        size_name, batch_size = _batch_size_argument(global_batch_size, batch)
         ends = [(name, end, 1) for name, end in (("epochs", epochs), ("steps", steps)) if end is not None]
-        for name, value, least in (("batch", batch, 1), ("seed", seed, 0), *ends):
+        for name, value, least in ((size_name, batch_size, 1), ("seed", seed, 0), *ends):
             if not isinstance(value, int) or value < least:
                 raise ConfigError(
                     f"batches(): {name}={value!r} is not allowed; give a whole number from {least}"
@@ -127,11 +145,11 @@ class Team:
         if self._member is not None:
             raise ConfigError(
                 "batches() is called once, for all epochs, so that a newcomer can begin in any: give it "
-                "epochs=N, and do what ends an epoch under `if team.epoch_ends:` in the loop"
+                "epochs=N, and do what ends an epoch under `if team.is_epoch_end:` in the loop"
             )
         source = source_of(dataset, seed, shuffle, loader)
         exchange = self._exchange
-        plan = (source, batch, epochs or steps or 1, steps, self._settings)
+        plan = (source, batch_size, epochs or steps or 1, steps, self._settings)
         if isinstance(exchange, OuterExchange):
             state = OuterState(self.model, exchange.for_team(self.model))
             self._member = LeasedBatches(state, *plan, exchange.report)
@@ -173,7 +191,7 @@ class Team:
         return self._member.epoch if self._member else 0
 
     @property
-    def epoch_ends(self) -> bool:
+    def is_epoch_end(self) -> bool:
         """After ``backward()``: whether this step is the last of its epoch."""
         return self._running.epoch_ends
 
@@ -183,7 +201,7 @@ class Team:
         return self._running.source.indices(self.epoch, self._running.loaded)
 
     @property
-    def counted(self) -> list[int]:
+    def global_indices(self) -> list[int]:
         """After ``backward()``: the indices of all members that entered this step; none where it is void."""
         member = self._running
         return [
@@ -196,11 +214,31 @@ class Team:
         return self._running.position.lineage
 
     @property
-    def shares(self) -> dict[str, int]:
+    def local_batch_sizes(self) -> dict[str, int]:
         """Samples of each member in this step, by its name; empty while this member catches up."""
         return self._running.shares
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this member is the most senior one: for what only one is to do, such as logging."""
         return self._running.leads
+
+    @property
+    def epoch_ends(self) -> bool:
+        """Alias of `is_epoch_end`."""
+        return self.is_epoch_end
+
+    @property
+    def counted(self) -> list[int]:
+        """Alias of `global_indices`."""
+        return self.global_indices
+
+    @property
+    def shares(self) -> dict[str, int]:
+        """Alias of `local_batch_sizes`."""
+        return self.local_batch_sizes
+
+    @property
+    def leads(self) -> bool:
+        """Alias of `is_leader`."""
+        return self.is_leader
