@@ -1,7 +1,7 @@
-"""A torch.distributed backend over a ZeroMQ gossip fabric. Importing this loads neither torch nor zmq.
+"""A `torch.distributed` backend for machines connected peer to peer over ZeroMQ.
 
-Where torch is loaded already, importing this registers the backend ``frogzmq``; else torch does so by
-itself (entry point) at the end of ``import torch``.
+Importing this package loads neither torch nor zmq. If torch is already loaded, the import registers the
+`frogzmq` backend. Otherwise torch registers it at the end of `import torch`, through an entry point.
 """
 
 from __future__ import annotations
@@ -68,6 +68,7 @@ __all__ = [
     "waiting",
 ]
 
+# The module that defines each lazily imported name. All other names come from `frogzmq.errors`.
 _HOMES = {
     "Checkpoint": "frogzmq.team.state.checkpoint",
     "Client": "frogzmq.client",
@@ -84,17 +85,45 @@ _HOMES = {
 
 
 def register() -> None:
-    """Make ``init_process_group("frogzmq")`` known to torch; harmless when called again. Imports torch."""
+    """Register the `frogzmq` backend with `torch.distributed`.
+
+    This normally happens automatically during `import torch` or `import frogzmq`. Call it if autoloading is
+    turned off with `FROGZMQ_AUTOLOAD=0`. It imports torch, and calling it again is harmless.
+
+    Example:
+        ```python
+        import torch.distributed as dist
+
+        import frogzmq
+
+        frogzmq.register()
+        dist.init_process_group("frogzmq")
+        ```
+    """
     from frogzmq.backend.register import register as register_with_torch
 
     register_with_torch()
 
 
 def install(*, as_gloo: bool | None = None) -> None:
-    """Register the backend, and let it stand behind the name "gloo" in this process (or no longer).
+    """Register the backend, and optionally use it in place of Gloo in this process.
 
-    ``as_gloo``: True, False, or None for what FROGZMQ_AS_GLOO says (1: yes; unset: leave it as it is). All
-    ranks of a job must agree on it. Imports torch.
+    Use this for scripts and libraries that hard-code the backend name `"gloo"`. Call it before
+    `init_process_group`. It imports torch.
+
+    Args:
+        as_gloo: If `True`, the backend name `"gloo"` selects frogzmq. If `False`, it selects torch's own
+            Gloo backend again. If `None`, the environment variable `FROGZMQ_AS_GLOO` decides, and nothing
+            changes if that is unset. All ranks of a job must use the same setting.
+
+    Raises:
+        ConfigError: If `as_gloo` is `None` and `FROGZMQ_AS_GLOO` is not a boolean such as `1` or `0`.
+
+    Example:
+        ```python
+        frogzmq.install(as_gloo=True)
+        dist.init_process_group("gloo")  # runs on frogzmq
+        ```
     """
     register()
     if as_gloo is None:
@@ -108,20 +137,20 @@ def install(*, as_gloo: bool | None = None) -> None:
 
 
 def _register_backend() -> None:
-    """Entry point ``torch.distributed.backends``."""
+    """Register the backend. This is the ``torch.distributed.backends`` entry point."""
     register()
 
 
 def _torchrun_handler() -> Any:
-    """Entry point ``torchrun.handlers``: the maker of rendezvous handlers."""
+    """Return the factory for rendezvous handlers. This is the ``torchrun.handlers`` entry point."""
     from frogzmq.backend.rendezvous.torchrun import FrogRendezvous
 
     return FrogRendezvous
 
 
 def _autoload() -> None:
-    """Run at the end of ``import torch``; an exception here would make that import fail, so none leaves."""
-    # `config` would load pydantic, which makes `import torch` longer than anybody would bear.
+    """Register the backend at the end of ``import torch``. Never raises, as that would fail the import."""
+    # Read the environment directly: `config` imports pydantic, which would slow down every `import torch`.
     environ = os.environ  # noqa: TID251
     if environ.get("FROGZMQ_AUTOLOAD") == "0":
         return
@@ -131,12 +160,12 @@ def _autoload() -> None:
         else:
             register()
     except Exception as error:
-        with contextlib.suppress(Exception):  # where warnings are errors
-            warnings.warn(f"frogzmq is not ready for this process: {error}", RuntimeWarning, stacklevel=2)
+        with contextlib.suppress(Exception):  # warnings may be configured to raise
+            warnings.warn(f"Could not register the frogzmq backend: {error}", RuntimeWarning, stacklevel=2)
 
 
 def __getattr__(name: str) -> Any:
-    """Hand out the public names without importing what they need until somebody asks."""
+    """Import a public name on first access, so that ``import frogzmq`` stays lightweight."""
     if name not in __all__:
         raise AttributeError(f"module 'frogzmq' has no attribute {name!r}")
     from importlib import import_module
@@ -148,6 +177,6 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
 
-# A torch that is still being imported calls `_autoload` when it is complete.
+# If torch is still being imported, it calls `_autoload` itself when it has finished.
 if getattr(getattr(sys.modules.get("torch"), "distributed", None), "Backend", None) is not None:
     _autoload()

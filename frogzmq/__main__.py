@@ -1,4 +1,4 @@
-"""``python -m frogzmq``: the command ``frogzmq``, where that is not on the PATH."""
+"""Run the ``frogzmq`` command as ``python -m frogzmq``, which works even if it is not on the PATH."""
 
 from __future__ import annotations
 

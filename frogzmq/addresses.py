@@ -1,7 +1,7 @@
-"""This machine's addresses: which network namespace it is in, and where other machines may dial it.
+"""Find this machine's network namespace and the addresses at which other machines can reach it.
 
-Host names play no part: many systems map their own name to 127.0.1.1, which nobody else can dial. What
-counts is the kernel's route towards the other machine, and the addresses of the interfaces that are up.
+The host name is not used, because many systems resolve their own name to 127.0.1.1, which other machines
+cannot dial. Addresses come from the kernel's route to the other machine and from the interfaces that are up.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from frogzmq.errors import ConfigError
 
 logger = logging.getLogger("frogzmq")
 
-# Addresses for documentation: routed like any far one. No packet is sent to them.
+# Addresses reserved for documentation, used to look up the route to the internet. No packet is sent to them.
 _PUBLIC = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 _DISCARD_PORT = 9
@@ -42,12 +42,12 @@ INNER = (
     "vboxnet",
     "vmnet",
 )
-"""Names of interfaces that lead to containers and virtual machines, rarely to another machine."""
+"""Name prefixes of interfaces that lead to local containers and VMs, and rarely to another machine."""
 TUNNELS = ("tun", "tap", "wg", "tailscale", "zt", "nebula", "ppp", "ipsec", "vxlan", "gre", "sit")
-"""Names of interfaces that lead into another network's packets."""
-VIRTUAL_MBPS = 10  # what interfaces of programs say of their speed, which means nothing
-DEFAULT_PORT = 29650  # the one port of a peer that others must reach, unless its configuration says another
-BULK_PORT = DEFAULT_PORT - 1  # for large chunks on a LAN; the port above is often a second peer's
+"""Name prefixes of VPN and tunnel interfaces."""
+VIRTUAL_MBPS = 10  # the meaningless speed that software interfaces report
+DEFAULT_PORT = 29650  # the only port of a peer that other machines must be able to reach
+BULK_PORT = DEFAULT_PORT - 1  # for large chunks on a LAN; DEFAULT_PORT + 1 is often used by a second peer
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _NET_NAMESPACE = Path("/proc/self/ns/net")
 _HOST = re.compile(r"\[[0-9A-Fa-f:.%\w]+\]|[A-Za-z0-9_.-]+")
@@ -56,45 +56,52 @@ IpNetwork: TypeAlias = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 class InterfaceAddress(NamedTuple):
     interface: str
-    address: str  # without a zone
+    address: str  # without the IPv6 zone suffix
     netmask: str | None = None
 
 
 def netns_id() -> str:
-    """Boot id and network namespace, equal where loopback is shared; empty where the system does not tell."""
+    """Identify this network namespace by boot id and inode, or return "" if the system does not expose them.
+
+    Two processes with the same id can reach each other over loopback.
+    """
     try:
         return f"{_BOOT_ID.read_text().strip()}:{os.stat(_NET_NAMESPACE).st_ino}"
     except OSError:
         return ""
 
 
-def candidate_addresses(towards: str | None = None) -> list[str]:
-    """Addresses under which another machine may reach this one, best first, without duplicates.
+def candidate_addresses(destination: str | None = None) -> list[str]:
+    """Return the addresses at which another machine may reach this one, best first, without duplicates.
 
-    First the one that packets to ``towards`` (an IP address or host name; None: anywhere far) would carry,
-    then all others: IPv4, global IPv6, and last those of container and virtual machine bridges. Loopback,
-    link-local, multicast and unspecified addresses are never among them; the list may be empty.
+    The first is the source address for packets to ``destination``, which is an IP address, a host name, or
+    None for the internet. IPv4 and then global IPv6 addresses follow, and those of container and VM bridges
+    come last. Loopback, link-local, multicast and unspecified addresses are excluded, so the list may be
+    empty.
     """
-    return order_addresses(source_addresses(towards), interface_addresses())
+    return order_addresses(source_addresses(destination), interface_addresses())
 
 
-def source_addresses(towards: str | None = None) -> list[str]:
-    """What the kernel would send from, towards a host; empty where there is no route or no such name."""
-    if towards is None:
+def source_addresses(destination: str | None = None) -> list[str]:
+    """Return the source addresses that the kernel would use to reach ``destination`` (None: the internet).
+
+    The list is empty if there is no route or the name does not resolve.
+    """
+    if destination is None:
         targets = [(family, (address, _DISCARD_PORT)) for family, address in _PUBLIC.items()]
     else:
         try:
-            found = socket.getaddrinfo(towards, _DISCARD_PORT, type=socket.SOCK_DGRAM)
+            resolved = socket.getaddrinfo(destination, _DISCARD_PORT, type=socket.SOCK_DGRAM)
         except (OSError, UnicodeError):
             return []
-        targets = [(row[0], (str(row[4][0]), _DISCARD_PORT)) for row in found if row[0] in _PUBLIC]
+        targets = [(row[0], (str(row[4][0]), _DISCARD_PORT)) for row in resolved if row[0] in _PUBLIC]
     return [source for family, target in targets if (source := _source(family, target))]
 
 
 def _source(family: int, target: tuple[str, int]) -> str:
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(target)  # chooses a route and a source; a datagram socket sends nothing by it
+            probe.connect(target)  # on a UDP socket this selects a route and source but sends nothing
             return str(probe.getsockname()[0])
     except OSError:
         return ""
@@ -116,7 +123,7 @@ def _interface_states() -> dict[str, Any]:
     return _query(psutil.net_if_stats, "states and speeds")
 
 
-def _query(function: Callable[[], dict[str, Any]], what: str) -> dict[str, Any]:
+def _query(function: Callable[[], dict[str, Any]], description: str) -> dict[str, Any]:
     """Call a psutil function that describes all interfaces. Returns no interfaces if it fails.
 
     psutil fails as a whole if a sandbox or a single driver rejects one of its system calls.
@@ -125,8 +132,8 @@ def _query(function: Callable[[], dict[str, Any]], what: str) -> dict[str, Any]:
         return function()
     except Exception as error:  # not only OSError: psutil also parses /proc/net/dev
         _warn_once(
-            f"Cannot read the {what} of the network interfaces ({error!r}). Continuing without them. If "
-            "other machines cannot reach this one, set `advertise` in the peer's settings."
+            f"Cannot read the {description} of the network interfaces ({error!r}). Continuing without "
+            "them. If other machines cannot reach this one, set `advertise` in the peer's settings."
         )
         return {}
 
@@ -141,10 +148,10 @@ def _network(address: str, netmask: str) -> IpNetwork:
     return ipaddress.ip_network((address, prefix), strict=False)
 
 
-def order_addresses(preferred: Sequence[str], found: Sequence[InterfaceAddress]) -> list[str]:
-    """``preferred``, then ``found`` by rank; pure. Preferred ones that lead nowhere else are dropped too."""
-    usable = [row for row in found if is_dialable(row.address)]
-    usable.sort(key=_rank)  # stable: the system's order within a rank
+def order_addresses(preferred: Sequence[str], available: Sequence[InterfaceAddress]) -> list[str]:
+    """Return ``preferred`` followed by the sorted ``available`` addresses, omitting all undialable ones."""
+    usable = [row for row in available if is_dialable(row.address)]
+    usable.sort(key=_rank)  # stable, so ties keep the system's order
     ordered = [address for address in preferred if is_dialable(address)]
     return list(dict.fromkeys(ordered + [row.address for row in usable]))
 
@@ -154,7 +161,7 @@ def _rank(row: InterfaceAddress) -> tuple[bool, bool]:
 
 
 def is_dialable(address: str) -> bool:
-    """Whether another machine could dial the address at all (zones and host names: no)."""
+    """Whether another machine could dial this IP address. False for host names and addresses with a zone."""
     try:
         ip = ipaddress.ip_address(address)
     except ValueError:
@@ -165,7 +172,7 @@ def is_dialable(address: str) -> bool:
 
 
 def is_near(address: str) -> bool:
-    """Whether an address is one of a private network, or of a network that an interface of ours is in."""
+    """Whether an address is private or lies in the subnet of one of this machine's interfaces."""
     try:
         ip = ipaddress.ip_address(address)
     except ValueError:
@@ -176,15 +183,15 @@ def is_near(address: str) -> bool:
 
 
 class Routes:
-    """The kernel's word on the ways from here: by which interface, of which kind, whether behind a router."""
+    """Looks up how the kernel routes to a host: the interface, its type, and whether a router is between."""
 
     def __init__(self) -> None:
-        self._interfaces: dict[str, tuple[IpNetwork, Route]] = {}  # by the machine's own addresses
+        self._interfaces: dict[str, tuple[IpNetwork, Route]] = {}  # keyed by local address
         self.refresh()
 
     def refresh(self) -> bool:
-        """Read the interfaces anew; whether anything has changed."""
-        before = self._interfaces
+        """Read the interfaces again and return whether anything changed."""
+        previous = self._interfaces
         states = _interface_states()
         self._interfaces = {
             row.address: (
@@ -194,10 +201,10 @@ class Routes:
             for row in interface_addresses()
             if row.netmask and is_dialable(row.address)
         }
-        return self._interfaces != before
+        return self._interfaces != previous
 
     def to(self, host: str) -> Route:
-        """The way to an IP address; where there is none, or ``host`` is a name, nothing is known."""
+        """Return the route to an IP address, or an empty ``Route`` if there is none or ``host`` is a name."""
         try:
             ip = ipaddress.ip_address(host)
         except ValueError:
@@ -221,20 +228,25 @@ def tcp_endpoint(address: str, port: int) -> str:
     return f"tcp://[{address}]:{port}" if ":" in address else f"tcp://{address}:{port}"
 
 
-def as_endpoint(text: str, port: int) -> str:
-    """The endpoint that people mean by ``192.168.1.7``, ``host:29650`` or ``[fd00::7]:29650``."""
-    rest = text.removeprefix("tcp://")
+def as_endpoint(text: str, default_port: int) -> str:
+    """Convert ``192.168.1.7``, ``host:29650`` or ``[fd00::7]:29650`` to a ``tcp://`` endpoint.
+
+    Raises:
+        ConfigError: If ``text`` is not a valid address.
+    """
+    address = text.removeprefix("tcp://")
     try:
-        return tcp_endpoint(str(ipaddress.ip_address(rest.strip("[]"))), port)
+        return tcp_endpoint(str(ipaddress.ip_address(address.strip("[]"))), default_port)
     except ValueError:
         pass
-    host, colon, number = rest.rpartition(":")
+    host, colon, port_text = address.rpartition(":")
     if not colon:
-        host = rest
-        number = str(port)
-    good = number.isascii() and number.isdigit() and 0 < int(number) < 1 << 16
-    if not good or not _HOST.fullmatch(host):
+        host = address
+        port_text = str(default_port)
+    valid_port = port_text.isascii() and port_text.isdigit() and 0 < int(port_text) < 1 << 16
+    if not valid_port or not _HOST.fullmatch(host):
         raise ConfigError(
-            f"{text!r} is no address of a machine, such as 192.168.1.7:{port} or [fd00::7]:{port}"
+            f"{text!r} is not a valid address. Use a form such as "
+            f"192.168.1.7:{default_port} or [fd00::7]:{default_port}."
         )
-    return f"tcp://{host}:{number}"
+    return f"tcp://{host}:{port_text}"

@@ -1,7 +1,7 @@
-"""What all commands share: help in whole sentences, errors in one line, tables that fit where they go.
+"""Shared behavior of all CLI commands: untruncated help, one-line errors, and tables that fit the output.
 
-Exit codes: 0 done, 1 something differs or is bad, 2 the command could not do what was asked (one line on
-stderr says why), 130 Ctrl-C.
+The exit code is 0 on success, 1 if a check found a difference or a problem, 2 if the command failed (one line
+on stderr gives the reason), and 130 after Ctrl-C.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ COULD_NOT = 2
 DIFFERENT = 1
 INTERRUPTED = 130
 HELP = {"help_option_names": ["-h", "--help"]}
-_NO_END = 100_000  # columns of a file or pipe
+_NO_END = 100_000  # console width for files and pipes, so that lines are never wrapped
 
 
 class Commands(TyperGroup):
-    """A command group: what is raised on purpose becomes one line, never a traceback."""
+    """A command group that prints a ``FrogError`` as one line instead of a traceback."""
 
     def invoke(self, ctx: Any) -> Any:
         try:
@@ -40,18 +40,20 @@ class Commands(TyperGroup):
         except KeyboardInterrupt:
             raise typer.Exit(INTERRUPTED) from None
         except BrokenPipeError:
-            # `frogzmq peek | head`: the reader has what it wanted. Nothing may be flushed to it at exit.
+            # The reader exited, as in `frogzmq peek | head`. Prevent a failing flush at interpreter exit.
             sys.stdout = None
             raise typer.Exit(0) from None
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        found = super().get_command(ctx, cmd_name)
-        if found is not None:
-            version = [each for each in self.params if each.name == "version"]
-            found.params += [each for each in version if each not in found.params]
-        return found
+        """Look up a subcommand and add the group's ``--version`` option to it."""
+        command = super().get_command(ctx, cmd_name)
+        if command is not None:
+            version = [param for param in self.params if param.name == "version"]
+            command.params += [param for param in version if param not in command.params]
+        return command
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
+        """List the subcommands without truncating their summaries."""
         rows = [
             (name, self.get_command(ctx, name).get_short_help_str(1000)) for name in self.list_commands(ctx)
         ]
@@ -59,7 +61,7 @@ class Commands(TyperGroup):
             formatter.write_dl(rows)
 
 
-def new_app(text: str) -> typer.Typer:
+def new_app(help_text: str) -> typer.Typer:
     app = typer.Typer(
         cls=Commands,
         no_args_is_help=True,
@@ -68,30 +70,30 @@ def new_app(text: str) -> typer.Typer:
         rich_markup_mode=None,
         context_settings=HELP,
     )
-    app.callback(help=text)(_every_command)
+    app.callback(help=help_text)(_every_command)
     return app
 
 
 def show_version() -> None:
-    """Print the release and the protocol that it speaks."""
+    """Print the release and its protocol version."""
     from frogzmq.wire.messages import PROTOCOL
 
     print(f"frogzmq {frogzmq.__version__} (protocol {PROTOCOL})")
 
 
-def _tell_version(asked: bool) -> None:
-    if asked:
+def _tell_version(requested: bool) -> None:
+    if requested:
         show_version()
         raise typer.Exit
 
 
 _VERSION = typer.Option(
-    "--version", callback=_tell_version, is_eager=True, expose_value=False, help="Print the release and end."
+    "--version", callback=_tell_version, is_eager=True, expose_value=False, help="Print the version and exit."
 )
 
 
 def _every_command(version: Annotated[bool, _VERSION] = False) -> None:
-    """What every command understands."""
+    """Declare the options that all commands accept."""
 
 
 def console() -> Console:

@@ -1,9 +1,9 @@
-"""Settings of a peer and of a group. This is the only module that reads the process's environment.
+"""Settings of a peer and of a process group. This is the only module that reads environment variables.
 
-A setting is wrong in one way only: ``ConfigError``, whose text names where it was written (a file and its
-key, or a variable), what was found, what is allowed, and the nearest known name where one is unknown.
+Every invalid setting raises ``ConfigError``. The message names the source (a file and key, or a variable),
+the value, the allowed values, and the closest known name if a name is unknown.
 
-Functions take ``env`` for tests; left out, it is the process's environment.
+Functions accept an ``env`` mapping for tests. It defaults to the process's environment.
 """
 
 from __future__ import annotations
@@ -38,27 +38,54 @@ from frogzmq.wire.limits import MEMBERS
 from frogzmq.wire.messages import GroupOptions
 
 VARIABLES: dict[str, tuple[str, str]] = {
-    "FROGZMQ_MODE": ("who reduces: `auto`, `shard`, `faithful`", "`auto`"),
-    "FROGZMQ_ORDER": ("order of reducing: `machine`, `rank`, `gloo`", "`machine`"),
-    "FROGZMQ_RECEIPTS": ("`1`: keep a receipt of every operation ([RECEIPTS.md](RECEIPTS.md))", "off"),
-    "FROGZMQ_VERIFY": ("`1`: compare the receipts of every operation before its ranks go on", "off"),
-    "FROGZMQ_AS_GLOO": (
-        "`1`: stand behind the name `gloo`, for scripts that have it hard-wired "
-        "(`frogzmq.install(as_gloo=True)` does the same)",
+    "FROGZMQ_MODE": (
+        "Which machines compute a reduction. With `shard`, each machine reduces one range and shares the "
+        "result, which sends the fewest bytes. With `faithful`, every machine reduces all that it needs, "
+        "which has the lowest latency. `auto` chooses for each operation. All modes give identical results.",
+        "`auto`",
+    ),
+    "FROGZMQ_ORDER": (
+        "The order in which contributions are reduced, which determines floating-point rounding: `machine`, "
+        "`rank` or `gloo`. See [Reproducibility](reproducibility.md).",
+        "`machine`",
+    ),
+    "FROGZMQ_RECEIPTS": (
+        "Set to `1` to record a receipt (digests of the inputs and the output) for every operation. See "
+        "[Reproducibility](reproducibility.md).",
         "off",
     ),
-    "FROGZMQ_AUTOLOAD": ("`0`: `import torch` does not load frogzmq; a script must import it", "on"),
+    "FROGZMQ_VERIFY": (
+        "Set to `1` to compare the receipts of all machines before each operation completes.",
+        "off",
+    ),
+    "FROGZMQ_AS_GLOO": (
+        "Set to `1` to use frogzmq when a script asks for the `gloo` backend. Equivalent to "
+        "`frogzmq.install(as_gloo=True)`.",
+        "off",
+    ),
+    "FROGZMQ_AUTOLOAD": (
+        "Set to `0` to stop frogzmq from registering itself on import. The script must then call "
+        "`frogzmq.register()`.",
+        "on",
+    ),
     "FROGZMQ_RUNTIME_DIR": (
-        "directory for the peer's socket, key and known hosts; each one is a separate machine "
-        "([details](#directories-and-identity))",
+        "Directory for the peer's socket, key and known hosts. Each directory acts as a separate machine. "
+        "See [Directories and identity](#directories-and-identity).",
         "the running peer's directory, else `$XDG_RUNTIME_DIR/frogzmq`, else `$TMPDIR/frogzmq-UID`",
     ),
-    "FROGZMQ_CONFIG": ("TOML file with the peer's settings", "none"),
-    "FROGZMQ_STORE": ("set by launchers for their ranks: which store `env://` uses", "none"),
-    "FROGZMQ_NNODES": ("set by launchers: least and most machines of a `Team`, as `1:8`", "any number"),
-    "FROGZMQ_LOG_LEVEL": ("what the peer logs: `debug`, `info`, `warning`, `error`", "`info`"),
+    "FROGZMQ_CONFIG": ("Path of a TOML file with the peer's settings.", "none"),
+    "FROGZMQ_STORE": ("Selects the store that `env://` uses. Launchers set this for their ranks.", "none"),
+    "FROGZMQ_NNODES": (
+        "Minimum and maximum number of machines in a `Team`, such as `1:8`. Launchers set this from "
+        "`--nnodes`.",
+        "any number",
+    ),
+    "FROGZMQ_LOG_LEVEL": (
+        "The peer's log level: `debug`, `info`, `warning` or `error`. Overrides the `log_level` setting.",
+        "`info`",
+    ),
 }
-"""What each environment variable sets, and its default, as docs/SETTINGS.md has them."""
+"""``(description, default)`` of each environment variable, rendered into docs/reference/configuration.md."""
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 Encryption = Literal["full", "control", "off"]
@@ -77,56 +104,60 @@ _SEED = re.compile(
     r"(?:tcp://)?(\[[0-9a-f:.%\w]+\]|[a-z0-9_.-]+):([0-9]{1,5})(?:/([0-9a-f]{64}))?", re.IGNORECASE
 )
 _HOST = re.compile(r"[A-Za-z0-9_.-]+|\*")
-MAX_ERRORS_SHOWN = 5  # a file given by mistake has thousands
+MAX_ERRORS_SHOWN = 5  # passing the wrong file can produce thousands of errors
 _MOST_SHOWN = 200
 
 
-def _amount(value: object, units: Mapping[str, float], wanted: str) -> float:
+def _amount(value: object, units: Mapping[str, float], expected: str) -> float:
+    """Parse a number with a unit. The ``ValueError`` has the text ``expected``, to follow "It must be"."""
     match = _AMOUNT.fullmatch(value) if isinstance(value, str) else None
     if match is None or match[2].lower() not in units:
-        raise ValueError(wanted)
+        raise ValueError(expected)
     return float(match[1]) * units[match[2].lower()]
 
 
 def as_bytes(value: object) -> object:
-    wanted = "a number of bytes, or one with a unit such as '512MiB' or '2GiB'"
-    return int(_amount(value, _BYTES, wanted)) if isinstance(value, str) else value
+    """Convert a size such as ``"512MiB"`` to bytes. Values other than strings are left to pydantic."""
+    expected = "a number of bytes, or a size with a unit such as '512MiB' or '2GiB'"
+    return int(_amount(value, _BYTES, expected)) if isinstance(value, str) else value
 
 
 def as_rate(value: object) -> object:
-    """Turn ``"40Mbit"`` into bits per second."""
+    """Convert a rate such as ``"40Mbit"`` to bits per second."""
     return _amount(value, _RATES, "a rate such as '40Mbit', '1Gbit' or '500kbit'")
 
 
 def as_seconds(value: object) -> object:
-    return _amount(value, _SECONDS, "a time such as '200us', '35ms', '60s' or '10min'")
+    """Convert a duration such as ``"35ms"`` to seconds."""
+    return _amount(value, _SECONDS, "a duration such as '200us', '35ms', '60s' or '10min'")
 
 
 def as_share(value: object) -> object:
-    return _amount(value, {"%": 1}, "a share such as '0.5%'") / 100
+    """Convert a percentage such as ``"0.5%"`` to a fraction."""
+    return _amount(value, {"%": 1}, "a percentage such as '0.5%'") / 100
 
 
-def as_range(text: str, where: str) -> tuple[int, int]:
-    """Least and most of ``"2:8"`` or ``"4"``; ``ConfigError`` says ``where`` something else was written."""
+def as_range(text: str, source: str) -> tuple[int, int]:
+    """Parse ``"2:8"`` or ``"4"`` as ``(minimum, maximum)``. ``source`` names the setting in the error."""
     try:
         numbers = [int(part) for part in text.split(":", 1)]
     except ValueError:
         numbers = [0]
     if not 1 <= numbers[0] <= numbers[-1] <= MEMBERS:
         raise ConfigError(
-            f"{where}: {text!r} is not allowed; give a number from 1 to {MEMBERS}, or the least and the "
-            "most, as in 2:8"
+            f"{source}: {text!r} is not allowed. Use a number from 1 to {MEMBERS}, or a range MIN:MAX such "
+            "as 2:8."
         )
     return numbers[0], numbers[-1]
 
 
 def as_word(value: object) -> object:
-    """Words from a list may be written in capitals."""
+    """Lowercase a string, so that a choice from a fixed list is case-insensitive."""
     return value.lower() if isinstance(value, str) else value
 
 
 def _as_host(value: object) -> object:
-    """Refuse what cannot be an address to bind or advertise; pydantic says the rest."""
+    """Reject a string that is not a valid bind or advertise address. Other types are left to pydantic."""
     if isinstance(value, str) and not _HOST.fullmatch(value):
         try:
             ipaddress.IPv6Address(value.strip("[]"))
@@ -137,6 +168,7 @@ def _as_host(value: object) -> object:
 
 
 def _as_advertised(value: object) -> object:
+    """Validate an advertised address, which is a host with an optional port."""
     host, colon, port = value.rpartition(":") if isinstance(value, str) else ("", "", "")
     has_port = colon and port.isdigit() and 0 < int(port) < 1 << 16
     _as_host(host if has_port and (":" not in host or host.endswith("]")) else value)
@@ -144,23 +176,23 @@ def _as_advertised(value: object) -> object:
 
 
 def _as_seed(value: object) -> object:
-    """``tcp://host:port`` or ``tcp://host:port/KEY``, as peers write it: the scheme may be left out."""
+    """Normalize an entry of ``peers`` to ``tcp://host:port[/KEY]``. The input may omit ``tcp://``."""
     match = _SEED.fullmatch(value) if isinstance(value, str) else None
     if match is not None and 0 < int(match[2]) < 1 << 16:
         return f"tcp://{match[1]}:{match[2]}" + (f"/{match[3].lower()}" if match[3] else "")
     address, slash, key = value.removeprefix("tcp://").partition("/") if isinstance(value, str) else ("",) * 3
     if slash and _SEED.fullmatch(address):
         raise ValueError(
-            f"tcp://{address}/ and the other machine's public key instead of {key[:_MOST_SHOWN]!r}: "
-            "the 64 hex digits that `frogzmq keygen` prints there"
+            f"tcp://{address}/ followed by the other machine's public key instead of {key[:_MOST_SHOWN]!r}. "
+            "Run `frogzmq keygen` on that machine to print its key (64 hex digits)"
         )
     raise ValueError("the address of another peer, such as 'tcp://192.168.1.7:29650'")
 
 
 def _as_segment(value: object) -> object:
-    """Refuse what no TCP connection can use; pydantic says the rest."""
+    """Reject an MSS outside the usable range. Values other than integers are left to pydantic."""
     if isinstance(value, int) and value and not 500 <= value <= 9000:
-        raise ValueError("0 for the system's choice, or 500 to 9000 bytes, such as 1180")
+        raise ValueError("0 for the system default, or 500 to 9000 bytes, such as 1180")
     return value
 
 
@@ -179,68 +211,75 @@ def _either_spelling(key: str) -> Any:
 
 
 class PeerConfig(BaseModel):
-    """What one machine's peer is told; every value has a default that works on a plain LAN.
+    """Settings of one machine's peer. The defaults work on an ordinary LAN.
 
-    The texts below are what docs/SETTINGS.md says of each key.
+    The field docstrings are rendered into docs/reference/configuration.md.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
 
     name: Annotated[str, Field(max_length=64)] = ""
-    """What people read in errors and in ``frogzmq peek``; left out: the host name."""
+    """Name of this machine in error messages and in `frogzmq peek`. Defaults to the host name."""
     bind: Address = "*"
-    """Address to listen on; ``*`` is all, ``127.0.0.1`` keeps the peer to this machine."""
+    """Address to listen on. `*` means all interfaces, and `127.0.0.1` accepts only local connections."""
     port: Port | None = None
-    """The one TCP port that others must reach; left out: 29650, or a free one where that is taken; 0: any
-    free one."""
+    """TCP port to listen on. This is the only port that other machines must be able to reach. Defaults to
+    29650, or a free port if that one is taken. `0` picks any free port."""
     pub_port: Port = 0
-    """A TCP port of its own for announcements, and for what the peer publishes ([EVENTS.md](EVENTS.md)); 0:
-    announcements go by the links."""
+    """Separate TCP port on which the peer publishes its [events](events.md) and its announcements to other
+    peers. With `0`, no such port is opened and announcements use the regular connections."""
     advertise: list[Annotated[str, BeforeValidator(_as_advertised)]] = []
-    """Addresses where other machines reach this one, best first; left out: those of its interfaces. With a
-    port (``203.0.113.17:7000``) where a router or container forwards another one than ``port``."""
+    """Addresses at which other machines can reach this one, best first. Defaults to the addresses of its
+    network interfaces. Add a port, as in `203.0.113.17:7000`, if a router or container forwards a different
+    external port to `port`."""
     peers: list[Annotated[str, BeforeValidator(_as_seed)]] = []
-    """Machines to let in and dial, as ``tcp://host:port/KEY``, where ``KEY`` stands for the 64 digits that
-    ``frogzmq keygen`` prints there; without it a peer is reached in the clear only. Those of a job are learnt
-    from the job."""
+    """Machines to authorize and connect to, each as `tcp://host:port/KEY`. `KEY` is the public key (64 hex
+    digits) that `frogzmq keygen` prints on that machine. An entry without a key works only without
+    encryption. The machines of a job need not be listed, because the job introduces them."""
     discover: bool = True
-    """On the LAN, announce this machine and look for known ones (multicast DNS), while it knows any."""
+    """Announce this machine on the LAN and look for paired machines there, using multicast DNS. Active only
+    while this machine is paired with at least one other."""
     relay: bool = True
-    """Pass connections on between machines that cannot dial each other; what is in them stays sealed."""
+    """Relay connections between machines that cannot reach each other directly. Relayed traffic stays
+    encrypted end to end."""
     encryption: Annotated[Encryption, BeforeValidator(as_word), _either_spelling("encryption")] = "full"
-    """``full``: every byte between machines is encrypted and authenticated. ``control``: between machines of
-    a local network that all say so, tensors travel in the clear and are still checked against digests that
-    came encrypted. ``off``: nothing is encrypted, for a trusted network."""
+    """With `full`, all traffic between machines is encrypted and authenticated. With `control`, tensors are
+    sent in plaintext between machines on a local network that all use this setting, and are still verified
+    against digests that are sent encrypted. With `off`, nothing is encrypted, so use it only on a trusted
+    network. Also accepted as `secrecy`."""
     bulk_port: Port | None = None
-    """TCP port by which tensors come in from the same LAN, for less CPU; closed, they come by ``port``; left
-    out: 29649, or a free one where that is taken; 0: any free one."""
+    """TCP port for receiving tensors from the same LAN with less CPU overhead. If it is blocked, tensors use
+    `port` instead. Defaults to 29649, or a free port if that one is taken. `0` picks any free port."""
     uplink: Rate = 0.0
-    """What this machine's line takes: on a thin one, others reduce more, and pacing and packing go by it.
-    Left out, it is measured while tensors leave; short transfers (a small model's gradients) do not tell what
-    a line takes, so say it where you know it."""
+    """Upload bandwidth of this machine. It controls pacing and compression, and a machine with a slow link
+    gets a smaller share of each reduction. By default it is measured while tensors are sent. Short transfers,
+    such as the gradients of a small model, are not enough to measure it, so set it if you know it."""
     downlink: Rate = 0.0
-    """What its line brings; either may be left out."""
+    """Download bandwidth of this machine. It is not measured, and can be set with or without `uplink`."""
     congestion: Annotated[Literal["auto", "system"], BeforeValidator(as_word)] = "auto"
-    """``auto``: connections that lose packets use BBR and those on a LAN cubic, if the kernel lets them;
-    ``system``: its default."""
+    """TCP congestion control. With `auto`, lossy connections use BBR and LAN connections use CUBIC, if the
+    kernel allows it. With `system`, all connections use the system default."""
     tcp_mss: Annotated[int, BeforeValidator(_as_segment), _either_spelling("tcp_mss")] = 0
-    """Most bytes in one TCP packet, such as ``1180``, where a path swallows larger ones; set it on both
-    machines; 0: the system's choice."""
+    """Maximum TCP segment size (MSS) in bytes, such as `1180`. Set it on both machines if a VPN or tunnel
+    between them silently drops large packets (a path MTU black hole). `0` uses the system default. Also
+    accepted as `segment`."""
     lanes: Annotated[int, Field(ge=1, le=32)] = 2
-    """Connections per pair of machines for chunks; twice as many over long paths that lose packets. More are
-    slower on clean thin lines."""
+    """Number of parallel connections to each other machine for tensor data. It is doubled on lossy paths with
+    high latency. On slow links without packet loss, more connections reduce throughput."""
     compression: Annotated[bool, _either_spelling("compression")] = True
-    """On lines below 600 Mbit/s, floats travel in a sixth fewer bytes (bfloat16: a third), without loss;
-    never with ``secrecy = "control"``."""
+    """Compress floating-point tensors losslessly on links slower than 600 Mbit/s. This saves about a sixth of
+    the bytes, or a third for bfloat16. It has no effect with `encryption = "control"`. Also accepted as
+    `packing`."""
     workers: Annotated[int, Field(ge=0, le=256)] = 0
-    """Threads that hash and reduce; 0: one per core, at most eight, and only for large work on two cores."""
+    """Number of threads for hashing and reducing. `0` uses one per core, up to eight. With `0` on a two-core
+    machine, only large tasks use these threads."""
     arena_bytes: Annotated[Size, Field(ge=1 << 20, le=1 << 48)] = 1 << 33
-    """Bound on the memory of tensors in flight, not a reservation."""
+    """Limit on the shared memory (the arena) for tensors in flight. It is not allocated in advance."""
     arena_dir: str = ""
-    """Folder of that memory; left out: /dev/shm where it has room, else the temporary folder. A relative path
-    begins at the folder of this file."""
+    """Directory for the arena's files. Defaults to `/dev/shm` if it has enough space, and otherwise to the
+    temporary directory. A relative path is relative to the directory of the settings file."""
     log_level: Annotated[LogLevel, BeforeValidator(as_word)] = "info"
-    """Least severe line that the peer writes to stderr."""
+    """Minimum severity of the messages that the peer logs to stderr."""
 
     @model_validator(mode="before")
     @classmethod
@@ -276,20 +315,21 @@ def environment(env: Mapping[str, str] | None = None) -> Mapping[str, str]:
 
 
 def as_gloo_from_environment(env: Mapping[str, str] | None = None) -> bool | None:
+    """Return the value of FROGZMQ_AS_GLOO, or None if it is unset or empty."""
     env = environment(env)
     return _switch("as_gloo", None, env) if env.get("FROGZMQ_AS_GLOO") else None
 
 
 def store_variable(round_id: str, machines: int, address: str, port: int) -> str:
-    """FROGZMQ_STORE for ranks that are started with this MASTER_ADDR and MASTER_PORT."""
+    """Return the value of FROGZMQ_STORE for ranks started with this MASTER_ADDR and MASTER_PORT."""
     return f"{round_id}/{machines}/{address}:{port}"
 
 
 def store_from_environment(env: Mapping[str, str] | None = None) -> tuple[str, int]:
-    """The round and the number of its machines whose store ``env://`` is to use; empty: torch's own.
+    """Return ``(round id, machine count)`` of the store for ``env://``, or ``("", 0)`` for torch's own store.
 
-    Only where MASTER_ADDR and MASTER_PORT are still the launcher's: a job that a rank starts by itself with
-    others is not meant.
+    FROGZMQ_STORE applies only while MASTER_ADDR and MASTER_PORT still have the launcher's values. If a rank
+    has changed them to start a separate job, that job must not use the launcher's store.
     """
     env = environment(env)
     round_id, _, rest = env.get("FROGZMQ_STORE", "").partition("/")
@@ -300,22 +340,23 @@ def store_from_environment(env: Mapping[str, str] | None = None) -> tuple[str, i
 
 
 def set_for_children(name: str, value: str) -> None:
+    """Set an environment variable, so that child processes inherit it."""
     os.environ[name] = value
 
 
 def load_config(path: Path | None = None, env: Mapping[str, str] | None = None) -> PeerConfig:
-    """Read the peer's settings from ``path``, else from the file in FROGZMQ_CONFIG, else the defaults."""
+    """Load the peer's settings from ``path`` or FROGZMQ_CONFIG. With neither, use the defaults."""
     env = environment(env)
     if path is None and env.get("FROGZMQ_CONFIG"):
         path = Path(env["FROGZMQ_CONFIG"])
     values = {}
     if path is not None:
-        path = follow(path, env, "path of the settings")
+        path = follow(path, env, "Settings file")
         values = read_toml(path)
-        folder = values.get("arena_dir")
-        if isinstance(folder, str) and folder:
+        arena_dir = values.get("arena_dir")
+        if isinstance(arena_dir, str) and arena_dir:
             values["arena_dir"] = os.fspath(
-                path.absolute().parent / follow(folder, env, f"{path}: arena_dir")
+                path.absolute().parent / follow(arena_dir, env, f"{path}: arena_dir")
             )
     if env.get("FROGZMQ_LOG_LEVEL"):
         values["log_level"] = _choice("FROGZMQ_LOG_LEVEL", env["FROGZMQ_LOG_LEVEL"], get_args(LogLevel))
@@ -330,45 +371,49 @@ def read_settings(path: Path, model: type[M]) -> M:
 
 
 def as_settings(source: str, data: object, model: type[M]) -> M:
+    """Validate ``data`` against ``model``. Raises ``ConfigError``, with each problem prefixed by
+    ``source``."""
     try:
         return model.model_validate(data)
     except ValidationError as error:
         details = error.errors()
-        texts = [explain(source, each, model, data) for each in details[:MAX_ERRORS_SHOWN]]
+        messages = [explain(source, detail, model, data) for detail in details[:MAX_ERRORS_SHOWN]]
         if len(details) > MAX_ERRORS_SHOWN:
-            texts.append(f"and {len(details) - MAX_ERRORS_SHOWN} more problems")
-        raise ConfigError("; ".join(texts)) from None
+            messages.append(f"Further problems not shown: {len(details) - MAX_ERRORS_SHOWN}.")
+        raise ConfigError(" ".join(messages)) from None
 
 
 def explain(source: str, detail: ErrorDetails, model: type[BaseModel], data: object) -> str:
+    """Turn one pydantic validation error into a message for the user."""
     key = ".".join(str(part) for part in detail["loc"])
-    message = detail["msg"].removeprefix("Value error, ")
-    found = _written(data, detail)
+    message = detail["msg"].removeprefix("Value error, ").removesuffix(".")
+    value = _written(data, detail)
     if detail["type"] == "extra_forbidden":
         known = _keys_of(model)
-        last = str(detail["loc"][-1])
-        return f"{source}: unknown key {key!r}{_nearest(last, known)}; known: {', '.join(known)}"
+        unknown_key = str(detail["loc"][-1])
+        return f"{source}: Unknown key {key!r}{_nearest(unknown_key, known)}. Known keys: {', '.join(known)}."
     if detail["type"] == "missing":
-        return f"{source}: {key} is missing"
-    if isinstance(found, (dict, list)):
-        return f"{source}: {key}: {message}" if key else f"{source}: {message}"
-    shown = f"{source}: {key} = {repr(found)[:_MOST_SHOWN]} is not allowed"
+        return f"{source}: The required key {key} is missing."
+    if isinstance(value, (dict, list)):
+        return f"{source}: {key}: {message}." if key else f"{source}: {message}."
+    rejection = f"{source}: {key} = {repr(value)[:_MOST_SHOWN]} is not allowed"
     if detail["type"] == "value_error" or message.startswith("Input should be "):
-        return f"{shown}; it must be {message.removeprefix('Input should be ')}"
-    return f"{shown}: {message[:1].lower()}{message[1:]}"
+        return f"{rejection}. It must be {message.removeprefix('Input should be ')}."
+    return f"{rejection}: {message[:1].lower()}{message[1:]}."
 
 
 def _written(data: object, detail: ErrorDetails) -> object:
-    """The value as it stands in the file: a unit may have been worked out of it since."""
+    """Return the invalid value as the user wrote it. pydantic may report it after unit conversion."""
     for part in detail["loc"]:
         try:
-            data = data[part]  # type: ignore[index]  # a table or a list, as its model has found
+            data = data[part]  # type: ignore[index]  # the error's location only passes through tables and lists
         except (TypeError, LookupError):
             return detail["input"]
     return data
 
 
 def _keys_of(model: type[BaseModel]) -> list[str]:
+    """Return the keys of ``model`` and of all models nested in it."""
     schema = model.model_json_schema()
     parts = [schema, *schema.get("$defs", {}).values()]
     return list(dict.fromkeys(key for part in parts for key in part.get("properties", {})))
@@ -381,7 +426,7 @@ def group_options(
     receipts: bool | None = None,
     verify: bool | None = None,
 ) -> GroupOptions:
-    """What a group is made with: arguments first, then the variables of these names, then the defaults."""
+    """Resolve a group's options. Arguments override the FROGZMQ_* variables, which override the defaults."""
     env = environment(env)
     return GroupOptions(
         mode=Mode(_setting("mode", mode, env, Mode.AUTO)),
@@ -392,15 +437,17 @@ def group_options(
 
 
 def unknown_variables(env: Mapping[str, str] | None = None) -> list[str]:
-    """One text per FROGZMQ_* variable that nothing reads, with the nearest known name."""
+    """Return a warning for each unrecognized FROGZMQ_* variable, with the closest known name."""
     return [
-        f"unknown variable {name}{_nearest(name, VARIABLES, 'FROGZMQ_')}; known: {', '.join(VARIABLES)}"
+        f"Unknown environment variable {name}{_nearest(name, VARIABLES, 'FROGZMQ_')}. "
+        f"Known variables: {', '.join(VARIABLES)}."
         for name in sorted(environment(env))
         if name.startswith("FROGZMQ_") and name not in VARIABLES
     ]
 
 
 def warn_unknown_variables(env: Mapping[str, str] | None = None) -> None:
+    """Warn about each unrecognized FROGZMQ_* variable, once per process."""
     for text in unknown_variables(env):
         if text not in _warned:
             _warned.add(text)
@@ -410,39 +457,46 @@ def warn_unknown_variables(env: Mapping[str, str] | None = None) -> None:
 _warned: set[str] = set()
 
 
-def _setting(name: str, given: str | None, env: Mapping[str, str], default: Mode | Order) -> str:
+def _setting(name: str, argument: str | None, env: Mapping[str, str], default: Mode | Order) -> str:
+    """Resolve an enum option from ``argument``, then from its environment variable, then from ``default``."""
     variable = f"FROGZMQ_{name.upper()}"
-    where, value = (name, given) if given is not None else (variable, env.get(variable) or default)
-    return _choice(where, str(value), [str(member) for member in type(default)])
+    source, value = (name, argument) if argument is not None else (variable, env.get(variable) or default)
+    return _choice(source, str(value), [str(member) for member in type(default)])
 
 
 _SWITCH = {"1": True, "true": True, "yes": True, "on": True}
 _SWITCH |= {"0": False, "false": False, "no": False, "off": False, "": False}
 
 
-def _switch(name: str, given: bool | None, env: Mapping[str, str]) -> bool:
-    if given is not None and not isinstance(given, bool):
-        raise ConfigError(f"{name}: {given!r} is not allowed; it must be True or False")
+def _switch(name: str, argument: bool | None, env: Mapping[str, str]) -> bool:
+    """Resolve a boolean option from ``argument``, then from its environment variable. Defaults to False."""
+    if argument is not None and not isinstance(argument, bool):
+        raise ConfigError(f"{name}: {argument!r} is not allowed. It must be True or False.")
     variable = f"FROGZMQ_{name.upper()}"
     value = env.get(variable, "").strip().lower()
-    if given is None and value not in _SWITCH:
-        raise ConfigError(f"{variable}: {value!r} is not known; allowed: 1 or 0")
-    return _SWITCH[value] if given is None else given
+    if argument is None and value not in _SWITCH:
+        raise ConfigError(f"{variable}: Unknown value {value!r}. Use 1 or 0.")
+    return _SWITCH[value] if argument is None else argument
 
 
-def _choice(where: str, value: str, allowed: Iterable[str]) -> str:
+def _choice(source: str, value: str, allowed: Iterable[str]) -> str:
     names = list(allowed)
-    word = value.strip().lower()  # a file of variables that Windows saved leaves a carriage return behind
-    if word in names:
-        return word
-    raise ConfigError(f"{where}: {value!r} is not known{_nearest(value, names)}; allowed: {', '.join(names)}")
+    normalized = value.strip().lower()  # an env file saved on Windows leaves a trailing carriage return
+    if normalized in names:
+        return normalized
+    raise ConfigError(
+        f"{source}: Unknown value {value!r}{_nearest(value, names)}. Allowed values: {', '.join(names)}."
+    )
 
 
 def _nearest(name: str, known: Iterable[str], prefix: str = "") -> str:
-    """``prefix`` is what all names have, and would make any two look alike."""
-    bare = {each.removeprefix(prefix).lower(): each for each in known}
-    close = difflib.get_close_matches(name.removeprefix(prefix).lower(), bare, n=1, cutoff=0.5)
-    return f" (did you mean {bare[close[0]] if prefix else repr(close[0])}?)" if close else ""
+    """Return a " (did you mean ...?)" suffix, or "" if no known name is close.
+
+    The common ``prefix`` is ignored, because it would make any two names look similar.
+    """
+    by_suffix = {known_name.removeprefix(prefix).lower(): known_name for known_name in known}
+    matches = difflib.get_close_matches(name.removeprefix(prefix).lower(), by_suffix, n=1, cutoff=0.5)
+    return f" (did you mean {by_suffix[matches[0]] if prefix else repr(matches[0])}?)" if matches else ""
 
 
 # ------------------------------------------------- directories, for this process's environment
@@ -453,20 +507,20 @@ MAX_SOCKET_PATH = directories.MAX_SOCKET_PATH
 def locate_runtime_dir(
     env: Mapping[str, str] | None = None, explicit: Path | None = None
 ) -> tuple[Path, str]:
-    """The runtime directory of this machine's peer, and the setting that selects it. Creates nothing."""
+    """Return the local peer's runtime directory and the setting that selects it, without creating it."""
     return directories.locate(environment(env), explicit)
 
 
 def runtime_dir(env: Mapping[str, str] | None = None, explicit: Path | None = None) -> Path:
-    """The runtime directory, created if it is missing. ``ConfigError`` if it cannot be used."""
+    """Return the runtime directory, creating it if needed. Raises ``ConfigError`` if it is unusable."""
     return directories.create(*locate_runtime_dir(env, explicit))
 
 
 def state_dir(runtime: Path, env: Mapping[str, str] | None = None) -> Path:
-    """The directory with the key and the known hosts of the peer of ``runtime``. Creates nothing."""
+    """Return the directory with the key and known hosts of the peer in ``runtime``, without creating it."""
     return directories.state_dir(runtime, environment(env))
 
 
-def xdg_dir(variable: str, usual: str, env: Mapping[str, str] | None = None) -> Path | None:
-    """An XDG base directory, which may not exist yet. None if it could not be written."""
-    return directories.xdg_dir(variable, usual, environment(env))
+def xdg_dir(variable: str, default: str, env: Mapping[str, str] | None = None) -> Path | None:
+    """Return an XDG base directory, which may not exist yet, or None if it is not writable."""
+    return directories.xdg_dir(variable, default, environment(env))

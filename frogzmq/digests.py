@@ -1,4 +1,4 @@
-"""Bytes named by their BLAKE3 digests: chunks, and roots that stand for the list of a tensor's chunks."""
+"""BLAKE3 digests of chunks, and Merkle roots that identify a tensor by the list of its chunks."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ if TYPE_CHECKING:
 
 Buffer: TypeAlias = "bytes | bytearray | memoryview | NDArray[np.uint8]"
 
-CHUNK_BYTES = 1 << 20  # A message costs little beside it, and a tensor has enough of them to pipeline.
+CHUNK_BYTES = 1 << 20  # large enough to amortize per-message overhead, small enough to pipeline a tensor
 DIGEST_BYTES = 32
-FANOUT = 1024  # Digests in one node of a root: 32 KiB of hash input.
+FANOUT = 1024  # digests per Merkle tree node, which is 32 KiB of hash input
 
-# Deriving the key of a context costs more than hashing a small chunk, so it is done once and copied. Chunks
-# have a context of their own, so that no other digest can pass for a chunk's.
+# Deriving a context key costs more than hashing a small chunk, so each hasher is created once and copied.
+# Chunks have their own context (domain separation), so no other digest can be mistaken for a chunk's.
 _CHUNK = blake3(derive_key_context="frogzmq 2026 v1 chunk")
 _MANIFEST = blake3(derive_key_context="frogzmq 2026 v1 manifest")
 
 
 def digest_chunk(buf: Buffer) -> Digest:
-    """BLAKE3 of any contiguous buffer. The interpreter lock is released while large ones are hashed."""
+    """Return the chunk digest of a contiguous buffer. The GIL is released while a large buffer is hashed."""
     hasher = _CHUNK.copy()
-    hasher.update(buf)  # type: ignore[arg-type]  # an array is a buffer too; 3.11's types cannot say so
+    hasher.update(buf)  # type: ignore[arg-type]  # Python 3.11's types cannot declare an array as a buffer
     return Digest(hasher.digest())
 
 
@@ -38,28 +38,33 @@ def matches(buf: Buffer, digest: Digest) -> bool:
 
 
 def bounds(nbytes: int, chunk_bytes: int = CHUNK_BYTES) -> Iterator[tuple[int, int]]:
-    """Byte ranges ``(start, stop)`` of equal chunks (the last may be short); one empty range for no bytes."""
+    """Yield ``(start, stop)`` for each chunk. The last may be short, and zero bytes give one empty range."""
     for start in range(0, max(nbytes, 1), chunk_bytes):
         yield start, min(nbytes, start + chunk_bytes)
 
 
 def root_of(digests: Sequence[Digest]) -> Digest:
-    """Root of a list of chunk digests; ``WireError`` where one is not 32 bytes long.
+    """Return the Merkle root of a list of chunk digests.
 
-    A digest over the number of chunks and their digests in order. Above ``FANOUT`` chunks the list is first
-    put into nodes of so many each, level by level, so that no hash input is long and a subtree can be checked
-    by itself. Nodes and roots begin with different headers, so one cannot be mistaken for the other.
+    The root is a digest of the chunk count and the chunk digests in order. A list longer than ``FANOUT`` is
+    first grouped into nodes of that size, level by level, so that every hash input is short and a subtree can
+    be verified independently. Nodes and roots have different prefixes and cannot be confused.
+
+    Raises:
+        WireError: If a digest is not 32 bytes long.
     """
-    for place, digest in enumerate(digests):
+    for index, digest in enumerate(digests):
         if len(digest) != DIGEST_BYTES:
-            raise WireError(f"digest {place} of a manifest has {len(digest)} bytes, not {DIGEST_BYTES}")
+            raise WireError(
+                f"Digest {index} of a manifest has {len(digest)} bytes instead of {DIGEST_BYTES}."
+            )
     level = 0
-    row = digests
-    while len(row) > FANOUT:
-        nodes = [row[start : start + FANOUT] for start in range(0, len(row), FANOUT)]
-        row = [_hash(b"n", level, len(node), node) for node in nodes]
+    level_digests = digests
+    while len(level_digests) > FANOUT:
+        nodes = [level_digests[start : start + FANOUT] for start in range(0, len(level_digests), FANOUT)]
+        level_digests = [_hash(b"n", level, len(node), node) for node in nodes]
         level += 1
-    return _hash(b"r", level, len(digests), row)
+    return _hash(b"r", level, len(digests), level_digests)
 
 
 def _hash(kind: bytes, level: int, count: int, digests: Sequence[Digest]) -> Digest:
@@ -69,12 +74,13 @@ def _hash(kind: bytes, level: int, count: int, digests: Sequence[Digest]) -> Dig
 
 
 def tensor_root(data: NDArray[np.uint8]) -> Digest:
-    """The root of a tensor's bytes, cut every ``CHUNK_BYTES``: the same on every machine."""
+    """Return the Merkle root of a tensor's bytes. The chunk size is fixed, so all machines get the same
+    root."""
     return root_of([digest_chunk(data[start:stop]) for start, stop in bounds(len(data))])
 
 
 class Tally:
-    """``tensor_root`` of bytes that come in pieces, wherever the pieces end."""
+    """Computes ``tensor_root`` incrementally. The result does not depend on how the input is split."""
 
     __slots__ = ("_digests", "_hasher", "_room")
 
@@ -84,17 +90,17 @@ class Tally:
         self._room = CHUNK_BYTES
 
     def feed(self, data: NDArray[np.uint8]) -> None:
-        at = 0
+        offset = 0
         size = len(data)
-        while at < size:
+        while offset < size:
             if not self._room:
                 self._digests.append(Digest(self._hasher.digest()))
                 self._hasher = _CHUNK.copy()
                 self._room = CHUNK_BYTES
-            take = min(self._room, size - at)
-            self._hasher.update(cast(bytes, data[at : at + take]))
-            self._room -= take
-            at += take
+            length = min(self._room, size - offset)
+            self._hasher.update(cast(bytes, data[offset : offset + length]))
+            self._room -= length
+            offset += length
 
     def root(self) -> Digest:
         return root_of([*self._digests, Digest(self._hasher.digest())])

@@ -1,7 +1,7 @@
-"""Files as people have them: text in any encoding that editors save, paths as they are typed, full disks.
+"""File helpers that tolerate common text encodings, expand user-typed paths and report full disks.
 
-Whatever a person may have written or moved (settings, layouts, scenarios, records, tokens, the list of known
-machines) is read here; what has to be on disk whole or not at all is written here.
+Every file that a user may have edited or moved is read through this module: settings, layouts, scenarios,
+records, tokens and known hosts. Files that must be replaced atomically are written through it.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from frogzmq.errors import ConfigError, StoreFull
 
 T = TypeVar("T")
 
-FULL = (errno.ENOSPC, errno.EDQUOT)  # what the system says where a disk, or somebody's share of it, is full
-LEAST_ROOM = 1 << 20  # a disk with less room than this is as good as full
+FULL = (errno.ENOSPC, errno.EDQUOT)  # the disk is full, or the user's quota is exhausted
+LEAST_ROOM = 1 << 20  # a disk with less free space counts as full
 MOST_QUOTED = 80
 MAX_TOML_BYTES = 1 << 20  # settings, layouts and scenarios
 MAX_JSON_BYTES = 64 << 20  # campaign records grow with every run
 MAX_NESTING = 32  # levels of tables and arrays, including the top level
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # begins like the next one
+    (codecs.BOM_UTF32_LE, "utf-32"),  # starts with the UTF-16 LE mark, so it must be tested first
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
@@ -53,30 +53,33 @@ _LONG_DOTTED_KEY = re.compile(rf"(?:\.[ \t]*+[\w-]++[ \t]*+){{{MAX_NESTING}}}")
 
 # --------------------------------------------------------------------------- reading
 def decode(data: bytes) -> str:
-    """The text of a file: UTF-8 or UTF-16, with a byte order mark or without; lines end with ``\\n``.
+    """Decode UTF-8 or UTF-16 text, with or without a byte order mark, and normalize line endings to ``\\n``.
 
-    ``ValueError`` says where something else is. It is not guessed: a name would be misspelt in silence.
+    Other encodings are not guessed, because a wrong guess would silently corrupt names.
+
+    Raises:
+        ValueError: If the data is not valid text. The message is a fragment that gives the line number.
     """
     encoding = next((name for mark, name in _MARKS if data.startswith(mark)), "")
-    if not encoding and b"\0" in data[:4]:  # UTF-16 without a mark: every other byte of plain letters is zero
+    if not encoding and b"\0" in data[:4]:  # UTF-16 without a mark: every other byte of ASCII text is zero
         encoding = "utf-16-be" if data[:1] == b"\0" else "utf-16-le"
     try:
         text = data.decode(encoding or "utf-8")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ValueError(
-            f"line {line} has bytes that are no {(encoding or 'utf-8').upper()} text: save it as UTF-8"
+            f"line {line} is not valid {(encoding or 'utf-8').upper()} text. Save the file as UTF-8"
         ) from None
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def read_toml(path: Path, what: str = "configuration") -> dict[str, Any]:
+def read_toml(path: Path, description: str = "configuration") -> dict[str, Any]:
     """Parse a TOML file of at most ``MAX_TOML_BYTES`` and ``MAX_NESTING`` levels.
 
     Raises:
         ConfigError: If the file is unreadable, exceeds a limit, or is invalid. Quotes the invalid line.
     """
-    data = _read_limited(path, what, MAX_TOML_BYTES)
+    data = _read_limited(path, description, MAX_TOML_BYTES)
     try:
         text = decode(data)
         # Checked before parsing: tomllib needs quadratic time and memory for a key such as a.b.c.d...
@@ -84,50 +87,50 @@ def read_toml(path: Path, what: str = "configuration") -> dict[str, Any]:
             raise _too_deep(path)
         return _parse_limited(tomllib.loads, text, path)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path}: not a TOML file: {error}{_quoted(text, str(error))}") from None
+        raise ConfigError(f"{path} is not a valid TOML file: {error}{_quoted(text, str(error))}.") from None
     except ValueError as error:
-        raise ConfigError(f"{path}: not a TOML file: {error}") from None
+        raise ConfigError(f"{path} is not a valid TOML file: {error}.") from None
 
 
 def _quoted(text: str, message: str) -> str:
-    """The line that a parser complains of, and what people mostly do wrong in one."""
+    """Quote the line that a parser error refers to, with a hint about the most likely mistake."""
     match = _TOML_LINE.search(message)
     lines = text.split("\n")
     if match is None or int(match[1]) > len(lines):
         return ""
     line = lines[int(match[1]) - 1].strip()
     if re.search("[“”„‟«»‘’‚]", line):
-        hint = "it has typographic quotes, which have to be straight ones"
+        hint = "Replace the typographic quotes with straight quotes"
     elif "\u00a0" in line:
-        hint = "it has a no-break space, which has to be a plain one"
+        hint = "Replace the no-break space with a regular space"
     else:
-        hint = 'a line is written as: name = "text", port = 29650 or relay = true'
-    return f": {line[:MOST_QUOTED]!r}; {hint}"
+        hint = 'Valid lines look like name = "text", port = 29650 or relay = true'
+    return f": {line[:MOST_QUOTED]!r}. {hint}"
 
 
-def read_json(path: Path, what: str) -> Any:
+def read_json(path: Path, description: str) -> Any:
     """Parse a JSON file of at most ``MAX_JSON_BYTES`` and ``MAX_NESTING`` levels.
 
     Raises:
         ConfigError: If the file is unreadable, exceeds a limit, or is invalid.
     """
-    return parse_json(_read_limited(path, what, MAX_JSON_BYTES), path, what)
+    return parse_json(_read_limited(path, description, MAX_JSON_BYTES), path, description)
 
 
-def parse_json(data: bytes, path: Path, what: str) -> Any:
+def parse_json(data: bytes, path: Path, description: str) -> Any:
     try:
         return _parse_limited(json.loads, decode(data), path)
     except ValueError as error:
-        raise ConfigError(f"{path}: not a {what}: {error}") from None
+        raise ConfigError(f"{path} is not a valid {description}: {error}.") from None
 
 
-def _read_limited(path: Path, what: str, max_bytes: int) -> bytes:
+def _read_limited(path: Path, description: str, max_bytes: int) -> bytes:
     """Read a file, but stop at the limit. The size is not known in advance for pipes and devices."""
     try:
         with path.open("rb") as file:
             data = file.read(max_bytes + 1)
     except OSError as error:
-        raise ConfigError(f"{path}: cannot read the {what}: {error.strerror}") from None
+        raise ConfigError(f"Cannot read the {description} from {path}: {error.strerror}.") from None
     if len(data) > max_bytes:
         raise ConfigError(
             f"{path}: the file is larger than the limit of {max_bytes >> 20} MiB. "
@@ -144,7 +147,7 @@ def _parse_limited(parse: Callable[[str], T], text: str, path: Path) -> T:
         raise _too_deep(path) from None
     level: list[Any] = [document] if isinstance(document, dict | list) else []
     for _ in range(MAX_NESTING):
-        children = (each.values() if isinstance(each, dict) else each for each in level)
+        children = (container.values() if isinstance(container, dict) else container for container in level)
         level = [child for child in chain.from_iterable(children) if isinstance(child, dict | list)]
     if level:
         raise _too_deep(path)
@@ -159,33 +162,36 @@ def _too_deep(path: Path) -> ConfigError:
 
 
 # ----------------------------------------------------------------------------- paths
-def follow(path: str | Path, env: Mapping[str, str], where: str = "") -> Path:
-    """The path that is meant, where no shell has put in what ``~`` and ``$HOME`` stand for.
+def follow(path: str | Path, env: Mapping[str, str], source: str = "") -> Path:
+    """Expand ``~`` and environment variables in a path that has not passed through a shell.
 
-    A dollar sign that belongs to the name of something that is there is left alone. ``ConfigError`` names a
-    variable that is not set, and ``where`` the path was written.
+    Variables are not expanded if a file with the literal name, including the dollar sign, exists.
+
+    Raises:
+        ConfigError: If a variable is not set. ``source`` names the setting that the path came from.
     """
     text = os.fspath(path)
     if text == "~" or text.startswith("~/"):
         text = os.path.join(home(env), text[2:])
     elif text.startswith("~"):
-        text = os.path.expanduser(text)  # of another user
+        text = os.path.expanduser(text)  # another user's home directory
     if "$" not in text or os.path.exists(text):
         return Path(text)
 
-    def value(match: re.Match[str]) -> str:
+    def substitute(match: re.Match[str]) -> str:
         name = match[1] or match[2]
         if not env.get(name):
             raise ConfigError(
-                f"{where or 'a path'}: {os.fspath(path)!r} has the variable {name}, which is not set"
+                f"{source or 'Invalid path'}: {os.fspath(path)!r} uses the variable {name}, which is not set."
             )
         return env[name]
 
-    return Path(_VARIABLE.sub(value, text))
+    return Path(_VARIABLE.sub(substitute, text))
 
 
 def home(env: Mapping[str, str]) -> str:
-    """This user's home folder, also where a service manager sets no HOME; empty where there is none."""
+    """Return the user's home directory, even if a service manager has not set HOME, or "" if there is
+    none."""
     if env.get("HOME"):
         return env["HOME"]
     try:
@@ -194,122 +200,132 @@ def home(env: Mapping[str, str]) -> str:
         return ""
 
 
-def find(name: str | Path, folders: Iterable[Path], what: str, env: Mapping[str, str]) -> Path:
-    """The TOML file that is meant by a path, or by the name of one in ``folders`` (the first that has it)."""
+def find(name: str | Path, directories: Iterable[Path], description: str, env: Mapping[str, str]) -> Path:
+    """Resolve ``name`` to a TOML file. It is either the stem of a file in ``directories``, or a path.
+
+    If several directories have a file with that stem, the first is used. ``description`` is a noun for the
+    error message, such as "layout".
+    """
     known: dict[str, Path] = {}
-    for folder in folders:
-        for path in sorted(folder.glob("*.toml")):
+    for directory in directories:
+        for path in sorted(directory.glob("*.toml")):
             known.setdefault(path.stem, path)
     text = os.fspath(name)
-    shipped = {stem.lower(): path for stem, path in known.items()}.get(text.lower())
-    if shipped is not None:
-        return shipped
+    named_file = {stem.lower(): path for stem, path in known.items()}.get(text.lower())
+    if named_file is not None:
+        return named_file
     path = follow(name, env)
     if path.suffix.lower() == ".toml" or os.path.isfile(path):
         return path
-    names = ", ".join(sorted(known)) or "none here"
-    raise ConfigError(f"no {what} is called {text!r}; known: {names}; or give a .toml file")
+    names = ", ".join(sorted(known)) or "none"
+    raise ConfigError(
+        f"Unknown {description} {text!r}. Use the path of a .toml file, or a known name: {names}."
+    )
 
 
 # --------------------------------------------------------------------------- writing
-def check_folder(path: Path, where: str) -> None:
-    """``ConfigError`` before the work, not after it, where a result could not be written at ``path``."""
-    folder = path.absolute().parent
-    if not folder.is_dir():
-        raise ConfigError(f"{where}: there is no folder {folder}; make it first")
+def check_folder(path: Path, source: str) -> None:
+    """Raise ``ConfigError`` if the parent directory of ``path`` is missing. Call it before long work."""
+    directory = path.absolute().parent
+    if not directory.is_dir():
+        raise ConfigError(f"{source}: The directory {directory} does not exist. Create it first.")
 
 
-def make_private(folder: Path) -> None:
-    """Make a folder for this user alone (0700), and so each one above it that is missing."""
-    if not folder.is_dir():
-        make_private(folder.parent)
-        folder.mkdir(mode=0o700, exist_ok=True)
+def make_private(directory: Path) -> None:
+    """Create a directory and any missing parents, each accessible only to this user (mode 0700)."""
+    if not directory.is_dir():
+        make_private(directory.parent)
+        directory.mkdir(mode=0o700, exist_ok=True)
 
 
-def lock(fd: int, patience_s: float) -> bool:
-    """Have an open file or folder alone until it is closed; False: another has had it all that time."""
-    until = time.monotonic() + patience_s
+def lock(fd: int, timeout_s: float) -> bool:
+    """Lock an open file or directory exclusively until it is closed. Returns False on timeout."""
+    deadline = time.monotonic() + timeout_s
     while True:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return True
         except BlockingIOError:
-            if time.monotonic() >= until:
+            if time.monotonic() >= deadline:
                 return False
             time.sleep(0.005)
 
 
-def write_whole(path: Path, text: str, what: str, *, private: bool = False) -> None:
-    """Replace a file at once: a reader, or an interrupt, finds the old or the new one whole.
+def write_whole(path: Path, text: str, description: str, *, private: bool = False) -> None:
+    """Replace a file atomically, so that it has either the old or the new content, even after an interrupt.
 
-    ``ConfigError`` says why the ``what`` cannot be written; ``private``: for this user alone.
+    With ``private``, only this user can access the file.
+
+    Raises:
+        ConfigError: If the file cannot be written. ``description`` names its content in the message.
     """
-    aside = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
+    temp_path = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
     try:
-        fd = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600 if private else 0o666)
+        fd = os.open(
+            temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600 if private else 0o666
+        )
         try:
             with open(fd, "w", encoding="utf-8") as file:
                 file.write(text)
                 file.flush()
                 os.fsync(fd)
-            os.replace(aside, path)
+            os.replace(temp_path, path)
         except BaseException:
             with suppress(OSError):
-                os.unlink(aside)
+                os.unlink(temp_path)
             raise
     except OSError as error:
-        raise ConfigError(f"{path}: cannot write the {what}: {reason(error, path)}") from None
+        raise ConfigError(f"Cannot write the {description} to {path}: {reason(error, path)}.") from None
 
 
 class Disk(NamedTuple):
-    """A mounted disk. ``free`` counts what this user may take."""
+    """A mounted file system. ``free`` is the number of bytes that are available to this user."""
 
     mount: Path
     free: int
     total: int
-    takes_files: bool  # whether it has room for another file, however small
+    takes_files: bool  # False if not even an empty file can be created
 
     @property
     def full(self) -> bool:
         return self.free < LEAST_ROOM or not self.takes_files
 
     def __str__(self) -> str:
-        left = (
-            f"{self.free >> 20} of {self.total >> 20} MiB free"
-            if self.takes_files
-            else "it takes no more files"
+        remaining = (
+            f"{self.free >> 20} of {self.total >> 20} MiB free" if self.takes_files else "no free inodes"
         )
-        return f"the disk {self.mount} is full ({left})"
+        return f"the disk {self.mount} is full ({remaining})"
 
 
 def disk_of(path: Path) -> Disk:
-    place = path.absolute()
-    while not os.path.exists(place):  # or it is in a folder that this user may not enter
-        place = place.parent
-    room = os.statvfs(place)
-    place = place.resolve()
-    while not place.is_mount() and place != place.parent:
-        place = place.parent
-    takes = bool(room.f_favail or not room.f_files)  # some file systems do not count files
-    return Disk(place, room.f_bavail * room.f_frsize, room.f_blocks * room.f_frsize, takes)
+    """Return the file system that contains ``path``, or that would contain it if it existed."""
+    ancestor = path.absolute()
+    while not os.path.exists(ancestor):  # also False inside a directory that this user cannot enter
+        ancestor = ancestor.parent
+    stats = os.statvfs(ancestor)
+    ancestor = ancestor.resolve()
+    while not ancestor.is_mount() and ancestor != ancestor.parent:
+        ancestor = ancestor.parent
+    has_free_inodes = bool(stats.f_favail or not stats.f_files)  # some file systems do not count inodes
+    return Disk(ancestor, stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize, has_free_inodes)
 
 
 def reason(error: OSError, path: Path) -> str:
-    """Why the system refused something at ``path``; where a disk is full, which one."""
+    """Describe an OS error at ``path``, without a final period. If a disk is full, name the disk."""
     text = error.strerror or str(error)
     if error.errno not in FULL:
         return text
     disk = disk_of(path)
-    return f"{disk}: make room there" if disk.full else f"{text}, on the disk {disk.mount}"
+    return f"{disk}. Free up space on it" if disk.full else f"{text} (on the disk {disk.mount})"
 
 
 @contextmanager
 def naming_full_disks(path: Path) -> Iterator[None]:
-    """Where the block meets a full disk, that of ``path`` unless the system says, ``StoreFull`` names it."""
+    """Convert a disk-full error into ``StoreFull``. ``path`` is reported if the error has no file name."""
     try:
         yield
     except OSError as error:
         if error.errno not in FULL:
             raise
-        place = Path(error.filename) if isinstance(error.filename, str) else path.absolute()
-        raise StoreFull(f"{place}: cannot write: {reason(error, place)}") from None
+        failed_path = Path(error.filename) if isinstance(error.filename, str) else path.absolute()
+        raise StoreFull(f"Cannot write to {failed_path}: {reason(error, failed_path)}.") from None

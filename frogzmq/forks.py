@@ -1,13 +1,16 @@
-"""What a forked child finds of its parent: free locks, and nothing else that it may use.
+"""Fork safety: locks that are released in a forked child, and callbacks that reset module state there.
 
-A fork copies the thread that forks and the memory, so a lock that another thread held stays held for ever in
-the child. Every lock of a training process comes from ``lock``, and is free in each child.
+A fork copies the memory but only the forking thread, so a lock that another thread held would stay locked
+forever in the child. All locks in a training process therefore come from ``lock``, and the child releases
+them.
 
-*Why not take them all before a fork*, as is done for allocators: a thread that waits for an operation may
-read the peer's socket as long as that takes, which can be minutes, and a fork would wait with it; and
-whoever forks with one of our locks in its hands would wait for itself. To free them in the child is safe,
-as it uses nothing that they guard, which may be half changed: what belongs to the parent's process
-(clients, groups, messages) refuses by its number, and ``in_child`` sets anew what belongs to a module.
+Acquiring all locks before the fork, as memory allocators do, would not work. A thread that waits for an
+operation may keep reading the peer's socket for minutes, which would block the fork, and a thread that forks
+while holding one of the locks would deadlock.
+
+Releasing the locks in the child is safe, because the child never uses the possibly inconsistent state that
+they guard. Objects that belong to the parent (clients, groups, messages) check the process id and reject
+calls, and ``in_child`` callbacks reset module-level state.
 """
 
 from __future__ import annotations
@@ -23,31 +26,31 @@ _pid = os.getpid()
 
 
 def lock() -> threading.Lock:
-    """A lock that is free in every forked child."""
-    made = threading.Lock()
-    _locks.add(made)
-    return made
+    """Create a lock that is unlocked in every forked child."""
+    new_lock = threading.Lock()
+    _locks.add(new_lock)
+    return new_lock
 
 
-def in_child(anew: Callable[[], None]) -> Callable[[], None]:
-    """Have a function called in every forked child, after its locks are free; for use as a decorator."""
-    _anew.append(anew)
-    return anew
+def in_child(callback: Callable[[], None]) -> Callable[[], None]:
+    """Decorator that runs a function in every forked child, after the locks have been released."""
+    _anew.append(callback)
+    return callback
 
 
 def process() -> int:
-    """This process's number, without asking the kernel (1 us)."""
+    """Return the cached process id, which saves a system call (about 1 us)."""
     return _pid
 
 
 def _after_fork() -> None:
     global _pid
     _pid = os.getpid()
-    for each in list(_locks):
-        if each.locked():
-            each.release()
-    for anew in _anew:
-        anew()
+    for inherited_lock in list(_locks):
+        if inherited_lock.locked():
+            inherited_lock.release()
+    for callback in _anew:
+        callback()
 
 
 os.register_at_fork(after_in_child=_after_fork)

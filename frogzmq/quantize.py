@@ -1,7 +1,9 @@
-"""Numbers in few bits: blocks of ``BLOCK`` float32 as rows of bytes, levels first and then their scale.
+"""Block-wise quantization of float32 values to 8 or 4 bits.
 
-8 bits are whole numbers up to 127. 4 bits are floats (E2M1): 0, 0.5, 1, 1.5, 2, 3, 4, 6 and a sign. 32 bits
-are the numbers as they are. Reading takes one multiplication, so every processor reads the same bits.
+Each block of ``BLOCK`` values is encoded as one row of bytes: the quantized values, followed by a float32
+scale. With 8 bits, the levels are the integers from -127 to 127. With 4 bits, they are E2M1 floats: a sign
+and one of 0, 0.5, 1, 1.5, 2, 3, 4 and 6. With 32 bits, the values are stored unchanged and without a scale.
+Decoding is a single multiplication, so it gives bitwise identical results on every processor.
 """
 
 from __future__ import annotations
@@ -13,36 +15,39 @@ from torch import Tensor
 
 BLOCK = 256
 LEVELS = 127
-CACHED_BLOCKS = 512  # worked on at a time on a CPU: a dozen passes then stay in its cache
-_LARGEST = {8: LEVELS, 4: 12}  # of 4 bits in halves, which makes all levels whole numbers
+CACHED_BLOCKS = 512  # blocks per slice on a CPU, few enough that a dozen passes over them stay in cache
+_LARGEST = {8: LEVELS, 4: 12}  # by bit width; the 4-bit levels are doubled, which makes them all integers
 
 
 def blocks_of(count: int) -> int:
+    """Return the number of blocks needed for ``count`` values."""
     return -(-count // BLOCK)
 
 
 def row_bytes(bits: int) -> int:
+    """Return the encoded size of one block, including its scale."""
     return BLOCK * bits // 8 + (4 if bits < 32 else 0)
 
 
 def runs(blocks: Tensor) -> Iterator[slice]:
-    """Cut many blocks, or rows, into what is best worked on at a time."""
+    """Split blocks or encoded rows into slices of the size that is fastest to process on their device."""
     step = CACHED_BLOCKS * (1 if blocks.is_cpu else 64)
-    return (slice(at, at + step) for at in range(0, len(blocks), step))
+    return (slice(start, start + step) for start in range(0, len(blocks), step))
 
 
 def encode(blocks: Tensor, bits: int) -> Tensor:
-    """The rows of ``blocks``, which become what rounding took: add the next numbers to them (error feedback).
+    """Quantize ``blocks`` and return the encoded rows.
 
-    A block that holds something infinite, or not a number, is read as not a number; nothing is kept of it.
+    ``blocks`` is overwritten with the quantization error. For error feedback, add the next values to it. A
+    block that contains an infinity or a NaN decodes as NaN, and its error is reset to zero.
     """
     rows = blocks.new_empty((len(blocks), row_bytes(bits)), dtype=torch.uint8)
     if bits == 32:
         rows.copy_(blocks.view(torch.uint8))
         blocks.zero_()
         return rows
-    for run in runs(blocks):
-        _encode(blocks[run], bits, rows[run])
+    for block_slice in runs(blocks):
+        _encode(blocks[block_slice], bits, rows[block_slice])
     return rows
 
 
@@ -53,9 +58,10 @@ def _encode(blocks: Tensor, bits: int, rows: Tensor) -> None:
     if bits == 8:
         levels = scaled.round_().clamp_(-LEVELS, LEVELS).to(torch.int8)
         rows[:, :-4] = levels.view(torch.uint8)
-    else:  # levels are 1 apart up to 4, then 2 up to 8, then 4; a table would take several times as long
-        inner = scaled.clamp(-8, 8)
-        scaled.add_(inner).add_(inner.clamp_(-4, 4), alpha=2).mul_(0.25)
+    # Levels are 1 apart up to 4, 2 apart up to 8, then 4 apart. A lookup table is several times slower.
+    else:
+        clamped = scaled.clamp(-8, 8)
+        scaled.add_(clamped).add_(clamped.clamp_(-4, 4), alpha=2).mul_(0.25)
         codes = scaled.round_().to(torch.int8).clamp_(-7, 7)
         levels = _levels(codes)
         low, high = codes.add_(8).view(torch.uint8).chunk(2, 1)
@@ -65,11 +71,12 @@ def _encode(blocks: Tensor, bits: int, rows: Tensor) -> None:
 
 
 def _levels(codes: Tensor) -> Tensor:
+    """Map 4-bit codes from -7 to 7 to their doubled E2M1 values, from -12 to 12."""
     return (codes * 4).sub_(codes.clamp(-6, 6), alpha=2).sub_(codes.clamp(-4, 4))
 
 
 def decode(rows: Tensor, bits: int) -> Tensor:
-    """New blocks; leading dimensions stay."""
+    """Dequantize ``rows`` into new float32 blocks. Leading dimensions are preserved."""
     if bits == 32:
         return rows.view(torch.float32).clone()
     body = rows[..., :-4]
@@ -80,7 +87,7 @@ def decode(rows: Tensor, bits: int) -> Tensor:
 
 
 def decode_into(flat: Tensor, rows: Tensor, bits: int) -> None:
-    """``flat`` has any type of floats, and may end before the rows do."""
-    for run in runs(rows):
-        part = flat[run.start * BLOCK : run.stop * BLOCK]
-        part.copy_(decode(rows[run], bits).view(-1)[: len(part)])
+    """Dequantize ``rows`` into ``flat``, which may have any floating-point dtype and may be shorter."""
+    for block_slice in runs(rows):
+        part = flat[block_slice.start * BLOCK : block_slice.stop * BLOCK]
+        part.copy_(decode(rows[block_slice], bits).view(-1)[: len(part)])

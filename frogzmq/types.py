@@ -1,4 +1,4 @@
-"""Small values that every layer shares: ids, dtypes and their reduce ops, a collective's descriptor."""
+"""Basic types that all layers share: ids, dtypes, reduce ops, and the descriptor of a collective."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from blake3 import blake3
 
 from frogzmq.errors import WireError
 
-PeerId = NewType("PeerId", str)  # A machine's peer: 16 hex characters derived from its public key.
-GroupId = NewType("GroupId", bytes)  # 16 bytes: session nonce and name of a process group, hashed.
-Digest = NewType("Digest", bytes)  # A 32-byte BLAKE3 digest.
-ConnId = NewType("ConnId", int)  # A rank's connection to its peer; meaningful inside that peer only.
+PeerId = NewType("PeerId", str)  # 16 hex characters derived from the peer's public key
+GroupId = NewType("GroupId", bytes)  # a 16-byte hash of a process group's session nonce and name
+Digest = NewType("Digest", bytes)  # a 32-byte BLAKE3 digest
+ConnId = NewType("ConnId", int)  # a rank's connection to its peer; valid only inside that peer
 
 
 class OpKind(IntEnum):
-    """What a collective does. Append only: the numbers are on the wire."""
+    """The type of a collective. The values are part of the wire format, so only append new ones."""
 
     ALL_REDUCE = 1
     REDUCE = 2
@@ -35,7 +35,7 @@ class OpKind(IntEnum):
 
 
 class ReduceOp(IntEnum):
-    """How contributions are combined. Append only: the numbers are on the wire."""
+    """How contributions are combined. The values are part of the wire format, so only append new ones."""
 
     NONE = 0
     SUM = 1
@@ -46,11 +46,11 @@ class ReduceOp(IntEnum):
     BAND = 6
     BOR = 7
     BXOR = 8
-    PREMUL_SUM = 9  # A sum of contributions that each rank multiplied by its own factor before it gave them.
+    PREMUL_SUM = 9  # a sum of inputs that each rank has already multiplied by its own factor
 
 
 class Role(IntEnum):
-    """What a chunk is a piece of: a contribution (``PART``), the reduced result, or a ``MESSAGE``."""
+    """What a chunk belongs to: a contribution (``PART``), a ``RESULT`` or a point-to-point ``MESSAGE``."""
 
     PART = 0
     RESULT = 1
@@ -58,7 +58,7 @@ class Role(IntEnum):
 
 
 class Mode(StrEnum):
-    """Who reduces. All three give the same bits."""
+    """Selects which machines compute a reduction. All modes give bitwise identical results."""
 
     AUTO = "auto"
     SHARD = "shard"
@@ -66,7 +66,7 @@ class Mode(StrEnum):
 
 
 class Order(StrEnum):
-    """The association in which contributions are reduced; a property of the job, never of the route."""
+    """The order in which contributions are reduced. It is fixed per job and independent of routing."""
 
     MACHINE = "machine"
     RANK = "rank"
@@ -75,16 +75,18 @@ class Order(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class DType:
-    """One element type: ``name`` as torch writes it, ``itemsize`` in bytes, numpy's name or None.
+    """A tensor element type, with its torch name, its size in bytes and its numpy name (None if it has none).
 
-    numpy has no bfloat16, float8 or complex32: those are reduced through float32 (``reduce.kernels``). What
-    torch stores and cannot compute with is moved only. Quantised types carry a scale beside the bytes.
+    numpy has no bfloat16, float8 or complex32, so ``reduce.kernels`` reduces those in float32. Types that
+    torch can store but not compute with are ``opaque``: they can be transferred but not reduced. torch's
+    quantized dtypes are not listed, because they have a scale in addition to their bytes.
     """
 
     name: str
     itemsize: int
     numpy: str | None
-    kind: str  # ``float``, ``half`` (2 bytes), ``quarter`` (1), ``int``, ``bool``, ``complex`` or ``opaque``
+    # "float", "half" (2-byte float), "quarter" (1-byte float), "int", "bool", "complex" or "opaque"
+    kind: str
 
 
 _TABLE = (
@@ -98,45 +100,52 @@ _TABLE = (
     DType("complex128", 16, "complex128", "complex"),
     DType("complex32", 4, None, "complex"),
     *(DType(f"float8_{n}", 1, None, "quarter") for n in ("e4m3fn", "e5m2", "e4m3fnuz", "e5m2fnuz")),
-    # Powers of two, without a zero or a sign: scales of other tensors, whose sum would mean nothing.
+    # Unsigned powers of two without a zero. They are scale factors of other tensors, so a sum is meaningless.
     DType("float8_e8m0fnu", 1, None, "opaque"),
     DType("float4_e2m1fn_x2", 1, None, "opaque"),
     *(DType(f"{sign}int{bits}", 1, None, "opaque") for sign in ("", "u") for bits in range(1, 8)),
     *(DType(f"bits{shape}", 1, None, "opaque") for shape in ("8", "1x8", "2x4", "4x2")),
     DType("bits16", 2, None, "opaque"),
-    DType("bcomplex32", 4, None, "opaque"),  # torch has it from 2.14 on, and computes nothing with it
+    DType("bcomplex32", 4, None, "opaque"),  # exists since torch 2.14, which has no arithmetic for it
 )
 DTYPES: dict[str, DType] = {dtype.name: dtype for dtype in _TABLE}
 
 
 def dtype_of(name: str) -> DType:
-    """Return the table's row for ``name``; ``WireError`` where there is none."""
+    """Look up a dtype by name. Raises ``WireError`` if it is unknown."""
     try:
         return DTYPES[name]
     except KeyError:
-        raise WireError(f"unknown dtype {name!r}; known: {', '.join(DTYPES)}") from None
+        raise WireError(f"Unknown dtype {name!r}. Known dtypes: {', '.join(DTYPES)}.") from None
 
 
-SPLITS_SHOWN = 16  # Longer splits are named by their first numbers and a digest.
-_HASHER = blake3(derive_key_context="frogzmq 2026 v1 descriptor")  # copied: deriving costs more than hashing
+SPLITS_SHOWN = 16  # messages abbreviate longer split lists to their first entries and a digest
+# Copied for each use, because deriving the key costs more than hashing a descriptor.
+_HASHER = blake3(derive_key_context="frogzmq 2026 v1 descriptor")
 
 REDUCING = (OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.REDUCE_SCATTER)
-ROOTED = (OpKind.REDUCE, OpKind.BROADCAST, OpKind.GATHER, OpKind.SCATTER)  # Kinds that need a root rank.
-SPLIT = (OpKind.ALL_GATHER, OpKind.GATHER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)  # They may be uneven.
-SEGMENTED = (OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.BROADCAST)  # Elementwise: a large op may go as several.
+ROOTED = (OpKind.REDUCE, OpKind.BROADCAST, OpKind.GATHER, OpKind.SCATTER)  # these need a root rank
+SPLIT = (OpKind.ALL_GATHER, OpKind.GATHER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)  # these may be uneven
+# These are elementwise, so a large operation can run as several smaller ones.
+SEGMENTED = (OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.BROADCAST)
 
 
 @dataclass(frozen=True)
 class Descriptor:
-    """What one rank says about the collective it calls; ranks of one op must say the same.
+    """Describes one collective call. All ranks in an operation must have equal descriptors.
 
-    Kind, reduce op, dtype, shape of one rank's contribution, global root rank (-1: none), splits, segment.
-
-    ``shape`` is what each rank gives: for broadcast the tensor, for all_gather the input; for scatter what
-    each rank gets. ``splits`` (elements) makes an op uneven, and then ``shape`` holds their sum: what each
-    rank gives (all_gather, gather), the slice that each rank gets (reduce_scatter), or for all_to_all the
-    square matrix, row by row, of what rank s gives to rank d: ``splits[s * world + d]``. ``segment`` (first
-    element, elements) says that the op moves only these of the flattened ``shape``.
+    Attributes:
+        kind: The type of collective.
+        reduce: The reduce op, or ``NONE`` if the collective does not reduce.
+        dtype: The name of the element type.
+        shape: The shape of each rank's input, such as the tensor of a broadcast or the input of an
+            all_gather. For scatter, it is the shape of each rank's output. With ``splits``, it is their sum.
+        root: The global rank of the root, or -1 if there is none.
+        splits: The element counts of an uneven operation, or empty. For all_gather and gather they are the
+            input sizes by rank, and for reduce_scatter the output sizes. For all_to_all they form a square
+            matrix in row-major order: rank ``s`` sends ``splits[s * world + d]`` elements to rank ``d``.
+        segment: ``(first element, element count)`` if the operation covers only that range of the flattened
+            tensor, or empty.
     """
 
     kind: OpKind
@@ -147,7 +156,7 @@ class Descriptor:
     splits: tuple[int, ...] = ()
     segment: tuple[int, int] | tuple[()] = ()
 
-    def __hash__(self) -> int:  # asked for with every op: bytes remember theirs
+    def __hash__(self) -> int:  # called for every operation; bytes objects cache their hash
         return hash(self.encoded)
 
     @cached_property
@@ -160,12 +169,12 @@ class Descriptor:
 
     @cached_property
     def nbytes(self) -> int:
-        """Bytes in ``shape`` or the segment: one contribution, where the op is even."""
+        """The size of ``shape`` or the segment in bytes. In an even operation, this is one contribution."""
         return self.numel * self.itemsize
 
     @cached_property
     def encoded(self) -> bytes:
-        """Canonical bytes: equal descriptors, equal bytes."""
+        """The canonical encoding. Equal descriptors have equal bytes."""
         fields = [int(self.kind), int(self.reduce), self.dtype, list(self.shape), self.root]
         if self.splits or self.segment:
             fields.append(list(self.splits))
@@ -174,12 +183,13 @@ class Descriptor:
         return json.dumps(fields, separators=(",", ":")).encode()
 
     def digest(self, seq: int) -> Digest:
+        """Hash the descriptor together with the operation's sequence number."""
         hasher = _HASHER.copy()
         hasher.update(seq.to_bytes(8, "little") + self.encoded)
         return Digest(hasher.digest())
 
     def blocks(self, rank: int, world: int) -> list[int]:
-        """Bytes of each block that ``rank`` gives, where what it gives is dealt out (else: one block)."""
+        """Return the bytes that ``rank`` sends to each rank, or one total if its input is not partitioned."""
         if self.kind == OpKind.SCATTER:
             return [self.nbytes] * world
         if self.kind not in (OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL):
@@ -190,7 +200,7 @@ class Descriptor:
         return [count * self.itemsize for count in row]
 
     def gives(self, rank: int, world: int) -> int:
-        """Bytes that ``rank`` contributes; 0 also where it contributes nothing at all."""
+        """Return the size of ``rank``'s input in bytes. It is 0 if the input is empty or there is none."""
         if self.kind == OpKind.SCATTER:
             return self.nbytes * world if rank == self.root else 0
         if self.kind == OpKind.BROADCAST:
@@ -202,7 +212,7 @@ class Descriptor:
         return self.splits[rank] * self.itemsize
 
     def gets(self, rank: int, world: int) -> int:
-        """Bytes of ``rank``'s result; -1 where it gets no data."""
+        """Return the size of ``rank``'s output in bytes, or -1 if it has no output."""
         kind = self.kind
         is_root = rank == self.root
         if kind == OpKind.BARRIER or (kind == OpKind.BROADCAST and is_root):
@@ -218,9 +228,9 @@ class Descriptor:
         return self.nbytes
 
     def own(self, rank: int, world: int) -> tuple[int, int, int]:
-        """What ``rank`` deals out to itself: first byte and end in what it gives, first byte in what it gets.
+        """Return the byte range that ``rank`` sends to itself as ``(input start, input stop, output start)``.
 
-        ``(0, 0, 0)`` where it is nothing, or others need those bytes too.
+        Returns ``(0, 0, 0)`` if there is no such range, or if other ranks need those bytes too.
         """
         if self.kind == OpKind.SCATTER and rank == self.root:
             return rank * self.nbytes, (rank + 1) * self.nbytes, 0
@@ -228,32 +238,32 @@ class Descriptor:
             return 0, 0, 0
         blocks = self.blocks(rank, world)
         start = sum(blocks[:rank])
-        before = sum(self.splits[rank::world][:rank]) * self.itemsize if self.splits else start
-        return start, start + blocks[rank], before
+        output_start = sum(self.splits[rank::world][:rank]) * self.itemsize if self.splits else start
+        return start, start + blocks[rank], output_start
 
     def misfit(self, ranks: Collection[int]) -> str:
-        """Why a group of these ranks cannot run the op; empty where it can."""
+        """Return why a group with these ranks cannot run the operation, or "" if it can."""
         world = len(ranks)
         kind = self.kind
         if kind in ROOTED and self.root not in ranks:
-            return f"no such root rank in this group of ranks {sorted(ranks)}"
+            return f"The root is not one of this group's ranks {sorted(ranks)}."
         if self.splits:
-            wanted = world * world if kind == OpKind.ALL_TO_ALL else world
-            if len(self.splits) != wanted:
-                return f"{len(self.splits)} splits in a group of {world} ranks, which needs {wanted}"
+            expected = world * world if kind == OpKind.ALL_TO_ALL else world
+            if len(self.splits) != expected:
+                return f"Got {len(self.splits)} split sizes, but a group of {world} ranks needs {expected}."
         elif kind in (OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL) and self.numel % world:
-            return f"{self.numel} elements cannot be dealt out evenly to {world} ranks; give splits"
+            return f"{self.numel} elements cannot be divided evenly among {world} ranks. Pass split sizes."
         return ""
 
     def describe(self) -> str:
-        """One line for people: ``all_reduce(SUM) of float32[100, 2560]``."""
+        """Describe the operation for messages, as in ``all_reduce(SUM) of float32[100, 2560]``."""
         reduce = f"({self.reduce.name})" if self.reduce else ""
-        what = "" if self.kind == OpKind.BARRIER else f" of {self.dtype}{list(self.shape)}"
-        text = f"{self.kind.name.lower()}{reduce}{what}" + (f" root {self.root}" if self.root >= 0 else "")
+        operand = "" if self.kind == OpKind.BARRIER else f" of {self.dtype}{list(self.shape)}"
+        text = f"{self.kind.name.lower()}{reduce}{operand}" + (f" root {self.root}" if self.root >= 0 else "")
         if len(self.splits) > SPLITS_SHOWN:
             shown = ", ".join(map(str, self.splits[:SPLITS_SHOWN]))
             tag = blake3(self.encoded).hexdigest()[:8]
-            text += f" splits [{shown}, ...] ({len(self.splits)} numbers, digest {tag})"
+            text += f" splits [{shown}, ...] ({len(self.splits)} entries, digest {tag})"
         elif self.splits:
             text += f" splits {list(self.splits)}"
         if self.segment:
@@ -262,7 +272,7 @@ class Descriptor:
         return text
 
 
-# ---------------------------------------- which dtype knows which reduce op; asked before anything is sent
+# ------------------------------------- supported reduce ops by dtype, checked before anything is sent
 
 _ARITHMETIC = frozenset({ReduceOp.SUM, ReduceOp.PRODUCT})
 _SCALED = frozenset({ReduceOp.AVG, ReduceOp.PREMUL_SUM})
@@ -277,28 +287,29 @@ CELLS: dict[str, frozenset[ReduceOp]] = {
     "bool": _ARITHMETIC | _EXTREMES | _BITWISE,
     "complex": _ARITHMETIC | _SCALED,
     "opaque": frozenset(),
-}  # Reduce ops that each kind of dtype knows.
+}  # keyed by ``DType.kind``
 
 _HINTS = {
-    ReduceOp.AVG: "; convert to an integer or a float type",
-    ReduceOp.PREMUL_SUM: "; convert to a float type, or multiply it yourself and use SUM",
+    ReduceOp.AVG: " Convert the tensor to an integer or floating-point dtype.",
+    ReduceOp.PREMUL_SUM: " Convert the tensor to a floating-point dtype, or scale it yourself and use SUM.",
 }
 
 
 def refusal(kind: OpKind, reduce: ReduceOp, dtype: DType) -> str | None:
-    """Why this cell is not supported, naming dtype and op; None where it is."""
+    """Return why this combination of collective, reduce op and dtype is unsupported, or None if it works."""
     if kind not in REDUCING:
-        given = f"{kind.name.lower()} does not reduce, but was given {reduce.name}"
-        return given if reduce != ReduceOp.NONE else None
+        message = f"{kind.name.lower()} does not take a reduce op, but got {reduce.name}."
+        return message if reduce != ReduceOp.NONE else None
     return reduce_refusal(reduce, dtype)
 
 
 def reduce_refusal(reduce: ReduceOp, dtype: DType) -> str | None:
-    known = CELLS[dtype.kind]
-    if reduce in known:
+    """Return why ``dtype`` cannot be reduced with ``reduce``, or None if it can."""
+    supported = CELLS[dtype.kind]
+    if reduce in supported:
         return None
-    if not known:
-        how = "only moved (broadcast, gather and such)"
-        return f"{dtype.name} cannot be reduced, {how}: {reduce.name} refused"
-    names = ", ".join(op.name for op in sorted(known))
-    return f"{reduce.name} is not supported for {dtype.name}: it can do {names}{_HINTS.get(reduce, '')}"
+    if not supported:
+        hint = "It can only be transferred, for example with broadcast or gather."
+        return f"{dtype.name} cannot be reduced with {reduce.name} or any other op. {hint}"
+    names = ", ".join(op.name for op in sorted(supported))
+    return f"{reduce.name} is not supported for {dtype.name}. Supported ops: {names}.{_HINTS.get(reduce, '')}"

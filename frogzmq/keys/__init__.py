@@ -1,5 +1,5 @@
-"""Who this machine is and whom it trusts: its key pair, the list of known machines, join tokens.
+"""This machine's identity and the machines it trusts: its key pair, known hosts and invite tokens.
 
-Everything lies in ``keys/`` below one directory, readable by its owner only. What others can read is
-refused, not repaired: it may be known already.
+All files are in the ``keys/`` subdirectory of the state directory, and only their owner may access them. A
+file with wider permissions is rejected instead of fixed, because its content may already have leaked.
 """

@@ -1,12 +1,12 @@
-"""This machine's key pair, which is also its identity, and tokens by which another joins.
+"""This machine's key pair, which is also its identity, and the invite tokens that pair machines.
 
-The pair (CURVE) lies in ``keys/peer.key``: two lines of Z85 text. The peer id is a hash of the public key.
+The CURVE key pair is stored in ``keys/peer.key`` as two lines of Z85 text. The peer id is a hash of the
+public key.
 
-A token is what one person pastes to another so that two machines know each other. It holds the inviter's
-public key, a secret of 16 bytes and a few addresses. The secret is the seed of a key pair whose public half
-the inviter lets in once: so the secret itself never travels, what was recorded on the way cannot be played
-again, and a stranger with a wrong one does not get past the handshake. How long a token is good is judged by
-the inviter's clock alone.
+An invite token contains the inviter's public key, a 16-byte secret and a few addresses. The secret is the
+seed of a temporary key pair, whose public key the inviter authorizes for a single use. As a result, the
+secret is never sent over the connection, recorded traffic cannot be replayed, and a peer with the wrong
+secret fails the handshake. Only the inviter's clock decides when a token expires.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ class KeyPair(NamedTuple):
     secret: str
 
     def __repr__(self) -> str:
-        """Never the secret: it would end up in logs."""
+        """Omit the secret, so that it cannot end up in logs."""
         return f"KeyPair(public={self.public!r})"
 
 
 def peer_id_of(public: str) -> PeerId:
-    """The peer id that belongs to a public key: 16 hex characters of a domain-separated BLAKE3."""
+    """Derive the peer id from a public key: 16 hex characters of a domain-separated BLAKE3 hash."""
     return PeerId(blake3(public.encode(), derive_key_context="frogzmq 2026 v1 peer id").hexdigest()[:16])
 
 
@@ -62,14 +62,14 @@ def is_key(text: str) -> bool:
 
 
 def show_key(key: str) -> str:
-    """A public key for people: 64 hex digits, which no shell and no file format trips over."""
+    """Format a public key as 64 hex digits, which need no quoting in a shell or a configuration file."""
     from zmq.utils import z85
 
     return str(z85.decode(key).hex())
 
 
 def read_key(text: str) -> str:
-    """The Z85 text of a public key that people write as 64 hex digits, or as Z85. ``ConfigError`` if not."""
+    """Parse a public key in hex or Z85 and return it as Z85. Raises ``ConfigError`` if it is invalid."""
     from zmq.utils import z85
 
     if is_key(text):
@@ -80,14 +80,18 @@ def read_key(text: str) -> str:
         raw = b""
     if len(raw) != 32:
         raise ConfigError(
-            f"{text[:80]!r} is not a public key, which has 64 hex digits; `frogzmq keygen` prints that of "
-            "the machine where it is called"
+            f"{text[:80]!r} is not a public key. A key has 64 hex digits. Run `frogzmq keygen` on a machine "
+            "to print its key."
         )
     return str(z85.encode(raw).decode())
 
 
 def load_or_create(directory: Path) -> KeyPair:
-    """The key pair below ``directory``; two who start at once make one. ``ConfigError``: not private."""
+    """Load the key pair under ``directory``, creating it if needed. Concurrent callers get the same pair.
+
+    Raises:
+        ConfigError: If the key cannot be created or read, or if other users can access it.
+    """
     path = directory / KEY_FILE
     if not path.exists():
         _create(path)
@@ -103,41 +107,43 @@ def load(path: Path) -> KeyPair:
     keys = [line for line in lines if line and not line.startswith("# ")]
     if len(keys) != 2 or not all(is_key(key) for key in keys):
         raise ConfigError(
-            f"{path}: not a key file (two lines of 40 characters, public and secret); "
-            "remove it to get a new key, and with it a new identity"
+            f"{path} is not a valid key file. It must have two lines of 40 characters, the public and the "
+            "secret key. Delete it to generate a new key, which gives this machine a new identity."
         )
     return KeyPair(*keys)
 
 
 def _create(path: Path) -> None:
-    import zmq  # only where a pair is made: whoever reads one does without
+    import zmq  # imported here because reading an existing key does not need it
 
     if not zmq.has("curve"):
-        raise ConfigError("this libzmq has no CURVE, so it cannot encrypt: install pyzmq's own wheel")
+        raise ConfigError(
+            "This libzmq was built without CURVE, so it cannot encrypt. Install the official pyzmq wheel."
+        )
     try:
         make_private(path.parent)
         check_private(path.parent, "directory", 0o700)
         public, secret = (key.decode() for key in zmq.curve_keypair())
-        fd, aside = tempfile.mkstemp(dir=path.parent, prefix=".peer.key.")  # mode 0600
+        fd, temp_path = tempfile.mkstemp(dir=path.parent, prefix=".peer.key.")  # mode 0600
         try:
             with open(fd, "w", encoding="ascii") as file:
                 file.write(f"{_HEADER}\n{public}\n{secret}\n")
                 file.flush()
                 os.fsync(fd)
             with suppress(FileExistsError):
-                os.link(aside, path)  # unlike a rename, never replaces the key of who was faster
+                os.link(temp_path, path)  # unlike a rename, this never replaces a key created concurrently
         finally:
-            os.unlink(aside)
+            os.unlink(temp_path)
     except OSError as error:
-        raise ConfigError(f"{path}: cannot make this machine's key: {reason(error, path)}") from None
+        raise ConfigError(f"Cannot create this machine's key at {path}: {reason(error, path)}.") from None
 
 
-def read_private(path: Path, what: str, most: int) -> bytes:
-    """The first bytes of a file; ``ConfigError`` where there is none, or others may get at it."""
+def read_private(path: Path, description: str, most: int) -> bytes:
+    """Read up to ``max_bytes`` of a file. Raises ``ConfigError`` if it is unreadable or not private."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
     except OSError as error:
-        raise ConfigError(f"{path}: cannot read {what}: {error.strerror}") from None
+        raise ConfigError(f"Cannot read {description} from {path}: {error.strerror}.") from None
     with open(fd, "rb") as file:
         check_private(path.parent, "directory", 0o700)
         check_private(path, "file", 0o600, os.fstat(fd))
@@ -145,32 +151,39 @@ def read_private(path: Path, what: str, most: int) -> bytes:
 
 
 def check_private(path: Path, kind: str, mode: int, status: os.stat_result | None = None) -> None:
-    """``ConfigError`` where somebody else owns or may read a file or directory with secrets."""
+    """Raise ``ConfigError`` if another user owns or can access a file or directory that holds secrets.
+
+    ``kind`` ("file" or "directory") and the recommended ``mode`` are only used in the message.
+    """
     try:
         status = path.stat() if status is None else status
     except OSError as error:
-        raise ConfigError(f"{path}: cannot read this machine's key: {error.strerror}") from None
+        raise ConfigError(f"Cannot read this machine's key from {path}: {error.strerror}.") from None
     if status.st_uid != os.geteuid():
-        raise ConfigError(f"{path}: this {kind} belongs to user {status.st_uid}, not to us ({os.geteuid()})")
+        raise ConfigError(
+            f"The {kind} {path} belongs to user {status.st_uid}, not to the current user ({os.geteuid()})."
+        )
     if stat.S_IMODE(status.st_mode) & 0o077:
         raise ConfigError(
-            f"{path}: others can get at this {kind} (mode {stat.S_IMODE(status.st_mode):o}), so they may "
-            f"know the key; remove the key to get a new one, or chmod {mode:o} if you are sure"
+            f"Other users can access the {kind} {path} (mode {stat.S_IMODE(status.st_mode):o}), so the key "
+            f"may have leaked. Delete the key to generate a new one, or run chmod {mode:o} on the {kind} if "
+            "you are sure that it has not."
         )
 
 
 class Token(NamedTuple):
-    """What a token says. ``key``: the inviter's (Z85); ``endpoints``: where it may be dialled."""
+    """A decoded invite token, with the inviter's public ``key`` (Z85) and the ``endpoints`` to dial it at."""
 
     key: str
     secret: bytes
     endpoints: tuple[str, ...]
 
     def __repr__(self) -> str:
-        """Never the secret: it would end up in logs."""
+        """Omit the secret, so that it cannot end up in logs."""
         return f"Token(key={self.key!r}, endpoints={self.endpoints!r})"
 
     def pair(self) -> KeyPair:
+        """Derive the temporary key pair that the invited machine connects with."""
         import zmq
         from zmq.utils import z85
 
@@ -184,7 +197,7 @@ def make_token(key: str, endpoints: list[str]) -> Token:
 
 
 def write_token(token: Token) -> str:
-    """The text to hand on: ``frog-`` and 75 to 120 letters, digits, ``-`` and ``_``."""
+    """Encode a token as ``frog-`` followed by 75 to 120 URL-safe Base64 characters."""
     from zmq.utils import z85
 
     body = bytes((_VERSION,)) + z85.decode(token.key) + token.secret
@@ -193,26 +206,29 @@ def write_token(token: Token) -> str:
 
 
 def read_token(text: str) -> Token:
-    """Understand a pasted token; ``ConfigError`` where it is not one, or not all of it."""
+    """Parse a pasted token. Raises ``ConfigError`` if it is invalid or incomplete."""
     from zmq.utils import z85
 
-    # People copy it with quotes around it or the command before it; mail and chat programs break long lines.
-    before, found, data = "".join(text.split()).partition(PREFIX)
+    # Tolerate surrounding quotes, a leading `frogzmq join`, and line breaks added by mail and chat programs.
+    leading_text, prefix, data = "".join(text.split()).partition(PREFIX)
     data = data.rstrip("'\"`>.,")
     try:
         raw = base64.b64decode(data + "=" * (-len(data) % 4), altchars=b"-_", validate=True)
     except ValueError:
         raw = b""
     body = raw[:-_CHECK_BYTES]
-    check = raw[-_CHECK_BYTES:]
-    begins = found and before.strip("'\"`<") in ("", "frogzmqjoin")
-    if not begins or len(body) < 33 + _SECRET_BYTES or check != _check(body):
+    checksum = raw[-_CHECK_BYTES:]
+    has_valid_start = prefix and leading_text.strip("'\"`<") in ("", "frogzmqjoin")
+    if not has_valid_start or len(body) < 33 + _SECRET_BYTES or checksum != _check(body):
         raise ConfigError(
-            f"this is not a whole token, which begins with {PREFIX!r}: "
-            "copy it once more from what `frogzmq invite` printed"
+            f"This is not a complete invite token. A token starts with {PREFIX!r}. "
+            "Copy it again from the output of `frogzmq invite`."
         )
     if body[0] != _VERSION:
-        raise ConfigError("this token was made by another release of frogzmq: install one release everywhere")
+        raise ConfigError(
+            "This token was created by a different release of frogzmq. "
+            "Install the same release on all machines."
+        )
     key = z85.encode(body[1:33]).decode()
     rest = body[33:]
     return Token(key, rest[:_SECRET_BYTES], _unpack(rest[_SECRET_BYTES:]))
@@ -223,7 +239,10 @@ def _check(body: bytes) -> bytes:
 
 
 def _pack(endpoint: str) -> bytes:
-    """Length of the host (4 and 16: an address, else 32 + letters of a name), host, port."""
+    """Encode an endpoint as a length byte, the host and the port.
+
+    The length byte is 4 or 16 for an IP address, and 32 plus the length for a host name.
+    """
     match = _TEXT.fullmatch(endpoint)
     assert match is not None, endpoint
     host = match[2]
@@ -237,15 +256,18 @@ def _pack(endpoint: str) -> bytes:
 
 
 def _unpack(data: bytes) -> tuple[str, ...]:
-    found = []
+    """Decode a sequence of endpoints that were encoded by ``_encode_endpoint``."""
+    endpoints = []
     while data:
         size = data[0] if data[0] < 32 else data[0] - 32
         host = data[1 : 1 + size]
         port = data[1 + size : 3 + size]
         if len(port) != 2 or (data[0] < 32 and size not in (4, 16)):
-            raise ConfigError("this token has an address that cannot be read: ask for a new one")
+            raise ConfigError(
+                "This token contains an invalid address. Create a new one with `frogzmq invite`."
+            )
         text = host.decode("ascii", "replace") if data[0] >= 32 else str(ipaddress.ip_address(host))
         text = f"[{text}]" if size == 16 and data[0] < 32 else text
-        found.append(f"tcp://{text}:{_PORT.unpack(port)[0]}")
+        endpoints.append(f"tcp://{text}:{_PORT.unpack(port)[0]}")
         data = data[3 + size :]
-    return tuple(found)
+    return tuple(endpoints)

@@ -1,9 +1,9 @@
 """The known-hosts file: the machines that this one authorizes and dials, and its open invitations.
 
-One JSON file, ``keys/known.json``, next to the machine's key. Commands and the running peer both change it,
-under a lock and by replacing it atomically; the peer notices within a second (``KnownHosts.mark``). They
-therefore need no protocol between them, and commands work while no peer runs. Denied, revoked and forgotten
-machines keep their entries, so that other machines cannot introduce them again.
+The file is ``keys/known.json``, next to the machine's key. Both CLI commands and the running peer change it,
+by replacing it atomically under a lock. The peer notices a change within a second
+(``KnownHosts.fingerprint``), so commands need no protocol for this and work even if no peer is running.
+Denied, revoked and forgotten machines keep their entries, so that other machines cannot introduce them again.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ MAX_INVITES = 256
 
 def _as_key(text: str) -> str:
     if not is_key(text):
-        raise ValueError("not a public key of 40 characters (Z85)")
+        raise ValueError("a public key of 40 characters (Z85)")
     return text
 
 
@@ -52,9 +52,9 @@ class KnownHost(_Row):
     key: Key
     name: Name = ""
     addresses: Annotated[list[Endpoint], Field(max_length=MAX_ADDRESSES)] = []  # most recent first
-    allowed: bool = True  # False: denied on this machine, whatever other machines say
+    allowed: bool = True  # False if denied locally, which overrides records from other machines
     how: Name = ""  # how the entry was added, for display
-    alias: Name = ""  # given by `frogzmq allow --name`
+    alias: Name = ""  # set by `frogzmq allow --name`
     other_names: Annotated[list[Name], Field(max_length=limits.HOST_NAMES)] = []
     name_version: U63 = 0
     revocations: U63 = 0
@@ -74,7 +74,7 @@ class KnownHost(_Row):
 
     @property
     def barred(self) -> bool:
-        """Whether the machine is refused even if a job names it or it has an invitation."""
+        """Whether the machine is refused even if it is part of a job or has an invite token."""
         return self.revoked or not self.allowed
 
     @property
@@ -83,7 +83,7 @@ class KnownHost(_Row):
 
     @property
     def allow_command(self) -> str:
-        """The command that authorizes this machine again if it is barred."""
+        """The command that authorizes this machine again if it is blocked."""
         return f"frogzmq allow {'--everywhere ' if self.revoked else ''}{self.peer}"
 
     def set_revoked(self, revoked: bool) -> None:
@@ -99,7 +99,9 @@ class KnownHost(_Row):
         if not self.name_version:
             name, self.name = self.name, name
         names = dict.fromkeys([name, *self.other_names])
-        self.other_names = [each for each in names if each not in ("", self.name)][: limits.HOST_NAMES]
+        self.other_names = [other_name for other_name in names if other_name not in ("", self.name)][
+            : limits.HOST_NAMES
+        ]
 
     def record(self) -> HostRecord:
         """The part of this entry that is replicated to other machines."""
@@ -114,7 +116,7 @@ class KnownHost(_Row):
         )
 
     def merge(self, record: HostRecord) -> None:
-        """Apply what is newer in another machine's record."""
+        """Merge in the newer fields of a record received from another machine."""
         merged = merge_records(self.record(), record)
         self.name = merged.name
         self.name_version = merged.name_version
@@ -125,14 +127,16 @@ class KnownHost(_Row):
 
 
 class Invite(_Row):
-    """A token that was given out. The file has only what is needed to check it, not the token."""
+    """An issued invite token. Only the data needed to verify it is stored, not the token itself."""
 
-    key: Key  # public key that belongs to the token's secret
-    until: float  # Unix time of this machine, which alone judges it
+    key: Key  # public key derived from the token's secret
+    until: float  # expiry as Unix time; only this machine's clock is used to check it
     used_by: Annotated[str, Field(max_length=40)] = ""  # key of the machine that joined with it
 
 
 class Contents(_Row):
+    """The contents of the known-hosts file."""
+
     machines: Annotated[list[KnownHost], Field(max_length=MAX_MACHINES)] = []
     invites: Annotated[list[Invite], Field(max_length=MAX_INVITES)] = []
 
@@ -175,15 +179,19 @@ class Contents(_Row):
 
 
 def clean(endpoints: Iterable[str]) -> list[str]:
-    """Those that the list can have, each once."""
-    good = (e for e in endpoints if re.fullmatch(_ENDPOINT, e) and len(e) <= limits.ENDPOINT_CHARS)
-    return list(dict.fromkeys(good))[:MAX_ADDRESSES]
+    """Return the endpoints that are valid in the file, without duplicates and at most ``MAX_ADDRESSES``."""
+    valid = (
+        endpoint
+        for endpoint in endpoints
+        if re.fullmatch(_ENDPOINT, endpoint) and len(endpoint) <= limits.ENDPOINT_CHARS
+    )
+    return list(dict.fromkeys(valid))[:MAX_ADDRESSES]
 
 
 class KnownHosts:
-    """The list on disk. ``ConfigError`` says what is wrong with the file and what to do.
+    """Reads and edits the known-hosts file. Any problem with the file raises ``ConfigError``.
 
-    ``patience_s``: how long a change waits for another process's.
+    ``lock_timeout_s`` is how long an edit waits for another process to finish its own.
     """
 
     def __init__(self, directory: Path, patience_s: float = 30.0) -> None:
@@ -191,7 +199,7 @@ class KnownHosts:
         self._patience_s = patience_s
 
     def mark(self) -> tuple[int, int, int] | None:
-        """Changes whenever the file does; None where there is none."""
+        """Return ``(inode, mtime, size)``, which changes whenever the file does, or None if it is missing."""
         try:
             info = self.path.stat()
         except OSError:
@@ -202,35 +210,37 @@ class KnownHosts:
         if not os.path.lexists(self.path):
             return Contents()
         data = read_private(self.path, "the known machines", most=16 << 20)
-        plain = parse_json(data, self.path, "list of known machines")
+        document = parse_json(data, self.path, "list of known machines")
         try:
-            return Contents.model_validate(plain)
+            return Contents.model_validate(document)
         except ValidationError as error:
-            text = explain(f"{self.path}: not a list of known machines", error.errors()[0], Contents, plain)
+            text = explain(
+                f"{self.path} is not a valid list of known machines", error.errors()[0], Contents, document
+            )
             raise ConfigError(text) from None
 
     @contextmanager
     def edit(self) -> Iterator[Contents]:
-        """Change the list: what the block leaves is written as a whole; nothing is, where it raises."""
-        folder = self.path.parent
+        """Lock the file and yield its contents. Changes are saved atomically, unless the block raises."""
+        directory = self.path.parent
         try:
-            make_private(folder)
-            check_private(folder, "directory", 0o700)
-            fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            make_private(directory)
+            check_private(directory, "directory", 0o700)
+            fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError as error:
             raise ConfigError(
-                f"{folder}: cannot keep known machines there: {reason(error, folder)}"
+                f"Cannot store the list of known machines in {directory}: {reason(error, directory)}."
             ) from None
         try:
             if not lock(fd, self._patience_s):
                 raise ConfigError(
-                    f"{self.path}: another process has been changing it for {self._patience_s:g} s; let a "
-                    "frogzmq command that was stopped (Ctrl-Z) go on, or end it, and try again"
+                    f"Another process has kept {self.path} locked for {self._patience_s:g} s. If a frogzmq "
+                    "command is suspended (Ctrl-Z), resume or end it, then try again."
                 )
             contents = self.read()
-            before = contents.model_dump_json()
+            original_json = contents.model_dump_json()
             yield contents
-            if contents.model_dump_json() != before:
+            if contents.model_dump_json() != original_json:
                 text = Contents.model_validate(contents.model_dump()).model_dump_json(indent=1) + "\n"
                 write_whole(self.path, text, "list of known machines", private=True)
         finally:
