@@ -1,24 +1,10 @@
-"""DiLoCo: many local steps, then one exchange of how far everybody came.
+"""DiLoCo: train locally for many steps, then synchronize once.
 
-Each rank trains on its own for ``every`` inner steps. Then the mean over the ranks of (anchor - parameters),
-the outer gradient, moves the anchor by Nesterov momentum, and everybody goes on from there (Douillard et
-al., "DiLoCo: Distributed Low-Communication Training of Language Models", arXiv 2311.08105). It sends
-``every`` times fewer bytes than DDP and does not compute the same thing.
-
-::
-
-    outer = DiLoCo(model, every=50)
-    for batch in data:
-        loss(model, batch).backward()
-        inner.step(); inner.zero_grad()
-        outer.step()
-    outer.finish()
-
-With ``overlap`` the exchange runs beside the next round's inner steps and is applied one round late: what
-a rank did meanwhile is kept on top.
-
-With ``fragments``, ``bits``, ``quorum``, ``delay`` or ``mixing``, and in a ``Team``, it *streams* (Streaming
-DiLoCo, arXiv 2501.18512): a thread exchanges one fragment after the other. That is ``frogzmq.team.outer``.
+Each rank takes `every` inner steps with its own optimizer. The ranks then average their pseudo-gradients (the
+global parameters minus the local ones), and an outer step with Nesterov momentum updates the global
+parameters, from which all ranks continue. This sends `every` times fewer bytes than DDP, and it is a
+different algorithm with different results. See Douillard et al., "DiLoCo: Distributed Low-Communication
+Training of Language Models" (arXiv 2311.08105), and Streaming DiLoCo (arXiv 2501.18512).
 """
 
 from __future__ import annotations
@@ -42,27 +28,81 @@ from frogzmq.wire.limits import TEAM_MEMBERS
 
 OUTER_LR = 0.7
 STREAMING_LR = 0.4
-MEETING_S = 120.0  # for ranks that have just made a collective call together
+# wait for the first exchange; the ranks have just finished a collective, so all are running
+MEETING_S = 120.0
 
 
 @untraced
 class DiLoCo:
-    """Outer optimisation of ``model`` over ``group`` (default: all ranks), or a ``Team``'s ``exchange``.
+    """DiLoCo's outer optimizer, which synchronizes locally trained models once every `every` steps.
 
-    Construction is a collective call: every rank starts from the first rank's parameters and buffers. Do not
-    wrap the model in DDP. ``every``: inner steps per round, the same on all ranks. Only parameters that
-    require gradients are exchanged. Outer arithmetic is in float32 at least.
+    Use it in one of two ways, and do not wrap the model in DDP in either:
 
-    ``fragments``: parts of the model that take turns within a round. ``bits``: 32, 8 or 4.
-    ``quorum``: an exchange closes when so many ranks are due, and training goes on while so many live.
-    ``delay``: a fragment is mixed in so many inner steps after it left; default: when it has come.
-    ``mixing``: the part of its own parameters that a rank keeps then.
-    ``outer_lr``: default 0.7, and 0.4 where it streams.
+    - **With a process group.** Construct it on all ranks after `init_process_group`. This is a collective
+      call that gives every rank the first rank's parameters and buffers. Call `step` after each optimizer
+      step and `finish` at the end.
+    - **In a `Team`.** Pass it as `exchange`, without calling `init_process_group`, `step` or `finish`.
+
+    By default, each round exchanges the whole model, which works with any backend. Streaming DiLoCo is used
+    in a `Team`, or if `fragments`, `bits`, `quorum`, `delay` or `mixing` differs from its default. A
+    background thread then exchanges one fragment at a time while training continues. Streaming needs the
+    frogzmq backend and host memory for about four float32 copies of the parameters.
+
+    Only parameters that require gradients are exchanged. The outer step is computed in float32, or without
+    streaming in the parameters' dtype if that is wider.
+
+    Args:
+        model: The model to train.
+        every: The number of inner steps per round. It must be the same on all ranks.
+        outer_lr: The learning rate of the outer step. Defaults to 0.7, or 0.4 with streaming.
+        outer_momentum: The momentum of the outer step, at least 0 and less than 1.
+        nesterov: Whether the outer step uses Nesterov momentum.
+        overlap: Run each exchange in the background during the next round and apply it one round late,
+            keeping the local progress made in the meantime. It has no effect with streaming.
+        group: The process group to synchronize. Defaults to all ranks.
+        fragments: The number of equally sized parts of the model, from 1 to `every`. They are exchanged in
+            turn within each round.
+        bits: The precision in which pseudo-gradients are sent: 32, 8 or 4. Quantization uses error feedback.
+        quorum: Complete an exchange as soon as this many ranks have taken their inner steps, and keep
+            training as long as this many are alive. A late rank's progress counts in that fragment's next
+            exchange. Defaults to all ranks, or to 1 in a `Team`.
+        delay: Apply each fragment exactly this many inner steps after it was sent, from 0 to `every`, and
+            wait for it if needed. This makes runs bitwise reproducible. By default a fragment is applied when
+            it arrives. It cannot be combined with `quorum` or a `Team`.
+        mixing: The weight of a rank's local parameters when they are blended with the updated global
+            parameters of a fragment, at least 0 and less than 1.
+
+    Attributes:
+        report (Report): The contributions used and skipped in each exchange, and the ranks that were late.
+        inner_steps (int): The number of calls to `step` so far.
+
+    Raises:
+        ValueError: If an argument is out of range, if the model has no trainable parameters, or if streaming
+            is requested on another backend.
+        ConfigError: If streaming is requested for complex parameters, or if the model is too small for
+            `fragments`.
+
+    Example:
+        ```python
+        from frogzmq.diloco import DiLoCo
+
+        dist.init_process_group("frogzmq")
+        outer = DiLoCo(model, every=30, fragments=4, bits=4, quorum=3)
+        for x, y in loader:
+            loss_fn(model(x), y).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            outer.step()
+            if outer.finished:
+                break
+        outer.finish()  # all ranks now have identical parameters
+        ```
     """
 
-    _stream: _Stream | None = None  # here, as pickles of 0.1.0 have none
+    # Instances are pickled in users' checkpoints, so attribute names must not change.
+    _stream: _Stream | None = None  # a class default, because pickles of release 0.1.0 lack this attribute
 
-    def __init__(  # noqa: PLR0913  the papers' settings
+    def __init__(  # noqa: PLR0913  one argument for each hyperparameter in the papers
         self,
         model: torch.nn.Module,
         *,
@@ -78,19 +118,20 @@ class DiLoCo:
         delay: int | None = None,
         mixing: float = 0.5,
     ) -> None:
-        whole = (fragments, bits, quorum, delay, mixing) == (1, 32, None, None, 0.5)
-        streams = not (whole and dist.is_initialized())  # without a group it is a Team's
+        default_exchange = (fragments, bits, quorum, delay, mixing) == (1, 32, None, None, 0.5)
+        # without a process group, it is for a Team
+        streaming = not (default_exchange and dist.is_initialized())
         if outer_lr is None:
-            outer_lr = STREAMING_LR if streams else OUTER_LR
+            outer_lr = STREAMING_LR if streaming else OUTER_LR
         if every < 1 or outer_lr <= 0 or not 0 <= outer_momentum < 1:
             raise ValueError(
-                "DiLoCo needs every >= 1, outer_lr > 0 and 0 <= outer_momentum < 1, not "
-                f"{every}, {outer_lr} and {outer_momentum}"
+                "DiLoCo requires every >= 1, outer_lr > 0 and 0 <= outer_momentum < 1, but got "
+                f"every={every}, outer_lr={outer_lr} and outer_momentum={outer_momentum}."
             )
         self._settings = OuterSettings(
             every, fragments, bits, quorum, delay, mixing, outer_lr, outer_momentum, nesterov
         )
-        if streams:
+        if streaming:
             _check(self._settings)
         self.model = model
         self.every = every
@@ -101,39 +142,58 @@ class DiLoCo:
         self.group = group
         self.size = dist.get_world_size(group) if dist.is_initialized() else 0
         self.report = Report()
-        self.inner_steps = self._unsent = 0  # the latter: since the last exchange began
+        self.inner_steps = self._unsent = 0  # _unsent counts the inner steps since the last exchange began
         self._parameters = [p for p in model.parameters() if p.requires_grad]
         if not self._parameters:
-            raise ValueError("DiLoCo: the model has no parameter that requires gradients")
+            raise ValueError("DiLoCo: The model has no parameters that require gradients.")
+        # The exchange in flight: (all-reduce, pseudo-gradient, local parameters when it started).
         self._pending: tuple[dist.Work, torch.Tensor, torch.Tensor] | None = None
         if self.size:
-            self._begin(group or dist.distributed_c10d._get_default_group(), streams)
+            self._begin(group or dist.distributed_c10d._get_default_group(), streaming)
 
-    def _begin(self, group: dist.ProcessGroup, streams: bool) -> None:
+    def _begin(self, group: dist.ProcessGroup, streaming: bool) -> None:
+        """Give all ranks the first rank's model, and initialize the outer optimizer's state."""
         tensors = [*self.model.parameters(), *self.model.buffers()]
-        ours = _checked(group, self._settings.quorum) if streams else None
-        # Ranks that were seeded alike need not send a whole model over a thin line.
-        if ours is None or compare_fingerprints(tensors, ours, check=False):
+        frog_group = _checked(group, self._settings.quorum) if streaming else None
+        # When streaming, skip the broadcast if the models are already identical. It is costly on a slow link.
+        if frog_group is None or compare_fingerprints(tensors, frog_group, check=False):
             with torch.no_grad():
                 for tensor in tensors:
                     dist.broadcast(tensor, group=group, group_src=0)
-        if ours is not None:
-            self._stream = _Stream(OuterState(self.model, self._settings), ours, self.report)
+        if frog_group is not None:
+            self._stream = _Stream(OuterState(self.model, self._settings), frog_group, self.report)
         else:
             self._anchor = self._flat()
             self._velocity = torch.zeros_like(self._anchor)
 
     def for_team(self, model: torch.nn.Module) -> OuterSettings:
-        """What a ``Team`` of that model is to do."""
+        """Return the settings that a `Team` trains with. `Team` calls this, and user code does not need to.
+
+        Args:
+            model: The team's model.
+
+        Returns:
+            The settings of the outer optimizer.
+
+        Raises:
+            ConfigError: If a process group was initialized, if `delay` is set, or if `model` is not the model
+                that this object was created with.
+        """
         if self.size or self._settings.delay is not None:
-            raise ConfigError("a Team's DiLoCo waits for nobody: leave out init_process_group, and delay")
+            raise ConfigError(
+                "DiLoCo in a Team cannot be used with init_process_group() or delay, because members do not "
+                "wait for each other. Remove them."
+            )
         if set(model.parameters()) != set(self.model.parameters()):
-            raise ConfigError("Team and DiLoCo were given different models; give both the same")
+            raise ConfigError("Team and DiLoCo were given different models. Pass the same model to both.")
         return self._settings
 
     @property
     def finished(self) -> bool:
-        """Whether a quorum has called ``finish``. Further inner steps do not count: call it, too."""
+        """Whether training has ended because a quorum of the other ranks called `finish`.
+
+        Further inner steps on this rank are discarded, so leave the loop and call `finish` too.
+        """
         member = self._stream.member if self._stream else None
         return member is not None and member.learner.ended
 
@@ -143,7 +203,17 @@ class DiLoCo:
         return self.finished
 
     def step(self) -> bool:
-        """Count one inner step; at the end of a round, exchange. Whether parameters were moved by it."""
+        """Count one inner step, and exchange parameters if that is due. Call it after `optimizer.step()`.
+
+        Returns:
+            Whether this call changed the model's parameters.
+
+        Raises:
+            ValueError: If this object was created without a process group.
+            RankLost: If a rank failed and, with `quorum`, too few ranks remain.
+            DeadlineExceeded: If waiting for other ranks exceeds the group's timeout.
+            FrogError: If this rank's parameters are not finite when streaming.
+        """
         self._check_group()
         self.inner_steps += 1
         if self._stream is not None:
@@ -156,48 +226,59 @@ class DiLoCo:
         return moved if self.overlap else self._land()
 
     def finish(self) -> None:
-        """End a round that has begun, so that all ranks hold the same parameters. Collective."""
+        """Complete the current round, so that all ranks end with identical parameters.
+
+        This is a collective call. With `quorum`, training ends as soon as that many ranks have called it.
+        With streaming, all ranks also end with the buffers of one rank. Training can continue afterward.
+
+        Raises:
+            ValueError: If this object was created without a process group.
+            RankLost: If a rank failed and, with `quorum`, too few ranks remain.
+            DeadlineExceeded: If waiting for other ranks exceeds the group's timeout.
+        """
         self._check_group()
         if self._stream is not None:
             self._stream.finish()
             return
         self._land()
-        # Where nobody has trained since the last exchange, another would move parameters by momentum alone.
-        begun = torch.tensor([self._unsent], device=self._anchor.device)
-        dist.all_reduce(begun, dist.ReduceOp.MAX, group=self.group)
-        if begun.item():
+        # If no rank has trained since the last exchange, another one would move parameters by momentum alone.
+        unsent_steps = torch.tensor([self._unsent], device=self._anchor.device)
+        dist.all_reduce(unsent_steps, dist.ReduceOp.MAX, group=self.group)
+        if unsent_steps.item():
             self._launch()
             self._land()
 
     def _check_group(self) -> None:
         if not self.size:
             raise ValueError(
-                "DiLoCo: call init_process_group before DiLoCo(...). In a Team, leave step() and finish() out"
+                "DiLoCo.step() and finish() need a process group. Call init_process_group() before creating "
+                "DiLoCo. In a Team, do not call step() or finish()."
             )
 
-    # ------------------------------------------------------------------- a round
+    # ------------------------------------------------------------------- rounds without streaming
     def _launch(self) -> None:
+        """Start the all-reduce of the pseudo-gradient."""
         self._unsent = 0
-        here = self._flat()
-        gradient = self._anchor - here
-        work = dist.all_reduce(gradient, group=self.group, async_op=True)
+        local_parameters = self._flat()
+        pseudo_gradient = self._anchor - local_parameters
+        work = dist.all_reduce(pseudo_gradient, group=self.group, async_op=True)
         assert work is not None
-        self._pending = (work, gradient, here)
+        self._pending = (work, pseudo_gradient, local_parameters)
 
     def _land(self) -> bool:
-        """Apply the exchange that is on its way, if there is one."""
+        """Wait for the exchange in flight and take the outer step. Returns False if there is none."""
         if self._pending is None:
             return False
-        work, gradient, left_from = self._pending
+        work, pseudo_gradient, parameters_at_start = self._pending
         self._pending = None
         work.wait()
-        gradient.div_(self.size)
-        self._velocity.mul_(self.momentum).add_(gradient)
-        move = gradient.add(self._velocity, alpha=self.momentum) if self.nesterov else self._velocity
-        self._anchor.add_(move, alpha=-self.lr)
-        # What happened since the exchange began (nothing, unless it overlaps) stays on top.
-        outcome = self._anchor + (self._flat() - left_from)
-        parts = torch.split(outcome, [parameter.numel() for parameter in self._parameters])
+        pseudo_gradient.div_(self.size)
+        self._velocity.mul_(self.momentum).add_(pseudo_gradient)
+        update = pseudo_gradient.add(self._velocity, alpha=self.momentum) if self.nesterov else self._velocity
+        self._anchor.add_(update, alpha=-self.lr)
+        # Keep the local progress made since the exchange began. It is zero without `overlap`.
+        new_parameters = self._anchor + (self._flat() - parameters_at_start)
+        parts = torch.split(new_parameters, [parameter.numel() for parameter in self._parameters])
         with torch.no_grad():
             for parameter, part in zip(self._parameters, parts, strict=True):
                 parameter.copy_(part.view_as(parameter))
@@ -205,43 +286,55 @@ class DiLoCo:
         return True
 
     def _flat(self) -> torch.Tensor:
-        """A copy of the parameters, one after the other."""
-        each = [parameter.detach().reshape(-1) for parameter in self._parameters]
-        return torch.cat([part.to(torch.promote_types(part.dtype, torch.float32)) for part in each])
+        """Return a flat copy of the trainable parameters, in float32 or wider."""
+        flattened = [parameter.detach().reshape(-1) for parameter in self._parameters]
+        return torch.cat([part.to(torch.promote_types(part.dtype, torch.float32)) for part in flattened])
 
 
 def _check(settings: OuterSettings) -> None:
-    for name, allowed, text in (
-        ("fragments", range(1, int(settings.every) + 1), "a whole number from 1 to every"),
+    """Raise ``ValueError`` if a streaming setting is invalid."""
+    for name, allowed, expected in (
+        ("fragments", range(1, int(settings.every) + 1), "an integer from 1 to the value of `every`"),
         ("bits", (32, 8, 4), "32, 8 or 4"),
-        ("quorum", range(1, TEAM_MEMBERS + 1), f"a number of ranks, from 1 to {TEAM_MEMBERS}"),
-        ("delay", range(int(settings.every) + 1), "a whole number from 0 to every"),
+        ("quorum", range(1, TEAM_MEMBERS + 1), f"a number of ranks from 1 to {TEAM_MEMBERS}"),
+        ("delay", range(int(settings.every) + 1), "an integer from 0 to the value of `every`"),
     ):
         value = getattr(settings, name)
-        left_out = value is None and name in ("quorum", "delay")
-        if not left_out and not (isinstance(value, int) and value in allowed):
-            raise ValueError(f"DiLoCo: {name}={value!r} is not allowed; give {text}")
+        omitted = value is None and name in ("quorum", "delay")
+        if not omitted and not (isinstance(value, int) and value in allowed):
+            raise ValueError(f"DiLoCo: {name}={value!r} is not allowed. It must be {expected}.")
     if not 0 <= settings.mixing < 1:
-        raise ValueError(f"DiLoCo: mixing={settings.mixing!r} is not allowed; give 0 or more, below 1")
+        raise ValueError(
+            f"DiLoCo: mixing={settings.mixing!r} is not allowed. It must be at least 0 and less than 1."
+        )
     if settings.quorum is not None and settings.delay is not None:
-        raise ValueError("DiLoCo: delay waits for every exchange, and quorum for none; give one of them")
+        raise ValueError(
+            "DiLoCo: delay and quorum cannot be combined, because delay waits for every exchange and quorum "
+            "never waits. Pass only one of them."
+        )
 
 
 def _checked(group: dist.ProcessGroup, quorum: int | None) -> FrogProcessGroup:
+    """Return ``group`` if it supports streaming with this quorum. Raises ``ValueError`` otherwise."""
     if not isinstance(group, FrogProcessGroup):
         raise ValueError(
-            'DiLoCo: fragments, bits, quorum, delay and mixing need init_process_group("frogzmq")'
+            "DiLoCo: fragments, bits, quorum, delay and mixing require the frogzmq backend. "
+            'Use init_process_group("frogzmq").'
         )
     if not (quorum or 1) <= group.size() <= TEAM_MEMBERS:
         raise ValueError(
-            f"DiLoCo: quorum={quorum} does not go with {group.size()} ranks; it needs as many or more, and "
-            f"{TEAM_MEMBERS} at most"
+            f"DiLoCo: A group of {group.size()} ranks cannot stream with quorum={quorum}. The group must "
+            f"have at least as many ranks as the quorum, and at most {TEAM_MEMBERS}."
         )
     return group
 
 
 class _Stream:
-    """The ranks of a group as a team of their own, which outlives the group; a new one after ``finish``."""
+    """Runs Streaming DiLoCo (``frogzmq.team.outer``) on the ranks of a process group.
+
+    The ranks form a private team, which keeps working if a failed rank breaks the process group. A step after
+    ``finish`` starts a new team.
+    """
 
     def __init__(self, state: OuterState, group: FrogProcessGroup, report: Report) -> None:
         self._state = state
@@ -249,15 +342,16 @@ class _Stream:
         self._report = report
         self._rank = dist.get_rank(group)
         self._size = dist.get_world_size(group)
-        name = torch.tensor([secrets.randbits(48)], device="cpu")
-        dist.broadcast(name, group=group, group_src=0)
-        self._name = int(name)
+        team_id = torch.tensor([secrets.randbits(48)], device="cpu")
+        dist.broadcast(team_id, group=group, group_src=0)
+        self._name = int(team_id)
         self._timeout_s = group._group.timeout_s
         self.member: OuterMember | None = None
         member = self._running()
         member.learner.wait(lambda: member.position.step > 0, MEETING_S)
 
     def _running(self) -> OuterMember:
+        """Return this rank's team member, starting a new team if there is none."""
         if self.member is None:
             ranks = self._state.settings.quorum or self._size, self._size
             job = f"DiLoCo {self._name:012x}"
@@ -269,10 +363,13 @@ class _Stream:
         return self.member
 
     def _goes_on(self, stepped: bool) -> bool:
-        """After ``finish`` all ranks meet in torch's group again, which names who has died meanwhile."""
-        anybody = torch.tensor([int(stepped)], device="cpu")
-        dist.all_reduce(anybody, group=self._group)
-        return bool(anybody.item())
+        """After ``finish``, synchronize all ranks and return whether any of them has taken another step.
+
+        This uses the process group, so it raises an error that names any rank that failed in the meantime.
+        """
+        any_stepped = torch.tensor([int(stepped)], device="cpu")
+        dist.all_reduce(any_stepped, group=self._group)
+        return bool(any_stepped.item())
 
     def step(self) -> bool:
         if self.member is None:
@@ -290,8 +387,8 @@ class _Stream:
         self.member = None
         if dropped > self._state.settings.every:
             logging.getLogger("frogzmq").warning(
-                "DiLoCo: the last %d inner steps of rank %d do not count, as a quorum had finished before; "
-                "leave the loop `if outer.finished`",
+                "DiLoCo: The last %d inner steps of rank %d were discarded because a quorum had already "
+                "finished. Add `if outer.finished: break` to the training loop.",
                 dropped,
                 self._rank,
             )

@@ -1,14 +1,17 @@
-"""Training that changes DDP's meaning on purpose: never a mode of the backend, always asked for by name.
+"""Communication hooks for `DistributedDataParallel` that trade exact gradients for less waiting or traffic.
 
-``fresh_only``: a step uses the gradients that have arrived, and nobody waits for a straggler.
-``every_k``: gradients gather for k steps before they are exchanged.
-``quantized``: gradients travel as numbers of 8 or 4 bits.
-These are communication hooks of ``DistributedDataParallel``; DiLoCo is in ``frogzmq.diloco``. Where
-contributions may be left out, a report says how many. None of them equals a DDP run, and no figure of this
-project counts them as one.
+- `quantized` sends gradients as 8-bit or 4-bit numbers. Use it on slow links.
+- `every_k` accumulates gradients locally and exchanges them once every k steps. Use it on slow links.
+- `fresh_only` averages the gradients that have arrived and does not wait for stragglers. Use it if a machine
+  computes slowly.
+
+Each hook computes something different from plain DDP, so no backend option enables one: register it
+explicitly. If a hook can leave out contributions, its `Report` says how many. DiLoCo is in `frogzmq.diloco`.
 """
 
-# No postponed annotations here: DDP compares those of a hook with its classes.
+# Do not add `from __future__ import annotations`: DDP compares a hook's annotations with the actual classes.
+# Hook states are pickled in users' checkpoints. Their attribute names, the names of the helper classes, and
+# the names of the methods that are passed to `Passes` must therefore not change.
 
 import sys
 import time
@@ -34,35 +37,58 @@ __all__ = [
     "quantized",
 ]
 
-KEPT_STEPS = 4096  # steps whose report is kept one by one; the totals cover all
+KEPT_STEPS = 4096  # number of per-step reports that are kept; the totals cover all steps
 POLL_S = 0.0005
 
 Future = torch.futures.Future[torch.Tensor]
 
-for _old in ("every", "fresh", "passes", "quantized", "report"):  # the modules that pickles of 0.1.0 name
+for _old in ("every", "fresh", "passes", "quantized", "report"):  # module names in pickles of release 0.1.0
     sys.modules[f"{__name__}.{_old}"] = sys.modules[__name__]
 
 
 class StepReport(NamedTuple):
-    """One step of one rank.
+    """How many contributions one rank used in one step.
 
-    A contribution is what one rank gave to one exchange: one bucket of gradients, or one outer step.
+    A contribution is one rank's input to one exchange: a gradient bucket, or a DiLoCo pseudo-gradient.
+
+    Attributes:
+        step: The step number, starting at 1. For DiLoCo, this counts exchanges.
+        used: The number of contributions in the result, including this rank's own.
+        skipped: The number of contributions that plain DDP would have included but this step left out.
+        missing: The group ranks with at least one skipped contribution.
     """
 
-    step: int  # counted from 1
-    used: int  # contributions in the outcome, this rank's own included
-    skipped: int  # contributions that would have been in a DDP step and are not in this one
-    missing: tuple[int, ...]  # group ranks of which at least one contribution was skipped
+    step: int
+    used: int
+    skipped: int
+    missing: tuple[int, ...]
 
 
 class Report:
-    """``steps``: the last reports, oldest first; ``used`` and ``skipped``: totals since the start."""
+    """Counts the contributions that a hook or `DiLoCo` used and skipped on this rank.
+
+    It is available as the `report` attribute of `FreshState`, `EveryKState` and `DiLoCo`. Printing it gives a
+    one-line summary.
+
+    Attributes:
+        steps: A `StepReport` for each of the last 4096 steps, oldest first.
+        count: The total number of steps.
+        used: The total number of contributions that were used.
+        skipped: The total number of contributions that were left out.
+
+    Example:
+        ```python
+        print(state.report)  # 100 steps: 380 contributions used (95.0%), 20 skipped
+        stragglers = state.report.steps[-1].missing
+        ```
+    """
 
     def __init__(self) -> None:
         self.steps: deque[StepReport] = deque(maxlen=KEPT_STEPS)
         self.used = self.skipped = self.count = 0
 
     def add(self, used: int, skipped: int, missing: tuple[int, ...] = ()) -> None:
+        """Record one step. The hooks call this, and the arguments are the fields of `StepReport`."""
         self.count += 1
         self.used += used
         self.skipped += skipped
@@ -70,53 +96,83 @@ class Report:
 
     def __str__(self) -> str:
         total = self.used + self.skipped
-        share = f" ({self.used / total:.1%})" if total else ""
-        return f"{self.count} steps: {self.used} contributions used{share}, {self.skipped} skipped"
+        percentage = f" ({self.used / total:.1%})" if total else ""
+        return f"{self.count} steps: {self.used} contributions used{percentage}, {self.skipped} skipped"
 
 
 # ------------------------------------------------------------------------------------- every_k
 @untraced
 class EveryKState:
-    """State of ``every_k`` for one model: ``ddp.register_comm_hook(EveryKState(k=8), every_k)``.
+    """State of the `every_k` hook, which accumulates gradients and exchanges them once every `k` steps.
 
-    On k - 1 steps of k the gradients that DDP hands to the optimizer are zero on every rank, and nothing is
-    sent. On the k-th they are the mean over all ranks and over the k steps. With an optimizer that steps only
-    then (``step`` sees to it), that is a step with a batch k times as large.
+    In the other `k - 1` steps, nothing is sent and the gradients are zero on every rank. In every `k`-th
+    step, they are the mean over all ranks and over the `k` steps. Call `state.step(optimizer)` instead of
+    `optimizer.step()`, and the result is one step with a batch that is `k` times as large. Parameters stay
+    identical on all ranks. Use one state per model.
 
-    ``group``: the ranks that exchange (default: all). Parameters stay equal on all ranks at every step.
+    Args:
+        k: The number of backward passes per exchange.
+        group: The process group that exchanges gradients. Defaults to all ranks.
+
+    Attributes:
+        exchanged (bool): Whether the last backward pass ended with an exchange.
+        report (Report): The contributions used so far. This hook never skips any.
+
+    Raises:
+        ValueError: If `k` is less than 1.
+
+    Example:
+        ```python
+        from frogzmq.hooks import EveryKState, every_k
+
+        state = EveryKState(k=8)
+        ddp.register_comm_hook(state, every_k)
+        for x, y in loader:
+            optimizer.zero_grad()
+            loss_fn(ddp(x), y).backward()
+            state.step(optimizer)
+        ```
     """
 
     def __init__(self, k: int, group: dist.ProcessGroup | None = None) -> None:
         if k < 1:
-            raise ValueError(f"every_k needs k of at least 1, not {k}")
+            raise ValueError(f"EveryKState: k must be at least 1, but got {k}.")
         self.k = k
         self.group = group
         self.report = Report()
-        self.exchanged = False  # whether the last backward pass ended with an exchange
-        self._count = self._used = 0
+        self.exchanged = False
+        self._count = self._used = 0  # finished backward passes; contributions used in the current one
         self._passes = Passes(self._ends)
-        # By parameter: DDP cuts its buckets anew after the first pass.
+        # Keyed by parameter instead of bucket, because DDP rebuilds its buckets after the first pass.
         self._sums: dict[torch.Tensor, torch.Tensor] = {}
         self._released: list[tuple[torch.Tensor, torch.Tensor]] = []
-        """Parameters of an exchange, and where their outcome will stand."""
+        """``(parameter, view of the bucket that will hold its mean gradient)`` for the current exchange."""
 
     def step(self, optimizer: torch.optim.Optimizer) -> bool:
-        """``optimizer.step()`` if gradients were exchanged; whether it was.
+        """Call `optimizer.step()` if the last backward pass exchanged gradients.
 
-        A step on zero gradients would still move parameters by momentum and weight decay.
+        Stepping on the zero gradients in between would still move the parameters, through momentum and weight
+        decay.
+
+        Args:
+            optimizer: The model's optimizer.
+
+        Returns:
+            Whether the optimizer was stepped.
         """
         if self.exchanged:
             optimizer.step()
         return self.exchanged
 
     def _give(self, bucket: GradBucket) -> Future:
+        """Accumulate the bucket. In every k-th pass, start the all-reduce of the accumulated gradients."""
         pairs = list(zip(bucket.parameters(), bucket.gradients(), strict=True))
         for parameter, gradient in pairs:
-            held = self._sums.get(parameter)
-            if held is None:
+            accumulated = self._sums.get(parameter)
+            if accumulated is None:
                 self._sums[parameter] = gradient.clone()
             else:
-                held.add_(gradient)
+                accumulated.add_(gradient)
         if (self._count + 1) % self.k:
             future: Future = torch.futures.Future()
             future.set_result(bucket.buffer().zero_())
@@ -127,23 +183,24 @@ class EveryKState:
             gradient.copy_(self._sums.pop(parameter)).div_(contributions)
             self._released.append((parameter, gradient))
         work: Any = dist.all_reduce(bucket.buffer(), group=self.group, async_op=True)
-        outcome: Future = work.get_future().then(lambda done: done.value()[0])
-        return outcome
+        result: Future = work.get_future().then(lambda done: done.value()[0])
+        return result
 
     def _ends(self) -> None:
+        """Count a finished backward pass."""
         if self._released and torch._C._current_graph_task_id() >= 0:
-            # DDP copies gradients out at the end of the backward pass; this comes after that.
+            # DDP copies the gradients out in an end-of-backward callback. Queuing twice runs ours after it.
             queue = torch.autograd.Variable._execution_engine.queue_callback
             queue(lambda: queue(self._hand_out))
         else:
-            self._released.clear()  # a rank that has joined early (``Join``) has no backward pass
+            self._released.clear()  # a rank that ran out of inputs (``Join``) has no backward pass
         self._count += 1
         self.exchanged = self._count % self.k == 0
         self.report.add(self._used, 0)
         self._used = 0
 
     def _hand_out(self) -> None:
-        """Give parameters their gradient where DDP does not: those that nobody used in this very pass."""
+        """Set the gradients of parameters that no rank used in this pass, which DDP leaves untouched."""
         released, self._released = self._released, []
         for parameter, mean in released:
             if parameter.grad is None:
@@ -155,34 +212,65 @@ class EveryKState:
 
 @untraced
 def every_k(state: EveryKState, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
-    """The hook: see ``EveryKState``. Called by DDP once for every bucket of every backward pass."""
+    """DDP communication hook that exchanges accumulated gradients once every k steps. See `EveryKState`.
+
+    Pass it to `register_comm_hook`. DDP calls it for every bucket of every backward pass.
+
+    Args:
+        state: The hook's state for this model.
+        bucket: The gradient bucket.
+
+    Returns:
+        A future for the bucket's mean gradients, or for zeros in a step without an exchange.
+    """
     return state._passes.give(bucket, state._give)
 
 
 # ---------------------------------------------------------------------------------- fresh_only
 class _Exchange(NamedTuple):
-    """One bucket of one step: what every rank gave (or will have given) to it."""
+    """The broadcasts of one bucket in one step. ``inputs`` has a tensor per rank, which may be in flight."""
 
     buffer: torch.Tensor
     future: Future
     given: list[torch.Tensor]
-    works: list[dist.Work]  # by group rank; the own one among them
+    works: list[dist.Work]  # indexed by group rank, including this rank
 
 
 @untraced
 class FreshState:
-    """State of ``fresh_only`` for one model: ``ddp.register_comm_hook(FreshState(), fresh_only)``.
+    """State of the `fresh_only` hook, which does not wait for stragglers.
 
-    A rank's gradient for a step is the plain mean over the ranks whose contribution to that step it holds at
-    the end of its backward pass; its own is always among them. What comes later is dropped, never applied to
-    another step. Ranks may so use different sets and drift apart: ``resync`` makes their parameters equal
-    again, and belongs at least at the end of training and before saving.
+    Each rank averages the gradients that have arrived by the end of its backward pass, always including its
+    own. Late gradients are dropped and never applied to a later step. Ranks can therefore use different
+    gradients, and their parameters drift apart. Call `resync` to make them identical again, at least at the
+    end of training and before saving. Use one state per model.
 
-    ``group``: the ranks that exchange. Default: a new group of all ranks, so that late contributions hold up
-    nobody else's operations; making it is a collective call, like ``new_group``.
-    ``grace_s``: seconds to wait for stragglers at the end of a backward pass.
-    ``max_behind``: steps whose late contributions may still be on their way before a rank waits for them,
-    which bounds memory.
+    This helps if a machine computes slowly. It does not help with a slow link.
+
+    Args:
+        group: The process group that exchanges gradients. By default a new group of all ranks is created, so
+            that late gradients do not delay other collectives. All ranks must then construct the state
+            together, as with `new_group`.
+        grace_s: How many seconds to wait for stragglers at the end of each backward pass.
+        max_behind: How many steps may have late gradients in flight before this rank waits for them. This
+            bounds memory use.
+
+    Attributes:
+        report (Report): The contributions used and skipped so far, and the ranks that were late.
+
+    Raises:
+        ValueError: If `grace_s` is negative or `max_behind` is less than 1.
+
+    Example:
+        ```python
+        from frogzmq.hooks import FreshState, fresh_only
+
+        state = FreshState()
+        ddp.register_comm_hook(state, fresh_only)
+        train(ddp)
+        state.resync(ddp.module)
+        print(state.report)
+        ```
     """
 
     def __init__(
@@ -190,7 +278,8 @@ class FreshState:
     ) -> None:
         if grace_s < 0 or max_behind < 1:
             raise ValueError(
-                f"fresh_only needs grace_s >= 0 and max_behind >= 1, not {grace_s} and {max_behind}"
+                "FreshState: grace_s must be at least 0 and max_behind at least 1, but got "
+                f"grace_s={grace_s} and max_behind={max_behind}."
             )
         self.group = dist.new_group() if group is None else group
         self.rank, self.size = dist.get_rank(self.group), dist.get_world_size(self.group)
@@ -203,9 +292,13 @@ class FreshState:
         self._late: deque[list[tuple[dist.Work, torch.Tensor]]] = deque()
 
     def resync(self, module: torch.nn.Module) -> None:
-        """Take in everything late, then make all ranks' parameters equal to their mean. Collective.
+        """Wait for all late gradients, then replace each rank's parameters with the mean over all ranks.
 
-        Floating-point buffers are averaged as well; others are taken from the group's first rank.
+        This is a collective call. Floating-point buffers are averaged too. Other buffers are copied from the
+        group's first rank.
+
+        Args:
+            module: The model to synchronize in place.
         """
         self.drain()
         with torch.no_grad():
@@ -217,41 +310,43 @@ class FreshState:
                     dist.broadcast(tensor, self._sources[0], group=self.group)
 
     def drain(self) -> None:
-        """Wait for every late contribution, and drop it."""
+        """Wait for all late gradients to arrive, and discard them."""
         while self._late:
             self._wait_oldest()
 
     def _give(self, bucket: GradBucket) -> Future:
-        """Every rank broadcasts its buckets; broadcasts end in whatever order they arrive."""
+        """Start one broadcast per rank for this bucket. Unlike an all-reduce, each completes
+        independently."""
         buffer = bucket.buffer()
         future = Future()
-        # The own gradient is copied: the buffer takes the outcome while others may still be reading.
-        given = [buffer.clone() if r == self.rank else torch.empty_like(buffer) for r in range(self.size)]
+        # Send a copy, because the result overwrites the buffer while other ranks may still be receiving it.
+        inputs = [buffer.clone() if r == self.rank else torch.empty_like(buffer) for r in range(self.size)]
         works: list[Any] = [
             dist.broadcast(tensor, source, group=self.group, async_op=True)
-            for tensor, source in zip(given, self._sources, strict=True)
+            for tensor, source in zip(inputs, self._sources, strict=True)
         ]
-        self._step.append(_Exchange(buffer, future, given, works))
+        self._step.append(_Exchange(buffer, future, inputs, works))
         return future
 
     def _consume(self) -> None:
-        step = self._step.copy()
+        """End a backward pass: average the gradients that have arrived, and track those that are late."""
+        exchanges = self._step.copy()
         self._step.clear()
-        until = time.monotonic() + self.grace_s
-        others = [w for each in step for r, w in enumerate(each.works) if r != self.rank]
-        while not all([work.is_completed() for work in others]) and time.monotonic() < until:
+        deadline = time.monotonic() + self.grace_s
+        remote_works = [w for exchange in exchanges for r, w in enumerate(exchange.works) if r != self.rank]
+        while not all([work.is_completed() for work in remote_works]) and time.monotonic() < deadline:
             time.sleep(POLL_S)
         used = skipped = 0
         missing: set[int] = set()
         late = []
-        for each in step:
-            fresh = [r == self.rank or work.is_completed() for r, work in enumerate(each.works)]
-            self._mix(each, fresh)
+        for exchange in exchanges:
+            fresh = [r == self.rank or work.is_completed() for r, work in enumerate(exchange.works)]
+            self._mix(exchange, fresh)
             used += sum(fresh)
             skipped += self.size - sum(fresh)
-            missing |= {r for r, came in enumerate(fresh) if not came}
-            for work, tensor, came in zip(each.works, each.given, fresh, strict=True):
-                if not came or not work.is_completed():
+            missing |= {r for r, arrived in enumerate(fresh) if not arrived}
+            for work, tensor, arrived in zip(exchange.works, exchange.given, fresh, strict=True):
+                if not arrived or not work.is_completed():
                     late.append((work, tensor))
         self.report.add(used, skipped, tuple(sorted(missing)))
         self._late.append(late)
@@ -260,17 +355,17 @@ class FreshState:
         while len(self._late) > self.max_behind:
             self._wait_oldest()
 
-    def _mix(self, each: _Exchange, fresh: list[bool]) -> None:
-        """The mean of what came, added in rank order."""
-        for r, came in enumerate(fresh):
-            if came and r != self.rank:
-                each.works[r].wait()  # done: this only raises its error, if it failed
-        chosen = [tensor for tensor, came in zip(each.given, fresh, strict=True) if came]
-        each.buffer.copy_(chosen[0])
-        for tensor in chosen[1:]:
-            each.buffer.add_(tensor)
-        each.buffer.div_(len(chosen))
-        each.future.set_result(each.buffer)
+    def _mix(self, exchange: _Exchange, fresh: list[bool]) -> None:
+        """Write the mean of the gradients that have arrived to the bucket, summing in rank order."""
+        for r, arrived in enumerate(fresh):
+            if arrived and r != self.rank:
+                exchange.works[r].wait()  # already completed, so this only raises its error if it failed
+        inputs = [tensor for tensor, arrived in zip(exchange.given, fresh, strict=True) if arrived]
+        exchange.buffer.copy_(inputs[0])
+        for tensor in inputs[1:]:
+            exchange.buffer.add_(tensor)
+        exchange.buffer.div_(len(inputs))
+        exchange.future.set_result(exchange.buffer)
 
     def _wait_oldest(self) -> None:
         for work, _ in self._late.popleft():
@@ -279,21 +374,31 @@ class FreshState:
 
 @untraced
 def fresh_only(state: FreshState, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
-    """The hook: see ``FreshState``. Called by DDP once for every bucket of every backward pass."""
+    """DDP communication hook that averages only the gradients that arrive in time. See `FreshState`.
+
+    Pass it to `register_comm_hook`. DDP calls it for every bucket of every backward pass.
+
+    Args:
+        state: The hook's state for this model.
+        bucket: The gradient bucket.
+
+    Returns:
+        A future for the mean of the gradients that have arrived by the end of the backward pass.
+    """
     return state._passes.give(bucket, state._give)
 
 
 # ----------------------------------------------------------------------------------- quantized
 class _Kept(NamedTuple):
-    """What rounding took from one bucket."""
+    """The quantization error of one bucket, which error feedback carries into the next step."""
 
     parameters: list[torch.Tensor]
-    given: torch.Tensor  # of this rank's gradient: blocks for every rank's share
-    summed: torch.Tensor  # of the share that this rank adds up
+    given: torch.Tensor  # error in this rank's gradient, shaped (world size, blocks per shard, BLOCK)
+    summed: torch.Tensor  # error in the sum of the shard that this rank reduces
 
 
 class _SentBucket(NamedTuple):
-    """One bucket of one step, on its way to the ranks that add it up."""
+    """A quantized bucket whose shards are in flight to the ranks that reduce them."""
 
     buffer: torch.Tensor
     future: Future
@@ -304,21 +409,35 @@ class _SentBucket(NamedTuple):
 
 @untraced
 class QuantizedState:
-    """State of ``quantized`` for one model: ``ddp.register_comm_hook(QuantizedState(), quantized)``.
+    """State of the `quantized` hook, which sends gradients as 8-bit or 4-bit numbers.
 
-    Every rank hands its gradient out in blocks of ``BLOCK`` numbers, each rounded to one of 255 levels of the
-    block's largest. A rank adds up one share of all, rounds the sum the same way, and gives it to the others.
-    Both keep what their rounding took away and add it to what they give in the next step (error feedback:
-    Seide et al. 2014; at both ends: Tang et al. 2019, "DoubleSqueeze"), so over the steps nothing is lost.
-    All ranks get the same bits and their parameters stay equal, but no step is the one that plain DDP would
-    take.
+    Gradients are quantized in blocks of 256 values, each scaled by its largest magnitude. Each rank sums one
+    shard of all ranks' gradients, quantizes the sum in the same way, and sends it to the others. Both stages
+    use error feedback (Seide et al. 2014; Tang et al. 2019, "DoubleSqueeze"): the quantization error is added
+    to the next step's values, so small gradients are delayed but not lost.
 
-    ``group``: the ranks that exchange (default: all). ``bits=4``: 15 levels, and half of the bytes.
+    All ranks get bitwise identical gradients, so their parameters stay identical, but each step differs from
+    that of plain DDP. Use one state per model. It can also be passed to `Team` as `exchange`.
+
+    Args:
+        group: The process group that exchanges gradients. Defaults to all ranks.
+        bits: `8` for 255 integer levels and about a quarter of the bytes of float32, or `4` for 15
+            floating-point levels (E2M1) and about an eighth.
+
+    Raises:
+        ValueError: If `bits` is neither 8 nor 4.
+
+    Example:
+        ```python
+        from frogzmq.hooks import QuantizedState, quantized
+
+        ddp.register_comm_hook(QuantizedState(bits=4), quantized)
+        ```
     """
 
     def __init__(self, group: dist.ProcessGroup | None = None, *, bits: int = 8) -> None:
         if not isinstance(bits, int) or bits not in (4, 8):
-            raise ValueError(f"quantized needs bits=8 or bits=4, not {bits!r}")
+            raise ValueError(f"QuantizedState: bits must be 8 or 4, but got {bits!r}.")
         self.group = group
         self.bits = bits
         self._kept: dict[int, _Kept] = {}
@@ -326,70 +445,93 @@ class QuantizedState:
         self._passes = Passes(self._finish, self._step.clear)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Release 0.1.0 knew 8 bits only, and kept a share as one row."""
+        """Also load pickles of release 0.1.0, which have no ``bits`` and store each shard as one row."""
         vars(self).update({"bits": 8, **state})
-        for index, (parameters, given, summed) in self._kept.items():
-            self._kept[index] = _Kept(parameters, given.view(len(given), -1, BLOCK), summed.view(-1, BLOCK))
+        for index, (parameters, input_error, sum_error) in self._kept.items():
+            self._kept[index] = _Kept(
+                parameters, input_error.view(len(input_error), -1, BLOCK), sum_error.view(-1, BLOCK)
+            )
 
-    def _of(self, bucket: GradBucket, size: int) -> _Kept:
-        """What is kept of a bucket. DDP cuts them anew after the first pass: that one's rounding is lost."""
-        kept = self._kept.get(bucket.index())
+    def _of(self, bucket: GradBucket, world_size: int) -> _Kept:
+        """Return the bucket's quantization error, or zeros if the bucket is new.
+
+        DDP rebuilds its buckets after the first pass, so the error of that pass is lost.
+        """
+        residual = self._kept.get(bucket.index())
         parameters = bucket.parameters()
-        if kept is None or len(kept.given) != size or [*map(id, kept.parameters)] != [*map(id, parameters)]:
-            share = -(-bucket.buffer().numel() // (size * BLOCK))
-            zeros = torch.zeros(size + 1, share, BLOCK, dtype=torch.float32, device=bucket.buffer().device)
-            kept = self._kept[bucket.index()] = _Kept(parameters, zeros[:size], zeros[size])
-        return kept
+        if (
+            residual is None
+            or len(residual.given) != world_size
+            or [*map(id, residual.parameters)] != [*map(id, parameters)]
+        ):
+            shard_blocks = -(-bucket.buffer().numel() // (world_size * BLOCK))
+            zeros = torch.zeros(
+                world_size + 1, shard_blocks, BLOCK, dtype=torch.float32, device=bucket.buffer().device
+            )
+            residual = self._kept[bucket.index()] = _Kept(parameters, zeros[:world_size], zeros[world_size])
+        return residual
 
     def _give(self, bucket: GradBucket) -> Future:
-        size = dist.get_world_size(self.group)
+        """Quantize the bucket and start sending each shard to the rank that reduces it."""
+        world_size = dist.get_world_size(self.group)
         buffer = bucket.buffer()
-        kept = self._of(bucket, size)
-        kept.given.view(-1)[: buffer.numel()].add_(buffer.float().div_(size))
-        leaving = encode(kept.given.view(-1, BLOCK), self.bits)
-        arriving = torch.empty_like(leaving)
-        work = dist.all_to_all_single(arriving, leaving, group=self.group, async_op=True)
-        self._step.append(_SentBucket(buffer, Future(), kept, arriving, work))
+        residual = self._of(bucket, world_size)
+        residual.given.view(-1)[: buffer.numel()].add_(buffer.float().div_(world_size))
+        outgoing = encode(residual.given.view(-1, BLOCK), self.bits)
+        incoming = torch.empty_like(outgoing)
+        work = dist.all_to_all_single(incoming, outgoing, group=self.group, async_op=True)
+        self._step.append(_SentBucket(buffer, Future(), residual, incoming, work))
         return self._step[-1].future
 
     def _finish(self) -> None:
-        step = self._step.copy()
+        """End a backward pass: sum this rank's shard of each bucket, quantize it, and gather all shards."""
+        sent_buckets = self._step.copy()
         self._step.clear()
-        whole = []
-        for sent in step:
+        gathers = []
+        for sent in sent_buckets:
             sent.work.wait()
-            summed = sent.kept.summed
-            given = sent.arriving.view(*sent.kept.given.shape[:2], -1)
-            for run in runs(summed):
-                summed[run].add_(decode(given[:, run], self.bits).sum(0))
-            leaving = encode(summed, self.bits)
-            arriving = torch.empty_like(sent.arriving)
-            work: Any = dist.all_gather_single(arriving, leaving, group=self.group, async_op=True)
-            whole.append((arriving, work))
-        for sent, (arriving, work) in zip(step, whole, strict=True):
+            shard_sum = sent.kept.summed
+            shards = sent.arriving.view(*sent.kept.given.shape[:2], -1)
+            for block_slice in runs(shard_sum):
+                shard_sum[block_slice].add_(decode(shards[:, block_slice], self.bits).sum(0))
+            outgoing = encode(shard_sum, self.bits)
+            incoming = torch.empty_like(sent.arriving)
+            work: Any = dist.all_gather_single(incoming, outgoing, group=self.group, async_op=True)
+            gathers.append((incoming, work))
+        for sent, (incoming, work) in zip(sent_buckets, gathers, strict=True):
             work.wait()
-            decode_into(sent.buffer, arriving, self.bits)
+            decode_into(sent.buffer, incoming, self.bits)
             sent.future.set_result(sent.buffer)
 
 
 @untraced
 def quantized(state: QuantizedState, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
-    """The hook: see ``QuantizedState``. Called by DDP once for every bucket of every backward pass."""
+    """DDP communication hook that sends gradients as 8-bit or 4-bit numbers. See `QuantizedState`.
+
+    Pass it to `register_comm_hook`. DDP calls it for every bucket of every backward pass.
+
+    Args:
+        state: The hook's state for this model.
+        bucket: The gradient bucket.
+
+    Returns:
+        A future for the bucket's dequantized mean gradients.
+    """
     return state._passes.give(bucket, state._give)
 
 
 # ------------------------------------------------------------------------------- backward passes
-_NONE = -3
-_INNER = -2
-"""Instead of a pass's number: there was none yet; it runs within another one, whose number is unknown."""
+# Sentinels in place of an autograd graph task id. torch itself uses -1 outside of a backward pass.
+_NONE = -3  # no backward pass has been seen yet
+_INNER = -2  # a reentrant pass, nested in an outer pass whose id is unknown
 
 
 class Passes:
-    """Calls ``begin`` and ``end`` once for every backward pass of DDP, around the buckets that a hook gets.
+    """Calls ``begin`` before the first and ``end`` after the last bucket of each DDP backward pass.
 
-    DDP says which bucket is the last one, but does not always give it to the hook: not if no rank has used
-    any of its parameters (``skip_all_reduce_unused_params``). Then the end of the pass itself is the sign.
-    Passes within it, as checkpointed layers have (``use_reentrant``), belong to it.
+    DDP marks the last bucket, but with ``skip_all_reduce_unused_params`` it does not pass that bucket to the
+    hook if no rank used any of its parameters. The end of the autograd pass then triggers ``end``. Nested
+    passes from reentrant activation checkpointing (``use_reentrant``) count as part of the outer pass.
     """
 
     def __init__(self, end: Callable[[], None], begin: Callable[[], None] = lambda: None) -> None:
@@ -399,34 +541,37 @@ class Passes:
         self._count = 0
         self._open = False
 
-    def give(self, bucket: GradBucket, take: Callable[[GradBucket], Future]) -> Future:
-        """What a hook does with a bucket: ``take`` it, in its pass.
+    def give(self, bucket: GradBucket, process: Callable[[GradBucket], Future]) -> Future:
+        """Call ``process(bucket)``, preceded by ``begin`` or followed by ``end`` as needed.
 
-        ``RuntimeError`` where DDP wants all buckets answered before it gives the last one.
+        Raises:
+            RuntimeError: If DDP waits for the results of buckets before it has passed the last one, which
+                ``static_graph=True`` can cause.
         """
         task: int = torch._C._current_graph_task_id()
-        again = bucket.index() < self._count
+        repeated = bucket.index() < self._count
         if task >= 0 and is_inner_pass():
             task = _INNER
-        # A pass that was begun may have failed. An inner one does not tell to which outer one it belongs, but
-        # the buckets of a pass come in order.
-        same = not again if _INNER in (task, self._task) else task == self._task
-        if not self._open or not same:
+        # The previous pass may have failed before it ended. A nested pass does not identify its outer pass,
+        # but buckets arrive in order, so a repeated bucket index means that a new pass has begun.
+        same_pass = not repeated if _INNER in (task, self._task) else task == self._task
+        if not self._open or not same_pass:
             self._begin()
             self._task = _NONE
             self._count = 0
             self._open = True
-        elif again:
+        elif repeated:
             raise RuntimeError(
-                "static_graph=True with more than one bucket in the first pass (parameters of several "
-                "dtypes?) does not go with this communication hook: leave static_graph out"
+                "This communication hook does not support static_graph=True if the first backward pass has "
+                "more than one bucket, which can happen with parameters of several dtypes. Remove "
+                "static_graph=True."
             )
-        if task >= 0 and task != self._task:  # a rank that has joined early (``Join``) has no backward pass
+        if task >= 0 and task != self._task:  # a rank that ran out of inputs (``Join``) has no backward pass
             torch.autograd.Variable._execution_engine.queue_callback(self._over)
         if task != _INNER or self._task == _NONE:
             self._task = task
         self._count += 1
-        future = take(bucket)
+        future = process(bucket)
         if bucket.is_last():
             self._over()
         return future

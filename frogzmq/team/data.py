@@ -26,24 +26,27 @@ def source_of(
     """``options`` are a DataLoader's. ``ConfigError`` where something cannot be shared out."""
     if isinstance(dataset, DataLoader):
         raise ConfigError(
-            "batches() takes the dataset, not a DataLoader: batches(dataset, 256, num_workers=2)"
+            "batches() takes a dataset, not a DataLoader. Pass the dataset and the loader's options, as in "
+            "batches(dataset, 256, num_workers=2)."
         )
     for name in options.keys() & OURS:
         raise ConfigError(
-            f"batches(): leave {name} out; the team cuts the batches, by batch, shuffle and seed"
+            f"batches() does not accept {name}, because the team does the batching. Use global_batch_size, "
+            "shuffle and seed instead."
         )
     indexed = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
     if indexed and not isinstance(dataset, IterableDataset):
         return IndexedSource(dataset, seed if shuffle else None, options)
     if isinstance(dataset, Iterator) or not hasattr(dataset, "__iter__"):
         raise ConfigError(
-            f"batches() needs a dataset that can be read more than once, not a {type(dataset).__name__}: one "
-            "with __getitem__ and __len__, or an IterableDataset"
+            f"batches() needs a dataset that can be read more than once, but got a {type(dataset).__name__}. "
+            "Pass a dataset with __getitem__ and __len__, or an IterableDataset."
         )
     for name in options.keys() - {"collate_fn"}:
         raise ConfigError(
-            f"batches(): {name} needs a dataset with __getitem__ and __len__. Of an iterable one every "
-            "member reads the whole stream, in its own process and in the same order, and keeps its share"
+            f"batches() accepts {name} only for a dataset with __getitem__ and __len__. With an iterable "
+            "dataset, every member reads the whole stream in its own process, in the same order, and keeps "
+            "its part."
         )
     return StreamSource(dataset, options.get("collate_fn") or default_collate)
 

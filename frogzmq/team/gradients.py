@@ -58,8 +58,9 @@ class Replica:
             taken, self._taken = self._taken, False
             if taken and parameter.grad is not None and parameter.grad.any():
                 raise ConfigError(
-                    "the last step's gradients are still there: call optimizer.zero_grad() in every step, "
-                    "and backward() once. To accumulate, cut a larger batch up under team.no_sync()"
+                    "The gradients of the previous step were not cleared. Call optimizer.zero_grad() and "
+                    "backward() once in every step. To accumulate gradients, use a larger global_batch_size "
+                    "and split each batch into micro-batches under team.no_sync()."
                 )
 
         self._hooks[""] = parameter.register_hook(check)  # type: ignore[no-untyped-call]
@@ -255,7 +256,7 @@ class StepExchange:
             gradient = parameter.grad
             if gradient is not None and gradient.is_sparse:
                 raise ConfigError(
-                    f"{name} has a sparse gradient, which a team cannot average; use sparse=False"
+                    f"{name} has a sparse gradient, which a Team cannot average. Use sparse=False."
                 )
             if gradient is None or not self._weight:
                 mean.zero_()

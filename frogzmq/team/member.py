@@ -111,7 +111,7 @@ class TeamMember(ABC):
         self._move(self.position, size=int(self._imported))  # such a state counts before random ones
         self._session.start(self._donor.look)
         if self.position.step:
-            self._session.tell(f"has step {self.position.step} from its checkpoint")
+            self._session.tell(f"Loaded the checkpoint for step {self.position.step}.")
 
     def _resume(self, checkpoint: Checkpoint) -> None:
         try:
@@ -133,8 +133,8 @@ class TeamMember(ABC):
             self.position = content.position
         else:
             raise ConfigError(
-                f"{source} is of a training on {content.position.data}, this one has {self._data}; "
-                "give the same data, or another folder"
+                f"Cannot resume from {source}: it was trained on {content.position.data}, but this run uses "
+                f"{self._data}. Use the same data, or a different checkpoint directory."
             )
 
     @contextmanager
@@ -142,7 +142,7 @@ class TeamMember(ABC):
         """Around all steps: the others hear how they ended."""
         pid = os.getpid()
         clean = True
-        why = "it has left its training loop"
+        why = "it exited its training loop"
         try:
             yield
             why = "done"
@@ -170,7 +170,7 @@ class TeamMember(ABC):
     def _survive(self, error: FrogError) -> None:
         """Raise what broke a step, unless another view may mend it."""
         if isinstance(error, InternalError) and not self._trouble:  # it has ended only this view's group
-            self._session.tell(f"tries the step once more: {error}")
+            self._session.tell(f"Retrying the step after an internal error: {error}")
         elif not outlive(error):
             raise error
         self._trouble = str(error)
@@ -214,8 +214,8 @@ class TeamMember(ABC):
         origins = {position.origin or position.lineage for position in (self.position, content.position)}
         if self._imported and len(origins) > 1:
             raise Mismatch(
-                "the team has begun without the state that was written into this machine's checkpoint; stop "
-                "it, remove the others' checkpoints, and start this machine first"
+                "The team started without the initial state that was written to this machine's checkpoint. "
+                "Stop the team, delete the other machines' checkpoints, and start this machine first."
             )
         dropped = schedule.steps_apart(self.position, content.position)
         self._donor.changes(None)
@@ -225,7 +225,7 @@ class TeamMember(ABC):
             content.position, **self._fetched_from, dropped=self._session.membership.me.beat.dropped + dropped
         )
         if dropped:
-            self._session.tell(dropped_text("this member", dropped))
+            self._session.tell(dropped_text("This member", dropped))
 
     # ----------------------------------------------------------------------- between two views
     def _leave_view(self) -> None:
@@ -234,7 +234,7 @@ class TeamMember(ABC):
             if session.membership.me.beat.phase == TeamPhase.TRAINING:
                 session.membership.leave_view(uplink=session.uplink)
         if crew is not None:
-            crew.group.leave(True, "the team regroups")
+            crew.group.leave(True, "the team's membership is changing")
 
     def _regroup(self) -> bool:
         """Until there is a view to step in, or something to catch up with; False: everybody is done."""
@@ -263,9 +263,11 @@ class TeamMember(ABC):
                     why = (
                         decision.why
                         if isinstance(decision, KeepWaiting)
-                        else f"tries in vain: {self._trouble}"
+                        else f"Retries keep failing: {self._trouble}"
                     )
-                    raise DeadlineExceeded(f"{session.job}: no step in {timeout_s:g} s (timeout); it {why}")
+                    raise DeadlineExceeded(
+                        f"{session.job}: No step completed within the timeout of {timeout_s:g} s. {why}"
+                    )
                 if not isinstance(decision, KeepWaiting):
                     return decision
                 if now >= note_at:
@@ -275,7 +277,7 @@ class TeamMember(ABC):
         raise session.failure
 
     def _catch_up(self, decision: CatchUp) -> bool:
-        self._trouble = f"catching up with {decision.donors[0]}"
+        self._trouble = f"Could not catch up with {decision.donors[0]}."
         self._exchange_s = 0.0
         session = self._session
         checkpoint = self._settings.checkpoint
@@ -326,6 +328,6 @@ class TeamMember(ABC):
         for mate in view.mates:
             new = mate.beat.since < 0 or (self._met and mate.beat.id not in self._met)
             if new and (step or not self._settings.ranks):
-                session.tell(f"{mate} joins at step {step}")
+                session.tell(f"{mate} joined at step {step}.")
         self._met = {beat.id for beat in beats}
         return True

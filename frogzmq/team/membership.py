@@ -113,7 +113,7 @@ class TeamMembership:
             if (beat.serial, beat.phase in GONE) <= (before.beat.serial, before.beat.phase in GONE):
                 return
             if beat.phase in GONE and before.beat.phase not in GONE and not beat.done:
-                how = "left" if beat.phase == TeamPhase.LEFT else "is lost"
+                how = "left" if beat.phase == TeamPhase.LEFT else "was lost"
                 self.news.append(f"{mate} {how} at step {self.me.beat.step}: {beat.text}")
             if beat.dropped > before.beat.dropped:
                 self.news.append(dropped_text(str(mate), beat.dropped - before.beat.dropped))
@@ -124,7 +124,7 @@ class TeamMembership:
         for member, serial in beat.lost:  # the first to notice is believed, until the member speaks again
             other = self.others.get(member)
             if other is not None and other.beat.serial <= serial:
-                self._lose(other, f"{mate.who.name} has lost the connection to it", now)
+                self._lose(other, f"{mate.who.name} lost the connection to it", now)
         if len(self.others) > TEAM_MEMBERS:
             oldest = min(self._heard_at, key=self._heard_at.__getitem__)
             del self.others[oldest], self._heard_at[oldest]
@@ -136,7 +136,9 @@ class TeamMembership:
         self._ticked_at = now
         for mate in self._living():
             if now - self._heard_at[mate.beat.id] > SILENT_S:
-                self._lose(mate, f"silent for {SILENT_S:g} s: it sleeps, or the network between is down", now)
+                self._lose(
+                    mate, f"no heartbeat for {SILENT_S:g} s; it is suspended or the network is down", now
+                )
         self._report_outsiders(now)
 
     def _report_outsiders(self, now: float) -> None:
@@ -144,14 +146,14 @@ class TeamMembership:
         before, self._outsiders = self._outsiders, {}
         for mate in self._living():
             if mate.beat.setup != self.me.beat.setup:
-                reason = f"it trains {mate.beat.setup}, and this process {self.me.beat.setup}"
+                reason = f"it trains {mate.beat.setup}, but this process trains {self.me.beat.setup}."
             elif mate.beat.phase == TeamPhase.SPARE:
-                reason = f"it {mate.beat.text}"
+                reason = f'it is on standby and reports "{mate.beat.text}"'
             else:
                 continue
             report_at = before.get((mate.beat.id, reason), now + OUTSIDER_S)
             if now >= report_at:
-                self.news.append(f"{mate} runs the same job but is not in this team: {reason}.")
+                self.news.append(f"{mate} runs the same job but is not in this team: {reason}")
             self._outsiders[mate.beat.id, reason] = math.inf if now >= report_at else report_at
 
     def _lose(self, mate: Mate, why: str, now: float) -> None:
@@ -173,10 +175,10 @@ class TeamMembership:
         for then in view.mates:
             mate = self.me if then.beat.id == self.me.beat.id else self.others.get(then.beat.id)
             if mate is None or mate.beat.phase == TeamPhase.LOST or mate.who.instance != then.who.instance:
-                return f"{then} is lost"
+                return f"{then} was lost"
             gave = mate.beat.last_view == view.id and mate.beat.step > self.me.beat.step
             if not gave and (mate.beat.view != view.id or mate.beat.phase == TeamPhase.LEFT):
-                return f"{then} has left the view"
+                return f"{then} is no longer taking part in this step"
         return ""
 
     def wanted(self, view: TeamView) -> bool:
@@ -190,7 +192,7 @@ class TeamMembership:
         self.update(view="", text="")
         active = self.mates(*ACTIVE)
         if now < self._listen_until and not 0 < max((m.beat.size for m in active), default=0) <= len(active):
-            return KeepWaiting("listens for others")
+            return KeepWaiting("Looking for other members.")
         self._listen_until = now
         outside = self._unreached(active) or self._no_place(active)
         if outside:
@@ -209,8 +211,9 @@ class TeamMembership:
         senior = min([self.me, *self._living()], key=_seniority)
         if senior.beat.setup != mine.setup and mine.since < 0:
             raise Mismatch(
-                f"{senior} trains {senior.beat.setup}; this process {mine.setup}. Start all members with "
-                "the same script, data and arguments, or give this training a name of its own (--job)"
+                f"This process does not match the team. {senior} trains {senior.beat.setup}, but this "
+                f"process trains {mine.setup}. Start all members with the same script, data and arguments, "
+                "or give this training run its own name with --job."
             )
 
     def _unreached(self, active: list[Mate]) -> str:
@@ -222,7 +225,10 @@ class TeamMembership:
         heard = [mate for mate in [*active, self.me] if mate.beat.last_view == best.last_view]
         if len(heard) >= best.size:
             return ""
-        return f"hears only {_names(heard)} of {best.size} members; see frogzmq peers, and frogzmq doctor"
+        return (
+            f"Cannot reach all {best.size} members, only {_names(heard)}. "
+            "Check the connections with `frogzmq peers` and `frogzmq doctor`."
+        )
 
     def _no_place(self, active: list[Mate]) -> str:
         everybody = sorted([self.me, *active], key=_seniority)
@@ -230,7 +236,7 @@ class TeamMembership:
         further = all(mate.beat.step < self.me.beat.step for mate in active)  # that is handed over first
         if self.me.who.peer in seated or further or any(mate.beat.done for mate in everybody):
             return ""
-        return f"waits for a place: the team has its {self._machines[1]} machines"
+        return f"Waiting for a free slot. The team already has its maximum of {self._machines[1]} machines."
 
     def _behind(self, active: list[Mate]) -> CatchUp | None:
         mine = self.me.beat
@@ -263,7 +269,7 @@ class TeamMembership:
         if mine.done or all(mate.beat.since < 0 for mate in mates):  # all begin and end together
             late += self.mates(TeamPhase.JOINING) + (self.mates(TeamPhase.SPARE) if mine.done else [])
         if late:
-            return KeepWaiting(f"waits for {_names(late)} to reach step {mine.step}")
+            return KeepWaiting(f"Waiting for {_names(late)} to reach step {mine.step}.")
         if mine.done:
             return AllDone()
         too_few = self._ranks_lack(mates, *self._ranks) if self._ranks else self._too_few(mates)
@@ -274,37 +280,45 @@ class TeamMembership:
         self.update(view=view)
         late = [mate for mate in mates if mate.beat.id != mine.id and mate.beat.view != view]
         if late:
-            return KeepWaiting(f"waits for {_names(late)} to end a step, and to reach all other members")
+            return KeepWaiting(
+                f"Waiting for {_names(late)} to finish the current step and connect to all other members."
+            )
         self.update(phase=TeamPhase.TRAINING)
         return TeamView(view, mates)
 
     def _ranks_lack(self, mates: list[Mate], needed: int, size: int) -> str:
         gone = [mate for mate in self.others.values() if mate.beat.phase in GONE]
         if any(mate.beat.done and mate.beat.phase == TeamPhase.LEFT for mate in gone):
-            raise RankLost("DiLoCo: the others have finished while this rank was away; take their model")
+            raise RankLost(
+                "DiLoCo: The other ranks finished while this rank was unreachable. Use the model from one "
+                "of them."
+            )
         for_good = [mate for mate in gone if self._ticked_at - self._heard_at[mate.beat.id] > RETURN_S]
         if size - len(for_good) < needed:
-            whys = "; ".join(f"{mate} is gone: {mate.beat.text}" for mate in for_good)
-            raise RankLost(f"DiLoCo needs {needed} of its {size} ranks (quorum); {whys}")
+            whys = "; ".join(f"{mate}: {mate.beat.text}" for mate in for_good)
+            raise RankLost(f"DiLoCo needs a quorum of {needed} of its {size} ranks, but lost {whys}")
         enough = len(mates) >= needed and (self.me.beat.step or len(mates) + len(gone) >= size)
-        return "" if enough else f"waits for more of its {size} ranks; here: {_names(mates)}"
+        return "" if enough else f"Waiting for more of the {size} ranks. Present: {_names(mates)}."
 
     def _too_few(self, mates: list[Mate]) -> str:
         machines = len({mate.who.peer for mate in mates})
         if machines < self._machines[0]:
             return (
-                f"waits for machines: {machines} of at least {self._machines[0]} are here. Start it on "
-                "others that know this one (frogzmq invite, frogzmq join)"
+                f"Waiting for more machines: {machines} of at least {self._machines[0]} have joined. Start "
+                "the script on other paired machines (see `frogzmq invite` and `frogzmq join`)."
             )
         mine = self.me.beat
         were = mine.size - sum(mate.beat.last_view == mine.last_view for mate in self.mates(TeamPhase.LEFT))
         if self._majority and 2 * len(mates) <= were:
-            return f'waits for more than half of its {were} members (alone="wait"); here: {_names(mates)}'
+            return (
+                f'Waiting for more than half of the {were} members, because alone="wait". '
+                f"Present: {_names(mates)}."
+            )
         return ""
 
 
 def dropped_text(who: str, steps: int) -> str:
     return (
-        f"{who} had gone on apart and drops {steps} step{'s' * (steps != 1)}: the state that has come "
-        "further counts, and their samples go back into the pool"
+        f"{who} diverged from the team and rolled back {steps} step{'s' * (steps != 1)} to adopt the more "
+        "advanced state. The affected samples will be rescheduled."
     )

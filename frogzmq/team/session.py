@@ -162,7 +162,7 @@ class TeamSession:
                 group.leave(True, why)  # in good order: what this member has given may still be needed
 
     def _reconnect(self, lost: FrogError) -> None:
-        self.tell(f"{lost}; goes on with a new one")
+        self.tell(f"Lost the connection to this machine's peer. Continuing with a new one. Cause: {lost}")
         for client in (self.steps, self.control):
             client.close(False, str(lost))
         self._connect()
@@ -187,7 +187,7 @@ class TeamSession:
         ]
         rank = [mate.beat.id for mate in mates].index(self.id)
         if mates[rank].who.instance != client.welcome.who.instance:
-            raise PeerUnreachable("this machine's peer has just been replaced")
+            raise PeerUnreachable("This machine's peer was restarted while the team was forming a group.")
         request = JoinGroup(
             gid=gid,
             job=self.job,

@@ -76,8 +76,9 @@ class GradientSteps(TeamMember):
                 yield batch
                 if self._open:
                     raise ConfigError(
-                        f"step {self.began.step} had no backward() outside of no_sync(), and the team needs "
-                        "one for each batch. To accumulate gradients, ask for a larger batch and cut it up"
+                        f"Step {self.began.step} had no backward() call outside no_sync(), but a Team needs "
+                        "one for each batch. To accumulate gradients, use a larger global_batch_size and "
+                        "split each batch into micro-batches under team.no_sync()."
                     )
 
     def _exit(self, clean: bool, why: str) -> None:
@@ -134,8 +135,8 @@ class GradientSteps(TeamMember):
         pool = schedule.without(position.pool, [(self._samples(position), ENDLESS)])
         if not pool:
             raise ConfigError(
-                f"the dataset has no sample number {position.pool[0][0]} in epoch {position.epoch}; it must "
-                "not be empty, and give the same samples on every machine"
+                f"The dataset has no sample at position {position.pool[0][0]} in epoch {position.epoch}. It "
+                "must not be empty, and it must yield the same samples on every machine."
             )
         return pool
 
@@ -176,8 +177,8 @@ class GradientSteps(TeamMember):
     def _on_gradient(self, name: str) -> None:
         if not self._open:
             raise ConfigError(
-                f"a second backward() in step {self.began.step}: add the losses up, or put all passes but "
-                "the last under `with team.no_sync():`"
+                f"backward() was called a second time in step {self.began.step}. Sum the losses and call it "
+                "once, or run all calls but the last under `with team.no_sync():`."
             )
         if self.syncs and self._exchange is not None:
             self._exchange.ready(name)
@@ -215,7 +216,8 @@ class GradientSteps(TeamMember):
             return False
         if (exchanged.reports[:, 1] != check).any():
             raise Mismatch(
-                f"members' datasets end at different places in epoch {self.began.epoch}; give all the same"
+                f"The members' datasets have different lengths in epoch {self.began.epoch}. Use the same "
+                "dataset on all members."
             )
         self._exchange_s = time.monotonic() - began
         self._conclude(crew, after, exchanged)
@@ -234,8 +236,9 @@ class GradientSteps(TeamMember):
         astray = strays(reports[:, 2:]) if reports.shape[1] > 2 else []
         for rank in astray:
             self._session.tell(
-                f"the parameters of {mates[rank]} differ at step {after.step}, and it fetches the others'. "
-                "If this recurs, give the Team all that changes with the steps, and count by team.step"
+                f"The parameters of {mates[rank]} differ from the team's at step {after.step}, so it will "
+                "fetch the team's state. If this happens again, pass every object that changes during "
+                "training to Team(), and use team.step instead of your own step counter."
             )
         if crew.group.rank in astray:
             self._donor.changes(None)
@@ -273,5 +276,5 @@ class GradientSteps(TeamMember):
             )
             if new or any(abs(shares[name] - told[name]) >= SHARES_MOVED * self._batch for name in shares):
                 self._told = shares, now + SHARES_S / (10 if new else 1)  # first steps are slow
-                listed = ", ".join(f"{name} {share}" for name, share in shares.items())
-                self._session.tell(f"shares from step {self.position.step} on: {listed}")
+                listed = ", ".join(f"{share} on {name}" for name, share in shares.items())
+                self._session.tell(f"Local batch sizes from step {self.position.step}: {listed}.")

@@ -29,7 +29,7 @@ class LeasedBatches(OuterMember):
         report: Report,
     ) -> None:
         if not source.length:
-            raise ConfigError("batches(): DiLoCo needs a dataset with __getitem__ and a __len__ above 0")
+            raise ConfigError("batches(): DiLoCo needs a non-empty dataset with __getitem__ and __len__.")
         self.source = source
         self._per_epoch = -(-source.length // batch)
         total = min(epochs * self._per_epoch, steps or epochs * self._per_epoch)

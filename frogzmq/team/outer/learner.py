@@ -36,7 +36,7 @@ class Learner:
         self.slow = False  # no exchange waits for a step as long as its own, so it gives after each
         self.idle = self.ended = False  # it has nothing to train; there are no more exchanges
         self.failure: BaseException | None = None
-        self.awaited = "the others"
+        self.awaited = "the other members"
         self.buffers = state.buffers
         self.held: Spans = []  # batches that it may train, the one that it trains, those not told of yet
         self.current: Spans = []
@@ -113,8 +113,8 @@ class Learner:
                 began = time.monotonic()
                 if began >= deadline:
                     raise DeadlineExceeded(
-                        f"DiLoCo: waited {timeout_s:g} s (timeout) for {self.awaited} after inner step "
-                        f"{self.steps}; all must go on with their steps, or finish"
+                        f"DiLoCo: Timed out after waiting {timeout_s:g} s for {self.awaited} at inner step "
+                        f"{self.steps}. All members must either keep taking steps or finish."
                     )
                 self._state.lock.wait(deadline - began)
                 progress.waited_s += time.monotonic() - began

@@ -75,7 +75,7 @@ class OuterMember(TeamMember):
         atexit.unregister(self.stop)
         if self._thread.is_alive():
             if not self.learner.ended:
-                self._session.close(True, "it has left its training loop")
+                self._session.close(True, "it exited its training loop")
             self._thread.join(FORMING_S)
 
     def step(self) -> bool:
@@ -136,7 +136,7 @@ class OuterMember(TeamMember):
         self.leads = crew.group.rank == 0
         self._speeds = [report.speed for report in reports]
         late = [m for m, r in zip(crew.view.mates, reports, strict=True) if r.readiness == Readiness.TRAINS]
-        self.learner.awaited = ", ".join(map(str, late)) or "the others"
+        self.learner.awaited = ", ".join(map(str, late)) or "the other members"
         if outcome.value["rows"] is not None:
             self.shares = {str(m): r.steps for m, r in zip(crew.view.mates, reports, strict=True)}
             missing = [r.place if r.place >= 0 else n for n, r in enumerate(reports) if not r.steps]

@@ -99,7 +99,9 @@ class Fragment:
         """The outer gradient; the same again where an exchange was broken off."""
         if self._rounded is None:
             if not self._copy.sum().isfinite():  # it would reach all members, and their checkpoints
-                raise FrogError("DiLoCo: this process's parameters are not finite; lower the learning rate")
+                raise FrogError(
+                    "DiLoCo: This process's parameters contain NaN or infinity. Lower the learning rate."
+                )
             self.sum.owed.sub_(self._copy.sub_(self._anchor))
             self._rounded = self.sum.round()
         return self._rounded
@@ -150,7 +152,10 @@ class OuterState:
         self.turn = self.closed = 0
         self._trained = trained = self._trainable()
         if any(each.is_complex() for each in trained):
-            raise ConfigError("DiLoCo: complex parameters go only without fragments, bits, quorum and Team")
+            raise ConfigError(
+                "DiLoCo: Streaming does not support complex parameters. Use DiLoCo without a Team and "
+                "without fragments, bits, quorum, delay and mixing."
+            )
         anchor = torch.cat([each.detach().to("cpu", torch.float32).reshape(-1) for each in trained])
         self._velocity = torch.zeros_like(anchor)
         parts = anchor.split_with_sizes([each.numel() for each in trained])
@@ -167,7 +172,9 @@ class OuterState:
             for pieces, size, end in zip(cuts, sizes, accumulate(sizes), strict=True)
         ]
         if len(cuts) < settings.fragments:
-            raise ConfigError(f"DiLoCo: this model is too small for {settings.fragments} fragments; ask less")
+            raise ConfigError(
+                f"DiLoCo: The model is too small for {settings.fragments} fragments. Use fewer fragments."
+            )
 
     def _trainable(self) -> list[Tensor]:
         return [each for each in self.model.parameters() if each.requires_grad and each.numel()]
@@ -183,8 +190,8 @@ class OuterState:
         """Once a round, by the training thread."""
         if set(self._trainable()) - set(self._trained):
             raise ConfigError(
-                "DiLoCo: a parameter was frozen at the start and is trained now, but would not be exchanged; "
-                "freeze it only after the first step, or give it a learning rate of 0"
+                "DiLoCo: A parameter that was frozen at the start now requires gradients, but it would not "
+                "be exchanged. Freeze it only after the first step, or give it a learning rate of 0 instead."
             )
         own = self._tensors().items()
         return {name: host_copy(each) for name, each in own if not isinstance(each, nn.Parameter)}
@@ -219,7 +226,10 @@ class OuterState:
         theirs = model | {"momentum": outer["velocity"]}
         for name, each in (own["model"] | {"momentum": self._velocity}).items():
             if getattr(theirs.get(name), "shape", None) != each.shape:
-                raise ConfigError(f"{source} is of another training: it has no {name} of {list(each.shape)}")
+                raise ConfigError(
+                    f"Cannot load {source}: it is from a different training run and has no {name} of shape "
+                    f"{list(each.shape)}."
+                )
         with self.lock:
             for name, anchor in self._anchors.items():
                 anchor.copy_(model[name])

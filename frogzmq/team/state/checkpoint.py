@@ -40,9 +40,31 @@ _CHUNK = re.compile(r"[0-9a-f]{64}")
 
 
 class Checkpoint:
-    """Where a ``Team`` keeps its state, and how often: every so many ``steps`` or ``seconds`` (default 60).
+    """The directory in which a `Team` saves its training state, and how often it does so.
 
-    Each machine needs the folder on its own disk only; its processes may share one.
+    Checkpoints are written in the background, and once more when training ends. Only the chunks that changed
+    are written. The two newest checkpoints are kept, and the older one is used if the newer one is damaged.
+
+    No shared file system is needed: each machine uses its own disk, and processes on one machine can share a
+    directory. After a restart, the team continues from the most advanced checkpoint of any member.
+
+    `reader` and `writer` connect to `torch.distributed.checkpoint`. The keys are `model`, `optimizer`, the
+    keywords passed to `Team`, and `part3`, `part4` and so on for its further positional arguments.
+
+    Args:
+        folder: The checkpoint directory. It is created if needed. `~` and environment variables are expanded.
+        steps: Save every this many steps. With DiLoCo, this counts exchanges.
+        seconds: Save every this many seconds. Defaults to 60 unless `steps` is given. If both are given,
+            either one triggers a save.
+
+    Raises:
+        ConfigError: If `steps` or `seconds` is not positive, or if `folder` uses a variable that is not set.
+
+    Example:
+        ```python
+        checkpoint = frogzmq.Checkpoint("~/runs/digits", steps=500)
+        team = frogzmq.Team(model, optimizer, checkpoint=checkpoint)
+        ```
     """
 
     def __init__(
@@ -50,7 +72,9 @@ class Checkpoint:
     ) -> None:
         for name, value in (("steps", steps), ("seconds", seconds)):
             if value is not None and not (isinstance(value, int | float) and value > 0):
-                raise ConfigError(f"Checkpoint: {name}={value!r} is not allowed; it must be a number above 0")
+                raise ConfigError(
+                    f"Checkpoint: {name}={value!r} is not allowed. It must be a number greater than 0."
+                )
         self.folder = follow(os.fspath(folder), environment(), "checkpoint").absolute()
         self.steps = steps
         self.seconds = seconds or (None if steps else DEFAULT_S)
@@ -62,25 +86,66 @@ class Checkpoint:
         self._at = time.monotonic()
 
     def reader(self) -> CheckpointReader:
-        """The newest state, as ``storage_reader`` of ``torch.distributed.checkpoint.load``."""
+        """Open the newest intact checkpoint for `torch.distributed.checkpoint.load`.
+
+        Returns:
+            The object to pass as `storage_reader`.
+
+        Raises:
+            ConfigError: If the directory has no checkpoint or cannot be accessed.
+            IntegrityError: If all checkpoints in the directory are damaged.
+
+        Example:
+            ```python
+            import torch.distributed.checkpoint as dcp
+
+            dcp.load({"model": model}, storage_reader=frogzmq.Checkpoint("~/runs/digits").reader())
+            ```
+        """
         from frogzmq.team.state.dcp import CheckpointReader
 
         content = self.load() if self.folder.is_dir() else None
         if content is None:
-            raise ConfigError(f"{self.folder} holds no checkpoint; name the folder that the Team was given")
+            raise ConfigError(
+                f"There is no checkpoint in {self.folder}. Pass the directory that the Team saved to."
+            )
         return CheckpointReader(content)
 
     def writer(self) -> CheckpointWriter:
-        """A ``storage_writer`` for ``torch.distributed.checkpoint.save``: a team begins with that state."""
+        """Let `torch.distributed.checkpoint.save` write a state that a new team starts from at step 0.
+
+        Start the machine that has this checkpoint before the others.
+
+        Returns:
+            The object to pass as `storage_writer`.
+
+        Raises:
+            ConfigError: If the directory already contains a checkpoint.
+
+        Example:
+            ```python
+            import torch.distributed.checkpoint as dcp
+
+            state = {"model": model, "optimizer": optimizer}
+            dcp.save(state, storage_writer=frogzmq.Checkpoint("~/runs/next").writer())
+            ```
+        """
         from frogzmq.team.state.dcp import CheckpointWriter
 
         if self._manifests():
-            raise ConfigError(f"{self.folder} holds a training already; write to a new folder")
+            raise ConfigError(f"{self.folder} already contains a checkpoint. Write to a new directory.")
         return CheckpointWriter(self.save)
 
     # ------------------------------------------------------------------------------ reading
     def load(self) -> Content | None:
-        """The newest whole state; None where there never was one. ``IntegrityError``: all are damaged."""
+        """Load the newest intact checkpoint for a `Team`. In your own code, use `reader`.
+
+        Returns:
+            The state and its position in the training run, or `None` if there is no checkpoint.
+
+        Raises:
+            IntegrityError: If all checkpoints in the directory are damaged.
+        """
         with self._locked():
             paths = self._manifests()
             for path in paths:
@@ -93,16 +158,16 @@ class Checkpoint:
                         self._step = manifest.position.step
                         return assembly.contents()[0]
                 self._damaged.append(path)
-                logger.warning("checkpoint %s is damaged, or of a later release", path)
+                logger.warning("Skipping the checkpoint %s. It is damaged or from a newer release.", path)
         if paths:
             raise IntegrityError(
-                f"no checkpoint in {self.folder} is whole. Start another machine that has one first, or move "
-                "the folder away to begin anew"
+                f"All checkpoints in {self.folder} are damaged. First start another machine that has an "
+                "intact checkpoint, or move the directory away to start from scratch."
             )
         return None
 
     def chunk(self, digest: str) -> Bytes | None:
-        """What stands under that name, not verified."""
+        """Read the chunk with this digest, unverified, or return `None` if it is missing. Used by `Team`."""
         try:
             return np.fromfile(self._chunks / digest, np.uint8)
         except OSError:
@@ -115,18 +180,22 @@ class Checkpoint:
 
     # ------------------------------------------------------------------------------ writing
     def is_due(self, step: int) -> bool:
+        """Return whether the step or time interval has passed since the last save. Used by `Team`."""
         if self.steps and step // self.steps > self._step // self.steps:
             return True
         return self.seconds is not None and step != self._step and time.monotonic() - self._at >= self.seconds
 
     def save_behind(self, content: Content) -> None:
-        """Write beside the training, once the last writing is over. A full disk ends no training."""
+        """Wait for the previous save, then save `content` in the background. Used by `Team`.
+
+        A failure, such as a full disk, is logged and does not stop training.
+        """
 
         def write() -> None:
             try:
                 self.save(content)
             except FrogError as error:
-                logger.warning("step %d is not kept: %s", content.position.step, error)
+                logger.warning("Could not save the checkpoint for step %d: %s", content.position.step, error)
 
         self.wait()
         self._step = content.position.step
@@ -135,13 +204,20 @@ class Checkpoint:
         self._writing.start()
 
     def wait(self) -> None:
+        """Wait for a background save to finish.
+
+        Raises:
+            DeadlineExceeded: If it is still running after 10 minutes.
+        """
         if self._writing is not None:
             self._writing.join(DISK_S)
             if self._writing.is_alive():
-                raise DeadlineExceeded(f"writing to {self.folder} has taken {DISK_S:g} s; check its disk")
+                raise DeadlineExceeded(
+                    f"Writing a checkpoint to {self.folder} did not finish in {DISK_S:g} s. Check that disk."
+                )
 
     def save(self, content: Content) -> None:
-        """Write the chunks that are not there yet, then the manifest; drop what is older."""
+        """Write the new chunks of `content`, then its manifest, and prune old checkpoints. Used by `Team`."""
         text = content.manifest.model_dump_json()
         path = self.folder / f"step-{content.position.step:012}.json"
         with self._locked():
@@ -193,13 +269,14 @@ class Checkpoint:
                         break
                     if time.monotonic() > until:
                         raise DeadlineExceeded(
-                            f"another process has held {lock.name} for {DISK_S:g} s; end it"
+                            f"Another process has held the checkpoint lock {lock.name} for {DISK_S:g} s. "
+                            "End that process."
                         )
                     time.sleep(0.02)
                 yield
         except OSError as error:
             raise ConfigError(
-                f"cannot keep checkpoints in {self.folder}: {reason(error, self.folder)}"
+                f"Cannot store checkpoints in {self.folder}: {reason(error, self.folder)}."
             ) from None
 
 

@@ -48,8 +48,8 @@ def encode(value: Any, tensors: list[torch.Tensor], where: str) -> Any:
         pairs = [[encode(each, tensors, f"{where}[{pair[0]!r}]") for each in pair] for pair in value.items()]
         return ["counter" if isinstance(value, Counter) else "dict", pairs]
     raise ConfigError(
-        f"{where} is a {type(value).__name__}, which a team cannot hand to another machine; let state_dict() "
-        "hold only tensors, arrays, numbers, strings, and lists, tuples and dicts of them"
+        f"{where} is a {type(value).__name__}, which a Team cannot send to another machine. state_dict() may "
+        "contain only tensors, arrays, numbers, strings, and lists, tuples and dicts of these."
     )
 
 
@@ -81,7 +81,7 @@ def decode(tree: Any, tensors: list[torch.Tensor]) -> Any:
     try:
         return read(tree)
     except (LookupError, TypeError, ValueError, AttributeError) as error:
-        raise WireError(f"a team's state is malformed: {error!r}") from None
+        raise WireError(f"The team's training state is malformed: {error!r}.") from None
     finally:
         kinds.clear()  # its circle of references would keep the tensors until the next collection
 
@@ -209,28 +209,31 @@ class SharedState:
     def __init__(self, model: nn.Module, others: dict[str, Any]) -> None:
         if not isinstance(model, nn.Module) or isinstance(model, nn.parallel.DistributedDataParallel):
             raise ConfigError(
-                f"Team: the first argument must be a plain nn.Module, not a {type(model).__name__}"
+                f"Team: The first argument must be a plain nn.Module, but got a {type(model).__name__}."
             )
         self.model: nn.Module = getattr(model, "_orig_mod", model)  # members may differ in torch.compile
         self.parts = {"model": self.model, **others}
         if any(map(nn.parameter.is_lazy, model.parameters())):
-            raise ConfigError("Team: the model has lazy layers; run one batch through it first")
+            raise ConfigError(
+                "Team: The model has uninitialized lazy layers. Run one batch through it first."
+            )
         if not any(parameter.requires_grad for parameter in model.parameters()):
             raise ConfigError(
-                "Team: no parameter of the model requires a gradient, so there is nothing to train"
+                "Team: The model has no parameters that require gradients, so there is nothing to train."
             )
         for name, part in self.parts.items():
             if not (hasattr(part, "state_dict") and hasattr(part, "load_state_dict")):
                 raise ConfigError(
-                    f"Team: {name} ({type(part).__name__}) has no state_dict() and load_state_dict(), and is "
-                    "none of the options job, nnodes, checkpoint, alone, timeout, exchange"
+                    f"Team: The argument {name} ({type(part).__name__}) must have state_dict() and "
+                    "load_state_dict() methods, or be one of the options job, nnodes, checkpoint, alone, "
+                    "timeout and exchange."
                 )
             encode(part.state_dict(), [], f"{name}.state_dict()")
             trained = {each for group in getattr(part, "param_groups", ()) for each in group["params"]}
             if trained - set(model.parameters()):
                 raise ConfigError(
-                    f"Team: {name} has parameters that are not the model's, whose gradients nobody would "
-                    "average; give all layers as one module, such as an nn.ModuleList"
+                    f"Team: {name} has parameters that are not part of the model, so their gradients would "
+                    "not be averaged. Pass all layers as one module, such as an nn.ModuleList."
                 )
 
     def describe(self) -> str:
@@ -254,7 +257,8 @@ class SharedState:
         """Parts that ``state`` lacks stay as they are. ``ConfigError`` names the ``source`` of a misfit."""
         if "model" not in state:
             raise ConfigError(
-                f"{source} has no 'model', only {', '.join(list(state)[:5])}; save it under that key"
+                f"Cannot load {source}: it has no 'model' key, only {', '.join(list(state)[:5])}. Save the "
+                "model under the key 'model'."
             )
         for name in [name for name in self.parts if name in state]:
             part = self.parts[name]
@@ -265,7 +269,8 @@ class SharedState:
                 part.load_state_dict(state[name])
             except (RuntimeError, ValueError, KeyError) as error:
                 raise ConfigError(
-                    f"{source} is of another training; its {name} does not fit: {error}"
+                    f"Cannot load {source}: it is from a different training run, and its {name} does not "
+                    f"match: {error}"
                 ) from None
         self.model.zero_grad()
         for name, parameter in self.model.named_parameters() if TRAINED in state else ():

@@ -174,9 +174,9 @@ class Donor:
             group = session.join(
                 session.control,
                 name_of(fetch, session.id),
-                "catching up",
+                "state transfer",
                 pair,
-                lambda: "" if fetch in self._asking() else "nothing more is fetched",
+                lambda: "" if fetch in self._asking() else "the state transfer has ended",
             )
             offered: dict[str, StateChunk] = {}
             while True:
@@ -196,7 +196,7 @@ class Donor:
                 _send(group, offer)
         except Exception as error:  # who fetches turns to the others
             if not outlive(error):
-                session.tell(f"cannot hand the state to {pair[0]}: {error!r}")
+                session.tell(f"Cannot send the training state to {pair[0]}: {error!r}")
             if group is not None:
                 group.leave(True, str(error))
 
@@ -261,17 +261,21 @@ class Fetcher:
             def broken() -> str:
                 there = {(beat.id, who.instance) for who, beat in session.membership.mates(*ACTIVE)}
                 wanted = session.membership.me.beat.fetch == fetch
-                return "" if wanted and (donor, donors[donor].who.instance) in there else "the donor is gone"
+                return (
+                    ""
+                    if wanted and (donor, donors[donor].who.instance) in there
+                    else "the member that was sending the state is no longer available"
+                )
 
             pair = [session.membership.me, donors[donor]]
-            return session.join(session.control, name_of(fetch, donor), "catching up", pair, broken)
+            return session.join(session.control, name_of(fetch, donor), "state transfer", pair, broken)
 
         self._groups = self._with_each(list(donors), meet)
 
     def close(self) -> None:
         self._session.update(fetch="", donors=[])
         for donor in list(self._groups):
-            self._groups.pop(donor).leave(True, "nothing more is fetched")
+            self._groups.pop(donor).leave(True, "the state transfer has ended")
 
     def steps(self, position: Position) -> list[Content] | None:
         """Outcomes of the steps after ``position``, none where donors were lost; None: nobody keeps them."""
@@ -308,8 +312,9 @@ class Fetcher:
         if assembly.missing:
             return None
         self._session.tell(
-            f"has the state of step {best.position.step}: {lacked / 1e6:.1f} of {whole / 1e6:.1f} MB came "
-            f"from {givers} member{'s' * (givers != 1)} in {time.monotonic() - began:.1f} s"
+            f"This member has the state of step {best.position.step}. It downloaded {lacked / 1e6:.1f} of "
+            f"{whole / 1e6:.1f} MB from {givers} member{'s' * (givers != 1)} in "
+            f"{time.monotonic() - began:.1f} s."
         )
         return assembly.contents()[0]
 
@@ -322,7 +327,9 @@ class Fetcher:
                     results[donor] = future.result()
                 except FrogError as error:
                     if not outlive(error):
-                        self._session.tell(f"cannot fetch from {self._names[donor]}: {error}")
+                        self._session.tell(
+                            f"Cannot fetch the training state from {self._names[donor]}: {error}"
+                        )
                     if donor in self._groups:
                         self._groups.pop(donor).leave(True, str(error))
                 except BaseException:  # Ctrl-C: the other threads end with their groups
@@ -336,11 +343,11 @@ class Fetcher:
             _request(group, request)
             size = int.from_bytes(_receive(group, 8), "little")
             if size > TEAM_OFFER_BYTES:
-                raise WireError(f"its manifests have {size} bytes, limit {TEAM_OFFER_BYTES}")
+                raise WireError(f"Its manifests have {size} bytes, but the limit is {TEAM_OFFER_BYTES}.")
             try:
                 return StateOffer.model_validate_json(_receive(group, size))
             except ValidationError as error:
-                raise WireError(f"its manifest is malformed: {error.errors()[0]['msg']}") from None
+                raise WireError(f"Its manifest is malformed: {error.errors()[0]['msg']}.") from None
 
         return self._with_each(list(self._groups), ask)
 
@@ -358,7 +365,9 @@ class Fetcher:
                 digest, room, message = window.popleft()
                 message.wait()
                 if not assembly.put(digest, room):
-                    raise IntegrityError(f"chunk {digest[:16]} does not match its digest; check its memory")
+                    raise IntegrityError(
+                        f"Chunk {digest[:16]} does not match its digest. Check that machine's memory."
+                    )
                 givers.add(donor)
 
             for digest, dtype in {d: entry.dtype for entry in entries for d in entry.chunks}.items():
