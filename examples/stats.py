@@ -1,8 +1,8 @@
-"""``frogzmq.stats()`` beside the loss: printed, in TensorBoard, or in wandb (install the one that you name).
+"""Log ``frogzmq.stats()`` with the loss, to the console, TensorBoard or wandb.
 
     frogzmq run --nproc-per-node 2 examples/stats.py [print|tensorboard|wandb] [--steps 300]
 
-`frogzmq peek` in another terminal shows the job meanwhile.
+TensorBoard and wandb must be installed separately. To watch the job, run `frogzmq peek` in another terminal.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ Log = Callable[[dict[str, float], int], object]
 
 @contextmanager
 def to_print() -> Iterator[Log]:
-    def log(numbers: dict[str, float], step: int) -> None:
+    def log(metrics: dict[str, float], step: int) -> None:
         if step % 50 == 0:
             print(
-                ", ".join(f"{name.removeprefix('frogzmq/')} {value:.4g}" for name, value in numbers.items())
+                ", ".join(f"{name.removeprefix('frogzmq/')} {value:.4g}" for name, value in metrics.items())
             )
 
     yield log
@@ -36,7 +36,7 @@ def to_tensorboard() -> Iterator[Log]:
     from torch.utils.tensorboard import SummaryWriter
 
     with SummaryWriter() as writer:
-        yield lambda numbers, step: [writer.add_scalar(name, value, step) for name, value in numbers.items()]
+        yield lambda metrics, step: [writer.add_scalar(name, value, step) for name, value in metrics.items()]
 
 
 @contextmanager

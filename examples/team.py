@@ -1,12 +1,12 @@
-"""Train a classifier on the UCI digits (scikit-learn ships them) with a team whose members come and go.
+"""Train a classifier on scikit-learn's UCI digits with a Team, whose members can join and fail at any time.
 
 ::
 
     python examples/team.py
 
-Start it again in other terminals, or on machines that know this one, and kill whichever you like. All that
-are there at the end print the same parameters. The model is tiny, so each step pauses a little: that leaves a
-minute and more to try things, and ``--slow`` plays a weaker machine.
+Start more copies in other terminals or on paired machines, and kill any of them. All members that are running
+at the end print the same parameter hash. The model is tiny, so each step sleeps briefly to leave you a minute
+or more to experiment. Use ``--slow`` to simulate a slower machine.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ import frogzmq
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
     parser.add_argument("--epochs", type=int, default=50)
-    parser.add_argument("--slow", type=float, default=1.0, help="play a machine that is so many times slower")
-    parser.add_argument("--checkpoint", metavar="FOLDER", help="keep the state there, and go on from it")
+    parser.add_argument("--slow", type=float, default=1.0, help="simulate a machine this many times slower")
+    parser.add_argument("--checkpoint", metavar="DIR", help="save checkpoints in DIR and resume from them")
     args = parser.parse_args()
     torch.set_num_threads(1)
     train_x, train_y, test_x, test_y = load_data(seed=0)
@@ -40,7 +40,7 @@ def main() -> None:
         nn.functional.cross_entropy(team.model(x), y).backward()
         optimizer.step()
         optimizer.zero_grad()
-        if team.local_batch_sizes:  # not while it catches up
+        if team.local_batch_sizes:  # empty while this member is catching up, which should be fast
             time.sleep(0.1)
         if team.is_epoch_end and (team.epoch + 1) % 5 == 0:
             accuracy = (model(test_x).argmax(1) == test_y).float().mean()
