@@ -201,7 +201,8 @@ class EveryKState:
 
     def _hand_out(self) -> None:
         """Set the gradients of parameters that no rank used in this pass, which DDP leaves untouched."""
-        released, self._released = self._released, []
+        released = self._released
+        self._released = []
         for parameter, mean in released:
             if parameter.grad is None:
                 if mean.any():
@@ -282,7 +283,8 @@ class FreshState:
                 f"grace_s={grace_s} and max_behind={max_behind}."
             )
         self.group = dist.new_group() if group is None else group
-        self.rank, self.size = dist.get_rank(self.group), dist.get_world_size(self.group)
+        self.rank = dist.get_rank(self.group)
+        self.size = dist.get_world_size(self.group)
         self.grace_s = grace_s
         self.max_behind = max_behind
         self.report = Report()
