@@ -371,8 +371,7 @@ def read_settings(path: Path, model: type[M]) -> M:
 
 
 def as_settings(source: str, data: object, model: type[M]) -> M:
-    """Validate ``data`` against ``model``. Raises ``ConfigError``, with each problem prefixed by
-    ``source``."""
+    """Validate ``data`` against ``model``. A ``ConfigError`` lists the problems and names ``source``."""
     try:
         return model.model_validate(data)
     except ValidationError as error:

@@ -74,8 +74,7 @@ def _hash(kind: bytes, level: int, count: int, digests: Sequence[Digest]) -> Dig
 
 
 def tensor_root(data: NDArray[np.uint8]) -> Digest:
-    """Return the Merkle root of a tensor's bytes. The chunk size is fixed, so all machines get the same
-    root."""
+    """Return the Merkle root of a tensor's bytes. The fixed chunk size makes it equal on all machines."""
     return root_of([digest_chunk(data[start:stop]) for start, stop in bounds(len(data))])
 
 

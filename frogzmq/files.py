@@ -190,8 +190,7 @@ def follow(path: str | Path, env: Mapping[str, str], source: str = "") -> Path:
 
 
 def home(env: Mapping[str, str]) -> str:
-    """Return the user's home directory, even if a service manager has not set HOME, or "" if there is
-    none."""
+    """Return the home directory, even if a service manager has not set HOME, or "" if there is none."""
     if env.get("HOME"):
         return env["HOME"]
     try:

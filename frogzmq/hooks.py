@@ -317,8 +317,7 @@ class FreshState:
             self._wait_oldest()
 
     def _give(self, bucket: GradBucket) -> Future:
-        """Start one broadcast per rank for this bucket. Unlike an all-reduce, each completes
-        independently."""
+        """Start one broadcast per rank for this bucket, so that each can complete independently."""
         buffer = bucket.buffer()
         future = Future()
         # Send a copy, because the result overwrites the buffer while other ranks may still be receiving it.

@@ -29,8 +29,7 @@ from frogzmq.wire.limits import TEAM_MEMBERS
 
 @runtime_checkable
 class OuterExchange(Protocol):
-    """The interface of ``frogzmq.diloco.DiLoCo``, which cannot be imported here as it imports this
-    package."""
+    """The interface of ``frogzmq.diloco.DiLoCo``. Importing that class here would be circular."""
 
     report: Report
 
