@@ -1,4 +1,7 @@
-"""The torch side: process group, collectives, work handles. Importing this package imports no torch."""
+"""The ``torch.distributed`` integration: the process group, its collectives and their ``Work`` handles.
+
+Importing this package does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,16 @@ from types import FrameType
 from typing import Any
 
 NAME = "frogzmq"
-names = {NAME}  # names for which torch gets groups of ours in this process; `backend.gloo_alias` adds "gloo"
+# Backend names that create a frogzmq group in this process. `backend.gloo_alias` adds "gloo".
+names = {NAME}
 
 
 def seen_in(function: str, name: str) -> Any:
-    """A variable of the function of torch's that has called us, where torch does not hand it on."""
+    """Read the local variable ``name`` from the nearest frame of ``function`` on the call stack.
+
+    This recovers values that torch does not pass to a backend. Returns None if there is no such frame or
+    variable.
+    """
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code.co_name != function:
         frame = frame.f_back

@@ -1,4 +1,4 @@
-"""Make a group when torch asks for one, and share one client among all groups of the process."""
+"""Creates a process group when torch requests one. All groups of a process share one ``Client``."""
 
 from __future__ import annotations
 
@@ -25,16 +25,21 @@ from frogzmq.core.connections.contact import host_of
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.wire.messages import Identity, JoinGroup
 
-PEER_ASK_S = 5.0  # how often a rank that waits for a group asks its peer who has left the world
+# While a new group forms, a rank asks its peer this often which ranks have left the default group.
+PEER_ASK_S = 5.0
 
 _process_lock = forks.lock()
 
 
 @surfaced()
-def create_group(options: Any, pg_options: object, asked_as: str = NAME) -> FrogProcessGroup:
-    """Build the group for torch's ``_DistributedBackendOptions``.
+def create_group(options: Any, pg_options: object, backend_name: str = NAME) -> FrogProcessGroup:
+    """Create a process group and wait until all of its ranks have joined.
 
-    ``asked_as``: the name that it stands behind; peek and errors show it with the group's name.
+    Args:
+        options: torch's ``_DistributedBackendOptions``.
+        pg_options: The ``pg_options`` that the user passed to torch, if any.
+        backend_name: The backend name that the user requested. If it is an alias such as "gloo", ``peek``
+            and error messages show it after the group's name.
     """
     _refuse_mixed()
     warn_unknown_variables()
@@ -42,7 +47,7 @@ def create_group(options: Any, pg_options: object, asked_as: str = NAME) -> Frog
     timeout_s = options.timeout.total_seconds()
     deadline = time.monotonic() + timeout_s
     name = common_name(options.group_id or "default")
-    shown = name if asked_as == NAME else f"{name} as {asked_as}"
+    display_name = name if backend_name == NAME else f"{name} as {backend_name}"
     shared = _acquire()
     try:
         job = environment().get("TORCHELASTIC_RUN_ID", "")
@@ -50,27 +55,28 @@ def create_group(options: Any, pg_options: object, asked_as: str = NAME) -> Frog
         size = options.group_size
         ranks = options.global_ranks_in_group or ()
 
-        def request(met: Meeting) -> JoinGroup:
+        def request(formed: Meeting) -> JoinGroup:
             return JoinGroup(
-                gid=met.gid,
+                gid=formed.gid,
                 job=job[:256],
-                name=shown[:256],
+                name=display_name[:256],
                 rank=rank,
                 size=size,
-                members=met.members,
+                members=formed.members,
                 timeout_s=max(1.0, deadline - time.monotonic()),
                 options=settings,
             )
 
         world = dist.group.WORLD
-        if getattr(options, "enable_reconfigure", False):  # torch 2.14: nobody is met before `reconfigure`
-            met = Meeting("0" * 32, [])
-            handle = unformed(shared.client, request(met))
+        # With enable_reconfigure (torch 2.14), there is no rendezvous until `reconfigure` is called.
+        if getattr(options, "enable_reconfigure", False):
+            formed = Meeting("0" * 32, [])
+            handle = unformed(shared.client, request(formed))
         elif ranks and isinstance(world, FrogProcessGroup) and world.membership.reconfigured:
-            met = Meeting(*world.membership.subgroup(ranks))
-            handle = shared.client.join(request(met))
+            formed = Meeting(*world.membership.subgroup(ranks))
+            handle = shared.client.join(request(formed))
         else:
-            met, offered = meet(
+            formed, pending_join = meet(
                 options.store,
                 name,
                 rank,
@@ -79,25 +85,27 @@ def create_group(options: Any, pg_options: object, asked_as: str = NAME) -> Frog
                 timeout_s,
                 ranks,
                 PeerLiveness(shared.client, ranks or range(size)),
-                lambda met: shared.client.offer(request(met)),
+                lambda formed: shared.client.offer(request(formed)),
             )
-            handle = shared.client.join(request(met), offered)
+            handle = shared.client.join(request(formed), pending_join)
     except BaseException as error:
         shared.release()
         if not dist.is_initialized():
             world_failed(reason_of(error))
         raise
     handle.timeout_s = timeout_s
-    # The world, and not a group in it: a store of ours that it was made with goes with it.
+    # torch is not initialized yet only if this is the default group. If that group was created with a
+    # `FrogStore`, releasing the group also closes the store's client.
     on_release = (lambda: None) if dist.is_initialized() else world_ended
-    membership = GroupParticipant(request(met), shared, _acquire, on_release)
+    membership = GroupParticipant(request(formed), shared, _acquire, on_release)
     return FrogProcessGroup(handle, options.store, options.group_id or name, membership)
 
 
 def common_name(name: str) -> str:
-    """A group's name as it is the same on all ranks: its number, counted from the world's.
+    """Return a group name that is equal on all ranks, by numbering groups relative to the default group.
 
-    torch's count goes on after an ``init_process_group`` that failed, which need not have failed everywhere.
+    torch names groups with a counter that also advances when ``init_process_group`` fails. Such a failure may
+    affect only some ranks, so the counters can differ. Names that are not numbers are returned unchanged.
     """
     if not name.isdecimal():
         return name
@@ -107,9 +115,10 @@ def common_name(name: str) -> str:
 
 
 class PeerLiveness(Liveness):
-    """What the peer has heard of the processes that a new group waits for.
+    """Liveness information from the local peer about the ranks that a new group is waiting for.
 
-    ``ranks``: its members as the world numbers them. Who has left the world or its job will not come either.
+    ``ranks`` holds the global rank of each member of the new group. A process that has left the default group
+    or its job can never join the new group.
     """
 
     def __init__(self, client: Client, ranks: Sequence[int]) -> None:
@@ -127,7 +136,11 @@ class PeerLiveness(Liveness):
         return {index: gone[rank] for index, rank in enumerate(self._ranks) if rank in gone}
 
     def _left_world(self, world: GroupHandle) -> dict[int, str]:
-        """Who is gone from the world: asked when its ops began to fail, and now and then."""
+        """Return the ranks that have left the default group, each with the reason.
+
+        The peer is queried when the group's error changes and otherwise every ``PEER_QUERY_INTERVAL_S``.
+        Calls in between return an empty dict.
+        """
         world.pump()
         error = world.error()
         if error is self._asked_why and time.monotonic() < self._ask_at:
@@ -136,12 +149,15 @@ class PeerLiveness(Liveness):
         self._asked_why = error
         try:
             answer = self._client.queries.group(world.gid)
-        except DeadlineExceeded:  # a busy peer is no reason to fail
+        except DeadlineExceeded:  # A busy peer must not fail the rendezvous.
             return {}
-        names = {rank: world.rank_text(rank) for rank in answer.gone}
+        rank_texts = {rank: world.rank_text(rank) for rank in answer.gone}
+        # Prefer the group's error if it is about this rank, because it says why the rank left.
         return {
-            rank: answer.error if answer.error.startswith(name) else f"{name} has left the world"
-            for rank, name in names.items()
+            rank: answer.error
+            if answer.error.startswith(rank_text)
+            else f"{rank_text} has left the default group."
+            for rank, rank_text in rank_texts.items()
         }
 
     def at_work(self, pid: int) -> bool:
@@ -151,47 +167,54 @@ class PeerLiveness(Liveness):
             return False
 
 
-def _facing_master(who: Identity) -> Identity:
-    """Put the address by which this machine reaches the job's master first: others likely come that way."""
+def _facing_master(identity: Identity) -> Identity:
+    """Reorder the endpoints so that the address that routes to ``MASTER_ADDR`` comes first.
+
+    Other machines are most likely to reach this machine at that address.
+    """
     master = environment().get("MASTER_ADDR", "")
-    if not master or len(who.endpoints) < 2:
-        return who
+    if not master or len(identity.endpoints) < 2:
+        return identity
     from frogzmq.addresses import candidate_addresses
 
-    order = candidate_addresses(master)
-    pubs = dict(zip(who.endpoints, who.pub_endpoints, strict=False))
+    preferred_hosts = candidate_addresses(master)
+    pub_by_endpoint = dict(zip(identity.endpoints, identity.pub_endpoints, strict=False))
 
     def preference(endpoint: str) -> int:
         host = host_of(endpoint)
-        return order.index(host) if host in order else len(order)
+        return preferred_hosts.index(host) if host in preferred_hosts else len(preferred_hosts)
 
-    endpoints = sorted(who.endpoints, key=preference)
-    rest = who.pub_endpoints[len(who.endpoints) :]
-    pub_endpoints = [*(pubs[e] for e in endpoints if e in pubs), *rest]
-    return who.model_copy(update={"endpoints": endpoints, "pub_endpoints": pub_endpoints})
+    endpoints = sorted(identity.endpoints, key=preference)
+    extra_pub_endpoints = identity.pub_endpoints[len(identity.endpoints) :]
+    pub_endpoints = [*(pub_by_endpoint[e] for e in endpoints if e in pub_by_endpoint), *extra_pub_endpoints]
+    return identity.model_copy(update={"endpoints": endpoints, "pub_endpoints": pub_endpoints})
 
 
 def _refuse_mixed() -> None:
-    """Refuse ``cpu:frogzmq,cuda:nccl``: torch would drop the other entry without a word."""
+    """Reject a backend string such as ``cpu:frogzmq,cuda:nccl``; torch would silently drop the other one."""
     config = seen_in("_new_process_group_helper", "backend_config")
     devices = getattr(config, "device_backend_map", {})
     if any(backend not in names for backend in devices.values()):
-        listed = ",".join(f"{device}:{backend}" for device, backend in devices.items())
+        backend_string = ",".join(f"{device}:{backend}" for device, backend in devices.items())
         raise ConfigError(
-            f"backend {listed!r}: {NAME} cannot share a group with other backends; use {NAME!r} for all "
-            "devices, and new_group(backend=...) for a group of another backend"
+            f"The backend {backend_string!r} is not supported, because {NAME} cannot share a process group "
+            f"with another backend. Use {NAME!r} for all devices, and call new_group(backend=...) to create "
+            "a separate group with the other backend."
         )
 
 
 class SharedClient:
-    """One client and the number of groups that use it; guarded by ``_process_lock``."""
+    """A reference-counted ``Client``. Each group holds one reference; ``_process_lock`` guards the count."""
 
     def __init__(self) -> None:
         self.client = Client()
         self.users = 0
 
     def release(self) -> None:
-        """One group less; after the last the peer may end, and no thread of ours is left."""
+        """Drop one reference.
+
+        Dropping the last one closes the client, which allows the peer to exit, and stops all frogzmq threads.
+        """
         global _shared
         with _process_lock:
             self.users -= 1
@@ -203,7 +226,7 @@ class SharedClient:
         completer.stop()
 
     def identity(self) -> Identity:
-        """This machine's peer, as other ranks are told of it."""
+        """Return the identity of the local peer, as advertised to other ranks."""
         return _facing_master(self.client.welcome.who)
 
 
@@ -211,7 +234,10 @@ _shared: SharedClient | None = None
 
 
 def _acquire() -> SharedClient:
-    """The process's client, made at first use, after a fork, and after a lost peer."""
+    """Take a reference to this process's client.
+
+    A new client is created on first use, after a fork, and after the connection to the peer was lost.
+    """
     global _shared
     with _process_lock:
         if _shared is None or _shared.client.forked or _shared.client.connection.lost is not None:

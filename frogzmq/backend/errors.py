@@ -1,4 +1,8 @@
-"""Errors as torch's callers expect them, and the way in, where every call of theirs gets them."""
+"""The exceptions that torch's callers see, and the decorators that wrap every call from torch.
+
+The "torch errors" defined here derive from ``DistBackendError``. The lower layers do not import torch and
+raise the plain errors of ``frogzmq.errors``, which are converted at this boundary.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +29,11 @@ from frogzmq.errors import FrogError as PlainError
 
 
 class FrogError(errors.FrogError, DistBackendError):
-    """Base of all errors at the torch surface. Each class here is also the one of that name in
-    ``frogzmq.errors``, so either can be caught."""
+    """Base class of all errors that frogzmq raises through torch's API.
+
+    A class in this module that shares its name with one in ``frogzmq.errors`` also derives from it, so
+    callers can catch either.
+    """
 
 
 class ConfigError(FrogError, errors.ConfigError): ...
@@ -68,39 +75,42 @@ class DeadlineExceeded(FrogError, errors.DeadlineExceeded): ...
 
 
 class UnsupportedError(FrogError, NotImplementedError):
-    """The backend does not have this operation (yet)."""
+    """The backend does not implement this operation."""
 
 
 class UnsupportedType(FrogError, TypeError):
-    """The operation does not exist for this dtype, or this kind of tensor."""
+    """The operation is not supported for this dtype or this kind of tensor."""
 
 
 class BadTensor(FrogError, ValueError):
-    """A tensor has a shape, layout or place that the operation cannot use."""
+    """The operation cannot use an argument, such as a tensor with the wrong shape or memory layout."""
 
 
 def surface(error: errors.FrogError) -> FrogError:
-    """A fresh error of the torch surface with the class name and text of ``error``."""
+    """Convert a plain error to a new torch error with the same class name and message.
+
+    A torch error is returned unchanged.
+    """
     if isinstance(error, FrogError):
         return error
-    kind: type[FrogError] = globals().get(type(error).__name__, FrogError)
-    return kind(str(error))
+    error_class: type[FrogError] = globals().get(type(error).__name__, FrogError)
+    return error_class(str(error))
 
 
 @contextmanager
 def surfaced() -> Iterator[None]:
-    """What is raised within leaves as an error of the torch surface."""
+    """Re-raise plain frogzmq errors as torch errors. Works as a context manager or as a decorator."""
     try:
         yield
     except errors.FrogError as error:
         raise surface(error) from None
 
 
-# ----------------------------------------------------------------------------------------- the way in
-# The way in: what every call from torch's Python or C++ passes before it reaches our code.
-# * ``torch.compile`` does not follow it: Dynamo would trace threads, sockets and numpy.
-# * A profile shows each collective with the shapes of what the rank gives, and the time that the rank waits.
-# * Errors leave as errors of the torch surface.
+# ----------------------------------------------------------------------------------------- entry points
+# Every call from torch's Python or C++ code passes through these decorators, which do three things:
+# * They keep ``torch.compile`` out. Dynamo would otherwise trace into threads, sockets and numpy.
+# * They record profiler events for each collective, with its input shapes, and for the time spent waiting.
+# * They convert plain errors to torch errors.
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -109,12 +119,15 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def _mark_frames() -> Callable[[CodeType], object]:
-    """What has a function and all that it calls run as they are."""
+    """Return a function that makes Dynamo skip a code object and everything that it calls."""
     try:
-        as_it_is = eval_frame._FrameExecStrategy(eval_frame._FrameAction.SKIP, eval_frame._FrameAction.SKIP)
+        skip_recursively = eval_frame._FrameExecStrategy(
+            eval_frame._FrameAction.SKIP, eval_frame._FrameAction.SKIP
+        )
         mark = eval_frame.set_code_exec_strategy
-        return lambda code: mark(code, as_it_is)
-    except AttributeError:  # a later torch has it elsewhere: whoever does not compile goes on
+        return lambda code: mark(code, skip_recursively)
+    # A later torch may move this private API. Scripts that do not compile must keep working.
+    except AttributeError:
         return lambda code: None
 
 
@@ -123,20 +136,24 @@ _untraced: set[type] = set()
 
 
 def untraced(entry: T) -> T:
-    """Have Dynamo leave ``entry`` alone: a function, or all that a class and our bases of it define.
+    """Prevent Dynamo from tracing ``entry``, which is a function or a class.
 
-    Its marks are used, not ``torch.compiler.disable``: that imports Dynamo, which takes 2 s, and most never
-    compile. The first mark counts where Dynamo meets the call in what it traces, the second where C++ or code
-    that is not traced makes it, as DDP's reducer does.
+    For a class, this covers everything defined by the class and by its frogzmq base classes.
+
+    This sets Dynamo's markers directly, because ``torch.compiler.disable`` imports Dynamo, which takes 2 s,
+    and most scripts never compile. The function attribute applies when Dynamo encounters the call while
+    tracing. The marker on the code object applies when the call comes from untraced code or from C++, such as
+    DDP's reducer.
     """
     for function in _functions(entry):
         function._torchdynamo_disable = True  # type: ignore[attr-defined]
-        function._torchdynamo_disable_msg = "frogzmq talks to other processes"  # type: ignore[attr-defined]
+        function._torchdynamo_disable_msg = "frogzmq performs I/O"  # type: ignore[attr-defined]
         _as_it_is(function.__code__)
     return entry
 
 
 def _functions(entry: object) -> Iterator[FunctionType]:
+    """Yield the plain functions that make up ``entry``. Each class is visited once per process."""
     if isinstance(entry, type):
         for cls in entry.__mro__:
             if cls.__module__.partition(".")[0] == "frogzmq" and cls not in _untraced:
@@ -153,7 +170,11 @@ def _functions(entry: object) -> Iterator[FunctionType]:
 
 
 def collective(name: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Make a method torch's entry to the collective ``name``; what is wrong with a call begins with that."""
+    """Decorate the method that torch calls for the collective ``name``.
+
+    The wrapper records a profiler event, disables Dynamo and converts errors. Errors about invalid arguments
+    are prefixed with ``name``.
+    """
 
     def wrap(function: Callable[P, R]) -> Callable[P, R]:
         @functools.wraps(function)
@@ -169,7 +190,7 @@ def collective(name: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
             except PlainError as error:
                 raise surface(error) from None
             if type(work) not in _untraced:
-                untraced(type(work))  # torch calls its methods next
+                untraced(type(work))  # torch is about to call its methods.
             return work
 
         return untraced(call)
@@ -178,10 +199,11 @@ def collective(name: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
 
 
 def _recorded(name: str, function: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
-    """Call as an event of the profiler.
+    """Call ``function`` inside a profiler event.
 
-    No event outlasts a call of ours: one that ends after the profiler has stopped kills the process. So who
-    waits at once waits here, and other waits are events of their own (``waiting``).
+    An event must not outlive the call that opened it, because ending an event after the profiler has stopped
+    crashes the process. A synchronous call therefore waits here, inside the event. Later waits get separate
+    events (see ``profiled_wait``).
     """
     with _event(name, _given(args)):
         work = function(*args, **kwargs)
@@ -200,7 +222,7 @@ def _event(name: str, tensors: Iterable[torch.Tensor]) -> Iterator[None]:
 
 
 def waiting(function: F) -> F:
-    """Make a work's ``wait`` an event of the profiler, where there is something to wait for."""
+    """Decorate ``Work.wait`` so that it records a profiler event if the work has not finished yet."""
 
     @functools.wraps(function)
     def wait(self: Any, timeout: timedelta | None = None) -> Any:
@@ -213,7 +235,10 @@ def waiting(function: F) -> F:
 
 
 def is_inner_pass() -> bool:
-    """Whether a backward pass runs in another one, as each checkpointed layer's does (``use_reentrant``)."""
+    """Return whether the caller is in a backward pass that is nested in another one.
+
+    Activation checkpointing with ``use_reentrant=True`` runs such a pass for each checkpointed layer.
+    """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and frame.f_code is not BackwardCFunction.apply.__code__:
         frame = frame.f_back
@@ -221,20 +246,20 @@ def is_inner_pass() -> bool:
 
 
 def _waits(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
-    """Whether the caller will do nothing before the op is done; in a coalescing block nobody does."""
-    said = any(getattr(value, "asyncOp", True) is False for value in (*args, *kwargs.values()))
-    return said and getattr(args[0], "_batch", None) is None
+    """Return whether the caller waits for the op right away. This is never so in a coalescing block."""
+    is_sync = any(getattr(value, "asyncOp", True) is False for value in (*args, *kwargs.values()))
+    return is_sync and getattr(args[0], "_batch", None) is None
 
 
 def _given(args: Iterable[Any]) -> list[torch.Tensor]:
-    """The tensors that the rank gives: of outputs and inputs, torch names the inputs last."""
-    given: list[torch.Tensor] = []
+    """Return the input tensors: those of the last argument that has any, since torch passes inputs last."""
+    inputs: list[torch.Tensor] = []
     for value in args:
-        given = _tensors(value) or given
-    return given
+        inputs = _tensors(value) or inputs
+    return inputs
 
 
 def _tensors(value: object) -> list[torch.Tensor]:
     if isinstance(value, torch.Tensor):
         return [value]
-    return [tensor for each in value for tensor in _tensors(each)] if isinstance(value, list | tuple) else []
+    return [tensor for item in value for tensor in _tensors(item)] if isinstance(value, list | tuple) else []

@@ -1,11 +1,11 @@
-"""Standing behind the name "gloo", for code that has that name hard-wired.
+"""Makes "gloo" an alias for frogzmq, for code that hard-codes that backend name.
 
-Opt-in (``frogzmq.install(as_gloo=True)``, or FROGZMQ_AS_GLOO=1 in the environment) and reversible. From then
-on a group made for "gloo" in this process is ours. All ranks of a job must do the same: a rank on the real
-Gloo and one on the fabric never meet, and time out.
+The alias is opt-in (``frogzmq.install(as_gloo=True)`` or ``FROGZMQ_AS_GLOO=1``) and reversible. While it is
+installed, every "gloo" group created in this process is a frogzmq group. All ranks of a job must make the
+same choice, because a rank on real Gloo and a rank on frogzmq never find each other and time out.
 
-torch 2.13 makes Gloo groups by calling the class ``ProcessGroupGloo``; 2.14 looks its creator up by name.
-Both are replaced where they exist.
+torch 2.13 creates Gloo groups by calling the class ``ProcessGroupGloo``, whereas 2.14 looks up a creator
+function by name. Each of the two is replaced if it exists.
 """
 
 from __future__ import annotations
@@ -22,16 +22,17 @@ from frogzmq.backend import names, seen_in
 from frogzmq.backend.timeouts import Duration, to_seconds
 
 GLOO = "gloo"
-_kept: dict[str, Any] = {}  # what was replaced, while something is
+_kept: dict[str, Any] = {}  # The torch objects that were replaced. Empty unless the alias is installed.
 
 
 def stand_in() -> None:
+    """Make the backend name "gloo" create frogzmq groups. Does nothing if the alias is already installed."""
     if _kept:
         return
     names.add(GLOO)
     _kept["class"] = c10d.__dict__.get("ProcessGroupGloo")
     _kept["available"] = c10d.__dict__.get("_GLOO_AVAILABLE")
-    # torch 2.14 registers Gloo's creator when it is first asked for: some ranks would have it, others not.
+    # torch 2.14 registers Gloo's creator lazily. Force that now, so that it exists on all ranks alike.
     getattr(dist.Backend, "_ensure_backend_registered", lambda name: None)(GLOO)
     plugins = dist.Backend._plugins
     _kept["plugin"] = plugins.get("GLOO")
@@ -41,7 +42,7 @@ def stand_in() -> None:
 
 
 def step_aside() -> None:
-    """Give the name back to torch's own Gloo; groups that exist stay what they are."""
+    """Restore torch's own Gloo backend. Existing groups are not affected."""
     if not _kept:
         return
     for name, value in (("ProcessGroupGloo", _kept["class"]), ("_GLOO_AVAILABLE", _kept["available"])):
@@ -58,7 +59,7 @@ def step_aside() -> None:
 def _create(options: Any, pg_options: object) -> Any:
     from frogzmq.backend.create import create_group
 
-    # torch hands Gloo's own options object or None; ours come from the environment then.
+    # torch passes Gloo's options object or None, so frogzmq's options come from the environment instead.
     group = create_group(options, None, GLOO)
     group.known_as = GLOO
     group.options = SimpleNamespace(global_ranks_in_group=options.global_ranks_in_group)
@@ -66,6 +67,8 @@ def _create(options: Any, pg_options: object) -> Any:
 
 
 class _Meta(type):
+    """Makes ``_GlooAlias`` behave like ``ProcessGroupGloo`` in constructor calls and ``isinstance``."""
+
     def __instancecheck__(cls, instance: object) -> bool:
         from frogzmq.backend.process_group import FrogProcessGroup
 
@@ -81,18 +84,18 @@ class _Meta(type):
             group_size=size,
             timeout=timedelta(seconds=to_seconds(timeout)),
             group_id=_name_of(store),
-            # Groups of other members may bear the same name, so they matter.
+            # The global ranks are needed because groups with different members may have the same name.
             global_ranks_in_group=list(seen_in("_new_process_group_helper", "global_ranks_in_group") or ()),
         )
         return _create(options, None)
 
 
 class _GlooStandIn(metaclass=_Meta):
-    """Called like ``ProcessGroupGloo``, it makes one of our groups."""
+    """Replaces ``ProcessGroupGloo``. Calling it creates a frogzmq group."""
 
 
 def _name_of(store: Store) -> str:
-    """The group's name: torch puts it into the store's prefix, with the device before it."""
+    """Extract the group's name from the store's prefix, in which torch puts it after the device."""
     prefix = getattr(store, "prefix", "")
     if callable(prefix):
         prefix = prefix()

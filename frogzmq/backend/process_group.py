@@ -1,9 +1,10 @@
-"""The process group that torch sees: collectives, messages between ranks, what torch may ask, the end.
+"""The ``ProcessGroup`` that torch calls: collectives, send and recv, capability queries and shutdown.
 
-A call is checked, then posted as one operation, then answered with a ``Work``. Whatever is wrong with it is
-raised before anything is sent; the other ranks then wait for this one's next call. Collectives do what torch
-says of its functions, which hand lists of tensors on as ``[[t_0, .., t_n-1]]``. For some methods it has
-several names: see ``SPELLINGS``.
+Each call is validated, posted as an operation, and answered with a ``Work``. Invalid arguments raise an error
+before anything is sent, so the other ranks keep waiting for this rank's next call.
+
+The collectives have the semantics that torch documents for its functions, which pass tensor lists as
+``[[t_0, .., t_n-1]]``. torch uses several names for some methods; see ``METHOD_ALIASES``.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ Tensors: TypeAlias = Sequence[torch.Tensor]
 W = TypeVar("W", bound=GroupWork)
 Timeout: TypeAlias = Duration | None
 Sinks: TypeAlias = tuple[Sequence[Bytes], Callable[[], None] | None]
-"""What ``write_into`` says of a call's outputs."""
+"""The return value of ``output_buffers``: the buffers for a result, and an optional write-back function."""
 
 SPELLINGS = {
     "allreduce": ["allreduce_sparse"],
@@ -84,11 +85,11 @@ SPELLINGS = {
     "_get_backend": ["get_backend"],
     "unregister_pre_hook": ["unregister_post_hook", "unregister_abort_hook"],
 }
-"""Methods below, and by which other names torch's releases, its Python and its C++ call them."""
+"""Maps a method to the other names under which torch calls it, depending on the release and on the caller."""
 
-_MEMBERS = "make another group with new_group(), or change the members of this one with reconfigure()"
-_MEMORY = "groups hold no memory for tensors; use torch's own, as torch.empty()"
-_HOOKS = "torch's hooks on a group see nothing of this backend; use torch.profiler, or frogzmq.receipts()"
+_MEMBERS = "Create another group with new_group(), or change this group's members with reconfigure()."
+_MEMORY = "Process groups do not manage tensor memory. Use torch's allocator, for example torch.empty()."
+_HOOKS = "torch's process group hooks cannot observe this backend. Use torch.profiler or frogzmq.receipts()."
 REFUSED = {
     "splitGroup": _MEMBERS,
     "split_group": _MEMBERS,
@@ -102,15 +103,15 @@ REFUSED = {
     "suspend": _MEMORY,
     "resume": _MEMORY,
     "setUsePgForSymmMemRendezvous": _MEMORY,
-    "new_window": "there is no one-sided memory; use send() and recv()",
+    "new_window": "One-sided communication is not available. Use send() and recv().",
     "register_pre_hook": _HOOKS,
     "register_post_hook": _HOOKS,
     "register_abort_hook": _HOOKS,
-    "_register_on_completion_hook": "use Work.get_future().then()",
-    "_enable_collectives_timing": "use torch.profiler",
-    "_wait_for_pending_works": "wait for each Work, or call barrier()",
+    "_register_on_completion_hook": "Use Work.get_future().then() instead.",
+    "_enable_collectives_timing": "Use torch.profiler instead.",
+    "_wait_for_pending_works": "Wait for each Work, or call barrier().",
 }
-"""What there is none of, and what to do instead."""
+"""Maps each unsupported method to the advice that its error message gives."""
 
 _REDUCE = {
     int(getattr(dist.ReduceOp, name)): ReduceOp[name]
@@ -122,36 +123,39 @@ _NOTHING = np.empty(0, np.uint8)
 _CPU = torch.device("cpu")
 _DESCRIPTORS_KEPT = 4096
 
+# User tags range from 0 to MAX_TAG. `_all_to_all_uneven` and `monitored_barrier` use higher tags: their base
+# plus the number of the call, masked with TAG_COUNTER_MASK.
 MAX_TAG = (1 << 31) - 1
 BLOCK_TAGS = 1 << 31
 BARRIER_TAGS = (1 << 31) + (1 << 30)
-"""Tags from here on are those of ``_blocks`` and of ``monitored_barrier``, with the number of the call."""
 COUNTED = (1 << 30) - 1
 
-# The only base that can be subclassed from Python in torch 2.13, and works in 2.14. The stubs lag behind it.
+# ProcessGroup is the only base class that Python can subclass in torch 2.13, and it also works in 2.14. It is
+# typed as Any because torch's stubs are out of date.
 _Base: Any = dist.ProcessGroup
 
 
 class FrogProcessGroup(_Base):  # type: ignore[misc]
-    """One group; ``reconfigure`` gives it other members.
+    """A torch process group backed by frogzmq. ``reconfigure`` changes its members in place.
 
-    ``opts`` are torch's options of the call or None: reduce op, root, timeout, whether the caller waits.
+    The ``opts`` argument of a collective is torch's options object or None. It holds the reduce op, the root
+    rank, the timeout, and whether the call is asynchronous.
     """
 
-    known_as = NAME  # the name by which the group was asked for: "gloo" where it stands behind that
+    known_as = NAME  # The backend name that the user requested: "gloo" if created through that alias.
 
     def __init__(self, group: GroupHandle, store: Store, name: str, membership: GroupParticipant) -> None:
         _Base.__init__(self, group.rank, group.size)
         self._group = group
-        # torch keeps no Python reference to a store written in Python; without ours it would be collected.
+        # torch holds no Python reference to a store implemented in Python, so this one keeps it alive.
         self._store = store
         self._name = name
         self._desc = "undefined"
         self.membership = membership
         self._descriptors: dict[Any, Descriptor] = {}
-        self._batch: list[Any] | None = None  # works of a coalescing block, while one is open
+        self._batch: list[Any] | None = None  # The works of the open coalescing block, if there is one.
+        # Call counters that give each uneven all-to-all and each monitored barrier a distinct message tag.
         self._exchanges = self._barriers = 0
-        """Calls of ``_blocks`` and of ``monitored_barrier``: no message of one is taken for another's."""
 
     # ----------------------------------------------------------- reductions and broadcast
     @collective("all_reduce")
@@ -161,41 +165,43 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             reduce = _reduce_of(opts)
             timeout_s = _timeout_of(opts, timeout)
             return self._tracked(all_reduce_sparse(self._group, tensor, reduce, timeout_s))
-        descriptor, given = self._reduction(OpKind.ALL_REDUCE, tensor, opts)
-        return self._exchange(descriptor, given, [tensor], opts, timeout)
+        descriptor, contribution = self._reduction(OpKind.ALL_REDUCE, tensor, opts)
+        return self._exchange(descriptor, contribution, [tensor], opts, timeout)
 
     @collective("all_reduce_coalesced")
     def allreduce_coalesced(self, tensors: Tensors, opts: Any = None) -> FrogWork:
         if not tensors:
             raise BadTensor("requires non-empty tensor list")
         if any(t.dtype != tensors[0].dtype for t in tensors):
-            raise BadTensor(f"all tensors must have one dtype, got {[str(t.dtype) for t in tensors]}")
+            raise BadTensor(
+                f"All tensors must have the same dtype, but got {[str(t.dtype) for t in tensors]}."
+            )
         pairs = [self._reduction(OpKind.ALL_REDUCE, tensor, opts) for tensor in tensors]
         descriptor = _reshaped(pairs[0][0], sum(tensor.numel() for tensor in tensors))
-        src = np.concatenate([read(given) for _, given in pairs])
+        src = np.concatenate([read(contribution) for _, contribution in pairs])
         return self._post(descriptor, src, list(tensors), opts)
 
     @collective("reduce")
     def reduce(self, tensors: Any, opts: Any = None, op: Any = None, timeout: Timeout = None) -> FrogWork:
         tensor = _single(tensors)
         root = self._root_of(opts)
-        descriptor, given = self._reduction(OpKind.REDUCE, tensor, opts if op is None else op, root)
+        descriptor, contribution = self._reduction(OpKind.REDUCE, tensor, opts if op is None else op, root)
         outputs = [tensor] if root == self._group.rank else []
-        return self._exchange(descriptor, given, outputs, opts, timeout)
+        return self._exchange(descriptor, contribution, outputs, opts, timeout)
 
     @collective("broadcast")
     def broadcast(self, tensors: Any, opts: Any = None, timeout: Timeout = None) -> FrogWork:
         tensor = _single(tensors)
         root = self._root_of(opts)
         descriptor = self._describe(OpKind.BROADCAST, ReduceOp.NONE, tensor, root)
-        gives = root == self._group.rank
-        src, into = (read(tensor), ((), None)) if gives else (None, None)
-        return self._post(descriptor, src, [tensor], opts, timeout, into)
+        is_root = root == self._group.rank
+        src, buffers = (read(tensor), ((), None)) if is_root else (None, None)
+        return self._post(descriptor, src, [tensor], opts, timeout, buffers)
 
     # ------------------------------------------------------------------------- gathering
     @collective("all_gather")
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None, timeout: Timeout = None) -> FrogWork:
-        """Ranks may give different amounts: then every rank's outputs say how much each gives."""
+        """All-gather into a tensor list. Input sizes may differ by rank; the outputs must reflect them."""
         tensor = _single(inputs)
         outs = _flat(outputs, "output")
         counts = [out.numel() for out in outs]
@@ -203,11 +209,12 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             self._check_list(outs, tensor)
             descriptor = self._describe(OpKind.ALL_GATHER, ReduceOp.NONE, tensor)
             return self._exchange(descriptor, tensor, outs, opts, timeout)
-        mine = outs[self._group.rank]
-        if mine.shape != tensor.shape or any(out.dtype != tensor.dtype for out in outs):
+        own_output = outs[self._group.rank]
+        if own_output.shape != tensor.shape or any(out.dtype != tensor.dtype for out in outs):
             raise BadTensor(
-                f"invalid output tensor list: for this rank it has {_shapes([mine])}, "
-                f"the input is {_shapes([tensor])} (output dtypes: {sorted({str(o.dtype) for o in outs})})"
+                f"invalid output tensor list: The output for this rank is {_shapes([own_output])} and the "
+                f"output dtypes are {sorted({str(o.dtype) for o in outs})}, but both must match the input, "
+                f"which is {_shapes([tensor])}."
             )
         name = dtype_name(tensor)
         descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, name, (sum(counts),), splits=tuple(counts))
@@ -224,10 +231,15 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     @collective("all_gather_coalesced")
     def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> FrogWork:
         if len(outputs) != self._group.size:
-            raise BadTensor(f"{len(outputs)} output lists for {self._group.size} ranks")
+            raise BadTensor(
+                f"Expected one output list per rank, but got {len(outputs)} for {self._group.size} ranks."
+            )
         for rank, row in enumerate(outputs):
             if [(t.dtype, t.shape) for t in row] != [(t.dtype, t.shape) for t in inputs]:
-                raise BadTensor(f"output list {rank} holds {_shapes(row)}, the inputs are {_shapes(inputs)}")
+                raise BadTensor(
+                    f"Output list {rank} must match the inputs, but it holds {_shapes(row)} and the inputs "
+                    f"are {_shapes(inputs)}."
+                )
         outs = [tensor for row in outputs for tensor in row]
         return self._gather_bytes(inputs, outs, outs, opts)
 
@@ -235,15 +247,18 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> FrogWork:
         size = self._group.size
         if len(outputs) != len(inputs):
-            raise BadTensor(f"{len(outputs)} outputs for {len(inputs)} inputs")
+            raise BadTensor(
+                f"Expected one output per input, but got {len(outputs)} outputs for {len(inputs)} inputs."
+            )
         for output, tensor in zip(outputs, inputs, strict=True):
             self._check_whole(output, tensor)
-        # A contribution holds all inputs, so the outputs are filled row by row.
+        # A rank's contribution is the concatenation of all its inputs, so the result holds row 0 of every
+        # output, then row 1 of every output, and so on.
         rows = [output.detach().view(-1).view(size, -1) for output in outputs]
         return self._gather_bytes(inputs, [row[r] for r in range(size) for row in rows], outputs, opts)
 
     def _gather_bytes(self, inputs: Tensors, rows: Tensors, outputs: Tensors, opts: Any) -> FrogWork:
-        """all_gather of tensors of any dtypes, as bytes, into ``rows`` of the outputs."""
+        """All-gather tensors of any dtypes as raw bytes into ``rows``, which are views of ``outputs``."""
         if not inputs:
             raise BadTensor("requires non-empty tensor list")
         for tensor in inputs:
@@ -268,7 +283,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         outs = list[Tensor]()
         if root == self._group.rank:
             if output is None:
-                raise BadTensor("the root needs an output tensor")
+                raise BadTensor("The root rank must pass an output tensor.")
             self._check_whole(output, tensor)
             outs = [output]
         descriptor = self._describe(OpKind.GATHER, ReduceOp.NONE, tensor, root)
@@ -279,56 +294,62 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     def scatter(self, outputs: Any, inputs: Any, opts: Any = None, timeout: Timeout = None) -> FrogWork:
         output = _single(outputs)
         root = self._root_of(opts)
-        given = self._at_root(root, inputs, output, "input")
+        ins = self._at_root(root, inputs, output, "input")
         descriptor = self._describe(OpKind.SCATTER, ReduceOp.NONE, output, root)
-        src = joined(given, output) if given else None
+        src = joined(ins, output) if ins else None
         return self._post(descriptor, src, [output], opts, timeout)
 
     @collective("reduce_scatter")
     def reduce_scatter(
         self, outputs: Any, inputs: Any, opts: Any = None, timeout: Timeout = None
     ) -> FrogWork:
-        """Tensors may have different sizes, the same list of sizes on every rank."""
+        """Reduce-scatter a tensor list. The tensors may differ in size if all ranks use the same sizes."""
         output = _single(outputs)
-        given = _flat(inputs, "input")
-        if len(given) != self._group.size:
-            raise BadTensor(f"{len(given)} input tensors for {self._group.size} ranks")
-        mine = given[self._group.rank]
-        if mine.numel() != output.numel() or any(t.dtype != output.dtype for t in given):
+        ins = _flat(inputs, "input")
+        if len(ins) != self._group.size:
             raise BadTensor(
-                f"the output is {_shapes([output])}, the input for this rank {_shapes([mine])} "
-                f"(input dtypes: {sorted({str(t.dtype) for t in given})})"
+                f"Expected one input tensor per rank, but got {len(ins)} for {self._group.size} ranks."
+            )
+        own_input = ins[self._group.rank]
+        if own_input.numel() != output.numel() or any(t.dtype != output.dtype for t in ins):
+            raise BadTensor(
+                f"The output is {_shapes([output])}, but the input for this rank is {_shapes([own_input])} "
+                f"and the input dtypes are {sorted({str(t.dtype) for t in ins})}. They must match the output."
             )
         checked = self._describe(OpKind.REDUCE_SCATTER, _reduce_of(opts), output)
-        # Always with splits: a list of tensors is reduced one by one, which order ``gloo`` shows in the bits.
-        counts = [tensor.numel() for tensor in given]
+        # Always pass splits, even equal ones. The tensors of a list are reduced one by one, which affects the
+        # floating-point result with order `gloo`.
+        counts = [tensor.numel() for tensor in ins]
         descriptor = _reshaped(checked, sum(counts), tuple(counts))
         if checked.reduce == ReduceOp.PREMUL_SUM:
-            given = [premultiplied(tensor, opts) for tensor in given]
-        return self._post(descriptor, joined(given, output), [output], opts, timeout)
+            ins = [premultiplied(tensor, opts) for tensor in ins]
+        return self._post(descriptor, joined(ins, output), [output], opts, timeout)
 
     @collective("reduce_scatter_tensor")
     def reduce_scatter_single(
         self, output: Tensor, tensor: Tensor, opts: Any = None, timeout: Timeout = None
     ) -> FrogWork:
-        want = output.numel() * self._group.size
-        if tensor.numel() != want or tensor.dtype != output.dtype:
+        expected = output.numel() * self._group.size
+        if tensor.numel() != expected or tensor.dtype != output.dtype:
             raise BadTensor(
-                f"the input must hold {want} elements of {output.dtype}: output "
-                f"{tuple(output.shape)}, input {tuple(tensor.shape)} of {tensor.dtype}, "
-                f"{self._group.size} ranks"
+                f"The input must have {expected} elements of {output.dtype} for an output of shape "
+                f"{tuple(output.shape)}, but it has shape {tuple(tensor.shape)} and dtype {tensor.dtype}. "
+                f"The group has {self._group.size} ranks."
             )
-        descriptor, given = self._reduction(OpKind.REDUCE_SCATTER, tensor, opts)
-        if tensor.dim() != 1:  # ranks may see the same bytes in different shapes
-            descriptor = _reshaped(descriptor, want)
-        return self._post(descriptor, apart(given, [output]), [output], opts, timeout)
+        descriptor, contribution = self._reduction(OpKind.REDUCE_SCATTER, tensor, opts)
+        if tensor.dim() != 1:  # Flatten, because ranks may pass the same data in different shapes.
+            descriptor = _reshaped(descriptor, expected)
+        return self._post(descriptor, apart(contribution, [output]), [output], opts, timeout)
 
     @collective("reduce_scatter_tensor_coalesced")
     def reduce_scatter_single_coalesced(
         self, outputs: Tensors, inputs: Tensors, opts: Any = None
     ) -> JointWork:
         if not inputs or len(outputs) != len(inputs):
-            raise BadTensor(f"{len(outputs)} outputs for {len(inputs)} inputs")
+            raise BadTensor(
+                "Expected at least one input and one output per input, "
+                f"but got {len(outputs)} outputs for {len(inputs)} inputs."
+            )
         works = [self.reduce_scatter_single(o, i, opts) for o, i in zip(outputs, inputs, strict=True)]
         return JointWork(works, list(outputs), "reduce_scatter")
 
@@ -337,7 +358,10 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> JointWork:
         size = self._group.size
         if len(outputs) != size or len(inputs) != size:
-            raise BadTensor(f"{len(inputs)} inputs and {len(outputs)} outputs for {size} ranks")
+            raise BadTensor(
+                "Expected one input and one output per rank, "
+                f"but got {len(inputs)} inputs and {len(outputs)} outputs for {size} ranks."
+            )
         return self._blocks(list(outputs), list(inputs), list(outputs), opts)
 
     @collective("all_to_all_single")
@@ -352,17 +376,17 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     ) -> GroupWork:
         size = self._group.size
         if output.dtype != tensor.dtype:
-            raise BadTensor(f"the output is {output.dtype}, the input {tensor.dtype}")
+            raise BadTensor(f"The output has dtype {output.dtype}, but the input has dtype {tensor.dtype}.")
         if not output.is_contiguous():
-            raise BadTensor(f"the output must be contiguous, its strides are {output.stride()}")
+            raise BadTensor(f"The output must be contiguous, but its strides are {output.stride()}.")
         if output_splits or input_splits:
             outs = _slices(output, output_splits, size, "output")
             ins = _slices(tensor, input_splits, size, "input")
             return self._blocks(outs, ins, [output], opts)
         if tensor.numel() != output.numel() or (tensor.dim() and tensor.shape[0] % size):
             raise BadTensor(
-                f"input {tuple(tensor.shape)} and output {tuple(output.shape)} cannot be dealt out "
-                f"evenly to {size} ranks; give input_split_sizes and output_split_sizes"
+                f"An input of shape {tuple(tensor.shape)} and an output of shape {tuple(output.shape)} "
+                f"cannot be split evenly across {size} ranks. Pass input_split_sizes and output_split_sizes."
             )
         descriptor = self._describe(OpKind.ALL_TO_ALL, ReduceOp.NONE, tensor)
         if tensor.dim() != 1:
@@ -370,19 +394,23 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         return self._post(descriptor, apart(tensor, [output]), [output], opts, timeout)
 
     def _blocks(self, outs: list[Tensor], ins: list[Tensor], outputs: list[Tensor], opts: Any) -> JointWork:
-        """Blocks of any sizes go as messages: a rank knows what it gives and expects, and nobody knows all.
+        """Run an all-to-all with blocks of arbitrary sizes, as point-to-point messages.
 
-        A rank that expects another size than it is sent hears of it.
+        It cannot be planned as one collective, because each rank knows only the sizes that it sends and
+        receives. A rank gets an error if a block does not have the size that it expects.
         """
         rank = self._group.rank
         size = self._group.size
         messages = self._group.messages
         for index, tensor in enumerate([*ins, *outs]):
             if tensor.dtype != ins[0].dtype:
-                raise BadTensor(f"tensor {index} is {tensor.dtype}, another {ins[0].dtype}")
+                raise BadTensor(
+                    f"All tensors must have the same dtype, but tensor {index} is {tensor.dtype} and the "
+                    f"first input is {ins[0].dtype}."
+                )
         if ins[rank].numel() != outs[rank].numel():
             raise BadTensor(
-                f"this rank gives itself {ins[rank].numel()} elements and expects {outs[rank].numel()}"
+                f"This rank sends {ins[rank].numel()} elements to itself but expects {outs[rank].numel()}."
             )
         name = dtype_name(ins[0])
         timeout_s = _timeout_of(opts, None)
@@ -391,13 +419,14 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         tag = BLOCK_TAGS + (self._exchanges & COUNTED)
         self._exchanges += 1
         others = [r % size for r in range(rank + 1, rank + size)]
-        landings = {r: write_into([outs[r]]) for r in others}
-        written = {out.untyped_storage().data_ptr() for out in outs}
-        if any(tensor.untyped_storage().data_ptr() in written for tensor in ins):
-            ins = [tensor.clone() for tensor in ins]  # what arrives must not reach what has yet to go
+        recv_buffers = {r: write_into([outs[r]]) for r in others}
+        output_storages = {out.untyped_storage().data_ptr() for out in outs}
+        if any(tensor.untyped_storage().data_ptr() in output_storages for tensor in ins):
+            # Incoming blocks must not overwrite inputs that have not been sent yet.
+            ins = [tensor.clone() for tensor in ins]
         blocks = {r: read(ins[r]) for r in others}
         works = []
-        for r, (sinks, finish) in landings.items():
+        for r, (sinks, finish) in recv_buffers.items():
             message = messages.receive(r, tag, name, sinks, timeout_s, finish)
             works.append(FrogWork(message, [outs[r]], "all_to_all"))
         for r, block in blocks.items():
@@ -409,8 +438,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     # -------------------------------------------------------------------------- barriers
     @collective("barrier")
     def barrier(self, opts: Any = None, timeout: Timeout = None) -> FrogWork:
-        """Done when all ranks have called it and all earlier operations of the group are done."""
-        if isinstance(opts, timedelta | float | int):  # torch's overload barrier(timeout)
+        """Post a barrier. It completes once all ranks have called it and all earlier ops have completed."""
+        if isinstance(opts, timedelta | float | int):  # torch has the overload barrier(timeout).
             opts, timeout = None, opts
         timeout_s = _timeout_of(opts, timeout)
         op = self._group.post(_BARRIER, None, (), timeout_s=timeout_s, fence=True, waits=_waits(opts))
@@ -418,10 +447,12 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
 
     @collective("monitored_barrier")
     def monitored_barrier(self, timeout: Timeout = None, wait_all_ranks: bool = False, **_: object) -> None:
-        """Return when all ranks have come: each reports to rank 0 and waits for its answer.
+        """Block until all ranks have arrived. Each rank reports to rank 0 and waits for its reply.
 
-        ``GroupBroken`` on rank 0 names those that did not come in time (``wait_all_ranks``: all of them, else
-        the first); elsewhere it points to rank 0. The texts are those of torch's Gloo.
+        Raises:
+            GroupBroken: If a rank does not arrive in time. On rank 0, the error names the first missing rank,
+                or all of them with ``wait_all_ranks``. On the other ranks it refers to rank 0's log. The
+                messages match those of torch's Gloo backend.
         """
         group = self._group
         messages = self._group.messages
@@ -444,30 +475,31 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             ) from None
 
     def _await_reports(self, tag: int, seconds: float, wait_all_ranks: bool) -> None:
-        until = time.monotonic() + seconds
+        """Wait on rank 0 until every other rank has reported to the monitored barrier."""
+        deadline = time.monotonic() + seconds
         messages = self._group.messages
         reports = {r: messages.receive(r, tag, "uint8", [], seconds) for r in range(1, self._group.size)}
         if seconds <= 0:
             raise GroupBroken("[Rank 0]: Rank 0 timed out in monitoredBarrier after 0 ms.")
         missing: list[str] = []
-        why = ""
+        reason = ""
         for rank, report in reports.items():
             try:
-                report.wait(max(0.001, until - time.monotonic()))
+                report.wait(max(0.001, deadline - time.monotonic()))
             except PlainError as error:
                 missing.append(str(rank))
                 if not wait_all_ranks:
-                    why = "" if isinstance(error, DeadlineExceeded) else f": {error}"
+                    reason = "" if isinstance(error, DeadlineExceeded) else f": {error}"
                     break
         if missing:
             names = f"Rank{'s' * (len(missing) > 1)} {', '.join(missing)}"
-            took = f"{round(seconds * 1000)} ms"
-            raise GroupBroken(f"[Rank 0]: {names} failed to pass monitoredBarrier in {took}{why}")
+            timeout_text = f"{round(seconds * 1000)} ms"
+            raise GroupBroken(f"[Rank 0]: {names} failed to pass monitoredBarrier in {timeout_text}{reason}")
 
-    # ------------------------------------------------------------ messages between two ranks
+    # ------------------------------------------------------------ point-to-point messages
     @collective("send")
     def send(self, tensors: Any, dst: int, tag: int = 0) -> FrogWork:
-        """Done when the tensor's memory may be used again."""
+        """Post a send. It completes when the tensor's memory can be reused."""
         tensor = _single(tensors)
         self._check_message(dst, tag, "destination")
         message = self._group.messages.send(dst, tag, dtype_name(tensor), read(tensor))
@@ -499,30 +531,32 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         self._batch = None
         return JointWork(batch, [tensor for work in batch for tensor in work.outputs], "coalesced")
 
-    # --------------------------------------------------------------- what every collective does
+    # --------------------------------------------------------------- helpers shared by the collectives
     def _reduction(
         self, kind: OpKind, tensor: Tensor, opts: Any, root: int = -1
     ) -> tuple[Descriptor, Tensor]:
-        """The op's descriptor, and what this rank gives: with PREMUL_SUM, the tensor times its factor."""
+        """Return a reduction's descriptor and this rank's input, which is scaled first for PREMUL_SUM."""
         reduce = _reduce_of(opts)
         descriptor = self._describe(kind, reduce, tensor, root)
         return descriptor, tensor if reduce != ReduceOp.PREMUL_SUM else premultiplied(tensor, opts)
 
     def _describe(self, kind: OpKind, reduce: ReduceOp, tensor: Tensor, root: int = -1) -> Descriptor:
-        if tensor.is_nested:  # it has no shape
+        """Validate the tensor for this op and return the op's descriptor, which is cached."""
+        if tensor.is_nested:  # A nested tensor has no shape for the cache key, so reject it first.
             dtype_name(tensor)
         key = (kind, reduce, tensor.dtype, tensor.shape, root)
         if tensor.is_cpu and tensor.layout is torch.strided:
-            known = self._descriptors.get(key)
-            if known is not None:
-                return known
+            cached = self._descriptors.get(key)
+            if cached is not None:
+                return cached
         try:
             name = dtype_name(tensor)
-        except UnsupportedType as error:  # of a reduction, the text names the op, too: "all_reduce(SUM): ..."
+        # For a reduction, the final message also names the reduce op: "all_reduce(SUM): ...".
+        except UnsupportedType as error:
             raise UnsupportedType(f"({reduce.name}): {error}" if reduce else str(error)) from None
-        refused = refusal(kind, reduce, DTYPES[name])
-        if refused is not None:
-            raise UnsupportedType(refused)
+        reason = refusal(kind, reduce, DTYPES[name])
+        if reason is not None:
+            raise UnsupportedType(reason)
         descriptor = Descriptor(kind, reduce, name, tuple(tensor.shape), root)
         if len(self._descriptors) >= _DESCRIPTORS_KEPT:
             self._descriptors.clear()
@@ -532,20 +566,24 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     def _exchange(
         self, descriptor: Descriptor, tensor: Tensor, outs: list[Tensor], opts: Any, timeout: Timeout = None
     ) -> FrogWork:
-        """Post an op to which this rank gives ``tensor`` and from which it fills ``outs``, if any."""
-        into: Sinks
+        """Post an op with the input ``tensor``. Its result is written to ``outs``, which may be empty."""
+        buffers: Sinks
         if len(outs) == 1 and outs[0] is tensor and is_plain(tensor):
             src = as_bytes(tensor)
-            into = (src,), None
+            buffers = (src,), None
         else:
-            into = write_into(outs)
-            place = 0
-            if outs:  # where it is gathered to, the same bytes are written: FSDP has it there already
+            buffers = write_into(outs)
+            own_slot_address = 0
+            # A gather writes this rank's own bytes to its slot in the output. If the input already is that
+            # slot, as it is with FSDP, it does not need to be copied.
+            if outs:
                 rank = self._group.rank
-                one = len(outs) == 1
-                place = outs[0].data_ptr() + rank * tensor.nbytes if one else outs[rank].data_ptr()
-            src = apart(tensor, outs, place)
-        return self._post(descriptor, src, outs or [tensor], opts, timeout, into)
+                single_output = len(outs) == 1
+                own_slot_address = (
+                    outs[0].data_ptr() + rank * tensor.nbytes if single_output else outs[rank].data_ptr()
+                )
+            src = apart(tensor, outs, own_slot_address)
+        return self._post(descriptor, src, outs or [tensor], opts, timeout, buffers)
 
     def _post(
         self,
@@ -554,10 +592,10 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         outputs: list[Tensor],
         opts: Any,
         timeout: Timeout = None,
-        into: Sinks | None = None,
+        buffers: Sinks | None = None,
     ) -> FrogWork:
-        """Post an op. ``into`` (default: the outputs) is where its result goes."""
-        sinks, finish = write_into(outputs) if into is None else into
+        """Post an op and return its ``Work``. The result goes to ``buffers``, by default to ``outputs``."""
+        sinks, finish = write_into(outputs) if buffers is None else buffers
         timeout_s = _timeout_of(opts, timeout)
         waits = _waits(opts)
         op = self._group.post(descriptor, src, sinks, timeout_s=timeout_s, finish=finish, waits=waits)
@@ -565,7 +603,10 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         return self._tracked(FrogWork(op, outputs, _NAMES[descriptor.kind], descriptor.root))
 
     def _tracked(self, work: W) -> W:
-        """Let functional collectives find the work by its tensors, where torch asks for that."""
+        """Add the work to the open coalescing block, and register it with torch if requested.
+
+        Functional collectives use the registration to look up a work by its output tensors.
+        """
         if _allow_inflight_collective_as_graph_input():
             for tensor in work.outputs:
                 _register_work(tensor, work)
@@ -573,51 +614,57 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             self._batch.append(work)
         return work
 
-    # ---------------------------------------------------------------------------- checks
+    # ---------------------------------------------------------------------------- validation
     def _root_of(self, opts: Any) -> int:
         root = opts if isinstance(opts, int) else getattr(opts, "rootRank", 0)
         self._check_rank(root, "root")
         if getattr(opts, "rootTensor", 0) != 0:
-            raise BadTensor(f"invalid root tensor {opts.rootTensor}; there is one tensor a rank")
+            raise BadTensor(
+                f"invalid root tensor {opts.rootTensor}. It must be 0, because each rank has one tensor."
+            )
         return int(root)
 
     def _check_rank(self, rank: int, role: str) -> None:
         if not 0 <= rank < self._group.size:
-            raise BadTensor(f"invalid {role} rank {rank}; the group has ranks 0 to {self._group.size - 1}")
+            raise BadTensor(f"invalid {role} rank {rank}. The group has ranks 0 to {self._group.size - 1}.")
 
     def _check_message(self, rank: int, tag: int, role: str) -> None:
         self._check_rank(rank, role)
         if not 0 <= tag <= MAX_TAG:
-            raise BadTensor(f"Tag must be nonnegative and at most {MAX_TAG}, got {tag}")
+            raise BadTensor(f"Tag must be nonnegative and at most {MAX_TAG}, but got {tag}.")
 
     def _check_whole(self, output: Tensor, tensor: Tensor) -> None:
-        want = tensor.numel() * self._group.size
+        """Check that ``output`` can hold one copy of ``tensor`` per rank."""
+        expected = tensor.numel() * self._group.size
         problem = ""
-        if output.numel() != want:
-            problem = f"the output needs {want} elements and has {output.numel()}"
+        if output.numel() != expected:
+            problem = f"The output must have {expected} elements, but it has {output.numel()}"
         elif output.dtype != tensor.dtype:
-            problem = f"the output is {output.dtype}, the input {tensor.dtype}"
+            problem = f"The output has dtype {output.dtype}, but the input has dtype {tensor.dtype}"
         elif not output.is_contiguous():
-            problem = f"the output must be contiguous, its strides are {output.stride()}"
+            problem = f"The output must be contiguous, but its strides are {output.stride()}"
         if problem:
             raise BadTensor(
-                f"{problem}: output {tuple(output.shape)}, input {tuple(tensor.shape)}, "
-                f"{self._group.size} ranks"
+                f"{problem} (output shape {tuple(output.shape)}, input shape {tuple(tensor.shape)}, "
+                f"{self._group.size} ranks)."
             )
 
     def _check_list(self, tensors: Tensors, like: Tensor, role: str = "output") -> None:
+        """Check that ``tensors`` holds one tensor per rank, each with the dtype and shape of ``like``."""
         if len(tensors) != self._group.size:
-            raise BadTensor(f"{len(tensors)} {role} tensors for {self._group.size} ranks")
+            raise BadTensor(
+                f"Got {len(tensors)} {role} tensors for {self._group.size} ranks. Pass one per rank."
+            )
         for index, tensor in enumerate(tensors):
             if tensor.dtype != like.dtype or tensor.shape != like.shape:
                 other = "input" if role == "output" else "output"
                 raise BadTensor(
-                    f"invalid {role} tensor list at index {index}: it is {_shapes([tensor])}, "
-                    f"the {other} is {_shapes([like])}"
+                    f"invalid {role} tensor list at index {index}: The tensor is {_shapes([tensor])}, "
+                    f"but the {other} is {_shapes([like])}."
                 )
 
     def _at_root(self, root: int, lists: Any, like: Tensor, role: str) -> list[Tensor]:
-        """The tensors of ``[[t_0, .., t_n-1]]`` at the root; nothing elsewhere."""
+        """Return the validated tensors of ``[[t_0, .., t_n-1]]`` on the root rank, and none on the others."""
         if root == self._group.rank:
             tensors = _flat(lists, role)
             self._check_list(tensors, like, role)
@@ -626,21 +673,27 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             raise BadTensor(f"requires empty {role} on non-root rank {self._group.rank}")
         return []
 
-    # --------------------------------------------------------- names, sizes, what torch may ask
-    # torch asks a ``ProcessGroup``, and the ``Backend`` that it hands out for a device: here both are one.
-    # ``tests/backend/test_answers.py`` compares both with the installed release, name by name.
+    # --------------------------------------------------------- names, sizes and capabilities
+    # torch queries both a ``ProcessGroup`` and the ``Backend`` that it returns for a device. This class plays
+    # both roles. ``tests/backend/test_answers.py`` checks every attribute against the installed torch.
     supports_splitting = supports_shrinking = supports_coalescing = False
     supports_time_estimate = supports_window = use_pg_for_symm_mem_rendezvous = False
     mem_allocator = None
-    options: Any = None  # where torch leaves notes on a group that it takes for one of Gloo's
+    options: Any = None  # torch stores attributes on this if it believes the group is a Gloo group.
 
     def getBackendName(self) -> str:
-        """The backend's name for C++: DDP's logger looks for a real Gloo backend inside a group that says
-        "gloo", and ends the process where there is none."""
+        """Return the backend name for torch's C++ code, which is never "gloo".
+
+        DDP's logger looks for a real Gloo backend in a group that reports "gloo", and aborts the process if
+        it finds none.
+        """
         return NAME
 
     def _get_backend_name(self) -> str:
-        """For torch's own Python, which only compares it with "gloo": else it looks for a GPU (FSDP does)."""
+        """Return the backend name for torch's Python code, which only compares it with "gloo".
+
+        For any other name, callers such as FSDP assume a GPU, so this reports "gloo" if there is none.
+        """
         return self.known_as if torch.cuda.is_available() else "gloo"
 
     def name(self) -> str:
@@ -691,20 +744,24 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
 
     def _ignore(self, *_: object, **more: object) -> None: ...
 
-    _add_ephemeral_timeout = _ignore  # as torch has it where a backend cannot; `set_timeout` does as much
-    eager_connect_single_device = _ignore  # a group is connected from the start
-    unregister_pre_hook = _ignore  # there are none
-    _set_group_uid = _ignore  # a name for logs of torch's; ours have the group's
-    _set_sequence_number_for_group = _ignore  # operations are always numbered from 1
+    # torch ignores this call on backends that do not support it. Use `set_timeout` instead.
+    _add_ephemeral_timeout = _ignore
+    eager_connect_single_device = _ignore  # A group is connected as soon as it is created.
+    unregister_pre_hook = _ignore  # Hooks cannot be registered.
+    _set_group_uid = _ignore  # The UID labels torch's logs. frogzmq's logs use the group name.
+    _set_sequence_number_for_group = _ignore  # Operations are always numbered from 1.
 
     def _get_sequence_number_for_group(self) -> int:
         return self._group.seq
 
-    # --------------------------------------------------------------------- other members
+    # --------------------------------------------------------------------- reconfiguration
     supports_reconfigure = True
 
     def get_reconfigure_handle(self) -> str:
-        """What others need to form a group with this process; good until this machine's peer ends."""
+        """Return the handle that other processes pass to ``reconfigure`` to form a group with this one.
+
+        The handle is valid until the peer on this machine exits.
+        """
         with surfaced():
             return self.membership.handle()
 
@@ -716,40 +773,61 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         handles: Collection[str | bytes] = (),
         timeout: Timeout = None,
     ) -> JointWork:
-        """Become the group of ``handles``; takes torch's ``ReconfigureOptions`` (2.14), or their fields.
+        """Replace the members of this group with the processes identified by ``handles``.
 
-        As Gloo's, it returns when all members are there, and its work is complete. Where they do not come,
-        the old group is left all the same, and the next call may succeed.
+        As with Gloo, the call blocks until all members have joined. If they do not join in time, this process
+        has still left the old group, and a later call may succeed.
+
+        Args:
+            opts: torch 2.14's ``ReconfigureOptions``, as an alternative to the keyword arguments.
+            uuid: An integer that is equal on all members and has not been used on this group before.
+            handles: The result of ``get_reconfigure_handle()`` from every member, including this process. A
+                list assigns ranks by position. A set orders the members by their previous ranks.
+            timeout: How long to wait for the other members. Defaults to the group's timeout.
+
+        Returns:
+            A ``Work`` that is already complete.
+
+        Raises:
+            ConfigError: If ``uuid`` or ``handles`` is invalid. The group is unchanged.
+            VersionMismatch: If a handle was created with a different protocol version.
         """
         if opts is not None:
             if not hasattr(opts, "handles"):
-                raise TypeError("reconfigure takes ReconfigureOptions, or the keywords uuid= and handles=")
+                raise TypeError(
+                    "reconfigure() takes either ReconfigureOptions or the keyword arguments uuid and handles."
+                )
             uuid = opts.uuid
             handles = opts.handles
         timeout_s = _timeout_of(opts, timeout) or self._group.timeout_s
-        before = self.membership.request.members
+        old_members = self.membership.request.members
         with surfaced():
             parsed = parse_handles(handles)
             self._group = self.membership.change(self._group, uuid, parsed, timeout_s)
-        self._exchanges = self._barriers = 0  # as a newcomer's
+        self._exchanges = self._barriers = 0  # A joining member's counters start at zero, so all must.
         self._batch = None
-        renumber(self, before, parsed)
+        renumber(self, old_members, parsed)
         return JointWork([], [], "reconfigure")
 
-    # --------------------------------------------------------------------------- the end
+    # --------------------------------------------------------------------------- shutdown
     def shutdown(self) -> None:
-        """Leave the group: what was given is delivered, what is still open here fails. Idempotent.
+        """Leave the group. Idempotent.
 
-        Raises ``Mismatch`` where others called something else than this rank, which had only given. Called
-        while an exception is on its way (``finally``), the other ranks are told which.
+        Inputs that were already submitted are delivered, and operations still in flight on this rank fail. If
+        this is called while an exception propagates, for example in a ``finally`` block, the exception is
+        reported to the other ranks.
+
+        Raises:
+            Mismatch: If this rank only contributed to an operation, without waiting for a result, and the
+                other ranks called a different operation.
         """
         error = sys.exc_info()[1]
-        why = "destroyed" if error is None else f"destroyed after {reason_of(error)}"
+        reason = "destroyed" if error is None else f"destroyed after {reason_of(error)}"
         self.membership.destroyed = True
-        self._end(lambda: self._group.close(why))
+        self._end(lambda: self._group.close(reason))
 
     def abort(self) -> None:
-        """Leave at once; other ranks' open operations fail. ``reconfigure`` may follow."""
+        """Leave the group immediately, failing other ranks' in-flight ops. ``reconfigure`` may follow."""
         self._end(lambda: self._group.leave(False, "aborted"))
 
     def _end(self, leave: Callable[[], None]) -> None:
@@ -760,16 +838,18 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         except Mismatch as error:
             raise surface(error) from None
         except PlainError:
-            pass  # the peer is gone, and the group with it
+            pass  # The peer is gone, so the group no longer exists.
         finally:
             self.membership.release()
 
 
-def _refusal(name: str, instead: str) -> Callable[..., NoReturn]:
-    def refuse(self: FrogProcessGroup, *args: object, **kwargs: object) -> NoReturn:
-        raise UnsupportedError(f"{name}: not supported by frogzmq: {instead}")
+def _refusal(name: str, advice: str) -> Callable[..., NoReturn]:
+    """Create the method ``name``, which raises ``UnsupportedError`` with ``advice``."""
 
-    return refuse
+    def raise_unsupported(self: FrogProcessGroup, *args: object, **kwargs: object) -> NoReturn:
+        raise UnsupportedError(f"{name}: This method is not supported by frogzmq. {advice}")
+
+    return raise_unsupported
 
 
 for _name, _others in SPELLINGS.items():
@@ -781,18 +861,18 @@ untraced(FrogProcessGroup)
 
 
 def _single(tensors: Any) -> Tensor:
-    """The one tensor of a call that torch allows to be a list."""
+    """Return the only tensor of an argument that torch may pass either bare or in a list."""
     if isinstance(tensors, Tensor):
         return tensors
     if len(tensors) == 1 and isinstance(tensors[0], Tensor):
         return tensors[0]
     if not tensors:
         raise BadTensor("requires non-empty tensor list")
-    raise BadTensor(f"expected one tensor a rank, got {len(tensors)} (one device a rank)")
+    raise BadTensor(f"Expected one tensor per rank, but got {len(tensors)}. Each rank can use one device.")
 
 
 def _flat(lists: Any, role: str) -> list[Tensor]:
-    """The tensors of ``[[t_0, .., t_n-1]]``, or of the inner list alone."""
+    """Return the tensors of ``[[t_0, .., t_n-1]]``. The inner list alone is accepted too."""
     if lists and isinstance(lists[0], Tensor):
         return list(lists)
     if len(lists) != 1:
@@ -801,10 +881,14 @@ def _flat(lists: Any, role: str) -> list[Tensor]:
 
 
 def _slices(tensor: Tensor, splits: Sequence[int] | None, size: int, role: str) -> list[Tensor]:
+    """Split ``tensor`` along dimension 0 into one view per rank, evenly if ``splits`` is empty."""
     rows = tensor.shape[0] if tensor.dim() else 0
     counts = list(splits) if splits else [rows // size] * size
     if len(counts) != size or any(n < 0 for n in counts) or sum(counts) != rows:
-        raise BadTensor(f"{role}: splits {counts} do not deal out {rows} rows to {size} ranks")
+        raise BadTensor(
+            f"The {role} split sizes {counts} do not divide {rows} rows among {size} ranks. Pass one "
+            "nonnegative size per rank, adding up to the number of rows."
+        )
     return list(torch.split(tensor.detach(), counts))
 
 
@@ -813,6 +897,7 @@ def _shapes(tensors: Tensors) -> str:
 
 
 def _reshaped(descriptor: Descriptor, count: int, splits: tuple[int, ...] = ()) -> Descriptor:
+    """Return a copy of ``descriptor`` for a one-dimensional tensor of ``count`` elements, without a root."""
     return Descriptor(descriptor.kind, descriptor.reduce, descriptor.dtype, (count,), splits=splits)
 
 
@@ -824,7 +909,9 @@ def _reduce_of(opts: Any) -> ReduceOp:
     reduce = _REDUCE.get(number)
     if reduce is None:
         name = getattr(getattr(chosen, "op", chosen), "name", str(chosen))
-        raise UnsupportedError(f"reduce op {name} is not supported; known: {', '.join(ReduceOp.__members__)}")
+        raise UnsupportedError(
+            f"The reduce op {name} is not supported. The known ops are {', '.join(ReduceOp.__members__)}."
+        )
     return reduce
 
 
@@ -833,7 +920,7 @@ def _waits(opts: Any) -> bool:
 
 
 def _timeout_of(opts: Any, timeout: Timeout) -> float | None:
-    """Seconds that the call may take, or None for the group's; torch writes "unset" as -1 ms."""
+    """Return the call's timeout in seconds, or None to use the group's. torch encodes "unset" as -1 ms."""
     chosen = timeout if timeout is not None else getattr(opts, "timeout", None)
     if chosen is None:
         return None
@@ -845,26 +932,26 @@ def _timeout_of(opts: Any, timeout: Timeout) -> float | None:
 def all_reduce_sparse(
     group: GroupHandle, tensor: torch.Tensor, reduce: ReduceOp, timeout_s: float | None
 ) -> JointWork:
-    """Sum the ranks' sparse (COO) tensors in place; embeddings with ``sparse=True`` give such under DDP.
+    """Sum sparse COO tensors across ranks, in place. DDP needs this for embeddings with ``sparse=True``.
 
-    Ranks hold different numbers of rows, so they first tell each other how many; then all indices and values
-    are gathered, and every rank adds them in rank order. The first step is waited for here: what follows
-    needs its outcome, and must have its place in the order of the group's operations.
+    Ranks hold different numbers of rows, so they first exchange their row counts. They then all-gather the
+    indices and values, and each rank adds them in rank order. This call blocks on the exchange of counts,
+    because the gathers depend on it and must be posted before any later operation on the group.
     """
     if reduce != ReduceOp.SUM:
-        raise UnsupportedType(f"of a sparse tensor only SUM is possible, not {reduce.name}")
+        raise UnsupportedType(f"Sparse tensors support only SUM, but got {reduce.name}.")
     if tensor.layout is not torch.sparse_coo:
         raise UnsupportedType(
-            f"{tensor.layout} tensors are not supported; call .to_sparse_coo() or .to_dense()"
+            f"Tensors with layout {tensor.layout} are not supported. Call .to_sparse_coo() or .to_dense()."
         )
-    mine = tensor.detach().coalesce()
-    indices = mine.indices().cpu().t().contiguous()
-    values = mine.values().cpu().contiguous()
+    coalesced = tensor.detach().coalesce()
+    indices = coalesced.indices().cpu().t().contiguous()
+    values = coalesced.values().cpu().contiguous()
     dtype_name(values)
     counts = _counts(group, tensor, len(values), timeout_s)
     works: list[FrogWork] = []
 
-    def gathered(rows: torch.Tensor) -> torch.Tensor:
+    def post_all_gather(rows: torch.Tensor) -> torch.Tensor:
         out = torch.empty((sum(counts), *rows.shape[1:]), dtype=rows.dtype)
         splits = tuple(count * math.prod(rows.shape[1:]) for count in counts)
         name = dtype_name(rows)
@@ -875,8 +962,8 @@ def all_reduce_sparse(
 
     if not sum(counts):
         return JointWork([], [tensor], "all_reduce")
-    all_indices = gathered(indices)
-    all_values = gathered(values)
+    all_indices = post_all_gather(indices)
+    all_values = post_all_gather(values)
 
     def add() -> None:
         with torch.no_grad():
@@ -888,19 +975,19 @@ def all_reduce_sparse(
     return JointWork(works, [tensor], "all_reduce", add)
 
 
-def _counts(group: GroupHandle, tensor: torch.Tensor, mine: int, timeout_s: float | None) -> list[int]:
-    """Rows that each rank holds; ``BadTensor`` where shapes differ."""
-    facts = [mine, tensor.sparse_dim(), tensor.dense_dim(), *tensor.shape]
-    given = np.array(facts, np.int64).view(np.uint8)
-    got = np.empty(len(given) * group.size, np.uint8)
-    # The descriptor carries what must be equal on all.
-    descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "int64", (len(facts),))
-    group.post(descriptor, given, [got], timeout_s=timeout_s).wait()
-    rows = got.view(np.int64).reshape(group.size, -1)
+def _counts(group: GroupHandle, tensor: torch.Tensor, own_rows: int, timeout_s: float | None) -> list[int]:
+    """All-gather each rank's number of sparse rows. Raises ``BadTensor`` if the tensors' shapes differ."""
+    metadata = [own_rows, tensor.sparse_dim(), tensor.dense_dim(), *tensor.shape]
+    send_bytes = np.array(metadata, np.int64).view(np.uint8)
+    recv_bytes = np.empty(len(send_bytes) * group.size, np.uint8)
+    # The descriptor includes the length of the metadata, so a different number of dimensions is a mismatch.
+    descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "int64", (len(metadata),))
+    group.post(descriptor, send_bytes, [recv_bytes], timeout_s=timeout_s).wait()
+    rows = recv_bytes.view(np.int64).reshape(group.size, -1)
     for rank, row in enumerate(rows):
-        if row[1:].tolist() != facts[1:]:
+        if row[1:].tolist() != metadata[1:]:
             raise BadTensor(
-                f"rank {rank} gives shape {row[3:].tolist()} (sparse dimensions {row[1]}), this "
-                f"rank {facts[3:]} (sparse dimensions {facts[1]})"
+                f"Rank {rank} passed shape {row[3:].tolist()} with {row[1]} sparse dimensions, but this "
+                f"rank passed shape {metadata[3:]} with {metadata[1]}. All ranks must pass the same shape."
             )
     return [int(n) for n in rows[:, 0]]

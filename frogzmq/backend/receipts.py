@@ -1,6 +1,9 @@
-"""Receipts and fingerprints for training scripts, compared over a group by its own collectives.
+"""Receipts and fingerprints: tools for checking that all ranks of a job hold the same bits.
 
-The functions without an underscore are ``frogzmq``'s; ``group`` is one of torch's (default: the world).
+A receipt records BLAKE3 digests of the inputs and the result of one collective. A fingerprint holds the
+digests of a set of tensors. The comparisons exchange their data with collectives on the group being checked.
+
+The public functions are exported by ``frogzmq``. See docs/reference/reproducibility.md.
 """
 
 from __future__ import annotations
@@ -26,21 +29,61 @@ from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.types import Descriptor, Digest, OpKind, ReduceOp
 
 SETTLE_S = 5.0
-"""How long receipts of ops that are done may take: they are hashed when there is nothing else to do."""
+"""Maximum wait for the receipts of completed ops. The peer computes their digests only when it is idle."""
 _POLL_S = 0.005
 _TENSOR = blake3(derive_key_context="frogzmq 2026 v1 tensor")
 
 
 @untraced
 def receipts(group: Any = None) -> list[dict[str, Any]]:
-    """The receipts that this rank's machine keeps of ``group``, oldest first.
+    """Return the receipts that this rank's machine holds for a process group, oldest first.
 
-    One dict an operation: ``group``, ``seq``, ``kind``, ``what``, ``state`` (``open``, ``kept``, ``agreed``,
-    ``differs``), digests in hex: ``descriptor``, ``parts`` (with the ranks and machine of each; a root that
-    this machine does not know is None), ``result``, ``receipt`` (one digest over all of these), ``got`` by
-    local rank, and ``mine``: what this rank got. ``ConfigError`` where the group keeps none.
+    A receipt records BLAKE3 digests of the inputs and the result of one collective. Receipts are off by
+    default. Enable them on all ranks with `FROGZMQ_RECEIPTS=1` or `frogzmq.Options(receipts=True)`. A machine
+    keeps the receipts of the last 1024 operations of a group, or fewer if the group has thousands of ranks.
+    `send` and `recv` have no receipts.
 
-    Waits (at most ``SETTLE_S``) until those of all ops that were called here and are done are taken.
+    This function is not a collective, so a rank can call it alone. Digests are computed in the background.
+    If this rank has no operation in flight, the call waits up to 5 seconds for those of its completed
+    operations.
+
+    Each receipt is a dict that includes the following keys. All digests are hex strings.
+
+    | Key | Value |
+    |---|---|
+    | `group` | The name of the group. |
+    | `seq` | The sequence number of the operation in the group, starting at 1. |
+    | `kind` | The collective, such as `"all_reduce"`. |
+    | `what` | A human-readable description of the operation. |
+    | `state` | `"open"`, `"kept"`, `"agreed"` or `"differs"` (see below). |
+    | `descriptor` | The digest of the operation's kind, reduce op, dtype, shape and root rank. |
+    | `parts` | The contributions, in reduction order (see below). |
+    | `result` | The digest of this machine's result, or `None` if there is none. |
+    | `receipt` | One digest over `seq`, `descriptor`, `parts` and `result`; `None` if any is unknown. |
+    | `got` | The digest of each local rank's output, keyed by the rank as a string. |
+    | `mine` | The digest of this rank's output, or `None` if there is none. |
+
+    The state is `"open"` until this machine has computed its digests, and `"kept"` until it has compared them
+    with those of all other machines. It then becomes `"agreed"` or `"differs"`. Each entry of `parts` is a
+    dict with the contributing `machine`, its `ranks`, and the contribution's digest under `root`. The digest
+    is `None` if this machine does not know it.
+
+    Args:
+        group: A process group that uses the frogzmq backend. `None` means the default group.
+
+    Returns:
+        One dict per operation.
+
+    Raises:
+        ConfigError: If the group uses another backend or does not have receipts enabled.
+
+    Example:
+        ```python
+        dist.init_process_group("frogzmq", pg_options=frogzmq.Options(receipts=True))
+        dist.all_reduce(torch.ones(4))
+        for receipt in frogzmq.receipts():
+            print(receipt["seq"], receipt["kind"], receipt["state"], receipt["mine"])
+        ```
     """
     with surfaced():
         return _rows(_handle(group))
@@ -48,120 +91,204 @@ def receipts(group: Any = None) -> list[dict[str, Any]]:
 
 @untraced
 def compare_receipts(group: Any = None, *, check: bool = True) -> Difference | None:
-    """Collective: find the first operation at which two ranks differ, and name who is odd.
+    """Compare the receipts of all ranks and find the first operation on which they disagree.
 
-    Returns None where all agree. With ``check`` a difference raises ``IntegrityError`` on every rank, else it
-    is returned on every rank. Operations that some machine no longer keeps are not compared.
+    This is a collective: every rank of the group must call it, and every rank gets the same outcome. Receipts
+    must be enabled (see `receipts`). Operations whose receipts a machine has already discarded are not
+    compared.
+
+    Args:
+        group: A process group that uses the frogzmq backend. `None` means the default group.
+        check: If `True`, raise an error for a difference. If `False`, return the difference.
+
+    Returns:
+        `None` if all receipts agree. Otherwise a `Difference`, whose `str()` is a description for people.
+            Its attributes `group`, `seq` and `what` identify the operation, and `machines` and `ranks` list
+            the outliers. If there is no majority, all of them are listed.
+
+    Raises:
+        IntegrityError: If the receipts differ and `check` is `True`.
+        ConfigError: If the group uses another backend or does not have receipts enabled.
+
+    Example:
+        ```python
+        dist.init_process_group("frogzmq", pg_options=frogzmq.Options(receipts=True))
+        dist.all_reduce(torch.ones(4))
+        difference = frogzmq.compare_receipts(check=False)
+        if difference is not None:
+            print(f"Ranks {difference.ranks} diverged at operation {difference.seq}.")
+        ```
     """
     with surfaced():
         handle = _handle(group)
         rows = _rows(handle)
-        # One rank speaks for its machine; every machine's log goes to every rank.
-        speaks = rows and handle.rank == min(rows[0]["machines"][rows[0]["host"]]["ranks"])
-        logs = _gather(handle, json.dumps(rows if speaks else []).encode())
-        found = first_difference([json.loads(log) for log in logs])
-        if found is not None and check:
-            raise IntegrityError(f"receipts differ: {found}")
-        return found
+        # The lowest rank on each machine contributes that machine's log, and every rank receives all logs.
+        sends_log = rows and handle.rank == min(rows[0]["machines"][rows[0]["host"]]["ranks"])
+        logs = _gather(handle, json.dumps(rows if sends_log else []).encode())
+        difference = first_difference([json.loads(log) for log in logs])
+        if difference is not None and check:
+            raise IntegrityError(f"Receipts differ. {difference}")
+        return difference
 
 
 @untraced
 def fingerprint(what: Any) -> dict[str, str]:
-    """BLAKE3 (hex) of every tensor by name: dtype, shape and bytes, wherever and however it is stored.
+    """Compute a BLAKE3 digest of each tensor of a model or collection.
 
-    ``what``: a module (parameters and buffers), a mapping of names to tensors, tensors, or one tensor.
+    A digest covers the tensor's dtype, shape and element bytes. It does not depend on the device or the
+    strides, so digests can be compared between machines and between runs. No process group is needed.
+
+    Args:
+        what: A `torch.nn.Module`, a mapping from names to tensors, an iterable of tensors, or one tensor.
+            For a module, the parameters and buffers are used. In a mapping, values that are not tensors are
+            skipped.
+
+    Returns:
+        The hex digest of each tensor, by name. Tensors without a name are keyed by position: `"0"`, `"1"`
+            and so on.
+
+    Raises:
+        TypeError: If a tensor is sparse, nested or quantized, has an unsupported dtype, or is on a device
+            other than CPU or CUDA.
+
+    Example:
+        ```python
+        model = torch.nn.Linear(4, 2)
+        for name, digest in frogzmq.fingerprint(model).items():
+            print(name, digest[:16])
+        ```
     """
     return {name: digest.hex() for name, digest in _prints(what).items()}
 
 
 @untraced
 def compare_fingerprints(what: Any, group: Any = None, *, check: bool = True) -> str | None:
-    """Collective: whether all ranks hold the same tensors; None if so.
+    """Check that all ranks hold bitwise identical tensors.
 
-    Else a text that names the odd ranks and the first tensor that differs: raised as ``IntegrityError`` on
-    every rank, or returned without ``check``.
+    This is a collective: every rank of the group must call it, and every rank gets the same outcome. Only
+    digests and names are exchanged (see `fingerprint`). Receipts do not need to be enabled.
+
+    Args:
+        what: A `torch.nn.Module`, a mapping from names to tensors, an iterable of tensors, or one tensor.
+        group: A process group that uses the frogzmq backend. `None` means the default group.
+        check: If `True`, raise an error for a difference. If `False`, return its description.
+
+    Returns:
+        `None` if all ranks agree. Otherwise a message that names the first tensor that differs and the ranks
+            that disagree with the majority. If there is no majority, it names all ranks.
+
+    Raises:
+        IntegrityError: If the tensors differ and `check` is `True`.
+        ConfigError: If the group uses another backend.
+        TypeError: If `fingerprint` does not support one of the tensors.
+
+    Example:
+        ```python
+        optimizer.step()
+        frogzmq.compare_fingerprints(model)  # Raises on every rank if the replicas have diverged.
+        ```
     """
     with surfaced():
         handle = _handle(group)
-        found = _odd_ranks(handle, _prints(what))
-        if found is None:
+        outliers = _odd_ranks(handle, _prints(what))
+        if outliers is None:
             return None
-        ranks, name = found
-        who = f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"
-        tie = " (no majority tells who is right)" if len(ranks) == handle.size else ""
-        text = f"{who} of group {handle.name!r} hold other bytes than the rest{tie}: first in {name!r}"
+        ranks, name = outliers
+        ranks_text = f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"
+        tie_note = " No majority shows which ranks are correct." if len(ranks) == handle.size else ""
+        text = (
+            f"The tensors on {ranks_text} of group {handle.name!r} differ from those on the other ranks. "
+            f"The first tensor that differs is {name!r}.{tie_note}"
+        )
         if check:
             raise IntegrityError(text)
         return text
 
 
 def _handle(group: Any) -> GroupHandle:
-    found = dist.distributed_c10d._get_default_group() if group is None else group
-    if not isinstance(found, FrogProcessGroup):
-        found = found._get_backend(torch.device("cpu"))
-    if not isinstance(found, FrogProcessGroup):
-        raise ConfigError(f"receipts need a group of backend 'frogzmq', not of {type(found).__name__}")
-    return found._group
+    """Return the client's handle for a torch process group. None means the default group."""
+    backend = dist.distributed_c10d._get_default_group() if group is None else group
+    if not isinstance(backend, FrogProcessGroup):
+        backend = backend._get_backend(torch.device("cpu"))
+    if not isinstance(backend, FrogProcessGroup):
+        raise ConfigError(
+            "Receipts and fingerprint comparisons require a process group with the 'frogzmq' backend, "
+            f"but this group's backend is {type(backend).__name__}."
+        )
+    return backend._group
 
 
 def _rows(group: GroupHandle) -> list[dict[str, Any]]:
+    """Fetch the group's receipts from the peer, waiting up to ``RECEIPT_TIMEOUT_S`` for pending digests."""
     if not group.keeps_receipts:
         raise ConfigError(
-            f"group {group.name!r} keeps no receipts: set FROGZMQ_RECEIPTS=1 or "
-            "frogzmq.Options(receipts=True) on all ranks"
+            f"Receipts are not enabled for group {group.name!r}. Set FROGZMQ_RECEIPTS=1 or pass "
+            "frogzmq.Options(receipts=True) on all ranks."
         )
-    last = group.seq if group.done and not group.in_flight else 0
-    until = time.monotonic() + SETTLE_S
+    # 0 means that there is nothing to wait for.
+    last_seq = group.seq if group.done and not group.in_flight else 0
+    deadline = time.monotonic() + SETTLE_S
     while True:
         rows = group.client.receipts(group.gid)
-        taken = {row["seq"] for row in rows if row["state"] != "open"}
-        whole = last in taken and all(row["seq"] in taken for row in rows if row["seq"] <= last)
-        if whole or not last or time.monotonic() > until:
+        hashed_seqs = {row["seq"] for row in rows if row["state"] != "open"}
+        is_complete = last_seq in hashed_seqs and all(
+            row["seq"] in hashed_seqs for row in rows if row["seq"] <= last_seq
+        )
+        if is_complete or not last_seq or time.monotonic() > deadline:
             return [{**row, "mine": row["got"].get(str(group.rank))} for row in rows]
         time.sleep(_POLL_S)
 
 
 def _gather(group: GroupHandle, data: bytes) -> list[bytes]:
-    """Every rank's bytes, in the order of ranks: two all_gathers, of lengths and of contents."""
+    """All-gather byte strings of any length, in rank order. The lengths are gathered first, then the data."""
 
-    def gathered(mine: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
-        out = np.empty((group.size, len(mine)), mine.dtype)
-        descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, str(mine.dtype), mine.shape)
-        group.post(descriptor, mine.view(np.uint8), (out.reshape(-1).view(np.uint8),)).wait()
+    def all_gather(local: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+        out = np.empty((group.size, len(local)), local.dtype)
+        descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, str(local.dtype), local.shape)
+        group.post(descriptor, local.view(np.uint8), (out.reshape(-1).view(np.uint8),)).wait()
         return out
 
-    sizes = gathered(np.array([len(data)], np.int64))[:, 0]
+    sizes = all_gather(np.array([len(data)], np.int64))[:, 0]
     padded = np.frombuffer(data.ljust(int(sizes.max()), b"\0"), np.uint8)
-    rows = gathered(padded) if len(padded) else [padded] * group.size
+    rows = all_gather(padded) if len(padded) else [padded] * group.size
     return [bytes(row[:size]) for row, size in zip(rows, sizes, strict=True)]
 
 
-def _odd_ranks(group: GroupHandle, prints: Mapping[str, Digest]) -> tuple[tuple[int, ...], str] | None:
-    """Collective: ranks whose tensors are not those of most, and the first name that differs; None: equal.
+def _odd_ranks(group: GroupHandle, digests: Mapping[str, Digest]) -> tuple[tuple[int, ...], str] | None:
+    """Find the ranks whose tensors differ from the majority's. This is a collective.
 
-    One digest a rank where all is well; all of them only where it is not.
+    Returns None if all ranks agree. Otherwise returns those ranks (all ranks if there is a tie) and the name
+    of the first tensor that differs. Ranks first exchange one combined digest each, and exchange the
+    per-tensor digests only if those differ.
     """
-    roots = _gather(group, root_of(list(prints.values())) + "\n".join(prints).encode())
+    roots = _gather(group, root_of(list(digests.values())) + "\n".join(digests).encode())
     if len(set(roots)) == 1:
         return None
-    table = json.dumps({name: digest.hex() for name, digest in prints.items()}).encode()
+    table = json.dumps({name: digest.hex() for name, digest in digests.items()}).encode()
     tables = [json.loads(text) for text in _gather(group, table)]
-    (most, count), (_, second) = Counter(roots).most_common(2)  # of equally many, whom the lowest rank is of
-    odd = tuple(rank for rank, root in enumerate(roots) if count == second or root != most)
-    right = tables[roots.index(most)]
-    others = [each for each, root in zip(tables, roots, strict=True) if root != most]
-    names = dict.fromkeys(name for each in (right, *others) for name in each)
-    return odd, next(n for n in names if any(each.get(n) != right.get(n) for each in others))
+    # In a tie, the digest held by the lowest rank comes first.
+    (majority_root, majority_count), (_, runner_up_count) = Counter(roots).most_common(2)
+    outliers = tuple(
+        rank for rank, root in enumerate(roots) if majority_count == runner_up_count or root != majority_root
+    )
+    majority_table = tables[roots.index(majority_root)]
+    minority_tables = [
+        rank_table for rank_table, root in zip(tables, roots, strict=True) if root != majority_root
+    ]
+    names = dict.fromkeys(name for rank_table in (majority_table, *minority_tables) for name in rank_table)
+    return outliers, next(
+        n for n in names if any(rank_table.get(n) != majority_table.get(n) for rank_table in minority_tables)
+    )
 
 
-def _prints(what: Any) -> dict[str, Digest]:
-    if isinstance(what, torch.nn.Module):
-        named = [*what.named_parameters(), *what.named_buffers()]
-    elif isinstance(what, Mapping):
-        named = [(str(name), value) for name, value in what.items() if isinstance(value, torch.Tensor)]
+def _prints(source: Any) -> dict[str, Digest]:
+    if isinstance(source, torch.nn.Module):
+        named = [*source.named_parameters(), *source.named_buffers()]
+    elif isinstance(source, Mapping):
+        named = [(str(name), value) for name, value in source.items() if isinstance(value, torch.Tensor)]
     else:
-        several = [what] if isinstance(what, torch.Tensor) else what
-        named = [(str(index), tensor) for index, tensor in enumerate(several)]
+        tensors = [source] if isinstance(source, torch.Tensor) else source
+        named = [(str(index), tensor) for index, tensor in enumerate(tensors)]
     return {name: _tensor_digest(name, tensor) for name, tensor in named}
 
 
@@ -171,6 +298,6 @@ def _tensor_digest(name: str, tensor: torch.Tensor) -> Digest:
     try:
         hasher.update(f"{dtype_name(data)} {tuple(data.shape)}\n".encode())
     except UnsupportedType as error:
-        raise UnsupportedType(f"fingerprint of {name}: {error}") from None
+        raise UnsupportedType(f"Cannot fingerprint tensor {name}. {error}") from None
     hasher.update(tensor_root(read(data)))
     return Digest(hasher.digest())

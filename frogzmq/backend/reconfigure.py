@@ -1,8 +1,9 @@
-"""A group that changes its members in place: torch's ``reconfigure``.
+"""Implements torch's ``reconfigure``, which changes the members of a process group in place.
 
-A handle holds all that ranks otherwise tell each other in a store, and the id of the next group follows from
-the uuid and the handles. So no store is needed, which may have died with a member: each process leaves its
-group and joins the next, and the peers form that as any other.
+A reconfigure handle carries everything that ranks would otherwise exchange through a store, and the ID of the
+new group is derived from the uuid and the handles. No store is needed, which matters because the store may
+have been lost with a failed member. Each process leaves its current group and joins the new one, and the
+peers form that group as they do any other.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ logger = logging.getLogger("frogzmq")
 
 
 class ClientShare(Protocol):
-    """One group's use of the process's client."""
+    """One group's reference to the process's shared client. Implemented by ``create.SharedClient``."""
 
     client: Client
 
@@ -42,29 +43,30 @@ class ClientShare(Protocol):
 
 
 class ReconfigureHandle(BaseModel):
-    """What a process tells the others; as text, ``frogzmq:PROTOCOL:JSON``."""
+    """The data that other members need to form a group with a process, sent as ``frogzmq:PROTOCOL:JSON``."""
 
-    token: str  # names one group object of one process
+    token: str  # Identifies one process group object in one process.
     member: Member
     world_rank: int
 
 
 class GroupParticipant:
-    """This process's part in a group, through all changes of its members and restarts of the peer.
+    """This process's membership in a group, which persists across reconfigurations and peer restarts.
 
-    ``request``: how the present group was joined. ``on_release`` is called when the client is given back.
+    ``request`` is the request with which the current group was joined. ``acquire`` takes a new reference to
+    the shared client, and ``on_release`` is called after ``release`` has dropped the reference.
     """
 
     def __init__(
         self,
         request: JoinGroup,
-        share: ClientShare,
+        client_ref: ClientShare,
         acquire: Callable[[], ClientShare],
         on_release: Callable[[], None],
     ) -> None:
         self.request = request
         self.reconfigured = self.destroyed = False
-        self._share: ClientShare | None = share
+        self._share: ClientShare | None = client_ref
         self._acquire = acquire
         self._on_release = on_release
         self._token = secrets.token_hex(16)
@@ -76,15 +78,15 @@ class GroupParticipant:
         return self._share is None
 
     def release(self) -> None:
-        share, self._share = self._share, None
-        if share is not None:
-            share.release()
+        client_ref, self._share = self._share, None
+        if client_ref is not None:
+            client_ref.release()
             self._on_release()
 
     def _connected(self) -> ClientShare:
-        """The client, or a new one after ``abort`` and where the peer is gone."""
+        """Return the client reference, taking a new one after ``abort`` or if the peer was lost."""
         if self.destroyed:
-            raise GroupBroken(f"group {self.request.name!r} was destroyed and cannot be reconfigured")
+            raise GroupBroken(f"Group {self.request.name!r} was destroyed and cannot be reconfigured.")
         old = self._share
         if old is not None:
             if old.client.forked:
@@ -93,15 +95,16 @@ class GroupParticipant:
                 old.client.connection.pump()
             if old.client.connection.lost is None:
                 return old
-        share = self._share = self._acquire()
+        client_ref = self._share = self._acquire()
         if old is not None:
             old.release()
-        return share
+        return client_ref
 
     def handle(self) -> str:
-        who = self._connected().identity()
+        """Return this process's serialized ``ReconfigureHandle``."""
+        identity = self._connected().identity()
         rank = self.request.rank
-        member = Member(rank=rank, pid=os.getpid(), host=socket.gethostname(), who=who)
+        member = Member(rank=rank, pid=os.getpid(), host=socket.gethostname(), who=identity)
         world_rank = dist.get_rank() if dist.is_initialized() else rank
         handle = ReconfigureHandle(token=self._token, member=member, world_rank=world_rank)
         return f"frogzmq:{PROTOCOL}:{handle.model_dump_json()}"
@@ -109,23 +112,28 @@ class GroupParticipant:
     def change(
         self, old: GroupHandle, uuid: object, handles: list[ReconfigureHandle], timeout_s: float
     ) -> GroupHandle:
-        """Leave ``old`` and join the group of ``handles``. A ``ConfigError`` of ours leaves all as it was."""
+        """Leave ``old`` and join the group whose members are ``handles``.
+
+        If this method rejects its arguments with a ``ConfigError``, nothing has changed.
+        """
         deadline = time.monotonic() + timeout_s
         client = self._connected().client
         if not isinstance(uuid, int):
-            raise ConfigError(f"reconfigure: uuid must be an integer, equal on all members, not {uuid!r}")
+            raise ConfigError(
+                f"reconfigure: The uuid must be an integer that is equal on all members, but got {uuid!r}."
+            )
         if uuid in self._uuids:
             raise ConfigError(
-                f"reconfigure: uuid {uuid} was already used on this group; every try needs a fresh one"
+                f"reconfigure: The uuid {uuid} was already used on this group. Each attempt needs a new one."
             )
         rank = self._own_rank(handles, client)
         self._uuids.add(uuid)
-        # First, so that members that still wait in a collective hear of it and can follow.
+        # Leave first, so that members blocked in a collective get an error and can reconfigure as well.
         _leave(old, f"left to reconfigure (uuid {uuid})", timeout_s)
         request = self.request.model_copy(
             update={
-                # Not by the uuid alone, which other jobs may use; not by the order, so that members that
-                # disagree about it meet and are told.
+                # The ID includes the tokens because other jobs may use the same uuid. They are sorted so that
+                # members that disagree about the order still find each other and get an error.
                 "gid": _group_id(uuid, sorted(handle.token for handle in handles)),
                 "rank": rank,
                 "size": len(handles),
@@ -141,24 +149,27 @@ class GroupParticipant:
         return group
 
     def _own_rank(self, handles: list[ReconfigureHandle], client: Client) -> int:
+        """Return the position of this process's handle in ``handles``, which is its new rank."""
         for rank, handle in enumerate(handles):
             if handle.token != self._token:
                 continue
             if handle.member.who.instance != client.welcome.who.instance:
                 raise ConfigError(
-                    "reconfigure: this machine's peer has restarted since this process's handle was made; "
-                    "give all members a new one from get_reconfigure_handle()"
+                    "reconfigure: The peer on this machine has restarted since this process created its "
+                    "handle. Call get_reconfigure_handle() again and send the new handle to all members."
                 )
             return rank
         raise ConfigError(
-            f"reconfigure: this process's own handle for group {self.request.name!r} is not among the "
-            f"{len(handles)} given; a process that is to leave calls destroy_process_group() instead"
+            f"reconfigure: This process's handle for group {self.request.name!r} is not among the "
+            f"{len(handles)} handles that were passed. To leave the group, call destroy_process_group() "
+            "instead."
         )
 
     def subgroup(self, ranks: Sequence[int]) -> tuple[str, list[Member]]:
-        """Id and members of the next group of these ranks.
+        """Return the ID and the members of the next subgroup that consists of ``ranks``.
 
-        Members of a reconfigured world need have no store in common, nor torch's count of groups.
+        Both are derived locally, because the members of a reconfigured default group may share neither a
+        store nor the value of torch's group counter.
         """
         self._subgroups[tuple(ranks)] += 1
         gid = _group_id(self.request.gid, list(ranks), self._subgroups[tuple(ranks)])
@@ -166,26 +177,37 @@ class GroupParticipant:
 
 
 def unformed(client: Client, request: JoinGroup) -> GroupHandle:
-    """A group that the peer does not know, and that refuses every operation."""
+    """Return a placeholder group that is unknown to the peer and fails every operation."""
     group = GroupHandle(client, 0, request)
     group.left = True
-    text = f"group {request.name!r} was made with enable_reconfigure=True: call reconfigure() before using it"
+    text = (
+        f"Group {request.name!r} was created with enable_reconfigure=True. "
+        "Call reconfigure() before using it."
+    )
     group.fail(0, GroupBroken(text))
     return group
 
 
 def parse_handles(texts: object) -> list[ReconfigureHandle]:
-    """Handles in the order of ranks: a list's own; of a set, that of the ranks that they had."""
+    """Parse and validate serialized handles, and return them in the order of the new ranks.
+
+    A list keeps its order. A set is ordered by the members' previous ranks.
+    """
     if isinstance(texts, str | bytes) or not isinstance(texts, Sequence | Set):
-        raise ConfigError(f"reconfigure: handles must be a list or a set, not {type(texts).__name__}")
+        raise ConfigError(
+            f"reconfigure: The handles must be a list or a set, but got {type(texts).__name__}."
+        )
     if not 1 <= len(texts) <= MEMBERS:
-        raise ConfigError(f"reconfigure: a group has 1 to {MEMBERS} members, got {len(texts)} handles")
+        raise ConfigError(
+            f"reconfigure: A group must have 1 to {MEMBERS} members, but got {len(texts)} handles."
+        )
     handles = [_parse(index, text) for index, text in enumerate(texts)]
     counts = Counter(handle.token for handle in handles)
-    twice = next((handle.member for handle in handles if counts[handle.token] > 1), None)
-    if twice is not None:
+    duplicate = next((handle.member for handle in handles if counts[handle.token] > 1), None)
+    if duplicate is not None:
         raise ConfigError(
-            f"reconfigure: handles must be unique, but process {twice.pid} on {twice.who.name} has several"
+            f"reconfigure: The handles must be unique, but process {duplicate.pid} on {duplicate.who.name} "
+            "appears more than once."
         )
     if isinstance(texts, Set):
         handles.sort(key=lambda handle: (handle.member.rank, handle.token))
@@ -193,7 +215,7 @@ def parse_handles(texts: object) -> list[ReconfigureHandle]:
 
 
 def _parse(index: int, text: object) -> ReconfigureHandle:
-    if isinstance(text, bytes):  # as a store returns it
+    if isinstance(text, bytes):  # A handle that was read from a store is bytes.
         text = text.decode(errors="replace")
     try:
         backend, number, body = str(text).split(":", 2)
@@ -204,23 +226,24 @@ def _parse(index: int, text: object) -> ReconfigureHandle:
         pass
     else:
         if backend == "frogzmq":
-            raise VersionMismatch(PROTOCOL, protocol, f"the process of handle {index}")
+            raise VersionMismatch(PROTOCOL, protocol, f"the process that created handle {index}")
     raise ConfigError(
-        f"reconfigure: handle {index} is not what get_reconfigure_handle() of a frogzmq group returns, or is "
-        f"cut short: {text!r:.60}"
+        f"reconfigure: Handle {index} is truncated or was not returned by get_reconfigure_handle() of a "
+        f"frogzmq group: {text!r:.60}"
     )
 
 
-def _leave(group: GroupHandle, why: str, timeout_s: float) -> None:
-    kept, group.timeout_s = group.timeout_s, min(group.timeout_s, timeout_s)
+def _leave(group: GroupHandle, reason: str, timeout_s: float) -> None:
+    """Close ``group`` within ``timeout_s``, without letting its errors prevent the reconfiguration."""
+    saved_timeout_s, group.timeout_s = group.timeout_s, min(group.timeout_s, timeout_s)
     try:
-        group.close(why)
+        group.close(reason)
     except Mismatch as error:
-        logger.warning("before reconfigure: %s", error)
+        logger.warning("Ignoring an error from the group that reconfigure() replaces: %s", error)
     except FrogError:
-        pass  # the peer is gone, and the group with it
+        pass  # The peer is gone, so the group no longer exists.
     finally:
-        group.timeout_s = kept
+        group.timeout_s = saved_timeout_s
 
 
 def _group_id(*parts: object) -> str:
@@ -232,32 +255,44 @@ def _numbered(members: Iterable[Member]) -> list[Member]:
 
 
 def renumber(
-    group: dist.ProcessGroup, before: Sequence[Member], handles: Sequence[ReconfigureHandle]
+    group: dist.ProcessGroup, old_members: Sequence[Member], handles: Sequence[ReconfigureHandle]
 ) -> None:
-    """Update torch's tables from global ranks to those in groups, which its ``_reconfigure`` leaves stale.
+    """Update torch's maps from global ranks to group ranks, which its ``_reconfigure`` leaves stale.
 
-    ``get_rank(group)`` reads them, and every ``src`` and ``dst``. A member of a group that is not in the
-    world gets a number beyond the world's.
+    torch uses these maps for ``get_rank(group)`` and for every ``src`` and ``dst`` argument. A group member
+    that is not in the default group is assigned an unused global rank at or above the world size.
     """
     tables = dist.distributed_c10d._world.pg_group_ranks
     if group not in tables:
         return
     size = dist.get_world_size()
-    me = dist.get_rank()
-    beyond = itertools.count(size)
+    own_rank = dist.get_rank()
+    unused_ranks = itertools.count(size)
     if group is dist.group.WORLD:
-        now = {_process(handle.member): rank for rank, handle in enumerate(handles)}
-        moved = {member.rank: now[_process(member)] for member in before if _process(member) in now}
-        moved = moved or {handle.world_rank: rank for rank, handle in enumerate(handles)}  # it was unformed
-        for other, table in tables.items():
-            tables[other] = {moved[old] if old in moved else next(beyond): r for old, r in table.items()}
+        rank_by_process = {_process(handle.member): rank for rank, handle in enumerate(handles)}
+        new_rank_of = {
+            member.rank: rank_by_process[_process(member)]
+            for member in old_members
+            if _process(member) in rank_by_process
+        }
+        # A group that was never formed has no previous members.
+        new_rank_of = new_rank_of or {handle.world_rank: rank for rank, handle in enumerate(handles)}
+        for other_group, table in tables.items():
+            tables[other_group] = {
+                new_rank_of[old] if old in new_rank_of else next(unused_ranks): r for old, r in table.items()
+            }
         tables[group] = {rank: rank for rank in range(size)}
         return
     table = tables[group] = {}
     for rank, handle in enumerate(handles):
-        free = handle.world_rank < size and handle.world_rank != me and handle.world_rank not in table
-        table[me if rank == group.rank() else handle.world_rank if free else next(beyond)] = rank
+        is_available = (
+            handle.world_rank < size and handle.world_rank != own_rank and handle.world_rank not in table
+        )
+        table[
+            own_rank if rank == group.rank() else handle.world_rank if is_available else next(unused_ranks)
+        ] = rank
 
 
 def _process(member: Member) -> tuple[str, str, int]:
+    """Return a key that identifies a member's process: (network namespace, host name, PID)."""
     return member.who.netns, member.host, member.pid

@@ -1,4 +1,7 @@
-"""Tell torch that the backend ``frogzmq`` exists. Light: the rest is imported when a group is made."""
+"""Registers the ``frogzmq`` backend with torch.
+
+This module is cheap to import. The rest of the backend is imported when the first group is created.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ if TYPE_CHECKING:
 
 
 def register() -> None:
-    """Register the backend for cpu and cuda; nothing where it is, or torch has no distributed."""
+    """Register the backend for CPU and CUDA tensors.
+
+    Does nothing if the backend is already registered or ``torch.distributed`` is unavailable.
+    """
     import torch.distributed as dist
 
     if not dist.is_available() or NAME.upper() in dist.Backend._plugins:
@@ -29,16 +35,17 @@ def register() -> None:
 
 
 def _have_torch_ask_groups() -> None:
-    """Let ``monitored_barrier`` and ``_set_pg_timeout`` reach groups that can do it.
+    """Wrap torch's ``monitored_barrier`` and ``_set_pg_timeout`` so that they work with frogzmq groups.
 
-    In torch 2.13 they go by names and classes, and refuse or ignore all but Gloo and NCCL. From 2.14 on they
-    ask the group. Here only groups of ours are asked; all others go the old way.
+    torch 2.13 checks the backend's name or class, and rejects or ignores everything except Gloo and NCCL.
+    torch 2.14 and later delegate to the group. The wrappers delegate only to frogzmq groups and call the
+    original function for all others.
     """
     import torch.distributed as dist
 
     c10d = dist.distributed_c10d
 
-    def ours(group: Any) -> Any:
+    def as_frogzmq_group(group: Any) -> Any:
         group = group or c10d._get_default_group()
         return group if type(group).__module__.startswith("frogzmq.") else None
 
@@ -47,82 +54,87 @@ def _have_torch_ask_groups() -> None:
 
     @wraps(barrier)
     def monitored_barrier(group: Any = None, timeout: Any = None, wait_all_ranks: bool = False) -> None:
-        able = ours(group)
-        run = partial(barrier, group) if able is None else able.monitored_barrier
+        frogzmq_group = as_frogzmq_group(group)
+        run = partial(barrier, group) if frogzmq_group is None else frogzmq_group.monitored_barrier
         run(timeout, wait_all_ranks)
 
     @wraps(set_timeout)
     def _set_pg_timeout(timeout: Any, group: Any = None) -> None:
-        able = ours(group)
-        if able is None:
+        frogzmq_group = as_frogzmq_group(group)
+        if frogzmq_group is None:
             set_timeout(timeout, group)
         else:
-            able.set_timeout(timeout)
+            frogzmq_group.set_timeout(timeout)
 
     c10d.monitored_barrier = dist.monitored_barrier = monitored_barrier
     c10d._set_pg_timeout = _set_pg_timeout
 
 
 def _keep_groups_mortal() -> None:
-    """Have ``destroy_process_group`` free the group of a script with an optimizer.
+    """Import ``torch.distributed.nn`` early, so that ``destroy_process_group`` can free the default group.
 
-    Functions of ``torch.distributed.nn`` have the default group of the moment of import as an argument's
-    default. An optimizer imports it, in most scripts after ``init_process_group``. Then the group never ends:
-    its memory stays, and Gloo's threads outlive Python, which now and then ends a finished job with SIGABRT.
+    The functions in that module capture the default group at import time, as a default argument. Creating an
+    optimizer imports the module, and most scripts do so after ``init_process_group``. The group is then never
+    freed: its memory stays allocated and Gloo's threads outlive the interpreter, which occasionally aborts a
+    finished job with SIGABRT.
     """
     with suppress(ImportError):
         import_module("torch.distributed.nn")
 
 
 def _register_meeting() -> None:
-    """Teach torch ``frogzmq://``, and ``env://`` to use the store of a launcher of ours.
+    """Register the ``frogzmq://`` init method, and make ``env://`` use the store of a frogzmq launcher.
 
-    For the latter torch has no public way. Where its table is another one, ``env://`` is torch's own, which
-    works too: MASTER_ADDR and MASTER_PORT are set.
+    torch has no public API for overriding ``env://``, so this patches its private handler table. If that
+    table is missing, torch's own ``env://`` is used. That works too, because the launcher sets MASTER_ADDR
+    and MASTER_PORT.
     """
-    rendezvous = import_module("torch.distributed.rendezvous")  # the package has a function of that name
+    # Use import_module, because the package also has a function named `rendezvous` that shadows the module.
+    rendezvous = import_module("torch.distributed.rendezvous")
     handlers = getattr(rendezvous, "_rendezvous_handlers", {})
     if NAME not in handlers:
         rendezvous.register_rendezvous_handler(NAME, _meet_by_name)
     if "env" in handlers:
         handlers["env"] = partial(_meet_by_environment, handlers["env"])
-    opens = getattr(rendezvous, "_create_c10d_store", None)  # for env:// and tcp://
-    if opens is not None:
-        rendezvous.__dict__["_create_c10d_store"] = partial(_open_store, opens)
+    create_store = getattr(rendezvous, "_create_c10d_store", None)  # torch calls this for env:// and tcp://.
+    if create_store is not None:
+        rendezvous.__dict__["_create_c10d_store"] = partial(_open_store, create_store)
 
 
-def _meet_by_name(url: str, **more: Any) -> Any:
+def _meet_by_name(url: str, **kwargs: Any) -> Any:
     from frogzmq.backend.rendezvous.init_method import meet_by_name
 
-    return meet_by_name(url, **more)
+    return meet_by_name(url, **kwargs)
 
 
-def _meet_by_environment(original: Any, url: str, **more: Any) -> Any:
-    # Only then are our modules needed; reading `config` would load pydantic.
+def _meet_by_environment(original: Any, url: str, **kwargs: Any) -> Any:
+    # Import the rest of frogzmq only under a frogzmq launcher. This reads os.environ directly because
+    # importing `config` would load pydantic.
     if "FROGZMQ_STORE" not in os.environ and "FROGZMQ_NNODES" not in os.environ:  # noqa: TID251
-        return original(url, **more)
+        return original(url, **kwargs)
     from frogzmq.backend.rendezvous.init_method import meet_by_environment
 
-    return meet_by_environment(original, url, **more)
+    return meet_by_environment(original, url, **kwargs)
 
 
-def _open_store(original: Any, *args: Any, **more: Any) -> Any:
-    """Open the store of a master address; where the group is to be ours, without torch's way of waiting."""
+def _open_store(original: Any, *args: Any, **kwargs: Any) -> Any:
+    """Open the ``TCPStore`` at the master address. For frogzmq groups, avoid torch's uninterruptible wait."""
     backend = str(seen_in("init_process_group", "backend"))
     if not any(name in backend for name in names):
-        return original(*args, **more)
+        return original(*args, **kwargs)
     from frogzmq.backend.rendezvous.init_method import open_store
 
-    return open_store(*args, **more)
+    return open_store(*args, **kwargs)
 
 
 def _create(options: Any, pg_options: object) -> ProcessGroup:
-    """torch's call for a new group (``_DistributedBackendOptions``, whatever the user gave)."""
+    """Create a group. torch calls this with its ``_DistributedBackendOptions`` and the user's options."""
     import torch
 
     from frogzmq.backend.create import create_group
 
-    # Only now may a GPU be asked for: a process that forks later could not use it.
-    if not torch.cuda.is_available():  # else ShardedTensor, for one, puts its tensors where there is nothing
+    # Probe for a GPU only now, because a process that forks after the probe cannot use CUDA in the child.
+    # Without this correction, ShardedTensor and others would place tensors on a GPU that does not exist.
+    if not torch.cuda.is_available():
         torch.distributed.Backend.backend_capability[NAME] = ["cpu"]
     return create_group(options, pg_options)

@@ -1,4 +1,7 @@
-"""Between tensors and bytes, on CPU and GPU."""
+"""Converts between tensors and byte arrays, staging CUDA and non-contiguous tensors through host memory.
+
+A tensor is *plain* if its memory can be used directly as its bytes (see ``is_plain``).
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from frogzmq.types import DTYPES, DType
 
 Tensor = torch.Tensor
 Bytes: TypeAlias = npt.NDArray[np.uint8]
-"""Elements in logical (row-major) order, whatever the strides: ranks may differ in them."""
+"""A tensor's elements in logical (row-major) order. Strides are ignored, since they may differ by rank."""
 
 _DTYPES: dict[torch.dtype, DType] = {
     getattr(torch, name): row for name, row in DTYPES.items() if hasattr(torch, name)
@@ -25,28 +28,31 @@ _CARRIERS: dict[torch.dtype, torch.dtype] = {
     for dtype, row in _DTYPES.items()
     if row.kind == "opaque"
 }
-"""torch stores these and cannot copy all of them between strides: their bits travel as integers."""
+"""Maps each opaque dtype to the integer dtype of the same size that carries its bits.
+
+torch can store the opaque dtypes but cannot copy all of them between different strides.
+"""
 
 
-# ------------------------------------------------------------------------------------ on a GPU
+# ------------------------------------------------------------------------------------ GPU staging
 class Gpu:
-    """What staging needs of a GPU; tests put one together without.
+    """The CUDA calls that staging needs. Tests substitute a fake that runs without a GPU.
 
-    Tensors go through pinned host memory, in step with the streams of whoever calls: a contribution has
-    arrived on the host before the op is posted, and a result on the GPU before the op is done. So whoever
-    waited for the op may use the tensor on any stream.
+    CUDA tensors are staged through pinned host memory, synchronized with the caller's stream. An input has
+    reached the host before its op is posted, and a result has reached the GPU before its op completes. After
+    waiting for the op, the caller can therefore use the tensor on any stream.
     """
 
     def pinned(self, like: Tensor) -> Tensor:
-        """A contiguous host tensor of that shape and dtype, from torch's cache of page-locked memory."""
+        """Allocate a contiguous tensor with the shape and dtype of ``like`` from torch's pinned cache."""
         return torch.empty(like.shape, dtype=like.dtype, pin_memory=True)
 
     def mark(self, device: torch.device) -> Any:
-        """An event: the end of all that the caller's current stream has been given so far."""
+        """Record an event that completes after all work queued so far on the caller's current stream."""
         return torch.cuda.current_stream(device).record_event()
 
     def side(self, device: torch.device) -> Any:
-        """A stream apart from the caller's; torch keeps a pool of them."""
+        """Return a stream from torch's pool that is separate from the caller's."""
         return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
 
     def using(self, stream: Any) -> AbstractContextManager[object]:
@@ -57,8 +63,12 @@ GPU = Gpu()
 
 
 def fetch(tensor: Tensor, gpu: Gpu = GPU) -> Tensor:
-    """A copy in pinned memory. It runs on the caller's current stream, so after what computes the tensor."""
-    # Resolved there: copying would conjugate on the host, which does not wait for the transfer.
+    """Copy a CUDA tensor to pinned memory and wait for the copy.
+
+    The copy runs on the caller's current stream, so it follows the kernels that compute the tensor.
+    """
+    # Resolve the conj and neg bits on the GPU. Otherwise `copy_` would conjugate on the host without waiting
+    # for the transfer.
     tensor = tensor.detach().resolve_conj().resolve_neg()
     staged = gpu.pinned(tensor)
     staged.copy_(tensor, non_blocking=True)
@@ -67,18 +77,18 @@ def fetch(tensor: Tensor, gpu: Gpu = GPU) -> Tensor:
 
 
 class Landing:
-    """Where a result for ``tensor`` is collected (``staged``), and the way from there."""
+    """A pinned host buffer (``staged``) that receives the result for a CUDA tensor."""
 
     def __init__(self, tensor: Tensor, gpu: Gpu = GPU) -> None:
         self._tensor = tensor.detach()
         self._gpu = gpu
-        # What the caller has queued may still use the old contents.
+        # Kernels that the caller has already queued may still use the tensor's old contents.
         self._before = gpu.mark(tensor.device)
         self.staged = gpu.pinned(tensor)
 
     def put(self) -> None:
-        """Copy to the GPU, and return when it is there. Any thread."""
-        # A stream apart: the thread that completes the op has none of the caller's.
+        """Copy the staged result to the GPU and wait for the copy. May be called from any thread."""
+        # Use a side stream, because the thread that completes the op does not have the caller's stream.
         stream = self._gpu.side(self._tensor.device)
         stream.wait_event(self._before)
         with self._gpu.using(stream):
@@ -88,35 +98,41 @@ class Landing:
 
 # --------------------------------------------------------------------------- from tensor to bytes
 def dtype_name(tensor: Tensor) -> str:
-    """Our name of the tensor's dtype; ``UnsupportedType`` where it has none, or is not dense."""
+    """Return frogzmq's name for the tensor's dtype.
+
+    Raises:
+        UnsupportedType: If the tensor is not dense, is quantized, or has an unsupported dtype or device.
+    """
     if tensor.is_nested:
         raise UnsupportedType(
-            "nested tensors are not supported; pass their parts (.unbind()) or .to_padded_tensor()"
+            "Nested tensors are not supported. Pass the result of .unbind() or .to_padded_tensor() instead."
         )
     if tensor.layout is not torch.strided:
         raise UnsupportedType(
-            f"{tensor.layout} tensors are not supported; call .to_dense() before the collective"
+            f"Tensors with layout {tensor.layout} are not supported. Call .to_dense() before the collective."
         )
-    row = _DTYPES.get(tensor.dtype)
+    dtype = _DTYPES.get(tensor.dtype)
     if tensor.is_quantized:
         raise UnsupportedType(
-            f"quantised tensors ({tensor.dtype}) are not supported: their scale is not among their "
-            "bytes; pass .int_repr() or .dequantize()"
+            f"Quantized tensors ({tensor.dtype}) are not supported, because their scale is not part of "
+            "their data. Pass the result of .int_repr() or .dequantize() instead."
         )
-    if row is None:
-        raise UnsupportedType(f"dtype {tensor.dtype} is not supported; known: {', '.join(DTYPES)}")
+    if dtype is None:
+        raise UnsupportedType(
+            f"The dtype {tensor.dtype} is not supported. The supported dtypes are {', '.join(DTYPES)}."
+        )
     if tensor.device.type not in ("cpu", "cuda"):
-        raise UnsupportedType(f"tensors on {tensor.device} are not supported, only cpu and cuda")
-    return row.name
+        raise UnsupportedType(f"Tensors on {tensor.device} are not supported. Use a CPU or CUDA tensor.")
+    return dtype.name
 
 
 def is_plain(tensor: Tensor) -> bool:
-    """Whether the tensor's memory, read from start to end, is its elements in order."""
+    """Return whether the tensor is in host memory that holds exactly its elements, in logical order."""
     return tensor.is_cpu and tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg()
 
 
 class _Memory:
-    """Lends a tensor's memory to numpy, and keeps the tensor."""
+    """Exposes a tensor's memory to numpy through the array interface, and keeps the tensor alive."""
 
     __slots__ = ("__array_interface__", "tensor")
 
@@ -127,17 +143,17 @@ class _Memory:
 
 
 def as_bytes(plain: Tensor) -> Bytes:
-    """The memory of a plain CPU tensor as a one-dimensional byte array (no copy; keeps it alive)."""
+    """Return a zero-copy, one-dimensional byte view of a plain tensor. The view keeps the tensor alive."""
     size = plain.nbytes
     if not size:
         return np.empty(0, np.uint8)
-    # Not `.numpy()`: it takes three times as long, knows fewer dtypes, and forbids the storage to be resized
-    # ever after, which FSDP does to its parameters.
+    # `.numpy()` would take three times as long and supports fewer dtypes. It also permanently prevents the
+    # storage from being resized, which FSDP does to its parameters.
     return np.asarray(_Memory(plain, size))
 
 
 def read(tensor: Tensor) -> Bytes:
-    """The tensor's elements in order, as bytes: its own memory if plain, else a copy made now."""
+    """Return the tensor's elements as bytes: a view if the tensor is plain, and a copy otherwise."""
     if is_plain(tensor):
         return as_bytes(tensor)
     tensor = carried(tensor.detach())
@@ -147,30 +163,34 @@ def read(tensor: Tensor) -> Bytes:
 
 
 def touches(output: Tensor, start: int, end: int) -> bool:
-    """Whether the output may be written anywhere in the memory ``start:end``."""
+    """Return whether writing to ``output`` may modify the address range ``start:end``."""
     if output.is_contiguous():
         return output.data_ptr() < end and start < output.data_ptr() + output.nbytes
     storage = output.untyped_storage()
     return storage.data_ptr() < end and start < storage.data_ptr() + storage.nbytes()
 
 
-def apart(tensor: Tensor, outputs: Sequence[Tensor], place: int = 0) -> Bytes:
-    """``read``, but a copy made now where an output may be written into the tensor's own memory: the front
-    of a result may stand there before the last of the tensor has been read.
+def apart(tensor: Tensor, outputs: Sequence[Tensor], safe_address: int = 0) -> Bytes:
+    """Like ``read_bytes``, but copy the tensor if one of ``outputs`` may overlap it.
 
-    At ``place`` the tensor may stand: the same bytes are written there.
+    The start of a result can be written before the end of the input has been read. No copy is needed if the
+    tensor starts at ``safe_address``, because the op writes the tensor's own bytes there. 0 means that there
+    is no such address.
     """
     data = read(tensor)
     start = tensor.data_ptr()
-    if start == place or not is_plain(tensor):
+    if start == safe_address or not is_plain(tensor):
         return data
     return data.copy() if any(touches(out, start, start + tensor.nbytes) for out in outputs) else data
 
 
 def joined(tensors: Sequence[Tensor], output: Tensor) -> Bytes:
-    """The tensors' bytes one after the other: their own memory where it lies so, as views of one tensor do
-    (``chunk``, ``split``), and ``output`` is elsewhere; else a copy made now."""
-    start = tensors[0].data_ptr()  # the last one's would be 0 where that is empty
+    """Return the concatenated bytes of ``tensors``.
+
+    The result is a view if the tensors are adjacent in memory, as the results of ``chunk`` and ``split`` are,
+    and do not overlap ``output``. Otherwise several tensors are copied into a new array.
+    """
+    start = tensors[0].data_ptr()  # Use the first tensor, because an empty last tensor would have address 0.
     if _adjacent(tensors) and not touches(output, start, start + sum(tensor.nbytes for tensor in tensors)):
         return read(tensors[0].detach().as_strided((sum(tensor.numel() for tensor in tensors),), (1,)))
     pieces = [read(tensor) for tensor in tensors]
@@ -178,100 +198,111 @@ def joined(tensors: Sequence[Tensor], output: Tensor) -> Bytes:
 
 
 def _adjacent(tensors: Sequence[Tensor]) -> bool:
-    """Whether plain tensors of one dtype lie end to start in one storage, in this order."""
+    """Return whether the tensors are plain, have one dtype, and follow each other in one storage."""
     first = tensors[0]
     if not first.numel() or not all(is_plain(t) and t.dtype == first.dtype for t in tensors):
         return False
     storage = first.untyped_storage().data_ptr()
-    at = first.storage_offset()
+    expected_offset = first.storage_offset()
     for tensor in tensors:
-        if tensor.untyped_storage().data_ptr() != storage or tensor.storage_offset() != at:
+        if tensor.untyped_storage().data_ptr() != storage or tensor.storage_offset() != expected_offset:
             return False
-        at += tensor.numel()
+        expected_offset += tensor.numel()
     return True
 
 
 def premultiplied(tensor: Tensor, opts: Any) -> Tensor:
-    """A new tensor: this one times the factor that the options (or the ``ReduceOp``) of a PREMUL_SUM carry.
+    """Return a new tensor that is ``tensor`` times the PREMUL_SUM factor in ``opts`` (or in a ``ReduceOp``).
 
-    A factor is the rank's own business, others may have others, and a plain sum follows, as in NCCL. The
-    factor is rounded to the tensor's dtype, and so is the product, once.
+    As in NCCL, each rank applies its own factor, which may differ between ranks, and an ordinary sum follows.
+    The factor is rounded to the tensor's dtype, and the product is rounded once.
     """
     try:
         factor: Any = getattr(opts, "reduceOp", opts).factor
     except (AttributeError, RuntimeError):
         raise BadTensor(
-            "PREMUL_SUM without a factor; make the op by torch.distributed._make_nccl_premul_sum(factor)"
+            "PREMUL_SUM requires a factor. Create the reduce op with "
+            "torch.distributed._make_nccl_premul_sum(factor)."
         ) from None
     if not isinstance(factor, Tensor):
         factor = torch.tensor(factor, dtype=torch.float64)
     if factor.numel() != 1 or factor.is_complex():
         raise BadTensor(
-            f"the factor of PREMUL_SUM must be one real number, got a tensor of shape "
-            f"{tuple(factor.shape)} and {factor.dtype}"
+            f"The PREMUL_SUM factor must be a single real number, but got a tensor of shape "
+            f"{tuple(factor.shape)} and dtype {factor.dtype}."
         )
     tensor = tensor.detach()
-    parts = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
-    scale = factor.detach().reshape(()).to(tensor.device, parts.dtype)
-    if parts.dtype in (torch.float32, torch.float64):
-        product = parts * scale
+    real_view = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
+    scale = factor.detach().reshape(()).to(tensor.device, real_view.dtype)
+    if real_view.dtype in (torch.float32, torch.float64):
+        product = real_view * scale
     else:
-        # Both are narrow enough for float32 to hold the product exactly; torch cannot multiply float8.
-        product = (parts.float() * scale.float()).to(parts.dtype)
+        # Multiply in float32, which holds the product of two narrow floats exactly. torch cannot multiply
+        # float8 directly.
+        product = (real_view.float() * scale.float()).to(real_view.dtype)
     return torch.view_as_complex(product) if tensor.is_complex() else product
 
 
 # --------------------------------------------------------------------------- from bytes to tensor
 def carried(tensor: Tensor) -> Tensor:
+    """View a tensor with an opaque dtype as integers of the same size. Other tensors are returned as is."""
     carrier = _CARRIERS.get(tensor.dtype)
     return tensor if carrier is None else tensor.view(carrier)
 
 
 def check_output(tensor: Tensor) -> None:
-    """``BadTensor`` where elements (may) share memory, as expanded ones do: writing them has no meaning."""
-    reach = 0
+    """Raise ``BadTensor`` if the tensor's elements may share memory, as those of an expanded tensor do.
+
+    Writing a result to such a tensor has no defined outcome.
+    """
+    max_offset = 0
     axes = sorted((s, n) for n, s in zip(tensor.shape, tensor.stride(), strict=True) if n > 1)
     for stride, count in axes if tensor.numel() else ():
-        # Smaller strides first: each axis must step beyond everything that the ones before it reach.
-        if stride <= reach:
+        # The axes are sorted by stride. Each stride must exceed the largest offset that earlier axes reach.
+        if stride <= max_offset:
             raise BadTensor(
-                f"the output tensor of shape {tuple(tensor.shape)} and strides "
-                f"{tuple(tensor.stride())} has elements that share memory (an expanded tensor?); pass a "
-                ".clone() or .contiguous() of it"
+                f"The output tensor with shape {tuple(tensor.shape)} and strides {tuple(tensor.stride())} "
+                "has elements that share memory, as an expanded tensor does. Pass the result of .clone() "
+                "or .contiguous() instead."
             )
-        reach += stride * (count - 1)
+        max_offset += stride * (count - 1)
 
 
 def write_into(tensors: Sequence[Tensor]) -> tuple[list[Bytes], Callable[[], None] | None]:
-    """Where result bytes for ``tensors`` go, and what puts them into place afterwards (None: nothing)."""
+    """Prepare ``tensors`` to receive a result.
+
+    Returns one byte buffer per tensor, and a function to call once the buffers are filled. That function
+    copies staged results into the tensors that are not plain. It is None if all tensors are plain.
+    """
     sinks: list[Bytes] = []
-    later: list[Callable[[], None]] = []
+    write_backs: list[Callable[[], None]] = []
     for tensor in tensors:
         if is_plain(tensor):
             sinks.append(as_bytes(tensor))
             continue
         check_output(tensor)
         target = carried(tensor.detach())
-        landing = Landing(target) if target.is_cuda else HostLanding(target)
-        later.append(landing.put)
-        sinks.append(as_bytes(landing.staged))
-    if not later:
+        staging = Landing(target) if target.is_cuda else HostLanding(target)
+        write_backs.append(staging.put)
+        sinks.append(as_bytes(staging.staged))
+    if not write_backs:
         return sinks, None
 
     def finish() -> None:
-        for put in later:
-            put()
+        for write_back in write_backs:
+            write_back()
 
     return sinks, finish
 
 
 class HostLanding:
-    """Where a result for a tensor with gaps or in another order is collected, and the way from there."""
+    """A contiguous buffer (``staged``) that receives the result for a CPU tensor that is not plain."""
 
     def __init__(self, tensor: Tensor) -> None:
         self._tensor = tensor
         self.staged = torch.empty(tensor.shape, dtype=tensor.dtype)
 
     def put(self) -> None:
-        with torch.inference_mode(self._tensor.is_inference()):  # only there may such a tensor be written
+        # An inference tensor can be written only in inference mode.
+        with torch.inference_mode(self._tensor.is_inference()):
             self._tensor.copy_(self.staged)

@@ -1,16 +1,18 @@
-"""Handles of running operations: torch's ``Work`` over one operation or several, and their futures.
+"""torch ``Work`` handles for one or several operations in flight, and their futures.
 
-Futures are made on demand only (they cost more than a small op). They are completed on threads that may
-block, since callbacks of communication hooks wait for further collectives.
+Futures are created only on demand, because a future costs more than a small op. They are completed on threads
+that are allowed to block, because the callbacks of DDP communication hooks wait for further collectives.
 
-**An error keeps its type on every way out.** ``Work.wait`` raises it in Python, and that is what ``dist.*``,
-functional collectives and FSDP call. DDP's reducer does not: when the backward pass ends, it takes the
-*value* of a future in C++. There an error that a callback raised is a plain ``RuntimeError`` (torch keeps its
-text only), and one given to ``set_exception`` ends the process, because the reducer looks for a tensor in it.
-So a future that fails is given a tensor, ``Undelivered``. In Python ``wait`` and ``value`` raise the error in
-its place. The reducer cannot but read the tensor to get gradients out of it; that calls Python, which has the
-engine raise the error after the reducer is done. So it does not matter whether an operation fails before the
-pass ends or while it is waited for.
+**Errors keep their type on every path to the caller.** ``dist.*``, functional collectives and FSDP call
+``Work.wait``, which raises the error in Python. DDP's reducer instead reads the *value* of a future in C++ at
+the end of the backward pass. On that path, an error raised by a callback becomes a plain ``RuntimeError``
+with only the message preserved. An error passed to ``set_exception`` crashes the process, because the reducer
+expects a tensor.
+
+A failed future is therefore completed with an ``ErrorTensor``. In Python, ``wait`` and ``value`` raise the
+error instead of returning that tensor. The reducer has to read the tensor to extract the gradients, which
+calls back into Python. That callback makes the autograd engine raise the error once the reducer has finished.
+The outcome is the same whether the operation fails before the end of the pass or during the final wait.
 """
 
 from __future__ import annotations
@@ -46,14 +48,14 @@ from frogzmq.client.progress import progress
 from frogzmq.core.events import ANY_RANK
 from frogzmq.errors import FrogError as PlainError
 
-IDLE_S = 30.0
+IDLE_S = 30.0  # A thread that completes futures exits after it has been idle this long.
 MAX_THREADS = 32
-"""Callbacks that wait for each other's collectives need a thread each; more than a few is a design error."""
+"""Each callback that blocks on a collective needs its own thread. Needing many indicates a design error."""
 
 
 @untraced
 class Undelivered(torch.Tensor):
-    """Stands where a result should be: whoever computes with it gets the error instead."""
+    """A placeholder for the result of a failed operation. Computing with it raises the operation's error."""
 
     error: BaseException
 
@@ -67,17 +69,18 @@ class Undelivered(torch.Tensor):
     def __torch_dispatch__(  # type: ignore[override]
         cls, func: Any, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        """Raise, or in a backward pass let it end with zeros and have the engine raise then.
+        """Raise the error, or defer it if DDP is reading a bucket during a backward pass.
 
-        What is raised here while the engine ends a pass would be lost if that runs on a GPU's thread, and DDP
-        would take the pass for one that goes on.
+        In that case the pass finishes with zeros and the autograd engine raises the error afterwards. An
+        error raised directly would be lost if the engine finishes the pass on a GPU thread, and DDP would
+        consider the pass still running.
         """
-        error = next(each.error for each in tree_leaves((args, kwargs)) if isinstance(each, cls))
-        blank = _BLANK.get(func)
-        if blank is None or torch._C._current_graph_task_id() < 0:
+        error = next(leaf.error for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, cls))
+        substitute = _BLANK.get(func)
+        if substitute is None or torch._C._current_graph_task_id() < 0:
             raise error
         torch.autograd.Variable._execution_engine.queue_callback(partial(_raise, error))
-        return blank(*args)
+        return substitute(*args)
 
 
 _BLANK: dict[Any, Callable[..., torch.Tensor]] = {
@@ -85,7 +88,10 @@ _BLANK: dict[Any, Callable[..., torch.Tensor]] = {
     torch.ops.aten.slice.Tensor: lambda _, dim, start, end, *step: torch.zeros(end - start),
     torch.ops.aten.copy_.default: lambda target, *_: target,
 }
-"""How DDP reads a bucket: dense parameters by the first two, sparse ones by the third."""
+"""Substitutes for the ops with which DDP reads a bucket.
+
+DDP uses ``as_strided`` and ``slice`` for dense parameters, and ``copy_`` for sparse ones.
+"""
 
 
 @untraced
@@ -100,23 +106,27 @@ def _unwrap(value: object) -> None:
 
 @untraced
 class FrogFuture(torch.futures.Future[Any]):
-    """A future whose error keeps its type, through ``then`` too (see the module)."""
+    """A future that preserves the type of its error, also through ``then``. See the module docstring."""
 
     def __init__(self, tensors: Sequence[torch.Tensor] = (), devices: Sequence[torch.device] = ()) -> None:
-        """For a value on ``devices`` or those of ``tensors``: torch keeps a GPU's streams in step."""
+        """Create a future for a value on ``devices`` or on the CUDA devices of ``tensors``.
+
+        torch synchronizes the streams of those devices.
+        """
         self._devices = [*devices, *dict.fromkeys(t.device for t in tensors if t.is_cuda)]
         super().__init__(devices=list(self._devices))
 
-    def settle(self, value: Callable[[], Any]) -> None:
-        """Complete with what ``value`` returns, or with the error that it raises."""
+    def settle(self, compute: Callable[[], Any]) -> None:
+        """Complete the future with the result of ``compute()``, or with the error that it raises."""
         try:
-            self.set_result(value())  # which torch refuses where it is on another GPU than the future
-        except BaseException as error:  # as torch does: what waits must hear of it, whatever it is
+            # torch rejects a result on a GPU that is not among the future's devices.
+            self.set_result(compute())
+        except BaseException as error:  # As in torch, waiters must receive any kind of error.
             self._set_unwrap_func(_unwrap)
             self.set_result(Undelivered.of(error))
 
     def then(self, callback: Callable[[torch.futures.Future[Any]], Any]) -> FrogFuture:
-        """See ``torch.futures.Future``: other errors than ours become a ``RuntimeError``, as there."""
+        """Chain a callback. As in torch, its errors become ``RuntimeError``; frogzmq errors are kept."""
         child = FrogFuture(devices=self._devices)
 
         def run() -> Any:
@@ -136,7 +146,10 @@ _last_pass = -1
 
 
 def count_step(group: GroupHandle) -> None:
-    """An op was called. A step is a backward pass that calls any, as those of DDP and FSDP do."""
+    """Count a training step if the op just posted is the first one in the current backward pass.
+
+    A step is a top-level backward pass that posts at least one op, as those of DDP and FSDP do.
+    """
     global _last_pass
     task = torch._C._current_graph_task_id()
     if task > _last_pass and not is_inner_pass():
@@ -145,9 +158,10 @@ def count_step(group: GroupHandle) -> None:
 
 
 def wait_before_ddp(work: Work) -> bool:
-    """Where DDP's reducer calls ``get_future``: wait when the backward pass ends, just before DDP does.
+    """If DDP's reducer is calling ``get_future``, queue a wait for ``work`` at the end of the backward pass.
 
-    Its C++ hears no Ctrl-C, and no profile shows it waiting.
+    This wait runs just before the reducer's own wait in C++, which ignores Ctrl-C and does not appear in
+    profiles. Returns whether the caller is the reducer.
     """
     if torch._C._current_graph_task_id() >= 0 and _is_reducer(sys._getframe(1).f_back):
         torch.autograd.Variable._execution_engine.queue_callback(partial(_wait, work))
@@ -156,53 +170,57 @@ def wait_before_ddp(work: Work) -> bool:
 
 
 def _is_reducer(caller: FrameType | None) -> bool:
-    """Whether no Python is between a call and the backward pass: communication hooks may not want to wait.
+    """Return whether the call comes directly from the backward pass, with no Python frame in between.
 
-    Nor does DDP at the end of an inner pass. There is no caller on a GPU's thread.
+    Communication hooks are excluded because they may not want to wait. Nested backward passes are excluded
+    because DDP does not wait at their end. ``caller`` is None on a GPU's autograd thread.
     """
     return caller is None or (caller.f_code is _engine_run_backward.__code__ and not is_inner_pass())
 
 
 def _wait(work: Work) -> None:
-    with suppress(PlainError):  # the future has it, too
+    with suppress(PlainError):  # The future also carries the error.
         work.wait()
 
 
 class GroupWork(Work):
-    """What torch asks of any work of ours; ``outputs`` are the tensors that hold its result."""
+    """Base class of frogzmq's ``Work`` handles. ``outputs`` are the tensors that hold the result."""
 
     outputs: Sequence[torch.Tensor]
     _name: str
     _future: FrogFuture | None = None
 
     def is_over(self) -> bool:
-        """Whether it is completed as far as is known: unlike ``is_completed``, this changes nothing."""
+        """Return whether the work is known to be complete. Unlike ``is_completed``, this does not poll."""
         raise NotImplementedError
 
     def synchronize(self) -> None:
-        """The same as ``wait``: results on a GPU are complete when the op is."""
+        """Equivalent to ``wait``, because results have reached the GPU by the time the op completes."""
         self.wait()
 
     def result(self) -> list[torch.Tensor]:
         if not self.is_completed():
-            raise FrogError(f"{self._name}: result() before the operation is complete; call wait() first")
+            raise FrogError(
+                f"{self._name}: result() was called before the operation completed. Call wait() first."
+            )
         return self._finish()
 
     def _finish(self) -> list[torch.Tensor]:
+        """Return the outputs of the completed work, or raise its error."""
         error = self.exception()
         if error is not None:
             raise error
         return list(self.outputs)
 
     def source_rank(self) -> int:
-        raise FrogError(f"{self._name}: source_rank() has no meaning for this operation")
+        raise FrogError(f"{self._name}: source_rank() is not defined for this operation.")
 
     def _source_rank(self) -> int:
         return self.source_rank()
 
 
 class FrogWork(GroupWork):
-    """One collective or message; ``root`` is the rank that the data comes from, if it is one."""
+    """The ``Work`` of one collective or message. ``root`` is the op's root rank, or -1 if it has none."""
 
     def __init__(
         self,
@@ -219,7 +237,11 @@ class FrogWork(GroupWork):
 
     @waiting
     def wait(self, timeout: Duration | None = None) -> bool:
-        """``timeout`` (None, zero or negative: the op's own) bounds this wait only: the op goes on."""
+        """Wait for the op to complete.
+
+        ``timeout`` limits only this wait, and the op continues after it expires. If it is None, zero or
+        negative, the op's own timeout applies.
+        """
         seconds = None if timeout is None else to_seconds(timeout)
         try:
             self._op.wait(seconds if seconds is None or seconds > 0 else None)
@@ -249,10 +271,12 @@ class FrogWork(GroupWork):
         by_ddp = wait_before_ddp(self)
         if self._future is None:
             future = self._future = FrogFuture(self.outputs)
-            if by_ddp and not isinstance(self._op, MessageHandle):  # C++ alone has it: nothing blocks
-                # With `static_graph`, the first pass's buckets come when it is over, and DDP waits at once.
-                later = torch._C._current_autograd_node() is not None
-                self._op.add_done_callback(lambda _: future.settle(self._finish), waited=later)
+            # Only C++ holds DDP's future, so no callback can block and it can be completed inline.
+            if by_ddp and not isinstance(self._op, MessageHandle):
+                # With `static_graph`, the first iteration's buckets are reduced after the backward pass has
+                # ended, and DDP waits for them immediately.
+                waits_later = torch._C._current_autograd_node() is not None
+                self._op.add_done_callback(lambda _: future.settle(self._finish), waited=waits_later)
             else:
                 self._op.add_done_callback(lambda _: completer.submit(lambda: future.settle(self._finish)))
         return self._future
@@ -260,15 +284,17 @@ class FrogWork(GroupWork):
     def source_rank(self) -> int:
         if isinstance(self._op, MessageHandle) and self._op.receives:
             if self._op.source == ANY_RANK:
-                raise FrogError(f"{self._name}: source_rank() before the message has come; call wait() first")
+                raise FrogError(
+                    f"{self._name}: source_rank() was called before the message arrived. Call wait() first."
+                )
             return self._op.source
         return self._root if self._root >= 0 else super().source_rank()
 
 
 class JointWork(GroupWork):
-    """Done when all of ``works`` are; fails as the first of them that failed.
+    """A ``Work`` that completes when all of ``works`` have. Its error is that of the first failed one.
 
-    ``finish`` runs once, when somebody asks for the result.
+    ``finish`` runs once, the first time that the caller waits for the result or requests it.
     """
 
     def __init__(
@@ -287,7 +313,7 @@ class JointWork(GroupWork):
 
     @waiting
     def wait(self, timeout: Duration | None = None) -> bool:
-        """Each of the works may take ``timeout`` (None: its own)."""
+        """Wait for all works. ``timeout`` applies to each one separately; None means each work's own."""
         for work in self._works:
             work.wait(timeout)
         self._complete()
@@ -312,8 +338,8 @@ class JointWork(GroupWork):
     def get_future(self) -> FrogFuture:
         if self._future is None:
             future = self._future = FrogFuture(self.outputs)
-            parts = [work.get_future() for work in self._works]
-            torch.futures.collect_all(parts).add_done_callback(lambda _: future.settle(self._finish))
+            futures = [work.get_future() for work in self._works]
+            torch.futures.collect_all(futures).add_done_callback(lambda _: future.settle(self._finish))
         wait_before_ddp(self)
         return self._future
 
@@ -324,14 +350,18 @@ class JointWork(GroupWork):
 
     def _complete(self) -> None:
         if self._then is not None:
-            with self._lock:  # a second thread must not go on before the first one is done
+            with self._lock:  # A second thread must not return before the first has finished the callback.
                 if self._then is not None:
                     self._then()
                     self._then = None
 
 
 class Completer:
-    """Threads that complete futures: as many as block at once, gone when idle or stopped."""
+    """A thread pool that completes futures.
+
+    It starts a thread whenever all existing ones are busy, up to ``MAX_THREADS``. Threads exit when they are
+    idle or the pool is stopped. A None in the job queue asks one thread to exit.
+    """
 
     def __init__(self) -> None:
         self._reset()
@@ -345,9 +375,9 @@ class Completer:
         self._waiting = 0
 
     def submit(self, job: Callable[[], None]) -> None:
-        """Run ``job`` soon, on a thread that it may block."""
+        """Run ``job`` on a pool thread. The job is allowed to block."""
         if self._pid != os.getpid():
-            self._reset()  # a forked child has none of the threads
+            self._reset()  # A forked child does not inherit the threads.
         with self._lock:
             self._waiting += 1
             if self._waiting > self._idle and len(self._threads) < MAX_THREADS:
@@ -359,15 +389,15 @@ class Completer:
 
     def _run(self) -> None:
         while True:
-            told = True
+            was_dequeued = True
             try:
                 job = self._jobs.get(timeout=IDLE_S)
             except queue.Empty:
                 job = None
-                told = False
+                was_dequeued = False
             with self._lock:
                 if job is None and self._waiting:
-                    if told:  # to end, but not before somebody has taken what waits
+                    if was_dequeued:  # Requeue the stop request, so that the pending jobs run first.
                         self._jobs.put(None)
                     continue
                 self._idle -= 1
@@ -380,7 +410,7 @@ class Completer:
                 self._idle += 1
 
     def stop(self) -> None:
-        """Let all threads finish what they do and end (called at shutdown and at exit)."""
+        """Stop all threads after their remaining jobs. Called at shutdown and at exit."""
         if self._pid != os.getpid():
             return
         with self._lock:

@@ -1,1 +1,1 @@
-"""How ranks meet, by every way that torch has for it."""
+"""Rendezvous for each mechanism that torch offers: init methods, stores and ``torchrun``."""

@@ -1,10 +1,12 @@
-"""``frogzmq://JOB?size=N``, and ``env://`` under a launcher of ours: ranks meet with no store to begin with.
+"""The ``frogzmq://JOB?size=N`` init method, and ``env://`` under a frogzmq launcher.
 
-``init_process_group("frogzmq", init_method="frogzmq://digits?size=4")`` on four processes, on any machines
-whose peers know each other: they agree on who is which rank. A rank that is given is kept to.
+Neither needs a store server. If four processes on paired machines call
+``init_process_group("frogzmq", init_method="frogzmq://digits?size=4")``, they find each other and agree on
+their ranks. A process that specifies a rank gets that rank.
 
-With ``size=2:8`` a round begins with as many as are there. Processes that destroy their world and make it
-again form the next round, together with those that have come meanwhile.
+With a range such as ``size=2:8``, a rendezvous round starts with the processes that are available. Processes
+that destroy their default group and create it again form the next round, together with any that have arrived
+in the meantime.
 """
 
 from __future__ import annotations
@@ -35,44 +37,51 @@ logger = logging.getLogger("frogzmq")
 
 Rendezvous = Iterator[tuple[Store, int, int]]
 DEFAULT_TIMEOUT = timedelta(minutes=30)
-LAST_CALL_S = 3.0  # with enough processes and room for more: how long to wait for another one
-REPORT_S = 5.0  # how soon a rank says that it waits for the master; later on it does so less often
-ANSWER_S = 5.0  # most that one try to reach the master may take, after shorter ones: for crowded lines
-NAME_S = 10.0  # how long a master's name may be unknown: name servers hiccup
+LAST_CALL_S = 3.0  # How long to wait for another process once the minimum size is reached.
+REPORT_S = 5.0  # Delay before the first warning about waiting for the master. Later ones are less frequent.
+# Upper bound on the timeout of one connection attempt to the master. Early attempts use shorter timeouts,
+# which grow for the sake of congested links.
+ANSWER_S = 5.0
+NAME_S = 10.0  # How long to retry if the master's host name does not resolve. DNS can fail briefly.
 
 _clients: dict[tuple[int, str], Client] = {}
-"""By process and job (or a launcher's round): whose store this process's world was made with."""
+"""The client behind the default group's store. The key is (PID, job name or the launcher's round ID)."""
 _gone: dict[tuple[int, str], dict[int, str]] = {}
-"""The same: which ranks have left the job since it began, and how."""
+"""The ranks that have left the job since it started, each with the reason. Keyed like ``_clients``."""
 _uses: dict[tuple[int, str], int] = {}
-"""How often this process has used a launcher's store for a world of its own."""
+"""How many default groups this process has created with a launcher's store. Keyed like ``_clients``."""
 
 
 def meet_by_name(url: str, timeout: timedelta = DEFAULT_TIMEOUT, **_: Any) -> Rendezvous:
-    """torch's handler for ``frogzmq://``; yields the store, this process's rank, and the size."""
+    """torch's rendezvous handler for ``frogzmq://``. Yields (store, rank, world size)."""
     yield _meet(url, timeout)
-    raise RuntimeError("frogzmq:// does not support another rendezvous by the same call")
+    raise RuntimeError("The frogzmq:// handler cannot repeat a rendezvous. Call init_process_group again.")
 
 
 @surfaced()
 def _meet(url: str, timeout: timedelta) -> tuple[Store, int, int]:
+    """Join the job that ``url`` names and block until a round forms. Returns (store, rank, world size)."""
     parts = urlparse(url)
     query = {name: values[-1] for name, values in parse_qs(parts.query, keep_blank_values=True).items()}
     job = job_name(unquote(parts.netloc + parts.path).strip("/"))
     (low, high), rank = _size(url, query), _number(url, "rank", query.pop("rank", "-1"), -1)
     last_call_s = _last_call(url, query.pop("last_call", None), to_seconds(timeout))
     if query:
-        raise ConfigError(f"{url}: unknown {', '.join(query)}; known: size, rank, last_call")
+        raise ConfigError(
+            f"{url}: Unknown parameters: {', '.join(query)}. The supported ones are size, rank and last_call."
+        )
     if low < high and rank >= 0:
-        raise ConfigError(f"{url}: with a range of sizes each round deals the ranks anew; give no rank")
+        raise ConfigError(
+            f"{url}: If size is a range, ranks are reassigned in every round. Do not specify a rank."
+        )
     key = (os.getpid(), job)
-    before = _clients.pop(key, None)
-    if before is not None:
-        before.close(True, "its process begins anew")
+    previous_client = _clients.pop(key, None)
+    if previous_client is not None:
+        previous_client.close(True, "the process is rejoining the job")
     client = Client()
     client.jobs.on_note = lambda text: logger.warning("%s", text)
-    gone: dict[int, str] = {}
-    client.jobs.on_news = lambda news: gone.update({news.seat: news.text})
+    departures: dict[int, str] = {}
+    client.jobs.on_news = lambda departure: departures.update({departure.seat: departure.text})
     request = JobJoin(
         job=job,
         slots=1,
@@ -85,35 +94,31 @@ def _meet(url: str, timeout: timedelta) -> tuple[Store, int, int]:
     try:
         formed = client.jobs.join(request)
     except BaseException:
-        client.close(False, "it did not come about")
+        client.close(False, "the rendezvous failed")
         raise
     _clients[key] = client
-    _gone[key] = gone
+    _gone[key] = departures
     return FrogStore.of(client, formed, timeout), formed.here, len(formed.seats)
 
 
 def waiting() -> int:
-    """How many processes, or launchers, wait to be let into the job of this process's world.
-
-    0 where that was made neither by ``frogzmq://`` nor under a launcher of ours. Only this machine's peer is
-    asked, so ranks may hear of a newcomer at different times: agree by a collective before acting on it.
-    """
+    """Return the number of processes or launchers that are waiting to join this process's job."""
     with surfaced():
         for key, client in list(_clients.items()):
             if key[0] == os.getpid():
-                # A launcher's ranks are not participants of its job, so they ask by round.
+                # Ranks started by a launcher are not participants of its job, so they query by round ID.
                 return client.queries.round(key[1]).waiting if key in _uses else client.jobs.waiting()
     return 0
 
 
 def departed() -> dict[int, str]:
-    """Ranks that have left the job by which this process's world is made, and how each did."""
-    jobs = [gone for key, gone in _gone.items() if key in _clients and key[0] == os.getpid()]
-    return {rank: text for gone in jobs for rank, text in gone.items()}
+    """Return the ranks that have left the job behind this process's default group, each with the reason."""
+    jobs = [departures for key, departures in _gone.items() if key in _clients and key[0] == os.getpid()]
+    return {rank: text for departures in jobs for rank, text in departures.items()}
 
 
 def world_failed(reason: str) -> None:
-    """The world of this process was not made: its next try is to find the others where this one looked."""
+    """Clean up after a failed ``init_process_group``, so that a retry uses the same store prefix."""
     for key in [key for key in _clients if key[0] == os.getpid()]:
         _clients.pop(key).close(False, reason)
         _gone.pop(key, None)
@@ -122,23 +127,28 @@ def world_failed(reason: str) -> None:
 
 
 def world_ended() -> None:
-    """The world of this process was destroyed: leave its job, and the peer, which may then end."""
+    """Leave the job after the default group is destroyed. Disconnecting also allows the peer to exit."""
     for key in [key for key in _clients if key[0] == os.getpid()]:
         _clients.pop(key).close(True, "destroyed")
         _gone.pop(key, None)
 
 
 def _size(url: str, query: dict[str, str]) -> tuple[int, int]:
-    """The least and the most ranks that a round may have."""
+    """Remove the size parameters from ``query`` and return the minimum and maximum number of ranks."""
     if ":" in query.get("size", ""):
         if query.pop("world_size", "-1") != "-1":
-            raise ConfigError(f"{url}: with a range of sizes each round has its own; give no world_size")
+            raise ConfigError(
+                f"{url}: If size is a range, each round determines its world size. Do not specify world_size."
+            )
         return as_range(query.pop("size"), f"{url}: size")
-    given = [_number(url, name, query.pop(name), 1) for name in ("size", "world_size") if name in query]
-    given = [size for size in given if size > 0]
-    if len(set(given)) != 1:
-        raise ConfigError(f"{url}: say once how many ranks the job has, as in frogzmq://digits?size=4")
-    return given[0], given[0]
+    sizes = [_number(url, name, query.pop(name), 1) for name in ("size", "world_size") if name in query]
+    sizes = [size for size in sizes if size > 0]
+    if len(set(sizes)) != 1:
+        raise ConfigError(
+            f"{url}: The number of ranks is missing or ambiguous. Specify it once, as in "
+            "frogzmq://digits?size=4."
+        )
+    return sizes[0], sizes[0]
 
 
 def _last_call(url: str, text: str | None, timeout_s: float) -> float:
@@ -149,86 +159,102 @@ def _last_call(url: str, text: str | None, timeout_s: float) -> float:
     except ValueError:
         seconds = math.nan
     if not 0 <= seconds < timeout_s:
-        raise ConfigError(f"{url}: last_call must be seconds, from 0 to below the timeout of {timeout_s:g}")
+        raise ConfigError(
+            f"{url}: last_call must be a number of seconds that is at least 0 and less than the timeout "
+            f"({timeout_s:g} s)."
+        )
     return seconds
 
 
-def _number(url: str, name: str, text: str, least: int) -> int:
+def _number(url: str, name: str, text: str, minimum: int) -> int:
+    """Parse an integer parameter of the URL. -1 is always accepted, because torch uses it for "unset"."""
     try:
         number = int(text)
     except ValueError:
-        raise ConfigError(f"{url}: {name}={text} is not a number") from None
-    if number != -1 and not least <= number <= MEMBERS:
-        raise ConfigError(f"{url}: {name} must be from {max(0, least)} to {MEMBERS}")
+        raise ConfigError(f"{url}: {name}={text} is not an integer.") from None
+    if number != -1 and not minimum <= number <= MEMBERS:
+        raise ConfigError(f"{url}: {name} must be between {max(0, minimum)} and {MEMBERS}.")
     return number
 
 
 def open_store(
     host: str, port: int, rank: int, world_size: int, timeout: timedelta, use_libuv: bool = True
 ) -> Store:
-    """torch's store at a master address, as its handlers for ``env://`` and ``tcp://`` make it.
+    """Open the ``TCPStore`` at a master address, in place of torch's code for ``env://`` and ``tcp://``.
 
-    Theirs waits in C++ until the master listens, and on the master until everybody has come: for minutes,
-    without a word, deaf to Ctrl-C. Here a rank says what it waits for; who is missing is said when the group
-    forms.
+    torch's version blocks in C++ until the master listens, and on the master until all ranks have connected.
+    That can take minutes, prints nothing and ignores Ctrl-C. This version logs what it is waiting for.
+    Missing ranks are reported later, while the group forms.
     """
     if not 0 <= port < 1 << 16:
-        raise ValueError(f"port must be from 0 to 65535, not {port} (MASTER_PORT, or init_method)")
+        raise ValueError(
+            f"The port must be between 0 and 65535, but got {port}. Check MASTER_PORT or init_method."
+        )
     env = environment()
-    # A launcher serves at the address that it gives; a script may name another one, where rank 0 does.
-    launcher = env.get("TORCHELASTIC_USE_AGENT_STORE") == "True" and (
+    # A launcher hosts the store at the address that it exports. If the script names a different address,
+    # rank 0 hosts the store there.
+    launcher_is_server = env.get("TORCHELASTIC_USE_AGENT_STORE") == "True" and (
         (env.get("MASTER_ADDR"), env.get("MASTER_PORT")) == (host, str(port))
     )
-    hosts = rank == 0 and not launcher
-    if not hosts:
+    is_server = rank == 0 and not launcher_is_server
+    if not is_server:
         with surfaced():
             _await_master(host, port, to_seconds(timeout))
     return TCPStore(
-        host, port, world_size, hosts, timeout, wait_for_workers=False, multi_tenant=True, use_libuv=use_libuv
+        host,
+        port,
+        world_size,
+        is_server,
+        timeout,
+        wait_for_workers=False,
+        multi_tenant=True,
+        use_libuv=use_libuv,
     )
 
 
 def _await_master(host: str, port: int, timeout_s: float) -> None:
-    begin = time.monotonic()
-    pause = 0.01
-    report = REPORT_S
+    """Block until ``host:port`` accepts a TCP connection. Raises ``PeerUnreachable`` on timeout."""
+    start = time.monotonic()
+    retry_delay_s = 0.01
+    next_warning_s = REPORT_S
     while True:
         try:
-            patience = max(1.0, min(0.5 * (time.monotonic() - begin), ANSWER_S))
-            socket.create_connection((host, port), timeout=patience).close()
+            connect_timeout_s = max(1.0, min(0.5 * (time.monotonic() - start), ANSWER_S))
+            socket.create_connection((host, port), timeout=connect_timeout_s).close()
             return
         except OSError as error:
-            why = error.strerror or str(error)
-            unknown = isinstance(error, socket.gaierror)
-        waited = time.monotonic() - begin
-        if waited >= timeout_s or (unknown and waited >= NAME_S):
+            reason = error.strerror or str(error)
+            dns_failed = isinstance(error, socket.gaierror)
+        waited = time.monotonic() - start
+        if waited >= timeout_s or (dns_failed and waited >= NAME_S):
             raise PeerUnreachable(
-                f"nobody listens at {host}:{port} (MASTER_ADDR and MASTER_PORT, or init_method) after "
-                f"{waited:.0f} s: {why}. Rank 0 or the launcher must run there and be reached by it"
+                f"Cannot connect to the store at {host}:{port} after {waited:.0f} s: {reason}. Check "
+                "MASTER_ADDR and MASTER_PORT, or init_method. Rank 0 or the launcher must be running and "
+                "reachable at that address."
             )
-        if waited >= report:
-            report = waited + min(2 * report, 30.0)
-            logger.warning("waiting for rank 0 or the launcher at %s:%d (%s)", host, port, why)
-        time.sleep(min(pause, max(0.0, timeout_s - waited)))
-        pause = min(1.5 * pause, 0.25)
+        if waited >= next_warning_s:
+            next_warning_s = waited + min(2 * next_warning_s, 30.0)
+            logger.warning("Waiting for rank 0 or the launcher at %s:%d (%s).", host, port, reason)
+        time.sleep(min(retry_delay_s, max(0.0, timeout_s - waited)))
+        retry_delay_s = min(1.5 * retry_delay_s, 0.25)
 
 
 def meet_by_environment(
-    original: Callable[..., Rendezvous], url: str, timeout: timedelta = DEFAULT_TIMEOUT, **more: Any
+    original: Callable[..., Rendezvous], url: str, timeout: timedelta = DEFAULT_TIMEOUT, **kwargs: Any
 ) -> Rendezvous:
-    """torch's handler for ``env://``, which uses the store of the launcher where that is one of ours."""
+    """torch's rendezvous handler for ``env://``. Under a frogzmq launcher, it uses that launcher's store."""
     env = environment()
     query = {name: values[-1] for name, values in parse_qs(urlparse(url).query).items()}
     if env.get("FROGZMQ_NNODES") and "RANK" not in env and "rank" not in query:
         text = (
-            f"this script was started by `frogzmq run --nnodes {env['FROGZMQ_NNODES']}`, which gives no "
-            "ranks: a range is for scripts with frogzmq.Team. Use frogzmq.Team instead of "
-            "init_process_group, or give --nnodes one number"
+            f"This script was started by `frogzmq run --nnodes {env['FROGZMQ_NNODES']}`, which does not "
+            "assign ranks, because a range is meant for scripts that use frogzmq.Team. Use frogzmq.Team "
+            "instead of init_process_group, or pass a single number to --nnodes."
         )
         raise surface(ConfigError(text))
     round_id, machines = store_from_environment()
     if not round_id:
-        yield from original(url, timeout=timeout, **more)
+        yield from original(url, timeout=timeout, **kwargs)
         return
     rank = int(query.get("rank") or env["RANK"])
     size = int(query.get("world_size") or env["WORLD_SIZE"])
@@ -238,6 +264,6 @@ def meet_by_environment(
     key = (os.getpid(), round_id)
     _clients[key] = client
     _uses[key] = _uses.get(key, 0) + 1
-    if _uses[key] > 1:  # a second world of this process: not to find what the first one left
+    if _uses[key] > 1:  # A later default group must not see the keys that an earlier one left behind.
         store = PrefixStore(f"world {_uses[key]}", store)
     yield store, rank, size

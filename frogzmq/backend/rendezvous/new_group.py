@@ -1,33 +1,40 @@
-"""How the ranks of a new group meet: through the store that torch hands to the creator.
+"""Rendezvous for a new process group, through the store that torch passes to the backend.
 
-A store outlives processes: a launcher's, a file. So a rank's claim holds for one *generation* of the group,
-and a generation ends once, by one write that only the first can make. Keys of generation g:
+A store can outlive the processes that use it, for example if it is a file or belongs to a launcher. A claim
+on a rank is therefore valid for only one *generation* of the group. A generation ends exactly once, with a
+compare-and-set that only the first writer wins. Generation g uses these keys:
 
-* ``g/R``: who has rank R. Written once, by whoever comes first.
-* ``g/here`` counts them; who makes it full writes ``g/all``, a random name for the group to be.
-* ``g/yes``: whoever sees that name tells its peer that it joins that group, and then agrees, once.
-* ``g/end``: the outcome, written once. Who agrees last writes that the group is *formed*; whoever leaves, or
-  finds somebody dead, that it is *not*. Then all who still want to meet do so in generation g + 1.
+* ``g/R``: the claim on rank R. It is written once, by the first process that claims the rank.
+* ``g/here``: the number of claims. The process that completes the count writes ``g/all``, a random session
+  name for the proposed group.
+* ``g/yes``: the number of votes. A process that sees the session name tells its peer that it is joining that
+  group, and then votes once.
+* ``g/end``: the outcome, written once. The last process to vote writes that the group has *formed*. A process
+  that leaves, or finds that another has died, writes that it has *not* formed. The remaining processes then
+  continue with generation g + 1.
 
-Why no two groups ever mix, whatever is left in the store and whoever is slow:
+Two groups never mix, regardless of stale keys and slow processes, for these reasons:
 
-* A formed group has all who hold a rank in its generation, and each of them agreed after the last had come.
-  So all lived at one time, nobody who was dead before is in it, and everyone reads the same members, as ranks
-  never change hands.
-* A process that leaves writes the outcome first. If the group was formed before that, it is a member and goes
-  on; else nobody takes it for one.
-* A member that dies from then on is missed by its peer, which knows already that it was to come. So the peers
-  also have the last word where the store itself is gone by then: whoever left told them.
-* Ranks that were told different sizes of the world see it in each other's claims, and all hear both sizes.
-* Nobody reads what is left of an earlier group: its generation has ended, or ends as soon as somebody finds a
-  rank held by a dead process. Names of groups are random, so their peers cannot take one for another.
+* A formed group consists of all processes that hold a rank in its generation, and each of them voted after
+  the last one arrived. They were therefore all alive at the same time, and no process that died earlier is a
+  member. All of them read the same member list, because claims never change.
+* A process writes the outcome before it leaves. If the group had already formed, the process is a member and
+  continues. Otherwise no other process considers it a member.
+* If a member dies after voting, its peer detects the failure, because the peer already knows that the process
+  is joining. The peers also decide the outcome if the store has disappeared by then, because a process that
+  left has notified its peer.
+* Claims include the world size. If ranks were started with different sizes, all of them get an error that
+  names both sizes.
+* No process uses the keys of an earlier group. That generation has ended, or ends as soon as a process finds
+  a rank held by a dead process. Session names are random, so peers cannot confuse two groups.
 
-Whether a process lives is seen on its own kernel at once (``ThisProcess``). Elsewhere a rank that waits
-writes ``g/R/beat`` every second; and the peers know who has left the world (``Liveness``). A death ends the
-generation for those who lived through it, with an error that names it. What was dead before they began is a
-leftover of an earlier start, for which others may have been started: it only ends the generation.
+A process on the same kernel is checked for liveness directly (``ThisProcess``). For processes elsewhere, a
+waiting rank writes a heartbeat to ``g/R/beat`` every second, and the peers know which ranks have left the
+default group (``Liveness``). A failure ends the generation. Processes that were already running when it
+happened get an error that names the failed process. A process that died before they started is stale state
+from an earlier launch and may have been replaced, so its failure ends the generation without an error.
 
-Waiting means to look, with short pauses: torch's own waits cannot be interrupted, and tell of every time-out.
+All waits poll the store, because torch's blocking waits cannot be interrupted and log every timeout.
 """
 
 from __future__ import annotations
@@ -55,44 +62,46 @@ from frogzmq.wire.messages import Identity, Member
 
 logger = logging.getLogger("frogzmq")
 
-# between looks at the store, each 1.5 times the one before
+# The delay between polls of the store grows by a factor of 1.5 from the minimum to the maximum.
 FIRST_PAUSE_S = 0.0005
 LONGEST_PAUSE_S = 0.2
-LOOK_S = 1.0  # how often a rank that waits says that it lives, and looks whether the others do
-SILENT_S = 15.0  # a process on another kernel that gives no sign for so long is dead: as a silent machine is
+LOOK_S = 1.0  # How often a waiting rank writes its heartbeat and checks that the others are alive.
+# A process on another kernel counts as dead after this long without a heartbeat, like a silent machine.
+SILENT_S = 15.0
+# After a failure, rank 0 (which usually hosts the store) lingers this long so that the other ranks can read
+# the error. The longer time applies to a mismatch, because some ranks may not have arrived yet.
 HEAR_S = 1.0
 MISMATCH_HEAR_S = 4.0
-"""How long rank 0, which mostly has the store, lets the others read there why the group failed; the second
-where they are still to come."""
-CLAIM_S = 4.0  # how long a second claimant of a rank waits for a sign of a first one on another kernel
-# how soon a rank says who is missing, and how often later on
+# How long a second claimant of a rank waits for a heartbeat from a first claimant on another kernel.
+CLAIM_S = 4.0
+# The delay before the first warning about missing ranks, and the longest interval between later warnings.
 REPORT_S = 5.0
 LONGEST_REPORT_S = 30.0
-# when a rank that waits looks for what the others may be doing instead
+# When a waiting rank first checks whether the missing ranks are waiting elsewhere, and how often after that.
 FIRST_ASK_S = 2.0
 ASK_S = 5.0
-LOOKS_PER_S = 20_000  # most that all ranks together ask of the store: large groups look less often
+LOOKS_PER_S = 20_000  # Limits the store reads of all ranks together, so large groups check less often.
 _CONTEXT = "frogzmq 2026 v1 group id"
 
 StoreRecord = dict[str, Any]
 
 
 class Meeting(NamedTuple):
-    """What a rank knows afterwards: the group's id (hex) and its members, by rank."""
+    """The outcome of a rendezvous: the group's ID in hex, and its members in rank order."""
 
     gid: str
     members: list[Member]
 
 
 class Liveness:
-    """What this machine's peer knows of other processes; here: nothing."""
+    """The local peer's knowledge of other processes. This base class reports nothing."""
 
     def gone(self) -> Mapping[int, str]:
-        """Members that have left the world or its job, and how; by rank in the group."""
+        """Return the members that have left the default group or its job, as {group rank: reason}."""
         return {}
 
     def at_work(self, pid: int) -> bool:
-        """Whether a process of this machine takes part in any group."""
+        """Return whether the local process ``pid`` is a member of any group."""
         return False
 
 
@@ -101,58 +110,75 @@ def meet(
     name: str,
     rank: int,
     size: int,
-    who: Identity,
+    identity: Identity,
     timeout_s: float,
     ranks: Sequence[int],
     liveness: Liveness | None,
     offer: Callable[[Meeting], Any],
 ) -> tuple[Meeting, Any]:
-    """Publish this rank and wait for all others; return what ``offer`` did for the group that came about.
+    """Publish this rank in the store and wait until all other ranks have arrived.
 
-    ``offer`` gives this rank's word to its peer that it joins a group; its ``leave`` takes that back.
+    Args:
+        store: The store that torch created for the group.
+        name: The group's name, which is equal on all ranks.
+        rank: This process's rank in the group.
+        size: The number of ranks in the group.
+        identity: The identity of the local peer.
+        timeout_s: How long to wait for the other ranks.
+        ranks: The global ranks of the members, or empty for the default group. torch numbers groups per
+            process, so groups with different members can share a name unless every rank creates every group.
+        liveness: The local peer's knowledge of other processes, if available.
+        offer: Tells the local peer that this rank is joining a group. It returns an object whose ``leave``
+            method withdraws the offer.
 
-    ``ranks``: the group's members as the whole job numbers them. torch counts names per process, so groups of
-    other members may bear the same name where not every rank makes every group.
+    Returns:
+        The group that formed, and the value that ``offer`` returned for it.
 
-    ``DuplicateIdentity`` where another living process has claimed ``rank`` (within 5 s, naming it);
-    ``VersionMismatch`` where a rank speaks another protocol; ``RankLost`` where one died meanwhile;
-    ``DeadlineExceeded`` after ``timeout_s``, naming who is missing; ``Mismatch`` where ranks wait for each
-    other in different groups (within 20 s).
+    Raises:
+        DuplicateIdentity: If another live process has claimed ``rank``. Raised within 5 s; names the process.
+        VersionMismatch: If a rank uses a different protocol version.
+        RankLost: If a rank dies during the rendezvous.
+        DeadlineExceeded: If ranks are still missing after ``timeout_s``. The message lists them.
+        Mismatch: If ranks disagree about the world size, or wait for each other in different groups. The
+            latter is raised within 20 s.
     """
-    here = ThisProcess()
-    member = Member(rank=rank, pid=here.pid, host=here.host, who=who)
+    process = ThisProcess()
+    member = Member(rank=rank, pid=process.pid, host=process.host, who=identity)
     record = {"member": member.model_dump(mode="json"), "software": own()}
     offers: list[tuple[Meeting, Any]] = []
 
-    def all_here(session: str, records: dict[int, StoreRecord]) -> Any:
+    def on_all_present(session: str, records: dict[int, StoreRecord]) -> Any:
         compare(name, rank, records)
         try:
             members = [Member.model_validate_json(json.dumps(records[r]["member"])) for r in range(size)]
         except (KeyError, ValueError) as error:
             raise errors.WireError(
-                f"group {name!r}: the store holds a malformed member record: {error}"
+                f"The store holds a malformed member record for group {name!r}: {error}"
             ) from None
-        met = Meeting(blake3(session.encode(), derive_key_context=_CONTEXT).hexdigest(16), members)
-        offers.append((met, offer(met)))
+        formed = Meeting(blake3(session.encode(), derive_key_context=_CONTEXT).hexdigest(16), members)
+        offers.append((formed, offer(formed)))
         return offers[-1][1]
 
-    # The part of the store that belongs to one group, whatever it is called on each rank. With
-    # ``use_local_synchronization`` torch names a group by its members and by how many groups the process has
-    # had, which need not be equal on all. So such groups are told apart by their members alone, and by their
-    # order: the second group of some members on one rank is the second on all.
+    # Choose a store prefix that is equal on all members, even if torch's name for the group is not. With
+    # ``use_local_synchronization``, torch derives the name from the members and from the number of groups
+    # that the process has created, which can differ between ranks. Such groups are identified only by their
+    # members and their order: the second group with the same members on one rank is the second on all ranks.
     scope = f"{'group' if is_hashed(name) else name} of {_members(ranks)}" if ranks else "world"
-    part = PrefixStore(f"frogzmq {scope}", world_store(store, ranks) or store)
-    with DeadlockCheck(store, name, ranks, rank, here.token) as deadlock:
+    group_store = PrefixStore(f"frogzmq {scope}", world_store(store, ranks) or store)
+    with DeadlockCheck(store, name, ranks, rank, process.token) as deadlock:
         checks = FirstReleaseCheck(store, name, ranks, rank, record), deadlock
-        RankMeeting(part, name, rank, size, record, here, all_here, checks, liveness).run(timeout_s)
+        RankMeeting(group_store, name, rank, size, record, process, on_all_present, checks, liveness).run(
+            timeout_s
+        )
     return offers[-1]
 
 
-_told_at = 0.0  # when this process last ended a meeting, since the boot: what was dead by then is no news
+# When this process last finished a rendezvous, in seconds since boot. Earlier failures are stale.
+_told_at = 0.0
 
 
 class RankMeeting:
-    """One rank's way through the generations of a group (see the module), until one is formed."""
+    """Takes one rank through the generations of a group until one forms. See the module docstring."""
 
     def __init__(
         self,
@@ -161,8 +187,8 @@ class RankMeeting:
         rank: int,
         size: int,
         record: StoreRecord,
-        here: ThisProcess,
-        all_here: Callable[[str, dict[int, StoreRecord]], Any],
+        process: ThisProcess,
+        on_all_present: Callable[[str, dict[int, StoreRecord]], Any],
         checks: Sequence[DeadlockCheck | FirstReleaseCheck] = (),
         liveness: Liveness | None = None,
     ) -> None:
@@ -171,26 +197,27 @@ class RankMeeting:
         self._rank = rank
         self._size = size
         self._record = record
-        self._here = here
+        self._here = process
         self._checks = checks
         self._liveness = liveness or Liveness()
-        self._all_here = all_here  # called with the name of the group to be, and with every rank's record
+        self._all_here = on_all_present  # Called with the session name and every rank's record.
         self._offered: Any = None
-        self._since = max(here.begun, _told_at)
+        self._since = max(process.begun, _told_at)
         self._number = 0
         self._claimed = self._agreed = self._looked = False
-        self._dead_here = 0  # how many who held a rank when the generation ended are known to be dead
-        self._lived = False  # the generation was seen to be open: how it ends concerns this rank
-        self._claims: dict[int, StoreRecord] = {}  # who has which rank in this generation, as far as seen
-        self._awaited: set[int] = set()  # ranks not there yet when this one looked: who comes is no leftover
+        self._dead_here = 0  # How many of the ended generation's claimants are known to be dead.
+        self._lived = False  # This rank saw the generation open, so its outcome applies to this rank.
+        self._claims: dict[int, StoreRecord] = {}  # The claims read so far in this generation, by rank.
+        # Ranks that were seen unclaimed in this generation. A later claim on one of them cannot be stale.
+        self._awaited: set[int] = set()
         self._pulses: dict[tuple[int, int], tuple[str, float, bool]] = {}
-        """Last sign of life by generation and rank, when it came, and whether another had come before."""
-        self._met: set[int] = set()  # ranks that were here in any generation: they may be on their way
+        """Maps (generation, rank) to (last heartbeat, when it was first read, whether it ever changed)."""
+        self._met: set[int] = set()  # Ranks seen in any generation. They may be about to join this one.
         self._quit: dict[int, StoreRecord] = {}
-        """Ranks that gave up waiting, and with what words: they may try again as long as they live."""
+        """The outcome written by each rank that timed out. Such a rank may retry while its process lives."""
 
     def run(self, timeout_s: float) -> None:
-        """Return when a group is formed with this rank in it: the last that ``all_here`` was told of."""
+        """Block until a group forms with this rank. It is the last group passed to ``on_all_present``."""
         global _told_at
         now = self._here.clock()
         self._timeout_s = timeout_s
@@ -211,88 +238,99 @@ class RankMeeting:
             _told_at = self._here.uptime()
 
     def _let_hear(self, *, to_come: bool) -> None:
-        """The store ends with the process that has it, and the others are to read there what happened."""
+        """Acknowledge the failure and, on rank 0, wait briefly until the other ranks have read it too.
+
+        The store disappears with the process that hosts it, which is usually rank 0. With
+        ``await_all_ranks``, rank 0 also waits for ranks that have not arrived yet.
+        """
         try:
-            heard = self._keys.add(self._key("heard"), 1)
-            until = self._here.clock() + (MISMATCH_HEAR_S if to_come else HEAR_S)
-            while self._rank == 0 and self._claimed and self._here.clock() < until:
-                here = self._keys.add(self._key("here"), 0) - self._dead_here
-                if heard >= (self._size if to_come else here):
+            acks = self._keys.add(self._key("heard"), 1)
+            deadline = self._here.clock() + (MISMATCH_HEAR_S if to_come else HEAR_S)
+            while self._rank == 0 and self._claimed and self._here.clock() < deadline:
+                live_claims = self._keys.add(self._key("here"), 0) - self._dead_here
+                if acks >= (self._size if to_come else live_claims):
                     return
                 self._here.sleep(LONGEST_PAUSE_S / 10)
-                heard = self._keys.add(self._key("heard"), 0)
-        except RuntimeError as problem:  # it is gone already
-            logger.debug("group %r: the store is gone: %s", self._name, problem)
+                acks = self._keys.add(self._key("heard"), 0)
+        except RuntimeError as store_error:  # The store is already gone.
+            logger.debug("The store of group %r is no longer reachable: %s", self._name, store_error)
 
     def _key(self, *parts: object) -> str:
         return "/".join(map(str, (self._number, *parts)))
 
     # ------------------------------------------------------------------ one generation
     def _generation(self) -> bool:
-        """Take part in the current generation; True where the group is formed."""
+        """Take part in the current generation. Return True if the group formed."""
         self._claims = {}
         self._awaited = set()
         self._claimed = self._agreed = self._lived = formed = False
-        why = "the group did not come about"
+        reason = "the rendezvous failed"
         try:
             formed = self._claim() and self._wait()
         except BaseException as error:
-            why = reason_of(error)
+            reason = reason_of(error)
             if not isinstance(error, RuntimeError) or isinstance(error, errors.FrogError):
                 formed = self._claimed and self._leave(error)
                 if not formed:
                     raise
-            elif self._agreed:  # who has the store was done with the group before this rank had looked again
+            # The store is gone, but this rank has voted. The store's host may have finished with the group
+            # before this rank polled again, so the peers decide the outcome.
+            elif self._agreed:
                 formed = True
             else:
                 master = f"rank 0 ({_process(self._claims[0])})" if 0 in self._claims else "rank 0"
                 raise errors.RankLost(
-                    f"the store by which the ranks of group {self._name!r} meet is gone, and so is who has "
-                    f"it, the launcher or {master}: {str(error).partition(chr(10))[0]}"
+                    f"Lost the rendezvous store of group {self._name!r}. The process that hosts it, either "
+                    f"the launcher or {master}, has exited: {str(error).partition(chr(10))[0]}"
                 ) from None
         finally:
             if self._offered is not None and not formed:
-                self._offered.leave(False, why)
+                self._offered.leave(False, reason)
             self._offered = None
         return formed
 
     def _claim(self) -> bool:
-        """Claim this rank, which no other living process may have; False where the generation has ended."""
-        mine = self._record | {"token": self._here.token, "life": self._here.life(), "size": self._size}
-        holder = self._keys.put(self._key(self._rank), mine)
-        self._claimed = holder == mine
+        """Claim this rank in the current generation. Return False if the generation has ended.
+
+        Raises ``DuplicateIdentity`` if another live process holds the rank.
+        """
+        own_claim = self._record | {"token": self._here.token, "life": self._here.life(), "size": self._size}
+        holder = self._keys.put(self._key(self._rank), own_claim)
+        self._claimed = holder == own_claim
         if self._claimed:
-            if self._keys.add(self._key("here"), 1) >= self._size:  # more: a larger start has left claims
+            # The count can exceed the size if an earlier, larger launch left claims behind.
+            if self._keys.add(self._key("here"), 1) >= self._size:
                 self._keys.put(self._key("all"), secrets.token_hex(16))
             return True
-        until = self._here.clock() + CLAIM_S
-        pause = FIRST_PAUSE_S
+        deadline = self._here.clock() + CLAIM_S
+        poll_interval_s = FIRST_PAUSE_S
         while self._keys.look(self._key("end")) is None:
-            lives = holder["token"] != self._here.token and self._lives(self._rank, holder)
-            if lives:
+            alive = holder["token"] != self._here.token and self._lives(self._rank, holder)
+            if alive:
                 raise self._taken(holder)
-            if lives is False or self._here.clock() >= until:
-                self._end({"text": f"{_process(holder)} had rank {self._rank} and is gone"})
+            if alive is False or self._here.clock() >= deadline:
+                self._end({"text": f"The {_process(holder)} held rank {self._rank} and has exited."})
                 break
-            self._here.sleep(pause)
-            pause = min(1.5 * pause, LONGEST_PAUSE_S)
+            self._here.sleep(poll_interval_s)
+            poll_interval_s = min(1.5 * poll_interval_s, LONGEST_PAUSE_S)
         return False
 
     def _taken(self, holder: StoreRecord) -> errors.DuplicateIdentity:
         return errors.DuplicateIdentity(
-            f"rank {self._rank} of group {self._name!r} belongs to {_process(holder)}; process "
-            f"{self._here.pid} on host {_machine(self._record)} claims it too. Give each process its own "
-            "rank (RANK, or the rank argument)"
+            f"Rank {self._rank} of group {self._name!r} belongs to {_process(holder)}, but process "
+            f"{self._here.pid} on machine {_machine(self._record)} also claims it. Give each process a "
+            "different rank, using RANK or the rank argument."
         )
 
     def _wait(self) -> bool:
-        pause = FIRST_PAUSE_S
+        """Poll until the generation ends, voting once all ranks are present. Return True if it formed."""
+        poll_interval_s = FIRST_PAUSE_S
         while True:
             session = None if self._agreed else self._keys.look(self._key("all"))
             if session is not None and self._everybody():
                 self._offered = self._all_here(session, self._claims)
                 self._agreed = True
-                pause = FIRST_PAUSE_S
+                poll_interval_s = FIRST_PAUSE_S
                 if self._keys.add(self._key("yes"), 1) == self._size:
                     return self._ended(self._end({"formed": True}))
             end = self._keys.look(self._key("end"))
@@ -308,11 +346,16 @@ class RankMeeting:
                 self._beat_at = now + LOOK_S
             if now >= self._look_at:
                 self._look()
-            self._here.sleep(max(0.0, min(pause, self._deadline - now)))
-            pause = min(1.5 * pause, LONGEST_PAUSE_S / 10 if self._agreed else LONGEST_PAUSE_S)
+            self._here.sleep(max(0.0, min(poll_interval_s, self._deadline - now)))
+            poll_interval_s = min(
+                1.5 * poll_interval_s, LONGEST_PAUSE_S / 10 if self._agreed else LONGEST_PAUSE_S
+            )
 
     def _everybody(self) -> bool:
-        """Read every rank's claim; False where somebody of another size has one or has counted."""
+        """Read every rank's claim. Return False if one is missing or has a different world size.
+
+        A claim can be missing despite a full count if a launch with a different size also incremented it.
+        """
         keys = [self._key(rank) for rank in range(self._size)]
         if not self._keys.has(keys):
             return False
@@ -321,34 +364,35 @@ class RankMeeting:
         return all(claim["size"] == self._size for claim in self._claims.values())
 
     def _compare_sizes(self) -> None:
-        """``Mismatch`` where a living process has another size; a dead one is left of another start."""
+        """Raise ``Mismatch`` if a live process claims a different world size. A dead one's claim is stale."""
         for rank, record in self._claims.items():
             if record["size"] != self._size and self._lives(rank, record):
                 raise self._sizes(f"{record['size']} for rank {rank} ({_process(record)})")
 
-    def _sizes(self, theirs: str) -> errors.Mismatch:
+    def _sizes(self, other_size_text: str) -> errors.Mismatch:
         return errors.Mismatch(
-            f"group {self._name!r}: the world size is {self._size} for {self._me()} and {theirs}; give all "
-            "ranks the same one (WORLD_SIZE, or the world_size argument)"
+            f"The ranks of group {self._name!r} disagree about the world size: it is {self._size} for "
+            f"{self._me()} and {other_size_text}. Set the same WORLD_SIZE or world_size argument on all "
+            "ranks."
         )
 
     def _me(self) -> str:
-        return f"rank {self._rank} (process {self._here.pid} on host {_machine(self._record)})"
+        return f"rank {self._rank} (process {self._here.pid} on machine {_machine(self._record)})"
 
-    # ---------------------------------------------------------------------- its outcome
+    # ---------------------------------------------------------------------- the generation's outcome
     def _end(self, outcome: StoreRecord) -> StoreRecord:
-        """End the generation with ``outcome``, unless it has ended; return how it did."""
-        said = {"kernel": self._here.kernel, "at": self._here.uptime(), "by": self._here.token, **outcome}
-        end: StoreRecord = self._keys.put(self._key("end"), said)
-        if end == said:
-            self._keys.add("generation", 1)  # so that who comes later need not go through all
+        """End the generation with ``outcome`` unless it has already ended. Return the outcome that won."""
+        proposed = {"kernel": self._here.kernel, "at": self._here.uptime(), "by": self._here.token, **outcome}
+        end: StoreRecord = self._keys.put(self._key("end"), proposed)
+        if end == proposed:
+            self._keys.add("generation", 1)  # Processes that arrive later can skip this generation.
         return end
 
     def _ended(self, end: StoreRecord) -> bool:
-        """Whether the group is formed. Raise what ended the generation, if it concerns this rank."""
+        """Return whether the group formed, or raise the outcome's error if it applies to this rank."""
         if end.get("formed"):
-            if self._claimed and not self._agreed:  # the others count fewer ranks than there are
-                raise self._sizes("another one for others")
+            if self._claimed and not self._agreed:  # The others formed a smaller group without this rank.
+                raise self._sizes("different for other ranks")
             return self._claimed
         self._dead_here = int("dead" in end)
         if end.get("code") and (self._lived or self._is_news(end)):
@@ -358,41 +402,47 @@ class RankMeeting:
             self._met.add(end["quit"])
         return False
 
-    def _is_news(self, sign: Mapping[str, Any]) -> bool:
-        """Whether something happened on this kernel since this process began, or was last told."""
-        return bool(sign["kernel"]) and sign["kernel"] == self._here.kernel and sign["at"] >= self._since
+    def _is_news(self, event: Mapping[str, Any]) -> bool:
+        """Return whether an event happened on this kernel since this process's start or last rendezvous."""
+        return bool(event["kernel"]) and event["kernel"] == self._here.kernel and event["at"] >= self._since
 
     def _leave(self, error: BaseException) -> bool:
-        """This rank stops waiting: tell the others. True where the group was formed before, and it stays."""
+        """Record in the store that this rank is giving up because of ``error``.
+
+        Returns True if the group had already formed, in which case this rank remains a member.
+        """
         if isinstance(error, errors.FrogError):
             outcome: StoreRecord = {"code": type(error).__name__, "text": str(error)}
-            if isinstance(error, errors.DeadlineExceeded):  # it may try again
+            if isinstance(error, errors.DeadlineExceeded):  # A rank that timed out may retry.
                 outcome |= {"quit": self._rank, "life": self._here.life()}
         else:
-            text = f"{self._me()} stopped while group {self._name!r} formed: {reason_of(error)}"
+            text = (
+                f"The rendezvous failed because {self._me()} stopped while group {self._name!r} was "
+                f"forming: {reason_of(error)}"
+            )
             outcome = {"code": "RankLost", "text": text}
         try:
             end = self._end(outcome)
-        except Exception as problem:  # a store that is gone is the error already
-            logger.debug("group %r: cannot tell the others why this rank leaves: %s", self._name, problem)
+        except Exception as store_error:  # If the store is gone, that is already the error being handled.
+            logger.debug("Cannot tell group %r why this rank is leaving: %s", self._name, store_error)
             return False
         return bool(end.get("formed")) and self._agreed and isinstance(error, errors.FrogError)
 
-    # ------------------------------------------------------------------------ the others
+    # ------------------------------------------------------------------------ the other ranks
     def _look(self) -> None:
-        """See whether the others live, and say now and then who is missing."""
+        """Check that the other ranks are alive, and periodically log which ones are missing."""
         if self._number and not self._looked:
             self._look_back()
         self._looked = True
         self._read_claims()
         self._compare_sizes()
-        gone = {rank: text for rank, text in self._liveness.gone().items() if rank != self._rank}
-        if gone or self._here.clock() >= self._ask_at:
+        departed = {rank: text for rank, text in self._liveness.gone().items() if rank != self._rank}
+        if departed or self._here.clock() >= self._ask_at:
             self._ask_at = self._here.clock() + ASK_S
-            for check in self._checks:  # first: whoever left may have left for that reason
+            for check in self._checks:  # Run these first, because they may explain why a rank left.
                 check.look(self._missing())
-        for rank, text in gone.items():
-            raise errors.RankLost(f"rank {rank} of group {self._name!r} will not come: {text}")
+        for rank, text in departed.items():
+            raise errors.RankLost(f"Rank {rank} can no longer join group {self._name!r}: {text}")
         for rank, record in self._claims.items():
             if rank != self._rank and self._lives(rank, record) is False:
                 self._dead(rank, record)
@@ -400,7 +450,7 @@ class RankMeeting:
         for rank, end in self._quit.items():
             if rank not in self._claims and self._here.lives(end["life"]) is False:
                 raise errors.from_code(
-                    end["code"], f"{end['text']} (as rank {rank} found, whose process has ended)"
+                    end["code"], f"{end['text']} This was reported by rank {rank}, whose process has exited."
                 )
         now = self._here.clock()
         self._look_at = now + max(LOOK_S, self._size * self._size / LOOKS_PER_S)
@@ -408,7 +458,7 @@ class RankMeeting:
             self._report_s = min(2 * self._report_s, LONGEST_REPORT_S)
             self._report_at = now + self._report_s
             logger.warning(
-                "group %r: waiting for %s (%d of %d are here)%s",
+                "Group %r is waiting for %s (%d of %d ranks have joined).%s",
                 self._name,
                 _ranks(self._missing()),
                 len(self._claims),
@@ -426,72 +476,78 @@ class RankMeeting:
                 self._met.add(rank)
 
     def _lives(self, rank: int, record: StoreRecord) -> bool | None:
-        """Whether who claimed a rank lives; None: there was no sign of it yet."""
-        lives = self._here.lives(record["life"])
-        if lives is not None:
-            return lives
+        """Return whether the claimant of ``rank`` is alive, or None if that is not known yet."""
+        alive = self._here.lives(record["life"])
+        if alive is not None:
+            return alive
         now = self._here.clock()
         key = (self._number, rank)
         beat = self._keys.look(self._key(rank, "beat")) or ""
-        last, at, heard = self._pulses.get(key, (beat, now, False))
-        if beat != last:
-            last = beat
-            at = now
-            heard = True
-        self._pulses[key] = last, at, heard
-        return False if now - at >= SILENT_S else heard or None
+        last_beat, changed_at, has_changed = self._pulses.get(key, (beat, now, False))
+        if beat != last_beat:
+            last_beat = beat
+            changed_at = now
+            has_changed = True
+        self._pulses[key] = last_beat, changed_at, has_changed
+        return False if now - changed_at >= SILENT_S else has_changed or None
 
     def _dead(self, rank: int, record: StoreRecord) -> None:
-        """Somebody who was here is dead: that ends the generation, and the wait if it is news."""
-        life = dict(record["life"])
-        if self._here.lives(life) is None:
-            news = self._pulses[self._number, rank][2] or rank in self._awaited
+        """End the generation because the claimant of ``rank`` is dead, with an error if it died recently."""
+        process_info = dict(record["life"])
+        if self._here.lives(process_info) is None:
+            is_recent = self._pulses[self._number, rank][2] or rank in self._awaited
         else:
-            life["at"] = max(life["at"], float(self._keys.look(self._key(rank, "beat")) or 0))
-            news = self._is_news(life)
-        text = f"rank {rank} ({_process(record)}) died while group {self._name!r} formed"
-        outcome = {"code": "RankLost", "text": text} if news else {"text": f"{text}, before the others came"}
+            process_info["at"] = max(process_info["at"], float(self._keys.look(self._key(rank, "beat")) or 0))
+            is_recent = self._is_news(process_info)
+        text = f"Rank {rank} ({_process(record)}) died while group {self._name!r} was forming."
+        outcome = (
+            {"code": "RankLost", "text": text} if is_recent else {"text": f"{text} Its claim was stale."}
+        )
         self._end(outcome | {"dead": rank})
         self._met.discard(rank)
 
     def _look_back(self) -> None:
-        """Who comes late sees how the generation before this one ended, and who has this rank there."""
-        before = f"{self._number - 1}/"
-        end = self._keys.look(f"{before}end") or {}
+        """Check the previous generation, which a late process has missed.
+
+        Raises that generation's error if it is recent. If it formed a group in which another live process
+        still holds this rank, raises ``DuplicateIdentity``.
+        """
+        prefix = f"{self._number - 1}/"
+        end = self._keys.look(f"{prefix}end") or {}
         if not end.get("formed"):
             if end.get("code") and "quit" not in end and self._is_news(end):
                 raise errors.from_code(end["code"], end["text"])
             return
-        holder = self._keys.look(f"{before}{self._rank}")
+        holder = self._keys.look(f"{prefix}{self._rank}")
         if holder is None or holder["token"] == self._here.token:
             return
         if self._here.lives(holder["life"]) and self._liveness.at_work(int(holder["life"]["pid"])):
             raise self._taken(holder)
 
     def _missing(self) -> list[int]:
-        """Who never came; or, where everybody did once, who is not here now."""
+        """Return the ranks that never arrived or, if there are none, those absent from this generation."""
         ranks = range(self._size)
         return [r for r in ranks if r not in self._met] or [r for r in ranks if r not in self._claims]
 
     def _quitters(self) -> str:
         ranks = [rank for rank in self._quit if rank not in self._claims]
-        return f"; {_ranks(ranks)} had been here and gave up" if ranks else ""
+        return f" Earlier, {_ranks(ranks)} joined but timed out." if ranks else ""
 
     def _late(self) -> errors.DeadlineExceeded:
         missing = self._missing()
-        others = "".join(check.others(missing) for check in self._checks)
+        details = "".join(check.others(missing) for check in self._checks)
         return errors.DeadlineExceeded(
-            f"group {self._name!r} of {self._size} ranks was not complete after {self._timeout_s:g} s "
-            f"(timeout): missing {_ranks(missing)}; each must call init_process_group (or new_group) with "
-            f"this store, and reach it{self._quitters()}{others}"
+            f"Group {self._name!r} of {self._size} ranks did not form within the timeout of "
+            f"{self._timeout_s:g} s. It is missing {_ranks(missing)}. Every rank must be able to reach this "
+            f"store and must call init_process_group or new_group with it.{self._quitters()}{details}"
         )
 
 
 class Keys:
-    """JSON values in a store of torch's, of any kind, none of whose calls here waits for another rank."""
+    """Stores JSON values in any torch ``Store``. No method blocks until another rank has arrived."""
 
     def __init__(self, store: Store) -> None:
-        self._store: Any = store  # torch's stubs lack some calls
+        self._store: Any = store  # torch's stubs lack some methods.
 
     def add(self, key: str, amount: int) -> int:
         return int(self._store.add(key, amount))
@@ -500,38 +556,40 @@ class Keys:
         self._store.set(key, json.dumps(value))
 
     def put(self, key: str, value: Any) -> Any:
-        """Write ``value`` where nothing stands; return what stands there then."""
+        """Write ``value`` if the key is absent, and return the value that the key now holds."""
         text = json.dumps(value)
         try:
             return json.loads(self._store.compare_set(key, "", text))
         except RuntimeError as error:
             if "Not implemented" not in str(error):
                 raise
-        if self.add(f"{key}/taken", 1) == 1:  # a store written in Python that cannot compare
+        if self.add(f"{key}/taken", 1) == 1:  # Fallback for Python stores that lack compare_set.
             self._store.set(key, text)
         return json.loads(self._store.get(key))
 
     def look(self, key: str) -> Any:
-        """The value, or None where there is none."""
+        """Return the key's value, or None if the key is absent."""
         return json.loads(self._store.get(key)) if self.has([key]) else None
 
     def has(self, keys: list[str]) -> bool:
         return bool(self._store.check(keys))
 
     def read(self, keys: list[str]) -> list[Any]:
-        several = self._store.has_extended_api()
-        return [*map(json.loads, self._store.multi_get(keys) if several else map(self._store.get, keys))]
+        has_multi_get = self._store.has_extended_api()
+        return [
+            *map(json.loads, self._store.multi_get(keys) if has_multi_get else map(self._store.get, keys))
+        ]
 
 
-# ------------------------------------------------------------------------- processes and their lives
-_token = ("", 0)
+# ------------------------------------------------------------------------- process liveness
+_token = ("", 0)  # (random token, PID that created it). The PID reveals a fork.
 
 
 class ThisProcess:
-    """This process and its clocks, and whether others live; tests play many of them in one process.
+    """This process's identity and clocks, and liveness checks. Tests subclass it to simulate many processes.
 
-    A process on the same kernel is looked at: its number, and when it started, as numbers come again. Of
-    others only the signs count that they leave in the store while they wait.
+    A process on the same kernel is identified by its PID and its start time, because PIDs are reused. For
+    other processes, the only evidence is the heartbeat that they write to the store while they wait.
     """
 
     def __init__(self) -> None:
@@ -540,41 +598,41 @@ class ThisProcess:
         self.host = socket.gethostname()[:256]
         if _token[1] != self.pid:
             _token = (secrets.token_hex(8), self.pid)
-        self.token = _token[0]  # tells the process from an earlier one with the same number
+        self.token = _token[0]  # Distinguishes this process from an earlier one with the same PID.
         self.kernel, self.started = _kernel(), _started(self.pid)
 
     def life(self) -> dict[str, Any]:
-        """What others need to tell whether this process lives. ``at``: when it said so, since the boot."""
+        """Return the record with which others check this process. ``at`` is its creation time since boot."""
         return {"pid": self.pid, "started": self.started, "kernel": self.kernel, "at": self.uptime()}
 
-    def lives(self, life: Mapping[str, Any]) -> bool | None:
-        """Whether the process with that ``life`` lives; None: it runs on another kernel, or is hidden."""
-        if not self.kernel or life.get("kernel") != self.kernel:
+    def lives(self, process_info: Mapping[str, Any]) -> bool | None:
+        """Return whether the process is alive, or None if it runs on another kernel or is hidden."""
+        if not self.kernel or process_info.get("kernel") != self.kernel:
             return None
-        started = _started(int(life["pid"]))
-        return None if started < 0 else started == life["started"]
+        started = _started(int(process_info["pid"]))
+        return None if started < 0 else started == process_info["started"]
 
     @property
     def begun(self) -> float:
-        """When this process began, in seconds since the boot."""
+        """The start time of this process, in seconds since boot."""
         return max(0, self.started) / os.sysconf("SC_CLK_TCK")
 
     def uptime(self) -> float:
-        """Seconds since the boot, equal for all processes of a kernel."""
+        """Return the seconds since boot. All processes on a kernel share this clock."""
         return time.clock_gettime(time.CLOCK_BOOTTIME)
 
     def clock(self) -> float:
-        """For patience: stands still while the machine sleeps."""
+        """Return the time used for timeouts. This clock stops while the machine is suspended."""
         return time.monotonic()
 
     def sleep(self, seconds: float) -> None:
-        """Any signal ends it, if its handler raises."""
+        """Sleep. A signal interrupts the sleep if its handler raises."""
         time.sleep(seconds)
 
 
 @cache
 def _kernel() -> str:
-    """The boot and the space of process numbers; empty where they cannot be known."""
+    """Return a string that identifies this boot and PID namespace, or "" if they cannot be read."""
     try:
         with open("/proc/sys/kernel/random/boot_id") as file:
             return f"{file.read().strip()} {os.stat('/proc/self/ns/pid').st_ino}"
@@ -583,15 +641,15 @@ def _kernel() -> str:
 
 
 def _started(pid: int) -> int:
-    """When a process started, in ticks since the boot; 0: there is none (any more); -1: it cannot be seen."""
+    """Return a process's start time in ticks since boot, 0 if it does not exist, or -1 if it is hidden."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
-            fields = file.read().rpartition(b")")[2].split()  # its name may hold anything
+            fields = file.read().rpartition(b")")[2].split()  # The process name may contain any character.
         return 0 if fields[0] in (b"Z", b"X") else int(fields[19])
     except FileNotFoundError:
         pass
     except (OSError, IndexError, ValueError):
-        return 0  # it ended while it was read
+        return 0  # The process exited during the read.
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
@@ -601,12 +659,12 @@ def _started(pid: int) -> int:
     return -1
 
 
-# --------------------------------------------------------------------------- releases that differ
-_told: set[str] = set()
+# --------------------------------------------------------------------------- version checks
+_told: set[str] = set()  # The combinations of versions that have already been logged.
 
 
 def own() -> dict[str, Any]:
-    """The software of this rank, as others read it where they meet, before any peer is dialled."""
+    """Return this rank's software versions. Other ranks read them from the store before any peer connects."""
     return {
         "protocol": messages.PROTOCOL,
         "frogzmq": frogzmq.__version__,
@@ -616,30 +674,40 @@ def own() -> dict[str, Any]:
 
 
 def compare(name: str, rank: int, records: Mapping[int, Mapping[str, object]]) -> None:
-    """Look at what every rank has published (``software`` in its record), seen from ``rank``.
+    """Compare the versions that the ranks have published under ``software`` with those of ``rank``.
 
-    ``VersionMismatch`` where one speaks another protocol; it names that rank, its host and releases.
-    Different torch or Python releases work together, and rank 0 says so, once for each mixture.
+    Different torch or Python versions are compatible. Rank 0 logs each such combination once.
+
+    Raises:
+        VersionMismatch: If a rank uses a different protocol version. The message names the rank, its machine
+            and its versions.
     """
-    every = {r: _dict(records[r].get("software")) for r in sorted(records)}
+    versions = {r: _dict(records[r].get("software")) for r in sorted(records)}
     texts = {
-        r: ", ".join(f"{each} {str(software.get(each, '?'))[:40]}" for each in ("frogzmq", "torch", "python"))
-        for r, software in every.items()
+        r: ", ".join(
+            f"{package} {str(software.get(package, '?'))[:40]}" for package in ("frogzmq", "torch", "python")
+        )
+        for r, software in versions.items()
     }
-    mine = every[rank].get("protocol")
-    for r, software in every.items():
-        theirs = software.get("protocol")
-        if theirs != mine:
-            who = (
-                f"rank {r} of group {name!r} on host {_machine(records[r])} ({texts[r]}; here {texts[rank]})"
+    own_protocol = versions[rank].get("protocol")
+    for r, software in versions.items():
+        other_protocol = software.get("protocol")
+        if other_protocol != own_protocol:
+            other_side = (
+                f"rank {r} of group {name!r} on machine {_machine(records[r])} "
+                f"(running {texts[r]}; this rank runs {texts[rank]})"
             )
-            raise errors.VersionMismatch(int(mine or 0), theirs if isinstance(theirs, int) else 0, who)
+            raise errors.VersionMismatch(
+                int(own_protocol or 0), other_protocol if isinstance(other_protocol, int) else 0, other_side
+            )
     if rank == 0 and len(set(texts.values())) > 1:
-        having = {text: [r for r in texts if texts[r] == text] for text in texts.values()}
-        mixture = "; ".join(f"{text} on {_ranks(ranks)}" for text, ranks in having.items())
-        if mixture not in _told:
-            _told.add(mixture)
-            logger.warning("group %r: ranks run different releases, which works: %s", name, mixture)
+        ranks_by_version = {text: [r for r in texts if texts[r] == text] for text in texts.values()}
+        combination = "; ".join(f"{text} on {_ranks(ranks)}" for text, ranks in ranks_by_version.items())
+        if combination not in _told:
+            _told.add(combination)
+            logger.warning(
+                "The ranks of group %r run different but compatible versions: %s.", name, combination
+            )
 
 
 def _dict(value: object) -> dict[str, Any]:
@@ -647,7 +715,7 @@ def _dict(value: object) -> dict[str, Any]:
 
 
 class FirstReleaseCheck:
-    """Ranks of the first release meet in other keys of the store: each side is to hear of the other."""
+    """Detects ranks that run protocol version 1, which uses different keys, so both sides get an error."""
 
     def __init__(self, store: Store, name: str, ranks: Sequence[int], rank: int, record: StoreRecord) -> None:
         self._keys = Keys(PrefixStore(f"of {_members(ranks)}", store) if ranks else store)
@@ -657,30 +725,31 @@ class FirstReleaseCheck:
         self._told = False
 
     def look(self, missing: Iterable[int]) -> None:
-        """``VersionMismatch`` where one of the ranks that are missing waits as ranks of that release do.
+        """Raise ``VersionMismatch`` if a missing rank is waiting under the keys of protocol version 1.
 
-        This rank says who it is where they look, with a number by which they refuse it.
+        This rank also publishes its own record under those keys, with a version that the old ranks reject.
         """
         if not self._told:
             self._told = True
             self._keys.set(f"rank/{self._rank}/1", self._mine)
         for rank in missing:
-            theirs = self._keys.look(f"rank/{rank}/1") or {}
-            member = _dict(theirs.get("member"))
-            here = member.get("host") == self._mine["member"]["host"]
-            left_over = here and not os.path.exists(f"/proc/{member.get('pid')}")
-            if _dict(theirs.get("software")).get("protocol") == 1 and not left_over:
-                compare(self._name, self._rank, {self._rank: self._mine, rank: theirs})
+            record = self._keys.look(f"rank/{rank}/1") or {}
+            member = _dict(record.get("member"))
+            same_host = member.get("host") == self._mine["member"]["host"]
+            is_stale = same_host and not os.path.exists(f"/proc/{member.get('pid')}")
+            if _dict(record.get("software")).get("protocol") == 1 and not is_stale:
+                compare(self._name, self._rank, {self._rank: self._mine, rank: record})
 
     def others(self, missing: Iterable[int]) -> str:
         return ""
 
 
 # --------------------------------------------------------- ranks that wait for each other in different groups
-_LAYERS = 2  # prefixes that torch puts around the world's store: name and device; a group adds its name
+# torch wraps the default group's store in two PrefixStores, for the name and the device. A subgroup adds one.
+_LAYERS = 2
 
 _lock = forks.lock()
-_waiting = 0  # groups that this process waits for
+_waiting = 0  # The number of groups that this process is currently waiting for.
 
 
 @forks.in_child
@@ -690,18 +759,19 @@ def _wait_for_none() -> None:
 
 
 class DeadlockCheck:
-    """Finds ranks that make their groups in different orders, and tells both what each asked for.
+    """Detects ranks that create groups in different orders, and tells both which groups they requested.
 
-    A rank that waits long for the others of a group writes into the store for whom it waits, and looks what
-    those wait for meanwhile. Nothing is written or read while groups form as fast as they should.
+    A rank that has waited a while publishes the ranks that it is waiting for, and reads what those ranks are
+    waiting for. The check does not touch the store if the group forms promptly.
 
-    ``ranks`` are the group's members as the whole job numbers them, or none; ``token`` names this process.
+    ``ranks`` holds the members' global ranks and is empty for the default group. ``token`` identifies this
+    process.
     """
 
     def __init__(self, store: Store, name: str, ranks: Sequence[int], rank: int, token: str) -> None:
         world = world_store(store, ranks) if ranks else None
         self._keys = Keys(world) if world is not None else None
-        # Of groups that their members make alone, torch's names differ from rank to rank.
+        # With use_local_synchronization, torch's name for the group can differ between ranks.
         self._alone = is_hashed(name)
         self._group = f"{'group' if self._alone else f'group {name!r}'} of ranks {list(ranks)}"
         self._ranks = ranks
@@ -724,36 +794,45 @@ class DeadlockCheck:
             self._write([])
 
     def look(self, missing: Iterable[int]) -> None:
-        """Say for whom this rank waits; ``Mismatch`` where one of them waits for this one elsewhere."""
+        """Publish the missing ranks. Raise ``Mismatch`` if one is waiting for this rank in another group."""
         if self._keys is None:
             return
-        waited = [self._ranks[rank] for rank in missing]
+        awaited = [self._ranks[rank] for rank in missing]
         self._beat += 1
-        self._write(waited)
-        for rank, ask in self._read(waited):
-            if self._me not in ask["missing"]:
+        self._write(awaited)
+        for rank, wait_record in self._read(awaited):
+            if self._me not in wait_record["missing"]:
                 continue
-            # Alive and still at it: it wrote again since this rank looked before. Or it has seen it already.
-            again = self._seen.get(rank, ask["beat"]) != ask["beat"]
-            self._seen[rank] = ask["beat"]
-            alone = _waiting == 1 and ask["open"] == 1  # threads may make groups in any order
-            if (again and alone) or ask["against"] == [self._token, self._group]:
-                self._write(waited, [ask["token"], ask["group"]])
-                advice = "" if self._alone else ", or with use_local_synchronization=True"
+            # It is a deadlock if the other rank is still waiting, shown by a new heartbeat since the last
+            # check, or if that rank has already detected the deadlock.
+            still_waiting = self._seen.get(rank, wait_record["beat"]) != wait_record["beat"]
+            self._seen[rank] = wait_record["beat"]
+            # Multiple threads may create groups in any order.
+            single_threaded = _waiting == 1 and wait_record["open"] == 1
+            if (still_waiting and single_threaded) or wait_record["against"] == [self._token, self._group]:
+                self._write(awaited, [wait_record["token"], wait_record["group"]])
+                advice = "" if self._alone else ", or pass use_local_synchronization=True"
                 raise errors.Mismatch(
-                    f"ranks make groups in different orders: rank {self._me} waits in {self._group} for "
-                    f"rank {rank}, which waits in {ask['group']} for rank {self._me}; all ranks must call "
-                    f"new_group for the same groups in the same order{advice}"
+                    f"Ranks are creating groups in different orders. Rank {self._me} is waiting in "
+                    f"{self._group} for rank {rank}, which is waiting in {wait_record['group']} for rank "
+                    f"{self._me}. All ranks must call new_group for the same groups in the same "
+                    f"order{advice}."
                 )
 
     def others(self, missing: Iterable[int]) -> str:
-        asks = self._read([self._ranks[rank] for rank in missing] if self._keys is not None else [])
+        """Return sentences, each with a leading space, that say where the missing ranks are waiting."""
+        wait_records = self._read([self._ranks[rank] for rank in missing] if self._keys is not None else [])
         return "".join(
-            f"; rank {rank} of the job waits in {ask['group']} for ranks {ask['missing']}"
-            for rank, ask in asks
+            f" Global rank {rank} is waiting in {wait_record['group']} for ranks {wait_record['missing']}."
+            for rank, wait_record in wait_records
         )
 
     def _write(self, missing: Sequence[int], against: Sequence[str] = ()) -> None:
+        """Publish this rank's wait record.
+
+        ``beat`` is a heartbeat counter, and ``open`` is the number of groups that this process is waiting
+        for. ``against`` is the [token, group] of the other rank in a detected deadlock.
+        """
         assert self._keys is not None
         record = {
             "group": self._group,
@@ -766,18 +845,27 @@ class DeadlockCheck:
         self._keys.set(f"frogzmq asks/{self._me}", record)
 
     def _read(self, ranks: Iterable[int]) -> list[tuple[int, StoreRecord]]:
-        """What those of ``ranks`` say that wait in another group."""
-        asks = [(rank, self._keys.look(f"frogzmq asks/{rank}")) for rank in ranks if self._keys is not None]
-        return [(rank, ask) for rank, ask in asks if ask and ask["missing"] and ask["group"] != self._group]
+        """Return the wait records of those ``ranks`` that are waiting in a different group."""
+        wait_records = [
+            (rank, self._keys.look(f"frogzmq asks/{rank}")) for rank in ranks if self._keys is not None
+        ]
+        return [
+            (rank, wait_record)
+            for rank, wait_record in wait_records
+            if wait_record and wait_record["missing"] and wait_record["group"] != self._group
+        ]
 
 
 def is_hashed(name: str) -> bool:
-    """Whether torch has made a group's name from its members (a SHA-1), and not by counting."""
+    """Return whether torch derived the group's name from its members (a SHA-1) instead of a counter."""
     return len(name) == 40 and not set(name) - set("0123456789abcdef")
 
 
 def world_store(store: Store, ranks: Sequence[int]) -> Store | None:
-    """The store that the world was made with, and all its groups share; ``ranks``: those of a group in it."""
+    """Unwrap ``store`` to the default group's store, which all groups share, or return None if that fails.
+
+    ``ranks`` is empty if ``store`` belongs to the default group itself.
+    """
     for _ in range(_LAYERS + bool(ranks)):
         inner = getattr(store, "underlying_store", None)
         if inner is None:
@@ -787,23 +875,23 @@ def world_store(store: Store, ranks: Sequence[int]) -> Store | None:
 
 
 def _members(ranks: Sequence[int]) -> str:
-    """Members as part of a key: a digest where there are many."""
+    """Format ranks for use in a store key. A long list is replaced by its digest."""
     members = ",".join(map(str, ranks))
     return members if len(members) <= 60 else blake3(members.encode()).hexdigest(16)
 
 
 def _process(record: StoreRecord) -> str:
-    return f"process {record.get('member', {}).get('pid')} on host {_machine(record)}"
+    return f"process {record.get('member', {}).get('pid')} on machine {_machine(record)}"
 
 
 def _machine(record: Mapping[str, object]) -> str:
-    """The name that commands know a rank's machine by; its host name if the record has no other."""
+    """Return the name that the CLI uses for a rank's machine, falling back to the host name."""
     member = _dict(record.get("member"))
     return str(_dict(member.get("who")).get("name") or member.get("host", "?"))
 
 
 def _ranks(ranks: Iterable[int]) -> str:
-    """``rank 2``, ``ranks 2, 3``; long lists are cut."""
+    """Format ranks as ``rank 2`` or ``ranks 2, 3``. A list of more than 20 is truncated."""
     numbers = sorted(ranks)
-    more = f" and {len(numbers) - 20} more" if len(numbers) > 20 else ""
-    return f"rank{'s' * (len(numbers) != 1)} {', '.join(map(str, numbers[:20]))}{more}"
+    suffix = f" and {len(numbers) - 20} more" if len(numbers) > 20 else ""
+    return f"rank{'s' * (len(numbers) != 1)} {', '.join(map(str, numbers[:20]))}{suffix}"

@@ -1,8 +1,9 @@
-"""``FrogStore``: a ``torch.distributed.Store`` whose keys live on the machines of a job, and on no server.
+"""``FrogStore``: a serverless ``torch.distributed.Store`` whose keys are spread over the machines of a job.
 
-One object is one view of the store of one round (``core.jobs.kv_store`` has what it promises). Every call
-ends within the store's timeout. Errors are of the torch surface: a timeout is a ``DistStoreError`` as
-TCPStore's is, a machine that died with its keys a ``PeerUnreachable``, which names it.
+Each instance is a client of the store of one rendezvous round. See ``core.jobs.kv_store`` for the store's
+guarantees. Every call returns within the store's timeout. As with ``TCPStore``, a timeout raises a
+``DistStoreError``. If the machine that owns a key has failed, the call raises a ``PeerUnreachable`` that
+names the machine.
 """
 
 from __future__ import annotations
@@ -27,14 +28,15 @@ class StoreTimeout(DeadlineExceeded, DistStoreError):
 
 
 class StoreLost(PeerUnreachable, DistNetworkError):
-    """The machine that has a key is gone, or this machine's own peer."""
+    """The machine that owns a key has failed, or the connection to the local peer was lost."""
 
 
-_kept: list[FrogStore] = []  # torch keeps the C++ part of a store only; the Python one must not be collected
+# torch holds only the C++ half of a store, so this list keeps the Python objects alive.
+_kept: list[FrogStore] = []
 
 
 class FrogStore(Store):
-    """The store of ``round_id``, which has ``machines`` machines, through ``client``."""
+    """The store of the round ``round_id``, accessed through ``client``. ``machines`` is the machine count."""
 
     def __init__(
         self, client: Client, round_id: str, machines: int, timeout: timedelta = timedelta(seconds=300)
@@ -89,13 +91,13 @@ class FrogStore(Store):
         return sum(outcome.number for outcome in self._run(calls))
 
     def list_keys(self) -> list[str]:
-        found: list[str] = []
+        keys: list[str] = []
         for machine in range(self.machines):
-            last = ""
-            while page := self._one(StoreOp.KEYS, last, amount=machine).keys:
-                found += page
-                last = page[-1]
-        return found
+            last_key = ""
+            while page := self._one(StoreOp.KEYS, last_key, amount=machine).keys:
+                keys += page
+                last_key = page[-1]
+        return keys
 
     # ----------------------------------------------------------------------- queues
     def queue_push(self, key: str, value: str | bytes) -> None:
@@ -107,13 +109,13 @@ class FrogStore(Store):
             if outcome.number:
                 return outcome.value
             if not block:
-                raise QueueEmptyError(f"queue {key!r} is empty")
-            self._one(StoreOp.READY, key)  # then somebody else may be faster
+                raise QueueEmptyError(f"The queue {key!r} is empty.")
+            self._one(StoreOp.READY, key)  # Wait for an item. Another process may pop it first, so retry.
 
     def queue_len(self, key: str) -> int:
         return self._one(StoreOp.LENGTH, key).number
 
-    # ------------------------------------------------------- what C++ asks for, too
+    # ------------------------------------------------------- other methods that C++ calls
     deleteKey = delete_key
     getNumKeys = num_keys
 
@@ -138,16 +140,19 @@ class FrogStore(Store):
         amount: int = 0,
         timeout: Duration | None = None,
     ) -> StoreCall:
+        """Validate the arguments and build a request, without sending it."""
         if len(key) > KEY_CHARS or max(len(value), len(expected)) > VALUE_BYTES:
             raise surface(
                 errors.ConfigError(
-                    f"{op} {key[:80]!r}: a key may have {KEY_CHARS} characters and a value {VALUE_BYTES} "
-                    f"bytes, these have {len(key)} and {max(len(value), len(expected))}; send tensors or "
-                    "objects by a collective"
+                    f"The store cannot perform {op} on key {key[:80]!r}. The limits are {KEY_CHARS} "
+                    f"characters per key and {VALUE_BYTES} bytes per value, but got {len(key)} and "
+                    f"{max(len(value), len(expected))}. Use a collective to send tensors or large objects."
                 )
             )
         if not -(1 << 63) <= amount < 1 << 63:
-            raise OverflowError(f"{op} {key!r}: {amount} does not fit into 64 bits")
+            raise OverflowError(
+                f"The store cannot perform {op} on key {key!r}, because {amount} does not fit in 64 bits."
+            )
         wait_s = max(0.0, to_seconds(self._patience() if timeout is None else timeout))
         return StoreCall(
             op=op, key=key, value=value, expected=expected, amount=amount, wait_s=min(wait_s, 1e9)

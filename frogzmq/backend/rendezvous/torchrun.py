@@ -1,18 +1,22 @@
-"""``torchrun --rdzv-backend=frogzmq``: launchers meet by their peers, with no address and no store to host.
+"""The rendezvous backend for ``torchrun --rdzv-backend=frogzmq``.
 
-Options by ``--rdzv-conf``: ``last_call_timeout`` (default 5: seconds to wait for more machines once the least
-number is there) and ``join_timeout`` (default 600). ``--rdzv-id`` names the job. ``--rdzv-endpoint`` can be
-left out: it is one more place where other machines are looked for (``client.jobs``).
+Launchers find each other through their peers, so they need neither an address nor a store server.
+``--rdzv-id`` names the job. ``--rdzv-endpoint`` is optional and adds an address at which to look for other
+machines (see ``client.jobs``). ``--rdzv-conf`` accepts two options, both in seconds:
 
-It keeps what torch promises of its own (``RendezvousHandler``). A launcher that is done, has failed for
-good, or has waited long enough closes the job for all who take part then; one that a signal ends does not.
-Once all of them have gone the name is free, as it is with torch when the store that had it has ended. Who
-comes when as many run the job as it may have waits for a free place, however long that takes. What differs:
-nobody sends heartbeats, because peers notice who is gone; and the last call begins anew with each machine
-that comes.
+* ``last_call_timeout`` (default 5): how long to wait for more machines once the minimum has arrived.
+* ``join_timeout`` (default 600): how long to wait for the rendezvous to complete.
 
-Workers that are a ``Team`` see to their membership themselves. Then a launcher that comes begins alone,
-nobody is restarted for it, and one that ends neither waits for the others nor closes the job.
+The handler follows the contract of torch's ``RendezvousHandler``. A launcher that finishes, fails permanently
+or times out closes the job for all current participants. A launcher that is stopped by a signal does not. The
+job's name becomes free once all participants have exited, as it does in torch when the store has shut down. A
+launcher that arrives when the job is full waits indefinitely for a free slot.
+
+There are two differences from torch. Launchers send no heartbeats, because the peers detect failures, and the
+last call restarts whenever another machine arrives.
+
+Workers that use a ``Team`` manage their own membership. In that case a new launcher starts alone, and no
+workers are restarted for it. A launcher that exits neither waits for the others nor closes the job.
 """
 
 from __future__ import annotations
@@ -51,14 +55,17 @@ EXIT_BARRIER = "torchelastic/agent/terminal_state"
 
 
 def job_of(run_id: str) -> str:
-    """The name under which the launchers of a run meet; any run id has one of its own."""
+    """Return the job name for a torchrun run ID. Different run IDs get different names."""
     if not run_id:
-        raise ValueError("the run id (--rdzv-id) must not be empty")
+        raise ValueError("The run ID (--rdzv-id) must not be empty.")
     return jobs.job_of("torchrun", run_id)
 
 
 class LauncherStore(FrogStore):
-    """Lets a team's launcher pass the barrier at its exit: those that it began with may be long gone."""
+    """A store that lets a team's launcher skip torchrun's exit barrier.
+
+    The launchers that this one started with may have exited long ago.
+    """
 
     def add(self, key: str, amount: int) -> int:
         return 0 if self._passes(key) else super().add(key, amount)
@@ -72,7 +79,7 @@ class LauncherStore(FrogStore):
 
 
 class FrogRendezvous(RendezvousHandler):
-    """One launcher's part in a job; its workers use the round's store by ``env://``."""
+    """The rendezvous handler of one launcher. Its workers reach the round's store through ``env://``."""
 
     def __init__(self, parameters: RendezvousParameters) -> None:
         self._parameters = parameters
@@ -81,18 +88,20 @@ class FrogRendezvous(RendezvousHandler):
         self._join_s = self._seconds("join_timeout", JOIN_S) or JOIN_S
         self._client: Client | None = None
         self._closed = False
-        self._silent = False  # it has been said that the peer does not answer
+        self._silent = False  # Whether the warning about an unresponsive peer has been logged.
         self._at: list[str] = []
-        if parameters.endpoint:  # not needed where the machines know each other
+        if parameters.endpoint:  # Paired machines do not need an endpoint.
             try:
                 self._at = jobs.places(parameters.endpoint)
             except errors.FrogError as error:
-                raise RendezvousConnectionError(f"--rdzv-endpoint {parameters.endpoint}: {error}") from None
+                raise RendezvousConnectionError(
+                    f"Cannot use --rdzv-endpoint {parameters.endpoint}: {error}"
+                ) from None
 
     def _seconds(self, name: str, default: int) -> float:
         seconds = self._parameters.get_as_int(name, default)
         if seconds is not None and seconds < 0:
-            raise ValueError(f"--rdzv-conf {name}={seconds}: a number of seconds cannot be negative")
+            raise ValueError(f"--rdzv-conf {name}={seconds} is invalid. A timeout must not be negative.")
         return float(seconds or 0)
 
     def get_backend(self) -> str:
@@ -100,7 +109,7 @@ class FrogRendezvous(RendezvousHandler):
 
     def next_rendezvous(self) -> RendezvousInfo:
         if self._closed:
-            raise RendezvousClosedError(f"job {self._job!r} was closed here")
+            raise RendezvousClosedError(f"Job {self._job!r} was closed by this launcher.")
         client = self._connected()
         request = JobJoin(
             job=self._job,
@@ -121,22 +130,22 @@ class FrogRendezvous(RendezvousHandler):
         except errors.PeerUnreachable as error:
             raise RendezvousConnectionError(str(error)) from None
         except errors.FrogError as error:
-            over = client.jobs.over.get(self._job)
-            if over is None:
+            closure = client.jobs.over.get(self._job)
+            if closure is None:
                 raise RendezvousError(str(error)) from None
-            # torch ends a launcher that only stood by as one whose job is done.
-            closed = RendezvousGracefulExitError if over.spare else RendezvousClosedError
-            raise closed(over.text) from None
+            # With a graceful exit, torch treats a launcher that was only on standby as having succeeded.
+            error_class = RendezvousGracefulExitError if closure.spare else RendezvousClosedError
+            raise error_class(closure.text) from None
         store = LauncherStore.of(client, formed, timedelta(seconds=self._join_s))
-        first = host_of(formed.seats[0].address)
-        # Nothing listens there: for scripts that read MASTER_ADDR, or open a store of their own.
-        master = RendezvousStoreInfo.build(formed.here, PrefixStore("launcher", store), first)
+        master_host = host_of(formed.seats[0].address)
+        # No server listens at this address. It is for scripts that read MASTER_ADDR or open their own store.
+        master = RendezvousStoreInfo.build(formed.here, PrefixStore("launcher", store), master_host)
         address = master.master_addr
         port = master.master_port
         set_for_children("FROGZMQ_STORE", store_variable(formed.round, store.machines, address, port))
         set_for_children("FROGZMQ_NNODES", f"{request.low}:{request.high}")
         logger.warning(
-            "job %r begins on %s: this is machine %d of %d",
+            "Job %r is starting on %s. This is machine %d of %d.",
             self._job,
             ", ".join(seat.name for seat in formed.seats),
             formed.here,
@@ -161,23 +170,25 @@ class FrogRendezvous(RendezvousHandler):
         return self._closed or (client is not None and self._job in client.jobs.over)
 
     def set_closed(self) -> None:
-        """Have nobody who takes part now begin another round; what runs goes on."""
+        """Close the job, so that no current participant starts another round. Running workers continue."""
         if not self.is_closed():
             try:
                 if self._client is not None and self._client.connection.lost is not None:
-                    raise self._client.connection.lost  # a new peer would have nobody to tell
-                self._connected().jobs.close(self._job, "its launcher is done")
+                    raise self._client.connection.lost  # A new peer would not know the other launchers.
+                self._connected().jobs.close(self._job, "its launcher has finished")
             except errors.FrogError as error:
-                raise RendezvousConnectionError(f"cannot close job {self._job!r}: {error}") from None
+                raise RendezvousConnectionError(f"Cannot close job {self._job!r}: {error}") from None
         self._closed = True
 
     def num_nodes_waiting(self) -> int:
-        """How many launchers wait to be let in; where there are any, torchrun starts all workers anew."""
+        """Return how many launchers are waiting to join. If any are, torchrun restarts all workers."""
         try:
             return self._client.jobs.waiting() if self._client is not None else 0
         except errors.FrogError as error:
-            if not self._silent:  # torchrun asks many times a second; the workers fail by themselves
-                logger.warning("cannot ask this machine's peer who waits: %s", error)
+            # Warn only once, because torchrun polls many times per second. The workers will fail by
+            # themselves, so there is no need to raise.
+            if not self._silent:
+                logger.warning("Cannot query the local peer for waiting launchers: %s", error)
             self._silent = True
             return 0
 
@@ -185,15 +196,15 @@ class FrogRendezvous(RendezvousHandler):
         return self._parameters.run_id
 
     def shutdown(self) -> bool:
-        """Close the job, and leave it and this machine's peer; whether the others were told."""
-        told = True
+        """Close the job and disconnect from the peer. Return False if notifying the others failed."""
+        notified = True
         if self._client is not None:
             try:
                 if not self._client.jobs.has_team:
                     self.set_closed()
             except RendezvousError as error:
                 logger.warning("%s", error)
-                told = False
-            self._client.close(True, "the launcher is done")
+                notified = False
+            self._client.close(True, "the launcher has finished")
         self._closed = True
-        return told
+        return notified
