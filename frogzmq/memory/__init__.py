@@ -1,1 +1,1 @@
-"""Shared memory between a peer and its ranks, and the buffers of what is under way."""
+"""Shared memory between a peer and its ranks, and the buffers of in-flight operations and messages."""

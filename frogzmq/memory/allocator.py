@@ -1,9 +1,14 @@
-"""The pure allocator behind the arena: who holds which bytes of which segment. No files, no memory.
+"""The arena's allocator. It tracks which owner holds which bytes of each segment, and performs no I/O.
 
-Each segment is tiled by blocks. A block is **leased**, or free and then **warm** (the file system has given
-the bytes; using them again costs nothing) or **cold** (only address space). Changes that need the file
-system come in two steps, so that a failed system call leaves nothing to undo: ``find`` then ``take``
-(between them the caller allocates ``cold_ranges``), ``oldest`` then ``chill`` (between them it gives back).
+Each segment is divided into contiguous blocks, each of which is in one of three states:
+
+* **leased**: held by an owner.
+* **warm**: free, but still allocated in the file system, so reusing it costs nothing.
+* **cold**: free, and only address space.
+
+Changes that involve the file system take two steps, so that a failed system call leaves nothing to undo. To
+lease, call ``find``, allocate the ``cold_ranges`` and call ``take``. To trim, call ``oldest_idle``,
+deallocate the returned extents and call ``mark_cold`` on each.
 """
 
 from __future__ import annotations
@@ -13,13 +18,17 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-GRAIN = 4096  # extents are whole pages: the unit in which files give and take room
+GRAIN = 4096  # Extents are whole pages, because file systems allocate and deallocate in pages.
 SPLIT_FACTOR = 4
-"""A warm run of more than this many times the wanted size is split only where no cold room is left:
-cutting small pieces off large warm blocks would make the next large lease pay for new pages."""
+"""A warm run larger than this multiple of the requested size is split only if no cold block is available.
+
+Cutting small pieces off large warm blocks would force the next large lease to allocate new pages.
+"""
 
 
 class Extent(NamedTuple):
+    """``size`` bytes at offset ``off`` of segment number ``seg``."""
+
     seg: int
     off: int
     size: int
@@ -29,25 +38,25 @@ class Extent(NamedTuple):
 class _Block:
     off: int
     size: int
-    owner: str | None = None
+    owner: str | None = None  # None if the block is free.
     warm: bool = False
-    tick: int = 0
+    tick: int = 0  # The logical time at which the block was last freed.
     pins: int = 0
-    doomed: bool = False
+    doomed: bool = False  # The lease has ended, and the last unpin frees the block.
 
 
 @dataclass(slots=True)
 class _Segment:
     size: int
-    starts: list[int]
-    blocks: dict[int, _Block]
+    starts: list[int]  # The offsets of all blocks, sorted.
+    blocks: dict[int, _Block]  # By offset.
     recent: dict[int, list[int]] = field(default_factory=dict)
-    """Size -> offsets of warm blocks of that size, last freed last; stale entries are skipped."""
+    """Maps a size to a stack of offsets of warm blocks, most recently freed last. Entries may be stale."""
     leased: int = 0
-    idle: int = 0  # bytes free but warm
+    idle: int = 0  # Bytes in free, warm blocks.
 
     def at(self, off: int) -> _Block:
-        """The block that byte ``off`` is in."""
+        """Return the block that contains the byte at ``off``."""
         return self.blocks[self.starts[bisect_right(self.starts, off) - 1]]
 
     def put(self, block: _Block) -> None:
@@ -61,7 +70,7 @@ class _Segment:
         del self.blocks[block.off]
 
     def covering(self, start: int, stop: int) -> list[_Block]:
-        """Blocks that share bytes with ``start:stop``, ascending."""
+        """Return the blocks that overlap ``start:stop``, in order of offset."""
         first = bisect_right(self.starts, start) - 1
         last = bisect_left(self.starts, stop)
         return [self.blocks[off] for off in self.starts[first:last]]
@@ -72,7 +81,7 @@ def round_up(size: int) -> int:
 
 
 class Allocator:
-    """Extents of several segments, never more than ``limit`` bytes warm or leased together."""
+    """Leases extents from several segments. Leased and warm bytes together never exceed ``limit``."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
@@ -90,7 +99,7 @@ class Allocator:
 
     @property
     def committed(self) -> int:
-        """Bytes that the file systems have given: leased and idle."""
+        """The bytes allocated in the file system, whether leased or idle."""
         return self.leased + self.idle
 
     def committed_in(self, segments: Iterable[int]) -> int:
@@ -104,32 +113,38 @@ class Allocator:
 
     # ----------------------------------------------------------------- leases
     def add_segment(self, size: int) -> int:
-        """A new, wholly cold segment; its number."""
+        """Add an entirely cold segment and return its number."""
         assert size == round_up(size), size
         self._segments.append(_Segment(size, [0], {0: _Block(0, size)}))
         return len(self._segments) - 1
 
-    def find(self, size: int, segments: Sequence[int], room: int) -> Extent | None:
-        """Where ``size`` bytes fit in one of ``segments`` with at most ``room`` new bytes; None: nowhere.
+    def find(self, size: int, segments: Sequence[int], budget: int) -> Extent | None:
+        """Find a free extent of ``size`` bytes in ``segments`` that needs at most ``budget`` new bytes.
 
-        Best first: the block of that very size that was freed last (its pages are the likeliest to be in
-        caches and page tables), the smallest warm run, the smallest cold block, any run that fits.
+        Returns None if there is none. The order of preference is:
+
+        1. The most recently freed block of exactly that size. Its pages are the most likely to be in the CPU
+           caches and page tables.
+        2. The smallest warm run that is at most ``SPLIT_FACTOR`` times that size.
+        3. The smallest cold block.
+        4. The smallest larger warm run.
+        5. Any run of free blocks that fits.
         """
         size = round_up(size)
         for seg in segments:
             if (off := self._last_freed(self._segments[seg], size)) is not None:
                 return Extent(seg, off, size)
-        room = min(room, self.limit - self.committed)
-        best = min((choice for seg in segments for choice in self._choices(seg, size, room)), default=None)
+        budget = min(budget, self.limit - self.committed)
+        best = min((choice for seg in segments for choice in self._choices(seg, size, budget)), default=None)
         return None if best is None else Extent(best[2], best[3], size)
 
     def cold_ranges(self, extent: Extent) -> list[tuple[int, int]]:
-        """Offset and size of the parts of a free extent that must be allocated before ``take``."""
+        """Return (offset, size) of each cold part of a free extent. Allocate these before ``take``."""
         seg, off, size = extent
         segment = self._segments[seg]
-        whole = segment.blocks.get(off)
-        if whole is not None and whole.size == size and whole.warm:
-            assert whole.owner is None, f"{extent} is leased by {whole.owner}"
+        exact_block = segment.blocks.get(off)
+        if exact_block is not None and exact_block.size == size and exact_block.warm:
+            assert exact_block.owner is None, f"{extent} is leased by {exact_block.owner}"
             return []
         ranges = []
         for block in segment.covering(off, off + size):
@@ -141,16 +156,23 @@ class Allocator:
         return ranges
 
     def take(self, owner: str, extent: Extent) -> None:
-        """Lease an extent that ``find`` named and whose cold ranges are allocated by now."""
+        """Lease an extent that ``find`` returned. Its cold ranges must already be allocated."""
         seg, off, size = extent
         segment = self._segments[seg]
-        whole = segment.blocks.get(off)
-        if whole is not None and whole.size == size and whole.warm and whole.owner is None:
-            whole.owner = owner  # the common case: a block that comes back as it went
+        exact_block = segment.blocks.get(off)
+        if (
+            exact_block is not None
+            and exact_block.size == size
+            and exact_block.warm
+            and exact_block.owner is None
+        ):
+            exact_block.owner = owner  # The common case: a freed block is reused unchanged.
             segment.idle -= size
         else:
-            fresh = sum(size for _, size in self.cold_ranges(extent))
-            assert self.committed + fresh <= self.limit, "find was not asked"
+            cold_bytes = sum(size for _, size in self.cold_ranges(extent))
+            assert self.committed + cold_bytes <= self.limit, (
+                "The extent exceeds the limit. Call find() first."
+            )
             for block in segment.covering(off, off + size):
                 segment.drop(block)
                 segment.idle -= block.size if block.warm else 0
@@ -163,10 +185,13 @@ class Allocator:
         self._owned.setdefault(owner, set()).add(extent)
 
     def release(self, extent: Extent) -> bool:
-        """End a lease; False: the last ``unpin`` will free its bytes. ``ValueError``: it is not leased."""
+        """End a lease. Return False if the extent is pinned, in which case the last ``unpin`` frees it.
+
+        Raises ``ValueError`` if the extent is not leased.
+        """
         block = self._segments[extent.seg].blocks.get(extent.off) if self._known(extent.seg) else None
         if block is None or block.owner is None or block.size != extent.size or block.doomed:
-            raise ValueError(f"{extent} is not leased")
+            raise ValueError(f"{extent} is not leased.")
         if block.pins:
             block.doomed = True
             return False
@@ -174,7 +199,7 @@ class Allocator:
         return True
 
     def reclaim(self, owner: str) -> int:
-        """End every lease of ``owner``; the bytes freed at once (pinned ones follow their last unpin)."""
+        """End all leases of ``owner`` and return the bytes freed. Pinned extents are freed when unpinned."""
         freed = 0
         for extent in sorted(self._owned.get(owner, ())):
             block = self._segments[extent.seg].blocks[extent.off]
@@ -183,18 +208,21 @@ class Allocator:
         return freed
 
     def pin(self, seg: int, off: int) -> Extent:
-        """Keep the leased extent that ``off`` is in, whatever becomes of its lease; ``ValueError``: none."""
+        """Keep the leased extent that contains ``off`` from being reused, even if its lease ends.
+
+        Returns the extent. Raises ``ValueError`` if no lease contains ``off``.
+        """
         block = self._segments[seg].at(off) if self._known(seg) and off >= 0 else None
         if block is None or block.owner is None or block.doomed or off >= block.off + block.size:
-            raise ValueError(f"no lease at segment {seg}, offset {off}")
+            raise ValueError(f"There is no lease at segment {seg}, offset {off}.")
         block.pins += 1
         return Extent(seg, block.off, block.size)
 
     def unpin(self, extent: Extent) -> bool:
-        """Undo one ``pin``; True where that freed the extent."""
+        """Undo one ``pin``. Return True if that freed the extent."""
         block = self._segments[extent.seg].blocks[extent.off]
         if block.pins <= 0:
-            raise ValueError(f"{extent} is not pinned")
+            raise ValueError(f"{extent} is not pinned.")
         block.pins -= 1
         if block.pins or not block.doomed:
             return False
@@ -202,7 +230,7 @@ class Allocator:
         return True
 
     def holder(self, seg: int, off: int, size: int) -> str | None:
-        """Owner of the lease that holds all of these bytes; None where no single lease does."""
+        """Return the owner of the lease that contains the whole range, or None if no single lease does."""
         if not self._known(seg) or off < 0 or size < 0 or off + size > self._segments[seg].size:
             return None
         block = self._segments[seg].at(min(off, self._segments[seg].size - 1))
@@ -210,7 +238,7 @@ class Allocator:
 
     # ------------------------------------------------------------------- trim
     def oldest(self, keep: int, segments: Sequence[int] | None = None) -> list[Extent]:
-        """Warm blocks to give back, longest unused first, so that at most ``keep`` idle bytes remain."""
+        """Choose warm blocks to deallocate, least recently used first, leaving at most ``keep`` bytes."""
         chosen = range(len(self._segments)) if segments is None else segments
         warm = sorted(
             (block.tick, seg, block.off, block.size)
@@ -219,16 +247,16 @@ class Allocator:
             if block.warm and block.owner is None
         )
         excess = sum(size for *_, size in warm) - keep
-        out = []
+        extents = []
         for _, seg, off, size in warm:
             if excess <= 0:
                 break
-            out.append(Extent(seg, off, size))
+            extents.append(Extent(seg, off, size))
             excess -= size
-        return out
+        return extents
 
     def chill(self, extent: Extent) -> None:
-        """A warm block was given back to the file system: it is cold and joins its cold neighbours."""
+        """Mark a warm block as cold after it was deallocated, and merge it with its cold neighbors."""
         segment = self._segments[extent.seg]
         block = segment.blocks[extent.off]
         assert (block.owner, block.warm, block.size) == (None, True, extent.size), extent
@@ -236,11 +264,11 @@ class Allocator:
         start = block.off
         stop = block.off + block.size
         segment.drop(block)
-        for near in (segment.at(start - 1) if start else None, segment.blocks.get(stop)):
-            if near is not None and near.owner is None and not near.warm:
-                segment.drop(near)
-                start = min(start, near.off)
-                stop = max(stop, near.off + near.size)
+        for neighbor in (segment.at(start - 1) if start else None, segment.blocks.get(stop)):
+            if neighbor is not None and neighbor.owner is None and not neighbor.warm:
+                segment.drop(neighbor)
+                start = min(start, neighbor.off)
+                stop = max(stop, neighbor.off + neighbor.size)
         segment.put(_Block(start, stop - start))
 
     def _known(self, seg: int) -> bool:
@@ -264,6 +292,7 @@ class Allocator:
 
     @staticmethod
     def _last_freed(segment: _Segment, size: int) -> int | None:
+        """Return the offset of the most recently freed warm block of ``size`` bytes, if there is one."""
         stack = segment.recent.get(size, [])
         while stack:
             block = segment.blocks.get(stack[-1])
@@ -273,26 +302,30 @@ class Allocator:
         segment.recent.pop(size, None)
         return None
 
-    def _choices(self, seg: int, size: int, room: int) -> Iterator[tuple[int, int, int, int]]:
-        """(class, run size, segment, offset) of everything that fits; the least is the best."""
+    def _choices(self, seg: int, size: int, budget: int) -> Iterator[tuple[int, int, int, int]]:
+        """Yield (priority, run size, segment, offset) for each position that fits. The smallest is best."""
         segment = self._segments[seg]
-        run = warm = fresh = 0
+        free_run = warm_run = cold_bytes = 0
         for off in segment.starts:
             block = segment.blocks[off]
             end = off + block.size
             if block.owner is not None:
-                run = warm = fresh = 0
+                free_run = warm_run = cold_bytes = 0
                 continue
-            run += block.size
-            warm = warm + block.size if block.warm else 0
-            if warm >= size:
-                yield (0 if warm <= SPLIT_FACTOR * size else 2), warm, seg, end - warm
-            elif not block.warm and block.size >= size and size <= room:
+            free_run += block.size
+            warm_run = warm_run + block.size if block.warm else 0
+            if warm_run >= size:
+                yield (0 if warm_run <= SPLIT_FACTOR * size else 2), warm_run, seg, end - warm_run
+            elif not block.warm and block.size >= size and size <= budget:
                 yield 1, block.size, seg, off
-            # The last ``size`` bytes of a mixed run: what is cold in them was counted from its start on.
-            fresh += 0 if block.warm else block.size
-            if run >= size and (min(fresh, size) <= room or self._fresh(seg, end - size, size) <= room):
-                yield 3, run, seg, end - size
+            # Offer the last ``size`` bytes of a mixed run. The cold bytes of the whole run are an upper bound
+            # on the cold bytes in that range, so the exact count is needed only if the bound is too large.
+            cold_bytes += 0 if block.warm else block.size
+            if free_run >= size and (
+                min(cold_bytes, size) <= budget or self._fresh(seg, end - size, size) <= budget
+            ):
+                yield 3, free_run, seg, end - size
 
     def _fresh(self, seg: int, off: int, size: int) -> int:
+        """Return how many bytes of a free range are cold."""
         return sum(n for _, n in self.cold_ranges(Extent(seg, off, size)))

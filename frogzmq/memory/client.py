@@ -1,4 +1,4 @@
-"""A rank's view of the arena: the peer's files mapped, and the blocks that this rank has leased."""
+"""A rank's side of the arena: its mappings of the peer's segment files, and the blocks it has leased."""
 
 from __future__ import annotations
 
@@ -17,21 +17,22 @@ from frogzmq.errors import FrogError, PeerUnreachable, WireError
 from frogzmq.memory.arena import PREFIX
 from frogzmq.wire.local import Leased, encode_lease, encode_unlease
 
-Bytes: TypeAlias = npt.NDArray[np.uint8]  # one-dimensional and contiguous
-BYTE = np.dtype(np.uint8)  # numpy takes this sooner than the class
+Bytes: TypeAlias = npt.NDArray[np.uint8]  # One-dimensional and contiguous.
+BYTE = np.dtype(np.uint8)  # numpy accepts a dtype instance faster than the scalar type.
 MIN_BLOCK = 1 << 20
-COARSE = 1 << 26  # above this size blocks are multiples of a quarter of it, not powers of two: less is wasted
-KEEP_BYTES = 512 << 20  # in idle blocks at most: enough for the buckets of one step, little beside a model
+# Block sizes up to this are powers of two. Larger ones are multiples of a quarter of it, which wastes less.
+COARSE = 1 << 26
+KEEP_BYTES = 512 << 20  # Enough for the gradient buckets of one step, and small compared with a model.
 
 
 class ArenaMap:
-    """The peer's segment files, each mapped whole and once, until the last array that uses it goes.
+    """Maps the peer's segment files on demand. Each is mapped once, in full, for as long as an array uses it.
 
-    ``paths`` come from the peer: segment files, or directories in which segments may appear later.
+    ``paths`` comes from the peer and lists segment files, or directories in which segments may appear later.
     """
 
     def __init__(self, paths: Iterable[str | Path]) -> None:
-        self.directories: list[Path] = []  # where the peer keeps what it shares
+        self.directories: list[Path] = []  # The directories in which the peer keeps shared files.
         for path in map(Path, paths):
             directory = path.parent if path.name.startswith(PREFIX) else path
             if directory not in self.directories:
@@ -39,17 +40,23 @@ class ArenaMap:
         self._bytes: dict[int, Bytes] = {}
 
     def view(self, seg: int, off: int, size: int) -> Bytes:
-        """``size`` bytes at ``off`` of segment ``seg``, shared, writable.
+        """Return a writable, zero-copy view of ``size`` bytes at offset ``off`` of segment ``seg``.
 
-        Only what the peer leased to this rank, or named in a result, may be touched. ``PeerUnreachable``
-        where the segment cannot be mapped, ``WireError`` where the bytes are outside it.
+        A rank may access only ranges that the peer has leased to it or has announced as a result.
+
+        Raises:
+            PeerUnreachable: If the segment cannot be mapped.
+            WireError: If the range is outside the segment.
         """
-        whole = self._bytes.get(seg)
-        if whole is None:
-            whole = self._map(seg)
-        if off < 0 or size < 0 or off + size > len(whole):
-            raise WireError(f"segment {seg} has {len(whole)} bytes; {size} bytes at {off} are outside it")
-        return whole[off : off + size]
+        segment = self._bytes.get(seg)
+        if segment is None:
+            segment = self._map(seg)
+        if off < 0 or size < 0 or off + size > len(segment):
+            raise WireError(
+                f"Shared memory segment {seg} has {len(segment)} bytes, so {size} bytes at offset {off} are "
+                "out of range."
+            )
+        return segment[off : off + size]
 
     def _map(self, seg: int) -> Bytes:
         for directory in self.directories:
@@ -60,19 +67,20 @@ class ArenaMap:
                 continue
             except OSError as error:
                 raise PeerUnreachable(
-                    f"cannot map the peer's shared memory {path}: {error.strerror}"
+                    f"Cannot map the peer's shared memory file {path}: {error.strerror}."
                 ) from None
             try:
                 self._bytes[seg] = np.frombuffer(mmap.mmap(fd, 0), np.uint8)
                 return self._bytes[seg]
             except (OSError, ValueError) as error:
-                raise PeerUnreachable(f"cannot map the peer's shared memory {path}: {error}") from None
+                raise PeerUnreachable(f"Cannot map the peer's shared memory file {path}: {error}.") from None
             finally:
                 os.close(fd)
-        where = ", ".join(map(str, self.directories)) or "no directory"
+        searched = ", ".join(map(str, self.directories)) or "none"
         raise PeerUnreachable(
-            f"the peer's shared memory segment {seg} is not in {where}: the peer is gone, or this process "
-            "does not see the same files (a container needs the peer's directories mounted)"
+            f"Cannot find the peer's shared memory segment {seg} (directories searched: {searched}). Either "
+            "the peer has exited, or this process does not see the same files. In a container, mount the "
+            "peer's directories."
         )
 
 
@@ -84,6 +92,7 @@ class LeasedBlock:
 
 
 def block_size(nbytes: int) -> int:
+    """Round ``nbytes`` up to a size class, so that blocks can be reused for tensors of similar size."""
     if nbytes <= MIN_BLOCK:
         return MIN_BLOCK
     if nbytes <= COARSE:
@@ -93,10 +102,10 @@ def block_size(nbytes: int) -> int:
 
 
 class LeasePool:
-    """Blocks that one connection has leased, kept for reuse: the pages of a used block are warm.
+    """The blocks that one connection has leased. They are kept for reuse, because their pages are warm.
 
-    Safe from any thread, and nothing waits: who got no block from ``take`` is told by the caller's own loop
-    when ``Leased`` or ``Freed`` arrives.
+    The pool is thread-safe and never blocks. If ``take`` returns None, the caller retries when its own event
+    loop receives ``Leased`` or ``Freed``.
     """
 
     def __init__(self, send: Callable[[bytes], None]) -> None:
@@ -105,18 +114,21 @@ class LeasePool:
         self._free: dict[int, list[LeasedBlock]] = {}
         self._idle_bytes = 0
         self._busy = 0
-        self._asked: dict[int, int] = {}
+        self._asked: dict[int, int] = {}  # Maps each outstanding request ID to its block size.
         self._next_req = 1
-        self._refused: tuple[int, FrogError] | None = None
+        self._refused: tuple[int, FrogError] | None = None  # (block size, error) of the last refusal.
 
     def take(self, nbytes: int) -> LeasedBlock | None:
-        """Return a block of at least ``nbytes``, or None: one has been asked for, or must come free first.
+        """Return a block of at least ``nbytes``, or None if the caller must wait for one.
 
-        Raise the peer's ``StoreFull`` where it has refused and nothing of ours could come free.
+        None means that a block has been requested from the peer, or that one in use must be freed first.
+
+        Raises:
+            StoreFull: If the peer refused the lease and this pool has no block that could be freed.
         """
         size = block_size(nbytes)
-        returned: list[LeasedBlock] = []
-        request = 0
+        evicted: list[LeasedBlock] = []
+        request = 0  # 0 means that no request is sent.
         with self._lock:
             free = self._free.get(size)
             if free:
@@ -130,12 +142,12 @@ class LeasePool:
                     error = self._refused[1]
                     self._refused = None
                     raise error
-                returned = self._drain(0)
+                evicted = self._drain(0)
                 self._refused = None
             if size not in self._asked.values():
                 request, self._next_req = self._next_req, self._next_req + 1
                 self._asked[request] = size
-        self._return(returned)
+        self._return(evicted)
         if request:
             self._send(encode_lease(request, size))
         return None
@@ -148,6 +160,7 @@ class LeasePool:
             self._refused = None
 
     def on_refused(self, req: int, error: FrogError) -> bool:
+        """Record that the peer refused request ``req``. Return False if it was not a lease request."""
         with self._lock:
             size = self._asked.pop(req, None)
             if size is not None:
@@ -155,22 +168,23 @@ class LeasePool:
         return size is not None
 
     def give_back(self, block: LeasedBlock) -> None:
-        """The block may be used again; blocks beyond ``KEEP_BYTES`` of idle ones go back to the peer."""
+        """Return a block to the pool. Idle blocks beyond ``MAX_IDLE_BYTES`` are released to the peer."""
         with self._lock:
             self._busy -= 1
             self._free.setdefault(block.size, []).append(block)
             self._idle_bytes += block.size
-            returned = self._drain(KEEP_BYTES)
-        self._return(returned)
+            evicted = self._drain(KEEP_BYTES)
+        self._return(evicted)
 
     def _drain(self, keep: int) -> list[LeasedBlock]:
-        out = []
+        """Remove and return idle blocks, largest first, until at most ``keep`` bytes remain."""
+        evicted = []
         for size in sorted(self._free, reverse=True):
             blocks = self._free[size]
             while blocks and self._idle_bytes > keep:
                 self._idle_bytes -= size
-                out.append(blocks.pop(0))
-        return out
+                evicted.append(blocks.pop(0))
+        return evicted
 
     def _return(self, blocks: list[LeasedBlock]) -> None:
         for block in blocks:
@@ -178,21 +192,23 @@ class LeasePool:
 
 
 class BlocksInUse:
-    """Blocks that hold what this process gives, until the peer needs them no more and nobody writes there.
+    """Tracks blocks that hold this process's inputs, until writing has finished and the peer is done.
 
-    Each belongs to an op or a message (``key``) of a group (``handle``), and may outlive it. Safe from any
-    thread. ``freed`` is called when a block has gone back to the pool.
+    Each block belongs to an op or message (``key``) of a group (``handle``), and may outlive it. ``on_freed``
+    is called after a block has returned to the pool. The class is thread-safe.
     """
 
-    def __init__(self, leases: LeasePool, freed: Callable[[], None]) -> None:
+    def __init__(self, leases: LeasePool, on_freed: Callable[[], None]) -> None:
         self._leases = leases
-        self._freed = freed
+        self._freed = on_freed
         self._lock = forks.lock()
         self._blocks: dict[tuple[int, Hashable], LeasedBlock] = {}
-        self._writing: dict[tuple[int, Hashable], bool] = {}  # whether the peer needs them no more meanwhile
+        # The blocks that are still being written. The value is True once the peer is done with the block.
+        self._writing: dict[tuple[int, Hashable], bool] = {}
         self._held: dict[int, tuple[int, int]] = {}
 
     def held(self, handle: int) -> tuple[int, int]:
+        """Return (number of blocks, total bytes) that the group ``handle`` holds."""
         return self._held.get(handle, (0, 0))
 
     def _count(self, handle: int, blocks: int, nbytes: int) -> None:
@@ -202,19 +218,21 @@ class BlocksInUse:
             del self._held[handle]
 
     def hold(self, handle: int, key: Hashable, block: LeasedBlock) -> None:
-        """Keep ``block`` until both ``done`` and ``written`` were called."""
+        """Hold ``block`` until both ``mark_written`` and ``mark_consumed`` have been called."""
         with self._lock:
             self._blocks[handle, key] = block
             self._writing[handle, key] = False
             self._count(handle, 1, block.size)
 
     def written(self, handle: int, key: Hashable) -> None:
+        """Record that this process has finished writing the block."""
         with self._lock:
-            over = self._writing.pop((handle, key), False)
-        if over:
+            is_consumed = self._writing.pop((handle, key), False)
+        if is_consumed:
             self.done(handle, key)
 
     def done(self, handle: int, key: Hashable) -> None:
+        """Record that the peer no longer needs the block."""
         with self._lock:
             if (handle, key) in self._writing:
                 self._writing[handle, key] = True

@@ -1,10 +1,12 @@
-"""The bytes of messages between ranks: what local ranks gave, and what came from other machines.
+"""Buffers for point-to-point messages, both from local ranks and from other machines.
 
-A local rank's message stays where the rank wrote it and is read (or sent) from there. One from another
-machine gets room in the arena when a receive asks for it, and its chunks are placed there as they come. One
-that comes whole and unasked stays in the buffer it came in if it is small, else it is put there too. All
-calls but ``digest`` belong to one thread; what others write between ``target`` and ``settled`` is not given
-away.
+A message from a local rank stays where the rank wrote it, and is read or sent from there. A message from
+another machine gets a buffer in the arena when a receive requests it, and its chunks are copied in as they
+arrive. A single-chunk message that arrives unrequested stays in its network buffer if it is small, and is
+copied to the arena otherwise.
+
+All methods except ``digest`` and ``write`` must be called from one thread. Other threads may write to a
+buffer between ``begin_write`` and ``end_write``, and the buffer is not released during that time.
 """
 
 from __future__ import annotations
@@ -26,16 +28,16 @@ from frogzmq.wire.frames import split_seq
 from frogzmq.wire.limits import INLINE_BYTES
 from frogzmq.wire.messages import ChunkHeader
 
-OWNER = "messages"  # name under which room for messages is leased
+OWNER = "messages"  # The arena owner name under which message buffers are leased.
 
 
 @dataclass(slots=True)
 class _MessageBuffer:
     data: Bytes
-    extent: Extent | None = None  # room that was leased for it
-    step: int = 0  # bytes a chunk, where it is placed chunk by chunk
+    extent: Extent | None = None  # The arena lease, if the peer leased space for this message.
+    step: int = 0  # The chunk size if the message is assembled chunk by chunk, otherwise 0.
     writers: int = 0
-    closed: bool = False  # it goes when nobody writes there any more
+    closed: bool = False  # The buffer is released when the last writer finishes.
 
 
 def key_of(header: ChunkHeader) -> MessageKey:
@@ -44,18 +46,18 @@ def key_of(header: ChunkHeader) -> MessageKey:
 
 
 class MessageBuffers:
-    """Buffers of messages by their keys. ``arena``: None for a driver without one (the simulator)."""
+    """Message buffers by key. ``arena`` is None in the simulator, whose driver has no arena."""
 
     def __init__(self, arena: Arena | None) -> None:
         self._arena = arena
         self._buffers: dict[MessageKey, _MessageBuffer] = {}
 
     def put(self, key: MessageKey, buf: Buffer) -> None:
-        """A local rank's message: an arena view (of which more may be written later), or bytes."""
+        """Register a local rank's message: bytes, or an arena view that the rank may still be writing."""
         self._buffers[key] = _MessageBuffer(as_bytes(buf))
 
     def open(self, key: MessageKey, size: int, chunk_bytes: int) -> None:
-        """Make room for a message of another machine. ``StoreFull`` where there is none."""
+        """Allocate a buffer for a message from another machine. Raises ``StoreFull`` if out of space."""
         buffer = _MessageBuffer(np.empty(0, np.uint8), step=chunk_bytes)
         if self._arena is None or size <= INLINE_BYTES:
             buffer.data = np.empty(size, np.uint8)
@@ -74,7 +76,10 @@ class MessageBuffers:
         np.copyto(buffer.data, data)
 
     def target(self, header: ChunkHeader) -> Bytes | None:
-        """Where a thread is to write a chunk, and then ``settled`` must be called; None: it comes whole."""
+        """Return the slice to which a chunk must be written. Call ``end_write`` afterwards.
+
+        Returns None if no buffer was opened for the message, which means that it arrives as a single chunk.
+        """
         buffer = self._buffers.get(key_of(header))
         if buffer is None or not buffer.step:
             return None
@@ -84,10 +89,11 @@ class MessageBuffers:
 
     @staticmethod
     def write(target: Bytes, payload: Buffer) -> None:
-        """Put a chunk's bytes where ``target`` said; any thread."""
+        """Copy a chunk into the slice that ``begin_write`` returned. May be called from any thread."""
         np.copyto(target, np.frombuffer(payload, np.uint8))
 
     def settled(self, header: ChunkHeader) -> None:
+        """Finish a write that ``begin_write`` started, and release the buffer if it was closed meanwhile."""
         key = key_of(header)
         buffer = self._buffers[key]
         buffer.writers -= 1
@@ -95,7 +101,7 @@ class MessageBuffers:
             self.close(key)
 
     def place(self, header: ChunkHeader, buf: Buffer) -> None:
-        """Take a verified chunk; a message that nobody opened comes whole."""
+        """Store a verified chunk. If no buffer was opened for its message, it is the whole message."""
         target = self.target(header)
         if target is not None:
             np.copyto(target, as_bytes(buf))
@@ -103,35 +109,39 @@ class MessageBuffers:
             return
         buffer = self._buffers[key_of(header)] = _MessageBuffer(as_bytes(buf))
         if self._arena is not None and header.size > INLINE_BYTES:
-            with suppress(StoreFull):  # it then waits here for room, until it is read
+            with suppress(StoreFull):  # Keep the message on the heap. `locate` retries when it is read.
                 self._to_arena(buffer, self._arena)
 
     def digest(self, key: MessageKey, start: int, stop: int) -> Digest | None:
-        """Hash a piece of a message; None where the message is closed. Any thread."""
+        """Hash a range of a message, or return None if it is closed. May be called from any thread."""
         buffer = self._buffers.get(key)
         return None if buffer is None else digest_chunk(buffer.data[start:stop])
 
     def payload(self, header: ChunkHeader, chunk_bytes: int) -> Bytes:
-        """The bytes of a chunk to send, not copied. ``LookupError``: the message is closed."""
+        """Return a zero-copy view of a chunk to send. Raises ``LookupError`` if the message is closed."""
         start = header.index * chunk_bytes
         return self.whole(key_of(header))[start : start + header.size]
 
     def whole(self, key: MessageKey) -> Bytes:
-        """All bytes of a message. ``LookupError``: it is closed."""
+        """Return all bytes of a message. Raises ``LookupError`` if the message is closed."""
         return self._buffers[key].data
 
     def where(self, key: MessageKey) -> tuple[int, int]:
-        """Segment and offset of a large message. ``StoreFull``: there is no room to put it in the arena."""
-        assert self._arena is not None, "ranks read from an arena"
+        """Return (segment, offset) of a large message, copying it to the arena first if necessary.
+
+        Raises ``StoreFull`` if the arena has no space for it.
+        """
+        assert self._arena is not None, "Ranks can read large messages only from an arena."
         buffer = self._buffers[key]
-        place = self._arena.locate(buffer.data)
-        if place is None:
+        location = self._arena.locate(buffer.data)
+        if location is None:
             self._to_arena(buffer, self._arena)
-            place = self._arena.locate(buffer.data)
-        assert place is not None
-        return place
+            location = self._arena.locate(buffer.data)
+        assert location is not None
+        return location
 
     def close(self, key: MessageKey) -> None:
+        """Release a message's buffer, or defer that until the writes in progress have finished."""
         buffer = self._buffers.get(key)
         if buffer is not None and buffer.writers:
             buffer.closed = True
@@ -141,6 +151,6 @@ class MessageBuffers:
                 self._arena.release(buffer.extent)
 
     def usage(self) -> dict[str, int]:
-        """Messages whose bytes are here, and bytes of those that came from other machines."""
-        rooms = [buffer.extent.size for buffer in self._buffers.values() if buffer.extent is not None]
-        return {"messages": len(self._buffers), "room_bytes": sum(rooms)}
+        """Return the number of buffered messages, and the arena bytes leased for them (``room_bytes``)."""
+        leased_sizes = [buffer.extent.size for buffer in self._buffers.values() if buffer.extent is not None]
+        return {"messages": len(self._buffers), "room_bytes": sum(leased_sizes)}

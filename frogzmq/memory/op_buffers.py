@@ -1,4 +1,4 @@
-"""The bytes of collectives under way, and the arithmetic on them."""
+"""The buffers of in-flight collectives on one machine, and the reductions that run on them."""
 
 from __future__ import annotations
 
@@ -23,32 +23,39 @@ from frogzmq.wire.messages import ChunkHeader
 
 Buffer: TypeAlias = bytes | bytearray | memoryview | Bytes
 ChunkKey: TypeAlias = tuple[int, int, int]
-"""(role, part, index)."""
+"""Identifies a chunk within an op: (role, part, index)."""
 
 EMPTY: Bytes = np.empty(0, BYTE)
 OWNER = "results"
-"""Name under which results are leased."""
+"""The arena owner name under which results are leased."""
 EARLY_BYTES = 256 << 20
-"""Chunks of ops that no local rank has called yet, all together: what comes beyond is refused."""
+"""The limit on the total size of early chunks, which belong to ops that no local rank has called yet.
+
+Chunks beyond the limit are rejected.
+"""
 EARLY_CHUNKS = 1 << 14
-"""The same in number, for chunks of few bytes."""
-MEMORY_SHARE = 0.75
+"""The limit on the number of early chunks, which matters if they are small."""
+MEMORY_SHARE = 0.75  # The default heap limit of a ``DataPlane``, as a fraction of the available memory.
 CLOSE_WAIT_S = 60.0
-"""A call that still reduces one span after this long will never end."""
+"""How long ``close`` waits for other threads. A reduction of one span that takes longer is stuck."""
 
 
 def as_bytes(buf: Buffer) -> Bytes:
-    """A uint8 vector over ``buf``, without a copy; read-only where ``buf`` is."""
+    """Return a zero-copy uint8 view of ``buf``. The view is read-only if ``buf`` is."""
     return buf if type(buf) is np.ndarray else np.frombuffer(buf, BYTE)
 
 
 @dataclass(slots=True)
 class ResultPlace:
-    """Where a result stands: ``inline`` bytes, or ``total`` bytes at ``off`` of arena segment ``seg``.
+    """Where a rank can read its result.
 
-    ``inline`` is set for results of at most ``INLINE_BYTES``, and only then. ``runs`` is set where the bytes
-    stand in several places, in this order: (segment, offset, bytes) of each. ``seg`` is -1 where they
-    are in none of these (a data plane without an arena): see ``DataPlane.result_bytes``.
+    Attributes:
+        inline: The result itself if it has at most ``INLINE_BYTES`` bytes, otherwise None.
+        seg: The arena segment of a contiguous result. -1 if the result is neither inline nor in the arena,
+            as in a data plane without one. Use ``DataPlane.result_bytes`` in that case.
+        off: The offset of a contiguous result in that segment.
+        total: The size of the result in bytes.
+        runs: For a result that is spread over several ranges, their (segment, offset, size) in order.
     """
 
     inline: bytes | None
@@ -59,14 +66,17 @@ class ResultPlace:
 
 
 class OpBuffers:
-    """The buffers of one op on one machine: first what came early, then (``local`` set) the op itself.
+    """The buffers of one op on one machine. Until the op is opened and ``local`` is set, it has no plan.
 
-    A contribution stays where the rank wrote it; a part of several ranks is reduced in place there, and
-    often the result stands there, too (``LocalPlan.in_place``). What is only moved on one machine
-    (all_gather, gather, all_to_all) is *mapped*: no result is made, and each rank reads from where the
-    others wrote. Chunks received of contributions stay in the buffer they came in until the op is closed,
-    where a third machine may ask for them; those that stand unchanged in the result are served from there.
-    So a copy in and a copy out are all that happens to a byte; a result of the peer's own cost a third pass.
+    The design goal is that each byte is copied only into and out of shared memory. A separate result buffer
+    in the peer would cost a third pass over the data.
+
+    * A contribution stays where the rank wrote it. A part that combines several ranks is reduced in place
+      there, and the result is often stored there too (``LocalPlan.in_place``).
+    * An op that only moves data within one machine (all_gather, gather, all_to_all) is *mapped*. It has no
+      result buffer, and each rank reads directly from the other ranks' contributions.
+    * A contribution chunk from another machine stays in its network buffer until the op is closed, if a third
+      machine may request it. A chunk that appears unchanged in the result is served from the result instead.
     """
 
     __slots__ = (
@@ -93,81 +103,81 @@ class OpBuffers:
         self.local: LocalPlan | None = None
         self.inputs: dict[int, Bytes] = {}
         self.in_arena: list[int] = []
-        """Ranks whose contribution stands in the arena."""
+        """The ranks whose contributions are in the arena."""
         self.early: dict[ChunkKey, Bytes] = {}
         self.early_bytes = 0
         self.chunks: dict[tuple[int, int], Bytes] = {}
-        """(part, span) -> bytes received from other machines."""
+        """Maps (part, span) to the bytes received from another machine."""
         self.made: dict[int, Bytes] = {}
-        """Part -> where this machine's part stands (or is being reduced)."""
+        """Maps each of this machine's parts to the buffer that holds it, or in which it is being reduced."""
         self.result: Bytes | None = None
         self.mapped = False
         self.places: dict[int, tuple[tuple[int, int, int], ...]] = {}
-        """Rank -> where in the arena stands what it reads of a mapped op."""
+        """For a mapped op, maps a rank to the (segment, offset, size) ranges that make up its result."""
         self.pieces: dict[int, Bytes] = {}
-        """Pieces of the result reduced for others by a machine that does not need it."""
+        """Result pieces that this machine reduces for others, if it does not need the result itself."""
         self.done: set[ChunkKey] = set()
-        """Chunks of this machine's own making that are ready, and pieces of the result that stand."""
+        """The local part chunks and the result pieces that are complete."""
         self.inline: dict[tuple[int, int], bytes] = {}
-        """Bounds of what a rank reads -> those bytes, where they travel inline."""
-        self.busy = 0
+        """Maps the (start, stop) of a rank's result to its bytes, for results that are sent inline."""
+        self.busy = 0  # The number of calls that worker threads are running on this op.
         self.closed = False
 
     def settle(self, local: LocalPlan) -> None:
-        """Decide where this machine's parts and a result in place stand, as soon as their ranks are here."""
+        """Choose the buffers for this machine's parts and for an in-place result, as their inputs arrive."""
         plan = local.plan
-        made = self.made
+        local_parts = self.made
         for rank, part in local.part_of.items():
-            if part.index in made or rank != part.ranks[0]:
+            if part.index in local_parts or rank != part.ranks[0]:
                 continue
-            first = self.inputs.get(rank)
-            if first is None:
+            buffer = self.inputs.get(rank)
+            if buffer is None:
                 if local.gives[rank] == 0:
-                    made[part.index] = EMPTY
+                    local_parts[part.index] = EMPTY
                 continue
-            if len(part.ranks) > 1 and not first.flags.writeable:
-                first = np.empty(local.gives[rank], np.uint8)
-            made[part.index] = first
-        if local.in_place and self.result is None and made:
+            if len(part.ranks) > 1 and not buffer.flags.writeable:
+                buffer = np.empty(local.gives[rank], np.uint8)
+            local_parts[part.index] = buffer
+        if local.in_place and self.result is None and local_parts:
             lowest = min(part.index for part in local.part_of.values())
-            if lowest in made:
-                # Reducing needs a place to write; a result that is only handed on does not.
-                first = made[lowest]
-                writable = first.flags.writeable or plan.descriptor.kind not in REDUCING
-                self.result = first if writable else np.empty(len(first), np.uint8)
+            if lowest in local_parts:
+                # A reduction needs a writable buffer, but a result that is only forwarded does not.
+                buffer = local_parts[lowest]
+                writable = buffer.flags.writeable or plan.descriptor.kind not in REDUCING
+                self.result = buffer if writable else np.empty(len(buffer), np.uint8)
 
     # ------------------------------------------------------------------ mapped ops
     def may_map(self, local: LocalPlan) -> bool:
-        """Whether an op need not make a result: one machine, nothing to reduce, nothing came inline."""
+        """Return whether the op can be mapped: it has one machine, no reduction, and no inline inputs."""
         plan = local.plan
         if plan.descriptor.kind in REDUCING or local.in_place or len(plan.hosts) > 1 or plan.layout is None:
             return False
-        small = any(0 < nbytes <= INLINE_BYTES for nbytes in plan.part_nbytes)
-        return not small and local.largest > INLINE_BYTES and len(plan.parts) <= RUNS
+        has_inline_input = any(0 < nbytes <= INLINE_BYTES for nbytes in plan.part_nbytes)
+        return not has_inline_input and local.largest > INLINE_BYTES and len(plan.parts) <= RUNS
 
     def runs(self, rank: int) -> list[tuple[int, int, int]]:
-        """What a local rank reads, in order: (rank that gave it, first byte, end) of its contribution."""
+        """Return a local rank's result as a list of (source rank, start, stop) ranges of contributions."""
         plan = self.plan
         runs = list[tuple[int, int, int]]()
         assert plan.layout is not None
         interval = plan.layout.intervals[rank]
         for row in plan.layout.pieces[interval.first : interval.last]:
-            giver = plan.parts[row.part].ranks[0]
+            source_rank = plan.parts[row.part].ranks[0]
             span = plan.cuts[row.part][row.span]
-            if runs and runs[-1][0] == giver and runs[-1][2] == span.start:
-                runs[-1] = (giver, runs[-1][1], span.stop)
+            if runs and runs[-1][0] == source_rank and runs[-1][2] == span.start:
+                runs[-1] = (source_rank, runs[-1][1], span.stop)
             elif span.stop > span.start:
-                runs.append((giver, span.start, span.stop))
+                runs.append((source_rank, span.start, span.stop))
         return runs
 
     def read(self, rank: int) -> Bytes:
-        """All that a local rank reads of a mapped op, copied together. ``LookupError``: some is not here."""
-        pieces = [self.inputs[giver][start:stop] for giver, start, stop in self.runs(rank)]
+        """Assemble a local rank's result of a mapped op. Raises ``LookupError`` if an input is missing."""
+        pieces = [self.inputs[source_rank][start:stop] for source_rank, start, stop in self.runs(rank)]
         return np.concatenate(pieces) if pieces else EMPTY
 
     # -------------------------------------------------------------- arithmetic
     def reduce_part(self, part: int, span: int) -> Bytes:
-        """Reduce local ranks over one span into the machine's part, and return it."""
+        """Reduce one span of the local ranks' inputs into this machine's part, and return that span."""
         plan = self.plan
         start = plan.cuts[part][span].start
         stop = plan.cuts[part][span].stop
@@ -175,15 +185,15 @@ class OpBuffers:
         ranks = plan.parts[part].ranks
         if len(ranks) > 1 and plan.descriptor.kind in REDUCING:
             reduce = plan.descriptor.reduce
-            # The average is taken once, of the sum over all machines.
+            # For an average, sum here. The division happens once, after summing over all machines.
             reduce = ReduceOp.SUM if reduce == ReduceOp.AVG else reduce
             inputs = [self.inputs.get(rank, EMPTY)[start:stop] for rank in ranks]
             reduce_into(out, inputs, dtype_of(plan.descriptor.dtype), reduce)
         self.done.add((Role.PART, part, span))
         return out
 
-    def reduce(self, piece: int, leaves: bool) -> Digest | None:
-        """Reduce the sources of a piece into its place in the result; its digest where it leaves."""
+    def reduce(self, piece: int, will_send: bool) -> Digest | None:
+        """Reduce the sources of a piece into the result. Return the piece's digest if ``will_send``."""
         plan = self.plan
         local = self.local
         assert local is not None
@@ -192,8 +202,8 @@ class OpBuffers:
         reduces = plan.descriptor.kind in REDUCING
         sources = local.sources if plan.pieces == 1 else plan.sources(piece)
         if reduces and plan.pieces == 1 and self.result is not None and local.largest <= INLINE_BYTES:
-            whole = self.inline[plan.bounds(0)] = reduce_small(plan, self._inputs(sources))
-            out = self.result = as_bytes(whole)
+            reduced = self.inline[plan.bounds(0)] = reduce_small(plan, self._inputs(sources))
+            out = self.result = as_bytes(reduced)
         else:
             start, stop = plan.bounds(piece)
             if self.result is None:
@@ -205,38 +215,38 @@ class OpBuffers:
             elif not local.in_place and stop > start:
                 np.copyto(out, self._source(*sources[0]))
                 if sources[0] in self.chunks:
-                    self.chunks[sources[0]] = out  # the same bytes: the buffer they came in can go
+                    self.chunks[sources[0]] = out  # The bytes are identical, so free the network buffer.
         if reduces and local.once:
             for source in sources:
                 self.chunks.pop(source, None)
         self.done.add((Role.RESULT, 0, piece))
-        return digest_chunk(out) if leaves else None
+        return digest_chunk(out) if will_send else None
 
     def _inputs(self, sources: Sequence[tuple[int, int]]) -> list[Bytes]:
-        made = self.made
+        local_parts = self.made
         chunks = self.chunks
-        if self.local is not None and self.local.lone:  # nothing has to be reduced first
-            return [made[part] if part in made else chunks[part, 0] for part, _ in sources]
+        if self.local is not None and self.local.lone:  # No local part has to be reduced first.
+            return [local_parts[part] if part in local_parts else chunks[part, 0] for part, _ in sources]
         return [self._source(part, span) for part, span in sources]
 
     def _source(self, part: int, span: int) -> Bytes:
         if part in self.made and not self.has(Role.PART, part, span):
-            return self.reduce_part(part, span)  # it has not left, so nobody needed it until now
-        found = self._part_chunk(part, span)
-        if found is None:
-            raise LookupError(f"part {part}, span {span} is not here")
-        return found
+            return self.reduce_part(part, span)  # This span was not sent, so it has not been reduced yet.
+        data = self._part_chunk(part, span)
+        if data is None:
+            raise LookupError(f"Span {span} of part {part} is not available on this machine.")
+        return data
 
     # ------------------------------------------------------------------ chunks
     def _part_chunk(self, part: int, span: int) -> Bytes | None:
-        """Bytes of a part chunk, made here or received; None where it is not here."""
-        whole = self.made.get(part)
-        if whole is None:
+        """Return the bytes of a local or received part chunk, or None if it is not available."""
+        local_part = self.made.get(part)
+        if local_part is None:
             return self.chunks.get((part, span))
-        return whole[self.plan.cuts[part][span].start : self.plan.cuts[part][span].stop]
+        return local_part[self.plan.cuts[part][span].start : self.plan.cuts[part][span].stop]
 
     def chunk(self, role: int, part: int, index: int) -> Bytes | None:
-        """Bytes of any chunk that stands here complete; None where it does not."""
+        """Return the bytes of any complete chunk, or None if it is not available."""
         if self.local is None:
             return self.early.get((role, part, index))
         if not self.has(role, part, index):
@@ -247,7 +257,11 @@ class OpBuffers:
         return self.pieces[index] if self.result is None else self.result[start:stop]
 
     def has(self, role: int, part: int, index: int) -> bool:
-        """Whether a chunk stands here. A lone rank's part counts from its call: it says how far it is."""
+        """Return whether a chunk is available.
+
+        A part that consists of a single rank counts as available as soon as the rank has called the op,
+        because the rank separately reports how much it has written.
+        """
         if self.local is None:
             return (role, part, index) in self.early
         if role == Role.RESULT:
@@ -260,16 +274,17 @@ class OpBuffers:
         return (part, index) in self.chunks
 
     def place(self, local: LocalPlan, role: int, part: int, index: int, data: Bytes) -> None:
-        """Keep a verified chunk of another machine; duplicates change nothing.
+        """Store a verified chunk from another machine. Duplicates are ignored.
 
-        ``WireError`` where the plan has no such chunk, or one of another size.
+        Raises ``WireError`` if the plan has no such chunk or expects a different size.
         """
         plan = local.plan
         start, stop = plan.chunk_bounds(role, part, index)
         if stop - start != len(data):
             raise WireError(
-                f"{Role(role).name.lower()} chunk {index} of part {part} has {len(data)} bytes; "
-                f"{plan.descriptor.describe()} has {'no such chunk' if stop < 0 else f'{stop - start} there'}"
+                f"Received {Role(role).name.lower()} chunk {index} of part {part} with {len(data)} bytes, "
+                f"but {plan.descriptor.describe()} "
+                f"{'has no such chunk' if stop < 0 else f'expects {stop - start} bytes'}."
             )
         if role == Role.PART:
             if plan.parts[part].host != local.here:
@@ -278,28 +293,30 @@ class OpBuffers:
             if local.in_place and plan.descriptor.kind not in REDUCING:
                 return
             if self.result is None:
-                raise WireError(f"result chunk {index} came where no result stands, or not yet")
+                raise WireError(f"Received result chunk {index}, but no result buffer is available for it.")
             np.copyto(self.result[start:stop], data)
             self.done.add((Role.RESULT, 0, index))
 
     def heap_bytes(self) -> int:
-        """Bytes of received chunks and of pieces for others that are held now."""
-        own = self.result
+        """Return the heap bytes currently held for received chunks and for pieces reduced for others."""
+        result = self.result
         received = (
-            c.nbytes for c in list(self.chunks.values()) if own is None or not np.may_share_memory(c, own)
+            c.nbytes
+            for c in list(self.chunks.values())
+            if result is None or not np.may_share_memory(c, result)
         )
         return self.early_bytes + sum(received) + sum(p.nbytes for p in list(self.pieces.values()))
 
 
 def reduce_sources(plan: Plan, out: Bytes, inputs: Sequence[Bytes]) -> None:
-    """Reduce the sources of a piece, in their order."""
+    """Reduce the sources of a piece in the given order, with Gloo's arithmetic if the plan requires it."""
     descriptor = plan.descriptor
     reduce = reduce_ring if plan.turns else reduce_into
     reduce(out, inputs, dtype_of(descriptor.dtype), descriptor.reduce, plan.divide_by)
 
 
 def reduce_small(plan: Plan, inputs: Sequence[Bytes]) -> bytes:
-    """Reduce a little: the same bits, in fewer calls, which are all that it costs."""
+    """Reduce small inputs. The result equals that of ``reduce_sources``, with less call overhead."""
     descriptor = plan.descriptor
     if len(inputs) > 1 and len(inputs[0]) and not plan.turns:
         kernel = small_kernel(descriptor.dtype, descriptor.reduce, plan.divide_by)
@@ -311,14 +328,18 @@ def reduce_small(plan: Plan, inputs: Sequence[Bytes]) -> bytes:
 
 
 class DataPlane:
-    """Buffers of all ops in flight on one machine, by (group, op number), and who may touch them when.
+    """Holds the buffers of all in-flight ops on one machine, keyed by (group ID, sequence number).
 
-    The core decides with digests and sizes only; the driver has its effects carried out here.
-    ``reduce_part``, ``reduce`` and ``hash_result`` may run in any number of threads (distinct spans never
-    overlap, and ``close`` waits for the calls that are running); everything else belongs to one.
+    The core sees only digests and sizes. The driver executes the core's effects on the actual bytes here.
 
-    ``arena``: where results stand that ranks read; None: on the heap (simulator). ``max_bytes`` bounds the
-    heap that open ops may come to need (default: 75 % of the memory available now).
+    ``reduce_part``, ``reduce`` and ``hash_result`` may run in any number of threads, because distinct spans
+    never overlap and ``close`` waits for running calls. All other methods must be called from one thread.
+
+    Args:
+        arena: Holds the results that ranks read. If None, as in the simulator, results are on the heap.
+        max_bytes: The limit on the heap memory that open ops may reserve. Defaults to 75% of the memory that
+            is currently available.
+        early_bytes: The limit on the total size of chunks for ops that have not been opened yet.
     """
 
     def __init__(self, arena: Arena | None, *, max_bytes: int | None = None, early_bytes: int = EARLY_BYTES):
@@ -332,25 +353,26 @@ class DataPlane:
         self._lock = threading.Lock()
         self._idle = threading.Condition(self._lock)
 
-    # ------------------------------------------------------------- the op's life
+    # ------------------------------------------------------------- op lifecycle
     def open(self, gid: GroupId, seq: int, local: LocalPlan) -> None:
-        """Make room for op ``seq``; place what came early. ``StoreFull`` where there is no room."""
+        """Allocate buffers for op ``seq`` and store its early chunks. Raises ``StoreFull`` if it cannot."""
         op = self._entry(gid, seq)
         plan = local.plan
-        assert op.local is None, f"op {seq} is opened twice"
+        assert op.local is None, f"Operation {seq} was opened twice."
         if self._reserved + local.retained > self._max_bytes:
             raise StoreFull(
-                f"{plan.descriptor.describe()} may need {local.retained} bytes of memory in this peer, and "
-                f"{self._reserved} of {self._max_bytes} are promised to other operations; keep fewer or "
-                "smaller operations in flight, or give the machine more memory"
+                f"The peer does not have enough memory for {plan.descriptor.describe()}. The operation may "
+                f"need {local.retained} bytes, and {self._reserved} of {self._max_bytes} bytes are reserved "
+                "for other operations. Keep fewer or smaller operations in flight, or add memory to the "
+                "machine."
             )
         if local.brief:
-            op.result = EMPTY  # until it is reduced
+            op.result = EMPTY  # A placeholder until the op is reduced.
         elif self._arena is not None and op.may_map(local):
             op.mapped = True
         elif plan.needs(local.here) and not local.in_place:
             size = plan.result_nbytes(local.here)
-            if self._arena is None or local.largest <= INLINE_BYTES:  # what ranks read travels inline
+            if self._arena is None or local.largest <= INLINE_BYTES:  # Small results are sent inline.
                 op.result = np.empty(size, np.uint8)
             else:
                 extent = self._extents[gid, seq] = self._arena.lease(OWNER, size)
@@ -366,13 +388,13 @@ class DataPlane:
                 try:
                     op.place(local, role, part, index, data)
                 except WireError:
-                    continue  # nobody could tell before the plan was known; it counts as not received
+                    continue  # The chunk could not be validated without the plan. Treat it as not received.
 
     def put_input(self, gid: GroupId, seq: int, rank: int, buf: Buffer, *, leased: bool = True) -> None:
-        """The contribution of a local rank: an arena view (of which more may be written later), or bytes.
+        """Register a local rank's contribution: bytes, or an arena view that the rank may still be writing.
 
-        Writable buffers may be reduced into in place. ``leased``: it may be an arena view (False saves
-        looking, for what came inline). Before or after ``open``.
+        This may be called before or after ``open``. A writable buffer may be overwritten by an in-place
+        reduction. Pass ``leased=False`` for an inline contribution to skip the arena lookup.
         """
         op = self._entry(gid, seq)
         data = op.inputs[rank] = as_bytes(buf)
@@ -382,10 +404,10 @@ class DataPlane:
             op.settle(op.local)
 
     def put_chunk(self, gid: GroupId, seq: int, role: int, part: int, index: int, buf: Buffer) -> bool:
-        """Keep a verified chunk of another machine, before or after ``open``; the buffer is kept, not copied.
+        """Store a verified chunk from another machine without copying it, before or after ``open``.
 
-        False: refused, because chunks of ops not called here fill their bound; treat it as never received.
-        ``WireError`` where the op has no such chunk.
+        Returns False if the chunk was rejected because the limit on early chunks has been reached. The caller
+        must then treat it as never received. Raises ``WireError`` if the op has no such chunk.
         """
         op = self._entry(gid, seq)
         data = as_bytes(buf)
@@ -406,17 +428,17 @@ class DataPlane:
         return True
 
     def close(self, gid: GroupId, seq: int) -> list[int]:
-        """Free everything of the op; the local ranks whose arena contribution is no longer used.
+        """Free the op's buffers and return the local ranks whose arena contributions are no longer in use.
 
-        Waits for calls of other threads that are running; later ones do nothing.
+        This waits for calls that are running in other threads. Later calls for the op do nothing.
         """
         op = self._ops.pop((gid, seq), None)
         if op is None:
             return []
         with self._lock:
             op.closed = True
-            ended = not op.busy or self._idle.wait_for(lambda: op.busy == 0, CLOSE_WAIT_S)
-        assert ended, f"op {seq} is still being reduced"
+            is_idle = not op.busy or self._idle.wait_for(lambda: op.busy == 0, CLOSE_WAIT_S)
+        assert is_idle, f"Operation {seq} is still being reduced."
         self._forget_early(op, len(op.early))
         if op.local is not None:
             self._reserved -= op.local.retained
@@ -426,14 +448,14 @@ class DataPlane:
         return op.in_arena
 
     def close_group(self, gid: GroupId) -> dict[int, list[int]]:
-        """``close`` whatever is left of a group: op number -> ranks."""
-        return {seq: self.close(gid, seq) for of, seq in list(self._ops) if of == gid}
+        """Close all remaining ops of a group. Returns the result of ``close`` by sequence number."""
+        return {seq: self.close(gid, seq) for op_gid, seq in list(self._ops) if op_gid == gid}
 
     # ---------------------------------------------------------------- arithmetic
     def reduce_part(self, gid: GroupId, seq: int, part: int, span: int) -> Digest | None:
-        """Reduce the local ranks of ``part`` over ``span``, in place, and return the digest.
+        """Reduce one span of the local ranks' inputs to ``part``, in place, and return its digest.
 
-        Any thread. None where the op was closed meanwhile.
+        Returns None if the op has been closed. May be called from any thread.
         """
         op = self._enter(gid, seq)
         if op is None:
@@ -443,65 +465,77 @@ class DataPlane:
         finally:
             self._leave(op)
 
-    def reduce(self, gid: GroupId, seq: int, piece: int, leaves: bool) -> Digest | None:
-        """Reduce the sources of ``piece`` into the result; the digest if it ``leaves``, else None.
+    def reduce(self, gid: GroupId, seq: int, piece: int, will_send: bool) -> Digest | None:
+        """Reduce the sources of ``piece`` into the result. May be called from any thread.
 
-        Any thread. None too where the op was closed meanwhile. ``LookupError``: a source is not here.
+        Returns the piece's digest if ``will_send`` is true and the op is still open, otherwise None. Raises
+        ``LookupError`` if a source is missing.
         """
         op = self._ops.get((gid, seq))
         if op is not None and op.local is not None and op.local.quick:
-            return op.reduce(piece, leaves)  # always in the thread that closes ops
+            # Quick ops run in the thread that closes ops, so need no lock.
+            return op.reduce(piece, will_send)
         op = self._enter(gid, seq)
         if op is None:
             return None
         try:
-            return op.reduce(piece, leaves)
+            return op.reduce(piece, will_send)
         finally:
             self._leave(op)
 
     def hash_result(
         self, gid: GroupId, seq: int, intervals: Sequence[tuple[int, int]]
     ) -> list[Digest] | None:
-        """Roots of intervals of the op's result as it stands now; None: the op was closed. Any thread."""
+        """Return the root digest of each interval of the op's current result, or None if the op is closed.
+
+        May be called from any thread.
+        """
         op = self._enter(gid, seq)
         if op is None or op.local is None:
             return None
         try:
             if op.mapped:
-                reader = {(each.start, each.stop): rank for rank, each in op.local.reads.items()}
-                return [tensor_root(op.read(reader[interval])) for interval in intervals]
-            whole = EMPTY if op.result is None else op.result
-            return [tensor_root(whole[start:stop]) for start, stop in intervals]
+                rank_by_interval = {
+                    (bounds.start, bounds.stop): rank for rank, bounds in op.local.reads.items()
+                }
+                return [tensor_root(op.read(rank_by_interval[interval])) for interval in intervals]
+            result = EMPTY if op.result is None else op.result
+            return [tensor_root(result[start:stop]) for start, stop in intervals]
         finally:
             self._leave(op)
 
     # ------------------------------------------------------------------- reading
     def payload(self, header: ChunkHeader) -> Bytes:
-        """The bytes of a chunk to send, not copied. ``LookupError``: not here.
+        """Return a zero-copy view of a chunk to send. Raises ``LookupError`` if it is not available.
 
-        They are valid until ``close``; where owners reduce, a part's only until its result comes, which its
-        owner cannot send before it has them.
+        The view is valid until ``close``. In ``shard`` mode, a part chunk is valid only until its result
+        arrives and overwrites it. That is safe, because the shard's owner cannot send the result before it
+        has received the chunk.
         """
         op = self._ops.get((header.gid, header.seq))
         if op is None:
-            found = None
+            data = None
         elif op.local is not None and op.local.lone and header.role == Role.PART and header.part in op.made:
-            found = op.made[header.part]  # it is one chunk, which stands there from the call on
+            data = op.made[header.part]  # The part is a single chunk, available since the rank's call.
         else:
-            found = op.chunk(header.role, header.part, header.index)
-        if found is None:
-            raise LookupError(f"op {header.seq} has no {header.role.name} {header.part}, {header.index} here")
-        return found
+            data = op.chunk(header.role, header.part, header.index)
+        if data is None:
+            raise LookupError(
+                f"Operation {header.seq} has no {header.role.name} chunk for part {header.part}, "
+                f"index {header.index} on this machine."
+            )
+        return data
 
     def has(self, gid: GroupId, seq: int, role: int, part: int, index: int) -> bool:
-        """Whether ``payload`` could name the chunk's bytes."""
+        """Return whether ``payload`` can return the chunk."""
         op = self._ops.get((gid, seq))
         return op is not None and op.has(role, part, index)
 
     def result(self, gid: GroupId, seq: int, rank: int) -> ResultPlace:
-        """Where the result of a local rank stands. Inline bytes are final: ask when they are reduced.
+        """Return where a local rank can read its result.
 
-        ``LookupError``: this machine has none.
+        An inline result is a snapshot, so request it only after it has been reduced. Raises ``LookupError``
+        if this machine has no result.
         """
         op = self._ops[gid, seq]
         interval = op.local.reads.get(rank) if op.local is not None else None
@@ -510,12 +544,13 @@ class DataPlane:
         if op.mapped:
             if total <= INLINE_BYTES:
                 return ResultPlace(op.read(rank).tobytes(), 0, 0, total)
-            places = op.places.get(rank)
-            if places is None:
-                places = op.places[rank] = tuple(self._locate(op, run) for run in op.runs(rank))
-            return ResultPlace(None, 0, 0, total, places)
+            runs = op.places.get(rank)
+            if runs is None:
+                runs = op.places[rank] = tuple(self._locate(op, run) for run in op.runs(rank))
+            return ResultPlace(None, 0, 0, total, runs)
         if total and op.plan.pieces == 1 and (Role.RESULT, 0, 0) not in op.done:
-            raise LookupError(f"op {seq} is not reduced")  # that has failed, in the same list of effects
+            # The reduction failed earlier in the same batch of effects.
+            raise LookupError(f"Operation {seq} has not been reduced.")
         if total <= INLINE_BYTES:
             inline = op.inline.get((start, stop))
             if inline is None:
@@ -524,33 +559,34 @@ class DataPlane:
         extent = self._extents.get((gid, seq))
         if extent is not None:
             return ResultPlace(None, extent.seg, extent.off + start, total)
-        where = None if self._arena is None else self._arena.locate(self.result_bytes(gid, seq))
-        seg, off = where or (-1, 0)
+        location = None if self._arena is None else self._arena.locate(self.result_bytes(gid, seq))
+        seg, off = location or (-1, 0)
         return ResultPlace(None, seg, off + start, total)
 
     def _locate(self, op: OpBuffers, run: tuple[int, int, int]) -> tuple[int, int, int]:
-        giver, start, stop = run
-        where = None if self._arena is None else self._arena.locate(op.inputs[giver])
-        if where is None:
-            raise LookupError(f"what rank {giver} gave is not in shared memory")
-        return where[0], where[1] + start, stop - start
+        """Convert (source rank, start, stop) within a contribution to (segment, offset, size)."""
+        source_rank, start, stop = run
+        location = None if self._arena is None else self._arena.locate(op.inputs[source_rank])
+        if location is None:
+            raise LookupError(f"The contribution of rank {source_rank} is not in shared memory.")
+        return location[0], location[1] + start, stop - start
 
     def stands(self, gid: GroupId, seq: int) -> bool:
-        """Whether ranks read the op's bytes where others wrote them, so that ``reduce`` touches none."""
+        """Return whether ranks read the result directly from the inputs, so ``reduce`` moves no data."""
         op = self._ops.get((gid, seq))
         if op is None or op.local is None:
             return False
         return op.mapped or (op.local.in_place and op.plan.descriptor.kind not in REDUCING)
 
     def result_bytes(self, gid: GroupId, seq: int) -> Bytes:
-        """This machine's result, not copied: valid until ``close``. ``LookupError``: it has none."""
+        """Return a view of this machine's result, valid until ``close``. Raises ``LookupError`` if none."""
         op = self._ops[gid, seq]
         if op.result is None:
-            raise LookupError(f"op {seq} has no result on this machine")
+            raise LookupError(f"Operation {seq} has no result on this machine.")
         return op.result
 
     def usage(self) -> dict[str, int]:
-        """Ops in flight, heap bytes held, heap bytes promised to open ops, and bytes of early chunks."""
+        """Return the number of ops in flight, the heap bytes held, reserved and allowed, and early bytes."""
         return {
             "ops": len(self._ops),
             "heap_bytes": sum(op.heap_bytes() for op in self._ops.values()),
@@ -567,9 +603,11 @@ class DataPlane:
         return op
 
     def _enter(self, gid: GroupId, seq: int) -> OpBuffers | None:
+        """Register a running call on the op, which delays ``close``. Return None if the op is closed."""
         op = self._ops.get((gid, seq))
         if op is None or op.local is None:
-            return None  # closed; without a plan, what stands here came after that and is about to be dropped
+            # The op is closed. An entry without a plan holds only late arrivals and is about to be dropped.
+            return None
         with self._lock:
             if op.closed:
                 return None

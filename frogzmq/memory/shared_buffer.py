@@ -1,28 +1,33 @@
-"""The shared buffer: a file in which the ranks of one machine show each other what they give to operations.
+"""The shared buffer: a file through which the ranks of one machine run collectives without the peer.
 
-Each rank has a row that only it writes (the peer too, once the rank is gone): words that say how far it is.
-Beside them are two pages for what it gives to small ops, and places for chunks of large ones. Who waits for a
-rank sleeps on a word of its row (a futex, which works between processes), so two ranks exchange a few bytes
-in 10 us, where a peer between them costs 100.
+Each rank has a row of 64-bit words that record its progress. Only that rank writes the row, except that the
+peer does so after the rank is gone. Each rank also has two pages for its inputs to small ops, and several
+slots for the chunks of large ops. To wait for a rank, another rank sleeps on a word of its row with a futex,
+which works across processes. Two ranks exchange a few bytes in 10 us this way, compared with 100 us through
+the peer.
 
 Theory of operation
 -------------------
-A rank may *show* what it gives to an op and complete it as soon as all have shown theirs; or *post* the op to
-the peer as usual. Ranks choose each for themselves, and some ranks' patience ends while others arrive. So:
+A rank can run an op in two ways. It can *publish* its input in the buffer and complete the op once all ranks
+have published theirs, or it can *post* the op to the peer as usual. Each rank decides independently, and one
+may time out and post just as another arrives. These rules let both paths complete the same op:
 
-* who posts says so in its row (``POSTED``) before it sends; who completes an op without the peer says that
-  (``MET``) and looks after that whether anybody has posted it, and then tells the peer;
-* the peer, when an op is posted or it is told so, takes what the ranks have shown that are through with it.
+* A rank that posts an op writes ``POSTED`` before it sends the op to the peer.
+* A rank that completes an op without the peer writes ``COMPLETED``. It then checks whether any rank has
+  posted the op, and notifies the peer if so.
+* When an op is posted, or when it is notified, the peer reads the published inputs of the ranks that have
+  completed the op.
 
-Of two writers who each write and then look, at least one sees the other (Dekker), given a memory barrier in
-between (``fence``); so whoever posts gets an answer. A rank keeps a page until all others have shown a later
-op, who are through with the first by then.
+As in Dekker's algorithm, if two processes each write and then read with a memory barrier (``fence``) in
+between, at least one sees the other's write. A rank that posts therefore always gets an answer. A rank does
+not reuse a page until all other ranks have published a later op, at which point they have finished with it.
 
-Calls that do not wait change none of this. Each rank does its ops in the order of their numbers, and one that
-was called long ago is to the others what a rank that comes late is: it shows, or it has posted. How chunks
-follow each other: ``frogzmq.client.intranode``.
+Asynchronous calls follow the same rules. Each rank runs its ops in sequence order. To the other ranks, an op
+that was called long ago looks like that of a late rank: it is either published or posted. See
+``frogzmq.client.intranode`` for how chunks are pipelined.
 
-x86-64 only: there a reader that sees a word sees all that was written before it.
+The buffer is used only on x86-64, whose memory model guarantees that a reader that sees a word also sees all
+earlier writes.
 """
 
 from __future__ import annotations
@@ -44,23 +49,21 @@ from frogzmq.memory.client import Bytes
 from frogzmq.types import Descriptor
 from frogzmq.wire.limits import INLINE_BYTES
 
-MOST_RANKS = 64  # larger groups have none: each rank looks at all others' rows
-EVENT = 0
-POSTED = 1
-MET = 2
-COUNT = 3
-STEP = 4
-FIRST = 5
-UNDER = 6
-PAGES = 8
-"""Words of a row. EVENT changes with every other change. Then come the latest op posted; the latest done
-without the peer, and how many were; how far a large one is, where its first chunk stands, and which was the
-latest that was begun (``client.intranode``); for each of two pages the op that it belongs to and its tag."""
+MOST_RANKS = 64  # Larger groups have no shared buffer, because each rank reads the rows of all others.
+# The positions of the words in a row.
+EVENT = 0  # The futex word. It is incremented to announce any other change to the row.
+POSTED = 1  # The sequence number of the last op posted to the peer.
+MET = 2  # The sequence number of the last op completed without the peer.
+COUNT = 3  # The number of ops completed without the peer.
+STEP = 4  # The progress within the current large op. See ``client.intranode``.
+FIRST = 5  # The slot that holds the first chunk of that op.
+UNDER = 6  # The sequence number of the last large op that was started.
+PAGES = 8  # For each of the two pages, two words: the sequence number of its op, and that op's tag.
 ROW = 16
-# for a rank's large ops; so small that those of all ranks stay in caches
+# Each rank's slots for large ops. They are small enough that those of all ranks stay in the CPU caches.
 PLACES = 4
 CHUNK_BYTES = 1 << 20
-AWAY = 1 << 62  # `POSTED` of a rank that shows nothing: it has not come here yet, or has left
+AWAY = 1 << 62  # The `POSTED` value of a rank that publishes nothing, because it has not joined or has left.
 _SYS_FUTEX = 202
 _WAIT = 0
 _WAKE = 1
@@ -73,10 +76,10 @@ class _Timespec(ctypes.Structure):
 
 
 def _map(fd: int, size: int) -> ctypes.Array[ctypes.c_char]:
-    """Map a file, shared, until nobody has the array any more.
+    """Create a shared mapping of a file. It is unmapped when the returned array is garbage collected.
 
-    Not by the standard library: before Python 3.13 its maps keep a descriptor each, and a process may have
-    thousands of groups.
+    This calls libc directly, because before Python 3.13 each ``mmap`` object keeps a file descriptor open,
+    and a process may have thousands of groups.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     libc.mmap.restype = ctypes.c_void_p
@@ -91,10 +94,11 @@ def _map(fd: int, size: int) -> ctypes.Array[ctypes.c_char]:
     libc.munmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
     address = libc.mmap(None, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, fd, 0)
     if address in (None, ctypes.c_void_p(-1).value):
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+        error_number = ctypes.get_errno()
+        raise OSError(error_number, os.strerror(error_number))
     mapped = (ctypes.c_char * size).from_address(address)
-    weakref.finalize(mapped, libc.munmap, address, size).atexit = False  # threads may still be at it
+    # Do not unmap at exit, because other threads may still be using the memory.
+    weakref.finalize(mapped, libc.munmap, address, size).atexit = False
     return mapped
 
 
@@ -103,16 +107,17 @@ def supported() -> bool:
 
 
 def tag_of(descriptor: Descriptor) -> int:
+    """Return a 64-bit hash of a descriptor, with which ranks check that they called the same op."""
     return int.from_bytes(descriptor.digest(0)[:_WORD], "little", signed=True)
 
 
 def path_of(directory: Path, gid: str) -> Path:
-    """The file of a group; what a dead peer left goes as its segments do."""
+    """Return the path of a group's buffer. It has the segment prefix, so stale-arena cleanup removes it."""
     return directory / f"{PREFIX}group-{gid}"
 
 
 class SharedBuffer:
-    """It, mapped, for ``ranks`` ranks. ``OSError`` where the file cannot be mapped."""
+    """A mapping of the shared buffer for ``ranks`` ranks. Raises ``OSError`` if the file cannot be mapped."""
 
     def __init__(self, path: Path, ranks: int, *, create: bool = False) -> None:
         flags = os.O_CREAT | os.O_EXCL if create else 0
@@ -127,7 +132,7 @@ class SharedBuffer:
                 os.ftruncate(fd, total)
                 allocate(fd, 0, self._chunks)
             if os.fstat(fd).st_size < total:
-                raise OSError(f"{path} is too short")
+                raise OSError(f"The shared buffer file {path} is too short.")
             self._mapped = _map(fd, total)
         except BaseException:
             if create:
@@ -137,9 +142,10 @@ class SharedBuffer:
         finally:
             os.close(fd)
         self.words = memoryview(self._mapped).cast("B")[: self._data].cast("q")
-        self.pages = self._rooms(self._data, 2, INLINE_BYTES)  # room for what each rank gives to small ops
-        self.places = self._rooms(self._chunks, PLACES, CHUNK_BYTES)  # for large ones: `claim` it first
-        self._claimed: bool | None = None
+        self.pages = self._rooms(self._data, 2, INLINE_BYTES)  # Inputs of small ops, as [rank][page].
+        # Chunks of large ops, as [rank][slot]. Call `allocate_slots` before writing to them.
+        self.places = self._rooms(self._chunks, PLACES, CHUNK_BYTES)
+        self._claimed: bool | None = None  # None until the allocation has been attempted.
         self._lock = forks.lock()
         self._address = ctypes.addressof(self._mapped)
         self._futex = ctypes.CDLL(None).syscall
@@ -157,11 +163,12 @@ class SharedBuffer:
                 self.words[rank * ROW + POSTED] = AWAY
 
     def _rooms(self, start: int, count: int, size: int) -> list[list[Bytes]]:
+        """Split the region at ``start`` into ``count`` buffers of ``size`` bytes for each rank."""
         flat = np.frombuffer(memoryview(self._mapped).cast("B"), np.uint8, self.size * count * size, start)
-        return [list(each) for each in flat.reshape(self.size, count, size)]
+        return [list(rank_buffers) for rank_buffers in flat.reshape(self.size, count, size)]
 
     def claim(self, rank: int) -> bool:
-        """Have memory behind the places of ``rank``, which is this process; False where there is none."""
+        """Allocate the memory behind the slots of ``rank``, the calling rank. Return False if that fails."""
         if self._claimed is None:
             self._claimed = False
             with suppress(OSError):
@@ -175,30 +182,37 @@ class SharedBuffer:
         return self._claimed
 
     def fence(self) -> None:
-        """Let everybody see what this process has written before it looks at anything else."""
-        with self._lock:  # nobody else has it; taking it is a locked instruction, which is the barrier
+        """Issue a memory barrier, so that this process's writes become visible before its next reads."""
+        with self._lock:  # The lock is uncontended. Acquiring it runs a locked instruction, a full barrier.
             pass
 
     def wake(self, rank: int) -> None:
-        """Wake who waits for ``rank``, whose row has changed."""
+        """Wake all processes that are waiting for a change to the row of ``rank``."""
         words = self.words
-        at = rank * ROW + EVENT
-        words[at] = (words[at] + 1) & 0x7FFFFFFF
-        self._futex(_SYS_FUTEX, self._address + at * _WORD, _WAKE, _ALL, None)
+        index = rank * ROW + EVENT
+        words[index] = (words[index] + 1) & 0x7FFFFFFF
+        self._futex(_SYS_FUTEX, self._address + index * _WORD, _WAKE, _ALL, None)
 
     def wait(self, rank: int, event: int, timeout_s: float) -> None:
-        """Sleep while ``rank``'s EVENT is ``event``; returns early for signals. One thread at a time."""
-        span = self._span
-        span.seconds, span.nanoseconds = divmod(int(max(timeout_s, 0.0) * 1e9), 10**9)
-        at = self._address + (rank * ROW + EVENT) * _WORD
-        self._futex(_SYS_FUTEX, at, _WAIT, event, ctypes.addressof(span))
+        """Sleep while the ``EVENT`` word of ``rank`` equals ``event``, for at most ``timeout_s``.
 
-    # ----------------------------------------------------------------- the peer
+        A signal ends the wait early. Only one thread may call this at a time.
+        """
+        timeout = self._span
+        timeout.seconds, timeout.nanoseconds = divmod(int(max(timeout_s, 0.0) * 1e9), 10**9)
+        address = self._address + (rank * ROW + EVENT) * _WORD
+        self._futex(_SYS_FUTEX, address, _WAIT, event, ctypes.addressof(timeout))
+
+    # ----------------------------------------------------------------- used by the peer
     def latest(self, rank: int) -> int:
+        """Return the sequence number of the last op that ``rank`` completed without the peer."""
         return self.words[rank * ROW + MET]
 
     def shown(self, rank: int, seq: int, nbytes: int, descriptor: Descriptor) -> bytes | None:
-        """What ``rank`` gave to op ``seq``, if it is through with that op and called it the same."""
+        """Return the input that ``rank`` published for op ``seq``.
+
+        Returns None unless the rank has completed that op here with the same descriptor.
+        """
         row = rank * ROW
         if self.words[row + MET] >= seq:
             for page in (0, 1):
@@ -208,9 +222,10 @@ class SharedBuffer:
         return None
 
     def retire(self, rank: int) -> int:
-        """``rank`` is gone: the last op to which it gave something here, or 0.
+        """Mark ``rank`` as gone, and return the last op to which it contributed here, or 0 if there is none.
 
-        What it gave counts as given, also where it did not live to see the result; but not a part of it.
+        A fully published input counts even if the rank exited before it saw the result. The input to an
+        unfinished large op does not.
         """
         words = self.words
         row = rank * ROW
@@ -226,11 +241,12 @@ class SharedBuffer:
         self.path.unlink(missing_ok=True)
 
     def progress(self) -> tuple[int, int]:
-        """The latest op that was done here without the peer, and how many were."""
+        """Return (last sequence number, count) of the ops that were completed without the peer."""
         return max(self.words[MET::ROW].tolist()), max(self.words[COUNT::ROW].tolist())
 
 
 def find(directories: Iterable[Path], gid: str, ranks: int) -> SharedBuffer | None:
+    """Open a group's buffer in the first of ``directories`` that has it, or return None."""
     for directory in directories:
         with suppress(OSError):
             return SharedBuffer(path_of(directory, gid), ranks)

@@ -1,1 +1,1 @@
-"""The arithmetic: reducing contributions in a fixed order, the same bits everywhere."""
+"""Reduction kernels. They combine contributions in a fixed order, with identical results on all machines."""

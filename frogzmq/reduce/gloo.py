@@ -1,10 +1,12 @@
-"""Reducing float types as torch's Gloo does, bit for bit: one rounding a step, C++'s min and max.
+"""Floating-point reductions that match torch's Gloo bit for bit, including its rounding after every step.
 
-A step takes the local value first and the received one second. ``std::min`` and ``std::max`` keep their first
-argument unless the second wins a comparison, so a NaN that is local stays, and one that was received goes.
+Each step of Gloo's ring takes the local value as its first operand and the received value as its second.
+``std::min`` and ``std::max`` return their first argument unless the second wins the comparison, so a local
+NaN is kept and a received NaN is dropped.
 
-Which of two NaNs numpy's additions hand on depends on where an element lies, so that two machines that reduce
-the same bytes could differ. A reduction that yields NaN is done again, in steps that hand on the local one.
+If both operands are NaN, the one that numpy propagates depends on the element's position in the array, so two
+machines could get different results from the same bytes. A reduction that produces a NaN is therefore
+repeated with steps that always propagate the local NaN.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ _COMPARED = (ReduceOp.MIN, ReduceOp.MAX)
 def reduce_ring(
     out: Bytes, inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_by: int = 0
 ) -> None:
-    """``reduce_into`` in Gloo's arithmetic; ``inputs`` as ``plan.sources`` has them, in the ring's order."""
+    """Like ``reduce_into``, but with Gloo's arithmetic. ``inputs`` are in ring order (``plan.sources``)."""
     if dtype.kind not in ("float", "half") or len(inputs) < 2 or not out.nbytes:
         reduce_into(out, inputs, dtype, reduce, divide_by)
         return
@@ -45,33 +47,33 @@ def reduce_ring(
 
 
 def _pick(reduce: ReduceOp, local: Array, received: Array) -> Array:
-    """Where the received value is taken."""
+    """Return a mask of the elements for which MIN or MAX selects the received value."""
     picked: Array = local < received if reduce == ReduceOp.MAX else received < local
     return picked
 
 
 def _step(combine: np.ufunc, local: Array, acc: Array) -> None:
-    """One step into ``acc``; of two NaNs the local one is handed on, quiet, wherever the element lies."""
-    both = None
+    """Combine ``local`` into ``acc``. If both elements are NaN, the result is the local NaN, made quiet."""
+    both_nan = None
     if has_nan(acc) and has_nan(local):
-        both = np.isnan(local) & np.isnan(acc)
+        both_nan = np.isnan(local) & np.isnan(acc)
     combine(local, acc, out=acc)
-    if both is not None:
+    if both_nan is not None:
         unsigned = np.dtype(f"u{acc.itemsize}")
-        quiet = unsigned.type(1 << (np.finfo(acc.dtype).nmant - 1))
-        acc.view(unsigned)[both] = local.view(unsigned)[both] | quiet
+        quiet_bit = unsigned.type(1 << (np.finfo(acc.dtype).nmant - 1))
+        acc.view(unsigned)[both_nan] = local.view(unsigned)[both_nan] | quiet_bit
 
 
 def _reduce_floats(
-    out: Bytes, inputs: Sequence[Bytes], kind: np.dtype[Any], reduce: ReduceOp, divide_by: int
+    out: Bytes, inputs: Sequence[Bytes], np_dtype: np.dtype[Any], reduce: ReduceOp, divide_by: int
 ) -> None:
-    target = out.view(kind)
-    xs = [x.view(kind) for x in inputs]
-    step = BLOCK_BYTES // kind.itemsize
+    target = out.view(np_dtype)
+    xs = [x.view(np_dtype) for x in inputs]
+    step = BLOCK_BYTES // np_dtype.itemsize
     combine = np.multiply if reduce == ReduceOp.PRODUCT else np.add
     for start in range(0, target.size, step):
         block = slice(start, start + step)
-        acc = xs[0][block].copy()  # the output may be an input that is needed later
+        acc = xs[0][block].copy()  # Copy, because the output may alias an input that is needed later.
         for x in xs[1:]:
             local = x[block]
             if reduce in _COMPARED:
@@ -88,6 +90,7 @@ def _reduce_floats(
 
 
 def _reduce_halves(out: Bytes, inputs: Sequence[Bytes], name: str, reduce: ReduceOp, divide_by: int) -> None:
+    """Reduce float16 or bfloat16. Each step is computed in float32 and rounded back to half precision."""
     _, widen, narrow = NARROW[name]
     target = out.view(np.uint16)
     xs = [x.view(np.uint16) for x in inputs]
@@ -118,18 +121,18 @@ def _reduce_halves(out: Bytes, inputs: Sequence[Bytes], name: str, reduce: Reduc
 
 
 def _values(bits: Array, name: str) -> Array:
-    """The numbers that half-precision bits stand for, in order, for comparing."""
+    """Return the values of half-precision bit patterns, in their original order, for comparisons."""
     if name == "float16":
         return bits.view(np.float16)
     return (bits.astype(np.uint32) << np.uint32(16)).view(np.float32)
 
 
 def _round(wide: Array, out: Array, name: str, narrow: Callable[..., None], scratch: Scratch) -> None:
-    """Round to half precision; float16 keeps a NaN's sign, bfloat16 does not."""
+    """Round float32 to half precision. float16 preserves the sign of a NaN, and bfloat16 does not."""
     if name != "float16" or not has_nan(wide):
         narrow(wide, out, scratch)
         return
-    odd = np.isnan(wide)
-    signs = (wide.view(np.uint32)[odd] >> np.uint32(16)).astype(np.uint16) & np.uint16(0x8000)
+    is_nan = np.isnan(wide)
+    signs = (wide.view(np.uint32)[is_nan] >> np.uint32(16)).astype(np.uint16) & np.uint16(0x8000)
     narrow(wide, out, scratch)
-    out[odd] = signs | np.uint16(0x7E00)
+    out[is_nan] = signs | np.uint16(0x7E00)

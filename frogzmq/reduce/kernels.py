@@ -1,4 +1,4 @@
-"""Reducing byte arrays from left to right, the same bits whatever the machine, offset or block."""
+"""Reduces byte arrays from left to right. Results do not depend on the machine, offset or block size."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 from frogzmq.errors import WireError
 from frogzmq.types import DType, ReduceOp, dtype_of, reduce_refusal
 
-# One step of a reduction over numpy arrays of one type, with what would depend on place or processor settled.
-# Which of two NaNs an addition hands on, and which of two zeros a minimum does, depends on where an element
-# lies. So every NaN that a reduction yields is the one quiet NaN with positive sign, and MIN takes -0 before
-# +0 and MAX +0 before -0, as IEEE 754-2019 has it.
+# Elementwise reduction steps on numpy arrays, made independent of the CPU and of an element's position.
+# In numpy, an element's position determines which of two NaNs an addition propagates and which of two zeros a
+# minimum returns. These kernels therefore turn every NaN result into the positive quiet NaN. As IEEE 754-2019
+# specifies, MIN prefers -0 to +0 and MAX prefers +0 to -0.
 
 Bytes: TypeAlias = NDArray[np.uint8]
 Array: TypeAlias = NDArray[Any]
@@ -25,7 +25,7 @@ Combine: TypeAlias = Callable[[Array, Array, Array], object]  # (a, b, out); ``o
 UFUNCS: dict[ReduceOp, np.ufunc] = {
     ReduceOp.SUM: np.add,
     ReduceOp.AVG: np.add,
-    ReduceOp.PREMUL_SUM: np.add,  # the ranks have multiplied
+    ReduceOp.PREMUL_SUM: np.add,  # The ranks have already applied their factors.
     ReduceOp.PRODUCT: np.multiply,
     ReduceOp.MIN: np.minimum,
     ReduceOp.MAX: np.maximum,
@@ -41,15 +41,19 @@ LOGICAL: dict[ReduceOp, np.ufunc] = {
 
 
 def combine_for(reduce: ReduceOp) -> Combine:
+    """Return the function that combines two floating-point arrays for ``reduce``."""
     op = UFUNCS[reduce]
     if reduce in (ReduceOp.MIN, ReduceOp.MAX):
         merge = np.bitwise_or if reduce == ReduceOp.MIN else np.bitwise_and
-        return lambda a, b, to: _extreme(op, merge, a, b, to)
-    return lambda a, b, to: op(a, b, out=to)
+        return lambda a, b, dest: _extreme(op, merge, a, b, dest)
+    return lambda a, b, dest: op(a, b, out=dest)
 
 
 def chain(xs: Sequence[Array], out: Array, acc: Array, combine: Combine) -> None:
-    """One block, from the left. Intermediate values go to ``acc``: ``out`` may be an input still needed."""
+    """Fold one block of ``xs`` from left to right into ``out``.
+
+    Intermediate values go to ``acc``, because ``out`` may alias an input that is still needed.
+    """
     value = xs[0]
     for x in xs[1:-1]:
         combine(value, x, acc)
@@ -58,23 +62,26 @@ def chain(xs: Sequence[Array], out: Array, acc: Array, combine: Combine) -> None
 
 
 def _extreme(op: np.ufunc, merge: np.ufunc, a: Array, b: Array, out: Array) -> None:
-    """Minimum or maximum that orders -0 before +0: of two zeros the sign bits are merged."""
+    """Compute a minimum or maximum with -0 < +0. If both elements are zero, ``merge`` combines the signs."""
     unsigned = np.dtype(f"u{a.itemsize}")
     left = a.view(unsigned)
     right = b.view(unsigned)
-    both = np.bitwise_or(left, right)
-    np.left_shift(both, unsigned.type(1), out=both)
-    if not both.size or both.min():
+    magnitude_bits = np.bitwise_or(left, right)
+    np.left_shift(magnitude_bits, unsigned.type(1), out=magnitude_bits)
+    if not magnitude_bits.size or magnitude_bits.min():
         op(a, b, out=out)
         return
-    zeros = both == 0
-    signs = merge(left, right, out=both)
+    zeros = magnitude_bits == 0
+    signs = merge(left, right, out=magnitude_bits)
     op(a, b, out=out)
     np.copyto(out.view(unsigned), signs, where=zeros)
 
 
 def complex_multiply(a: Array, b: Array, out: Array) -> None:
-    """Product of (real, imaginary) pairs by the four real ones: numpy's own loop fuses some of them."""
+    """Multiply interleaved (real, imaginary) pairs using four separate real products.
+
+    numpy's complex multiplication is avoided because it fuses some of the multiply-adds.
+    """
     a_re = a[0::2]
     a_im = a[1::2]
     b_re = b[0::2]
@@ -87,71 +94,75 @@ def complex_multiply(a: Array, b: Array, out: Array) -> None:
     out[1::2] = imag
 
 
-def divide(values: Array, by: int, out: Array) -> None:
-    """Divide by an integer in the dtype itself; integers toward zero, as C and NCCL do."""
+def divide(values: Array, divisor: int, out: Array) -> None:
+    """Divide by an integer, in the dtype of ``values``. Integers round toward zero, as in C and NCCL."""
     if values.dtype.kind in "iu":
-        _divide_whole(values, by, out)
-    elif by & (by - 1) == 0:
-        # The inverse of a power of two is exact, so the product rounds as the quotient does, and sooner.
-        np.multiply(values, values.dtype.type(1 / by), out=out)
+        _divide_whole(values, divisor, out)
+    elif divisor & (divisor - 1) == 0:
+        # The reciprocal of a power of two is exact, so multiplying gives the same result and is faster.
+        np.multiply(values, values.dtype.type(1 / divisor), out=out)
     else:
-        np.divide(values, values.dtype.type(by), out=out)
+        np.divide(values, values.dtype.type(divisor), out=out)
 
 
-def _divide_whole(values: Array, by: int, out: Array) -> None:
+def _divide_whole(values: Array, divisor: int, out: Array) -> None:
     if values.itemsize <= 2:
-        values = values.astype(np.int32)  # there may be more ranks than the type can count
+        values = values.astype(np.int32)  # The number of ranks may not fit in the dtype.
     if values.dtype.kind == "i":
-        # numpy rounds down: what is negative is lifted first, to the next whole quotient at most.
-        values = values + (values < 0) * values.dtype.type(by - 1)
-    np.floor_divide(values, values.dtype.type(by), out=out, casting="unsafe")
+        # numpy rounds down. Adding ``divisor - 1`` to negative values makes them round toward zero.
+        values = values + (values < 0) * values.dtype.type(divisor - 1)
+    np.floor_divide(values, values.dtype.type(divisor), out=out, casting="unsafe")
 
 
 def has_nan(values: Array) -> bool:
-    """Whether any value is NaN: one reading pass, because a maximum hands NaN on."""
+    """Return whether any value is NaN. This needs one read-only pass, because a maximum propagates NaN."""
     if not values.size:
         return False
-    top = np.maximum.reduce(values)
-    return bool(top != top)  # noqa: PLR0124 - how IEEE 754 tells NaN, ten times faster than np.isnan
+    maximum = np.maximum.reduce(values)
+    return bool(maximum != maximum)  # noqa: PLR0124 - the IEEE 754 test for NaN, ten times faster than np.isnan
 
 
 def settle(values: Array) -> None:
-    """Make every NaN the same NaN."""
+    """Replace every NaN with the positive quiet NaN, in place."""
     if has_nan(values):
         values[np.isnan(values)] = np.nan
 
 
-# Half precision and bfloat16 to float32 and back, exactly, in plain numpy integer passes.
-# numpy converts float16 one element at a time and has no bfloat16. Widening float16 puts its bits where
-# float32 has them and lets one exact multiplication move the exponent, of subnormals too. Narrowing rounds to
-# nearest, ties to even, as IEEE 754 asks, by letting one float32 addition round: the
-# sum of ``x`` and a power of two 13 binades above it has exactly float16's last place. bfloat16 is widened
-# two elements at a time, so the float32 values stand in another order (``narrow_bfloat16`` restores it);
-# a reduction does not care. All work happens in scratch of at most ``BLOCK`` elements.
+# Exact conversions between float32 and float16 or bfloat16, using vectorized integer operations.
+# numpy converts float16 one element at a time and does not support bfloat16.
 #
-# Narrowing turns every NaN into the quiet NaN with positive sign. Callers silence numpy's floating-point
-# warnings: NaN and infinity are values here.
+# Widening float16 shifts its bits to their float32 positions. One exact multiplication then rebiases the
+# exponent, which also works for subnormals. Narrowing rounds to nearest, ties to even, as IEEE 754 requires.
+# A float32 addition does the rounding: the sum of ``x`` and a power of two 13 binades above it has the same
+# unit in the last place as ``x`` has in float16.
+#
+# bfloat16 is widened two elements at a time, which permutes the float32 values. That does not affect an
+# elementwise reduction, and ``narrow_bfloat16`` restores the order.
+#
+# All conversions use scratch buffers of at most ``BLOCK_ELEMENTS`` elements. Narrowing turns every NaN into
+# the positive quiet NaN. Callers suppress numpy's floating-point warnings, because NaN and infinity are valid
+# values here.
 
 U16 = NDArray[np.uint16]
 F32 = NDArray[np.float32]
 
-BLOCK = 1 << 16  # Elements handled at a time: enough that a numpy call's fixed cost does not count.
+BLOCK = 1 << 16  # Elements processed at a time. This is enough to amortize the overhead of a numpy call.
 
-# Constant arrays: numpy's minimum and maximum are four times slower with a scalar operand.
+# This constant is an array because numpy's minimum and maximum are four times slower with a scalar operand.
 _SMALLEST_NORMAL: F32 = np.full(BLOCK, 2.0**-14, np.float32)
-_INFINITE = np.float32(2.0**16)  # What rounds to infinity may as well be this power of two.
+_INFINITE = np.float32(2.0**16)  # Larger values can be clamped to this one, which also rounds to infinity.
 _INFINITE_BITS = 0x47800000
-_REBIAS = np.float32(2.0**112)  # Exponents count from 127 in float32 and from 15 in float16.
+_REBIAS = np.float32(2.0**112)  # The exponent bias is 127 in float32 and 15 in float16.
 
 _ABS = np.uint32(0x7FFFFFFF)
 _EXPONENT = np.uint32(0x7F800000)
-_ABOVE = np.uint32(13 << 23)  # Exponent distance 13: float32 has 23 fraction bits, float16 has 10.
+_ABOVE = np.uint32(13 << 23)  # Adds 13 to the exponent. float32 has 23 fraction bits and float16 has 10.
 _BIAS16 = np.uint16((13 + 127 - 15 + 1) << 10 & 0xFFFF)
 _SIGN16 = np.uint16(0x8000)
 _NAN16 = np.uint16(0x7E00)
 _UPPER = np.uint32(0xFFFF0000)
 _HALF_PLACE = np.uint32(0x7FFF)
-_SIGN_AND_HALF = np.int32(-0x70002000)  # A float16 shifted up by 13, its sign in the uppermost bit.
+_SIGN_AND_HALF = np.int32(-0x70002000)  # Masks the sign bit and a float16 magnitude shifted left by 13.
 _NOT_FINITE16 = np.uint16(0xF800)
 _ONE16 = np.uint16(1)
 _ONE = np.uint32(1)
@@ -162,7 +173,7 @@ _EXPONENT_I = np.int32(0x7F800000)
 
 
 class Scratch:
-    """Temporaries for blocks of up to ``size`` elements; one thread at a time."""
+    """Temporary buffers for blocks of up to ``size`` elements. Not thread-safe."""
 
     def __init__(self, size: int) -> None:
         self.words = np.empty(size, np.uint32)
@@ -174,9 +185,10 @@ class Scratch:
 
 
 def widen_float16(source: U16, out: F32, scratch: Scratch) -> None:
+    """Convert float16 bits to float32."""
     bits = out.view(np.int32)
     magnitude = scratch.halves[: source.size]
-    np.copyto(bits, source.view(np.int16))  # the sign fills the upper half
+    np.copyto(bits, source.view(np.int16))  # Sign extension fills the upper 16 bits.
     np.left_shift(bits, _13I, out=bits)
     np.bitwise_and(bits, _SIGN_AND_HALF, out=bits)
     np.multiply(out, _REBIAS, out=out)
@@ -193,32 +205,36 @@ def narrow_float16(source: F32, out: U16, scratch: Scratch) -> None:
     bits = source.view(np.uint32)
     sign = scratch.halves[:size]
     power = scratch.words[:size]
-    np.right_shift(bits, _16, out=power)  # contiguous passes: numpy takes every second half slowly
+    np.right_shift(bits, _16, out=power)  # Shift and cast, because numpy is slow on a strided uint16 view.
     np.copyto(sign, power, casting="unsafe")
     np.bitwise_and(sign, _SIGN16, out=sign)
     np.bitwise_and(bits, _ABS, out=bits)
-    wrong = None
+    is_nan = None
     if bits.max() >= _INFINITE_BITS:
-        wrong = np.isnan(source)
+        is_nan = np.isnan(source)
         np.minimum(source, _INFINITE, out=source)
-    floor = power.view(np.float32)
-    np.maximum(source, _SMALLEST_NORMAL[:size], out=floor)  # subnormals have the last place of 2**-14
+    power_as_float = power.view(np.float32)
+    # Subnormals have the same spacing as 2**-14.
+    np.maximum(source, _SMALLEST_NORMAL[:size], out=power_as_float)
     np.bitwise_and(power, _EXPONENT, out=power)
     np.add(power, _ABOVE, out=power)
-    np.add(source, floor, out=source)
-    # The sum is the power plus the rounded significand, hidden bit included, in its lowest bits: the
-    # exponent moved down to float16's place adds to it, and casting drops the exponent above.
+    np.add(source, power_as_float, out=source)
+    # The low bits of the sum hold the rounded significand, including the hidden bit. Shift the exponent down
+    # to its float16 position and add it. The cast to 16 bits then drops the original exponent.
     np.right_shift(bits, _13, out=power)
     np.add(bits, power, out=bits)
     np.copyto(out, bits, casting="unsafe")
     np.subtract(out, _BIAS16, out=out)
     np.bitwise_or(out, sign, out=out)
-    if wrong is not None:
-        out[wrong] = _NAN16
+    if is_nan is not None:
+        out[is_nan] = _NAN16
 
 
 def widen_bfloat16(source: U16, out: F32, scratch: Scratch) -> None:
-    """Write the float32 values of bfloat16 bits: lower halves of words, then upper ones, then a last one."""
+    """Convert bfloat16 bits to float32 in a permuted order.
+
+    ``out`` receives the even-indexed elements, then the odd-indexed ones, then any unpaired last element.
+    """
     pairs = source.size // 2
     words = source[: 2 * pairs].view(np.uint32)
     bits = out.view(np.uint32)
@@ -229,14 +245,14 @@ def widen_bfloat16(source: U16, out: F32, scratch: Scratch) -> None:
 
 
 def narrow_bfloat16(source: F32, out: U16, scratch: Scratch) -> None:
-    """Round float32, in ``widen_bfloat16``'s order, to bfloat16 bits. ``source`` is overwritten."""
+    """Round float32 values in ``widen_bfloat16``'s order to bfloat16 bits. ``source`` is overwritten."""
     settle(source)
     bits = source.view(np.uint32)
-    odd = scratch.words[: source.size]
-    np.right_shift(bits, _16, out=odd)
-    np.bitwise_and(odd, _ONE, out=odd)
+    last_kept_bit = scratch.words[: source.size]
+    np.right_shift(bits, _16, out=last_kept_bit)
+    np.bitwise_and(last_kept_bit, _ONE, out=last_kept_bit)
     np.add(bits, _HALF_PLACE, out=bits)
-    np.add(bits, odd, out=bits)
+    np.add(bits, last_kept_bit, out=bits)
     pairs = source.size // 2
     lower = bits[:pairs]
     upper = bits[pairs : 2 * pairs]
@@ -247,18 +263,29 @@ def narrow_bfloat16(source: F32, out: U16, scratch: Scratch) -> None:
         out[-1] = int(bits[-1]) >> 16
 
 
-# The float8 formats to float32 and back, by tables.
-# Widening looks a byte up among 256 values. Narrowing needs no more of a float32 than its upper half and
-# whether anything of the lower half is set: seven fraction bits and "more follows" decide how three round.
-# Rounding is to nearest, ties to even. What is too large becomes what torch (2.13) makes of it: infinity in
-# e5m2, the largest value in e4m3fn (infinity, too), NaN in the two ``uz`` formats. Every NaN becomes the
-# positive one (the ``uz`` formats have only one).
+# Conversions between the float8 formats and float32, using lookup tables.
+# Widening looks up each byte in a table of 256 values. Narrowing needs only the upper 16 bits of a float32
+# and a sticky bit that records whether any lower bit is set. Those seven fraction bits and the sticky bit
+# determine the rounding to at most three fraction bits, which is to nearest, ties to even.
+#
+# Overflow matches torch 2.13. It gives infinity in e5m2, the largest finite value in e4m3fn (even for an
+# infinite input), and NaN in the two ``uz`` formats. Every NaN becomes the positive NaN. The ``uz`` formats
+# have only one NaN.
 
 U8 = NDArray[np.uint8]
 
 
 class Format(NamedTuple):
-    """Fraction bits, exponent bias, first code that is not finite, what rounds there, and NaN."""
+    """The parameters of a float8 format. A *code* is the byte that encodes a value.
+
+    Attributes:
+        fraction_bits: The number of fraction bits.
+        bias: The exponent bias.
+        first_nonfinite: The lowest code that is not a finite positive value or zero.
+        overflow_code: The code for values that round to ``first_nonfinite`` or higher.
+        nan_code: The code for NaN.
+        unsigned_zero: Whether the format lacks a negative zero.
+    """
 
     fraction: int
     bias: int
@@ -279,6 +306,7 @@ _LOWER = np.uint32(0xFFFF)
 
 
 def converters(name: str) -> tuple[Callable[[U8, F32, Scratch], None], Callable[[F32, U8, Scratch], None]]:
+    """Return the (widen, narrow) functions for the float8 format ``name``."""
 
     def widen(source: U8, out: F32, scratch: Scratch) -> None:
         _look_up(_values(name), source, out, scratch)
@@ -295,63 +323,65 @@ def converters(name: str) -> tuple[Callable[[U8, F32, Scratch], None], Callable[
     return widen, narrow
 
 
-def _look_up(table: NDArray[Any], places: NDArray[Any], out: NDArray[Any], scratch: Scratch) -> None:
-    index = scratch.index[: places.size]
-    np.copyto(index, places)
-    np.take(table, index, out=out, mode="wrap")  # the other modes copy or check first
+def _look_up(table: NDArray[Any], indices: NDArray[Any], out: NDArray[Any], scratch: Scratch) -> None:
+    index = scratch.index[: indices.size]
+    np.copyto(index, indices)
+    np.take(table, index, out=out, mode="wrap")  # The other modes copy or check bounds first.
 
 
-def _magnitudes(form: Format) -> NDArray[np.float64]:
-    """Values of the codes from 0 to ``end``, this included as if it were finite too."""
-    codes = np.arange(form.end + 1)
-    exponent = codes >> form.fraction
-    fraction = codes & ((1 << form.fraction) - 1)
-    hidden = np.where(exponent > 0, 1 << form.fraction, 0)
+def _magnitudes(fmt: Format) -> NDArray[np.float64]:
+    """Return the values of codes 0 to ``first_nonfinite`` inclusive, decoding the last as if finite."""
+    codes = np.arange(fmt.end + 1)
+    exponent = codes >> fmt.fraction
+    fraction = codes & ((1 << fmt.fraction) - 1)
+    hidden = np.where(exponent > 0, 1 << fmt.fraction, 0)
     values: NDArray[np.float64] = np.ldexp(
-        (hidden + fraction).astype(np.float64), np.maximum(exponent, 1) - form.bias - form.fraction
+        (hidden + fraction).astype(np.float64), np.maximum(exponent, 1) - fmt.bias - fmt.fraction
     )
     return values
 
 
 @cache
 def _values(name: str) -> F32:
-    """The float32 value of each of the 256 codes."""
-    form = FORMATS[name]
-    finite = _magnitudes(form)[: form.end]
-    half = np.full(128, np.nan)
-    half[: form.end] = finite
-    if form.nan > form.end:
-        half[form.end] = np.inf
-    table = np.concatenate([half, -half]).astype(np.float32)
-    if form.unsigned_zero:
-        table[form.nan] = np.nan
+    """Return the table that maps each of the 256 codes to its float32 value."""
+    fmt = FORMATS[name]
+    finite = _magnitudes(fmt)[: fmt.end]
+    positive = np.full(128, np.nan)
+    positive[: fmt.end] = finite
+    if fmt.nan > fmt.end:
+        positive[fmt.end] = np.inf
+    table = np.concatenate([positive, -positive]).astype(np.float32)
+    if fmt.unsigned_zero:
+        table[fmt.nan] = np.nan
     return table
 
 
 @cache
 def _codes(name: str) -> U8:
-    """The code for each upper half of a float32, its last bit standing also for whatever follows it."""
-    form = FORMATS[name]
-    magnitudes = _magnitudes(form)
+    """Return the table that maps a float32's upper 16 bits, with the lowest as sticky bit, to a code."""
+    fmt = FORMATS[name]
+    magnitudes = _magnitudes(fmt)
     upper = np.arange(1 << 15, dtype=np.uint32)
-    with np.errstate(invalid="ignore"):  # signalling NaNs
+    with np.errstate(invalid="ignore"):  # Signaling NaNs would trigger a warning.
         values = (upper << _16).view(np.float32).astype(np.float64)
-    # Codes follow each other as their values do, so rounding chooses among consecutive whole numbers.
-    middles = (magnitudes[:-1] + magnitudes[1:]) / 2
-    low = np.searchsorted(middles, values, "left")
-    high = np.searchsorted(middles, values, "right")
+    # Codes are ordered like their values, so rounding chooses between consecutive codes.
+    # Ties round to the even code.
+    midpoints = (magnitudes[:-1] + magnitudes[1:]) / 2
+    low = np.searchsorted(midpoints, values, "left")
+    high = np.searchsorted(midpoints, values, "right")
     code = np.where(low % 2 == 0, low, high)
-    code = np.where(code >= form.end, form.beyond, code)
-    code[np.isnan(values)] = form.nan
-    special = code == form.nan
-    negative = np.where(special | (form.unsigned_zero & (code == 0)), code, code | 0x80)
+    code = np.where(code >= fmt.end, fmt.beyond, code)
+    code[np.isnan(values)] = fmt.nan
+    is_nan = code == fmt.nan
+    negative = np.where(is_nan | (fmt.unsigned_zero & (code == 0)), code, code | 0x80)
     return np.concatenate([code, negative]).astype(np.uint8)
 
 
-# Reducing what is narrower than float32: widen, reduce in float32, round once.
-# A complex32 is a pair of float16, and is reduced as such; only its product looks at pairs.
+# Dtypes narrower than float32 are widened, reduced in float32, and rounded once.
+# complex32 is reduced as pairs of independent float16 values, except for PRODUCT.
 
-Convert = Callable[[Any, Any, Scratch], None]  # (source, out, scratch); narrowing may overwrite its source.
+Convert = Callable[[Any, Any, Scratch], None]  # (source, out, scratch). Narrowing may overwrite its source.
+# Maps a dtype name to (integer storage type, widen, narrow).
 NARROW: dict[str, tuple[Any, Convert, Convert]] = {
     "float16": (np.uint16, widen_float16, narrow_float16),
     "complex32": (np.uint16, widen_float16, narrow_float16),
@@ -363,65 +393,81 @@ NARROW: dict[str, tuple[Any, Convert, Convert]] = {
 def reduce_narrow(
     out: Bytes, inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_by: int
 ) -> None:
-    bits, widen, narrow = NARROW[dtype.name]
-    target = out.view(bits)
-    xs = [x.view(bits) for x in inputs]
-    pairs = dtype.kind == "complex" and reduce == ReduceOp.PRODUCT
-    combine = complex_multiply if pairs else combine_for(reduce)
+    """Reduce a dtype narrower than float32, block by block, accumulating in float32."""
+    storage_type, widen, narrow = NARROW[dtype.name]
+    target = out.view(storage_type)
+    xs = [x.view(storage_type) for x in inputs]
+    is_complex_product = dtype.kind == "complex" and reduce == ReduceOp.PRODUCT
+    combine = complex_multiply if is_complex_product else combine_for(reduce)
     size = min(BLOCK, target.size)
     scratch = Scratch(size)
     acc = np.empty(size, np.float32)
     operand = np.empty(size, np.float32)
     for start in range(0, target.size, BLOCK):
         block = slice(start, start + BLOCK)
-        to = target[block]
-        left = acc[: to.size]
-        right = operand[: to.size]
+        dest = target[block]
+        left = acc[: dest.size]
+        right = operand[: dest.size]
         widen(xs[0][block], left, scratch)
         for x in xs[1:]:
             widen(x[block], right, scratch)
             combine(left, right, left)
         if divide_by:
             divide(left, divide_by, left)
-        narrow(left, to, scratch)
+        narrow(left, dest, scratch)
 
 
 BLOCK_BYTES = 1 << 20
-"""Bytes of each input handled at a time: in L3, because every numpy call gives the interpreter lock away and
-waits for it again, which costs a busy peer more than L2 would save."""
-FEW = 1024
+"""The bytes of each input that are processed at a time.
+
+Blocks are sized for the L3 cache rather than L2. Every numpy call releases and reacquires the GIL, which
+costs a busy peer more than L2-sized blocks would save.
+"""
+FEW = 1024  # Results with up to this many elements are checked for NaN with a dot product.
 
 
 def reduce_into(
     out: Bytes, inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_by: int = 0
 ) -> None:
-    """Reduce ``inputs`` in the given order into ``out``; all are equally long uint8 vectors.
+    """Reduce ``inputs`` into ``out`` in the given order. A single input is copied.
 
-    ``out`` may be one of the inputs, else it must not overlap any. One input is copied. ``divide_by``
-    above 0 divides the reduced value (AVG). What is narrower than float32 accumulates in float32 and rounds
-    once, at the end.
-    ``WireError`` where the dtype does not know the op, ``ValueError`` where the lengths do not fit.
+    Dtypes narrower than float32 are accumulated in float32 and rounded once, at the end.
+
+    Args:
+        out: A uint8 vector for the result. It may be one of the inputs but must not otherwise overlap them.
+        inputs: uint8 vectors of the same length as ``out``.
+        dtype: The type of the elements.
+        reduce: The reduce op.
+        divide_by: If greater than 0, the result is divided by this number. Used for AVG.
+
+    Raises:
+        WireError: If ``dtype`` does not support ``reduce``.
+        ValueError: If the lengths do not match.
     """
     _check_lengths(out, inputs, dtype)
     if not out.nbytes:
-        return  # a barrier, too: several inputs of no bytes and no op
+        return  # This includes barriers, which have several empty inputs and no reduce op.
     _check_cell(inputs, dtype, reduce, divide_by)
     if len(inputs) == 1 and not divide_by:
         if out.__array_interface__["data"] != inputs[0].__array_interface__["data"]:
             np.copyto(out, inputs[0])
         return
-    # Infinities and NaNs are values here, not something to warn of.
+    # Infinities and NaNs are valid values here, so suppress numpy's warnings.
     with np.errstate(all="ignore"):
         if dtype.name in NARROW:
             reduce_narrow(out, inputs, dtype, reduce, divide_by)
         elif dtype.kind == "int":
             op = UFUNCS[reduce]
-            kind = np.dtype(dtype.numpy)
-            _reduce_arrays(out, inputs, kind, lambda a, b, to: op(a, b, out=to), divide_by, exact=True)
-        elif dtype.kind == "bool":  # any byte but 0 is true; what comes out is 0 or 1
+            np_dtype = np.dtype(dtype.numpy)
+            _reduce_arrays(
+                out, inputs, np_dtype, lambda a, b, dest: op(a, b, out=dest), divide_by, exact=True
+            )
+        elif dtype.kind == "bool":  # Any nonzero byte is true. The result is 0 or 1.
             op = LOGICAL[reduce]
-            kind = np.dtype(np.uint8)
-            _reduce_arrays(out, inputs, kind, lambda a, b, to: op(a, b, out=to.view(np.bool_)), 0, exact=True)
+            np_dtype = np.dtype(np.uint8)
+            _reduce_arrays(
+                out, inputs, np_dtype, lambda a, b, dest: op(a, b, out=dest.view(np.bool_)), 0, exact=True
+            )
         else:
             real = np.dtype(np.float32 if dtype.name in ("float32", "complex64") else np.float64)
             product = dtype.kind == "complex" and reduce == ReduceOp.PRODUCT
@@ -431,79 +477,94 @@ def reduce_into(
 
 def _check_lengths(out: Bytes, inputs: Sequence[Bytes], dtype: DType) -> None:
     if not inputs:
-        raise ValueError("a reduction needs at least one input")
+        raise ValueError("A reduction requires at least one input.")
     if any(x.nbytes != out.nbytes for x in inputs) or out.nbytes % dtype.itemsize:
         sizes = [x.nbytes for x in inputs]
-        raise ValueError(f"reduction of {sizes} bytes of {dtype.name} into {out.nbytes} bytes")
+        raise ValueError(
+            f"Cannot reduce inputs of {sizes} bytes with dtype {dtype.name} into {out.nbytes} bytes. "
+            "All sizes must be equal and a multiple of the element size."
+        )
 
 
 def _check_cell(inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_by: int) -> None:
     if len(inputs) > 1 or divide_by:
-        refused = reduce_refusal(ReduceOp.AVG if divide_by else reduce, dtype)
-        if refused:
-            raise WireError(refused)
+        reason = reduce_refusal(ReduceOp.AVG if divide_by else reduce, dtype)
+        if reason:
+            raise WireError(reason)
     if divide_by and reduce not in (ReduceOp.SUM, ReduceOp.AVG):
-        raise ValueError(f"only a sum is divided, not a reduction by {reduce.name}")
+        raise ValueError(f"Only a sum can be divided, but the reduce op is {reduce.name}.")
 
 
 def _reduce_arrays(
-    out: Bytes, inputs: Sequence[Bytes], kind: np.dtype[Any], combine: Combine, divide_by: int, *, exact: bool
+    out: Bytes,
+    inputs: Sequence[Bytes],
+    np_dtype: np.dtype[Any],
+    combine: Combine,
+    divide_by: int,
+    *,
+    exact: bool,
 ) -> None:
-    """Reduce arrays of ``kind``; ``exact``: without NaNs."""
-    target = out.view(kind)
-    xs = [x.view(kind) for x in inputs]
-    step = target.size if exact and len(xs) == 2 and not divide_by else BLOCK_BYTES // kind.itemsize
-    acc = np.empty(min(step, target.size) if len(xs) > 2 else 0, kind)
+    """Reduce arrays of ``np_dtype``, block by block. ``nan_free`` means that the dtype has no NaNs."""
+    target = out.view(np_dtype)
+    xs = [x.view(np_dtype) for x in inputs]
+    step = target.size if exact and len(xs) == 2 and not divide_by else BLOCK_BYTES // np_dtype.itemsize
+    acc = np.empty(min(step, target.size) if len(xs) > 2 else 0, np_dtype)
     for start in range(0, target.size, step):
-        to = target
-        parts = xs
-        if step < target.size:  # small ops are paid by the call: no slices
+        dest = target
+        blocks = xs
+        if step < target.size:  # Skip slicing for a single block, because call overhead dominates small ops.
             block = slice(start, start + step)
-            to = target[block]
-            parts = [x[block] for x in xs]
-        if len(parts) == 1:
-            divide(parts[0], divide_by, to)
+            dest = target[block]
+            blocks = [x[block] for x in xs]
+        if len(blocks) == 1:
+            divide(blocks[0], divide_by, dest)
         else:
-            chain(parts, to, acc[: to.size], combine)
+            chain(blocks, dest, acc[: dest.size], combine)
             if divide_by:
-                divide(to, divide_by, to)
+                divide(dest, divide_by, dest)
         if not exact:
-            settle(to)
+            settle(dest)
 
 
 PartKernel: TypeAlias = Callable[[Bytes, Sequence[Bytes]], object]
-"""``kernel(out, inputs)``: two or more equally long uint8 vectors from left to right into ``out``, which is
-none of them. Call it under ``np.errstate(all="ignore")``."""
+"""``kernel(out, inputs)`` reduces two or more uint8 vectors of equal length into ``out``, from left to right.
+
+``out`` must not be one of the inputs. Call the kernel under ``np.errstate(all="ignore")``.
+"""
 SmallKernel: TypeAlias = Callable[[Sequence[Bytes]], bytes]
-"""The same for a few bytes, which cost what their calls cost; not one byte of the inputs is written."""
+"""A kernel for tiny inputs, where call overhead dominates. It returns bytes and never modifies an input."""
 
 
 @lru_cache(maxsize=256)
 def part_kernel(
     dtype: str, reduce: ReduceOp, divide_by: int
 ) -> Callable[[Bytes | None, Sequence[Bytes]], Array] | None:
-    """``reduce_into`` for one cell; None where it takes more than one numpy call for a pair of inputs.
+    """Return a version of ``reduce_into`` that is specialized for one dtype and reduce op.
 
-    It is a ``PartKernel`` that returns its result, which is a new array where ``out`` is None.
+    Returns None if combining two inputs takes more than one numpy call. The kernel is a ``PartKernel`` that
+    also returns its result, which is a new array if ``out`` is None.
     """
-    known = dtype_of(dtype)
-    integer = known.kind == "int"
-    plain = integer or (dtype in ("float32", "float64") and reduce not in (ReduceOp.MIN, ReduceOp.MAX))
-    if not plain or reduce_refusal(reduce, known):
+    dtype_info = dtype_of(dtype)
+    is_integer = dtype_info.kind == "int"
+    is_single_call = is_integer or (
+        dtype in ("float32", "float64") and reduce not in (ReduceOp.MIN, ReduceOp.MAX)
+    )
+    if not is_single_call or reduce_refusal(reduce, dtype_info):
         return None
-    kind: np.dtype[Any] = np.dtype(known.numpy)
+    np_dtype: np.dtype[Any] = np.dtype(dtype_info.numpy)
     op = UFUNCS[reduce]
     view = np.frombuffer
 
     def kernel(out: Bytes | None, inputs: Sequence[Bytes]) -> Array:
-        into = None if out is None else out.view(kind)
-        value: Array = op(view(inputs[0], kind), view(inputs[1], kind), out=into)
-        for more in inputs[2:]:
-            op(value, view(more, kind), out=value)
+        dest = None if out is None else out.view(np_dtype)
+        value: Array = op(view(inputs[0], np_dtype), view(inputs[1], np_dtype), out=dest)
+        for operand in inputs[2:]:
+            op(value, view(operand, np_dtype), out=value)
         if divide_by:
             divide(value, divide_by, value)
-        # Squares are never negative: the sum of a few is NaN, and found sooner, where one of them is.
-        if not integer and (value.size > FEW or (square := value.dot(value)) != square):
+        # Squares are never negative, so their sum is NaN only if an element is. For small arrays, this is
+        # faster than the check in `canonicalize_nans`.
+        if not is_integer and (value.size > FEW or (sum_of_squares := value.dot(value)) != sum_of_squares):
             settle(value)
         return value
 
@@ -512,10 +573,10 @@ def part_kernel(
 
 @lru_cache(maxsize=256)
 def small_kernel(dtype: str, reduce: ReduceOp, divide_by: int) -> SmallKernel | None:
-    """``part_kernel`` into new bytes, without warnings.
+    """Return a ``part_kernel`` that suppresses numpy's warnings and returns its result as new bytes.
 
-    Entering ``np.errstate`` takes longer than a small reduction. From numpy 2 on its state is a context
-    variable, so it is entered once and that context is kept.
+    Entering ``np.errstate`` takes longer than a small reduction. Since numpy 2, the error state is a context
+    variable, so it is entered once and the resulting context is reused.
     """
     kernel = part_kernel(dtype, reduce, divide_by)
     if kernel is None:
@@ -528,5 +589,6 @@ def small_kernel(dtype: str, reduce: ReduceOp, divide_by: int) -> SmallKernel | 
     if np.__version__.startswith("1."):
         return small
     with np.errstate(all="ignore"):
-        quiet = copy_context()
-    return lambda inputs: quiet.copy().run(kernel, None, inputs).tobytes()  # a copy: one thread enters each
+        quiet_context = copy_context()
+    # Copy the context for each call, because only one thread at a time can enter a context.
+    return lambda inputs: quiet_context.copy().run(kernel, None, inputs).tobytes()
