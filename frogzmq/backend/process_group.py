@@ -440,7 +440,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     def barrier(self, opts: Any = None, timeout: Timeout = None) -> FrogWork:
         """Post a barrier. It completes once all ranks have called it and all earlier ops have completed."""
         if isinstance(opts, timedelta | float | int):  # torch has the overload barrier(timeout).
-            opts, timeout = None, opts
+            timeout = opts
+            opts = None
         timeout_s = _timeout_of(opts, timeout)
         op = self._group.post(_BARRIER, None, (), timeout_s=timeout_s, fence=True, waits=_waits(opts))
         return FrogWork(op, [], "barrier")

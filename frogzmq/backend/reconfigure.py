@@ -235,7 +235,8 @@ def _parse(index: int, text: object) -> ReconfigureHandle:
 
 def _leave(group: GroupHandle, reason: str, timeout_s: float) -> None:
     """Close ``group`` within ``timeout_s``, without letting its errors prevent the reconfiguration."""
-    saved_timeout_s, group.timeout_s = group.timeout_s, min(group.timeout_s, timeout_s)
+    saved_timeout_s = group.timeout_s
+    group.timeout_s = min(group.timeout_s, timeout_s)
     try:
         group.close(reason)
     except Mismatch as error:

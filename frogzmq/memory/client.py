@@ -145,7 +145,8 @@ class LeasePool:
                 evicted = self._drain(0)
                 self._refused = None
             if size not in self._asked.values():
-                request, self._next_req = self._next_req, self._next_req + 1
+                request = self._next_req
+                self._next_req += 1
                 self._asked[request] = size
         self._return(evicted)
         if request:

@@ -64,7 +64,8 @@ def _meet(url: str, timeout: timedelta) -> tuple[Store, int, int]:
     parts = urlparse(url)
     query = {name: values[-1] for name, values in parse_qs(parts.query, keep_blank_values=True).items()}
     job = job_name(unquote(parts.netloc + parts.path).strip("/"))
-    (low, high), rank = _size(url, query), _number(url, "rank", query.pop("rank", "-1"), -1)
+    low, high = _size(url, query)
+    rank = _number(url, "rank", query.pop("rank", "-1"), -1)
     last_call_s = _last_call(url, query.pop("last_call", None), to_seconds(timeout))
     if query:
         raise ConfigError(

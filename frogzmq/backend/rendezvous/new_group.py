@@ -599,7 +599,8 @@ class ThisProcess:
         if _token[1] != self.pid:
             _token = (secrets.token_hex(8), self.pid)
         self.token = _token[0]  # Distinguishes this process from an earlier one with the same PID.
-        self.kernel, self.started = _kernel(), _started(self.pid)
+        self.kernel = _kernel()
+        self.started = _started(self.pid)
 
     def life(self) -> dict[str, Any]:
         """Return the record with which others check this process. ``at`` is its creation time since boot."""
