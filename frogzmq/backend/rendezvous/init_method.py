@@ -102,14 +102,49 @@ def _meet(url: str, timeout: timedelta) -> tuple[Store, int, int]:
     return FrogStore.of(client, formed, timeout), formed.here, len(formed.seats)
 
 
-def waiting() -> int:
-    """Return the number of processes or launchers that are waiting to join this process's job."""
+def num_nodes_waiting() -> int:
+    """Return the number of processes or launchers that are waiting to join this process's job.
+
+    An elastic training loop uses this to decide when to destroy its process group and create a larger one.
+    What is counted depends on how the default process group was created:
+
+    - With `init_method="frogzmq://..."`, it is the waiting processes for which the job has a free slot.
+    - Under `frogzmq run` or `torchrun --rdzv-backend=frogzmq`, it is all waiting launchers.
+    - In any other case, and if there is no default group, the result is 0.
+
+    This function is not a collective. It queries only the peer on this machine, so ranks may learn of a new
+    arrival at different times. Agree on the value with a collective before acting on it.
+
+    `frogzmq.waiting` is an alias for this function.
+
+    Returns:
+        The number of waiting processes or launchers.
+
+    Raises:
+        PeerUnreachable: If the connection to the peer on this machine was lost.
+        DeadlineExceeded: If the peer does not answer in time.
+
+    Example:
+        ```python
+        dist.init_process_group("frogzmq", init_method="frogzmq://my-job?size=2:8")
+        for step in range(num_steps):
+            train_step()
+            waiting = torch.tensor(frogzmq.num_nodes_waiting())
+            dist.all_reduce(waiting, dist.ReduceOp.MAX)  # All ranks must stop at the same step.
+            if waiting:
+                break
+        dist.destroy_process_group()  # The next init_process_group includes the waiting processes.
+        ```
+    """
     with surfaced():
         for key, client in list(_clients.items()):
             if key[0] == os.getpid():
                 # Ranks started by a launcher are not participants of its job, so they query by round ID.
                 return client.queries.round(key[1]).waiting if key in _uses else client.jobs.waiting()
     return 0
+
+
+waiting = num_nodes_waiting  # An alias that is part of the released API.
 
 
 def departed() -> dict[int, str]:
