@@ -1,4 +1,7 @@
-"""The rank's side: one connection to this machine's peer, groups, operations. Needs numpy, never torch."""
+"""The rank's side of frogzmq: the connection to this machine's peer, process groups and operations.
+
+This package depends on NumPy and never imports torch.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``frogzmq.Client``: a process greets its machine's peer, joins groups, and says goodbye."""
+"""``frogzmq.Client``: connects a process to its machine's peer, joins groups, and disconnects."""
 
 from __future__ import annotations
 
@@ -36,25 +36,60 @@ from frogzmq.wire.messages import PROTOCOL, JoinGroup
 
 logger = logging.getLogger("frogzmq")
 
-GREETING_S = 10.0  # for the answer to HELLO: only a peer that is stopped takes longer
-HANGUP_S = 20.0  # who hangs up before the greeting was about to end, which takes seconds on a busy machine
+GREETING_S = 10.0  # only a peer that is suspended takes longer to answer `LocalHello`
+# A peer that closes the connection during the handshake is about to exit, which can take seconds on a busy
+# machine. The client keeps reconnecting for this long.
+HANGUP_S = 20.0
 HANGUP_PAUSE_S = 0.05
-CLEAR_S = 0.2  # how long after the connection to it a dead peer may hold its shared memory
-JOIN_GRACE_S = 3.0  # time beyond the group's own in which the peer's account of what is missing may arrive
+CLEAR_S = 0.2  # how long a dead peer may still hold its shared memory after the connection has closed
+JOIN_GRACE_S = 3.0  # added to a group's timeout, so that the peer's report of the missing ranks can arrive
 
 
 class Client(PeerSession):
-    """Connects to the peer of ``runtime_dir`` (default: see ``frogzmq.config``), starting one if need be.
+    """A connection to this machine's peer, the daemon that runs collectives for the local ranks.
 
-    An idle peer of an older release is replaced. Raises ``PeerUnreachable`` if no peer can be started, and
-    ``VersionMismatch`` if the running one has another protocol and cannot be replaced. In a forked child
-    every call raises ``RuntimeError`` and touches nothing.
+    This is the low-level interface, and it does not need torch. `init_process_group("frogzmq")` and `Team`
+    create their own clients, so a training script normally does not use it directly.
+
+    If no peer is running, the client starts one, which exits after its last rank has disconnected. An idle
+    peer from an older release is replaced. The threads of a process can share one client, and it is closed
+    automatically when the process exits.
+
+    A client belongs to the process that created it. In a forked child, calls that need the peer raise
+    `RuntimeError`, `close()` does nothing, and the parent's connection is not affected.
+
+    Args:
+        runtime_dir: The directory that contains the peer's socket. Defaults to `FROGZMQ_RUNTIME_DIR`, then to
+            `$XDG_RUNTIME_DIR/frogzmq`, then to a per-user directory in the system's temporary directory.
+        env: Environment variables to use instead of `os.environ`, both to find the peer and to start one.
+
+    Attributes:
+        welcome: The peer's handshake reply, which includes its identity (`who`) and process ID (`pid`).
+        jobs: Joins and leaves jobs, and accesses their key-value stores.
+        queries: Asks the peer about groups, processes and rendezvous rounds.
+
+    Raises:
+        PeerUnreachable: No peer could be started, or the running peer did not accept the connection.
+        VersionMismatch: The running peer uses a different protocol version and cannot be replaced.
+        ConfigError: The runtime directory cannot be used.
+        StoreFull: The disk that holds the runtime directory is full.
+
+    Example:
+        ```python
+        from contextlib import closing
+
+        import frogzmq
+
+        with closing(frogzmq.Client()) as client:
+            snapshot = client.peek()
+            print(snapshot["me"]["name"], snapshot["counters"]["ops_done"])
+        ```
     """
 
     def __init__(self, runtime_dir: Path | str | None = None, env: Mapping[str, str] | None = None) -> None:
         super().__init__()
         self._closed = False
-        explicit = Path(runtime_dir) if runtime_dir is not None else None
+        explicit_dir = Path(runtime_dir) if runtime_dir is not None else None
         self._upgrade_tried = False
         self.jobs = JobCalls(self)
         self.queries = PeerQueries(self)
@@ -70,27 +105,27 @@ class Client(PeerSession):
             **self.queries.handlers,
             local.PeerStopping: self._on_stopping,
         }
-        again_until = time.monotonic() + HANGUP_S
-        while not self._connected(find_runtime_dir(env, explicit), env, again_until):
+        retry_until = time.monotonic() + HANGUP_S
+        while not self._connected(find_runtime_dir(env, explicit_dir), env, retry_until):
             time.sleep(HANGUP_PAUSE_S)
         lifecycle.add(self, env)
 
-    def _connected(self, folder: Path, env: Mapping[str, str] | None, again_until: float) -> bool:
-        """Connect and greet; False to try again: the peer was about to end, or was outdated."""
+    def _connected(self, directory: Path, env: Mapping[str, str] | None, retry_until: float) -> bool:
+        """Connect and do the handshake. Return False to retry if the peer was exiting or was outdated."""
         self._greeting = PendingReply()
         self._handlers[local.LocalWelcome] = self._greeting.resolve
         self.connection = PeerConnection(
-            lifecycle.connect(folder, env), self._dispatch, self._tick, self._on_lost, self._on_due
+            lifecycle.connect(directory, env), self._dispatch, self._tick, self._on_lost, self._on_due
         )
         self.leases = LeasePool(self.connection.send)
         self.posted, self.given = (BlocksInUse(self.leases, self._resume) for _ in range(2))
         try:
-            self.welcome = self._greet(folder)
+            self.welcome = self._greet(directory)
             self.arena = ArenaMap([Path(path) for path in self.welcome.arena])
         except BaseException as error:
             hung_up = self.connection.lost is error and isinstance(error, PeerUnreachable)
-            self.connection.close(PeerUnreachable("the greeting failed"))
-            if hung_up and time.monotonic() < again_until:
+            self.connection.close(PeerUnreachable("The handshake with this machine's peer failed."))
+            if hung_up and time.monotonic() < retry_until:
                 return False
             if not isinstance(error, VersionMismatch) or self._upgrade_tried:
                 raise
@@ -98,23 +133,27 @@ class Client(PeerSession):
             if self._upgrade_tried or not is_older_release(self.welcome.who.version):
                 return True
             self.say(local.LocalBye(clean=True, reason="its peer is outdated"))
-            self.connection.close(PeerUnreachable("the peer is outdated"))
+            self.connection.close(PeerUnreachable("This machine's peer runs an older release."))
         self._upgrade_tried = True
-        lifecycle.replace_outdated(folder, env)
+        lifecycle.replace_outdated(directory, env)
         return False
 
-    def _greet(self, folder: Path) -> local.LocalWelcome:
-        # Empty is how a command line tool says that it is no rank.
-        torch = str(getattr(sys.modules.get("torch"), "__version__", "none"))
-        python = ".".join(map(str, sys.version_info[:3]))
+    def _greet(self, directory: Path) -> local.LocalWelcome:
+        # Never empty, because an empty torch version identifies a command-line tool rather than a rank.
+        torch_version = str(getattr(sys.modules.get("torch"), "__version__", "none"))
+        python_version = ".".join(map(str, sys.version_info[:3]))
         self.connection.send_json(
             local.LocalHello(
-                protocol=PROTOCOL, pid=os.getpid(), version=frogzmq.__version__, torch=torch, python=python
+                protocol=PROTOCOL,
+                pid=os.getpid(),
+                version=frogzmq.__version__,
+                torch=torch_version,
+                python=python_version,
             )
         )
         if not self.connection.wait_for(self._greeting, time.monotonic() + GREETING_S):
             raise self.connection.lost or PeerUnreachable(
-                f"this machine's peer ({folder}) does not answer; it may be stopped or overloaded"
+                f"This machine's peer ({directory}) did not answer. It may be suspended or overloaded."
             )
         if self._greeting.error is not None:
             raise self._greeting.error
@@ -123,9 +162,19 @@ class Client(PeerSession):
 
     # ------------------------------------------------------------------- groups
     def offer(self, request: JoinGroup) -> GroupHandle:
-        """Say that this process takes part in a group, and do not wait for the others.
+        """Start joining a process group without waiting for the other ranks.
 
-        From here on they hear of it if it dies. Followed by ``join``, or by the group's ``leave``.
+        From this point on, the other ranks are notified if this process dies. Follow this call with `join()`,
+        or cancel it with the handle's `leave()`.
+
+        Args:
+            request: The group's ID, members, options and timeout, and this process's rank in it.
+
+        Returns:
+            A handle to pass to `join()`. It cannot run operations until `join()` has returned.
+
+        Raises:
+            PeerUnreachable: The connection to the peer is closed or was lost.
         """
         self.check_usable()
         with self.lock:
@@ -141,20 +190,31 @@ class Client(PeerSession):
         return group
 
     def join(self, request: JoinGroup, offered: GroupHandle | None = None) -> GroupHandle:
-        """Take part in a group; return when all its ranks on all machines do.
+        """Join a process group and wait until all of its ranks, on all machines, have joined.
 
-        Raises what the peer says is wrong, or ``DeadlineExceeded`` after ``request.timeout_s``.
+        Args:
+            request: The group's ID, members, options and timeout, and this process's rank in it.
+            offered: The handle that `offer()` returned for the same request, if it was called first.
+
+        Returns:
+            The handle through which this rank runs the group's collectives and point-to-point messages.
+
+        Raises:
+            DeadlineExceeded: Not all ranks joined within `request.timeout_s`.
+            GroupBroken: This rank left the group before it formed, another rank failed, or the ranks
+                disagree about the group.
+            FrogError: The peer reported another problem, such as `DuplicateIdentity` or `PeerUnreachable`.
         """
         group = offered or self.offer(request)
         reply = self._joins.get(group.handle)
         if reply is None:
-            raise GroupBroken(f"group {request.name!r} was left before it formed")
+            raise GroupBroken(f"This rank left group {request.name!r} before the group had formed.")
         try:
-            silent = DeadlineExceeded(
-                f"group {request.name!r} was not complete after {request.timeout_s:g} s on rank "
-                f"{request.rank} (timeout); the peer did not say who is missing"
+            timeout_error = DeadlineExceeded(
+                f"Group {request.name!r} did not form within its timeout of {request.timeout_s:g} s on rank "
+                f"{request.rank}. This machine's peer did not report which ranks are missing."
             )
-            self.connection.answer(reply, request.timeout_s + JOIN_GRACE_S, silent)
+            self.connection.answer(reply, request.timeout_s + JOIN_GRACE_S, timeout_error)
             buffer = shared_buffer.find(self.arena.directories, group.gid, group.size)
             if buffer is not None:
                 send = self.connection.send
@@ -173,19 +233,36 @@ class Client(PeerSession):
         return group
 
     def leave(self, handle: int, clean: bool, reason: str) -> None:
+        """Unregister a group and notify the peer.
+
+        To leave a group, call `GroupHandle.leave()` or `GroupHandle.close()`. They call this method and also
+        fail the group's pending operations.
+
+        Args:
+            handle: The group's number on this connection (`GroupHandle.handle`).
+            clean: Whether the rank is leaving on purpose rather than because of an error.
+            reason: The explanation that the other ranks see.
+        """
         self._groups.pop(handle, None)
         reply = self._joins.pop(handle, None)
-        if reply is not None:  # another thread may wait for the group to form
+        if reply is not None:  # another thread may be waiting for the group to form
             reply.resolve(error=GroupBroken(reason))
         super().leave(handle, clean, reason)
 
     def groups(self) -> list[GroupHandle]:
-        """The groups that this process is in."""
+        """Return the groups that this client has joined or is joining, and has not left."""
         return list(self._groups.values())
 
     # ------------------------------------------------------------------- ending
     def close(self, clean: bool = True, reason: str = "closed") -> None:
-        """Say goodbye, stop the background thread and close the socket; idempotent."""
+        """Leave all groups, stop the background thread and close the connection.
+
+        Pending operations fail with `PeerUnreachable`. Calling this method again has no effect.
+
+        Args:
+            clean: Whether the process is disconnecting on purpose rather than because of an error.
+            reason: The explanation that the other ranks see.
+        """
         if self.forked:
             return
         with self.lock:
@@ -194,23 +271,33 @@ class Client(PeerSession):
             self._closed = True
         lifecycle.remove(self)
         self.goodbye(clean, reason)
-        self.connection.close(PeerUnreachable(f"the connection to this machine's peer is closed: {reason}"))
+        self.connection.close(PeerUnreachable(f"The connection to this machine's peer is closed: {reason}"))
 
     def abandon(self) -> None:
-        """Drop the connection without a word, as a process that is killed does; idempotent."""
+        """Close the connection without notifying the peer, as if the process had been killed.
+
+        Calling this method again has no effect.
+        """
         if not self.forked:
             self.departed = True
             self.close(False, "abandoned")
 
     def goodbye(self, clean: bool, reason: str) -> None:
-        """Tell the peer, once, that this process is done with all its groups."""
+        """Notify the peer that this process is leaving all of its groups. Only the first call has an effect.
+
+        Unlike `close()`, this does not close the socket or stop the background thread.
+
+        Args:
+            clean: Whether the process is leaving on purpose rather than because of an error.
+            reason: The explanation that the other ranks see.
+        """
         if not self.departed and not self.forked and self.connection.lost is None:
             for group in self.groups():
-                group.release(group.seq)  # the others may wait for it
+                group.release(group.seq)  # other ranks may be waiting for ops that are still held here
             self.say(local.LocalBye(clean=clean, reason=clip(reason)))
             self.departed = True
 
-    # ---------------------------------------------- messages (leader's thread)
+    # ---------------------------------------------- message handlers (run in the leader thread)
 
     def _on_joined(self, message: local.LocalJoined | local.Failed) -> None:
         reply = self._joins.get(message.handle)
@@ -220,7 +307,7 @@ class Client(PeerSession):
 
     def _on_note(self, message: local.LocalNote) -> None:
         group = self._groups.get(message.handle)
-        logger.warning("group %r: %s", group.name if group else "?", message.text)
+        logger.warning("Group %r: %s", group.name if group else "?", message.text)
 
     def _on_stopping(self, message: local.PeerStopping) -> None:
         self.connection.peer_stopped(message.reason)
@@ -232,13 +319,13 @@ class Client(PeerSession):
         elif self.leases.on_refused(message.req, error):
             self._resume()
         else:
-            logger.error("this machine's peer refused a request: %s: %s", message.code, message.text)
+            logger.error("This machine's peer rejected a request (%s): %s", message.code, message.text)
 
-    # ------------------------------------------------------------- now and then
+    # ------------------------------------------------------------- timers and connection loss
     def _tick(self, now: float) -> None:
-        ignored = lifecycle.interrupts.ignored(now)
+        interrupt_missed = lifecycle.interrupts.ignored(now)
         for group in self.groups():
-            if ignored:
+            if interrupt_missed:
                 group.interrupt()
             group.tick(now)
 
@@ -248,6 +335,7 @@ class Client(PeerSession):
                 group.release_due(now)
 
     def _on_lost(self, error: FrogError) -> None:
+        """Fail everything that is waiting for the peer, and remove the shared memory of a dead peer."""
         self._greeting.resolve(error=error)
         self.jobs.lost(error)
         for reply in list(self._joins.values()):

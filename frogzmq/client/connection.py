@@ -1,4 +1,4 @@
-"""A process's connection to its machine's peer: what waits for answers, who reads them, who gets each."""
+"""A process's connection to its machine's peer: pending requests, the socket, and dispatch of the replies."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from frogzmq.runtime.control import unread_datagrams
 from frogzmq.wire import limits, local
 
 T = TypeVar("T")
-TICK_S = 0.2  # how often a leader looks at deadlines while nothing arrives: a wake-up costs about 20 us
-LOOK_S = 0.02  # the same for the background thread of a process that wants to be reminded
-SEND_TIMEOUT_S = 30  # how long the peer may leave its socket unread before it counts as gone
+TICK_S = 0.2  # how often an idle leader checks deadlines; each wake-up costs about 20 us
+LOOK_S = 0.02  # the background thread's shorter interval, used once `schedule_due` has been called
+SEND_TIMEOUT_S = 30  # the peer counts as lost if it does not read its socket for this long
 
 
-# -------------------------------------------------------------------- what waits for the peer
+# -------------------------------------------------------------------- pending requests and operations
 class Waitable(Protocol):
-    """Anything that a thread can wait for: ``done`` turns true once, in the leader's thread."""
+    """Anything that a thread can wait for. ``done`` becomes true once, in the leader thread."""
 
     @property
     def done(self) -> bool: ...
 
 
 class PendingReply:
-    """The answer to one request that is not an op."""
+    """A minimal future for the reply to a request that is not an operation. The first ``resolve`` wins."""
 
     __slots__ = ("done", "error", "value")
 
@@ -52,12 +52,15 @@ class PendingReply:
 
 
 def again(error: FrogError) -> FrogError:
-    """A fresh copy: raising one exception twice would chain its tracebacks without bound."""
+    """Return a copy of ``error`` to raise, because re-raising one exception keeps growing its traceback.
+
+    A ``WireError`` is returned as it is.
+    """
     return error if isinstance(error, WireError) else type(error)(str(error))
 
 
 class HandleGroup(Protocol):
-    """What handles need of their ``GroupHandle``."""
+    """The part of ``GroupHandle`` that a ``Handle`` uses."""
 
     name: str
     rank: int
@@ -70,10 +73,21 @@ class HandleGroup(Protocol):
 
 
 class Handle:
-    """A collective or message that was called: ``done`` once its memory is the caller's again, or it failed.
+    """A pending collective or point-to-point message.
 
-    ``sinks`` receive its bytes, one after the other, as they arrive. ``finish`` runs once after that, in
-    whichever thread receives.
+    Attributes:
+        done: Whether the operation has completed or failed. After that, the caller may reuse its buffers.
+        error: The reason for the failure, or None.
+        src: The input buffer, or None if there is none or it is no longer needed.
+        sinks: The output buffers. They are filled one after the other as data arrives.
+        finish: An optional callback that runs once after the output is complete, in the receiving thread.
+        seq: The sequence number that identifies the operation to the peer.
+        taken: The number of bytes copied into `sinks` so far.
+        timeout_s: The operation's own timeout, in seconds.
+        deadline: The `time.monotonic()` value at which the operation times out and breaks the group.
+        held: The `time.monotonic()` value until which the operation is held for the intranode fast path (see
+            `GroupHandle`), or 0 if it is not held.
+        watchers: The callbacks registered with `add_done_callback()`, or None.
     """
 
     __slots__ = (
@@ -98,20 +112,26 @@ class Handle:
         self.src = src
         self.sinks = sinks
         self.timeout_s = timeout_s
-        self.deadline = math.inf  # when it breaks the group (monotonic seconds)
-        self.held = 0.0  # until when an op stays in the queue, as somebody may wait for it: see `GroupHandle`
+        self.deadline = math.inf
+        self.held = 0.0
         self.finish: Callable[[], None] | None = None
-        self.seq = 0  # by which number the peer knows it
-        self.taken = 0  # bytes that have been copied into the sinks
+        self.seq = 0
+        self.taken = 0
         self.done = False
         self.error: FrogError | None = None
         self.watchers: list[Callable[[Any], None]] | None = None
 
     def wait(self, timeout_s: float | None = None) -> None:
-        """Return when done; raise the handle's error, or ``DeadlineExceeded`` after ``timeout_s``.
+        """Block until the operation is done.
 
-        Without ``timeout_s`` its own time counts, and running out of it breaks the group: the error says who
-        has not arrived. A shorter wait that runs out leaves it going on.
+        Args:
+            timeout_s: How long to wait, in seconds. If this time runs out, the operation continues and can be
+                waited for again. If None, only the operation's own timeout applies. Exceeding that timeout
+                breaks the group.
+
+        Raises:
+            DeadlineExceeded: A timeout expired. The message names the missing ranks, if they are known.
+            FrogError: The operation failed.
         """
         if not self.done:
             self.group.wait(self, timeout_s)
@@ -119,21 +139,25 @@ class Handle:
             raise self.error
 
     def is_done(self) -> bool:
-        """Take in what has arrived, without waiting, and say whether it is done."""
+        """Process pending replies without blocking, and return whether the operation is done."""
         if not self.done:
             self.group.pump()
         return self.done
 
     def add_done_callback(self, watcher: Callable[[Any], None], *, waited: bool = False) -> None:
-        """Call ``watcher(op)`` once when done, at once if it is; in a receiving thread: it must not block.
+        """Register a callback that runs once, when the operation completes or fails.
 
-        ``waited``: somebody will also wait for it before long.
+        Args:
+            watcher: Called with this handle, immediately if the operation is already done. Otherwise it runs
+                in a receiving thread, so it must not block.
+            waited: Whether `wait()` will also be called soon. If so, the operation stays eligible for the
+                intranode fast path.
         """
         if not self.group.watch(self, watcher, waited):
             watcher(self)
 
     def copy(self, data: Bytes) -> None:
-        """Copy the next bytes into the sinks (``taken`` says from where on)."""
+        """Append `data` to the output buffers, starting at byte `taken`."""
         sinks = self.sinks
         if len(sinks) == 1:
             sinks[0][self.taken : self.taken + len(data)] = data
@@ -143,73 +167,82 @@ class Handle:
         for sink in sinks:
             stop = start + len(sink)
             if self.taken < stop and len(data):
-                at = self.taken - start
-                take = min(stop - self.taken, len(data))
-                sink[at : at + take] = data[:take]
-                data = data[take:]
-                self.taken += take
+                offset = self.taken - start
+                count = min(stop - self.taken, len(data))
+                sink[offset : offset + count] = data[:count]
+                data = data[count:]
+                self.taken += count
             start = stop
 
     def release(self) -> None:
-        """Let go of the caller's memory."""
+        """Drop the references to the caller's buffers."""
         self.src = None
         self.sinks = ()
         self.finish = None
 
     def describe(self) -> str:
+        """Return a description of the operation for use in error messages."""
         raise NotImplementedError
 
     def late(self, waited_s: float, explanation: str) -> DeadlineExceeded:
-        missing = f"; {explanation}" if explanation else ""
+        """Build the timeout error. `explanation` says what the operation is waiting for, and may be empty."""
+        status = f" Status: {explanation}" if explanation else ""
         return DeadlineExceeded(
-            f"Timed out after {waited_s:g} s: timeout while waiting for {self.describe()} "
-            f"on rank {self.group.rank}{missing}"
+            f"Timed out after {waited_s:g} s: rank {self.group.rank} reached its timeout while waiting for "
+            f"{self.describe()}.{status}"
         )
 
 
 class Starter:
-    """Starts what waits (for a block of the arena, for room in the window), one thread at a time.
+    """Starts queued items, which wait for an arena block or a slot in the window, in one thread at a time.
 
-    Whoever notices that something became possible calls ``run`` and never waits: if another thread is at it
-    (and holds ``lock``), that one goes on with what has become possible meanwhile.
+    Any thread that notices that an item may have become ready calls ``run``, which never blocks. If another
+    thread is already draining the queue (and holds ``lock``), that thread picks up the new work.
     """
 
     def __init__(self) -> None:
         self.lock = forks.lock()
-        self._news = object()  # another one after each call: something may have become possible since
+        # Every call to `run` replaces this token, which tells the draining thread to check again.
+        self._news = object()
 
     def run(self, head: Callable[[], T | None], start: Callable[[T], bool]) -> None:
-        """``start`` whatever ``head`` says can start, until that returns False: what it needs is not there.
+        """Call ``start`` on each item that ``head`` returns, until there is none or ``start`` returns False.
 
-        Who makes that possible must call ``run`` again, at any time after ``start`` has asked for it.
+        False means that the item needs a resource that is not available yet. The code that provides the
+        resource must call ``run`` again, which is safe at any time after ``start`` has requested it.
         """
         self._news = object()
         while head() is not None and self.lock.acquire(False):
-            news = self._news
+            token = self._news
             try:
-                first = head()  # another thread may have started it meanwhile
-                stuck = first is not None and not start(first)
+                item = head()  # another thread may have started the item in the meantime
+                blocked = item is not None and not start(item)
             finally:
                 self.lock.release()
-            if stuck and news is self._news:
+            if blocked and token is self._news:
                 return
 
 
 # --------------------------------------------------------------------------------- the socket
 class PeerConnection:
-    """One ``SOCK_SEQPACKET`` connection, shared by all threads of a process.
+    """One ``SOCK_SEQPACKET`` connection to the peer, shared by all threads of a process.
 
-    Sending is safe from any thread. Receiving belongs to one thread at a time, the *leader*:
+    Any thread may send. Receiving uses the leader/followers pattern, in which only one thread at a time, the
+    *leader*, reads the socket:
 
-    * a thread that waits for something takes the lead if it is free and reads the socket itself, so a small
-      op costs no hop between threads;
-    * who waits while another leads is a *follower*, woken when what it waits for is there, or the lead is
-      free;
-    * a background thread takes the lead only while there is *demand*: somebody wants to be told (a future, a
-      queued op) and need not be waiting.
+    * A waiting thread becomes the leader if there is none and reads the socket itself, so a small op needs no
+      handoff between threads.
+    * Other waiting threads are *followers*. They wake up when their result has arrived or the leader steps
+      down.
+    * A background thread leads only while there is *demand*, which means that something (a future or a queued
+      op) needs replies to be processed even if no thread is waiting.
 
-    The leader hands every message to ``dispatch``, which never blocks and never runs the user's code, and
-    calls ``on_tick(now)`` a few times a second; ``on_due(now)`` follows what ``remind`` was told.
+    Args:
+        sock: The connected socket.
+        dispatch: Called by the leader for every message. It must not block or run user code.
+        on_tick: Called by the leader with the current time, a few times a second.
+        on_lost: Called once, with the error, when the connection is lost or closed.
+        on_due: Called with the current time after a time that was passed to ``schedule_due``.
     """
 
     def __init__(
@@ -222,8 +255,8 @@ class PeerConnection:
     ) -> None:
         sock.settimeout(None)
         for option, seconds in ((socket.SO_RCVTIMEO, TICK_S), (socket.SO_SNDTIMEO, SEND_TIMEOUT_S)):
-            whole, part = divmod(int(seconds * 1e6), 10**6)
-            sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", whole, part))
+            whole_seconds, microseconds = divmod(int(seconds * 1e6), 10**6)
+            sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", whole_seconds, microseconds))
         self._sock = sock
         self._dispatch = dispatch
         self._on_tick = on_tick
@@ -241,11 +274,11 @@ class PeerConnection:
         self._due = math.inf
         self._look_s = TICK_S
         self._closed = False
-        self.lost: FrogError | None = None  # why nothing can be sent or received any more
+        self.lost: FrogError | None = None  # why the connection has ended; None while it is usable
 
     # ------------------------------------------------------------------ sending
     def send(self, datagram: bytes) -> None:
-        """Send one datagram from any thread; ``PeerUnreachable`` where the peer is gone or stuck."""
+        """Send one datagram from any thread. Raise ``PeerUnreachable`` if the peer is gone or stuck."""
         try:
             self._sock.send(datagram)
         except OSError as error:
@@ -255,34 +288,37 @@ class PeerConnection:
 
     def send_json(self, message: local.Json) -> None:
         with self._json_lock:
-            for piece in local.encode_json(message):
-                self.send(piece)
+            for datagram in local.encode_json(message):
+                self.send(datagram)
 
     # ---------------------------------------------------------------- receiving
-    def wait_for(self, what: Waitable, deadline: float) -> bool:
-        """Lead or follow until ``what.done`` or ``deadline`` (monotonic seconds); return ``what.done``."""
-        while not what.done and self.lost is None:
+    def wait_for(self, waitable: Waitable, deadline: float) -> bool:
+        """Wait until ``waitable`` is done, the connection is lost or ``deadline`` (monotonic seconds) passes.
+
+        Return whether ``waitable`` is done.
+        """
+        while not waitable.done and self.lost is None:
             if self._lead.acquire(blocking=False):
                 try:
-                    self._receive_until(what, deadline)
+                    self._receive_until(waitable, deadline)
                 finally:
                     self._give_lead_back()
             else:
-                self._follow(what, deadline)
-            if not what.done and time.monotonic() >= deadline:
+                self._follow(waitable, deadline)
+            if not waitable.done and time.monotonic() >= deadline:
                 break
-        return what.done
+        return waitable.done
 
-    def answer(self, reply: PendingReply, timeout_s: float, silent: FrogError) -> object:
-        """Wait for a reply, and return its value or raise its error; ``silent`` where none comes in time."""
+    def answer(self, reply: PendingReply, timeout_s: float, timeout_error: FrogError) -> object:
+        """Wait for a reply and return its value. Raise its error, or ``timeout_error`` if it is late."""
         if not self.wait_for(reply, time.monotonic() + timeout_s):
-            raise self.lost or silent
+            raise self.lost or timeout_error
         if reply.error is not None:
             raise again(reply.error)
         return reply.value
 
     def pump(self) -> None:
-        """Take in what has already arrived, unless another thread is doing so."""
+        """Process the datagrams that have already arrived, unless another thread is the leader."""
         if self.lost is not None or not self._lead.acquire(blocking=False):
             return
         try:
@@ -291,10 +327,10 @@ class PeerConnection:
         finally:
             self._give_lead_back()
 
-    def _receive_until(self, what: Waitable, deadline: float) -> None:
-        while not what.done and self.lost is None:
-            left = deadline - time.monotonic()
-            if left < TICK_S and not self._readable(left):
+    def _receive_until(self, waitable: Waitable, deadline: float) -> None:
+        while not waitable.done and self.lost is None:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s < TICK_S and not self._readable(remaining_s):
                 return
             self._receive(0)
 
@@ -304,21 +340,24 @@ class PeerConnection:
         return bool(poller.poll(max(0, math.ceil(timeout_s * 1000))))
 
     def _receive(self, flags: int) -> bool:
-        """Read and dispatch one datagram; False where none came in a tick (or at once: MSG_DONTWAIT)."""
+        """Read and dispatch one datagram. Return False if none arrived or the connection has ended.
+
+        This blocks for up to ``TICK_INTERVAL_S``, unless ``flags`` contains ``MSG_DONTWAIT``.
+        """
         size = -1
         try:
             size = self._sock.recv_into(self._buffer, 0, flags)
         except (BlockingIOError, InterruptedError):
             pass
         except ConnectionResetError:
-            # The peer closed before it had read everything. Told once, ahead of what it had sent until
-            # then, which says why.
+            # The peer closed the socket before it had read everything. The kernel reports this once, ahead of
+            # the datagrams that the peer had already sent. Keep reading, because those contain the reason.
             return True
         except OSError as error:
             self._lose(_why(error, "receiving"))
             return False
         if size == 0:
-            self._lose("it has closed the connection (stopped, or killed)")
+            self._lose("the peer closed the connection, because it was stopped or killed.")
             return False
         if size > 0:
             self._take(self._buffer[:size])
@@ -332,17 +371,17 @@ class PeerConnection:
         try:
             message = self._assembler.feed(datagram)
         except WireError as error:
-            self._lose(f"it sent what this release does not understand: {error}", error)
+            self._lose(f"the peer sent a message that this release cannot parse: {error}", error)
             return
         if message is not None:
             self._unless_lost(self._dispatch, message)
             if self._followers:
                 self._wake()
 
-    def _unless_lost(self, handle: Callable[[T], None], what: T) -> None:
-        """Handle it; that an answer could not be sent does not matter where the connection has ended."""
+    def _unless_lost(self, handler: Callable[[T], None], argument: T) -> None:
+        """Call ``handler(argument)``. Ignore a failure to send if the connection has ended."""
         try:
-            handle(what)
+            handler(argument)
         except FrogError:
             if self.lost is None:
                 raise
@@ -356,19 +395,20 @@ class PeerConnection:
         with self._turn:
             self._turn.notify_all()
 
-    def _follow(self, what: Waitable, deadline: float) -> None:
+    def _follow(self, waitable: Waitable, deadline: float) -> None:
+        """Sleep as a follower until the leader dispatches a message or steps down, for at most one tick."""
         with self._turn:
             self._followers += 1
             try:
-                # The lead may have become free before this thread counted as a follower.
-                if not what.done and self._lead.locked():
+                # The leader may have stepped down before this thread was counted as a follower.
+                if not waitable.done and self._lead.locked():
                     self._turn.wait(max(0.0, min(TICK_S, deadline - time.monotonic())))
             finally:
                 self._followers -= 1
 
     # --------------------------------------------------------------- background
     def add_demand(self) -> None:
-        """From now on somebody wants news without waiting: the background thread leads when nobody does."""
+        """Have the background thread receive whenever no other thread does, until ``drop_demand``."""
         with self._turn:
             self._demand += 1
             if self._thread is None and not self._closed:
@@ -381,9 +421,9 @@ class PeerConnection:
         with self._turn:
             self._demand -= 1
 
-    def remind(self, at: float) -> None:
-        """Have ``on_due`` called soon after ``at`` (monotonic seconds), as long as there is demand."""
-        self._due = min(self._due, at)
+    def remind(self, due_at: float) -> None:
+        """Have ``on_due`` called soon after ``due_at`` (monotonic seconds), provided that there is demand."""
+        self._due = min(self._due, due_at)
         self._look_s = LOOK_S
 
     def _background(self) -> None:
@@ -397,7 +437,7 @@ class PeerConnection:
             if self._demand <= 0 or not self._lead.acquire(blocking=False):
                 continue
             try:
-                # A waiting thread takes over after the current message: it then needs no hop for the next.
+                # Yield to a waiting thread after the current message, so that its reply needs no handoff.
                 while self._demand > 0 and not self._followers and not self._closed and self.lost is None:
                     self._readable(self._look_s)
                     self._receive(socket.MSG_DONTWAIT)
@@ -413,22 +453,22 @@ class PeerConnection:
             self._due = math.inf
             self._unless_lost(self._on_due, now)
 
-    # -------------------------------------------------------------------- ending
+    # -------------------------------------------------------------------- shutdown
     def peer_stopped(self, reason: str) -> FrogError:
-        """End the connection with the reason that the peer gave for stopping."""
-        return self._lose(f"it has stopped: {reason}")
+        """Mark the connection as lost, with the reason that the peer reported for stopping."""
+        return self._lose(f"the peer has stopped: {reason}")
 
     def _lose(self, reason: str, error: FrogError | None = None) -> FrogError:
         if self.lost is None:
-            self.lost = error or PeerUnreachable(f"lost this machine's peer: {reason}")
+            self.lost = error or PeerUnreachable(f"Lost the connection to this machine's peer: {reason}")
             self._on_lost(self.lost)
             self._wake()
         return self.lost
 
-    def close(self, why: FrogError) -> None:
-        """Stop receiving, wake and join the background thread; idempotent."""
+    def close(self, error: FrogError) -> None:
+        """Fail all waiters with ``error``, join the background thread and close the socket. Idempotent."""
         self._closed = True
-        self._lose("closed", why)
+        self._lose("closed", error)
         with suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
         self._wake()
@@ -438,33 +478,36 @@ class PeerConnection:
         self._sock.close()
 
 
-def _why(error: OSError, doing: str) -> str:
+def _why(error: OSError, action: str) -> str:
     if isinstance(error, BlockingIOError):
-        return f"it has not read its socket for {SEND_TIMEOUT_S} s"
-    return f"{doing}: {error.strerror or error}"
+        return f"the peer has not read its socket for {SEND_TIMEOUT_S} s."
+    return f"{action} failed ({error.strerror or error})."
 
 
-# ----------------------------------------------------------------------- who gets each answer
+# ----------------------------------------------------------------------- dispatching replies
 class SessionGroup(Protocol):
-    """A ``GroupHandle``, as the session sees it."""
+    """The part of ``GroupHandle`` that a ``PeerSession`` uses."""
 
     def heard(self, message: local.Datagram) -> None: ...
     def resume(self) -> None: ...
 
 
 class PeerSession:
-    """What groups, messages and jobs of a process share: its ``Client``, as they see it."""
+    """The base class of ``Client``: the state that a process's groups, messages and jobs share."""
 
     connection: PeerConnection
     leases: LeasePool
-    posted: BlocksInUse  # blocks that hold what was given to ops
-    given: BlocksInUse  # the same for messages
-    _groups: Mapping[int, SessionGroup]  # by their handles
+    posted: BlocksInUse  # arena blocks that hold the inputs of collectives
+    given: BlocksInUse  # arena blocks that hold outgoing point-to-point messages
+    _groups: Mapping[int, SessionGroup]  # by handle
 
     def __init__(self) -> None:
         self._pid = os.getpid()
-        self.departed = False  # BYE was said: nothing else is sent, and no exit handler waits for the peer
-        self.patient_until = 0.0  # until when groups left in turn wait for who has yet to call their last ops
+        # Set once `LocalBye` has been sent. Nothing else is sent then, and exit handlers skip the peer.
+        self.departed = False
+        # The deadline for other ranks to call this rank's last ops. Groups that are closed one after the
+        # other share it: see `GroupHandle._wait_for_confirmation`.
+        self.patient_until = 0.0
         self.arena = ArenaMap([])
         self.lock = forks.lock()
         self._explains: dict[tuple[int, int], list[PendingReply]] = {}
@@ -479,37 +522,61 @@ class PeerSession:
 
     @property
     def forked(self) -> bool:
-        """Whether this is a forked copy of the process that made the client."""
+        """Whether the current process is a forked child of the process that created the client."""
         return forks.process() != self._pid
 
     def check_usable(self) -> None:
-        """Raise where this process must not, or cannot, use the connection."""
+        """Check that this process can use the connection.
+
+        Raises:
+            RuntimeError: The current process is a forked child of the process that created the client.
+            PeerUnreachable: The connection is closed or was lost.
+        """
         if forks.process() != self._pid:
             raise RuntimeError(
-                f"frogzmq was set up in process {self._pid} and cannot be used after fork (this is process "
-                f"{os.getpid()}); call init_process_group in the child itself, or start it with spawn"
+                f"frogzmq was initialized in process {self._pid} and cannot be used after fork (this is "
+                f"process {os.getpid()}). Call init_process_group in the child process, or start the child "
+                "with the 'spawn' method."
             )
         if self.connection.lost is not None:
             raise again(self.connection.lost)
 
     def say(self, message: local.Json) -> None:
-        """Send what matters only while the peer is there and has not heard BYE."""
+        """Send a best-effort notification. It is dropped after a disconnect, `goodbye()` or a fork."""
         if self.connection.lost is None and not self.departed and not self.forked:
             with suppress(FrogError):
                 self.connection.send_json(message)
 
     def leave(self, handle: int, clean: bool, reason: str) -> None:
-        """Tell the peer that this rank is out of a group (``GroupHandle.leave`` does the rest)."""
+        """Notify the peer that this rank has left a group. `GroupHandle.leave()` does the local cleanup."""
         self.say(local.Leave(handle=handle, clean=clean, reason=limits.clip(reason)))
 
-    # ---------------------------------------------------------------- questions
+    # ---------------------------------------------------------------- queries
     def explain(self, handle: int, seq: int, timeout_s: float = 1.0) -> str:
-        """Ask what op ``seq`` of a group waits for; empty where no answer comes in time."""
+        """Ask the peer what an operation is waiting for.
+
+        Args:
+            handle: The group's number on this connection (`GroupHandle.handle`).
+            seq: The operation's sequence number.
+            timeout_s: How long to wait for the reply, in seconds.
+
+        Returns:
+            A human-readable explanation, or an empty string if the peer did not reply in time.
+        """
         answer = self._explained(handle, seq, timeout_s)
         return answer.text if answer is not None else ""
 
     def is_past(self, handle: int, seq: int, timeout_s: float = 1.0) -> bool:
-        """Whether all ranks have called the same as op ``seq``, or have left; True: the peer is silent."""
+        """Ask the peer whether every rank has either called a matching operation or left the group.
+
+        Args:
+            handle: The group's number on this connection (`GroupHandle.handle`).
+            seq: The operation's sequence number.
+            timeout_s: How long to wait for the reply, in seconds.
+
+        Returns:
+            The peer's answer, or True if the peer did not reply in time.
+        """
         answer = self._explained(handle, seq, timeout_s)
         return answer is None or answer.past
 
@@ -522,32 +589,58 @@ class PeerSession:
         return reply.value if isinstance(reply.value, local.Explained) else None
 
     def peek(self, timeout_s: float = 5.0) -> dict[str, Any]:
-        """The peer's snapshot of everything it does."""
+        """Return a snapshot of the peer's state, including its connections, groups and counters.
+
+        Args:
+            timeout_s: How long to wait for the reply, in seconds.
+
+        Returns:
+            A dict of JSON-compatible values.
+
+        Raises:
+            DeadlineExceeded: The peer did not reply in time.
+            PeerUnreachable: The connection is closed or was lost.
+        """
         return self._ask(local.Peek(), timeout_s)
 
     def receipts(self, gid: str = "", timeout_s: float = 5.0) -> list[dict[str, Any]]:
-        """The receipts that the peer keeps of one group (hex id) or of all, oldest first."""
+        """Return the receipts that the peer has recorded.
+
+        Args:
+            gid: The hexadecimal ID of a group, or an empty string for all groups.
+            timeout_s: How long to wait for the reply, in seconds.
+
+        Returns:
+            One dict per receipt, oldest first.
+
+        Raises:
+            DeadlineExceeded: The peer did not reply in time.
+            PeerUnreachable: The connection is closed or was lost.
+        """
         rows = self._ask(local.Peek(receipts=True, gid=gid), timeout_s)["receipts"]
         assert isinstance(rows, list)
         return rows
 
     def request(self, question: local.Peek) -> PendingReply:
+        """Send a snapshot request without waiting, and return the pending reply."""
         self.check_usable()
         reply = PendingReply()
         with self.lock:
-            self._peeks.append(reply)  # answers come in the order of the questions
+            self._peeks.append(reply)  # replies arrive in the order of the requests
             self.connection.send_json(question)
         return reply
 
-    def _ask(self, question: local.Peek, timeout_s: float) -> dict[str, Any]:
-        silent = DeadlineExceeded(f"the peer gave no snapshot in {timeout_s:g} s")
-        snapshot = self.connection.answer(self.request(question), timeout_s, silent)
+    def _ask(self, request: local.Peek, timeout_s: float) -> dict[str, Any]:
+        timeout_error = DeadlineExceeded(
+            f"This machine's peer did not send a snapshot within {timeout_s:g} s."
+        )
+        snapshot = self.connection.answer(self.request(request), timeout_s, timeout_error)
         assert isinstance(snapshot, dict)
         return snapshot
 
-    # ------------------------------------------------ answers (leader's thread)
+    # ------------------------------------------------ reply handlers (run in the leader thread)
     def _dispatch(self, message: local.Datagram) -> None:
-        """To the group that it names, unless that was left; then to whoever else waits for its kind."""
+        """Pass a message to its group, unless this rank has left it, and then to the handler for its type."""
         group = self._groups.get(getattr(message, "handle", 0))
         if group is not None:
             group.heard(message)
@@ -556,7 +649,7 @@ class PeerSession:
             handler(message)
 
     def _resume(self) -> None:
-        """A block of the arena has come, or come free."""
+        """Retry the queued work of all groups, because an arena block was leased or freed."""
         for group in list(self._groups.values()):
             group.resume()
 

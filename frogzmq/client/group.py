@@ -1,4 +1,4 @@
-"""A rank's place in one process group: every collective that it calls, and how that is done."""
+"""A rank's handle to one process group, which queues, submits and completes the rank's collectives."""
 
 from __future__ import annotations
 
@@ -30,25 +30,41 @@ from frogzmq.wire.messages import JoinGroup
 
 logger = logging.getLogger("frogzmq")
 
-COPY_BYTES = 4 << 20  # between two READY messages: long against a message (20 us), short against a tensor
-SEGMENT_BYTES = 128 << 20  # shorter ones were no faster: 8 to 32 MiB cost up to a tenth on one machine
-SEGMENTS_OPEN = 2  # segments of a group that the peer has at a time: one is copied while the other travels
-LOOK_S = 0.05  # how often a rank that does without its peer takes in what it says: of a death, for one
-HELD_S = 1.0  # most that an op waits in the queue that DDP will wait for when its backward pass ends
-EXPLAIN_S = 1.0  # how long an op that has run out of time waits for the peer to say who is missing
-DRAIN_S = 60.0  # most that leaving waits for queued ops to be handed to the peer
-HEAR_S = 3.0  # most that leaving all groups waits for the others to call what this rank has only given to
-HEAR_AGAIN_S = (0.002, 0.1)  # first and longest pause between two questions whether they have
+# Bytes copied between two `Ready` messages. This takes much longer than a message (20 us), but is only a
+# small part of a large tensor.
+COPY_BYTES = 4 << 20
+SEGMENT_BYTES = 128 << 20  # smaller segments were no faster: 8 to 32 MiB cost up to 10% on one machine
+SEGMENTS_OPEN = 2  # per group, so that one segment is copied while the other is being transferred
+LOOK_S = 0.05  # how often a rank on the intranode fast path polls the peer, for example for failures
+HELD_S = 1.0  # maximum extra time to hold an op that DDP will wait for at the end of the backward pass
+EXPLAIN_S = 1.0  # how long a timed-out op waits for the peer to report which ranks are missing
+DRAIN_S = 60.0  # how long `close` waits for queued ops to be submitted to the peer
+HEAR_S = 3.0  # how long closing all groups waits for other ranks to call this rank's unconfirmed ops
+HEAR_AGAIN_S = (0.002, 0.1)  # initial and maximum interval for polling whether they have called them
 _GRACE_S = EXPLAIN_S + 2.0
 
 
 class OpHandle(Handle):
-    """A collective that was called: ``done`` once its result stands in the sinks, or it failed.
+    """A pending collective, returned by `GroupHandle.post()`.
 
-    ``src`` has ``descriptor.gives(rank, size)`` bytes (or is None: the rank gives none), and is read until it
-    has been copied, which is before ``post`` returns unless the op had to queue; what a rank deals out to
-    itself is read until the op is done. ``sinks`` receive the result's bytes, one after the other,
-    ``descriptor.gets(rank, size)`` in all (none where that is -1); they are written as the result arrives.
+    The operation is `done` once its result is in the output buffers, or once it has failed.
+
+    The input `src` has `descriptor.gives(rank, size)` bytes, or is None if this rank contributes nothing. It
+    is copied before `post()` returns, unless the operation had to be queued. The block that a rank sends to
+    itself in a scatter or all-to-all is an exception: it is read until the operation is done.
+
+    The output buffers `sinks` have `descriptor.gets(rank, size)` bytes in total, and there are none if that
+    is -1. They are filled one after the other as the result arrives.
+
+    Attributes:
+        descriptor: The collective's kind, reduce op, dtype, shape and root.
+        fence: Whether the operation starts only after all earlier ones of the group are done on this rank.
+        first: The sequence number of the first segment of the same collective, or `seq` if it is not split.
+        own: The block that this rank sends to itself, if it is copied directly from `src` to `sinks`.
+        own_at: The byte offset of `own` in the result.
+        tally: The running digest of the output copied so far, if the group records receipts.
+        committed: Whether the intranode fast path has passed the point of no return. From then on `src` may
+            have been overwritten, so the operation cannot fall back to the peer.
     """
 
     __slots__ = ("committed", "descriptor", "fence", "first", "own", "own_at", "tally")
@@ -64,53 +80,62 @@ class OpHandle(Handle):
         super().__init__(group, src, sinks, timeout_s)
         self.descriptor = descriptor
         self.deadline = time.monotonic() + timeout_s
-        self.fence = False  # the op is held back until all earlier ops of the group are done here
-        self.first = 0  # number of the first segment of the same op
-        self.own: Bytes | None = None  # given to itself, where that goes straight from `src` to the sinks
-        self.own_at = 0  # where in the result `own` stands
-        self.tally: Tally | None = None  # where a receipt is kept: the root of what has been copied so far
-        self.committed = False  # done without the peer, with no way back: `src` may be written over
+        self.fence = False
+        self.first = 0
+        self.own: Bytes | None = None
+        self.own_at = 0
+        self.tally: Tally | None = None
+        self.committed = False
 
     def is_done(self) -> bool:
-        """See ``Handle``. Who asks does something else meanwhile: the op is not held back any longer."""
+        """Return whether the operation is done, without blocking.
+
+        A caller that polls is not going to block in `wait()`, so a held operation is submitted to the peer.
+        """
         if not self.done:
             self.group.release(self.seq)
         return super().is_done()
 
     def keep_own(self) -> tuple[int, int]:
-        """Decide what goes straight to the sinks: the bytes of ``src`` that the peer need not have."""
+        """Set `own` to the block that bypasses the peer, and return its `(start, stop)` range in `src`."""
         if self.src is None:
             return 0, 0
-        start, stop, at = self.descriptor.own(self.group.rank, self.group.size)
+        start, stop, result_offset = self.descriptor.own(self.group.rank, self.group.size)
         if stop > start:
             self.own = self.src[start:stop]
-            self.own_at = at
+            self.own_at = result_offset
         return start, stop
 
     def put_runs(self, arena: ArenaMap, runs: Sequence[tuple[int, int, int]], ready: int) -> None:
-        """Copy what is not taken yet of the first ``ready`` bytes; they stand at ``runs``, end to end."""
+        """Copy the new part of the result's first `ready` bytes from the arena to the output buffers.
+
+        The result is the concatenation of `runs`, each of which is `(arena segment, offset, size)`.
+        """
         start = 0
         for seg, off, size in runs:
-            upto = min(start + size, ready)
-            if self.taken < upto:
-                self.put(arena.view(seg, off, size)[: upto - start], start)
+            stop = min(start + size, ready)
+            if self.taken < stop:
+                self.put(arena.view(seg, off, size)[: stop - start], start)
             start += size
 
     def put(self, data: Bytes, start: int = 0) -> None:
-        """Copy what is not taken yet of ``data``, the result from byte ``start`` on; its own from ``own``."""
+        """Copy the new part of `data`, which holds the result from byte `start` on, to the output buffers.
+
+        The block that this rank sends to itself is taken from `own` instead.
+        """
         stop = start + len(data)
         if self.own is not None:
-            first = self.own_at
-            last = self.own_at + len(self.own)
-            if self.taken < first:
-                self.copy(data[self.taken - start : min(stop, first) - start])
-            if first <= self.taken < min(stop, last):
-                self.copy(self.own[self.taken - first : stop - first])
+            own_start = self.own_at
+            own_stop = self.own_at + len(self.own)
+            if self.taken < own_start:
+                self.copy(data[self.taken - start : min(stop, own_start) - start])
+            if own_start <= self.taken < min(stop, own_stop):
+                self.copy(self.own[self.taken - own_start : stop - own_start])
         if self.taken < stop:
             self.copy(data if self.taken == start else data[self.taken - start :])
 
     def hash_since(self, before: int) -> Tally:
-        """Count what stands in the sinks from byte ``before`` to ``taken``, read back from there."""
+        """Add the output from byte `before` to byte `taken` to the digest, reading it back from `sinks`."""
         tally = self.tally
         if tally is None:
             tally = self.tally = Tally()
@@ -123,7 +148,7 @@ class OpHandle(Handle):
         return tally
 
     def describe(self) -> str:
-        return f"op {self.seq} of group {self.group.name!r}: {self.descriptor.describe()}"
+        return f"operation {self.seq} of group {self.group.name!r} ({self.descriptor.describe()})"
 
     def release(self) -> None:
         super().release()
@@ -131,44 +156,53 @@ class OpHandle(Handle):
 
 
 def is_cut(descriptor: Descriptor, order: Order) -> bool:
-    """Whether the op goes in segments. In Gloo's order it matters where in the tensor an element stands."""
-    whole = descriptor.kind in SEGMENTED and not descriptor.segment
-    return whole and descriptor.nbytes > SEGMENT_BYTES and order != Order.GLOO
+    """Return whether an op is split into segments.
+
+    Ops in ``gloo`` order never are, because their result depends on each element's position in the tensor.
+    """
+    splittable = descriptor.kind in SEGMENTED and not descriptor.segment
+    return splittable and descriptor.nbytes > SEGMENT_BYTES and order != Order.GLOO
 
 
 def segments(descriptor: Descriptor) -> Iterator[Descriptor]:
+    """Split an op into segments of nearly equal size, and yield their descriptors."""
     count = -(-descriptor.nbytes // SEGMENT_BYTES)
-    step = -(-descriptor.numel // count)
-    whole = descriptor.kind, descriptor.reduce, descriptor.dtype, descriptor.shape, descriptor.root
-    for start in range(0, descriptor.numel, step):
-        segment = (start, min(step, descriptor.numel - start))
-        yield Descriptor(*whole, segment=segment)
+    segment_numel = -(-descriptor.numel // count)
+    common_fields = descriptor.kind, descriptor.reduce, descriptor.dtype, descriptor.shape, descriptor.root
+    for start in range(0, descriptor.numel, segment_numel):
+        segment = (start, min(segment_numel, descriptor.numel - start))
+        yield Descriptor(*common_fields, segment=segment)
 
 
 def cut_sinks(sinks: Sequence[Bytes], sizes: Sequence[int]) -> list[list[Bytes]]:
-    """For each of ``sizes`` in turn, views that cover as many bytes of ``sinks``."""
-    left = [sink for sink in reversed(sinks) if len(sink)]
+    """Split ``sinks`` into consecutive lists of views, with ``sizes[i]`` bytes in list ``i``."""
+    remaining_sinks = [sink for sink in reversed(sinks) if len(sink)]
     out: list[list[Bytes]] = []
     for size in sizes:
         views: list[Bytes] = []
-        missing = size
-        while missing:
-            sink = left.pop()
-            views.append(sink[:missing])
-            if len(sink) > missing:
-                left.append(sink[missing:])
-            missing -= len(views[-1])
+        remaining_bytes = size
+        while remaining_bytes:
+            sink = remaining_sinks.pop()
+            views.append(sink[:remaining_bytes])
+            if len(sink) > remaining_bytes:
+                remaining_sinks.append(sink[remaining_bytes:])
+            remaining_bytes -= len(views[-1])
         out.append(views)
     return out
 
 
 class Series:
-    """One large op that goes as several, its segments: done when all are, failed as the first that failed.
+    """A large collective that runs as several smaller operations, called segments.
 
-    Where every element is reduced by itself, a tensor may be cut anywhere. A rank then needs blocks of the
-    arena for a few segments only, however large the tensor; peers hold as little, and what they hold stays in
-    caches. Each segment's descriptor names the whole tensor, so ranks that disagree about it never get past
-    the first.
+    It is done when all segments are done, and its error is that of the first segment that failed.
+
+    An elementwise collective can be split anywhere. A rank then needs arena blocks for only a few segments,
+    however large the tensor is. The peers also hold only a few, which keeps their data in the CPU caches.
+    Each segment's descriptor describes the whole tensor, so a mismatch between ranks is detected in the first
+    segment.
+
+    Attributes:
+        ops: The handles of the segments, in order.
     """
 
     def __init__(
@@ -180,72 +214,93 @@ class Series:
         timeout_s: float,
         finish: Callable[[], None] | None,
     ) -> None:
-        cut = list(segments(descriptor))
-        sizes = [each.nbytes for each in cut]
-        places = cut_sinks(sinks, sizes) if sinks else [[] for _ in cut]
+        descriptors = list(segments(descriptor))
+        sizes = [segment.nbytes for segment in descriptors]
+        sinks_by_segment = cut_sinks(sinks, sizes) if sinks else [[] for _ in descriptors]
         self.ops: list[OpHandle] = []
         start = 0
-        for each, size, place in zip(cut, sizes, places, strict=True):
-            given = None if src is None else src[start : start + size]
-            self.ops.append(OpHandle(group, each, given, place, timeout_s))
+        for segment, size, segment_sinks in zip(descriptors, sizes, sinks_by_segment, strict=True):
+            segment_src = None if src is None else src[start : start + size]
+            self.ops.append(OpHandle(group, segment, segment_src, segment_sinks, timeout_s))
             start += size
         if finish is not None:
-            last = self._with_last(finish)
+            countdown = self._with_last(finish)
             for op in self.ops:
-                op.finish = last
+                op.finish = countdown
 
-    def _with_last(self, call: Callable[[], None]) -> Callable[[], None]:
-        """What each segment calls once, in any thread and order, so that the last one makes ``call``."""
-        left = len(self.ops)
+    def _with_last(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Return a thread-safe countdown for each segment to call once. The last call runs ``callback``."""
+        remaining = len(self.ops)
         lock = forks.lock()
 
-        def one() -> None:
-            nonlocal left
+        def countdown() -> None:
+            nonlocal remaining
             with lock:
-                left -= 1
-                last = left == 0
-            if last:
-                call()
+                remaining -= 1
+                is_last = remaining == 0
+            if is_last:
+                callback()
 
-        return one
+        return countdown
 
     @property
     def done(self) -> bool:
+        """Whether all segments have completed or failed."""
         return all(op.done for op in self.ops)
 
     @property
     def error(self) -> FrogError | None:
+        """The error of the first segment that failed, or None."""
         return next((op.error for op in self.ops if op.error is not None), None)
 
     def wait(self, timeout_s: float | None = None) -> None:
-        """See ``Handle.wait``; ``timeout_s`` bounds all segments together."""
-        until = None if timeout_s is None else time.monotonic() + timeout_s
+        """Block until all segments are done, like `OpHandle.wait()`. `timeout_s` limits the total wait."""
+        deadline = None if timeout_s is None else time.monotonic() + timeout_s
         for op in self.ops:
-            op.wait(None if until is None else max(until - time.monotonic(), 1e-3))
+            op.wait(None if deadline is None else max(deadline - time.monotonic(), 1e-3))
 
     def is_done(self) -> bool:
+        """Process pending replies without blocking, and return whether all segments are done."""
         return all([op.is_done() for op in self.ops])
 
     def add_done_callback(self, watcher: Callable[[Series], None], *, waited: bool = False) -> None:
-        one = self._with_last(lambda: watcher(self))
+        """Call `watcher(self)` once all segments are done, like `OpHandle.add_done_callback()`."""
+        countdown = self._with_last(lambda: watcher(self))
         for op in self.ops:
-            op.add_done_callback(lambda _: one(), waited=waited)
+            op.add_done_callback(lambda _: countdown(), waited=waited)
 
 
 class GroupHandle:
-    """One group on one connection, from ``Client.join``.
+    """This rank's handle to one process group, returned by `Client.join()`.
 
-    ``post`` may be called from any thread and never waits for the peer. What cannot start yet (window full,
-    no block of the arena, a fence) stays in a queue as references to the caller's memory. Whoever notices
-    that something became possible starts it: one thread at a time does so (``Starter``), and everyone else
-    leaves it to that thread, so a receiving thread never waits for one that copies.
+    `post()` can be called from any thread and never waits for the peer. An operation that cannot start yet,
+    because the window is full, no arena block is free or it is a fence, stays in a queue that references the
+    caller's buffers. Any thread that notices that it can start, starts it. Only one thread drains the queue
+    at a time and the others do not wait for it, so a receiving thread never blocks on one that is copying.
 
-    **Without the peer.** Where all ranks are on this machine, ops are *held* in the queue for a moment:
-    whoever waits for one does it, and those before it, with the others then and there (``IntranodeOps``), in
-    the order of their numbers. The peer gets what nobody waits for in time, what a future is asked of (its
-    callbacks must run though nobody waits), and what the others have given it already. DDP's buckets are
-    held until the backward pass ends, if every core has a rank: where none is idle, reducing them beside
-    that pass would gain nothing, and by way of the peer it costs half as much again.
+    **Intranode fast path.** If all ranks are on this machine, operations are briefly *held* in the queue. A
+    thread that waits for one runs it, and all earlier ones in sequence order, directly with the other ranks
+    through shared memory (`IntranodeOps`). An operation goes to the peer instead in three cases: no thread
+    waits for it in time, it has a future (whose callbacks must run even if no thread waits), or another rank
+    has already submitted it to the peer.
+
+    If there are at least as many ranks as CPU cores, DDP's buckets are held until the backward pass ends.
+    Without an idle core, overlapping their reduction with the backward pass gains nothing, and going through
+    the peer costs 50% more.
+
+    Attributes:
+        name: The group's name, as shown in messages.
+        gid: The group's hexadecimal ID.
+        job: The name of the job that the group belongs to.
+        rank: This process's rank in the group.
+        size: The number of ranks in the group.
+        handle: The number that identifies the group on this connection.
+        timeout_s: The default timeout of an operation, in seconds.
+        seq: The sequence number of the latest collective. The first one is number 1.
+        messages: Sends and receives the group's point-to-point messages.
+        left: Whether this rank has left the group.
+        blocks_training: Whether waiting for this group counts toward `frogzmq/waited_s` in `stats()`. False
+            for groups that only background threads wait for.
     """
 
     def __init__(self, client: PeerSession, handle: int, join: JoinGroup) -> None:
@@ -257,31 +312,33 @@ class GroupHandle:
         self.size = join.size
         self.job = join.job
         self.timeout_s = join.timeout_s
-        self.blocks_training = True  # False: only threads beside the training wait for it
+        self.blocks_training = True
         self.order = join.options.order
         self.keeps_receipts = join.options.keeps_receipts
         self.verify = join.options.verify
-        self.seq = 0  # number of the latest op; the first is 1
+        self.seq = 0
         self._lock = forks.lock()
         self._starter = Starter()
         self._queue: deque[OpHandle] = deque()
-        self._open: dict[int, OpHandle] = {}
-        self._segments: set[int] = set()  # segments of larger ops that take up room: see `SEGMENTS_OPEN`
-        self._queue_wanted = False
+        self._open: dict[int, OpHandle] = {}  # submitted to the peer and not done yet, by sequence number
+        self._segments: set[int] = set()  # segments that count toward `MAX_SEGMENTS_IN_FLIGHT`
+        self._queue_wanted = False  # whether the queued work is registered as demand on the connection
         self._broken: FrogError | None = None
         self._broken_from = 0
         self._unheard = 0
-        """The latest op that was over here before it was known whether all others called the same (a
-        broadcast's source need not wait for them); 0: there is none, or the caller knows of the error."""
-        self._asked: dict[int, tuple[Handle, float]] = {}  # what ran out of time; when the peer was asked
+        """The latest op that completed here before all other ranks were known to have called a matching op.
+        For example, the root of a broadcast does not wait for them. 0 if there is no such op, or if the
+        caller has already seen the group's error."""
+        # Timed-out ops by sequence number: (op, time at which the peer was asked for an explanation).
+        self._asked: dict[int, tuple[Handle, float]] = {}
         self.left = False
         self._members = {member.rank: member for member in join.members}
         self.messages = RankMessages(self)
-        self.intranode: IntranodeOps | None = None  # past the peer, where all ranks are on this machine
+        self.intranode: IntranodeOps | None = None  # the fast path, if all ranks are on this machine
         self._looked_at = 0.0
         self._ddp_s = HELD_S if join.size >= len(os.sched_getaffinity(0)) else 0.0
 
-    # ------------------------------------------------------------------- calling
+    # ------------------------------------------------------------------- posting
     def post(
         self,
         descriptor: Descriptor,
@@ -293,47 +350,65 @@ class GroupHandle:
         fence: bool = False,
         waits: bool = False,
     ) -> OpHandle | Series:
-        """Call the group's next collective (arguments: ``OpHandle``). Large ones go as a ``Series``.
+        """Start the group's next collective.
 
-        ``waits``: the caller will do nothing else until the op is done, which may be when this returns.
-        Raise the group's error where it cannot go on. Until ``OpHandle.done`` the memory behind ``sinks``
-        (and behind ``src``, while queued) belongs to the op.
+        The caller must not touch `sinks` until the operation is done, or modify `src` while the operation is
+        queued. See `OpHandle` for the sizes of the buffers.
+
+        Args:
+            descriptor: The collective's kind, reduce op, dtype, shape and root.
+            src: This rank's input as a contiguous `uint8` array, or None if it contributes nothing.
+            sinks: The `uint8` arrays that receive the result, one after the other.
+            timeout_s: The operation's timeout in seconds. Defaults to the group's timeout.
+            finish: Called once when the output is complete, before the operation counts as done.
+            fence: Whether to start only after all earlier operations of the group are done on this rank.
+            waits: Whether the caller will wait for the result right away. If so, this call may run the
+                operation on the intranode fast path and return after it is done.
+
+        Returns:
+            A handle to wait for. It is a `Series` if the collective is split into segments.
+
+        Raises:
+            WireError: The descriptor has too many splits.
+            FrogError: The group has already failed or is closed, or the connection to the peer was lost.
         """
         self.client.check_usable()
         if descriptor.splits and len(descriptor.encoded) > limits.DESCRIPTOR_BYTES:
             raise WireError(
-                f"{descriptor.kind.name.lower()} with {len(descriptor.splits)} splits takes "
-                f"{len(descriptor.encoded)} bytes to describe, limit {limits.DESCRIPTOR_BYTES}; use smaller "
-                "groups, or equal splits"
+                f"The descriptor of {descriptor.kind.name.lower()} with {len(descriptor.splits)} splits "
+                f"takes {len(descriptor.encoded)} bytes, but the limit is {limits.DESCRIPTOR_BYTES}. "
+                "Use a smaller group or equal splits."
             )
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
-        whole: OpHandle | Series
+        handle: OpHandle | Series
         if is_cut(descriptor, self.order):
-            whole = Series(self, descriptor, src, sinks, timeout_s, finish)
-            ops = whole.ops
+            handle = Series(self, descriptor, src, sinks, timeout_s, finish)
+            ops = handle.ops
         else:
-            op = whole = OpHandle(self, descriptor, src, sinks, timeout_s)
+            op = handle = OpHandle(self, descriptor, src, sinks, timeout_s)
             op.finish = finish
             op.fence = fence
             ops = [op]
-        held = self.intranode is not None and self._hold(self.intranode, ops, waits)
+        is_held = self.intranode is not None and self._hold(self.intranode, ops, waits)
         self._number(ops)
-        if held and waits:
-            began = time.monotonic()
+        if is_held and waits:
+            started_at = time.monotonic()
             self._meet(ops[-1])
-            progress.waited_s += time.monotonic() - began
-            return whole
-        if held:
-            self.client.connection.remind(ops[0].held)  # not before it stands in the queue, where it is found
+            progress.waited_s += time.monotonic() - started_at
+            return handle
+        if is_held:
+            # This must come after the ops are queued, because `release_due` looks for them in the queue.
+            self.client.connection.remind(ops[0].held)
         if self._queue or self._queue_wanted:
             self.start_queued()
-        return whole
+        return handle
 
     def _hold(self, intranode: IntranodeOps, ops: Sequence[OpHandle], waits: bool) -> bool:
+        """Mark ``ops`` as held if they should try the fast path, and return whether they were."""
         now = ops[0].deadline - ops[0].timeout_s
         if waits and now >= self._looked_at + LOOK_S:
             self._looked_at = now
-            self.client.connection.pump()  # who needs no peer would not hear what it says
+            self.client.connection.pump()  # otherwise a rank on the fast path would never read the socket
         if not intranode.wants(ops[0].descriptor, waits):
             return False
         for op in ops:
@@ -341,6 +416,7 @@ class GroupHandle:
         return True
 
     def _number(self, ops: Sequence[OpHandle]) -> None:
+        """Assign sequence numbers to ``ops`` and queue them, or raise the group's error if it has failed."""
         with self._lock:
             if self._broken is not None and self.seq + 1 >= self._broken_from:
                 self._unheard = 0
@@ -351,11 +427,11 @@ class GroupHandle:
                 op.first = first
             self._queue.extend(ops)
 
-    # ------------------------------------------------------- with the others on this machine
+    # ------------------------------------------------------- intranode fast path
     def _meet(self, op: OpHandle) -> None:
-        """Do what is held up to ``op``; the peer gets what cannot be done so."""
-        # Another thread may be doing this very op, and would not wake who reads the socket. If that takes
-        # long, it starts what is released here.
+        """Run the held ops up to ``op`` on the fast path, or submit them to the peer if that fails."""
+        # Another thread may be running this same op, and it would not wake a thread that is reading the
+        # socket, so wait for the lock. If that takes too long, the other thread starts the ops released here.
         if self._starter.lock.acquire(timeout=PATIENCE_S if op.held else 0):
             try:
                 while not op.done and (head := self._head(held=True)) is not None and head.seq <= op.seq:
@@ -368,7 +444,8 @@ class GroupHandle:
             self.release(op.seq)
 
     def _met(self, op: OpHandle) -> bool:
-        """Do the head of the queue; False: it has to be posted."""
+        """Run ``op``, the head of the queue, on the fast path. Return False if it must go to the
+        peer."""
         intranode = self.intranode
         if intranode is None:
             return False
@@ -376,17 +453,17 @@ class GroupHandle:
             if not intranode.meet(op):
                 return False
             with self._lock:
-                if self._queue and self._queue[0] is op:  # else it has just failed
+                if self._queue and self._queue[0] is op:  # otherwise it has just failed
                     self._queue.popleft()
             self.complete(op, None)
         except BaseException as error:
-            if op.committed:  # the others count on this rank, and its tensor is half done
+            if op.committed:  # the other ranks depend on this one, and its tensor is partly overwritten
                 self.leave(False, reason_of(error))
             raise
         return True
 
     def release(self, seq: int) -> None:
-        """Hold no op up to ``seq`` any longer: the peer gets them."""
+        """Stop holding the operations up to number `seq`, so that they are submitted to the peer."""
         if self._queue:
             with self._lock:
                 for op in self._queue:
@@ -396,13 +473,13 @@ class GroupHandle:
             self.start_queued()
 
     def release_due(self, now: float) -> None:
-        """Hold no op any longer that nobody has waited for in time."""
+        """Release the held operations that no thread has waited for in time."""
         intranode = self.intranode
         with self._lock:
             held = [(op.held, op) for op in self._queue if op.held]
-        due = [op for until, op in held if until <= now]
-        if len(due) < len(held):  # by the times above: another thread may release them meanwhile
-            self.client.connection.remind(min(until for until, _ in held if until > now))
+        due = [op for held_until, op in held if held_until <= now]
+        if len(due) < len(held):  # use the times copied above, because another thread may release the ops
+            self.client.connection.remind(min(held_until for held_until, _ in held if held_until > now))
         if due and intranode is not None:
             for op in due:
                 intranode.in_vain(op.descriptor)
@@ -410,20 +487,21 @@ class GroupHandle:
 
     # ------------------------------------------------------------------- waiting
     def wait(self, op: Handle, timeout_s: float | None) -> None:
-        began = time.monotonic()
+        """Block until `op` is done, and record the waiting time. Called by the handle's `wait()`."""
+        started_at = time.monotonic()
         self._wait(op, timeout_s)
         if self.blocks_training:
-            progress.waited_s += time.monotonic() - began
+            progress.waited_s += time.monotonic() - started_at
 
     def _wait(self, op: Handle, timeout_s: float | None) -> None:
         client = self.client
         client.check_usable()
         if timeout_s is None:
-            # Not only where it is held: others may be before it.
+            # Do this even if the op itself is not held, because held ops may be ahead of it in the queue.
             if self.intranode is not None and isinstance(op, OpHandle) and op.seq not in self._open:
                 self._meet(op)
             op.deadline = min(op.deadline, time.monotonic() + op.timeout_s)
-            # Running out of time is noticed by whoever receives (``tick``), which also asks who is missing.
+            # The leader thread detects a timeout in `tick`, and asks the peer which ranks are missing.
             while not op.done:
                 client.connection.wait_for(op, max(op.deadline, time.monotonic()) + _GRACE_S)
                 lost = client.connection.lost
@@ -439,13 +517,13 @@ class GroupHandle:
             raise op.late(timeout_s, explanation)
 
     def _is_known(self, op: Handle) -> bool:
-        """Whether the peer can say what it waits for: not of a queued op, nor of a message that is sent."""
+        """Return whether the peer can explain what ``op`` waits for. Queued ops and sends are excluded."""
         return op.seq in self._open or op.seq >= MESSAGE_SEQ
 
     def watch(self, op: Handle, watcher: Callable[[Any], None], waited: bool) -> bool:
-        """Have ``watcher(op)`` called when it is done; False where it is done already.
+        """Have `watcher(op)` called when `op` is done. Return False, without calling it, if it already is.
 
-        ``waited``: somebody will wait for it, too, when a backward pass ends.
+        `waited` means that a thread will also wait for `op`, at the end of the backward pass.
         """
         self.client.check_usable()
         if isinstance(op, OpHandle) and not waited:
@@ -453,7 +531,7 @@ class GroupHandle:
         with self._lock:
             if op.done:
                 return False
-            if op.held:  # not for so long that it runs out of time
+            if op.held:  # hold it longer, but not so long that it times out
                 op.held += min(self._ddp_s, op.timeout_s / 4)
             if op.watchers is None:
                 op.watchers = []
@@ -464,47 +542,51 @@ class GroupHandle:
         return True
 
     def interrupt(self) -> None:
-        """Ctrl-C was pressed, and the main thread may wait for a future of this group."""
+        """Handle a Ctrl-C that the main thread missed: leave the group if one of its futures is pending."""
         with self._lock:
             awaited = any(op.watchers for op in self._under_way())
         if awaited:
-            text = f"group {self.name!r}: interrupted (Ctrl-C) while an operation waited for others"
+            text = f"Interrupted by Ctrl-C while an operation of group {self.name!r} waited for other ranks."
             self.leave(False, "interrupted", GroupBroken(text))
 
     def _under_way(self) -> list[Handle]:
         return [*self._open.values(), *self._queue, *self.messages.under_way()]
 
     def pump(self) -> None:
+        """Process the replies from the peer that have already arrived, without blocking."""
         self.client.check_usable()
         self.client.connection.pump()
 
     @property
     def done(self) -> bool:
-        """Whether every op and message has been handed to the peer (a group can be waited for until then)."""
+        """Whether all operations and messages have been submitted to the peer. `close()` waits for this."""
         return not self._queue and self.messages.handed_over
 
     @property
     def in_flight(self) -> int:
+        """The number of collectives that have been submitted to the peer and are not done yet."""
         return len(self._open)
 
     def rank_text(self, rank: int) -> str:
+        """Describe a rank for use in messages, for example `rank 1 (process 4321 on vm)`."""
         member = self._members.get(rank)
         return f"rank {rank}" + (f" (process {member.pid} on {member.who.name})" if member else "")
 
-    # ------------------------------------------------------------------ starting
+    # ------------------------------------------------------------------ submitting
     def start_queued(self) -> None:
-        """Start what can start, unless another thread is at it (which then looks again)."""
+        """Submit the queued operations that can start. If another thread is doing so, it checks again."""
         self._starter.run(self._head, self._start)
         if bool(self._queue or self.messages.queued) != self._queue_wanted:
             self.settle_demand()
 
     def resume(self) -> None:
+        """Retry the queued operations and messages after an arena block has become available."""
         if not self.done:
             self.start_queued()
             self.messages.freed()
 
     def _head(self, held: bool = False) -> OpHandle | None:
-        """The head of the queue, if it can start; ``held``: also one that is held back."""
+        """Return the head of the queue if it can start. With ``include_held``, it may also be a held op."""
         try:
             op = self._queue[0] if self._queue else None
         except IndexError:  # it has just failed
@@ -517,18 +599,18 @@ class GroupHandle:
         return bool(op.descriptor.segment) and len(self._segments) >= SEGMENTS_OPEN
 
     def settle_demand(self) -> None:
-        """Have the background thread listen while something waits to be started."""
+        """Keep the background thread receiving for as long as operations or messages are queued."""
         with self._lock:
-            wanted = bool(self._queue) or self.messages.queued
-            changed = wanted != self._queue_wanted
-            self._queue_wanted = wanted
-        if changed and wanted:
+            has_demand = bool(self._queue) or self.messages.queued
+            changed = has_demand != self._queue_wanted
+            self._queue_wanted = has_demand
+        if changed and has_demand:
             self.client.connection.add_demand()
         elif changed:
             self.client.connection.drop_demand()
 
     def _start(self, op: OpHandle) -> bool:
-        """Hand the head of the queue to the peer; False where it needs what is not there yet."""
+        """Submit ``op``, the head of the queue. Return False if no block or segment slot is free."""
         block: LeasedBlock | None = None
         if self._segments and self._is_full(op):
             return False
@@ -538,28 +620,30 @@ class GroupHandle:
                 if block is None:
                     return False
             with self._lock:
-                # The op may have failed, and left the queue, in the meantime.
-                current = bool(self._queue) and self._queue[0] is op
-                if current:
+                # The op may have failed and been removed from the queue in the meantime.
+                still_queued = bool(self._queue) and self._queue[0] is op
+                if still_queued:
                     self._queue.popleft()
                     self._open[op.seq] = op
                     if op.descriptor.segment and (op.sinks or block is not None):
                         self._segments.add(op.seq)
-            if current:
+            if still_queued:
                 self._hand_over(op, block)
             elif block is not None:
                 self.client.leases.give_back(block)
         except FrogError as error:
-            # The others must not wait for an op that this rank cannot give.
+            # Leave, so that the other ranks do not wait for an input that this rank cannot provide.
             self.leave(False, f"{type(error).__name__}: {error}", error)
         return True
 
     def _hand_over(self, op: OpHandle, block: LeasedBlock | None) -> None:
+        """Send the op's ``Post`` to the peer, with its input inline or copied into ``block``."""
         send = self.client.connection.send
         src = op.src
         encoded = op.descriptor.encoded
-        # A receipt is of all that a rank gives; else nobody looks at what it gives to itself.
-        own = op.keep_own() if block is not None and not self.keeps_receipts else (0, 0)
+        # A receipt covers a rank's whole input. Without receipts, the peer does not need the block that the
+        # rank sends to itself.
+        own_range = op.keep_own() if block is not None and not self.keeps_receipts else (0, 0)
         op.src = None
         intranode = self.intranode  # another thread may leave the group
         if intranode is not None:
@@ -570,12 +654,12 @@ class GroupHandle:
             size = len(src)
             send(local.encode_post(self.handle, op.seq, INLINE, 0, 0, size, size, encoded, src.tobytes()))
         else:
-            self._copy_over(op, src, block, own)
+            self._copy_over(op, src, block, own_range)
 
-    def _copy_over(self, op: OpHandle, src: Bytes, block: LeasedBlock, own: tuple[int, int]) -> None:
-        """Copy into the arena, piece by piece, so that the peer reduces while the rest is copied.
+    def _copy_over(self, op: OpHandle, src: Bytes, block: LeasedBlock, own_range: tuple[int, int]) -> None:
+        """Copy the input into the arena in steps, so that the peer can reduce while the rest is copied.
 
-        Bytes ``own`` are left out: see ``OpHandle.keep_own``.
+        The bytes in ``own_range`` are skipped. See ``OpHandle.keep_own``.
         """
         client = self.client
         size = len(src)
@@ -585,9 +669,12 @@ class GroupHandle:
         try:
             for start in range(0, size, COPY_BYTES):
                 stop = min(start + COPY_BYTES, size)
-                for first, last in ((start, min(stop, own[0])), (max(start, own[1]), stop)):
-                    if first < last:
-                        np.copyto(view[first:last], src[first:last])
+                for copy_start, copy_stop in (
+                    (start, min(stop, own_range[0])),
+                    (max(start, own_range[1]), stop),
+                ):
+                    if copy_start < copy_stop:
+                        np.copyto(view[copy_start:copy_stop], src[copy_start:copy_stop])
                 if start == 0:
                     encoded = op.descriptor.encoded
                     send(local.encode_post(self.handle, op.seq, 0, block.seg, block.off, size, stop, encoded))
@@ -598,13 +685,13 @@ class GroupHandle:
         finally:
             client.posted.written(self.handle, op.seq)
 
-    # ----------------------------------------------------- finishing (leader's thread)
+    # ----------------------------------------------------- completion (runs in the leader thread)
     def heard(self, message: local.Datagram) -> None:
-        """The peer says something about this group."""
+        """Handle a message from the peer about this group."""
         match message:
             case local.Result():
                 self.on_result(message)
-            case local.Freed():  # with that, a rank that only gave is through with its op
+            case local.Freed():  # this ends a segment for which the rank has an input but no output
                 self._segments.discard(message.seq)
             case local.LocalVerified():
                 self.on_verified(message.seq)
@@ -616,17 +703,18 @@ class GroupHandle:
                 self.messages.heard(message)
 
     def on_result(self, message: local.Result) -> None:
+        """Copy the newly available part of a result, and complete the operation if it was the last part."""
         op = self._open.get(message.seq)
-        if op is None:  # it has failed here, with a later segment
+        if op is None:  # it has already failed here, together with a later segment
             if message.flags & FINAL and not message.flags & (INLINE | NODATA) and not self.keeps_receipts:
                 self.client.connection.send(local.encode_consumed(self.handle, message.seq))
             return
         flags = message.flags
-        before = op.taken
+        start_offset = op.taken
         if not flags & NODATA:
-            room = sum(map(len, op.sinks))
-            if room != message.total:
-                text = f"result of {message.total} bytes for {op.describe()}, expected {room}"
+            output_bytes = sum(map(len, op.sinks))
+            if output_bytes != message.total:
+                text = f"The result of {op.describe()} has {message.total} bytes instead of {output_bytes}."
                 self.complete(op, WireError(text))
                 return
             if flags & INLINE:
@@ -637,36 +725,41 @@ class GroupHandle:
                     runs = local.decode_runs(message.payload)
                 op.put_runs(self.client.arena, runs, message.ready)
         if self.keeps_receipts:
-            self._hash_for_receipt(op, flags, before)
+            self._hash_for_receipt(op, flags, start_offset)
         elif flags & FINAL:
             if not flags & (INLINE | NODATA):
                 self.client.connection.send(local.encode_consumed(self.handle, op.seq))
             self.complete(op, None)
 
-    def _hash_for_receipt(self, op: OpHandle, flags: int, before: int) -> None:
-        """Hash what has come since byte ``before``; at the end say so, and complete what need not wait."""
+    def _hash_for_receipt(self, op: OpHandle, flags: int, start_offset: int) -> None:
+        """Hash the output from byte ``start_offset`` on, and send the digest to the peer after the last part.
+
+        The op then completes, unless it has to wait for verification.
+        """
         if not flags & NODATA:
-            tally = op.hash_since(before)
+            tally = op.hash_since(start_offset)
             if flags & FINAL:
                 self.client.connection.send(local.encode_got(self.handle, op.seq, tally.root()))
         if flags & FINAL and (not self.verify or op.descriptor.kind == OpKind.BARRIER):
             self.complete(op, None)
 
     def on_verified(self, seq: int) -> None:
-        """All machines and ranks agree on an op: its result can be trusted."""
+        """Complete an operation after the receipts of all machines and ranks were found to agree."""
         op = self._open.get(seq)
         if op is not None:
             self.complete(op, None)
 
     def complete(self, op: Handle, error: FrogError | None) -> None:
-        """It is over, well or not: let go of its memory, tell who waits for it or watches it."""
+        """Mark `op` as done, or as failed with `error`, release its buffers and run its callbacks."""
         finish = op.finish
         if error is None and finish is not None:
             try:
                 finish()
-            except Exception as problem:
-                logger.exception("copying out %s failed", op.describe())
-                error = FrogError(f"copying out the result of {op.describe()} failed: {problem}")
+            except Exception as finish_error:
+                logger.exception("Failed to copy the result of %s to the output.", op.describe())
+                error = FrogError(
+                    f"Failed to copy the result of {op.describe()} to the output: {finish_error}"
+                )
         with self._lock:
             self._open.pop(op.seq, None)
             if op.done:
@@ -675,8 +768,8 @@ class GroupHandle:
                 if op.sinks or error is not None:
                     self._segments.discard(op.seq)
                 if op.seq > self._unheard or error is not None:
-                    waited = op.descriptor.root < 0 or op.committed or error is not None
-                    self._unheard = 0 if waited else op.seq
+                    is_confirmed = op.descriptor.root < 0 or op.committed or error is not None
+                    self._unheard = 0 if is_confirmed else op.seq
             op.error = error
             op.done = True
             watchers, op.watchers = op.watchers, None
@@ -687,11 +780,12 @@ class GroupHandle:
         if self._queue:
             self.start_queued()
 
-    # -------------------------------------------------------------------- failing
+    # -------------------------------------------------------------------- failures and timeouts
     def fail(self, seq: int, error: FrogError) -> None:
-        """Every op from ``seq`` on fails with ``error``; earlier ones go on.
+        """Fail all messages, and all collectives from number `seq` on, with `error`. Earlier ones continue.
 
-        An op in segments fails as a whole: who waits for it hears of it at once, not when the first came.
+        A segmented collective fails as a whole, so that a waiting thread gets the error immediately instead
+        of after the earlier segments have arrived.
         """
         with self._lock:
             seq = min([seq, *(op.first for op in (*self._open.values(), *self._queue) if op.seq >= seq)])
@@ -709,87 +803,104 @@ class GroupHandle:
             self.settle_demand()
 
     def tick(self, now: float) -> None:
-        """Notice what has run out of time, ask the peer about it, and break the group."""
+        """Check for timeouts. After one, ask the peer for an explanation and then break the group."""
         with self._lock:
-            late = [op for op in self._under_way() if now >= op.deadline]
-        if not late:
+            timed_out = [op for op in self._under_way() if now >= op.deadline]
+        if not timed_out:
             return
-        op = min(late, key=attrgetter("seq"))  # the others wait for it, and say less of who is missing
-        asked = self._asked.get(op.seq)
-        if asked is None and self._is_known(op):
+        # Report the oldest op. Later ones are blocked by it and reveal less about which ranks are missing.
+        op = min(timed_out, key=attrgetter("seq"))
+        request = self._asked.get(op.seq)
+        if request is None and self._is_known(op):
             self._asked[op.seq] = op, now
             try:
                 self.client.connection.send(local.encode_explain(self.handle, op.seq))
             except FrogError:
                 return
-        elif asked is None or now - asked[1] >= EXPLAIN_S:
+        elif request is None or now - request[1] >= EXPLAIN_S:
             self._expire(op, "")
 
     def on_explained(self, message: local.Explained) -> None:
-        asked = self._asked.get(message.seq)
-        if asked is not None and not asked[0].done:
-            self._expire(asked[0], message.text)
+        """Fail a timed-out operation with the explanation that the peer has sent."""
+        request = self._asked.get(message.seq)
+        if request is not None and not request[0].done:
+            self._expire(request[0], message.text)
 
     def _expire(self, op: Handle, explanation: str) -> None:
+        """Leave the group with a timeout error for ``op``."""
         self._asked.clear()
         intranode = self.intranode
-        # Of an op that it has, the peer knows better.
-        behind = -1 if intranode is None or op.seq in self._open else intranode.behind
-        if behind >= 0 and isinstance(op, OpHandle):
-            explanation = f"waits for {self.rank_text(behind)}"
+        # If the op was submitted to the peer, the peer's explanation is more accurate.
+        awaited_rank = -1 if intranode is None or op.seq in self._open else intranode.behind
+        if awaited_rank >= 0 and isinstance(op, OpHandle):
+            explanation = f"waiting for {self.rank_text(awaited_rank)}"
         elif not explanation and isinstance(op, OpHandle) and op.seq not in self._open:
-            explanation = f"{len(self._open)} earlier ops of the group are not done"
+            explanation = f"{len(self._open)} earlier operations of the group have not completed"
         error = op.late(op.timeout_s, explanation)
         self.leave(False, f"{type(error).__name__}: {error}", error)
 
     def error(self) -> FrogError | None:
+        """Return the error that broke or closed the group, or None if the group is usable."""
         return self._broken
 
     # -------------------------------------------------------------------- leaving
     def leave(self, clean: bool, reason: str, error: FrogError | None = None) -> None:
-        """Tell the peer that this rank takes no further part; open ops fail here with ``error``."""
+        """Leave the group immediately and fail its pending operations. Calling it again has no effect.
+
+        Args:
+            clean: Whether the rank is leaving on purpose rather than because of an error.
+            reason: The explanation that the other ranks see.
+            error: The error that pending and later operations raise on this rank. Defaults to `GroupBroken`.
+        """
         with self._lock:
             if self.left:
                 return
             self.left = True
-        why = error or GroupBroken(f"group {self.name!r} is closed on rank {self.rank}: {reason}")
+        failure = error or GroupBroken(f"Group {self.name!r} is closed on rank {self.rank}: {reason}")
         self.client.leave(self.handle, clean, reason)
-        self.fail(0, why)
+        self.fail(0, failure)
         self.intranode = None
 
     def close(self, reason: str = "destroyed") -> None:
-        """Leave cleanly, after queued ops have been handed to the peer (at most ``DRAIN_S``).
+        """Leave the group cleanly, after waiting up to 60 s for queued operations to be submitted.
 
-        Raise ``Mismatch`` afterwards where others called something else, which no call has said yet.
+        Args:
+            reason: The explanation that the other ranks see.
+
+        Raises:
+            Mismatch: Another rank called a different collective than one that had already completed here,
+                and no earlier call has reported it. This rank has left the group all the same.
         """
         self.client.check_usable()
         try:
             self.release(self.seq)
             if not self.left and not self.done and not self.client.departed:
-                patience = time.monotonic() + min(DRAIN_S, self.timeout_s)
-                self.client.connection.wait_for(self, patience)
+                deadline = time.monotonic() + min(DRAIN_S, self.timeout_s)
+                self.client.connection.wait_for(self, deadline)
             self._hear()
-        except BaseException as error:  # Ctrl-C: the others are not to wait for this rank
+        except BaseException as error:  # on Ctrl-C, do not keep the other ranks waiting for this one
             self.leave(False, reason_of(error))
             raise
-        heard = self._broken
-        unheard = self._unheard and isinstance(heard, Mismatch) and self._broken_from <= self._unheard
+        group_error = self._broken
+        has_unreported_mismatch = (
+            self._unheard and isinstance(group_error, Mismatch) and self._broken_from <= self._unheard
+        )
         self.leave(True, reason)
-        if heard is not None and unheard:
-            raise again(heard)
+        if group_error is not None and has_unreported_mismatch:
+            raise again(group_error)
 
     def _hear(self) -> None:
-        """Wait until all others have called what this rank did not wait for, or one called something else."""
+        """Wait briefly until all other ranks have called the unconfirmed op, or a mismatch is reported."""
         client = self.client
-        pause = HEAR_AGAIN_S[0]
+        interval_s = HEAR_AGAIN_S[0]
         if not self._unheard or self.left or client.departed or sys.exc_info()[0] is not None:
             return
         now = time.monotonic()
-        if now > client.patient_until + HEAR_S:  # else another group of this process has just waited
+        if now > client.patient_until + HEAR_S:  # otherwise share the deadline of a group that just closed
             client.patient_until = now + HEAR_S
         while self._broken is None and client.connection.lost is None:
-            seq = self._unheard  # 0 as soon as a later op has told
+            seq = self._unheard  # becomes 0 once a later op has confirmed it
             if not seq or client.is_past(self.handle, seq) or time.monotonic() >= client.patient_until:
                 return
-            time.sleep(pause)
-            pause = min(2 * pause, HEAR_AGAIN_S[1])
+            time.sleep(interval_s)
+            interval_s = min(2 * interval_s, HEAR_AGAIN_S[1])

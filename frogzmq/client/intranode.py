@@ -1,10 +1,12 @@
-"""Collectives of ranks that share a machine, without their peer: see ``frogzmq.memory.shared_buffer``.
+"""The intranode fast path: collectives between the ranks of one machine, without going through the peer.
 
-Only for who waits. Whatever is out of the ordinary (a rank that is late, dead, called something else or does
-not wait) makes the op an ordinary one: the caller posts it, and the peer knows who is missing and says so.
+The ranks exchange data in a shared buffer (see ``frogzmq.memory.shared_buffer``). The fast path is only used
+while the caller is waiting for the op. If anything unusual happens (a rank is late, has died, called a
+different op or is not waiting), the caller posts the op to the peer, which reports any missing ranks.
 
-A few bytes are shown at once. Of large tensors each rank puts one chunk after the other into shared memory,
-of that only what others need, and takes its own: bytes pass the caches once in and once out.
+Small inputs are published in one step. Large inputs are pipelined in chunks: each rank copies only the parts
+that other ranks need into shared memory, and reads its own part directly. The data therefore passes through
+the CPU caches once on the way in and once on the way out.
 """
 
 from __future__ import annotations
@@ -37,21 +39,24 @@ from frogzmq.memory.shared_buffer import (
 from frogzmq.reduce.kernels import PartKernel, part_kernel
 from frogzmq.types import ROOTED, Descriptor, Mode, OpKind, Order, PeerId
 
-PATIENCE_S = 0.02  # to wait for others here; after that, going to the peer costs little beside the wait
-LOOK_S = 0.02  # how often a rank that waits takes in what the peer says: that another one has died, for one
-SHARE = 0.1  # most of a rank's time that it waits for others whom it does not need, brief waits aside
-BRIEF_S = 0.002  # waits up to this are worth it at any rate, and shorter ones are not begun
-MOST_S = 0.25  # longest such wait
-_RAREST = 8
-_STEPS = 24  # bits of STEP that count; above is the op, so that one begun in vain counts for no other
+PATIENCE_S = 0.02  # after waiting this long, the extra cost of going through the peer is small in comparison
+LOOK_S = 0.02  # how often a waiting rank polls the peer, for example to learn that another rank has died
+# An optional wait is a wait for ranks whose input this rank does not need. See `WaitBudget`.
+SHARE = 0.1  # maximum fraction of a rank's time spent in optional waits, not counting brief ones
+BRIEF_S = 0.002  # a wait up to this long always pays off, and none is started with a smaller budget
+MOST_S = 0.25
+_RAREST = 8  # at least one in 2**8 asynchronous calls still tries the fast path
+# The low bits of `STEP` count chunks. The high bits hold the op's sequence number, so that the progress of an
+# abandoned op does not count for a later one.
+_STEPS = 24
 _KEPT = 4096
 _ALIGN = 64
 _NOTHING = np.empty(0, np.uint8)
-Rows: TypeAlias = tuple[tuple[int, int], ...]  # where ranks' rows begin in the shared buffer, and the ranks
+Rows: TypeAlias = tuple[tuple[int, int], ...]  # pairs of (offset of the rank's row in the buffer, rank)
 
 
 class HeldOp(Protocol):
-    """What is needed here of an ``OpHandle``, which says what these are."""
+    """The part of ``OpHandle`` that the fast path uses. The attributes are documented there."""
 
     descriptor: Descriptor
     seq: int
@@ -65,89 +70,106 @@ class HeldOp(Protocol):
 
 
 class WaitBudget:
-    """How long a rank waits for others that it does not need; ``now`` is on one clock, in seconds.
+    """A token bucket that limits how long a rank waits for ranks whose input it does not need.
 
-    A broadcast's root could go on before anybody has come, and so could who gives to a reduce or a gather.
-    All are done sooner if they meet, so it pays to wait a little; but not for a rank that has other things to
-    do. After a wait in vain the next one begins when twice as much is saved: where ranks post ops to the peer
-    instead, some get ahead by several, and it takes a longer wait to bring all together again.
+    The root of a broadcast, or a non-root rank of a reduce or gather, could return before the other ranks
+    arrive. All ranks finish sooner on the fast path, so a short wait pays off, but not a wait for a rank that
+    is busy with other work.
+
+    After a failed wait, the next one starts only when twice as much budget has accumulated. While ranks post
+    their ops to the peer, some get several ops ahead, and it takes a longer wait to realign them.
+
+    All times are in seconds on the same clock.
     """
 
     def __init__(self) -> None:
-        self._since = float("-inf")  # when the budget would have been empty
+        self._since = float("-inf")  # the budget accumulates from this time on
         self._least = BRIEF_S
 
     def left(self, now: float) -> float:
-        """Seconds that may be waited from now on; 0: do not begin."""
-        saved = min((now - self._since) * SHARE, MOST_S)
-        return saved if saved >= self._least else 0.0
+        """Return how long the rank may wait from ``now`` on, or 0 if it should not start waiting."""
+        budget_s = min((now - self._since) * SHARE, MOST_S)
+        return budget_s if budget_s >= self._least else 0.0
 
-    def spend(self, began: float, now: float, *, in_vain: bool) -> None:
+    def spend(self, started_at: float, now: float, *, in_vain: bool) -> None:
+        """Charge a wait to the budget. A failed wait empties the budget and doubles the required minimum."""
         if in_vain:
             self._since, self._least = now, min(2 * self._least, MOST_S)
         else:
-            since = max(self._since, now - MOST_S / SHARE)
-            self._since = min(now, since + max(now - began - BRIEF_S, 0.0) / SHARE)
+            empty_at = max(self._since, now - MOST_S / SHARE)
+            self._since = min(now, empty_at + max(now - started_at - BRIEF_S, 0.0) / SHARE)
             self._least = BRIEF_S
 
 
 def solo_results(plan: Plan, inputs: Mapping[int, Bytes], readers: Sequence[int]) -> list[bytes]:
-    """What each rank of ``readers`` gets of a small op of one machine; ``inputs`` by rank.
+    """Compute the result of a small single-machine op for each rank in ``readers``.
 
-    The bits are those that the peer would give. ``KeyError``: a contribution is missing.
+    ``inputs`` maps ranks to their contributions. The results are bitwise identical to the peer's.
+
+    Raises:
+        KeyError: A contribution is missing.
     """
     if not plan.result_nbytes(0):
         return [b""] * len(readers)
     if plan.descriptor.kind not in JOINED:
         return _dealt(plan, inputs, readers)
-    given = [inputs[rank] for rank in plan.hosts[0].ranks]
-    if not plan.turns:  # the pieces stand side by side, as in a contribution
-        whole = reduce_small(plan, given)
+    contributions = [inputs[rank] for rank in plan.hosts[0].ranks]
+    if not plan.turns:  # the result has the same layout as a contribution, so reduce it in one call
+        result = reduce_small(plan, contributions)
     else:
         out = np.empty(plan.result_nbytes(0), np.uint8)
         for piece in range(plan.pieces):
             start, stop = plan.bounds(piece)
-            sources = [(given[part], plan.cuts[part][span]) for part, span in plan.sources(piece)]
-            reduce_sources(plan, out[start:stop], [each[span.start : span.stop] for each, span in sources])
-        whole = out.tobytes()
+            sources = [(contributions[part], plan.cuts[part][span]) for part, span in plan.sources(piece)]
+            reduce_sources(
+                plan, out[start:stop], [source[span.start : span.stop] for source, span in sources]
+            )
+        result = out.tobytes()
     if plan.layout is None:
-        return [whole] * len(readers)
+        return [result] * len(readers)
     intervals = plan.layout.intervals
-    return [whole[intervals[rank].start : intervals[rank].stop] for rank in readers]
+    return [result[intervals[rank].start : intervals[rank].stop] for rank in readers]
 
 
 def _dealt(plan: Plan, inputs: Mapping[int, Bytes], readers: Sequence[int]) -> list[bytes]:
-    """Results of an op that moves bytes and reduces none."""
+    """Compute the results of an op that only moves data and does not reduce it."""
     assert plan.layout is not None
     pieces = plan.layout.pieces
-    known = {}
+    results = {}
     for interval in map(plan.layout.intervals.__getitem__, readers):
-        if interval not in known:
+        if interval not in results:
             rows = pieces[interval.first : interval.last]
             spans = [(plan.parts[row.part].ranks[0], plan.cuts[row.part][row.span]) for row in rows]
-            known[interval] = b"".join(
+            results[interval] = b"".join(
                 inputs[rank][s.start : s.stop].tobytes() for rank, s in spans if rank in inputs
             )
-    return [known[plan.layout.intervals[rank]] for rank in readers]
+    return [results[plan.layout.intervals[rank]] for rank in readers]
 
 
 def share_kernel(plan: Plan) -> PartKernel:
-    """What reduces a chunk of a large op of one machine as the peer would."""
+    """Return a kernel that reduces a chunk of a large single-machine op exactly as the peer would."""
     descriptor = plan.descriptor
-    quick = part_kernel(descriptor.dtype, descriptor.reduce, plan.divide_by)
-    return quick or (lambda out, inputs: reduce_sources(plan, out, inputs))
+    fast_kernel = part_kernel(descriptor.dtype, descriptor.reduce, plan.divide_by)
+    return fast_kernel or (lambda out, inputs: reduce_sources(plan, out, inputs))
 
 
 class SharedReduce:
-    """all_reduce and reduce by chunks: each rank reduces its share of every chunk, who reads takes all.
+    """Chunked all_reduce and reduce, as a reduce-scatter followed by a gather through shared memory.
 
-    An algorithm says what one rank does with chunk ``step`` of ``steps``. It keeps nothing, so equal ops
-    share one. ``rooms`` sorts the caller's memory for ``take`` (None: the result does not fit into it);
-    ``put`` copies what others need; ``reduce`` does for them what they wait for; ``take`` puts what has come
-    into the caller's memory. ``chunks`` are those of all ranks, by rank.
+    Each rank reduces its shard of every chunk, and each rank that has an output then copies all shards.
+
+    An algorithm defines what one rank does with chunk number ``step``, out of ``steps`` chunks. It has no
+    per-op state, so ops with the same descriptor share one instance. All algorithms have these methods, in
+    which ``chunks`` lists the shared-memory chunks of all ranks, indexed by rank:
+
+    * ``output_views`` arranges the caller's buffers for ``read_chunk``, or returns None if they do not fit.
+    * ``write_chunk`` copies the input that other ranks need into shared memory.
+    * ``reduce`` computes this rank's shard of the result for the other ranks.
+    * ``read_chunk`` copies the result into the caller's buffers.
     """
 
-    lag = 1  # `take` needs the others' `reduce`, and so comes a chunk later: they may be behind a bit
+    # `read_chunk` needs the other ranks' `reduce`. It runs one chunk later, to give them some slack.
+    lag = 1
 
     def __init__(self, descriptor: Descriptor, rank: int, world: int, kernel: PartKernel) -> None:
         self._rank = rank
@@ -162,44 +184,46 @@ class SharedReduce:
         fits = len(sinks) == self._reads and (not sinks or len(sinks[0]) == self._nbytes)
         return sinks if fits else None
 
-    def put(self, src: Bytes, step: int, to: Bytes) -> None:
-        """The others' shares; of a chunk after the last nothing."""
+    def put(self, src: Bytes, step: int, slot: Bytes) -> None:
+        """Copy the other ranks' shards of a chunk to ``slot``. Do nothing after the last chunk."""
         if step < self.steps:
-            shares, start = self._at(step)
-            (low, high), size = shares[self._rank], shares[-1][1]
+            shards, start = self._at(step)
+            (low, high), size = shards[self._rank], shards[-1][1]
             if low:
-                to[:low] = src[start : start + low]
+                slot[:low] = src[start : start + low]
             if high < size:
-                to[high:size] = src[start + high : start + size]
+                slot[high:size] = src[start + high : start + size]
 
     def reduce(self, src: Bytes, step: int, chunks: Sequence[Bytes]) -> None:
-        shares, start = self._at(step)
-        low, high = shares[self._rank]
+        shards, start = self._at(step)
+        low, high = shards[self._rank]
         if low < high:
-            given = [chunk[low:high] for chunk in chunks]
-            out, given[self._rank] = given[self._rank], src[start + low : start + high]
-            self._kernel(out, given)
+            inputs = [chunk[low:high] for chunk in chunks]
+            out, inputs[self._rank] = inputs[self._rank], src[start + low : start + high]
+            self._kernel(out, inputs)
 
-    def take(self, src: Bytes, step: int, chunks: Sequence[Bytes], rooms: Sequence[Bytes]) -> None:
-        shares, start = self._at(step)
-        for room in rooms:
-            for chunk, (low, high) in zip(chunks, shares, strict=True):
-                room[start + low : start + high] = chunk[low:high]
+    def take(self, src: Bytes, step: int, chunks: Sequence[Bytes], outputs: Sequence[Bytes]) -> None:
+        shards, start = self._at(step)
+        for output in outputs:
+            for chunk, (low, high) in zip(chunks, shards, strict=True):
+                output[start + low : start + high] = chunk[low:high]
 
     def _at(self, step: int) -> tuple[list[tuple[int, int]], int]:
-        """First byte and end of each rank's share of a chunk, and where the chunk begins."""
+        """Return each rank's ``(start, stop)`` shard within chunk ``step``, and the chunk's offset."""
         return self._whole if step < self.steps - 1 else self._last, step * CHUNK_BYTES
 
 
 def _shares(size: int, world: int) -> list[tuple[int, int]]:
-    part = -(-size // world // _ALIGN) * _ALIGN
-    return list(pairwise(min(size, each * part) for each in range(world + 1)))
+    """Split ``size`` bytes into one aligned ``(start, stop)`` range per rank. The last ones may be empty."""
+    shard_bytes = -(-size // world // _ALIGN) * _ALIGN
+    return list(pairwise(min(size, rank * shard_bytes) for rank in range(world + 1)))
 
 
 class Exchange:
-    """All other kinds by chunks (methods: ``SharedReduce``): each rank takes what is meant for it.
+    """The chunked algorithm for all other collectives, in which each rank copies the data addressed to it.
 
-    A chunk holds the next bytes for every other rank, side by side; where all get the same, once.
+    A chunk contains the next bytes for each of the other ranks, side by side. If all ranks receive the same
+    data, the chunk contains it only once. See ``ChunkedReduce`` for the methods.
     """
 
     lag = 0
@@ -208,94 +232,108 @@ class Exchange:
         self._rank = rank
         self._ranks = range(world)
         self._kernel = kernel if descriptor.kind == OpKind.REDUCE_SCATTER else None
-        reads = descriptor.gets(rank, world) >= 0
+        has_output = descriptor.gets(rank, world) >= 0
         blocks = [
-            descriptor.blocks(each, world) if descriptor.gives(each, world) else [0] * world
-            for each in self._ranks
+            descriptor.blocks(other, world) if descriptor.gives(other, world) else [0] * world
+            for other in self._ranks
         ]
-        alike = descriptor.kind in (OpKind.ALL_GATHER, OpKind.BROADCAST, OpKind.GATHER)
-        room = CHUNK_BYTES if alike else CHUNK_BYTES // (world - 1) // _ALIGN * _ALIGN
-        self._room = room
-        self.steps = -(-max(map(max, blocks)) // room)
-        starts = [0] * world if alike else list(accumulate(blocks[rank], initial=0))
-        if alike:
-            shown = [] if descriptor.kind == OpKind.GATHER and reads else [(0, blocks[rank][0], 0)]
+        same_for_all = descriptor.kind in (OpKind.ALL_GATHER, OpKind.BROADCAST, OpKind.GATHER)
+        step_bytes = CHUNK_BYTES if same_for_all else CHUNK_BYTES // (world - 1) // _ALIGN * _ALIGN
+        self._room = step_bytes
+        self.steps = -(-max(map(max, blocks)) // step_bytes)
+        starts = [0] * world if same_for_all else list(accumulate(blocks[rank], initial=0))
+        if same_for_all:
+            outgoing = [] if descriptor.kind == OpKind.GATHER and has_output else [(0, blocks[rank][0], 0)]
         else:
-            others = [each for each in self._ranks if each != rank]
-            shown = [(starts[to], blocks[rank][to], place * room) for place, to in enumerate(others)]
-        self._shown = shown  # of each block that others need: first byte, size, and where in a chunk it goes
+            others = [other for other in self._ranks if other != rank]
+            outgoing = [
+                (starts[dst], blocks[rank][dst], index * step_bytes) for index, dst in enumerate(others)
+            ]
+        # One entry per block that other ranks need: (offset in the input, size, offset in the chunk).
+        self._shown = outgoing
         self._own = starts[rank]
-        # What each rank gives to this one (empty where it reads nothing), and where in its chunks it stands.
-        self._sizes = [row[0 if alike else rank] for row in blocks] if reads else []
-        self._places = [0 if alike else (rank - (rank > each)) * room for each in self._ranks]
+        # By source rank: the bytes that it sends to this rank, and their offset in its chunks. The sizes are
+        # empty if this rank has no output.
+        self._sizes = [row[0 if same_for_all else rank] for row in blocks] if has_output else []
+        self._places = [0 if same_for_all else (rank - (rank > other)) * step_bytes for other in self._ranks]
 
     def rooms(self, sinks: Sequence[Bytes]) -> Sequence[Bytes] | None:
-        """By rank that they come from, or the one for what is reduced."""
-        wanted = self._sizes[:1] if self._kernel is not None else self._sizes
-        if len(sinks) == 1 and len(sinks[0]) == sum(wanted):
-            return [sinks[0][low:high] for low, high in pairwise(accumulate(wanted, initial=0))]
-        return sinks if [len(sink) for sink in sinks] == wanted else None
+        """Return one output view per source rank, or a single view if the op reduces."""
+        expected_sizes = self._sizes[:1] if self._kernel is not None else self._sizes
+        if len(sinks) == 1 and len(sinks[0]) == sum(expected_sizes):
+            return [sinks[0][low:high] for low, high in pairwise(accumulate(expected_sizes, initial=0))]
+        return sinks if [len(sink) for sink in sinks] == expected_sizes else None
 
-    def put(self, src: Bytes, step: int, to: Bytes) -> None:
-        done = step * self._room
-        for start, size, place in self._shown:
-            count = min(size - done, self._room)
+    def put(self, src: Bytes, step: int, slot: Bytes) -> None:
+        offset = step * self._room
+        for start, size, chunk_offset in self._shown:
+            count = min(size - offset, self._room)
             if count > 0:
-                to[place : place + count] = src[start + done : start + done + count]
+                slot[chunk_offset : chunk_offset + count] = src[start + offset : start + offset + count]
 
-    def reduce(self, src: Bytes, step: int, chunks: Sequence[Bytes]) -> None: ...  # nobody does so for others
+    def reduce(self, src: Bytes, step: int, chunks: Sequence[Bytes]) -> None: ...  # no shared reduction
 
-    def take(self, src: Bytes, step: int, chunks: Sequence[Bytes], rooms: Sequence[Bytes]) -> None:
+    def take(self, src: Bytes, step: int, chunks: Sequence[Bytes], outputs: Sequence[Bytes]) -> None:
         if not self._sizes:
             return
-        done = step * self._room
-        given = []
-        for each, size, place in zip(self._ranks, self._sizes, self._places, strict=True):
-            count = max(min(size - done, self._room), 0)
-            from_, start = (src, self._own + done) if each == self._rank else (chunks[each], place)
-            given.append(from_[start : start + count])
+        offset = step * self._room
+        inputs = []
+        for other, size, chunk_offset in zip(self._ranks, self._sizes, self._places, strict=True):
+            count = max(min(size - offset, self._room), 0)
+            source, start = (
+                (src, self._own + offset) if other == self._rank else (chunks[other], chunk_offset)
+            )
+            inputs.append(source[start : start + count])
         if self._kernel is None:
-            for room, part in zip(rooms, given, strict=True):
-                room[done : done + len(part)] = part
-        elif len(given[0]):
-            self._kernel(rooms[0][done : done + len(given[0])], given)
+            for output, part in zip(outputs, inputs, strict=True):
+                output[offset : offset + len(part)] = part
+        elif len(inputs[0]):
+            self._kernel(outputs[0][offset : offset + len(inputs[0])], inputs)
 
 
 Algorithm: TypeAlias = SharedReduce | Exchange
 
 
 def algorithm_of(descriptor: Descriptor, rank: int, world: int, kernel: PartKernel) -> Algorithm:
-    kind = SharedReduce if descriptor.kind in (OpKind.ALL_REDUCE, OpKind.REDUCE) else Exchange
-    return kind(descriptor, rank, world, kernel)
+    algorithm_type = SharedReduce if descriptor.kind in (OpKind.ALL_REDUCE, OpKind.REDUCE) else Exchange
+    return algorithm_type(descriptor, rank, world, kernel)
 
 
 @dataclass(slots=True)
 class _Known:
-    """What depends on the descriptor only. ``plan`` None: not an op for the shared buffer."""
+    """Cached data that depends only on an op's descriptor."""
 
-    plan: Plan | None = None
-    tag: int = 0
-    gives: tuple[int, ...] = ()
-    kernel: PartKernel | None = None
-    algorithm: Algorithm | None = None  # if it is large, or not every rank waits for every other
-    needed: Rows = ()  # the others without whom this rank cannot go on
-    rest: Rows = ()  # waited for as well, as nobody may begin while one is at an earlier op
+    plan: Plan | None = None  # None if the op cannot use the fast path
+    tag: int = 0  # a digest of the descriptor, which ranks compare to detect mismatched calls
+    gives: tuple[int, ...] = ()  # by rank: the bytes that it publishes in its page (0 for chunked ops)
+    kernel: PartKernel | None = None  # reduces a small all_reduce directly into the output
+    algorithm: Algorithm | None = None  # set if the op is large, or not every rank waits for every other
+    needed: Rows = ()  # the other ranks whose input this rank needs
+    rest: Rows = ()  # also waited for, because no rank may start while another is still at an earlier op
     calls: int = 0
-    level: int = 0  # of calls that do not wait, every 2^level-th is held back
+    level: int = 0  # only one in 2**backoff_level asynchronous calls is held for the fast path
 
 
 class IntranodeOps:
-    """``rank``'s side of a group's shared buffer. One thread at a time calls ``meet``.
+    """One rank's side of a group's shared buffer. Only one thread at a time may call ``try_run``.
 
-    **Chunks.** ``STEP`` says how many chunks a rank has put and reduced for others. Nothing is written into a
-    caller's tensor before every rank has come to the first chunk's end. Until then, who does not want to go
-    on posts the op to the peer; the others see that and do the same. After that all depend on all: a rank
-    that fails fails the op, as it would have with a peer.
+    **Chunked ops.** A rank's ``STEP`` word counts the chunks that it has written and reduced for the others.
+    No output tensor is modified until every rank has finished the first chunk. Until then, any rank can fall
+    back by posting the op to the peer, and the others see this and do the same. After that, all ranks depend
+    on each other, and the failure of one rank fails the op, as it would with the peer.
 
-    *Why four places for chunks.* Who puts chunk k+1 has seen the others at ``STEP`` k at least (k-1 where
-    ``lag`` is 0), so they are through with the ``take`` that came before: of chunk k-3 or a later one. Chunk
-    k-3 is the one whose place it gets. That holds from one op to the next, too: nobody begins one before all
-    others have come to it.
+    **Why each rank has four chunk slots.** A rank that writes chunk k+1 has seen every other rank at ``STEP``
+    k or later (k-1 if ``lag`` is 0). Those ranks have therefore finished the preceding ``read_chunk``, which
+    was for chunk k-3 or a later one, and chunk k+1 reuses the slot of chunk k-3. This also holds from one op
+    to the next, because no rank starts an op before all others have reached it.
+
+    Args:
+        buffer: The group's shared buffer.
+        rank: This process's rank.
+        order: The group's reduction order.
+        notify_peer: Called with the sequence number of an op that completed here but that another rank has
+            posted to the peer.
+        poll_peer: Processes the messages from the peer and checks for timeouts.
     """
 
     def __init__(
@@ -303,14 +341,14 @@ class IntranodeOps:
         buffer: shared_buffer.SharedBuffer,
         rank: int,
         order: Order,
-        tell: Callable[[int], None],
-        look: Callable[[], None],
+        notify_peer: Callable[[int], None],
+        poll_peer: Callable[[], None],
     ) -> None:
         self._buffer = buffer
         self._rank = rank
         self._order = order
-        self._tell = tell  # called with the number of an op that is done here and that others have posted
-        self._look = look  # takes in what the peer says, and notices who is out of time
+        self._tell = notify_peer
+        self._look = poll_peer
         self._looked_at = 0.0
         self._ranks = tuple(range(buffer.size))
         self._row = rank * ROW
@@ -318,29 +356,32 @@ class IntranodeOps:
         self._known: dict[bytes, _Known] = {}
         self._chunks_by_firsts: dict[tuple[int, ...], list[list[Bytes]]] = {}
         self._last: HeldOp | None = None
-        self._page = self._place = 0  # which of its pages and places this rank uses next
+        self._page = self._place = 0  # the page and the chunk slot that this rank uses next
         self._budget = WaitBudget()
-        self.behind = -1  # the rank that is waited for
+        self.behind = -1  # -1 while this rank is not waiting for another
         buffer.words[self._row + POSTED] = 0
 
     def wants(self, descriptor: Descriptor, waits: bool) -> bool:
-        """Whether to hold an op back until somebody waits for it; ``waits``: now.
+        """Return whether to hold an op for the fast path. ``waits`` means that the caller waits right away.
 
-        Where nobody does in time, only every second op of that kind is held after that, then every fourth.
-        Ranks count the same calls, so whatever each has learned, they try it together again.
+        Asynchronous calls back off exponentially: each time that no thread waits for a held op in time, ops
+        with that descriptor are held half as often. All ranks count the same calls, so they retry on the same
+        call even if their backoff levels differ.
         """
-        known = self._known.get(descriptor.encoded) or self._learn(descriptor)
-        known.calls += 1
-        return known.plan is not None and (waits or known.calls % (1 << known.level) == 0)
+        info = self._known.get(descriptor.encoded) or self._learn(descriptor)
+        info.calls += 1
+        return info.plan is not None and (waits or info.calls % (1 << info.level) == 0)
 
     def in_vain(self, descriptor: Descriptor) -> None:
-        known = self._known.get(descriptor.encoded) or self._learn(descriptor)
-        known.level = min(known.level + 1, _RAREST)
+        """Back off, because no thread waited in time for a held op with this descriptor."""
+        info = self._known.get(descriptor.encoded) or self._learn(descriptor)
+        info.level = min(info.level + 1, _RAREST)
 
     def _learn(self, descriptor: Descriptor) -> _Known:
+        """Work out whether and how ops with this descriptor can use the fast path, and cache the result."""
         settings = CoreSettings()
         world = len(self._ranks)
-        known = _Known()
+        info = _Known()
         if not descriptor.misfit(self._ranks):
             plan = make_plan(
                 descriptor,
@@ -350,59 +391,67 @@ class IntranodeOps:
                 chunk_bytes=settings.chunk_bytes,
                 small_bytes=settings.small_bytes,
             )
-            view = LocalPlan(plan, 0)
-            if view.small:
-                gives = tuple(descriptor.gives(rank, world) for rank in self._ranks)
-                plain = descriptor.kind == OpKind.ALL_REDUCE and descriptor.nbytes and not plan.turns
-                kernel = part_kernel(descriptor.dtype, descriptor.reduce, plan.divide_by) if plain else None
-                known = _Known(plan, shared_buffer.tag_of(descriptor), gives, kernel, needed=self._others)
+            local_plan = LocalPlan(plan, 0)
+            if local_plan.small:
+                input_sizes = tuple(descriptor.gives(rank, world) for rank in self._ranks)
+                is_plain_all_reduce = (
+                    descriptor.kind == OpKind.ALL_REDUCE and descriptor.nbytes and not plan.turns
+                )
+                kernel = (
+                    part_kernel(descriptor.dtype, descriptor.reduce, plan.divide_by)
+                    if is_plain_all_reduce
+                    else None
+                )
+                info = _Known(
+                    plan, shared_buffer.tag_of(descriptor), input_sizes, kernel, needed=self._others
+                )
             elif descriptor.nbytes and not plan.turns:
                 algorithm = algorithm_of(descriptor, self._rank, world, share_kernel(plan))
-                needed = self._others
+                required = self._others
                 if descriptor.kind in ROOTED:
-                    givers = () if self._rank in view.alone else view.gives
-                    needed = tuple(each for each in needed if each[1] in givers)
-                rest = tuple(each for each in self._others if each not in needed)
+                    contributors = () if self._rank in local_plan.alone else local_plan.gives
+                    required = tuple(entry for entry in required if entry[1] in contributors)
+                optional = tuple(entry for entry in self._others if entry not in required)
                 tag = shared_buffer.tag_of(descriptor)
-                known = _Known(plan, tag, (0,) * world, None, algorithm, needed, rest)
+                info = _Known(plan, tag, (0,) * world, None, algorithm, required, optional)
         if len(self._known) >= _KEPT:
             self._known.clear()
-        self._known[descriptor.encoded] = known
-        return known
+        self._known[descriptor.encoded] = info
+        return info
 
     def meet(self, op: HeldOp) -> bool:
-        """Complete ``op`` up to its sinks and return True; False: nothing was done, post it."""
-        known = self._known.get(op.descriptor.encoded) or self._learn(op.descriptor)
-        if known.plan is None or (self._last is not None and not self._last.done):
+        """Run ``op`` and fill its output buffers. Return False if nothing was done and it must be posted."""
+        info = self._known.get(op.descriptor.encoded) or self._learn(op.descriptor)
+        if info.plan is None or (self._last is not None and not self._last.done):
             return False
-        if known.rest and not self._budget.left(time.monotonic()):
+        if info.rest and not self._budget.left(time.monotonic()):
             return False
         self._last = op
-        if known.algorithm is not None:
-            if not self._by_chunks(op, known, known.algorithm):
-                self.posting(op.seq)  # now, as it may take a while to get there: the others wait
+        if info.algorithm is not None:
+            if not self._by_chunks(op, info, info.algorithm):
+                self.posting(op.seq)  # the others are waiting, and the actual post may take a while
                 return False
         else:
-            given = self._exchange(op, known)
-            if given is None:
+            inputs = self._exchange(op, info)
+            if inputs is None:
                 return False
             sinks = op.sinks
-            if known.kernel is not None and len(sinks) == 1:
+            if info.kernel is not None and len(sinks) == 1:
                 op.committed = True
                 with np.errstate(all="ignore"):
-                    known.kernel(sinks[0], given)
+                    info.kernel(sinks[0], inputs)
             else:
-                (result,) = solo_results(known.plan, dict(enumerate(given)), (self._rank,))
+                (result,) = solo_results(info.plan, dict(enumerate(inputs)), (self._rank,))
                 op.committed = True
                 if result:
                     op.put(np.frombuffer(result, np.uint8))
         if not op.done:
-            known.level = 0
+            info.level = 0
             self._through(op.seq)
         return True
 
     def posting(self, seq: int) -> None:
-        """This rank gives op ``seq`` to the peer: whoever waits for it here need not."""
+        """Announce that this rank posts op ``seq`` to the peer, so that the others stop waiting here."""
         buffer = self._buffer
         if buffer.words[self._row + POSTED] < seq:
             buffer.words[self._row + POSTED] = seq
@@ -410,8 +459,9 @@ class IntranodeOps:
             buffer.fence()
 
     def _through(self, seq: int) -> None:
-        """Say that the op is done here; tell the peer where somebody has posted it."""
-        self._page ^= 1  # all have come to this op, so nobody reads the other page any more
+        """Mark op ``seq`` as completed here, and notify the peer if another rank has posted
+        it."""
+        self._page ^= 1  # all ranks have reached this op, so none of them still reads the other page
         words = self._buffer.words
         words[self._row + MET] = seq
         words[self._row + COUNT] += 1
@@ -421,46 +471,52 @@ class IntranodeOps:
                 self._tell(seq)
                 return
 
-    def _exchange(self, op: HeldOp, known: _Known) -> list[Bytes] | None:
-        """Show what this rank gives and return what all gave, by rank; None: not all will show it."""
+    def _exchange(self, op: HeldOp, info: _Known) -> list[Bytes] | None:
+        """Publish this rank's input and return the inputs of all ranks, or None if one is unavailable."""
         words = self._buffer.words
-        gives = known.gives
-        at = self._row + PAGES + 2 * self._page
-        own = self._buffer.pages[self._rank][self._page][: gives[self._rank]]
+        input_sizes = info.gives
+        page_word = self._row + PAGES + 2 * self._page
+        own_page = self._buffer.pages[self._rank][self._page][: input_sizes[self._rank]]
         src = op.src
-        if src is not None and len(own):
-            own[:] = src
-        words[at + 1] = known.tag
-        words[at] = op.seq  # last: who sees it sees the rest
+        if src is not None and len(own_page):
+            own_page[:] = src
+        words[page_word + 1] = info.tag
+        words[page_word] = op.seq  # written last, so that a rank that sees it also sees the input and the tag
         self._buffer.wake(self._rank)
-        given = [own] * len(gives)
-        began = time.monotonic()
-        if not self._see(op, known, known.needed, max(began + PATIENCE_S, op.held), given):
+        inputs = [own_page] * len(input_sizes)
+        started_at = time.monotonic()
+        if not self._see(op, info, info.needed, max(started_at + PATIENCE_S, op.held), inputs):
             return None
-        if known.rest:
-            began = time.monotonic()
-            until = began + self._budget.left(began)
-            seen = self._see(op, known, known.rest, until, given)
+        if info.rest:
+            started_at = time.monotonic()
+            deadline = started_at + self._budget.left(started_at)
+            arrived = self._see(op, info, info.rest, deadline, inputs)
             now = time.monotonic()
-            if seen or now >= until or now - began > BRIEF_S:
-                self._budget.spend(began, now, in_vain=not seen)
-            if not seen:
+            if arrived or now >= deadline or now - started_at > BRIEF_S:
+                self._budget.spend(started_at, now, in_vain=not arrived)
+            if not arrived:
                 return None
-        return given
+        return inputs
 
-    def _see(self, op: HeldOp, known: _Known, others: Rows, until: float, given: list[Bytes]) -> bool:
-        """Find what ``others`` show for ``op``; False: one is late, has posted it, or means another op."""
+    def _see(self, op: HeldOp, info: _Known, others: Rows, deadline: float, inputs: list[Bytes]) -> bool:
+        """Fill ``inputs`` with the inputs that the ranks in ``others`` publish for ``op``.
+
+        Return False if one of them is late, has posted the op to the peer or has called a different op.
+        """
         words = self._buffer.words
         pages = self._buffer.pages
         for row, other in others:
-            page = self._page_of(op, row, other, until)
-            if page < 0 or words[row + PAGES + 2 * page + 1] != known.tag:
+            page = self._page_of(op, row, other, deadline)
+            if page < 0 or words[row + PAGES + 2 * page + 1] != info.tag:
                 return False
-            given[other] = pages[other][page][: known.gives[other]]
+            inputs[other] = pages[other][page][: info.gives[other]]
         return True
 
-    def _page_of(self, op: HeldOp, row: int, other: int, until: float) -> int:
-        """Where ``other`` shows what it gives to ``op``; -1: it has posted that, or is late."""
+    def _page_of(self, op: HeldOp, row: int, other: int, deadline: float) -> int:
+        """Wait until rank ``other`` has published its input for ``op``, and return the page that holds it.
+
+        Return -1 if that rank has posted the op to the peer or is late, or if the op has failed.
+        """
         words = self._buffer.words
         seq = op.seq
         while True:
@@ -471,11 +527,12 @@ class IntranodeOps:
             if words[row + PAGES + 2] == seq:
                 return 1
             now = time.monotonic()
-            if posted or now >= until or op.done:
+            if posted or now >= deadline or op.done:
                 return -1
-            self._wait(other, event, until - now)
+            self._wait(other, event, deadline - now)
 
     def _wait(self, other: int, event: int, timeout_s: float) -> None:
+        """Sleep until the row of rank ``other`` changes, polling the peer periodically."""
         self.behind = other
         try:
             self._buffer.wait(other, event, min(timeout_s, LOOK_S))
@@ -483,73 +540,83 @@ class IntranodeOps:
             if now >= self._looked_at + LOOK_S:
                 self._looked_at = now
                 self._look()
-        finally:  # Ctrl-C ends it, too
+        finally:  # also reset on Ctrl-C
             self.behind = -1
 
-    def _by_chunks(self, op: HeldOp, known: _Known, algorithm: Algorithm) -> bool:
-        """Do a large op; False: post it. True, too, where it has failed meanwhile."""
+    def _by_chunks(self, op: HeldOp, info: _Known, algorithm: Algorithm) -> bool:
+        """Run a chunked op. Return False if it must be posted, or True if it completed or failed midway."""
         buffer = self._buffer
         words = self._buffer.words
         src = op.src
         sinks = op.sinks
-        if op.done:  # it has just failed, and its memory is the caller's again
+        if op.done:  # it has just failed, so the caller may already be reusing its buffers
             return False
         src = _NOTHING if src is None else src
-        rooms = algorithm.rooms(sinks)
-        if rooms is None or not buffer.claim(self._rank):
+        outputs = algorithm.rooms(sinks)
+        if outputs is None or not buffer.claim(self._rank):
             return False
         algorithm.put(src, 0, buffer.places[self._rank][self._place])
         words[self._row + shared_buffer.FIRST] = self._place
         words[self._row + shared_buffer.UNDER] = op.seq
-        if self._exchange(op, known) is None:
+        if self._exchange(op, info) is None:
             return False
-        with np.errstate(all="ignore"):  # infinities and NaNs are values
-            return self._run(op, algorithm, src, rooms)
+        with np.errstate(all="ignore"):  # infinities and NaNs are valid results
+            return self._run(op, algorithm, src, outputs)
 
-    def _run(self, op: HeldOp, algorithm: Algorithm, src: Bytes, rooms: Sequence[Bytes]) -> bool:
+    def _run(self, op: HeldOp, algorithm: Algorithm, src: Bytes, outputs: Sequence[Bytes]) -> bool:
+        """Write, reduce and read all chunks of an op. The return value is that of ``_run_chunked``."""
         buffer = self._buffer
         words = self._buffer.words
         rank = self._rank
         lag = algorithm.lag
         chunks = self._chunks(tuple(words[shared_buffer.FIRST : len(self._ranks) * ROW : ROW]))
         base = op.seq << _STEPS
-        place = self._place
+        slot = self._place
         for step in range(algorithm.steps + lag):
             if lag and step and not self._all_at(op, base, step):
                 return op.committed
             if step < algorithm.steps:
-                place = (place + 1) % PLACES
-                algorithm.put(src, step + 1, buffer.places[rank][place])
+                slot = (slot + 1) % PLACES
+                algorithm.put(src, step + 1, buffer.places[rank][slot])
                 algorithm.reduce(src, step, chunks[step % PLACES])
-                op.committed = True  # the others may go on from here
+                op.committed = True  # the other ranks may proceed once they see the next write
                 words[self._row + STEP] = base + step + 1
                 buffer.wake(rank)
             if not lag and not self._all_at(op, base, max(step, 1)):
                 return op.committed
             if step >= lag:
-                algorithm.take(src, step - lag, chunks[(step - lag) % PLACES], rooms)
-        self._place = place
+                algorithm.take(src, step - lag, chunks[(step - lag) % PLACES], outputs)
+        self._place = slot
         return True
 
-    def _chunks(self, firsts: tuple[int, ...]) -> list[list[Bytes]]:
-        """The chunks of all ranks at steps 0 to ``PLACES`` - 1; ``firsts``: where each has put its first."""
-        chunks = self._chunks_by_firsts.get(firsts)
+    def _chunks(self, first_slots: tuple[int, ...]) -> list[list[Bytes]]:
+        """Return the chunks of all ranks, indexed by step (modulo the number of slots) and then by rank.
+
+        ``first_slots`` gives the slot in which each rank has written its first chunk.
+        """
+        chunks = self._chunks_by_firsts.get(first_slots)
         if chunks is None:
-            if len(self._chunks_by_firsts) >= PLACES:  # ranks move on alike, so the same few come again
+            if len(self._chunks_by_firsts) >= PLACES:  # ranks advance together, so only a few keys recur
                 self._chunks_by_firsts.clear()
-            places = list(zip(self._buffer.places, firsts, strict=True))
-            chunks = [[own[(first + step) % PLACES] for own, first in places] for step in range(PLACES)]
-            self._chunks_by_firsts[firsts] = chunks
+            slots_by_rank = list(zip(self._buffer.places, first_slots, strict=True))
+            chunks = [
+                [slots[(first + step) % PLACES] for slots, first in slots_by_rank] for step in range(PLACES)
+            ]
+            self._chunks_by_firsts[first_slots] = chunks
         return chunks
 
     def _all_at(self, op: HeldOp, base: int, step: int) -> bool:
-        """Wait until all others have done ``step`` chunks; False: one has posted the op, or it has failed."""
+        """Wait until all other ranks have done ``step`` chunks.
+
+        Return False if one of them has posted the op to the peer, or if the op has failed.
+        """
         words = self._buffer.words
         for row, other in self._others:
             while words[row + STEP] < base + step:
                 event = words[row + EVENT]
                 posted = words[row + POSTED] >= op.seq
-                if words[row + STEP] >= base + step:  # looked at last: who is through posts later ops
+                # Check this last, because a rank that has finished this op may already be posting later ones.
+                if words[row + STEP] >= base + step:
                     break
                 if op.done or (posted and step == 1):
                     op.committed = step > 1

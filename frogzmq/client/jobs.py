@@ -1,4 +1,4 @@
-"""A process's part in a job, and its calls to the job's key-value store."""
+"""The client side of jobs: joining and leaving a job, and calls to its key-value store."""
 
 from __future__ import annotations
 
@@ -19,92 +19,111 @@ from frogzmq.wire import local
 from frogzmq.wire.limits import PLACES, STORE_CALLS, clip
 from frogzmq.wire.messages import StoreCall, StoreOutcome
 
-LOOK_UP_S = 8.0  # a resolver that nobody answers may take half a minute
-GRACE_S = 8.0  # beyond a call's own time: for the peer's word on what is missing, or that its owner is silent
-SILENCE_S = 20.0  # who waits for a free place is told so every few seconds: after this the peer is stuck
+LOOK_UP_S = 8.0  # the system resolver can take half a minute if no name server responds
+# Added to a call's own timeout, so that the peer can report what is missing or that a key's owner is
+# unresponsive.
+GRACE_S = 8.0
+# A participant on standby receives a status note every few seconds. After this long without one, the peer is
+# assumed to be stuck.
+SILENCE_S = 20.0
 LOOK_S = 5.0
 
 
 def places(text: str) -> list[str]:
-    """Endpoints that ``--rdzv-endpoint``, ``host`` or ``host:port``, may mean; none for a loopback address.
+    """Resolve an ``--rdzv-endpoint`` (``host`` or ``host:port``) to endpoints at which a peer may listen.
 
-    Nobody hosts anything there: it is the address of any machine that takes part. People name the port of
-    another rendezvous, too (29400), so a peer's usual one is always among them. ``ConfigError`` where
-    ``text`` is no address, ``PeerUnreachable`` where the name in it leads nowhere.
+    No rendezvous server runs there: it is the address of any machine in the job. Users often give the port of
+    another rendezvous backend (29400), so the peer's default port is always included. A loopback address
+    yields no endpoints.
+
+    Raises:
+        ConfigError: ``text`` is not a valid address.
+        PeerUnreachable: The host name cannot be resolved.
     """
     host, colon, port = text.strip().rpartition(":")
     any_port = colon and port == "0" and (":" not in host or host.endswith("]"))  # as in `localhost:0`
     endpoint = as_endpoint(host if any_port else text.strip(), DEFAULT_PORT)
     host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
     ports = dict.fromkeys([int(port), DEFAULT_PORT])
-    found = [address for address in look_up(host.strip("[]")) if is_dialable(address)]
-    return [tcp_endpoint(address, port) for address in found for port in ports][:PLACES]
+    addresses = [address for address in look_up(host.strip("[]")) if is_dialable(address)]
+    return [tcp_endpoint(address, port) for address in addresses for port in ports][:PLACES]
 
 
-def look_up(host: str, patience_s: float = LOOK_UP_S) -> list[str]:
-    """Addresses of a host; ``PeerUnreachable`` quotes the name that has none."""
+def look_up(host: str, timeout_s: float = LOOK_UP_S) -> list[str]:
+    """Return the IP addresses of ``host``. Raise ``PeerUnreachable`` if it cannot be resolved in time."""
     with suppress(ValueError):
         return [str(ipaddress.ip_address(host))]
-    answers: queue.SimpleQueue[list[str] | str] = queue.SimpleQueue()
+    answers: queue.SimpleQueue[list[str] | str] = queue.SimpleQueue()  # the addresses, or an error message
 
-    def ask() -> None:
+    def resolve() -> None:
         try:
             rows = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
             answers.put(list(dict.fromkeys(str(row[4][0]) for row in rows)))
         except (OSError, UnicodeError) as error:
             answers.put(str(getattr(error, "strerror", None) or error))
 
-    threading.Thread(target=ask, name="frogzmq-name", daemon=True).start()
+    threading.Thread(target=resolve, name="frogzmq-name", daemon=True).start()
     try:
-        answer = answers.get(timeout=patience_s)
+        answer = answers.get(timeout=timeout_s)
     except queue.Empty:
-        answer = f"no name server has answered in {patience_s:g} s"
+        answer = f"no name server answered within {timeout_s:g} s"
     if isinstance(answer, str):
         raise PeerUnreachable(
-            f"the name {host!r} leads nowhere from this machine: {answer}; give the address of any machine "
-            "of the job, or none at all"
+            f"Cannot resolve the host name {host!r} on this machine: {answer}. Use the address of any "
+            "machine in the job, or omit the endpoint."
         )
     return answer
 
 
 def job_name(name: str) -> str:
+    """Return ``name`` if it is a valid job name, or raise ``ConfigError``."""
     if not 0 < len(name) <= 64 or not (name.isascii() and name.isprintable()):
-        raise ConfigError(f"{name!r} cannot name a job: give it 1 to 64 letters, digits and signs")
+        raise ConfigError(f"{name!r} is not a valid job name. Use 1 to 64 printable ASCII characters.")
     return name
 
 
 def job_of(kind: str, name: str) -> str:
-    """The job of a torchrun or a team; any name has one of its own."""
+    """Map the name of a torchrun run or a team to a valid job name that is unique to it."""
     try:
         return job_name(f"{kind} {name}")
-    except ConfigError:  # too long, or in other letters
-        plain = "".join(char for char in f"{kind} {name}" if char.isascii() and char.isprintable())
-        return f"{plain[:40]} {hashlib.sha256(name.encode(errors='surrogatepass')).hexdigest()[:16]}"
+    except ConfigError:  # too long, or not printable ASCII
+        printable = "".join(char for char in f"{kind} {name}" if char.isascii() and char.isprintable())
+        return f"{printable[:40]} {hashlib.sha256(name.encode(errors='surrogatepass')).hexdigest()[:16]}"
 
 
 class JobCalls:
-    """Belongs to a ``Client``. The ``on_...`` callbacks run in whichever thread reads the socket."""
+    """The job and store calls of a ``Client``. The callbacks run in whichever thread is reading the socket.
+
+    Attributes:
+        closed_jobs: The jobs that were closed while this process was in them, by name.
+        on_note: Called with status text for the user, such as which machines are still missing.
+        on_participant_left: Called when another participant leaves the round or fails.
+        on_heartbeat: Called with the heartbeat of a team member.
+        has_team: Whether ``num_waiting`` has found that this launcher's workers form a team.
+    """
 
     def __init__(self, client: PeerSession) -> None:
         self._client = client
         self._formed = PendingReply()
         self._replies: dict[int, PendingReply] = {}
         self._next = 1
-        self.over: dict[str, local.JobOver] = {}  # jobs that were closed while this process took part
+        self.over: dict[str, local.JobOver] = {}
         self._told_at = 0.0
         self.on_note: Callable[[str], None] = lambda text: None
-        self.on_news: Callable[[local.JobNews], None] = lambda news: None
-        self.on_heartbeat: Callable[[local.TeamHeard], None] = lambda heard: None
-        self.has_team = False  # ``waiting`` has found that this launcher's workers are a team
+        self.on_news: Callable[[local.JobNews], None] = lambda event: None
+        self.on_heartbeat: Callable[[local.TeamHeard], None] = lambda heartbeat: None
+        self.has_team = False
         kinds = [kind for kind in local.KINDS if issubclass(kind, local.JobJson)]
         self.handlers: dict[type, Callable[[Any], None]] = dict.fromkeys(kinds, self._heard)
 
     # -------------------------------------------------------------------------- jobs
     def join(self, request: local.JobJoin) -> local.JobFormed:
-        """Take part in a job; return when its round begins.
+        """Join a job and wait until its rendezvous round starts.
 
-        Raises what the peer says is wrong, or ``DeadlineExceeded`` after ``request.timeout_s``, with who is
-        missing; ``GroupBroken`` where somebody closes the job (``over`` has more).
+        Raises:
+            DeadlineExceeded: No round started within ``request.timeout_s``. The message says what is missing.
+            GroupBroken: A participant has closed the job. ``closed_jobs`` has the details.
+            FrogError: The peer reported another problem.
         """
         self._client.check_usable()
         if request.job in self.over:
@@ -118,12 +137,12 @@ class JobCalls:
                 deadline = self._told_at + SILENCE_S
                 if connection.lost is not None or not request.stays or time.monotonic() >= deadline:
                     raise connection.lost or DeadlineExceeded(
-                        f"job {request.job!r}: this machine's peer is silent"
+                        f"This machine's peer stopped responding while joining job {request.job!r}."
                     )
             if reply.error is not None:
                 raise again(reply.error)
         except BaseException:
-            self.leave(False, "interrupted while it waited")
+            self.leave(False, "interrupted while waiting for the job to start")
             raise
         assert isinstance(reply.value, local.JobFormed)
         return reply.value
@@ -132,11 +151,11 @@ class JobCalls:
         self._client.say(local.JobLeave(clean=clean, reason=clip(reason)))
 
     def close(self, job: str, reason: str) -> None:
-        """Have nobody who takes part in a job now begin another round of it."""
+        """Close a job, so that none of its current participants starts another round."""
         self._client.connection.send_json(local.JobClose(job=job, reason=clip(reason)))
 
     def waiting(self) -> int:
-        """How many participants wait to be let into the job of this process."""
+        """Return how many participants are waiting to join this process's job."""
         req, reply = self._send(local.JobLook(req=self._number()))
         try:
             self._wait(reply, LOOK_S)
@@ -148,15 +167,16 @@ class JobCalls:
 
     # ------------------------------------------------------------------------- store
     def store(self, round_id: str, call: StoreCall) -> StoreOutcome:
+        """Run one operation on a round's key-value store and return its outcome."""
         return self.store_all(round_id, [call])[0]
 
     def store_all(self, round_id: str, calls: Iterable[StoreCall]) -> list[StoreOutcome]:
-        """Several operations at a time, in no order among each other; the first error is raised."""
+        """Run several store operations concurrently, with no ordering between them. Raise the first error."""
         self._client.check_usable()
-        todo = list(calls)
+        all_calls = list(calls)
         outcomes = []
-        for start in range(0, len(todo), STORE_CALLS // 2):
-            batch = todo[start : start + STORE_CALLS // 2]
+        for start in range(0, len(all_calls), STORE_CALLS // 2):
+            batch = all_calls[start : start + STORE_CALLS // 2]
             sent = [self._ask(round_id, call) for call in batch]
             try:
                 for call, (_, reply) in zip(batch, sent, strict=True):
@@ -171,7 +191,10 @@ class JobCalls:
         return outcomes
 
     def start(self, round_id: str, call: StoreCall) -> Callable[[], bytes | None]:
-        """Begin an operation and do not wait; what is returned says its value, None while there is none."""
+        """Start a store operation without waiting, and return a function that polls for its value.
+
+        That function returns None until the reply has arrived.
+        """
         _, reply = self._ask(round_id, call)
         return lambda: reply.value.outcome.value if isinstance(reply.value, local.StoreReply) else None
 
@@ -189,10 +212,11 @@ class JobCalls:
         return message.req, reply
 
     def _wait(self, reply: PendingReply, timeout_s: float) -> None:
-        silent = DeadlineExceeded("timeout: no answer from this machine's peer")
-        self._client.connection.answer(reply, timeout_s + GRACE_S, silent)
+        # The launcher (`cli/run.py`) recognizes this error by the word "timeout".
+        timeout_error = DeadlineExceeded("This machine's peer did not answer before the timeout.")
+        self._client.connection.answer(reply, timeout_s + GRACE_S, timeout_error)
 
-    # ------------------------------------------------------ messages (leader's thread)
+    # ------------------------------------------------------ message handlers (run in the leader thread)
     def _heard(self, message: local.JobJson) -> None:
         match message:
             case local.JobFormed():
@@ -215,5 +239,6 @@ class JobCalls:
                     reply.resolve(message)
 
     def lost(self, error: FrogError) -> None:
+        """Fail all pending calls, because the connection to the peer has ended."""
         for reply in [self._formed, *list(self._replies.values())]:
             reply.resolve(error=error)

@@ -1,18 +1,20 @@
-"""How a rank finds, starts or replaces its machine's peer, and how it ends.
+"""Finds, starts or replaces this machine's peer, and notifies the peer when a rank exits.
 
-Ranks of one machine start at the same time: whoever gets ``start.lock`` starts the peer, the others find it.
-They may come while the last job's peer ends, and must all end up at one that lives, as each tells the others
-where its own is. So:
+**Startup.** The ranks of a machine start at the same time. The one that acquires ``start.lock`` starts the
+peer, and the others connect to it. They may start while the previous job's peer is exiting. Each rank
+publishes its peer's address to the other ranks, so they must all end up at a peer that keeps running. Three
+rules ensure this:
 
-* a peer ends only while it has no rank, and greets nobody once it has decided to: who was greeted may stay;
-* who is hung up on before its greeting looks for a peer again (``Client``);
-* a peer removes its socket before it gives its lock away, and makes it after it has got the lock: who finds a
-  socket that nobody listens on starts a peer, which waits for the last one's end.
+* A peer exits only while it has no ranks, and completes no handshake once it has decided to exit. A rank that
+  has completed the handshake can therefore rely on it.
+* If the connection closes during the handshake, the ``Client`` looks for a peer again.
+* A peer creates its socket after acquiring its lock, and removes it before releasing the lock. A rank that
+  finds a socket without a listener starts a new peer, which waits for the previous one to exit.
 
-Whatever the way in which a rank ends, its peer hears why before any other exit handler can hang: BYE with the
-error's name and text after an uncaught exception, BYE in good order at a normal end without
-``destroy_process_group``. Where the launcher (torchrun) dies, this process says so and ends too, so that no
-worker stays behind. In a forked child nothing here does anything.
+**Exit.** However a rank exits, its peer learns the reason before any other exit handler can hang. After an
+uncaught exception, the rank sends ``LocalBye`` with the exception's type and message. On a normal exit
+without ``destroy_process_group``, it sends a clean ``LocalBye``. If the launcher (torchrun) dies, the rank
+reports that and exits too, so that no orphaned worker remains. None of this applies in a forked child.
 """
 
 from __future__ import annotations
@@ -48,43 +50,44 @@ from frogzmq.wire.messages import PROTOCOL
 
 logger = logging.getLogger("frogzmq")
 
-START_S = 30.0  # how long a started peer may take to open its socket (0.3 to 0.7 s on two shared cores)
+START_S = 30.0  # for a new peer to open its socket, which takes 0.3 to 0.7 s on two shared cores
 LOG_LINES = 15
 POLL_S = 0.01
 
-_started: list[subprocess.Popen[bytes]] = []  # peers; kept, as Popen would complain about a running child
+# These are kept because Popen warns if it is garbage-collected while its child is running.
+_started: list[subprocess.Popen[bytes]] = []
 
 
-def connect(folder: Path, env: Mapping[str, str] | None = None, *, lasting: bool = False) -> socket.socket:
-    """Return a socket connected to the peer of ``folder``, starting the peer if none is running.
+def connect(directory: Path, env: Mapping[str, str] | None = None, *, lasting: bool = False) -> socket.socket:
+    """Return a socket connected to the peer of ``directory``, starting the peer if none is running.
 
-    A peer that is started here ends with its last rank, unless it is ``lasting``. A caller that wants a
-    lasting peer also has an outdated one replaced first; ``Client`` does that when its greeting is refused.
+    A peer that is started here exits with its last rank, unless it is ``persistent``. With ``persistent``, an
+    outdated peer is also replaced first. ``Client`` does that itself, after the handshake.
 
     Raises:
         PeerUnreachable: The peer did not start. The message quotes its output.
-        StoreFull: The disk of ``folder`` is full.
+        StoreFull: The disk that holds ``directory`` is full.
     """
     if lasting:
-        replace_outdated(folder, env)
-    with naming_full_disks(folder):
-        sock = _try(folder / SOCKET_NAME)
+        replace_outdated(directory, env)
+    with naming_full_disks(directory):
+        sock = _try(directory / SOCKET_NAME)
         if sock is not None:
             return sock
-        with _start_lock(folder):
-            return _try(folder / SOCKET_NAME) or _start(folder, env, lasting)
+        with _start_lock(directory):
+            return _try(directory / SOCKET_NAME) or _start(directory, env, lasting)
 
 
-def replace_outdated(folder: Path, env: Mapping[str, str] | None = None) -> None:
-    """Replace the running peer if it is idle and of an older release.
+def replace_outdated(directory: Path, env: Mapping[str, str] | None = None) -> None:
+    """Replace the running peer if it is idle and runs an older release.
 
     Raises:
-        VersionMismatch: The peer has another protocol and cannot be replaced.
+        VersionMismatch: The peer uses a different protocol version and cannot be replaced.
     """
     env = environment(env)
-    with naming_full_disks(folder), _start_lock(folder), ExitStack() as stack:
+    with naming_full_disks(directory), _start_lock(directory), ExitStack() as stack:
         try:
-            peer = stack.enter_context(ControlConnection(folder, env))
+            peer = stack.enter_context(ControlConnection(directory, env))
             outdated = upgrade.should_replace(peer, env)
         except PeerUnreachable:
             return  # it has exited in the meantime
@@ -97,23 +100,23 @@ def replace_outdated(folder: Path, env: Mapping[str, str] | None = None) -> None
             _replace(peer, env, lasting=not peer.welcome.ephemeral, force=False)
 
 
-def restart(folder: Path, env: Mapping[str, str] | None = None) -> int:
-    """Restart the running peer as a lasting peer of this release, even if it is busy. Returns the new pid."""
+def restart(directory: Path, env: Mapping[str, str] | None = None) -> int:
+    """Restart the peer as a persistent peer of this release, even if it is busy. Return the new pid."""
     env = environment(env)
-    with ControlConnection(folder, env) as peer, naming_full_disks(folder), _start_lock(folder):
+    with ControlConnection(directory, env) as peer, naming_full_disks(directory), _start_lock(directory):
         _replace(peer, env, lasting=True, force=True)
-    with ControlConnection(locate_runtime_dir(env, folder)[0], env) as peer:
+    with ControlConnection(locate_runtime_dir(env, directory)[0], env) as peer:
         return peer.welcome.pid
 
 
 def _replace(peer: ControlConnection, env: Mapping[str, str], *, lasting: bool, force: bool) -> None:
-    """Stop a peer, and start a ``lasting`` successor with the same settings file if one is wanted.
+    """Stop a peer. If ``persistent`` is set, start a persistent successor with the same settings file.
 
     Without ``force``, a peer that has become busy is left running.
     """
     unit = process.systemd_unit_of(peer.pid)
     if unit is not None:
-        # Ranks may be connecting to a peer with this protocol, so that peer must confirm that it is idle.
+        # Ranks may be connecting to a peer with the same protocol, so that peer must confirm that it is idle.
         if force or peer.protocol != PROTOCOL or peer.stop_if_idle():
             _restart_unit(unit, peer, env)
         return
@@ -139,9 +142,9 @@ def _restart_unit(unit: process.SystemdUnit, peer: ControlConnection, env: Mappi
     command = shlex.join(unit.restart_command)
     if not unit.is_user_unit:
         raise PeerUnreachable(f"The system service {unit.name} runs this peer. Restart it with: {command}")
-    # A cron job lacks the variable that leads systemctl to the user's service manager.
-    session = process.environment_of(peer.pid).get("XDG_RUNTIME_DIR")
-    systemctl_env = {**env, "XDG_RUNTIME_DIR": session} if session else env
+    # Cron jobs lack the variable that systemctl needs to find the user's service manager.
+    xdg_runtime_dir = process.environment_of(peer.pid).get("XDG_RUNTIME_DIR")
+    systemctl_env = {**env, "XDG_RUNTIME_DIR": xdg_runtime_dir} if xdg_runtime_dir else env
     try:
         subprocess.run(
             unit.restart_command,
@@ -153,8 +156,8 @@ def _restart_unit(unit: process.SystemdUnit, peer: ControlConnection, env: Mappi
             check=True,
         )
     except (OSError, subprocess.SubprocessError) as error:
-        why = str(getattr(error, "stderr", None) or error).strip()
-        raise upgrade.mismatch(peer, env, f"Restarting its service failed: {why}") from None
+        reason = str(getattr(error, "stderr", None) or error).strip()
+        raise upgrade.mismatch(peer, env, f"Restarting its service failed: {reason}") from None
     deadline = time.monotonic() + START_S
     while time.monotonic() < deadline:
         with suppress(PeerUnreachable), ControlConnection(peer.directory, env) as successor:
@@ -173,41 +176,49 @@ def _restart_unit(unit: process.SystemdUnit, peer: ControlConnection, env: Mappi
     )
 
 
-def _start(folder: Path, env: Mapping[str, str] | None, lasting: bool) -> socket.socket:
+def _start(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> socket.socket:
     """Start a peer and connect to it. The caller holds the start lock."""
-    log = folder / LOG_NAME
+    log = directory / LOG_NAME
     log_offset = log.stat().st_size if log.exists() else 0
     deadline = time.monotonic() + START_S
-    before = len(_started)
+    num_started = len(_started)
     try:
-        # In a thread: an interrupt in the middle of Popen would leave a peer that nobody knows of.
-        with ThreadPoolExecutor(1, "frogzmq-start") as apart:
-            child = apart.submit(_spawn, folder, env, lasting).result()
+        # Spawn in a thread, because an interrupt during Popen would leave an untracked peer
+        # running.
+        with ThreadPoolExecutor(1, "frogzmq-start") as executor:
+            child = executor.submit(_spawn, directory, env, persistent).result()
         while time.monotonic() < deadline and child.poll() is None:
-            sock = _try(folder / SOCKET_NAME)
+            sock = _try(directory / SOCKET_NAME)
             if sock is not None:
                 return sock
             time.sleep(POLL_S)
-    except BaseException:  # interrupted: nobody will come to that peer
-        for child in _started[before:]:
+    except BaseException:  # interrupted, so no rank will connect to the new peer
+        for child in _started[num_started:]:
             child.terminate()
         raise
-    code = child.poll()
-    if code is None:
+    exit_code = child.poll()
+    if exit_code is None:
         child.terminate()
     # Another session may have started this identity's peer in another directory at the same time.
-    sock = _try(locate_runtime_dir(env, folder)[0] / SOCKET_NAME)
+    sock = _try(locate_runtime_dir(env, directory)[0] / SOCKET_NAME)
     if sock is not None:
         return sock
-    disk = disk_of(folder)
-    if disk.full:  # the log has no room for the reason
-        raise StoreFull(f"no peer can start in {folder}: {disk}: make room there")
-    what = f"ended at once with code {code}" if code is not None else f"opened no socket in {START_S:g} s"
-    raise PeerUnreachable(f"This machine's peer {what}. It wrote to {log}:\n{_last_lines(log, log_offset)}")
+    disk = disk_of(directory)
+    if disk.full:  # the peer could not have written the reason to its log
+        raise StoreFull(f"Cannot start a peer in {directory}: {disk}. Free some space on that disk.")
+    failure = (
+        f"exited with code {exit_code}"
+        if exit_code is not None
+        else f"did not open its socket within {START_S:g} s"
+    )
+    raise PeerUnreachable(
+        f"This machine's peer failed to start: it {failure}. Its output in {log}:\n"
+        f"{_last_lines(log, log_offset)}"
+    )
 
 
 def _try(path: Path) -> socket.socket | None:
-    """Connect to a peer that listens; None where there is none (no socket, or a dead one's)."""
+    """Connect to the peer's socket. Return None if the socket does not exist or has no listener."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         sock.settimeout(START_S)
@@ -217,39 +228,39 @@ def _try(path: Path) -> socket.socket | None:
         return None
     except OSError as error:
         sock.close()
-        raise PeerUnreachable(f"cannot connect to this machine's peer at {path}: {error.strerror}") from None
+        raise PeerUnreachable(f"Cannot connect to this machine's peer at {path}: {error.strerror}.") from None
     return sock
 
 
 @contextmanager
-def _start_lock(folder: Path) -> Iterator[None]:
-    """Hold ``start.lock``; the kernel frees it if the holder dies."""
-    fd = os.open(folder / "start.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+def _start_lock(directory: Path) -> Iterator[None]:
+    """Hold ``start.lock``. The kernel releases it if the holder dies."""
+    fd = os.open(directory / "start.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         if not lock(fd, START_S):
             raise PeerUnreachable(
-                f"another process has been starting the peer of {folder} for {START_S:g} s; "
-                f"see {folder / LOG_NAME}"
+                f"Another process has been starting the peer in {directory} for {START_S:g} s. "
+                f"See {directory / LOG_NAME} for details."
             )
         yield
     finally:
         os.close(fd)
 
 
-def _spawn(folder: Path, env: Mapping[str, str] | None, lasting: bool) -> subprocess.Popen[bytes]:
-    """Start ``python -m frogzmq.daemon``, in its own session: no signal of ours reaches it."""
+def _spawn(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> subprocess.Popen[bytes]:
+    """Start ``python -m frogzmq.daemon`` in its own session, out of reach of signals such as Ctrl-C."""
     child_env = dict(environment(env))
-    package = os.fspath(Path(frogzmq.__file__).resolve().parent.parent)
-    before = child_env.get("PYTHONPATH")
-    child_env["PYTHONPATH"] = f"{package}{os.pathsep}{before}" if before else package
-    child_env["FROGZMQ_RUNTIME_DIR"] = os.fspath(folder)
+    package_root = os.fspath(Path(frogzmq.__file__).resolve().parent.parent)
+    python_path = child_env.get("PYTHONPATH")
+    child_env["PYTHONPATH"] = f"{package_root}{os.pathsep}{python_path}" if python_path else package_root
+    child_env["FROGZMQ_RUNTIME_DIR"] = os.fspath(directory)
     config = child_env.get("FROGZMQ_CONFIG")
-    if config:  # the peer runs in another folder, so a relative path would miss
+    if config:  # the peer has a different working directory, so a relative path would not work
         child_env["FROGZMQ_CONFIG"] = os.path.abspath(follow(config, child_env, "FROGZMQ_CONFIG"))
-    with open(folder / LOG_NAME, "ab") as log:
+    with open(directory / LOG_NAME, "ab") as log:
         child = subprocess.Popen(
-            # -P: a file named zmq.py or queue.py beside the user's script must not be imported.
-            [sys.executable, "-P", "-m", "frogzmq.daemon", *(() if lasting else ("--ephemeral",))],
+            # -P prevents importing a file such as zmq.py or queue.py from the user's script directory.
+            [sys.executable, "-P", "-m", "frogzmq.daemon", *(() if persistent else ("--ephemeral",))],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -262,21 +273,22 @@ def _spawn(folder: Path, env: Mapping[str, str] | None, lasting: bool) -> subpro
 
 
 def _last_lines(log: Path, offset: int) -> str:
+    """Return the last lines that were written to ``log`` after byte ``offset``, indented for quoting."""
     try:
         with open(log, "rb") as file:
             file.seek(max(offset, log.stat().st_size - 8192))
             lines = file.read().decode("utf-8", "replace").splitlines()
     except OSError as error:
-        return f"  (cannot be read: {error.strerror})"
-    return "\n".join(f"  {line}" for line in lines[-LOG_LINES:]) or "  (nothing)"
+        return f"  (cannot read the log: {error.strerror})"
+    return "\n".join(f"  {line}" for line in lines[-LOG_LINES:]) or "  (no output)"
 
 
-NOTICE_S = 0.15  # how long after Ctrl-C a main thread that has not moved is taken for one that cannot notice
-TERMINATE_S = 3.0  # between asking this process to end (SIGTERM) and ending it, after its launcher has died
+NOTICE_S = 0.15  # a main thread that has not advanced for this long after Ctrl-C has missed the signal
+TERMINATE_S = 3.0  # time between SIGTERM and a forced exit, after the launcher has died
 
 
 class Ending(Protocol):
-    """A ``Client``, as its end is seen here."""
+    """The part of ``Client`` that the exit handlers use."""
 
     def close(self, clean: bool, reason: str) -> None: ...
     def goodbye(self, clean: bool, reason: str) -> None: ...
@@ -291,7 +303,7 @@ _watch: LauncherWatch | None = None
 
 @forks.in_child
 def _after_fork() -> None:
-    """Nothing here concerns the child: its parent's clients are none of its own."""
+    """Reset the state in a forked child, which does not own its parent's clients."""
     global _watch
     _watch = None
     _clients.clear()
@@ -299,7 +311,7 @@ def _after_fork() -> None:
 
 
 def add(client: Ending, env: Mapping[str, str] | None) -> None:
-    """Look after ``client`` until ``remove``."""
+    """Close ``client`` when the process exits. Under torchrun, also start watching the launcher."""
     global _watch, _installed, _previous_hook
     with _lock:
         _clients.append(client)
@@ -312,6 +324,7 @@ def add(client: Ending, env: Mapping[str, str] | None) -> None:
 
 
 def remove(client: Ending) -> None:
+    """Undo ``register_client``. After the last client, also stop watching the launcher and Ctrl-C."""
     global _watch
     with _lock:
         if client in _clients:
@@ -326,7 +339,7 @@ def remove(client: Ending) -> None:
 
 
 def reason_of(error: BaseException) -> str:
-    """One line that tells other ranks why this one stopped."""
+    """Summarize an exception in one line, to report to the other ranks why this rank stopped."""
     if isinstance(error, KeyboardInterrupt):
         return "interrupted"
     text = str(error).strip().partition("\n")[0]
@@ -334,10 +347,10 @@ def reason_of(error: BaseException) -> str:
     return f"{name}: {text}" if text else name
 
 
-def _on_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+def _on_uncaught(error_type: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     for client in tuple(_clients):
         client.goodbye(False, reason_of(error))
-    _previous_hook(kind, error, trace)
+    _previous_hook(error_type, error, trace)
 
 
 def _at_exit() -> None:
@@ -346,57 +359,61 @@ def _at_exit() -> None:
 
 
 class Interrupts:
-    """Notices a Ctrl-C that the main thread cannot notice, because it waits inside torch's C++.
+    """Detects a Ctrl-C that the main thread cannot handle because it is blocked in torch's C++ code.
 
-    DDP does so for its buckets. Python runs a signal's handler in the main thread only, between two of its
-    steps. The signal's number also goes to a pipe, where another thread finds it: if the main thread has not
-    moved since before, it has not noticed. Where the process has a handler of its own, or a use for that
-    pipe, all stays as it is.
+    DDP blocks like this while it waits for its buckets. Python runs signal handlers only in the main thread,
+    between bytecode instructions. With ``signal.set_wakeup_fd``, the signal number is also written to a pipe
+    that another thread can read. If the main thread is still at the same instruction as before the signal, it
+    has missed the signal.
+
+    The detector stays inactive if the process has its own SIGINT handler or already uses a wakeup fd.
     """
 
     def __init__(self) -> None:
-        self._read = self._write = -1
-        self._at: tuple[int, int] | None = None  # where the main thread was when somebody last looked
-        self._since = math.inf  # when the signal was found while it stood there
+        self._read = self._write = -1  # -1 while the detector is inactive
+        self._at: tuple[int, int] | None = None  # (frame id, instruction offset) at the last check
+        self._since = math.inf  # when SIGINT was seen with the main thread at that position
 
     def watch(self) -> None:
+        """Install the wakeup pipe. This only has an effect in the main thread."""
         if self._read >= 0 or threading.current_thread() is not threading.main_thread():
             return
         if signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
             return
-        read, write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        before = signal.set_wakeup_fd(write, warn_on_full_buffer=False)
-        self._read = read
-        self._write = write
-        if before != -1:
-            self.forget(before)
+        read_fd, write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        previous_fd = signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
+        self._read = read_fd
+        self._write = write_fd
+        if previous_fd != -1:
+            self.forget(previous_fd)
 
-    def forget(self, before: int = -1) -> None:
+    def forget(self, previous_fd: int = -1) -> None:
+        """Remove the wakeup pipe and restore ``previous_fd``. This only has an effect in the main thread."""
         if self._read < 0 or threading.current_thread() is not threading.main_thread():
             return
-        other = signal.set_wakeup_fd(before)
-        if other not in (-1, self._write):  # somebody has taken it over meanwhile
-            signal.set_wakeup_fd(other)
+        current_fd = signal.set_wakeup_fd(previous_fd)
+        if current_fd not in (-1, self._write):  # other code has installed its own wakeup fd in the meantime
+            signal.set_wakeup_fd(current_fd)
         os.close(self._read)
         os.close(self._write)
         self._read = self._write = -1
 
     def ignored(self, now: float) -> bool:
-        """Whether the main thread has not moved since Ctrl-C; asked a few times a second."""
+        """Return whether the main thread has been stuck since a Ctrl-C. Called a few times a second."""
         if self._read < 0:
             return False
         main = threading.main_thread()
         frame = sys._current_frames().get(main.ident or 0)
-        at = None
+        position = None
         if frame is not None and main is not threading.current_thread():
-            at = id(frame), frame.f_lasti
-        stands = at is not None and at == self._at
-        self._at = at
+            position = id(frame), frame.f_lasti
+        is_stuck = position is not None and position == self._at
+        self._at = position
         try:
             pressed = signal.SIGINT in os.read(self._read, 64)
         except OSError:
             pressed = False
-        if not stands:
+        if not is_stuck:
             self._since = math.inf
         elif pressed:
             self._since = min(self._since, now)
@@ -407,13 +424,16 @@ interrupts = Interrupts()
 
 
 class LauncherWatch:
-    """A thread that waits for the launcher's death: by its pidfd, or by its number where there is none."""
+    """A thread that ends this process if its launcher dies.
 
-    def __init__(self, parent: int) -> None:
-        self._parent = parent
+    It waits on the launcher's pidfd. If pidfds are unavailable, it polls the parent pid every 2 s.
+    """
+
+    def __init__(self, parent_pid: int) -> None:
+        self._parent = parent_pid
         self._pid = os.getpid()
         try:
-            self._pidfd = os.pidfd_open(parent)
+            self._pidfd = os.pidfd_open(parent_pid)
         except (OSError, AttributeError):  # an old kernel, or a Python built without it (conda-forge's)
             self._pidfd = -1
         self._wake_read, self._wake_write = os.pipe()
@@ -423,7 +443,7 @@ class LauncherWatch:
     def stop(self) -> None:
         if os.getpid() != self._pid or self._wake_write < 0:
             return
-        os.write(self._wake_write, b"x")  # closing would not do: a forked child may hold its copy open
+        os.write(self._wake_write, b"x")  # closing is not enough, because a forked child may hold a copy
         os.close(self._wake_write)
         self._wake_write = -1
         if self._thread is not threading.current_thread():
@@ -444,11 +464,11 @@ class LauncherWatch:
                 os.close(fd)
 
 
-def _end_orphan(parent: int) -> None:
-    """The launcher is gone: say so, ask this process to end, and make it."""
-    logger.error("the launcher (process %d) has died; this rank ends", parent)
+def _end_orphan(parent_pid: int) -> None:
+    """Report that the launcher has died, send SIGTERM to this process, and force an exit if it survives."""
+    logger.error("The launcher (process %d) has died, so this rank is exiting.", parent_pid)
     for client in tuple(_clients):
-        client.goodbye(False, f"its launcher (process {parent}) died")
+        client.goodbye(False, f"its launcher (process {parent_pid}) died")
     os.kill(os.getpid(), signal.SIGTERM)
     time.sleep(TERMINATE_S)
     os._exit(1)

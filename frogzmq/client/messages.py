@@ -1,4 +1,4 @@
-"""Messages of a rank to and from single ranks of its group."""
+"""Point-to-point messages (send and recv) between this rank and the other ranks of a group."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ from frogzmq.memory.client import Bytes, LeasedBlock
 from frogzmq.wire import limits, local
 from frogzmq.wire.frames import message_seq
 
-UNASKED_BYTES = 256 << 20  # of a group's large messages that lie in the arena before anyone asks for them
-UNASKED = limits.MESSAGES_UNREAD  # the same in messages, for large and for small ones
-SAY_READ = limits.MESSAGES_UNREAD // 4
-SEGMENT_BYTES = 2 << 20  # copied between two MessageBytes datagrams
+# A message is sent eagerly if its payload is submitted before the receiver has posted a matching recv.
+UNASKED_BYTES = 256 << 20  # per group, for large messages in the arena
+UNASKED = limits.MESSAGES_UNREAD  # applies separately to large and to inline messages
+SAY_READ = limits.MESSAGES_UNREAD // 4  # received inline messages are acked in batches of this size
+SEGMENT_BYTES = 2 << 20  # copied between two `MessageBytes` datagrams
 
 
 class MessageGroup(HandleGroup, Protocol):
-    """What messages need of their ``GroupHandle``, which says what these do."""
+    """The part of ``GroupHandle`` that messages use. The members are documented there."""
 
     client: PeerSession
     handle: int
@@ -37,9 +38,19 @@ class MessageGroup(HandleGroup, Protocol):
 
 
 class MessageHandle(Handle):
-    """A message to ``rank``, or a receive from it; ``source`` is the sender's rank once a receive is done.
+    """A pending send or receive.
 
-    Its time counts from when somebody waits for it: a receive may be posted long before.
+    Its timeout starts when a thread waits for it, because a receive may be posted long in advance.
+
+    Attributes:
+        rank: The destination of a send, or the requested source of a receive, which may be `ANY_RANK`.
+        source: The rank that sent the message, once a receive is done.
+        tag: The tag by which sends and receives are matched.
+        dtype: The name of the element type.
+        size: The size of the payload in bytes.
+        n: The message's number, counted from 1. Sends are numbered per destination, and receives per group.
+        told: Whether the send has been announced to the peer.
+        asked: Whether the receiver has posted a matching receive and is waiting for the payload.
     """
 
     group: MessageGroup
@@ -55,27 +66,30 @@ class MessageHandle(Handle):
         self.size = size
         self.source = rank
         self.n = 0
-        self.told = self.asked = False  # the peer knows of the message; its receiver waits for its bytes
+        self.told = self.asked = False
 
     @property
     def receives(self) -> bool:
+        """Whether this is a receive rather than a send."""
         return self.seq > 0
 
     def describe(self) -> str:
         group = self.group
-        whom = "any rank" if self.rank == ANY_RANK else group.rank_text(self.rank)
-        verb, to = ("recv", "from") if self.receives else ("send", "to")
-        what = f"{self.size} bytes of {self.dtype} with tag {self.tag}"
-        return f"{verb} of {what} {to} {whom} of group {group.name!r}"
+        other_rank = "any rank" if self.rank == ANY_RANK else group.rank_text(self.rank)
+        verb, preposition = ("recv", "from") if self.receives else ("send", "to")
+        payload = f"{self.size} bytes of {self.dtype} with tag {self.tag}"
+        return f"the {verb} of {payload} {preposition} {other_rank} in group {group.name!r}"
 
 
 class RankMessages:
-    """The messages of one ``GroupHandle``.
+    """The point-to-point messages of one ``GroupHandle``.
 
-    ``send`` and ``receive`` may be called from any thread and never wait for the peer. The order of calls is
-    the order of messages: each is announced at once. The bytes of a message go with the announcement (small
-    ones), or follow as soon as there is a block of the arena; where a lot lies unread already, only when the
-    receiver waits for them. A send is done when its bytes have been copied.
+    ``send`` and ``receive`` can be called from any thread and never wait for the peer. Each message is
+    announced to the peer immediately, so messages are ordered as the calls were.
+
+    A small payload is sent inline with the announcement, and a large one follows as soon as an arena block is
+    available. If too much eagerly sent data is still unread, the payload is submitted only when the receiver
+    requests it. A send is done once its payload has been copied.
     """
 
     def __init__(self, group: MessageGroup) -> None:
@@ -86,23 +100,25 @@ class RankMessages:
         self._order = forks.lock()  # held while a message gets its number and is announced
         self._lock = forks.lock()
         self._starter = Starter()
-        self._numbers: dict[int, int] = {}
+        self._numbers: dict[int, int] = {}  # by destination rank
         self._receive_number = 0
         self._receiving: dict[int, MessageHandle] = {}
-        self._announced: dict[tuple[int, int], MessageHandle] = {}  # not given yet, in the order of calls
-        self._writing: dict[tuple[int, int], MessageHandle] = {}
-        self._asked: list[MessageHandle] = []
+        # Sends by (destination, number), in call order, whose payload has not been submitted yet.
+        self._announced: dict[tuple[int, int], MessageHandle] = {}
+        self._writing: dict[tuple[int, int], MessageHandle] = {}  # sends being copied into the arena
+        self._asked: list[MessageHandle] = []  # announced sends whose receiver is waiting for the payload
         self._inline_sent = self._inline_over = 0
         self._read = self._read_told = 0
-        self._full = False  # the arena has refused a block: nothing is given unasked until one comes free
+        self._full = False  # the arena refused a block, so eager large sends pause until one is freed
 
-    # ------------------------------------------------------------------- calling
+    # ------------------------------------------------------------------- send and receive
     def send(
         self, dst: int, tag: int, dtype: str, data: Bytes, timeout_s: float | None = None
     ) -> MessageHandle:
-        """Send ``data`` to rank ``dst``. Its memory belongs to the message until that is done.
+        """Send ``data`` to rank ``dst``. The caller must not modify ``data`` until the handle is done.
 
-        Raise the group's error where it cannot go on.
+        Raises:
+            FrogError: The group has failed or is closed, or too many sends are pending.
         """
         size = len(data)
         message = MessageHandle(self.group, dst, tag, dtype, size, timeout_s)
@@ -110,7 +126,10 @@ class RankMessages:
             self._check()
             with self._lock:
                 if len(self._announced) >= limits.MESSAGE_WINDOW // 2:
-                    raise FrogError(f"{len(self._announced)} messages wait to be received; no more are taken")
+                    raise FrogError(
+                        f"Too many pending sends: {len(self._announced)} messages have not been received "
+                        "yet. Wait for earlier sends before starting more."
+                    )
                 n = message.n = self._numbers[dst] = self._numbers.get(dst, 0) + 1
                 inline = size <= limits.INLINE_BYTES and self._inline_sent - self._inline_over < UNASKED
                 if inline:
@@ -121,7 +140,7 @@ class RankMessages:
             flags, payload = (local.INLINE, data.tobytes()) if inline else (0, b"")
             self._send(local.encode_send_message(self.handle, n, flags, dst, tag, size, dtype, payload))
         if inline:
-            message.done = True  # nobody else knows of it yet
+            message.done = True  # no other thread has this handle yet
         else:
             message.told = True
             self.start()
@@ -136,9 +155,12 @@ class RankMessages:
         timeout_s: float | None = None,
         finish: Callable[[], None] | None = None,
     ) -> MessageHandle:
-        """Receive the next message with ``tag`` from rank ``src`` (``ANY_RANK``: whomever) into ``sinks``.
+        """Receive the next message with ``tag`` from rank ``src``, which may be ``ANY_RANK``, into ``sinks``.
 
-        ``finish`` runs once when its bytes stand there. Raise the group's error where it cannot go on.
+        ``finish`` runs once, after the whole payload has been written to ``sinks``.
+
+        Raises:
+            FrogError: The group has failed or is closed, or too many receives are pending.
         """
         size = sum(map(len, sinks))
         message = MessageHandle(self.group, src, tag, dtype, size, timeout_s)
@@ -148,7 +170,10 @@ class RankMessages:
             self._check()
             with self._lock:
                 if len(self._receiving) >= limits.MESSAGE_WINDOW // 2:
-                    raise FrogError(f"{len(self._receiving)} receives wait for messages; no more are taken")
+                    raise FrogError(
+                        f"Too many pending receives: {len(self._receiving)} are still waiting for a "
+                        "message. Wait for earlier receives before posting more."
+                    )
                 n = message.n = self._receive_number = self._receive_number + 1
                 message.seq = message_seq(self.group.rank, n)
                 self._receiving[n] = message
@@ -162,11 +187,11 @@ class RankMessages:
         if error is not None:
             raise again(error)
         if self.group.left:
-            raise GroupBroken(f"group {self.group.name!r} is closed on rank {self.group.rank}")
+            raise GroupBroken(f"Group {self.group.name!r} is closed on rank {self.group.rank}.")
 
-    # -------------------------------------------------------------------- giving
+    # -------------------------------------------------------------------- submitting payloads
     def start(self) -> None:
-        """Give what can be given, unless another thread is at it (which then looks again)."""
+        """Submit the payloads that can be submitted. If another thread is doing so, it checks again."""
         try:
             self._starter.run(self._next, self._give)
         except FrogError as error:
@@ -175,13 +200,15 @@ class RankMessages:
         self.group.settle_demand()
 
     def freed(self) -> None:
+        """Retry the queued sends after an arena block has become available."""
         self._full = False
         self.start()
 
     def _next(self) -> MessageHandle | None:
+        """Return the next send whose payload can be submitted. Requested payloads go before eager ones."""
         with self._lock:
             message = self._asked[0] if self._asked else next(iter(self._announced.values()), None)
-            # Another thread may be about to announce it, and then looks here by itself.
+            # Another thread may be about to announce the message. That thread then checks the queue itself.
             if message is None or not message.told:
                 return None
             if message.asked:
@@ -194,7 +221,7 @@ class RankMessages:
             return message if fits else None
 
     def _give(self, message: MessageHandle) -> bool:
-        """Hand a message's bytes over; False where that needs a block that is not there yet."""
+        """Submit a message's payload to the peer. Return False if it must wait for an arena block."""
         block: LeasedBlock | None = None
         if message.size > limits.INLINE_BYTES:
             try:
@@ -221,7 +248,7 @@ class RankMessages:
         return True
 
     def _take_over(self, message: MessageHandle, block: LeasedBlock | None) -> Bytes | None:
-        """Take a message out of those that wait; None where it has failed, or is not wanted any more."""
+        """Dequeue a send and return its payload, or None if it has failed or is no longer needed."""
         key = (message.rank, message.n)
         with self._lock:
             if self._drop(key) is None:
@@ -234,14 +261,14 @@ class RankMessages:
             return message.src
 
     def _drop(self, key: tuple[int, int]) -> MessageHandle | None:
-        """Forget a message that was only announced (with the lock held)."""
+        """Remove and return a send whose payload has not been submitted. The caller must hold the lock."""
         message = self._announced.pop(key, None)
         if message is not None and message.asked:
             self._asked.remove(message)
         return message
 
     def _write(self, message: MessageHandle, data: Bytes, block: LeasedBlock) -> None:
-        """Copy into the arena, segment by segment, so that the receiver reads while the rest is copied."""
+        """Copy the payload into the arena in steps, so that the receiver can start reading early."""
         client = self._client
         size = message.size
         dst = message.rank
@@ -260,70 +287,77 @@ class RankMessages:
             client.given.written(self.handle, (dst, n))
         self.group.complete(message, None)
 
-    # ------------------------------------------------- what the peer says (leader's thread)
-    def heard(self, told: local.Datagram) -> None:
-        match told:
+    # ------------------------------------------------- notifications from the peer (run in the leader thread)
+    def heard(self, notice: local.Datagram) -> None:
+        match notice:
             case local.MessageArrived():
-                self.on_arrived(told)
+                self.on_arrived(notice)
             case local.MessageDone():
-                self.on_done(told)
+                self.on_done(notice)
             case local.MessageAsked():
-                self.on_asked(told)
+                self.on_asked(notice)
             case local.MessageFailed():
-                self.on_failed(told)
+                self.on_failed(notice)
 
-    def on_asked(self, told: local.MessageAsked) -> None:
+    def on_asked(self, notice: local.MessageAsked) -> None:
+        """Prioritize a send, because its receiver has posted a matching receive."""
         with self._lock:
-            message = self._announced.get((told.dst, told.n))
+            message = self._announced.get((notice.dst, notice.n))
             if message is not None and not message.asked:
                 message.asked = True
                 self._asked.append(message)
         if message is not None:
             self.start()
 
-    def on_done(self, told: local.MessageDone) -> None:
-        """Small messages are over (``dst`` ANY), or a message that was not given is not wanted."""
+    def on_done(self, notice: local.MessageDone) -> None:
+        """Handle a ``MessageDone``, which has two meanings.
+
+        If ``dst`` is ``ANY``, ``n`` is the cumulative number of inline sends that have finished. Otherwise,
+        the peer no longer needs the payload of send ``n``, which completes if it was still queued.
+        """
         message = None
         with self._lock:
-            if told.dst == local.ANY:
-                self._inline_over = max(self._inline_over, told.n)
+            if notice.dst == local.ANY:
+                self._inline_over = max(self._inline_over, notice.n)
             else:
-                message = self._drop((told.dst, told.n))
+                message = self._drop((notice.dst, notice.n))
         if message is not None:
             self.group.complete(message, None)
         self.start()
 
-    def on_arrived(self, told: local.MessageArrived) -> None:
-        message = self._receiving.get(told.n)
-        flags = told.flags
+    def on_arrived(self, notice: local.MessageArrived) -> None:
+        """Copy the newly available part of a received message, and ack it to the peer."""
+        message = self._receiving.get(notice.n)
+        flags = notice.flags
         error = None
         if message is not None:
-            message.source = told.src
-            if told.total != message.size:
-                error = WireError(f"{told.total} bytes have come for {message.describe()}")
+            message.source = notice.src
+            if notice.total != message.size:
+                error = WireError(f"Received {notice.total} bytes for {message.describe()}.")
             elif flags & local.INLINE:
-                message.copy(np.frombuffer(told.payload, np.uint8))
+                message.copy(np.frombuffer(notice.payload, np.uint8))
             else:
-                view = self._client.arena.view(told.seg, told.off, told.total)
-                message.copy(view[message.taken : told.ready])
+                view = self._client.arena.view(notice.seg, notice.off, notice.total)
+                message.copy(view[message.taken : notice.ready])
         if flags & local.INLINE:
             self._read += 1
             if self._read - self._read_told >= SAY_READ:
                 self._read_told = self._read
                 self._send(local.encode_messages_counted(self.handle, self._read))
         elif flags & local.FINAL:
-            self._send(local.encode_message_taken(self.handle, told.n))
+            self._send(local.encode_message_taken(self.handle, notice.n))
         if message is not None and (error is not None or flags & local.FINAL):
             self._received(message, error)
 
-    def on_failed(self, told: local.MessageFailed) -> None:
-        error = from_code(told.code, told.text)
-        if told.dst < 0:
-            message = self._receiving.get(told.n)
+    def on_failed(self, notice: local.MessageFailed) -> None:
+        """Fail one send, or one receive if ``dst`` is negative."""
+        error = from_code(notice.code, notice.text)
+        if notice.dst < 0:
+            message = self._receiving.get(notice.n)
             if message is not None:
                 self._received(message, error)
             return
-        key = (told.dst, told.n)
+        key = (notice.dst, notice.n)
         with self._lock:
             message = self._drop(key) or self._writing.get(key)
         if message is not None:
@@ -335,7 +369,7 @@ class RankMessages:
             self._receiving.pop(message.n, None)
         self.group.complete(message, error)
 
-    # -------------------------------------------------------------------- endings
+    # -------------------------------------------------------------------- failure and state
     def fail(self, error: FrogError) -> None:
         with self._lock:
             failed = self.under_way()
@@ -351,8 +385,10 @@ class RankMessages:
 
     @property
     def queued(self) -> bool:
+        """Whether any send has a payload that has not been submitted yet."""
         return bool(self._announced)
 
     @property
     def handed_over(self) -> bool:
+        """Whether the payloads of all sends have been completely copied to the peer."""
         return not self._announced and not self._writing

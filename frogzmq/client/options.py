@@ -1,6 +1,8 @@
-"""``frogzmq.Options``: what a user may choose for a group. Needs no torch, so configurations can hold it.
+"""``frogzmq.Options``: the options of a process group.
 
-Those end up in checkpoints, and pickles name this module: it stays where it is.
+This module does not import torch, so an ``Options`` object can be part of a training configuration.
+Configurations get pickled into checkpoints, and pickles refer to this module by name, so it must not be
+moved.
 """
 
 from __future__ import annotations
@@ -16,13 +18,39 @@ NAMES = ("mode", "order", "receipts", "verify")
 
 
 class Options:
-    """Options of one process group, as ``pg_options`` of ``init_process_group`` or ``new_group``.
+    """Options for one process group, passed as `pg_options` to `init_process_group` or `new_group`.
 
-    ``mode``: who reduces (``auto``, ``shard``, ``faithful``; default FROGZMQ_MODE, else ``auto``).
-    ``order``: of the additions (``machine``, ``rank``, ``gloo``; default FROGZMQ_ORDER, else ``machine``).
-    ``receipts``: keep a receipt of every operation (default FROGZMQ_RECEIPTS, else no).
-    ``verify``: compare receipts before a rank goes on (default FROGZMQ_VERIFY, else no).
-    All ranks of the group must give the same. ``ConfigError`` names what is allowed.
+    All ranks of a group must use the same values. An option that is `None` takes its value from the
+    environment when the group is created. `pg_options` also accepts a dict with the same keys.
+
+    Args:
+        mode: Which machines do the reduction. All modes give bitwise identical results. With `"shard"`, each
+            machine reduces one range of the tensor and distributes the result, which sends the fewest bytes.
+            With `"faithful"`, every machine receives all contributions and reduces them itself, which has the
+            lowest latency. `"auto"` chooses for each operation, based on its size and the number of machines.
+            Defaults to `FROGZMQ_MODE`, or `"auto"` if that is not set.
+        order: The order in which contributions are reduced, which determines the floating-point result.
+            `"machine"` first reduces the ranks of each machine and then reduces across machines. `"rank"`
+            reduces in rank order, regardless of where the ranks run. `"gloo"` reproduces the results of
+            PyTorch's Gloo backend. Defaults to `FROGZMQ_ORDER`, or `"machine"` if that is not set.
+        receipts: Whether to record a receipt (digests of the inputs and the result) for every operation.
+            Defaults to `FROGZMQ_RECEIPTS`, or `False` if that is not set.
+        verify: Whether to compare the receipts of all machines before an operation completes. If they differ,
+            every rank raises `IntegrityError`. Implies `receipts`. Defaults to `FROGZMQ_VERIFY`, or `False`
+            if that is not set.
+
+    Raises:
+        ConfigError: An option is unknown or has an invalid value. The message lists what is allowed.
+
+    Example:
+        ```python
+        import torch.distributed as dist
+
+        import frogzmq
+
+        dist.init_process_group("frogzmq", pg_options=frogzmq.Options(mode="shard", order="rank"))
+        verified = dist.new_group(pg_options=frogzmq.Options(verify=True))
+        ```
     """
 
     __slots__ = NAMES
@@ -36,25 +64,36 @@ class Options:
         **unknown: object,
     ) -> None:
         for name in unknown:
-            close = difflib.get_close_matches(name, NAMES, n=1, cutoff=0.3)
-            nearest = f" (did you mean {close[0]!r}?)" if close else ""
+            matches = difflib.get_close_matches(name, NAMES, n=1, cutoff=0.3)
+            suggestion = f" (did you mean {matches[0]!r}?)" if matches else ""
             raise ConfigError(
-                f"frogzmq.Options: unknown option {name!r}{nearest}; allowed: {', '.join(NAMES)}"
+                f"frogzmq.Options has no option {name!r}{suggestion}. Valid options are: {', '.join(NAMES)}."
             )
         self.mode = mode
         self.order = order
         self.receipts = receipts
         self.verify = verify
-        # The given values are checked where they are written; the environment's, when the group is made.
+        # Validate the arguments now, so that an error points at the caller's line. Values from the
+        # environment are validated when the group is created.
         group_options({}, mode, order, receipts, verify)
 
     def resolve(self, env: Mapping[str, str] | None = None) -> GroupOptions:
-        """Fill in the environment's values and the defaults."""
+        """Return the effective options, with unset ones filled in from the environment and the defaults.
+
+        Args:
+            env: Environment variables to use instead of `os.environ`.
+
+        Returns:
+            An object with the same four attributes, none of which is `None`.
+
+        Raises:
+            ConfigError: An option or an environment variable has an invalid value.
+        """
         return group_options(env, *self._values())
 
     def __repr__(self) -> str:
-        given = zip(NAMES, self._values(), strict=True)
-        return f"frogzmq.Options({', '.join(f'{name}={value!r}' for name, value in given)})"
+        items = zip(NAMES, self._values(), strict=True)
+        return f"frogzmq.Options({', '.join(f'{name}={value!r}' for name, value in items)})"
 
     def _values(self) -> tuple[str | None, str | None, bool | None, bool | None]:
         return self.mode, self.order, self.receipts, self.verify
@@ -68,14 +107,15 @@ class Options:
         return hash(self._values())
 
 
-def options_from(given: object) -> Options:
-    """Take ``pg_options`` as users write it: ``Options``, a mapping of its names, or nothing."""
-    if given is None:
+def options_from(pg_options: object) -> Options:
+    """Convert a ``pg_options`` argument, which may be ``Options``, a mapping or None, to ``Options``."""
+    if pg_options is None:
         return Options()
-    if isinstance(given, Options):
-        return given
-    if isinstance(given, Mapping):
-        return Options(**{str(name): value for name, value in given.items()})
+    if isinstance(pg_options, Options):
+        return pg_options
+    if isinstance(pg_options, Mapping):
+        return Options(**{str(name): value for name, value in pg_options.items()})
     raise ConfigError(
-        f"pg_options: expected frogzmq.Options or a dict with {', '.join(NAMES)}, got {type(given).__name__}"
+        f"pg_options must be a frogzmq.Options or a dict with keys from {', '.join(NAMES)}, "
+        f"but got {type(pg_options).__name__}."
     )

@@ -1,4 +1,4 @@
-"""How this process's training goes: for its peer, which shows it, and for ``frogzmq.stats()``."""
+"""Tracks this process's training progress, for the peer's monitoring and for ``frogzmq.stats()``."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from frogzmq.client.connection import PeerSession, PendingReply
 from frogzmq.errors import FrogError
 from frogzmq.wire import local
 
-TELL_S = 1.0  # the peer is told, and asked, no more often
-MARKS = 6  # a rate is of so many tellings
-ANSWER_S = 0.02  # what the peer says later is taken by a later call
+TELL_S = 1.0  # minimum time between two progress reports to the peer, and between two snapshot requests
+MARKS = 6  # rates are averaged over this many progress reports
+ANSWER_S = 0.02  # a snapshot that takes longer is picked up by a later call
 COUNTERS = ("ops_done", "ops_failed", "repairs_asked")
 OF_PEER = (
     *COUNTERS,
@@ -27,7 +27,12 @@ OF_PEER = (
 
 
 class TrainingProgress:
-    """``client``: by which the peer is asked. ``waited_s``: spent in waiting for others."""
+    """Counts this process's training steps and waiting time, and caches statistics from the peer.
+
+    Attributes:
+        client: The connection used to query the peer. None until the process has joined a group.
+        waited_s: Total time that training has spent waiting for other ranks.
+    """
 
     def __init__(self) -> None:
         self.client: PeerSession | None = None
@@ -36,19 +41,30 @@ class TrainingProgress:
         self._steps = 0
         self._done = 0.0
         self._began = 0.0
+        # One sample per report: (time, steps, fraction done, waited_s).
         self._marks: deque[tuple[float, int, float, float]] = deque(maxlen=MARKS)
         self._of_peer = dict.fromkeys(OF_PEER, 0.0)
         self._asked: tuple[PeerSession, PendingReply] | None = None
         self._ask_at = 0.0
 
     def joined(self, client: PeerSession) -> None:
+        """Record that ``client`` joined a group, and query the peer through it if no other one is usable."""
         if self.client is None or self.client.forked or self.client.connection.lost is not None:
-            # and another training begins
+            # A new connection also starts a new training run, so the next step resets the counters.
             self.client = client
             self._job = None
 
-    def stepped(self, client: PeerSession, job: str, steps: int | None = None, done: float = 0.0) -> None:
-        """One more step, or ``steps`` in all; ``done``: which part of the training, where that is known."""
+    def stepped(
+        self, client: PeerSession, job: str, steps: int | None = None, fraction_done: float = 0.0
+    ) -> None:
+        """Record a training step, and report the progress to the peer at most once a second.
+
+        Args:
+            client: The connection over which the report is sent.
+            job: The name of the job. The counters restart when it changes.
+            steps: The total number of steps so far, or None to add one.
+            done: The completed fraction of the training run, or 0 if it is unknown.
+        """
         now = time.monotonic()
         if job != self._job:
             self._job = job
@@ -56,38 +72,42 @@ class TrainingProgress:
             self._began = now
             self._marks.clear()
         self._steps = self._steps + 1 if steps is None else steps
-        self._done = done
+        self._done = fraction_done
         if not self._marks or now >= self._marks[-1][0] + TELL_S:
-            self._marks.append((now, self._steps, done, self.waited_s))
+            self._marks.append((now, self._steps, fraction_done, self.waited_s))
             client.say(local.Stepped(steps=self._steps, **self._rates(now)))
 
     def _rates(self, now: float) -> dict[str, float]:
         if not self._marks:
             return dict.fromkeys(("elapsed_s", "steps_per_s", "left_s", "waiting_share"), 0.0)
-        then, steps, done, waited_s = self._marks[0]
-        span = max(now - then, 1e-6)
-        gained = self._done - done
+        sampled_at, steps, fraction_done, waited_s = self._marks[0]
+        window_s = max(now - sampled_at, 1e-6)
+        fraction_gained = self._done - fraction_done
         return {
             "elapsed_s": now - self._began,
-            "steps_per_s": max(self._steps - steps, 0) / span,
-            "left_s": min(max(1 - self._done, 0) * span / gained, 1e9) if gained > 0 else 0.0,
-            "waiting_share": min((self.waited_s - waited_s) / span, 1.0),
+            "steps_per_s": max(self._steps - steps, 0) / window_s,
+            "left_s": min(max(1 - self._done, 0) * window_s / fraction_gained, 1e9)
+            if fraction_gained > 0
+            else 0.0,
+            "waiting_share": min((self.waited_s - waited_s) / window_s, 1.0),
         }
 
     def numbers(self) -> dict[str, float]:
+        """Return the values of ``stats()``, without the ``frogzmq/`` prefix."""
         now = time.monotonic()
         client = self.client
         if client is not None and not client.forked and not client.departed:
-            with suppress(FrogError):  # the training will tell
+            with suppress(FrogError):  # the next operation will raise the same error
                 self._ask_peer(client, now)
         return {"steps": self._steps, **self._rates(now), "waited_s": self.waited_s, **self._of_peer}
 
     def _ask_peer(self, client: PeerSession, now: float) -> None:
-        waits = self._asked is not None and self._asked[0] is client
-        if waits:
+        """Collect the reply to a pending snapshot request, and send a new request if one is due."""
+        is_pending = self._asked is not None and self._asked[0] is client
+        if is_pending:
             client.connection.pump()
             self._take_answer()
-        if now >= self._ask_at and not (waits and self._asked):
+        if now >= self._ask_at and not (is_pending and self._asked):
             self._ask_at = now + TELL_S
             self._asked = (client, client.request(local.Peek()))
             client.connection.wait_for(self._asked[1], now + ANSWER_S)
@@ -100,6 +120,7 @@ class TrainingProgress:
 
 
 def _numbers_of(snapshot: dict[str, Any]) -> dict[str, float]:
+    """Extract the values of ``PEER_STAT_NAMES`` from a snapshot of the peer."""
     counters = snapshot["counters"]
     links = [row for row in snapshot["peers"] if row["state"] == "up"]
     return {
@@ -114,8 +135,48 @@ progress = TrainingProgress()
 
 
 def stats() -> dict[str, float]:
-    """Numbers for wandb, TensorBoard or a print, always under the same keys (docs/LOOKING_INSIDE.md).
+    """Return training and network statistics to log with Weights & Biases, TensorBoard or `print`.
 
-    It may be called at any time and on any rank alone. The peer is asked once a second at most.
+    This is not a collective: any rank can call it on its own, at any time, even in every step. It queries
+    this machine's peer at most once a second and waits at most 20 ms for the reply. In between, it returns
+    the peer's most recent values.
+
+    The result always has the same keys, and a value that is not known is 0. These keys describe the calling
+    process:
+
+    | Key | Meaning |
+    |---|---|
+    | `frogzmq/steps` | Steps so far: backward passes that ran a collective, or a `Team`'s step count. |
+    | `frogzmq/steps_per_s` | Steps per second, averaged over recent steps (about 5 s, or 5 slow steps). |
+    | `frogzmq/elapsed_s` | Seconds since this process's first step. |
+    | `frogzmq/left_s` | Estimated seconds until training ends, if a `Team` knows the length of the run. |
+    | `frogzmq/waited_s` | Total seconds spent waiting for collectives and point-to-point messages. |
+    | `frogzmq/waiting_share` | Fraction of the time spent waiting (0 to 1), over the same recent steps. |
+
+    These keys describe this machine's peer. They cover all jobs on the machine since the peer started:
+
+    | Key | Meaning |
+    |---|---|
+    | `frogzmq/ops_done` | Collective operations completed. |
+    | `frogzmq/ops_failed` | Times that a rank was notified that its group had failed. |
+    | `frogzmq/repairs_asked` | Missing chunks that were requested again from other machines. |
+    | `frogzmq/machines` | Connected machines, including this one. |
+    | `frogzmq/sent_bytes` | Bytes sent to other machines, including packet headers. |
+    | `frogzmq/received_bytes` | Bytes received from other machines, including packet headers. |
+    | `frogzmq/sent_bytes_per_s` | Upload rate over the last few seconds. |
+    | `frogzmq/received_bytes_per_s` | Download rate over the last few seconds. |
+    | `frogzmq/rtt_max_s` | Longest round-trip time to a connected machine, in seconds. |
+
+    See `docs/guides/monitoring.md` for other ways to monitor a job.
+
+    Returns:
+        A new dict that maps each of the keys above to a number.
+
+    Example:
+        ```python
+        for step, batch in enumerate(loader):
+            loss = train_step(batch)
+            wandb.log({"loss": loss.item(), **frogzmq.stats()}, step=step)
+        ```
     """
     return {f"frogzmq/{name}": value for name, value in progress.numbers().items()}

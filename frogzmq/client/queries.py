@@ -15,7 +15,7 @@ QUERY_TIMEOUT_S = 5.0
 
 
 class PeerQueries:
-    """Belongs to a ``Client``. Every method raises ``DeadlineExceeded`` if the peer does not answer."""
+    """The queries of a ``Client``. Every method raises ``DeadlineExceeded`` if the peer does not answer."""
 
     def __init__(self, client: PeerSession) -> None:
         self._client = client
@@ -26,15 +26,15 @@ class PeerQueries:
         )
 
     def group(self, gid: str) -> local.GroupAnswer:
-        """Which ranks have left a group, and why its operations fail."""
+        """Ask which ranks have left a group, and why its operations fail."""
         return self._ask(local.GroupQuery(req=self._next_req(), gid=gid), local.GroupAnswer)
 
     def process(self, pid: int) -> local.ProcessAnswer:
-        """How many groups a process on this machine is in."""
+        """Ask how many groups a process on this machine is in."""
         return self._ask(local.ProcessQuery(req=self._next_req(), pid=pid), local.ProcessAnswer)
 
     def round(self, round_id: str) -> local.RoundAnswer:
-        """How many participants are waiting to join the job that a round belongs to."""
+        """Ask how many participants are waiting to join the job that a round belongs to."""
         return self._ask(local.RoundQuery(req=self._next_req(), round=round_id), local.RoundAnswer)
 
     def _next_req(self) -> int:
@@ -42,23 +42,23 @@ class PeerQueries:
             self._last_req = self._last_req % 0xFFFFFFFF + 1
             return self._last_req
 
-    def _ask(self, query: local.Query, kind: type[AnswerT]) -> AnswerT:
+    def _ask(self, query: local.Query, answer_type: type[AnswerT]) -> AnswerT:
         self._client.check_usable()
         connection = self._client.connection
         reply = self._replies[query.req] = PendingReply()
-        silent = DeadlineExceeded(
+        timeout_error = DeadlineExceeded(
             f"This machine's peer did not answer within {QUERY_TIMEOUT_S:g} s. Run `frogzmq doctor`."
         )
         try:
             connection.send_json(query)
-            answer = connection.answer(reply, QUERY_TIMEOUT_S, silent)
+            answer = connection.answer(reply, QUERY_TIMEOUT_S, timeout_error)
         finally:
             del self._replies[query.req]
-        if not isinstance(answer, kind):
+        if not isinstance(answer, answer_type):
             raise WireError(f"The peer answered {type(query).__name__} with {type(answer).__name__}.")
         return answer
 
     def _on_answer(self, answer: local.QueryAnswer) -> None:
         reply = self._replies.get(answer.req)
-        if reply is not None:  # None: the query has timed out
+        if reply is not None:  # None if the query has timed out
             reply.resolve(answer)

@@ -32,27 +32,29 @@ def main_script_digest() -> str:
     return _file_digest(getattr(sys.modules.get("__main__"), "__file__", None))
 
 
-def describe_difference(own: str, others: Iterable[tuple[str, str]]) -> str:
+def describe_difference(own_digest: str, others: Iterable[tuple[str, str]]) -> str:
     """A warning that names the machines whose script differs from this one. Empty if there are none.
 
     Args:
-        own: This machine's digest.
+        own_digest: This machine's digest.
         others: Pairs of machine name and digest. Unknown (empty) digests are not compared.
     """
-    different = [f"{name} ({digest})" for name, digest in dict.fromkeys(others) if digest not in ("", own)]
-    if not own or not different:
+    different = [
+        f"{name} ({digest})" for name, digest in dict.fromkeys(others) if digest not in ("", own_digest)
+    ]
+    if not own_digest or not different:
         return ""
     names = ", ".join(different[:MAX_NAMED_MACHINES])
     if len(different) > MAX_NAMED_MACHINES:
         names += f" and {len(different) - MAX_NAMED_MACHINES} more"
     return (
-        f"The script here (digest {own}) differs from the script on {names}. "
+        f"The script here (digest {own_digest}) differs from the script on {names}. "
         "If this is not intended, copy the same version to every machine and restart the job."
     )
 
 
 def _file_digest(path: str | None) -> str:
-    if path is None or not os.path.isfile(path):  # reading a pipe would take the script away from Python
+    if path is None or not os.path.isfile(path):  # reading a pipe would consume the script before Python does
         return ""
     digest = hashlib.sha256()
     try:
