@@ -1,1 +1,1 @@
-"""The peer's side of its machine's ranks: their socket, their messages, their shared buffers."""
+"""The peer's interface to the local ranks: their socket, point-to-point messages and shared buffers."""

@@ -1,8 +1,8 @@
-"""Shared buffers of the groups that live on this machine alone, and what the peer takes from them.
+"""The peer's side of the intranode fast path: the shared buffers of groups that run on this machine only.
 
-Ranks do ops there among themselves (``frogzmq.memory.shared_buffer``). The peer is asked for the others: it
-then counts what ranks have shown that are through with the op, as if they had posted it, and answers only who
-did.
+Ranks run ops among themselves in these buffers (see ``frogzmq.memory.shared_buffer``). Some ranks may
+complete an op there while others fall back and post it to the peer. The peer then reads the inputs of the
+first set of ranks from the buffer, as if they had posted them, and replies only to the ranks that did post.
 """
 
 from __future__ import annotations
@@ -23,20 +23,24 @@ log = logging.getLogger("frogzmq.peer")
 
 
 class SharedBuffers:
-    """Of a peer's groups; the rank server calls this."""
+    """The shared buffers of this peer's groups. Used by ``RankServer``."""
 
     def __init__(self, driver: Driver, arena: Arena) -> None:
         self._driver = driver
         self._core = driver.core
         self._arena = arena
         self._buffers: dict[GroupId, SharedBuffer | None] = {}
-        self._through: set[tuple[GroupId, int, int]] = set()  # (group, op, rank) that need no answer
+        # (group, op, rank) for ranks that completed the op on the fast path and need no reply.
+        self._through: set[tuple[GroupId, int, int]] = set()
 
     def open(self, gid: GroupId) -> SharedBuffer | None:
-        """A group is complete: it has a shared buffer if all its ranks are here."""
+        """Return the buffer of a group that has formed, creating it on the first call.
+
+        Return None if the group cannot use the fast path, for example because it spans several machines.
+        """
         if gid in self._buffers:
             return self._buffers[gid]
-        self._buffers[gid] = None  # for good: its ranks must all see the same
+        self._buffers[gid] = None  # a failure is permanent, because all ranks must get the same answer
         from frogzmq.memory import shared_buffer  # needs numpy, which a peer without ranks does not load
 
         group = self._core.groups.get(gid)
@@ -51,7 +55,10 @@ class SharedBuffers:
         return self._buffers[gid]
 
     def gather(self, gid: GroupId, seq: int) -> None:
-        """An op was posted, or is said to be done: take what ranks gave that are through with it."""
+        """Feed the core the inputs of the ranks that completed op ``seq`` on the fast path.
+
+        Called when a rank posts the op, and when a rank reports that it has completed the op.
+        """
         buffer = self._buffers.get(gid)
         group = self._core.groups.get(gid)
         op = None if group is None else group.ops.get(seq)
@@ -68,14 +75,17 @@ class SharedBuffers:
                 self._driver.feed(RankPosted(gid, rank, seq, op.plan.descriptor, len(data)))
 
     def through(self, gid: GroupId, seq: int, rank: int) -> bool:
-        """Whether a rank needs no answer about an op, which is done; asked once."""
+        """Return whether a rank completed an op on the fast path and needs no reply, and forget it."""
         if (gid, seq, rank) not in self._through:
             return False
         self._through.discard((gid, seq, rank))
         return True
 
     def retire(self, gid: GroupId, rank: int) -> int:
-        """A rank is gone: the last op that it called here, or 0. What it gave stays for the others."""
+        """Handle a rank's departure. Return the last op that it called on the fast path, or 0.
+
+        The inputs that it has published remain available to the other ranks.
+        """
         buffer = self._buffers.get(gid)
         if buffer is None:
             return 0
@@ -86,12 +96,12 @@ class SharedBuffers:
         return last
 
     def count(self, row: dict[str, Any]) -> int:
-        """Add to a group's snapshot what its ranks did among themselves; return by how much it has grown."""
+        """Add the fast-path ops to a group's snapshot ``row``. Return by how much ``ops_done`` increased."""
         buffer = self._buffers.get(GroupId(bytes.fromhex(row["gid"])))
-        before = int(row["ops_done"])
+        previous_ops_done = int(row["ops_done"])
         latest, row["ops_direct"] = (0, 0) if buffer is None else buffer.progress()
-        row["ops_done"] = max(before, latest - row["ops_in_flight"])
-        return int(row["ops_done"]) - before
+        row["ops_done"] = max(previous_ops_done, latest - row["ops_in_flight"])
+        return int(row["ops_done"]) - previous_ops_done
 
     def close(self, gid: GroupId) -> None:
         buffer = self._buffers.pop(gid, None)

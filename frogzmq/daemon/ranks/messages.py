@@ -1,6 +1,7 @@
-"""Messages between ranks, as this machine's ranks speak of them: their datagrams to events, and back.
+"""Translates between the local ranks' point-to-point datagrams and the core's events and effects.
 
-What a rank hands over stays where it wrote it, pinned, until the core says that nobody needs it any more.
+A payload stays pinned in the arena, where the sender wrote it, until the core reports that it is no longer
+needed.
 """
 
 from __future__ import annotations
@@ -15,32 +16,40 @@ from frogzmq.memory.allocator import Extent
 from frogzmq.types import dtype_of
 from frogzmq.wire import limits, local
 
-SAY_OVER = limits.MESSAGES_UNREAD // 4  # after so many small messages that are over, their sender is told
+SAY_OVER = limits.MESSAGES_UNREAD // 4  # finished inline messages are acked in batches of this size
 
 
 @dataclass(slots=True)
 class _SentMessage:
+    """A message from a local rank that has not finished yet."""
+
     member: GroupMembership
     size: int
     inline: bool = False
-    asked: bool = False
-    ready: int = -1
-    extent: Extent | None = None
+    asked: bool = False  # the receiver has requested the payload
+    ready: int = -1  # -1 until the first part of the payload has been submitted
+    extent: Extent | None = None  # the pinned arena range that holds the payload
 
 
 class MessageServer:
+    """Registers the send and recv handlers with the rank server and the driver."""
+
     def __init__(self, driver: Driver, ranks: RankServer) -> None:
         self.driver = driver
         self.core = driver.core
         self.ranks = ranks
-        self._sent: dict[events.MessageKey, _SentMessage] = {}  # that are not over
+        self._sent: dict[events.MessageKey, _SentMessage] = {}
         feed = driver.feed
         ranks.rank_requests |= {
             local.SendMessage: self._send,
             local.MessageBytes: self._bytes,
             local.ReceiveMessage: self._receive,
-            local.MessageTaken: lambda rank, said: feed(events.MessageCopied(rank.gid, rank.rank, said.n)),
-            local.MessagesCounted: lambda rank, said: feed(events.MessagesRead(rank.gid, rank.rank, said.n)),
+            local.MessageTaken: lambda rank, request: feed(
+                events.MessageCopied(rank.gid, rank.rank, request.n)
+            ),
+            local.MessagesCounted: lambda rank, request: feed(
+                events.MessagesRead(rank.gid, rank.rank, request.n)
+            ),
         }
         driver.effects |= {
             effects.AskBytes: self._ask,
@@ -53,58 +62,71 @@ class MessageServer:
     # -------------------------------------------------------------------- requests
     def _check_rank(self, member: GroupMembership, other: int) -> None:
         if not member.joined:
-            raise WireError("a message was sent or received before the group was complete")
+            raise WireError("A rank called send or recv before its group had formed.")
         group = self.core.groups.get(member.gid)
         if group is not None and other != events.ANY_RANK and other not in group.members:
-            raise WireError(f"rank {other} is not in the group of {group.size} ranks")
+            raise WireError(f"Rank {other} is not in this group, which has {group.size} ranks.")
 
-    def _send(self, member: GroupMembership, sent: local.SendMessage) -> None:
+    def _send(self, member: GroupMembership, request: local.SendMessage) -> None:
         counts = member.messages
-        inline = bool(sent.flags & local.INLINE)
-        self._check_rank(member, sent.dst)
-        dtype_of(sent.dtype)
-        last = counts.sent.get(sent.dst, 0)
-        if sent.n != last + 1:
-            raise WireError(f"message {sent.n} to rank {sent.dst} after message {last}: they are numbered")
+        inline = bool(request.flags & local.INLINE)
+        self._check_rank(member, request.dst)
+        dtype_of(request.dtype)
+        last = counts.sent.get(request.dst, 0)
+        if request.n != last + 1:
+            raise WireError(
+                f"Message {request.n} to rank {request.dst} follows message {last}, "
+                "but messages must be numbered consecutively."
+            )
         if counts.open >= limits.MESSAGE_WINDOW or counts.unasked >= 2 * limits.MESSAGES_UNREAD:
             raise WireError(
-                f"{counts.open} messages, {counts.unasked} small ones unasked, are not over; no more"
+                f"Too many unfinished messages: {counts.open} in total, of which {counts.unasked} are eager "
+                "inline messages."
             )
-        counts.sent[sent.dst] = sent.n
+        counts.sent[request.dst] = request.n
         counts.open += 1
-        key = events.MessageKey(member.gid, member.rank, sent.dst, sent.n)
-        message = self._sent[key] = _SentMessage(member, sent.size, inline)
+        key = events.MessageKey(member.gid, member.rank, request.dst, request.n)
+        message = self._sent[key] = _SentMessage(member, request.size, inline)
         if inline:
             counts.unasked += 1
-            message.ready = sent.size
-            self.driver.messages.put(key, sent.payload)
-        self.driver.feed(events.MessagePosted(key, sent.tag, sent.dtype, sent.size, inline))
+            message.ready = request.size
+            self.driver.messages.put(key, request.payload)
+        self.driver.feed(events.MessagePosted(key, request.tag, request.dtype, request.size, inline))
 
-    def _bytes(self, member: GroupMembership, given: local.MessageBytes) -> None:
-        key = events.MessageKey(member.gid, member.rank, given.dst, given.n)
+    def _bytes(self, member: GroupMembership, request: local.MessageBytes) -> None:
+        """Accept all or part of the payload of a message that was announced earlier."""
+        key = events.MessageKey(member.gid, member.rank, request.dst, request.n)
         message = self._sent.get(key)
-        inline = bool(given.flags & local.INLINE)
+        inline = bool(request.flags & local.INLINE)
         if message is None:
-            if given.n > member.messages.sent.get(given.dst, 0):
-                raise WireError(f"bytes of message {given.n} to rank {given.dst}, which was not sent")
-            if inline:  # over meanwhile: it counts as one that was given
+            if request.n > member.messages.sent.get(request.dst, 0):
+                raise WireError(
+                    f"Received a payload for message {request.n} to rank {request.dst}, "
+                    "which was not announced."
+                )
+            if inline:  # the message has already finished, but the sender counts it as an inline send
                 self._inline_over(member)
             return
-        if not message.ready < given.ready <= message.size:
-            raise WireError(f"{given.ready} of {message.size} bytes of a message ready after {message.ready}")
+        if not message.ready < request.ready <= message.size:
+            raise WireError(
+                f"A message of {message.size} bytes cannot have {request.ready} bytes ready after it had "
+                f"{message.ready}."
+            )
         if inline:
-            if given.ready != message.size or message.ready >= 0:
-                raise WireError(f"{given.ready} bytes inline for a message of {message.size}")
+            if request.ready != message.size or message.ready >= 0:
+                raise WireError(
+                    f"Unexpected inline payload of {request.ready} bytes for a {message.size}-byte message."
+                )
             message.inline = True
             member.messages.unasked += not message.asked
-            self.driver.messages.put(key, given.payload)
+            self.driver.messages.put(key, request.payload)
         elif message.extent is None:
             arena = self.ranks.arena
-            view = arena.view(given.seg, given.off, message.size, member.conn.owner)
-            message.extent = arena.pin(given.seg, given.off)
+            view = arena.view(request.seg, request.off, message.size, member.conn.owner)
+            message.extent = arena.pin(request.seg, request.off)
             self.driver.messages.put(key, view)
-        message.ready = given.ready
-        self.driver.feed(events.MessageReady(key, given.ready))
+        message.ready = request.ready
+        self.driver.feed(events.MessageReady(key, request.ready))
 
     def _receive(self, member: GroupMembership, receive: local.ReceiveMessage) -> None:
         gid = member.gid
@@ -114,10 +136,12 @@ class MessageServer:
         src = events.ANY_RANK if receive.src == local.ANY else receive.src
         self._check_rank(member, src)
         if n != counts.received + 1:
-            raise WireError(f"receive {n} after receive {counts.received}: they are numbered one by one")
+            raise WireError(
+                f"Receive {n} follows receive {counts.received}, but receives must be numbered consecutively."
+            )
         group = self.core.groups.get(gid)
         if group is not None and group.messages.queues[rank].waiting >= limits.MESSAGE_WINDOW:
-            raise WireError(f"more than {limits.MESSAGE_WINDOW} receives wait in one group")
+            raise WireError(f"A rank has more than {limits.MESSAGE_WINDOW} pending receives in one group.")
         counts.received = n
         dtype = dtype_of(receive.dtype).name
         self.driver.feed(events.ReceivePosted(gid, rank, n, src, receive.tag, dtype, receive.size))
@@ -164,26 +188,27 @@ class MessageServer:
             member.messages.unasked -= not message.asked
             self._inline_over(member)
         else:
-            # It may be closing its end just now: then it does not matter that it does not hear.
+            # The rank may be closing its connection right now, in which case a failed send does not matter.
             member.conn.send(local.encode_message_done(member.handle, key.n, key.dst))
 
     def _inline_over(self, member: GroupMembership) -> None:
+        """Count a finished inline message, and send a cumulative ack after each full batch."""
         counts = member.messages
         counts.over += 1
         if counts.over - counts.told >= SAY_OVER:
             counts.told = counts.over
             member.conn.send(local.encode_message_done(member.handle, counts.over, local.ANY))
 
-    def _fail(self, about: effects.FailReceive | effects.FailMessage) -> None:
-        if isinstance(about, effects.FailReceive):
-            gid = about.gid
-            rank = about.rank
-            n = about.n
+    def _fail(self, effect: effects.FailReceive | effects.FailMessage) -> None:
+        if isinstance(effect, effects.FailReceive):
+            gid = effect.gid
+            rank = effect.rank
+            n = effect.n
             dst = -1
         else:
-            gid, rank, dst, n = about.key
+            gid, rank, dst, n = effect.key
         member = self.ranks.members.get((gid, rank))
         if member is not None:
-            text = limits.clip(about.text, limits.EXPLAIN_CHARS)
-            failed = local.MessageFailed(handle=member.handle, n=n, dst=dst, code=about.code, text=text)
+            text = limits.clip(effect.text, limits.EXPLAIN_CHARS)
+            failed = local.MessageFailed(handle=member.handle, n=n, dst=dst, code=effect.code, text=text)
             self.ranks.tell(member.conn, failed)

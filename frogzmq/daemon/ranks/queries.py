@@ -9,7 +9,7 @@ from frogzmq.wire.messages import ParticipantState
 
 
 class QueryServer:
-    """Registers its handlers with the rank server. No query changes any state."""
+    """Registers the query handlers with the rank server. Queries never change any state."""
 
     def __init__(self, ranks: RankServer) -> None:
         self._ranks = ranks

@@ -1,8 +1,9 @@
-"""The machine-local socket, where this machine's ranks talk to their peer.
+"""The server for the local socket, through which this machine's ranks talk to their peer.
 
-It is an AF_UNIX SOCK_SEQPACKET socket, for commands as well. A connection that closes without a goodbye is a
-process that died: its ranks leave their groups at once, and its leases are taken back when no op uses their
-bytes any more. Whoever sends garbage is told so, counted and disconnected; nobody else notices.
+The socket is an ``AF_UNIX`` ``SOCK_SEQPACKET`` socket, and command-line tools use it too. If a connection
+closes without ``LocalBye``, its process has died. Its ranks then leave their groups immediately, and its
+arena leases are reclaimed once no op uses them. A process that sends invalid data receives an error and is
+counted and disconnected, without affecting other connections.
 """
 
 from __future__ import annotations
@@ -39,85 +40,94 @@ if TYPE_CHECKING:  # needs numpy
 
 log = logging.getLogger("frogzmq.ranks")
 
-MAX_OUTBOX_BYTES = 32 << 20  # a process that lets this much pile up does not read: it is disconnected
+MAX_OUTBOX_BYTES = 32 << 20  # a process with a larger backlog is not reading, and is disconnected
 MEMBER_BYTES = 2 * limits.WINDOW * (limits.INLINE_BYTES + 64)
-"""What a rank may have coming in each of its groups while it computes and reads nothing."""
+"""Additional backlog allowed for each group, because a rank does not read its socket while it computes."""
 MAX_CONNECTIONS = 1024
-SPARE = 64  # descriptors that callers leave free for links to other machines, and files that are looked at
-GREETING_S = 0.05  # a caller that is refused has so long for its first word: told before, it would not listen
-SHUT_S = 1.0  # without a descriptor to refuse callers with, nobody is listened to for so long
-TELL_S = 60.0  # how often the log is told
-MAX_ENDED = 4096  # ended processes remembered, latest last; a number that comes again is forgotten
-_SEND = int(socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)  # worked out once: that costs a quarter of a call
-_ALIKE = frozenset((OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.BARRIER))  # all ranks give as many bytes
+SPARE = 64  # file descriptors kept free for connections to other machines and for reading files
+# How long to wait for the first datagram of a process that is being refused. It would not read an error that
+# was sent earlier.
+GREETING_S = 0.05
+SHUT_S = 1.0  # how long to stop accepting if there is not even a file descriptor to refuse a process with
+TELL_S = 60.0  # minimum time between two warnings about refused processes
+MAX_ENDED = 4096  # the oldest entries are evicted first, and an entry is dropped if its pid is reused
+_SEND = int(socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)  # combining the flags costs a quarter of a send call
+# Kinds in which all ranks contribute the same number of bytes.
+_ALIKE = frozenset((OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.BARRIER))
 
 
 @dataclass(slots=True)
 class MessageCounts:
-    sent: dict[int, int] = field(default_factory=dict)  # messages to each rank
-    received: int = 0
-    open: int = 0  # messages sent that are not over
-    unasked: int = 0  # small ones of these that were given unasked
-    over: int = 0  # small messages that are over, and how many of them the rank was told of
-    told: int = 0
+    """Counters for the numbering and flow control of one rank's point-to-point messages in one group."""
+
+    sent: dict[int, int] = field(default_factory=dict)  # by destination rank
+    received: int = 0  # receives posted
+    open: int = 0  # sends that have not finished
+    unasked: int = 0  # unfinished inline sends that were submitted before the receiver requested them
+    over: int = 0  # inline sends that have finished
+    told: int = 0  # finished inline sends that have been acked to the rank
 
 
 @dataclass(slots=True, eq=False)
 class GroupMembership:
+    """The state of one local rank in one group."""
+
     conn: RankConnection
-    handle: int  # its connection's name for it
+    handle: int  # the number that identifies the group on this connection
     gid: GroupId
     rank: int
     size: int  # ranks in the group
-    spread: bool = False  # over several machines
-    last: int = 0  # number of the last op that it called
-    joined: bool = False
-    buffer: SharedBuffer | None = None  # where ranks do ops without the peer, if all of the group live here
+    spread: bool = False
+    last: int = 0  # the last op that the rank posted
+    joined: bool = False  # the rank has been notified that the group has formed
+    buffer: SharedBuffer | None = None  # for the intranode fast path, if all ranks are on this machine
     in_flight: int = 0
-    partial: dict[int, int] = field(default_factory=dict)  # ops only begun to be written, with their size
+    partial: dict[int, int] = field(default_factory=dict)  # by op: the size of an input still being written
     messages: MessageCounts = field(default_factory=MessageCounts)  # see ``daemon.ranks.messages``
 
 
 class RankConnection:
-    """A local process: its datagrams in, a bounded outbox out, what it holds here."""
+    """The connection to one local process, with its bounded send queue, group memberships and leases."""
 
-    def __init__(self, number: int, sock: socket.socket, epoll: select.epoll) -> None:
-        self.id = ConnId(number)
+    def __init__(self, conn_id: int, sock: socket.socket, epoll: select.epoll) -> None:
+        self.id = ConnId(conn_id)
         self.sock = sock
         self.fd = sock.fileno()
         self._epoll = epoll
         self.pid, self.uid = credentials(sock)
-        self.owner = f"connection {number} of process {self.pid}"
+        self.owner = f"connection {conn_id} of process {self.pid}"
         self.greeted = self.is_rank = self.open = False
-        self.software: dict[str, str] = {}  # releases that it runs, by name
-        self.stepped: tuple[local.Stepped, float] | None = None  # what it said last of that, and when
-        self.said_pid = 0  # how the process calls itself (in its own pid namespace, if it has one)
+        self.software: dict[str, str] = {}  # the process's versions of frogzmq, torch and Python
+        self.stepped: tuple[local.Stepped, float] | None = None  # (latest progress report, arrival time)
+        self.said_pid = 0  # differs from `pid` if the process is in another pid namespace
         self.members: dict[int, GroupMembership] = {}
         self.leases: dict[tuple[int, int], Extent] = {}
-        self.former: set[int] = set()  # handles of groups that were left: what is still said there is ignored
+        self.former: set[int] = set()  # late requests for these groups are ignored
         self.assembler = Assembler(local.FROM_RANK)
         self.outbox: deque[bytes] = deque()
         self._outbox_bytes = 0
         self._writing = False
         sock.setblocking(False)
         epoll.register(self.fd, select.EPOLLIN)
-        # The process itself is watched too: a child that it forked holds the socket open after its death.
+        # Also watch the process itself, because a forked child keeps the socket open after the parent dies.
         try:
             self.pidfd = os.pidfd_open(self.pid)
             epoll.register(self.pidfd, select.EPOLLIN)
-        except (OSError, AttributeError):  # another pid namespace, or an old kernel: the socket's end must do
+        except (OSError, AttributeError):  # another pid namespace or an old kernel, so rely on end of file
             self.pidfd = -1
         self.open = True
 
     def receive(self) -> bytes | None:
-        """The next datagram; None if there is none now, empty if the other end is gone."""
+        """Return the next datagram, None if none is available, or empty bytes at end of file."""
         for _ in range(2):
             try:
                 return self.sock.recv(limits.DATAGRAM_BYTES + 1)
             except BlockingIOError:
                 return None
             except ConnectionResetError:
-                continue  # it closed before it had read all: said once, ahead of what it sent (a goodbye?)
+                # The process closed the socket with unread data. The kernel reports this once, ahead of the
+                # datagrams that the process had sent, which may include its `LocalBye`.
+                continue
             except OSError:
                 break
         return b""
@@ -128,7 +138,7 @@ class RankConnection:
         return bool(poller.poll(0))
 
     def send(self, datagram: bytes) -> bool:
-        """Send now, or queue where the other end is slow; ``False``: it does not read at all."""
+        """Send a datagram, or queue it if the socket is full. Return False if the process is not reading."""
         if not self.open:
             return True
         if not self.outbox:
@@ -138,7 +148,7 @@ class RankConnection:
             except BlockingIOError:
                 pass
             except ConnectionError:
-                return True  # it has just ended: its end of file arrives by the other direction
+                return True  # the process has just exited, which `receive` will report as end of file
             except OSError:
                 return False
         if self._outbox_bytes + len(datagram) > MAX_OUTBOX_BYTES + len(self.members) * MEMBER_BYTES:
@@ -175,7 +185,8 @@ class RankConnection:
             if self.pidfd >= 0:
                 self._epoll.unregister(self.pidfd)
                 os.close(self.pidfd)
-            # Closing over unread datagrams would reset the other end, which then never reads our last words.
+            # Drain the socket first. Closing it with unread datagrams would reset the connection, and the
+            # process would never read the last messages sent to it.
             with suppress(OSError):
                 self.sock.shutdown(socket.SHUT_RD)
                 while self.sock.recv(1):
@@ -185,22 +196,26 @@ class RankConnection:
 
 
 class DeadBeforeJoining:
-    """Members of a forming group that will never join, because their process has ended.
+    """Detects members of a forming group that will never join because their process has exited.
 
-    A process publishes its ranks only after it has connected to its machine's peer. So one that is listed in
-    a group, has been connected and is not any more is dead, though it never joined.
+    A process publishes its ranks only after it has connected to its machine's peer. So if a process is listed
+    in a group and its connection has closed, it has died, even though it never joined.
     """
 
     def __init__(self) -> None:
-        self._ended: dict[int, str] = {}
+        self._ended: dict[int, str] = {}  # by pid: why the process exited
+        # by pid: each (group, rank) it has yet to join
         self._awaited: dict[int, set[tuple[GroupId, int]]] = {}
 
     def came(self, pid: int) -> None:
-        """A process said hello: whoever had its number before is forgotten."""
+        """Record that a process has connected, and forget any earlier process with the same pid."""
         self._ended.pop(pid, None)
 
     def awaits(self, gid: GroupId, members: Iterable[tuple[int, int]]) -> list[tuple[int, str]]:
-        """A group lists (rank, process) on this machine that have not joined: which never will, and why."""
+        """Register the local ``(rank, pid)`` members of a group that have not joined yet.
+
+        Return ``(rank, reason)`` for each one whose process has already exited.
+        """
         dead = []
         for rank, pid in members:
             if pid in self._ended:
@@ -216,7 +231,7 @@ class DeadBeforeJoining:
             self._awaited.pop(pid, None)
 
     def ended(self, pid: int, reason: str) -> list[tuple[GroupId, int]]:
-        """Which (group, rank) are to be given up."""
+        """Record that a process has exited, and return each ``(group, rank)`` that it will never join."""
         if len(self._ended) >= MAX_ENDED:
             del self._ended[next(iter(self._ended))]
         self._ended[pid] = reason
@@ -225,7 +240,10 @@ class DeadBeforeJoining:
 
 @lru_cache(maxsize=256)
 def _known(encoded: bytes) -> Descriptor:
-    """The descriptor, if its cell is supported; training repeats a handful of them."""
+    """Decode a descriptor and check that its kind, reduce op and dtype are supported.
+
+    The result is cached, because training repeats a handful of descriptors.
+    """
     descriptor = decode_descriptor(encoded)
     text = refusal(descriptor.kind, descriptor.reduce, dtype_of(descriptor.dtype))
     if text is not None:
@@ -234,7 +252,8 @@ def _known(encoded: bytes) -> Descriptor:
 
 
 def _listener(path: Path) -> socket.socket:
-    path.unlink(missing_ok=True)  # left by a peer that was killed: the lock says that none lives
+    # left by a killed peer; holding the lock proves that no other one is running
+    path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         listener.bind(os.fspath(path))
@@ -242,13 +261,17 @@ def _listener(path: Path) -> socket.socket:
         listener.listen(128)
     except OSError as error:
         listener.close()
-        raise ConfigError(f"cannot listen on {path}: {error.strerror}") from None
+        raise ConfigError(f"Cannot listen on {path}: {error.strerror}.") from None
     listener.setblocking(False)
     return listener
 
 
 class RankServer:
-    """All connections of local processes. ``FrogError`` from the constructor: the socket cannot be made."""
+    """Accepts and serves the connections of all local processes.
+
+    Raises:
+        ConfigError: The socket cannot be created.
+    """
 
     def __init__(
         self, driver: Driver, path: Path, arena: Arena, epoll: select.epoll, ephemeral: bool
@@ -258,27 +281,31 @@ class RankServer:
         self.arena = arena
         self.ephemeral = ephemeral
         self.buffers = SharedBuffers(driver, arena)
-        self.on_places: Callable[[list[str]], None]  # told where a process says that machines of its job are
-        self.on_lost: Callable[[int, str], None] = lambda pid, reason: None  # a rank has died
-        self.conns: dict[int, RankConnection] = {}
+        # Called with the endpoints at which a process expects other machines of its job.
+        self.on_places: Callable[[list[str]], None]
+        self.on_lost: Callable[[int, str], None] = lambda pid, reason: None  # called when a rank has died
+        self.conns: dict[int, RankConnection] = {}  # by socket file descriptor
         self._pids: dict[int, RankConnection] = {}
-        self._in_jobs: dict[ConnId, RankConnection] = {}  # that take part in jobs or use their stores
+        self._in_jobs: dict[ConnId, RankConnection] = {}  # connections that joined a job or used its store
         self._dead = DeadBeforeJoining()
         self.members: dict[tuple[GroupId, int], GroupMembership] = {}
-        # (group, op, rank) whose contribution stands in a lease, which is pinned for it.
+        # By (group, op, rank): the leased arena range that holds the contribution and is pinned for the op.
         self._pinned: dict[tuple[GroupId, int, int], tuple[GroupMembership, Extent]] = {}
         self.closing = False
-        """The peer has decided to end. From then on nobody is greeted: who has been may count on it, and has
-        told the other ranks; who has not looks for a peer again, and finds the next one."""
-        self.ever = self.living = 0  # connections of ranks (not of commands): in all, and open now
-        self.deadline = math.inf  # when to listen again: see ``run``
-        self._spare = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)  # given up while a caller is refused
+        """Whether the peer has decided to exit. It then completes no more handshakes, because a rank that has
+        completed one relies on this peer and publishes its address. A rank whose handshake is cut off looks
+        for a peer again and finds the next one."""
+        self.ever = self.living = 0  # connections of command-line tools are not counted
+        self.deadline = math.inf  # when `run` resumes accepting connections
+        # Closed temporarily to free a file descriptor with which a connection can be accepted and refused.
+        self._spare = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
         self._next = 0
         self._told_at = -math.inf
         self._epoll = epoll
-        self.failure = ""  # why the peer is stopping, if that is an error
+        self.failure = ""  # the error that is stopping the peer, if any
         self._bind(path)
-        self.requests: dict[type, Callable[[RankConnection, Any], None]] = {  # others enter theirs
+        # Handlers by request type. Other components add their own.
+        self.requests: dict[type, Callable[[RankConnection, Any], None]] = {
             local.LocalHello: self._hello,
             local.LocalJoin: self._join,
             local.LocalBye: lambda conn, bye: self._drop(conn, bye.clean, bye.reason),
@@ -290,15 +317,17 @@ class RankServer:
             if issubclass(kind, local.JobJson) and number in local.FROM_RANK:
                 self.requests[kind] = self._job
         feed = driver.feed
-        # What a rank says in one of its groups.
+        # Handlers for requests that refer to one of a rank's groups.
         self.rank_requests: dict[type, Callable[[GroupMembership, Any], None]] = {
             local.Post: self._post,
             local.Ready: self._ready,
-            local.Consumed: lambda rank, said: feed(events.RankConsumed(rank.gid, rank.rank, said.seq)),
-            local.Got: lambda rank, said: feed(events.RankGot(rank.gid, rank.rank, said.seq, said.root)),
-            local.Met: lambda rank, said: self.buffers.gather(rank.gid, said.seq),
+            local.Consumed: lambda rank, request: feed(events.RankConsumed(rank.gid, rank.rank, request.seq)),
+            local.Got: lambda rank, request: feed(
+                events.RankGot(rank.gid, rank.rank, request.seq, request.root)
+            ),
+            local.Met: lambda rank, request: self.buffers.gather(rank.gid, request.seq),
             local.Explain: self._explain,
-            local.Leave: lambda rank, said: self._left(rank, said.clean, said.reason),
+            local.Leave: lambda rank, request: self._left(rank, request.clean, request.reason),
         }
         driver.effects |= {
             effects.TellJoined: self._tell_joined,
@@ -316,10 +345,10 @@ class RankServer:
 
     def listen(self, path: Path) -> None:
         """Accept connections at ``path`` instead of the current socket. Open connections are kept."""
-        former = self.listener
+        old_listener = self.listener
         self._bind(path)
-        self._epoll.unregister(former)
-        former.close()
+        self._epoll.unregister(old_listener)
+        old_listener.close()
 
     @property
     def is_idle(self) -> bool:
@@ -335,41 +364,44 @@ class RankServer:
             return False
 
     def accept(self, now: float) -> None:
-        """Take in whoever has connected, while there are descriptors for them."""
+        """Accept the pending connections, or refuse one if the peer is running out of file descriptors."""
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         try:
-            lowest = os.dup(self.fd)
-            os.close(lowest)
+            lowest_free_fd = os.dup(self.fd)
+            os.close(lowest_free_fd)
         except OSError:
-            lowest = limit
-        if lowest >= limit - min(SPARE, limit // 4):
+            lowest_free_fd = limit
+        if lowest_free_fd >= limit - min(SPARE, limit // 4):
             self._refuse(limit, now)
             return
         while True:
             try:
                 sock, _ = self.listener.accept()
-            except OSError:  # none left; or no descriptors, which the next call meets again
+            except OSError:  # no connection is pending, or no descriptor is free, which the next call handles
                 return
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
             self._next += 1
             conn = RankConnection(self._next, sock, self._epoll)
             if conn.uid not in (os.getuid(), 0) or len(self.conns) >= MAX_CONNECTIONS:
                 self.stats.strangers += 1
-                log.warning("refused process %d of user %d on %s", conn.pid, conn.uid, self.path)
+                log.warning(
+                    "Refused a connection from process %d of user %d on %s.", conn.pid, conn.uid, self.path
+                )
                 conn.close()
                 continue
             self.conns[conn.fd] = conn
             self._pids[conn.pidfd] = conn
 
     def _refuse(self, limit: int, now: float) -> None:
+        """Accept one connection only to send it an error about the open-file limit."""
         text = (
-            f"the peer of machine {self.core.me.name} takes no more processes: nearly all of the {limit} "
-            "files are open that it may have. End some, or raise the limit where the peer is started "
-            "(ulimit -n, or LimitNOFILE= of its systemd unit)"
+            f"The peer on {self.core.me.name} cannot accept more processes, because it is close to its limit "
+            f"of {limit} open files. Stop some processes, or raise the limit for the peer (ulimit -n, or "
+            "LimitNOFILE= in its systemd unit)."
         )
         if now - self._told_at >= TELL_S:
             self._told_at = now
-            log.warning("refused a process: %s", text)
+            log.warning("Refused a connection. %s", text)
         if self._spare >= 0:
             os.close(self._spare)
         try:
@@ -380,28 +412,29 @@ class RankServer:
                     sock.recv(limits.DATAGRAM_BYTES)
                 for datagram in local.encode_json(local.Error(code="PeerUnreachable", text=text, req=0)):
                     sock.send(datagram)
-        except BlockingIOError:  # it has gone again
+        except BlockingIOError:  # the process has already disconnected
             pass
         except OSError:
             self.deadline = now + SHUT_S
             self._epoll.modify(self.fd, 0)
         try:
             self._spare = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
-        except OSError:  # somebody was faster
+        except OSError:  # another thread took the free descriptor
             self._spare = -1
 
     def run(self, now: float) -> None:
+        """Resume accepting connections after ``_refuse`` paused it. The loop calls this at ``deadline``."""
         self.deadline = math.inf
         self._epoll.modify(self.fd, select.EPOLLIN)
 
     def ready(self, fd: int, mask: int) -> bool:
-        """Serve the connection on ``fd``, or note the end of its process; ``False`` if it is none of ours."""
+        """Handle an epoll event for a connection or a process exit. Return False if ``fd`` is unknown."""
         conn = self.conns.get(fd) or self._pids.get(fd)
         if conn is None:
             return False
         try:
             if fd == conn.pidfd:
-                self._read(conn)  # what it said before counts
+                self._read(conn)  # first process the datagrams that it sent before it exited
                 if conn.open and not conn.pending():
                     self._gone(conn)
                 return True
@@ -409,14 +442,14 @@ class RankServer:
                 conn.flush()
             if mask & ~select.EPOLLOUT:
                 self._read(conn)
-        except Exception as error:  # a bug of ours: it is disconnected, and hears why
+        except Exception as error:  # an internal error: disconnect this process and send it the reason
             self.stats.internal_errors += 1
-            what = f"the connection of process {conn.pid}"
-            self.driver.carry_out([effects.Fault(what, error, (conn.id,))])
+            context = f"the connection of process {conn.pid}"
+            self.driver.carry_out([effects.Fault(context, error, (conn.id,))])
         return True
 
     def _read(self, conn: RankConnection) -> None:
-        # One datagram a turn: epoll says at once whether there is another, which is cheaper than to ask.
+        # Read one datagram per event. epoll reports any further one, which is cheaper than an extra recv.
         datagram = conn.receive()
         if not datagram:
             if datagram is not None:
@@ -428,7 +461,7 @@ class RankServer:
                 return
             kind = type(message)
             if not conn.greeted and kind is not local.LocalHello:
-                raise WireError(f"{kind.__name__} before Hello")
+                raise WireError(f"Received {kind.__name__} before the handshake (LocalHello).")
             if kind in self.rank_requests:
                 self._rank_says(conn, message)
             else:
@@ -436,43 +469,45 @@ class RankServer:
         except FrogError as error:
             self.reject(conn, error)
 
-    def _rank_says(self, conn: RankConnection, said: Any) -> None:
-        member = conn.members.get(said.handle)
+    def _rank_says(self, conn: RankConnection, request: Any) -> None:
+        member = conn.members.get(request.handle)
         if member is not None:
-            self.rank_requests[type(said)](member, said)
-        elif said.handle not in conn.former:
-            raise WireError(f"handle {said.handle} names no group on this connection")
-        # Else it has just left, and another of its threads had not heard of it.
-        elif isinstance(said, local.Post) and not said.flags:
-            conn.send(local.encode_freed(said.handle, said.seq))
-        elif isinstance(said, local.Explain):
-            text = "this rank has left"
-            conn.send_json(local.Explained(handle=said.handle, seq=said.seq, text=text, past=True))
+            self.rank_requests[type(request)](member, request)
+        elif request.handle not in conn.former:
+            raise WireError(f"Handle {request.handle} does not refer to a group on this connection.")
+        # Otherwise the rank has just left the group, and another of its threads did not know that yet.
+        elif isinstance(request, local.Post) and not request.flags:
+            conn.send(local.encode_freed(request.handle, request.seq))
+        elif isinstance(request, local.Explain):
+            text = "this rank has left the group"
+            conn.send_json(local.Explained(handle=request.handle, seq=request.seq, text=text, past=True))
 
     def reject(self, conn: RankConnection, error: FrogError) -> None:
+        """Send ``error`` to a process and disconnect it."""
         if isinstance(error, WireError):
             self.stats.rejected_frames += 1
-        log.warning("disconnected process %d: %s", conn.pid, error)
-        if isinstance(error, VersionMismatch):  # as it is seen from there
+        log.warning("Disconnected process %d: %s", conn.pid, error)
+        if isinstance(error, VersionMismatch):  # restate it from the process's point of view
             error = VersionMismatch(error.theirs, error.ours, "this machine's peer")
         text = limits.clip(str(error), limits.EXPLAIN_CHARS)
         conn.send_json(local.Error(code=type(error).__name__, text=text, req=0))
         self._drop(conn, False, f"its peer disconnected it: {error}")
 
     def disconnect(self, fault: effects.Fault) -> None:
-        """End the connections that a bug of ours has to do with; they hear of it."""
-        what = f"{type(fault.error).__name__}: {fault.error}"
-        text = limits.clip(f"internal error of this machine's peer, see its peer.log: {what}")
+        """Close the connections that an internal error affects, after reporting the error to them."""
+        summary = f"{type(fault.error).__name__}: {fault.error}"
+        text = limits.clip(f"Internal error in this machine's peer (see its peer.log for details): {summary}")
         for conn in [conn for conn in self.conns.values() if conn.id in fault.conns]:
             for member in conn.members.values():
                 self.fail(member, 0, "InternalError", text)
             self.reject(conn, InternalError(text))
 
     def _gone(self, conn: RankConnection) -> None:
-        where = f"process {conn.pid} on {self.core.me.name}"
-        self._drop(conn, False, f"{where} ended without saying goodbye (killed or crashed)")
+        process = f"process {conn.pid} on {self.core.me.name}"
+        self._drop(conn, False, f"{process} exited unexpectedly (killed or crashed)")
 
     def _drop(self, conn: RankConnection, clean: bool, reason: str) -> None:
+        """Close a connection, remove its process from all jobs and groups, and reclaim its leases."""
         if self.conns.pop(conn.fd, None) is None:
             return
         self._pids.pop(conn.pidfd, None)
@@ -495,19 +530,21 @@ class RankServer:
         member.conn.former.add(member.handle)
         self.members.pop((member.gid, member.rank), None)
         try:
-            called = self.buffers.retire(member.gid, member.rank)
+            last_intranode_seq = self.buffers.retire(member.gid, member.rank)
         except Exception as error:
-            called = 0
+            last_intranode_seq = 0
             self.driver.fault(member, error)
-        self.driver.feed(events.RankLeft(member.gid, member.rank, clean, limits.clip(reason), called))
+        self.driver.feed(
+            events.RankLeft(member.gid, member.rank, clean, limits.clip(reason), last_intranode_seq)
+        )
 
-    # ------------------------------------------------------------- coming and going
+    # ------------------------------------------------------------- handshake and joining
     def _hello(self, conn: RankConnection, message: local.LocalHello) -> None:
         if conn.greeted:
-            raise WireError("second Hello")
+            raise WireError("Received a second handshake (LocalHello) on the same connection.")
         if self.closing:
             self._refuse_if_failed(conn)
-            self._drop(conn, False, "it came when its peer had decided to end")
+            self._drop(conn, False, "it connected while its peer was shutting down")
             return
         conn.greeted = True
         conn.said_pid = message.pid
@@ -527,7 +564,7 @@ class RankServer:
             self.driver.expect()
 
     def _stays(self, conn: RankConnection) -> None:
-        """Count a connection as a rank's: an ephemeral peer does not end before it."""
+        """Count a connection as a rank, which keeps an ephemeral peer running until it closes."""
         if not conn.is_rank:
             conn.is_rank = True
             self.ever += 1
@@ -537,28 +574,31 @@ class RankServer:
         gid = GroupId(bytes.fromhex(message.gid))
         me = self.core.me
         if message.handle in conn.members or message.handle in conn.former or message.rank >= message.size:
-            raise WireError(f"handle {message.handle} is in use, or rank {message.rank} is not in the group")
+            raise WireError(
+                f"Cannot join the group: handle {message.handle} was already used, or rank {message.rank} is "
+                "out of range."
+            )
         if (gid, message.rank) in self.members:
             other = self.members[gid, message.rank].conn.pid
-            text = f"rank {message.rank} of group {message.name!r} is already taken by process {other}"
+            text = f"Rank {message.rank} of group {message.name!r} is already taken by process {other}."
             conn.send_json(local.Failed(handle=message.handle, seq=0, code="DuplicateIdentity", text=text))
-            conn.former.add(message.handle)  # its Leave follows, and must not end its other groups
+            conn.former.add(message.handle)  # the `Leave` that follows must not disconnect the process
             return
         self._stays(conn)
-        spread = len({each.who.peer for each in message.members}) > 1
-        member = GroupMembership(conn, message.handle, gid, message.rank, message.size, spread)
+        spans_machines = len({entry.who.peer for entry in message.members}) > 1
+        member = GroupMembership(conn, message.handle, gid, message.rank, message.size, spans_machines)
         conn.members[message.handle] = self.members[gid, message.rank] = member
         group = message.group()
-        # A local rank speaks for the machines of its job.
+        # A local rank is trusted to authorize the machines of its job.
         self.driver.carry_out([effects.AuthoriseKey(other.who.key) for other in group.members])
         self.driver.feed(events.RankJoined(conn.id, group))
         self._dead.joined(gid, message.rank, conn.said_pid)
         missing = [m for m in group.members if m.who.peer == me.peer and (gid, m.rank) not in self.members]
-        here = ((m.rank, m.pid) for m in missing if m.who.instance == me.instance)
-        lost = self._dead.awaits(gid, here)
-        # One peer lives in a runtime folder at a time, and its ranks cannot change over to the next.
-        former = f"its process had found an earlier peer of {me.name}, which has ended"
-        lost += [(m.rank, former) for m in missing if m.who.instance != me.instance]
+        expected = ((m.rank, m.pid) for m in missing if m.who.instance == me.instance)
+        lost = self._dead.awaits(gid, expected)
+        # A runtime directory has one peer at a time, and ranks cannot move from one peer to its successor.
+        stale_reason = f"its process was connected to an earlier peer on {me.name}, which has exited"
+        lost += [(m.rank, stale_reason) for m in missing if m.who.instance != me.instance]
         for rank, reason in lost:
             self.driver.feed(events.RankLeft(gid, rank, False, limits.clip(reason)))
 
@@ -586,7 +626,7 @@ class RankServer:
     def _unlease(self, conn: RankConnection, message: local.Unlease) -> None:
         extent = conn.leases.pop((message.seg, message.off), None)
         if extent is None:
-            raise WireError(f"no lease begins at {message.off} of segment {message.seg}")
+            raise WireError(f"No lease starts at offset {message.off} of arena segment {message.seg}.")
         self.arena.release(extent)
 
     def _post(self, member: GroupMembership, post: local.Post) -> None:
@@ -599,7 +639,7 @@ class RankServer:
         member.in_flight += 1
         if not post.flags & (local.NODATA | local.INLINE):
             buf = self.arena.view(post.seg, post.off, post.nbytes, member.conn.owner)
-            # Pinned: what was handed over outlives the rank that gave it.
+            # Pin the contribution, so that it stays valid even if its rank dies.
             self._pinned[gid, seq, rank] = (member, self.arena.pin(post.seg, post.off))
             if post.ready < post.nbytes:
                 member.partial[seq] = post.nbytes
@@ -607,7 +647,7 @@ class RankServer:
             self.driver.feed(events.RankPosted(gid, rank, seq, descriptor, post.ready))
             return
         if post.flags & local.INLINE:
-            # Reducing may use the lowest rank's region as its output: a datagram's bytes are read-only.
+            # Copy the read-only datagram, because the reduction may write into the lowest rank's input.
             self.driver.plane.put_input(gid, seq, rank, bytearray(post.payload), leased=False)
         ready = post.ready if post.flags & local.INLINE else 0
         digest = digest_chunk(post.payload) if member.spread and ready <= limits.WHOLE_BYTES else None
@@ -616,31 +656,44 @@ class RankServer:
             self.buffers.gather(gid, seq)
 
     def _check_post(self, member: GroupMembership, post: local.Post, descriptor: Descriptor) -> None:
+        """Raise ``WireError`` if a ``Post`` is out of order, exceeds the window or has the wrong size."""
         if not member.joined:
-            raise WireError(f"op {post.seq} posted before the group was complete")
+            raise WireError(f"Operation {post.seq} was posted before the group had formed.")
         latest = member.last if member.buffer is None else max(member.last, member.buffer.latest(member.rank))
-        if not member.last < post.seq <= latest + 1:  # what is left out was done in the shared buffer
-            raise WireError(f"op {post.seq} posted after op {member.last}: ops are numbered one by one")
+        if not member.last < post.seq <= latest + 1:  # skipped numbers were completed on the fast path
+            raise WireError(
+                f"Operation {post.seq} was posted after operation {member.last}, but operations must be "
+                "numbered consecutively."
+            )
         if member.in_flight >= 2 * limits.WINDOW:
-            raise WireError(f"more than {2 * limits.WINDOW} ops in flight in one group")
+            raise WireError(f"A rank has more than {2 * limits.WINDOW} operations in flight in one group.")
         size = post.nbytes
-        given = descriptor.nbytes
+        expected_size = descriptor.nbytes
         if descriptor.kind not in _ALIKE:
-            # An op that the group cannot run: the core fails it, on all ranks.
-            unfit = descriptor.misfit(range(member.size))
-            given = size if unfit else descriptor.gives(member.rank, member.size)
+            # If the group cannot run this op, accept any size. The core then fails the op on all ranks.
+            misfit_reason = descriptor.misfit(range(member.size))
+            expected_size = size if misfit_reason else descriptor.gives(member.rank, member.size)
         if post.flags & local.NODATA:
-            if given > 0:
-                raise WireError(f"{descriptor.describe()} posted without data by rank {member.rank}")
+            if expected_size > 0:
+                raise WireError(f"Rank {member.rank} posted {descriptor.describe()} without its input.")
         elif not post.flags & local.INLINE and limits.goes_inline(size, len(post.descriptor)):
-            raise WireError(f"{size} bytes posted in the arena: up to {limits.INLINE_BYTES} go inline")
-        elif size != given:
-            raise WireError(f"{descriptor.describe()} has {given} bytes of rank {member.rank}, posted {size}")
+            raise WireError(
+                f"An input of {size} bytes was posted in the arena, but inputs of up to "
+                f"{limits.INLINE_BYTES} bytes must be sent inline."
+            )
+        elif size != expected_size:
+            raise WireError(
+                f"Rank {member.rank} posted {size} bytes for {descriptor.describe()}, "
+                f"but {expected_size} were expected."
+            )
 
     def _ready(self, member: GroupMembership, message: local.Ready) -> None:
         nbytes = member.partial.get(message.seq)
         if nbytes is None or message.ready > nbytes:
-            raise WireError(f"{message.ready} bytes ready of op {message.seq}, which waits for none or fewer")
+            raise WireError(
+                f"A rank reported {message.ready} bytes ready for operation {message.seq}, which expects "
+                "fewer bytes or none."
+            )
         if message.ready == nbytes:
             del member.partial[message.seq]
         self.driver.feed(events.RankReady(member.gid, member.rank, message.seq, message.ready))
@@ -652,7 +705,7 @@ class RankServer:
         past = self.core.past(gid, seq)
         member.conn.send_json(local.Explained(handle=member.handle, seq=seq, text=text, past=past))
 
-    # ---------------------------------------------------------------------- answers
+    # ---------------------------------------------------------------------- replies
     def send(self, member: GroupMembership, datagram: bytes) -> None:
         if not member.conn.send(datagram):
             self._stuck(member.conn)
@@ -664,8 +717,9 @@ class RankServer:
     def _stuck(self, conn: RankConnection) -> None:
         self.stats.drops += 1
         if conn.open:
-            log.warning("process %d does not read what it is sent: disconnected", conn.pid)
-            with suppress(OSError):  # not dropped: the loop handles its end of file, not in mid-effect
+            log.warning("Disconnecting process %d, because it is not reading its socket.", conn.pid)
+            # Only shut the socket down. The loop drops the connection at end of file, not during an effect.
+            with suppress(OSError):
                 conn.sock.shutdown(socket.SHUT_RDWR)
 
     def fail(self, member: GroupMembership, seq: int, code: str, text: str) -> None:
@@ -673,14 +727,15 @@ class RankServer:
         self.tell(member.conn, local.Failed(handle=member.handle, seq=seq, code=code, text=text))
 
     def deliver(self, effect: effects.Deliver) -> None:
+        """Notify a rank that more of an op's result is available. A small result is sent inline."""
         member = self.members.get((effect.gid, effect.rank))
         seq = effect.seq
-        upto = effect.upto
+        ready_bytes = effect.upto
         if member is None or (effect.final and self.buffers.through(effect.gid, seq, effect.rank)):
             return
         flags = local.FINAL if effect.final else 0
         member.in_flight -= effect.final
-        if upto < 0:
+        if ready_bytes < 0:
             datagram = local.encode_result(member.handle, seq, local.NODATA | local.FINAL, 0, 0, 0, 0)
         else:
             result = self.driver.plane.result(effect.gid, seq, effect.rank)
@@ -690,7 +745,7 @@ class RankServer:
                 flags |= local.MAPPED if result.runs else 0
                 runs = local.encode_runs(result.runs)
                 datagram = local.encode_result(
-                    member.handle, seq, flags, result.seg, result.off, upto, total, runs
+                    member.handle, seq, flags, result.seg, result.off, ready_bytes, total, runs
                 )
             elif effect.final:
                 flags |= local.INLINE
@@ -700,7 +755,7 @@ class RankServer:
         self.send(member, datagram)
 
     def freed(self, gid: GroupId, seq: int, ranks: Iterable[int]) -> None:
-        """An op does not use leases any more: tell the ranks, or let a dead one's bytes go."""
+        """Unpin the inputs that an op no longer needs, and notify the ranks that are still connected."""
         for rank in ranks:
             entry = self._pinned.pop((gid, seq, rank), None)
             if entry is not None:
@@ -737,14 +792,16 @@ class RankServer:
 
     def _fail(self, effect: effects.Fail) -> None:
         member = self.members.get((effect.gid, effect.rank))
-        log.warning("rank %d: ops from %d on fail: %s", effect.rank, effect.seq, effect.text)
+        log.warning(
+            "Failing the operations of rank %d from number %d on: %s", effect.rank, effect.seq, effect.text
+        )
         if member is not None:
             member.in_flight = 0
             self.fail(member, effect.seq, effect.code, effect.text)
 
-    # ----------------------------------------------------------------------- ending
+    # ----------------------------------------------------------------------- shutdown
     def announce_stop(self, reason: str) -> None:
-        """Tell every connected process why the peer is stopping."""
+        """Notify every connected process of the reason why the peer is stopping."""
         self.accept(self.driver.clock())
         for conn in self.conns.values():
             if conn.greeted:
@@ -753,7 +810,7 @@ class RankServer:
                 self._refuse_if_failed(conn)
 
     def _refuse_if_failed(self, conn: RankConnection) -> None:
-        """Without this, the process would start another peer, which would fail in the same way."""
+        """Send the peer's fatal error, if any, so that the process does not start a peer that fails again."""
         if self.failure:
             text = limits.clip(f"This machine's peer has stopped: {self.failure}", limits.EXPLAIN_CHARS)
             conn.send_json(local.Error(code="PeerUnreachable", text=text, req=0))
