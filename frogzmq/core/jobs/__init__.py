@@ -1,1 +1,1 @@
-"""Jobs: who takes part, how a round begins, and the keys that its processes share."""
+"""Jobs: their participants, the rendezvous that starts a round, and each round's key-value store."""

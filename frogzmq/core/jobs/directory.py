@@ -1,16 +1,17 @@
-"""The replicated table of job records: which processes of which machine take part in which job.
+"""The replicated table of job records, which lists each machine's processes in each job.
 
 There is one record per job and machine, and only that machine (the *owner*) writes it. The design is that of
 link-state records in IS-IS and OSPF:
 
 * **Versions** come from one counter per machine, so they keep growing when a record expires. The counter
   starts from the time at which the peer started.
-* **The owner refutes stale records.** If it receives a record of its own that it would not replace by
-  anti-entropy (from before a restart or a clock change, or one that it has already dropped), it raises its
-  counter above that version and publishes its current state.
-* **The remaining lifetime travels with the record** and shrinks at every hop, so passing a record on never
-  extends it. The owner refreshes records that are in use; its own never expire while they are.
-* **A record is removed when the failure detector declares its owner dead**, and rejected until it is back.
+* **The owner refutes stale records.** It may receive a record of its own that anti-entropy would not replace:
+  one from before a restart or a clock change, or one that it has already dropped. It then raises its counter
+  above that version and publishes its current state.
+* **The remaining lifetime is sent with the record** and decreases at every hop, so forwarding a record never
+  extends it. The owner refreshes its records while they are in use, so they do not expire.
+* **A record is removed when the failure detector declares its owner dead**, and is rejected until the owner
+  is alive again.
 """
 
 from __future__ import annotations
@@ -29,26 +30,28 @@ from frogzmq.wire.messages import Identity, JobRow, Participant, ParticipantStat
 
 ACTIVE_LIFETIME_S = float(limits.JOB_LIFETIME_S)
 FINISHED_LIFETIME_S = 60.0  # long enough to replace every copy of the job's earlier records
-REFRESHES = 3  # times per lifetime that the owner republishes a record that is in use
+REFRESHES = 3  # how many times per lifetime the owner republishes a record that is in use
 HOP_S = 1.0  # subtracted from the lifetime at each hop, as an upper estimate of the transit time
 EXPIRY_INTERVAL_S = 1.0  # records that expire within this time are removed together
 VERSIONS_PER_MS = 1000  # far more than a peer can publish, so a restarted peer begins above its old versions
 LAST_VERSION = (1 << 63) - 1
 LIVE = (ParticipantState.WAITING, ParticipantState.RUNNING, ParticipantState.MEMBER)
 
-RecordKey = tuple[str, PeerId]
+RecordKey = tuple[str, PeerId]  # (job name, owner)
 
 
 def is_active(row: JobRow) -> bool:
-    """Whether a process of the record's machine still takes part in the job."""
-    return any(one.state in LIVE for one in row.parties)
+    """Return whether any process on the record's machine is still in the job."""
+    return any(participant.state in LIVE for participant in row.parties)
 
 
 @dataclass(slots=True)
 class JobRecord:
+    """A stored job record, with its anti-entropy hash and its local timers."""
+
     row: JobRow
-    bucket: int
-    mark: int
+    bucket: int  # the anti-entropy bucket
+    mark: int  # this version's contribution to the bucket's digest
     received_at: float
     expires_at: float
     refresh_at: float = math.inf  # finite only for this machine's own records that are in use
@@ -59,23 +62,30 @@ class JobRecord:
         return min(self.expires_at, self.refresh_at)
 
     def aged(self, now: float) -> JobRow:
-        """The record with its lifetime and waiting times as of ``now``."""
+        """Return the record with its lifetime and waiting times adjusted to ``now``."""
         age_s = now - self.received_at
         lifetime_s = min(self.expires_at - now, ACTIVE_LIFETIME_S)
-        parties = [one.model_copy(update={"waited_s": one.waited_s + age_s}) for one in self.row.parties]
-        return self.row.model_copy(update={"lifetime_s": lifetime_s, "parties": parties})
+        participants = [
+            participant.model_copy(update={"waited_s": participant.waited_s + age_s})
+            for participant in self.row.parties
+        ]
+        return self.row.model_copy(update={"lifetime_s": lifetime_s, "parties": participants})
 
 
 class Merge(Enum):
-    """What a received record means for this machine."""
+    """The outcome of merging a received record."""
 
     IGNORED = auto()
     STORED = auto()
-    REFUTE = auto()  # it is a stale record of this machine: publish the job's current state
+    REFUTE = auto()  # a stale record of this machine, so the caller must publish the job's current state
 
 
 class JobDirectory(ReplicatedTable[JobRow]):
-    """This peer's replica. ``awaited(job, peer)``: whether a round here still waits for that machine."""
+    """This peer's replica of the job table.
+
+    ``is_awaited(job, peer)`` returns whether a local round still has a participant on that machine. Such a
+    record is kept even if it has expired or its owner is declared dead.
+    """
 
     TABLE = TableId.JOBS
 
@@ -85,7 +95,7 @@ class JobDirectory(ReplicatedTable[JobRow]):
         peers: PeerTable,
         members: MemberList,
         anti_entropy: AntiEntropy,
-        awaited: Callable[[str, PeerId], bool],
+        is_awaited: Callable[[str, PeerId], bool],
     ) -> None:
         self.me = me
         self.records: dict[RecordKey, JobRecord] = {}
@@ -97,35 +107,36 @@ class JobDirectory(ReplicatedTable[JobRow]):
         self._peers = peers
         self._members = members
         self._anti_entropy = anti_entropy
-        self._awaited = awaited
+        self._awaited = is_awaited
         self._by_job: dict[str, dict[PeerId, JobRecord]] = {}
         self._version = start_ms(me) * VERSIONS_PER_MS
         anti_entropy.add(self)
 
     # ------------------------------------------------------------------------ reading
     def known(self, job: str) -> dict[PeerId, JobRow]:
-        """All records of a job, including those of machines that cannot take part with this one."""
+        """Return all records of a job, including those of unreachable and excluded machines."""
         return {peer: record.row for peer, record in self._by_job.get(job, {}).items()}
 
     def get(self, job: str, peer: PeerId) -> JobRow | None:
-        """One machine's record; None if there is none, or if the link to that machine was lost."""
+        """Return one machine's record, or None if there is none or the link to that machine was lost."""
         record = self.records.get((job, peer))
         return record.row if record is not None and not record.link_lost else None
 
     def of(self, job: str) -> dict[PeerId, JobRow]:
-        """The records that count: this machine's, and those of others that are neither lost nor excluded."""
+        """Return this machine's record of a job, and those of machines that are neither lost nor excluded."""
         excluded = self.excluded(job).keys() - {self.me.peer}
         records = self._by_job.get(job, {}).items()
         return {peer: record.row for peer, record in records if not record.link_lost and peer not in excluded}
 
     def listed(self, job: str) -> list[tuple[Identity, Participant]]:
-        return [(row.who, one) for row in self.of(job).values() for one in row.parties]
+        """Return ``(machine, participant)`` for every participant in the job's eligible records."""
+        return [(row.who, participant) for row in self.of(job).values() for participant in row.parties]
 
     def excluded(self, job: str) -> dict[PeerId, Identity]:
-        """Machines that are kept out of a job, each with the machine that has denied it.
+        """Map each machine that is excluded from a job to the machine that has denied it.
 
-        A denial counts while the machine that made it takes part. If two machines deny each other, third
-        machines side with the lower peer id, so that all of them decide alike.
+        A denial applies while the machine that issued it is in the job. If two machines deny each other, the
+        other machines side with the lower peer id, so that they all reach the same decision.
         """
         records = self._by_job.get(job, {})
         excluded = {peer: self.me for peer in records if peer in self._peers.denied}
@@ -136,34 +147,34 @@ class JobDirectory(ReplicatedTable[JobRow]):
         return excluded
 
     def age_s(self, job: str, peer: PeerId, now: float) -> float:
-        """How long ago a record's waiting times were current."""
+        """Return the time since a record was received, which is the age of its waiting times."""
         return now - self.records[job, peer].received_at
 
     # ------------------------------------------------------------------------ writing
-    def publish(self, job: str, parties: list[Participant], now: float, *, in_use: bool) -> JobRow:
-        """Replace this machine's record of a job. ``in_use``: keep refreshing it."""
+    def publish(self, job: str, participants: list[Participant], now: float, *, in_use: bool) -> JobRow:
+        """Replace this machine's record of a job. If ``in_use`` is set, it is refreshed periodically."""
         self._version = min(self._version + 1, LAST_VERSION)
-        active = any(one.state in LIVE for one in parties)
+        active = any(participant.state in LIVE for participant in participants)
         lifetime_s = ACTIVE_LIFETIME_S if active else FINISHED_LIFETIME_S
         row = JobRow(
             job=job,
             who=self.me,
             version=self._version,
             lifetime_s=lifetime_s,
-            parties=parties,
+            parties=participants,
             denies=self._denied() if active else [],
         )
-        self._make_room(row, now)  # this machine's records are stored in any case
+        self._make_room(row, now)  # this machine's records are stored even if the table stays full
         self._store(row, now, refresh_at=now + lifetime_s / REFRESHES if in_use else math.inf)
         return row
 
     def _denied(self) -> list[PeerId]:
-        """Denied machines, the running ones first if there are more than a record can list."""
+        """Return the denied machines. If a record cannot list them all, live ones take priority."""
         ordered = sorted(self._peers.denied, key=lambda peer: (not self._is_alive(peer), peer))
         return ordered[: limits.JOB_DENIALS]
 
     def merge(self, row: JobRow, now: float) -> Merge:
-        """Take a record from another peer."""
+        """Merge a record received from another peer."""
         row = row.model_copy(update={"lifetime_s": row.lifetime_s - HOP_S})
         old = self.records.get((row.job, row.who.peer))
         if old is not None and row.version < old.row.version:
@@ -186,12 +197,13 @@ class JobDirectory(ReplicatedTable[JobRow]):
         old = self.records.get(key)
         if old is not None:
             self.digest.toggle(old.bucket, old.mark)
-        mark = hash_of(*key, row.version, row.who.instance)
-        record = JobRecord(row, bucket_for(*key), mark, now, now + row.lifetime_s, refresh_at)
+        record_hash = hash_of(*key, row.version, row.who.instance)
+        record = JobRecord(row, bucket_for(*key), record_hash, now, now + row.lifetime_s, refresh_at)
         self.records[key] = self._by_job.setdefault(row.job, {})[row.who.peer] = record
         self.digest.toggle(record.bucket, record.mark)
         self.deadline = min(self.deadline, record.due_at)
-        if old is None or _content(old.row) != _content(row):  # probes spread a mere refresh soon enough
+        # A refresh with unchanged content is not announced, because probes spread it soon enough.
+        if old is None or _content(old.row) != _content(row):
             self._anti_entropy.changed(now)
 
     def _remove(self, key: RecordKey) -> None:
@@ -202,7 +214,7 @@ class JobDirectory(ReplicatedTable[JobRow]):
             del self._by_job[key[0]]
 
     def _make_room(self, row: JobRow, now: float) -> bool:
-        """Whether ``row`` fits, after evicting a record that matters less if the table is full."""
+        """Return whether ``row`` fits, after evicting a lower-priority record if the table is full."""
         if len(self.records) < self.capacity or (row.job, row.who.peer) in self.records:
             return True
         candidates = [
@@ -214,15 +226,16 @@ class JobDirectory(ReplicatedTable[JobRow]):
         lowest, victim = min(candidates, default=(incoming, None))
         if victim is None or lowest >= incoming:
             victim = None
-            lost = row
+            discarded = row
         else:
-            lost = self.records[victim].row
+            discarded = self.records[victim].row
             self._remove(victim)
-        self.dropped += is_active(lost)
-        self.evicted += not is_active(lost)
+        self.dropped += is_active(discarded)
+        self.evicted += not is_active(discarded)
         return victim is not None
 
     def full_text(self) -> str:
+        """Return the warning to log when the table has overflowed."""
         text = (
             f"The job table of {self.me.name} is full ({self.capacity} records, one per job and machine). "
             f"So far, {self.evicted} records of finished jobs were evicted early"
@@ -235,25 +248,28 @@ class JobDirectory(ReplicatedTable[JobRow]):
         )
 
     def _priority(self, row: JobRow, expires_at: float) -> tuple[int, float]:
-        """Lowest: finished records, oldest first. Highest: the jobs in which this machine takes part."""
-        own = self.records.get((row.job, self.me.peer))
+        """Return the eviction sort key of a record. The lowest key is evicted first.
+
+        Finished records come first, oldest first. Records of jobs that this machine is in come last.
+        """
+        local_record = self.records.get((row.job, self.me.peer))
         if row.who.peer == self.me.peer and is_active(row):
             return 2, 0.0
-        if own is not None and own.refresh_at < math.inf:
+        if local_record is not None and local_record.refresh_at < math.inf:
             return 2, 0.0
         return (1, 0.0) if is_active(row) else (0, expires_at)
 
-    # ------------------------------------------------------------- owners, and time
+    # ------------------------------------------------------------- owner liveness and expiry
     def _is_alive(self, peer: PeerId) -> bool:
         return self._peers.is_up(peer) or (peer in self._members.records and not self._members.is_gone(peer))
 
     def link_down(self, peer: PeerId) -> None:
-        """Stop counting a machine's records. They are still replicated, because others may reach it."""
+        """Stop using a machine's records. They are still replicated, because other peers may reach it."""
         for (_, owner), record in self.records.items():
             record.link_lost |= owner == peer
 
     def link_up(self, who: Identity) -> None:
-        """Count a machine's records again, except those from before a restart, which it will refute."""
+        """Use a machine's records again, except for those from before a restart, which it will refute."""
         for (_, owner), record in self.records.items():
             if owner == who.peer:
                 record.link_lost = record.row.who.instance != who.instance
@@ -264,13 +280,13 @@ class JobDirectory(ReplicatedTable[JobRow]):
                 self._remove(key)
 
     def expire(self, now: float) -> list[str]:
-        """Remove expired records; return the jobs whose own record has to be published again."""
+        """Remove expired records, and return the jobs whose local record is due for a refresh."""
         refresh = []
         for key, record in list(self.records.items()):
             if now >= record.refresh_at:
                 refresh.append(key[0])
             elif now >= record.expires_at and self._awaited(*key):
-                # This process was paused. Keeping the record makes its owner confirm or refute it.
+                # This process was suspended. Keeping the record makes its owner confirm or refute it.
                 record.expires_at = now + FINISHED_LIFETIME_S
             elif now >= record.expires_at:
                 self._remove(key)
@@ -292,4 +308,12 @@ class JobDirectory(ReplicatedTable[JobRow]):
 
 
 def _content(row: JobRow) -> object:
-    return row.who, row.denies, [(one.id, one.state, one.round, one.closed) for one in row.parties]
+    """Return the parts of a record that a plain refresh does not change."""
+    return (
+        row.who,
+        row.denies,
+        [
+            (participant.id, participant.state, participant.round, participant.closed)
+            for participant in row.parties
+        ],
+    )

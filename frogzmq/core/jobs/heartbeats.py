@@ -1,7 +1,7 @@
-"""A peer's part in a team: it passes heartbeats on, and says when a member's process or machine is gone.
+"""The peer's role in a team: it relays heartbeats and reports when a member's process or machine is lost.
 
-What members make of them is their own affair (``frogzmq.team.membership``). Nothing is repeated or
-acknowledged here, as the next heartbeat says everything again.
+The members interpret the heartbeats themselves (see ``frogzmq.team.membership``). Nothing is retransmitted or
+acked here, because every heartbeat carries the member's full state.
 """
 
 from __future__ import annotations
@@ -22,95 +22,113 @@ SILENT_CHECKS = 4  # consecutive checks without a heartbeat after which a machin
 
 
 class HeartbeatRelay:
-    """``participants``: this machine's, as they change. ``measured``: this machine, with its uplink."""
+    """Relays heartbeats between the local team members and the other machines of their teams.
+
+    Args:
+        directory: The table of job records.
+        peers: The table of connected machines.
+        participants: A live view of this machine's participants.
+        measured_identity: Returns this machine's identity, including its measured uplink bandwidth.
+    """
 
     def __init__(
         self,
         directory: JobDirectory,
         peers: PeerTable,
         participants: Mapping[ConnId, LocalParticipant],
-        measured: Callable[[], Identity],
+        measured_identity: Callable[[], Identity],
     ) -> None:
         self._directory = directory
         self._peers = peers
         self._participants = participants
-        self._measured = measured
+        self._measured = measured_identity
         self._own: dict[ConnId, Heartbeat] = {}
         self._latest: dict[str, dict[str, tuple[local.TeamHeard, float]]] = {}
-        """By team and member, the least recent first; only of teams that have a member here."""
+        """(latest heartbeat, arrival time) by team and member, least recent first. Only teams with a local
+        member are tracked."""
         self.deadline = math.inf
         self._silent: dict[tuple[ConnId, PeerId], tuple[int, str]] = {}
-        """By local member and other machine: checks without a heartbeat, and the reason that was reported."""
+        """(checks without a heartbeat, reason last reported) by local member and remote machine."""
 
     def runs(self, job: str) -> bool:
-        """Whether a team of that name has a member anywhere."""
-        return any(one.state == ParticipantState.MEMBER for _, one in self._directory.listed(job))
+        """Return whether the team has a member on any machine."""
+        return any(
+            participant.state == ParticipantState.MEMBER for _, participant in self._directory.listed(job)
+        )
 
-    def said(self, one: LocalParticipant, beat: Heartbeat, now: float, out: list[Effect]) -> None:
-        self._own[one.conn] = beat
+    def said(self, participant: LocalParticipant, beat: Heartbeat, now: float, out: list[Effect]) -> None:
+        """Broadcast a local member's heartbeat to its team."""
+        self._own[participant.conn] = beat
         self.deadline = min(self.deadline, now + CHECK_INTERVAL_S)
-        self._spread(one.join.job, beat, now, out)
+        self._spread(participant.join.job, beat, now, out)
 
-    def departed(self, one: LocalParticipant, clean: bool, why: str, now: float, out: list[Effect]) -> None:
-        beat = self._own.pop(one.conn, None)
+    def departed(
+        self, participant: LocalParticipant, clean: bool, reason: str, now: float, out: list[Effect]
+    ) -> None:
+        """Broadcast a final heartbeat on behalf of a local member that has left or failed."""
+        beat = self._own.pop(participant.conn, None)
         if beat is not None:
-            self._spread(one.join.job, _last_words(beat, clean, why), now, out)
+            self._spread(participant.join.job, _last_words(beat, clean, reason), now, out)
 
     def heard(self, peer: PeerId, message: TeamBeat, now: float, out: list[Effect]) -> None:
-        who = self._peers.who(peer)
-        if who is None or who.instance != message.instance or not self._peers.is_up(peer):
+        """Deliver a heartbeat from another machine, unless it is stale or either machine is excluded."""
+        machine = self._peers.who(peer)
+        if machine is None or machine.instance != message.instance or not self._peers.is_up(peer):
             return
         excluded = self._directory.excluded(message.job)
         if peer not in excluded and self._directory.me.peer not in excluded:
-            self._tell(message.job, who, message.beat, now, out)
+            self._tell(message.job, machine, message.beat, now, out)
 
     def report_outsiders(self, now: float, out: list[Effect]) -> None:
-        """Tell local members about machines that run their job but whose heartbeats do not reach them."""
+        """Warn local members about machines that run the same job but whose heartbeats do not arrive."""
         members = [self._participants[conn] for conn in self._own if conn in self._participants]
         self.deadline = now + CHECK_INTERVAL_S if members else math.inf
-        before, self._silent = self._silent, {}
-        warnings: dict[str, None] = {}  # once for all local members of a team
-        for one in members:
-            for row in self._unheard(one.join.job, now):
-                checks, reported = before.get((one.conn, row.who.peer), (0, ""))
+        previous, self._silent = self._silent, {}
+        warnings: dict[str, None] = {}  # an ordered set, so that the peer logs each warning once per team
+        for participant in members:
+            for row in self._unheard(participant.join.job, now):
+                checks, reported = previous.get((participant.conn, row.who.peer), (0, ""))
                 reason = self._reason(row) if checks + 1 >= SILENT_CHECKS else ""
-                self._silent[one.conn, row.who.peer] = checks + 1, reason
+                self._silent[participant.conn, row.who.peer] = checks + 1, reason
                 if reason != reported:
-                    text = f"{row.who.name} runs the same job but is not in this team: {reason}."
-                    out.append(TellProcess(one.conn, local.JobNote(text=text)))
-                    warnings[f"{one.join.job}: {text}"] = None
+                    text = f"{row.who.name} runs the same job but is not in this team. {reason}"
+                    out.append(TellProcess(participant.conn, local.JobNote(text=text)))
+                    warnings[f"{participant.join.job}: {text}"] = None
         out.extend(map(Warn, warnings))
 
     def _unheard(self, job: str, now: float) -> list[JobRow]:
+        """Return the records of other machines that list a member but have sent no recent heartbeat."""
         recent = {
-            heard.who.peer
-            for heard, at in self._latest.get(job, {}).values()
-            if now - at <= CHECK_INTERVAL_S and heard.beat.phase not in GONE
+            heartbeat.who.peer
+            for heartbeat, received_at in self._latest.get(job, {}).values()
+            if now - received_at <= CHECK_INTERVAL_S and heartbeat.beat.phase not in GONE
         }
         return [
             row
             for peer, row in self._directory.known(job).items()
             if peer != self._directory.me.peer
             and peer not in recent
-            and any(one.state == ParticipantState.MEMBER for one in row.parties)
+            and any(participant.state == ParticipantState.MEMBER for participant in row.parties)
         ]
 
     def _reason(self, row: JobRow) -> str:
+        """Explain, in complete sentences, why no heartbeats arrive from the machine that owns ``row``."""
         me = self._directory.me
         excluded = self._directory.excluded(row.job)
-        for who in (row.who, me):
-            if who.peer in excluded:
-                return denial_text(who, excluded[who.peer])
-        advice = f"`frogzmq doctor {row.who.name}` checks the connection"
+        for machine in (row.who, me):
+            if machine.peer in excluded:
+                return denial_text(machine, excluded[machine.peer])
+        advice = f"Run `frogzmq doctor {row.who.name}` to check the connection."
         if not self._peers.is_up(row.who.peer):
-            return f"{me.name} has no connection to it; {advice}"
-        return f"no heartbeat arrives from it. Its process may still be starting, or be stopped; {advice}"
+            return f"{me.name} has no connection to it. {advice}"
+        return f"No heartbeats arrive from it. Its process may still be starting, or be suspended. {advice}"
 
-    def peer_down(self, peer: PeerId, why: str, now: float, out: list[Effect]) -> None:
+    def peer_down(self, peer: PeerId, reason: str, now: float, out: list[Effect]) -> None:
+        """Notify the local members that all members on an unreachable machine are lost."""
         for job, members in list(self._latest.items()):
-            for heard, _ in list(members.values()):
-                if heard.who.peer == peer and heard.beat.phase not in GONE:
-                    self._tell(job, heard.who, _last_words(heard.beat, False, why), now, out)
+            for heartbeat, _ in list(members.values()):
+                if heartbeat.who.peer == peer and heartbeat.beat.phase not in GONE:
+                    self._tell(job, heartbeat.who, _last_words(heartbeat.beat, False, reason), now, out)
 
     def _spread(self, job: str, beat: Heartbeat, now: float, out: list[Effect]) -> None:
         me = self._measured()
@@ -119,29 +137,35 @@ class HeartbeatRelay:
         out.extend(Send(peer, message) for peer, row in rows if row.parties and self._peers.is_up(peer))
         self._tell(job, me, beat, now, out)
 
-    def _tell(self, job: str, who: Identity, beat: Heartbeat, now: float, out: list[Effect]) -> None:
-        here = [one for one in self._participants.values() if one.join.member and one.join.job == job]
-        if not here:
+    def _tell(self, job: str, machine: Identity, beat: Heartbeat, now: float, out: list[Effect]) -> None:
+        """Record a heartbeat and pass it to the team's local members."""
+        local_members = [
+            participant
+            for participant in self._participants.values()
+            if participant.join.member and participant.join.job == job
+        ]
+        if not local_members:
             self._latest.pop(job, None)
             return
-        heard = local.TeamHeard(who=who, beat=beat)
+        heartbeat = local.TeamHeard(who=machine, beat=beat)
         members = self._latest.setdefault(job, {})
         members.pop(beat.id, None)
-        members[beat.id] = heard, now
+        members[beat.id] = heartbeat, now
         if len(members) > limits.TEAM_MEMBERS:
             del members[next(iter(members))]
-        out.extend(TellProcess(one.conn, heard) for one in here)
+        out.extend(TellProcess(participant.conn, heartbeat) for participant in local_members)
 
     def snapshot(self, now: float) -> list[dict[str, object]]:
-        shown = {"pid", "phase", "step", "share", "speed", "text"}
+        fields = {"pid", "phase", "step", "share", "speed", "text"}
         return [
-            {"job": job, "machine": heard.who.name, "heard_s_ago": now - at}
-            | heard.beat.model_dump(mode="json", include=shown)
+            {"job": job, "machine": heartbeat.who.name, "heard_s_ago": now - received_at}
+            | heartbeat.beat.model_dump(mode="json", include=fields)
             for job, members in self._latest.items()
-            for heard, at in members.values()
+            for heartbeat, received_at in members.values()
         ]
 
 
-def _last_words(beat: Heartbeat, clean: bool, why: str) -> Heartbeat:
+def _last_words(beat: Heartbeat, clean: bool, reason: str) -> Heartbeat:
+    """Return a copy of a member's last heartbeat that marks the member as left or lost."""
     phase = TeamPhase.LEFT if clean else TeamPhase.LOST
-    return beat.model_copy(update={"phase": phase, "text": limits.clip(why, limits.NAME_CHARS)})
+    return beat.model_copy(update={"phase": phase, "text": limits.clip(reason, limits.NAME_CHARS)})

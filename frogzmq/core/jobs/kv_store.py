@@ -1,16 +1,17 @@
-"""The key-value store of a job's round, spread over its machines.
+"""The key-value store of a rendezvous round, sharded over the round's machines.
 
-Each key has one owner among the round's machines, chosen by rendezvous hashing (Thaler and Ravishankar, 1998)
-over a membership that never changes: the round's id is the epoch that fences it. The owner has the only copy,
-and carries out one operation after the other, so the store is linearizable. Where it is dead, or restarted
-and so lost its keys, whoever asks gets an error that names it, and never a wrong answer. Leases or a majority
-would cost every call a round trip, and still fail with two machines.
+Each key has one owner, chosen by rendezvous hashing (Thaler and Ravishankar, 1998). The membership never
+changes, and the round's id serves as the fencing epoch. The owner holds the only copy and executes operations
+one at a time, so the store is linearizable. If the owner has failed, or has restarted and lost its keys, the
+caller gets an error that names the owner, never a wrong answer. Leases or a quorum would add a round trip to
+every call, and would still fail with two machines.
 
-Questions are repeated until they are answered. Changes carry a number of their own by which the owner knows
-those that it has made already; it keeps an answer until the asker says that it has arrived.
+Requests are retransmitted until they are answered. Writes have their own sequence numbers, which the owner
+uses to detect duplicates. It caches the reply to a write until the requester acks it.
 
-Semantics are those of torch's TCPStore: numbers are kept as their digits, a missing key counts as 0 for ADD;
-COMPARE_SET on a missing key sets it only where nothing is expected, and else says what was expected.
+The semantics are those of torch's ``TCPStore``. Numbers are stored as decimal strings, and ``ADD`` treats a
+missing key as 0. ``COMPARE_SET`` sets a missing key only if the expected value is empty, and otherwise
+returns the expected value.
 """
 
 from __future__ import annotations
@@ -31,21 +32,22 @@ from frogzmq.wire.local import StoreReply
 from frogzmq.wire.messages import StoreAnswer, StoreAsk, StoreCall, StoreOp, StoreOutcome
 
 OK = StoreOutcome()
-WAITS = frozenset((StoreOp.GET, StoreOp.WAIT, StoreOp.READY))  # operations that wait for their key
-CHANGES = frozenset(  # must not be carried out twice
+WAITS = frozenset((StoreOp.GET, StoreOp.WAIT, StoreOp.READY))  # operations that block until their key exists
+CHANGES = frozenset(  # must not be executed twice
     (StoreOp.SET, StoreOp.ADD, StoreOp.COMPARE_SET, StoreOp.APPEND, StoreOp.DELETE, StoreOp.PUSH, StoreOp.POP)
 )
+# Bounds of the exponential backoff between retransmissions. They are long because requests are rarely lost.
 FIRST_REPEAT_S = 1.0
-LAST_REPEAT_S = 8.0  # pauses between two times that a question is asked: links do not lose much
-GRACE_S = 3.0  # how long an owner's own word that the time is over may take
+LAST_REPEAT_S = 8.0
+GRACE_S = 3.0  # added to a call's timeout, so that the owner's own timeout reply can arrive
 
 
 class Ticket(NamedTuple):
-    """Who gets an outcome: a local process (``conn``), or another machine."""
+    """The destination of a reply: a local process or another machine."""
 
     peer: PeerId
-    conn: ConnId
-    n: int
+    conn: ConnId  # the local process, or 0 if the request came from another machine
+    n: int  # the requester's number for the request
 
 
 Outcomes = list[tuple[Ticket, StoreOutcome]]
@@ -53,19 +55,24 @@ Outcomes = list[tuple[Ticket, StoreOutcome]]
 
 @dataclass(slots=True)
 class _Waiting:
+    """A read that is blocked until its key exists or its deadline passes."""
+
     ticket: Ticket
     call: StoreCall
     until: float
 
 
 class OwnedKeys:
-    """The keys that this machine owns, and who waits for what; bounded in keys, bytes and waiting reads."""
+    """The keys that this machine owns, and the reads blocked on them.
+
+    The number of keys, their total size and the number of blocked reads are all limited.
+    """
 
     def __init__(self) -> None:
         self.values: dict[str, bytes] = {}
         self.queues: dict[str, deque[bytes]] = {}
-        self.size = 0  # bytes of all values
-        self.queued = 0  # entries of all queues
+        self.size = 0  # of all values and queue entries
+        self.queued = 0  # in all queues
         self.deadline = math.inf
         self._waiting: dict[str, list[_Waiting]] = {}
         self._waiters = 0
@@ -85,54 +92,61 @@ class OwnedKeys:
             StoreOp.LENGTH: lambda call: StoreOutcome(number=len(self.queues.get(call.key, ()))),
         }
 
-    def call(self, call: StoreCall, ticket: Ticket, now: float) -> Outcomes:
-        """Carry an operation out; return every outcome that there is now, of this call and of others."""
+    def call(self, call: StoreCall, requester: Ticket, now: float) -> Outcomes:
+        """Execute an operation. Return its outcome, unless it blocks, and those of the reads it unblocks."""
         if call.op not in WAITS:
-            done = [(ticket, self._do[call.op](call))]
+            outcomes = [(requester, self._do[call.op](call))]
             if call.key in self._waiting:
-                done += self._settle([call.key], lambda waiting: self._found(waiting.call))
-            return done
+                outcomes += self._settle([call.key], lambda read: self._found(read.call))
+            return outcomes
         outcome = self._found(call)
         if outcome is None and call.wait_s <= 0:
             outcome = _late(call)
         elif outcome is None and self._waiters >= limits.STORE_KEYS:
-            outcome = _full(f"{self._waiters} reads wait already")
+            outcome = _full(f"{self._waiters} reads are already waiting")
         if outcome is not None:
-            return [(ticket, outcome)]
-        waiting = _Waiting(ticket, call, now + call.wait_s)
-        self._waiting.setdefault(call.key, []).append(waiting)
+            return [(requester, outcome)]
+        read = _Waiting(requester, call, now + call.wait_s)
+        self._waiting.setdefault(call.key, []).append(read)
         self._waiters += 1
-        self.deadline = min(self.deadline, waiting.until)
+        self.deadline = min(self.deadline, read.until)
         return []
 
     def _settle(self, keys: list[str], outcome_of: Callable[[_Waiting], StoreOutcome | None]) -> Outcomes:
-        """End the reads that wait for these keys and have an outcome now."""
-        done: Outcomes = []
+        """Complete the reads blocked on ``keys`` for which ``outcome_of`` returns an outcome."""
+        outcomes: Outcomes = []
         for key in keys:
-            still = []
-            for waiting in self._waiting.pop(key):
-                outcome = outcome_of(waiting)
+            still_blocked = []
+            for read in self._waiting.pop(key):
+                outcome = outcome_of(read)
                 if outcome is None:
-                    still.append(waiting)
+                    still_blocked.append(read)
                 else:
-                    done.append((waiting.ticket, outcome))
-            if still:
-                self._waiting[key] = still
-        self._waiters -= len(done)
-        return done
+                    outcomes.append((read.ticket, outcome))
+            if still_blocked:
+                self._waiting[key] = still_blocked
+        self._waiters -= len(outcomes)
+        return outcomes
 
     def tick(self, now: float) -> Outcomes:
+        """Time out the blocked reads whose deadline has passed."""
         if now < self.deadline:
             return []
-        late = self._settle(list(self._waiting), lambda one: _late(one.call) if now >= one.until else None)
-        self.deadline = min((one.until for some in self._waiting.values() for one in some), default=math.inf)
-        return late
+        timed_out = self._settle(
+            list(self._waiting), lambda read: _late(read.call) if now >= read.until else None
+        )
+        self.deadline = min(
+            (read.until for reads in self._waiting.values() for read in reads), default=math.inf
+        )
+        return timed_out
 
-    def forget(self, gone: Callable[[Ticket], bool]) -> None:
-        self._settle(list(self._waiting), lambda waiting: OK if gone(waiting.ticket) else None)
+    def forget(self, is_gone: Callable[[Ticket], bool]) -> None:
+        """Drop the blocked reads whose requester is gone, without replying."""
+        self._settle(list(self._waiting), lambda read: OK if is_gone(read.ticket) else None)
 
     # ----------------------------------------------------------------- operations
     def _found(self, call: StoreCall) -> StoreOutcome | None:
+        """Return the outcome of a blocking read, or None if its key or queue does not exist yet."""
         if call.op == StoreOp.READY:
             return OK if call.key in self.queues else None
         value = self.values.get(call.key)
@@ -140,27 +154,27 @@ class OwnedKeys:
             return None
         return StoreOutcome(value=value) if call.op == StoreOp.GET else OK
 
-    def _put(self, key: str, value: bytes, done: StoreOutcome = OK) -> StoreOutcome:
-        """Keep a value; ``done``, or that there is no room for it."""
+    def _put(self, key: str, value: bytes, success: StoreOutcome = OK) -> StoreOutcome:
+        """Store a value and return ``success``, or return a ``StoreFull`` outcome if it exceeds a limit."""
         old = self.values.get(key)
         size = self.size + len(value) - len(old or b"")
         if old is None and len(self.values) >= limits.STORE_KEYS:
             return _full(f"it has {len(self.values)} keys")
         if size > limits.STORE_BYTES or len(value) > limits.VALUE_BYTES:
-            return _full(f"{key!r} would have {len(value)} bytes, all values {size}")
+            return _full(f"key {key!r} would have {len(value)} bytes, and all values together {size} bytes")
         self.values[key] = value
         self.size = size
-        return done
+        return success
 
     def _add(self, call: StoreCall) -> StoreOutcome:
         old = self.values.get(call.key, b"0")
         try:
             number = int(old) + call.amount
         except ValueError:
-            text = f"add to key {call.key!r}: its value {old[:40]!r} is no number"
+            text = f"Cannot add to key {call.key!r}, because its value {old[:40]!r} is not an integer."
             return StoreOutcome(code="ConfigError", text=text)
         if not -(1 << 63) <= number < 1 << 63:
-            text = f"add to key {call.key!r}: {number} does not fit into 64 bits"
+            text = f"Cannot add to key {call.key!r}, because the result {number} does not fit in 64 bits."
             return StoreOutcome(code="ConfigError", text=text)
         return self._put(call.key, str(number).encode(), StoreOutcome(number=number))
 
@@ -178,6 +192,7 @@ class OwnedKeys:
         return StoreOutcome(number=int(old is not None))
 
     def _keys(self, call: StoreCall) -> StoreOutcome:
+        """Return one page of keys in sorted order, starting after ``call.key``."""
         keys = sorted(self.values)
         start = bisect_right(keys, call.key) if call.key else 0
         return StoreOutcome(keys=keys[start : start + limits.STORE_KEYS_PAGE])
@@ -203,17 +218,20 @@ class OwnedKeys:
 
 
 def _late(call: StoreCall) -> StoreOutcome:
-    what = "queue" if call.op == StoreOp.READY else "key"
-    text = f"timeout: no {what} {call.key!r} after {call.wait_s:g} s"
+    kind = "queue" if call.op == StoreOp.READY else "key"
+    # The launcher (`cli/run.py`) recognizes this error by the word "timeout".
+    text = f"The {kind} {call.key!r} did not appear in the store within the timeout of {call.wait_s:g} s."
     return StoreOutcome(code="DeadlineExceeded", text=text)
 
 
-def _full(why: str) -> StoreOutcome:
-    return StoreOutcome(code="StoreFull", text=f"the job's store takes no more on that machine: {why}")
+def _full(reason: str) -> StoreOutcome:
+    return StoreOutcome(code="StoreFull", text=f"The job's store is full on the key's machine: {reason}.")
 
 
 @dataclass(slots=True)
 class _Question:
+    """A request to another machine that has not been answered yet."""
+
     conn: ConnId
     req: int
     owner: PeerId
@@ -225,13 +243,15 @@ class _Question:
 
 @dataclass(slots=True)
 class _Asker:
-    floor: int = 1  # answers to changes below this number have arrived
-    answers: dict[int, StoreAnswer] = field(default_factory=dict)  # by the number of the change
-    reads: set[int] = field(default_factory=set)  # numbers of reads that wait here
+    """The state that an owner keeps for each other machine, to detect duplicate requests."""
+
+    floor: int = 1  # the replies to all writes below this number have been acked
+    answers: dict[int, StoreAnswer] = field(default_factory=dict)  # by write number
+    reads: set[int] = field(default_factory=set)  # request numbers of the reads that are blocked here
 
 
 def owner_of(key: str, peers: Sequence[PeerId]) -> PeerId:
-    """The machine that has ``key``: equal on all machines, and evenly spread over keys."""
+    """Return the machine that owns ``key``. All machines agree on it, and keys are spread evenly."""
     encoded = key.encode("utf-8", "surrogatepass")
 
     def weight(peer: PeerId) -> bytes:
@@ -241,7 +261,10 @@ def owner_of(key: str, peers: Sequence[PeerId]) -> PeerId:
 
 
 class RoundStore:
-    """The store as one of the round's machines takes part in it. ``name_of`` puts a machine into words."""
+    """One machine's part of a round's store. It serves its own keys and forwards requests for the others.
+
+    ``name_of`` returns a machine's name for use in error messages.
+    """
 
     def __init__(
         self, round_id: str, me: PeerId, peers: Sequence[PeerId], name_of: Callable[[PeerId], str]
@@ -251,11 +274,11 @@ class RoundStore:
         self.peers = list(peers)
         self._name_of = name_of
         self.mine = OwnedKeys()
-        self.down: dict[PeerId, str] = {}  # machines that cannot be asked now, with the reason
+        self.down: dict[PeerId, str] = {}  # machines that are currently unreachable, with the reason
         self._questions: dict[int, _Question] = {}
         self._askers = {peer: _Asker() for peer in peers if peer != me}
-        self._changes = dict.fromkeys(peers, 0)  # the last change asked of each machine
-        self._of_conn: dict[ConnId, int] = {}  # calls of each local process that wait for an answer
+        self._changes = dict.fromkeys(peers, 0)  # by owner
+        self._of_conn: dict[ConnId, int] = {}  # by local process
         self._n = 0
         self._repeat_at = math.inf
 
@@ -265,17 +288,18 @@ class RoundStore:
 
     # ------------------------------------------------------------- local processes
     def request(self, conn: ConnId, req: int, call: StoreCall, now: float, out: list[Effect]) -> None:
-        waiting = self._of_conn[conn] = self._of_conn.get(conn, 0) + 1
+        """Handle a call from a local process, either here or by forwarding it to the key's owner."""
+        num_pending = self._of_conn[conn] = self._of_conn.get(conn, 0) + 1
         if call.op not in (StoreOp.COUNT, StoreOp.KEYS):
             owner = owner_of(call.key, self.peers)
         elif 0 <= call.amount < len(self.peers):
             owner = self.peers[call.amount]
         else:
-            text = f"the round has {len(self.peers)} machines, none with number {call.amount}"
+            text = f"Machine index {call.amount} is out of range: the round has {len(self.peers)} machines."
             self._done(conn, req, StoreOutcome(code="ConfigError", text=text), out)
             return
-        if waiting > limits.STORE_CALLS:
-            text = f"{limits.STORE_CALLS} calls of this process wait for an answer already"
+        if num_pending > limits.STORE_CALLS:
+            text = f"This process already has {limits.STORE_CALLS} pending store calls, which is the limit."
             self._done(conn, req, StoreOutcome(code="StoreFull", text=text), out)
         elif owner in self.down:
             self._done(conn, req, self._lost(owner, call, self.down[owner], asked=False), out)
@@ -288,25 +312,32 @@ class RoundStore:
         self, conn: ConnId, req: int, owner: PeerId, call: StoreCall, now: float, out: list[Effect]
     ) -> None:
         self._n += 1
-        once = 0
+        write_number = 0
         if call.op in CHANGES:
-            once = self._changes[owner] = self._changes[owner] + 1
-        ask = StoreAsk(round=self.round, n=self._n, once=once, upto=0, call=call)
-        question = _Question(conn, req, owner, ask, now + call.wait_s + GRACE_S, now + FIRST_REPEAT_S)
-        self._questions[self._n] = question
-        self._repeat_at = min(self._repeat_at, question.repeat_at)
-        self._say(question, out)
+            write_number = self._changes[owner] = self._changes[owner] + 1
+        request = StoreAsk(round=self.round, n=self._n, once=write_number, upto=0, call=call)
+        pending = _Question(conn, req, owner, request, now + call.wait_s + GRACE_S, now + FIRST_REPEAT_S)
+        self._questions[self._n] = pending
+        self._repeat_at = min(self._repeat_at, pending.repeat_at)
+        self._say(pending, out)
 
-    def _say(self, question: _Question, out: list[Effect]) -> None:
-        owner = question.owner
-        open_changes = [q.ask.once for q in self._questions.values() if q.owner == owner and q.ask.once]
-        upto = min(open_changes, default=self._changes[owner] + 1)
-        out.append(Send(owner, question.ask.model_copy(update={"upto": upto})))
+    def _say(self, pending: _Question, out: list[Effect]) -> None:
+        """Send or retransmit a request, with a cumulative ack of the replies to earlier writes."""
+        owner = pending.owner
+        pending_writes = [
+            other.ask.once for other in self._questions.values() if other.owner == owner and other.ask.once
+        ]
+        acked_below = min(pending_writes, default=self._changes[owner] + 1)
+        out.append(Send(owner, pending.ask.model_copy(update={"upto": acked_below})))
 
-    def _lost(self, owner: PeerId, call: StoreCall, why: str, *, asked: bool) -> StoreOutcome:
-        perhaps = " (it may have been done)" if asked and call.op in CHANGES else ""
-        text = f"{call.op} {call.key!r}: machine {self._name_of(owner)}, which has this key, is gone: {why}"
-        return StoreOutcome(code="PeerUnreachable", text=limits.clip(text + perhaps))
+    def _lost(self, owner: PeerId, call: StoreCall, reason: str, *, asked: bool) -> StoreOutcome:
+        """Return the error for a call whose owner is unreachable. A ``sent`` call may have executed."""
+        caveat = " (the write may have been applied)" if asked and call.op in CHANGES else ""
+        text = (
+            f"Store operation {call.op} on key {call.key!r} failed, because machine {self._name_of(owner)}, "
+            f"which owns the key, is unreachable: {reason}"
+        )
+        return StoreOutcome(code="PeerUnreachable", text=limits.clip(text + caveat))
 
     def _done(self, conn: ConnId, req: int, outcome: StoreOutcome, out: list[Effect]) -> None:
         if conn in self._of_conn:
@@ -314,35 +345,42 @@ class RoundStore:
         out.append(TellProcess(conn, StoreReply(req=req, outcome=outcome)))
 
     def _end(self, n: int, outcome: StoreOutcome, out: list[Effect]) -> None:
-        question = self._questions.pop(n)
-        self._done(question.conn, question.req, outcome, out)
+        pending = self._questions.pop(n)
+        self._done(pending.conn, pending.req, outcome, out)
 
     def closed(self, conn: ConnId) -> None:
-        """A local process is gone. What it asked to be changed is still asked until it is answered."""
+        """Drop the reads of a local process that has disconnected. Its writes are retried until answered."""
         self._of_conn.pop(conn, None)
-        self.mine.forget(lambda ticket: ticket.peer == self.me and ticket.conn == conn)
-        self._questions = {n: q for n, q in self._questions.items() if q.conn != conn or q.ask.once}
+        self.mine.forget(lambda requester: requester.peer == self.me and requester.conn == conn)
+        self._questions = {
+            n: other for n, other in self._questions.items() if other.conn != conn or other.ask.once
+        }
 
     # -------------------------------------------------------------- other machines
-    def asked(self, peer: PeerId, ask: StoreAsk, now: float, out: list[Effect]) -> None:
-        asker = self._askers.get(peer)
-        if asker is None:
+    def asked(self, peer: PeerId, request: StoreAsk, now: float, out: list[Effect]) -> None:
+        """Handle a request from another machine. A duplicate write gets the cached reply."""
+        state = self._askers.get(peer)
+        if state is None:
             return
-        if ask.upto > asker.floor:
-            asker.answers = {once: answer for once, answer in asker.answers.items() if once >= ask.upto}
-            asker.floor = ask.upto
-        ticket = Ticket(peer, ConnId(0), ask.n)
-        if not ask.once:
-            if ask.n not in asker.reads:
-                if ask.call.op in WAITS:
-                    asker.reads.add(ask.n)
-                self._answer(self.mine.call(ask.call, ticket, now), out)
-        elif ask.once in asker.answers:
-            out.append(Send(peer, asker.answers[ask.once]))
-        elif ask.once >= asker.floor and len(asker.answers) < limits.STORE_KEYS:
-            # A peer with more answers than that does not take them.
-            outcomes = self.mine.call(ask.call, ticket, now)
-            asker.answers[ask.once] = StoreAnswer(round=self.round, n=ask.n, outcome=outcomes[0][1])
+        if request.upto > state.floor:
+            state.answers = {
+                write_number: answer
+                for write_number, answer in state.answers.items()
+                if write_number >= request.upto
+            }
+            state.floor = request.upto
+        requester = Ticket(peer, ConnId(0), request.n)
+        if not request.once:
+            if request.n not in state.reads:
+                if request.call.op in WAITS:
+                    state.reads.add(request.n)
+                self._answer(self.mine.call(request.call, requester, now), out)
+        elif request.once in state.answers:
+            out.append(Send(peer, state.answers[request.once]))
+        elif request.once >= state.floor and len(state.answers) < limits.STORE_KEYS:
+            # A peer with more cached replies than the limit is not acking them, so its writes are ignored.
+            outcomes = self.mine.call(request.call, requester, now)
+            state.answers[request.once] = StoreAnswer(round=self.round, n=request.n, outcome=outcomes[0][1])
             self._answer(outcomes, out)
 
     def _answer(self, outcomes: Outcomes, out: list[Effect]) -> None:
@@ -354,43 +392,46 @@ class RoundStore:
                 out.append(Send(peer, StoreAnswer(round=self.round, n=n, outcome=outcome)))
 
     def answered(self, peer: PeerId, answer: StoreAnswer, out: list[Effect]) -> None:
-        question = self._questions.get(answer.n)
-        if question is not None and question.owner == peer:
+        pending = self._questions.get(answer.n)
+        if pending is not None and pending.owner == peer:
             self._end(answer.n, answer.outcome, out)
 
     def peer_up(self, peer: PeerId, now: float, out: list[Effect]) -> None:
-        """A machine can be sent to (again): what was under way may be lost."""
+        """Mark a machine as reachable, and retransmit the requests to it, which may have been lost."""
         self.down.pop(peer, None)
-        for question in self._questions.values():
-            if question.owner == peer:
-                question.repeat_at = self._repeat_at = now
+        for pending in self._questions.values():
+            if pending.owner == peer:
+                pending.repeat_at = self._repeat_at = now
         self.tick(now, out)
 
-    def peer_down(self, peer: PeerId, why: str, out: list[Effect]) -> None:
+    def peer_down(self, peer: PeerId, reason: str, out: list[Effect]) -> None:
+        """Fail the requests to an unreachable machine, and drop its blocked reads."""
         if peer not in self._askers:
             return
-        self.down[peer] = why
-        self.mine.forget(lambda ticket: ticket.peer == peer)
+        self.down[peer] = reason
+        self.mine.forget(lambda requester: requester.peer == peer)
         self._askers[peer].reads.clear()
-        for n, question in list(self._questions.items()):
-            if question.owner == peer:
-                self._end(n, self._lost(peer, question.ask.call, why, asked=True), out)
+        for n, pending in list(self._questions.items()):
+            if pending.owner == peer:
+                self._end(n, self._lost(peer, pending.ask.call, reason, asked=True), out)
 
     def tick(self, now: float, out: list[Effect]) -> None:
         self._answer(self.mine.tick(now), out)
         if now < self._repeat_at:
             return
-        for n, question in list(self._questions.items()):
-            if now >= question.until:
-                perhaps = "; it may have been done" if question.ask.once else ""
+        for n, pending in list(self._questions.items()):
+            if now >= pending.until:
+                caveat = " The write may have been applied." if pending.ask.once else ""
+                # The launcher (`cli/run.py`) recognizes this error by the word "timeout".
                 text = (
-                    f"timeout: {question.ask.call.op} {question.ask.call.key!r}: no answer from machine "
-                    f"{self._name_of(question.owner)}, which has this key{perhaps}"
+                    f"Store operation {pending.ask.call.op} on key {pending.ask.call.key!r} reached its "
+                    f"timeout: machine {self._name_of(pending.owner)}, which owns the key, did not "
+                    f"answer.{caveat}"
                 )
                 self._end(n, StoreOutcome(code="DeadlineExceeded", text=limits.clip(text)), out)
-            elif now >= question.repeat_at:
-                self._say(question, out)
-                question.pause_s = min(LAST_REPEAT_S, 2 * question.pause_s)
-                question.repeat_at = now + question.pause_s
-        times = [min(q.repeat_at, q.until) for q in self._questions.values()]
+            elif now >= pending.repeat_at:
+                self._say(pending, out)
+                pending.pause_s = min(LAST_REPEAT_S, 2 * pending.pause_s)
+                pending.repeat_at = now + pending.pause_s
+        times = [min(other.repeat_at, other.until) for other in self._questions.values()]
         self._repeat_at = min(times, default=math.inf)

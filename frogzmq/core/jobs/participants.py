@@ -1,4 +1,4 @@
-"""This machine's processes in a job, and the text that tells a waiting one which machines are missing."""
+"""This machine's participants in a job, and the status text that shows which machines are missing."""
 
 from __future__ import annotations
 
@@ -17,6 +17,11 @@ from frogzmq.wire.messages import Identity, JobRow, Participant, ParticipantStat
 
 @dataclass(slots=True)
 class LocalParticipant:
+    """A local process in a job: a launcher for all of its ranks, or a single rank without a launcher.
+
+    ``join.place`` is the requested node rank (the rank, if there is no launcher), or -1 for any.
+    """
+
     conn: ConnId
     pid: int
     id: int
@@ -24,32 +29,44 @@ class LocalParticipant:
     since: float
     note_at: float
     state: ParticipantState = ParticipantState.WAITING
-    bound: str = ""  # the proposed round that this machine has promised it to
-    round: str = ""
-    closed: bool = False  # the job was closed: this process begins no further round
-    apart_until: float = 0.0  # it came to a closed job: until then, that one's end is not its own
-    spare: bool = False  # the job is full, and this process waits for a free place as long as that takes
-    until: float = math.inf  # when it has waited long enough
-    most: tuple[int, str] = (0, "")  # how many were here at once when most were, and what it was told then
+    bound: str = ""  # the proposed round that this machine has voted for, or empty
+    round: str = ""  # the round that the process is in, or empty
+    closed: bool = False  # the job was closed, so this process starts no further round
+    # If the process joined a job that was already closed, it ignores closures until this time, because they
+    # concern the previous run. Otherwise 0.
+    apart_until: float = 0.0
+    spare: bool = False  # the job is full, and this process waits for a free slot without a timeout
+    until: float = math.inf  # when waiting for a round times out
+    # (highest number of waiting participants so far, status text at the time)
+    most: tuple[int, str] = (0, "")
 
     def same_size(self, other: Participant) -> bool:
+        """Return whether ``other`` requests the same minimum and maximum number of participants."""
         return (self.join.low, self.join.high) == (other.low, other.high)
 
-    def rival(self, me: PeerId, listed: list[tuple[Identity, Participant]]) -> str:
-        """Who else claims this place and keeps it, as the lowest machine and number does; empty: nobody."""
-        for who, one in listed:
-            if one.place == self.join.place >= 0 and (who.peer, one.id) < (me, self.id) and one.state in LIVE:
-                return f"process {one.pid} on {who.name}"
+    def rival(self, me: PeerId, participants: list[tuple[Identity, Participant]]) -> str:
+        """Describe another process that claims the same node rank and wins it, or return "" if there is none.
+
+        The claimant with the lowest ``(peer id, participant id)`` wins.
+        """
+        for machine, participant in participants:
+            if (
+                participant.place == self.join.place >= 0
+                and (machine.peer, participant.id) < (me, self.id)
+                and participant.state in LIVE
+            ):
+                return f"process {participant.pid} on {machine.name}"
         return ""
 
     def record(self, now: float) -> Participant:
-        asked = self.join.model_dump(include={"slots", "place", "low", "high"})
-        asked |= {"state": self.state, "round": self.round, "closed": self.closed, "text": ""}
+        """Return this participant's entry for the job record."""
+        fields = self.join.model_dump(include={"slots", "place", "low", "high"})
+        fields |= {"state": self.state, "round": self.round, "closed": self.closed, "text": ""}
         waited_s = max(0.0, now - self.since)
-        return Participant(id=self.id, pid=self.pid, waited_s=waited_s, **asked)
+        return Participant(id=self.id, pid=self.pid, waited_s=waited_s, **fields)
 
     def gone(self, clean: bool, reason: str, now: float) -> Participant:
-        """What others hear after it has left."""
+        """Return the entry to publish after this participant has left or failed."""
         state = ParticipantState.LEFT if clean else ParticipantState.FAILED
         text = limits.clip(reason.partition("\n")[0], limits.PARTICIPANT_CHARS)
         update = {"state": state, "round": self.round or self.bound, "text": text}
@@ -57,95 +74,128 @@ class LocalParticipant:
 
 
 def closed_in(row: JobRow) -> set[int]:
-    """Numbers of a machine's processes for which the job was closed."""
-    return {one.id for one in row.parties if one.closed}
+    """Return the ids of the participants in ``row`` for which the job was closed."""
+    return {participant.id for participant in row.parties if participant.closed}
 
 
-def denial_text(denied: Identity, by: Identity) -> str:
+def denial_text(denied: Identity, denied_by: Identity) -> str:
+    """Explain, in complete sentences, that a machine is excluded from a job and how to allow it again."""
     return (
-        f"{denied.name} is kept out of the job because {by.name} has denied it "
-        f"(`frogzmq allow {denied.name}` on {by.name} undoes that; add --everywhere if it was denied "
-        "everywhere)"
+        f"{denied.name} is excluded from the job because {denied_by.name} has denied it. To undo this, run "
+        f"`frogzmq allow {denied.name}` on {denied_by.name} (add --everywhere if it was denied everywhere)."
     )
 
 
 def missing_text(local: LocalParticipant, directory: JobDirectory, peers: PeerTable, *, late: bool) -> str:
-    """Who is there, who is not, and what to do about it; ``late``: who was there when most were."""
+    """Describe which participants have arrived, which are missing, and what the user can do about it.
+
+    This also updates ``local.peak_status``. After a timeout, the text describes the moment at which the most
+    participants were waiting.
+    """
     join = local.join
     count = 0
-    neighbours = peers.reachable()
+    neighbors = peers.reachable()
     me = directory.me.peer
-    known = directory.known(join.job)
+    records = directory.known(join.job)
     excluded = directory.excluded(join.job)
-    here: list[str] = []
-    others = [denial_text(known[peer].who, by) for peer, by in excluded.items() if is_active(known[peer])]
-    for peer, row in known.items():
+    arrived: list[str] = []
+    details = [
+        denial_text(records[peer].who, denied_by)
+        for peer, denied_by in excluded.items()
+        if is_active(records[peer])
+    ]
+    for peer, row in records.items():
         if peer in excluded:
             continue
-        waiting = [one for one in row.parties if one.state == ParticipantState.WAITING]
+        waiting = [
+            participant for participant in row.parties if participant.state == ParticipantState.WAITING
+        ]
         if waiting and peer != me and not peers.is_up(peer):
-            others.append(f"{row.who.name} takes part, and is not reached from here yet")
+            details.append(f"{row.who.name} has joined the job, but this machine cannot reach it yet.")
             continue
-        odd = [_size(one.low, one.high) for one in waiting if not local.same_size(one)]
-        if odd:
-            others.append(f"{row.who.name} was started for {odd[0]}, here for {_size(join.low, join.high)}")
-        same = len(waiting) - len(odd)
-        if same:
-            count += same
-            here.append(row.who.name + (f" ({same})" if same > 1 else ""))
+        other_sizes = [
+            _size(participant.low, participant.high)
+            for participant in waiting
+            if not local.same_size(participant)
+        ]
+        if other_sizes:
+            details.append(
+                f"{row.who.name} was started with a job size of {other_sizes[0]}, but this machine with "
+                f"{_size(join.low, join.high)}."
+            )
+        num_matching = len(waiting) - len(other_sizes)
+        if num_matching:
+            count += num_matching
+            arrived.append(row.who.name + (f" ({num_matching})" if num_matching > 1 else ""))
     rows = directory.of(join.job)
-    others += _elsewhere(rows, peers, [peer for peer in neighbours if peer not in excluded])
+    details += _elsewhere(rows, peers, [peer for peer in neighbors if peer not in excluded])
     if join.low > count:
-        others += _not_connected(peers, known.keys())
-    text = f"job {join.job!r}: {count} of {_size(join.low, join.high)} here: {_some(here) or 'none'}"
-    text = "; ".join([text + _free_places(join, rows), *others])
+        details += _not_connected(peers, records.keys())
+    text = (
+        f"Job {join.job!r} has {count} of {_size(join.low, join.high)} participants: "
+        f"{_some(arrived) or 'none'}."
+    )
+    text = " ".join([text + _free_places(join, rows), *details])
     if count >= local.most[0]:
         local.most = count, text
-    elif late:  # whoever waits longest would else be told that all the others never came
-        return f"{local.most[1]}; since then {local.most[0] - count} gave up"
+    elif late:  # otherwise the last process to time out would report that the others never arrived
+        return f"{local.most[1]} Since then, {local.most[0] - count} of the participants gave up waiting."
     return text
 
 
-def _elsewhere(rows: Mapping[PeerId, JobRow], peers: PeerTable, neighbours: Sequence[PeerId]) -> list[str]:
-    """Where the job runs already; if nowhere, on which neighbours it was not started."""
-    states = {peer: {one.state for one in row.parties} for peer, row in rows.items()}
-    running = [rows[peer].who.name for peer, found in states.items() if ParticipantState.RUNNING in found]
+def _elsewhere(rows: Mapping[PeerId, JobRow], peers: PeerTable, neighbors: Sequence[PeerId]) -> list[str]:
+    """List the machines that already run the job or, if none do, the neighbors that have not started it."""
+    states = {peer: {participant.state for participant in row.parties} for peer, row in rows.items()}
+    running = [
+        rows[peer].who.name
+        for peer, machine_states in states.items()
+        if ParticipantState.RUNNING in machine_states
+    ]
     if running:
-        return [f"it runs already on {_some(running)}; whoever comes now waits until it starts anew"]
-    idle = [peer for peer in neighbours if states.get(peer, set()).isdisjoint(LIVE)]
-    absent = [who.name for who in map(peers.who, idle) if who is not None]
-    return [f"not started on {_some(absent)}"] if absent else []
+        return [f"The job is already running on {_some(running)}. New participants wait until it restarts."]
+    idle = [peer for peer in neighbors if states.get(peer, set()).isdisjoint(LIVE)]
+    absent = [machine.name for machine in map(peers.who, idle) if machine is not None]
+    return [f"The job has not been started on {_some(absent)}."] if absent else []
 
 
 def _not_connected(peers: PeerTable, mentioned: Container[PeerId]) -> list[str]:
-    """The known machines that cannot be reached, or how to pair one if there are none."""
-    if not peers.reachable() and not any(one.wanted for one in peers.contacts.values()):
-        denied = " that is not denied (see `frogzmq peers`)" if peers.denied else ""
+    """Report the known machines that cannot be reached, or explain how to pair one if none is known."""
+    if not peers.reachable() and not any(contact.wanted for contact in peers.contacts.values()):
+        denied = " except denied ones (see `frogzmq peers`)" if peers.denied else ""
         return [
-            f"this machine is connected to no other{denied}: frogzmq invite there, frogzmq join TOKEN here"
+            f"This machine is not paired with any other machines{denied}. To pair one, run `frogzmq invite` "
+            "on it, and then `frogzmq join TOKEN` on this machine."
         ]
-    contacts = [one for peer, one in peers.contacts.items() if peer not in mentioned]
-    down = [one for one in contacts if one.wanted and not peers.is_up(one.peer)]
-    outdated = [one.who.name for one in down if _has_other_protocol(one)]
-    rest = [one.who.name for one in down if one.who.name not in outdated]
-    texts = [f"another frogzmq release runs on {_some(outdated)}: install the same one"] if outdated else []
-    if rest:
-        texts.append(f"not connected to {_some(rest)} (`frogzmq doctor {rest[0]}` shows why)")
+    contacts = [contact for peer, contact in peers.contacts.items() if peer not in mentioned]
+    disconnected = [contact for contact in contacts if contact.wanted and not peers.is_up(contact.peer)]
+    outdated = [contact.who.name for contact in disconnected if _has_other_protocol(contact)]
+    unreachable = [contact.who.name for contact in disconnected if contact.who.name not in outdated]
+    texts = (
+        [f"A different frogzmq release is running on {_some(outdated)}. Install the same release everywhere."]
+        if outdated
+        else []
+    )
+    if unreachable:
+        texts.append(
+            f"This machine is not connected to {_some(unreachable)}. "
+            f"Run `frogzmq doctor {unreachable[0]}` to find out why."
+        )
     return texts
 
 
 def _has_other_protocol(contact: Contact) -> bool:
-    return any("protocol version mismatch" in why for why in (contact.reason, *contact.tried.values()))
+    return any("protocol version mismatch" in reason for reason in (contact.reason, *contact.tried.values()))
 
 
 def _free_places(join: JobJoin, rows: Mapping[PeerId, JobRow]) -> str:
-    taken = {one.place for row in rows.values() for one in row.parties}
-    free = [str(place) for place in range(join.high) if place not in taken]
-    return f"; missing {_some(free)}" if free and join.place >= 0 else ""
+    """List the unclaimed node ranks, if this process requested a specific one."""
+    taken = {participant.place for row in rows.values() for participant in row.parties}
+    free = [str(node_rank) for node_rank in range(join.high) if node_rank not in taken]
+    return f" Missing ranks or node ranks: {_some(free)}." if free and join.place >= 0 else ""
 
 
-def _size(low: int, high: int) -> str:
-    return str(high) if low == high else f"{low} to {high}"
+def _size(min_size: int, max_size: int) -> str:
+    return str(max_size) if min_size == max_size else f"{min_size} to {max_size}"
 
 
 def _some(names: Sequence[str]) -> str:

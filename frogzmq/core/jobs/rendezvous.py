@@ -1,12 +1,17 @@
-"""How the machines of a job agree on a round: who takes part, and in which order.
+"""The rendezvous protocol, by which the machines of a job agree on a round's participants and their order.
 
-One of the machines that wait (the one with the lowest id, as far as it knows) proposes; every machine that is
-named must agree and is then bound until it hears the decision (two-phase commit). Nobody is outvoted, so no
-majority is needed, and a job of two machines works as one of fifty. A coordinator that dies takes the round
-with it, whatever had been decided: it was to be a member itself. Two machines that propose at once refuse
-each other and try again after a random pause.
+The protocol is two-phase commit. The coordinator is the waiting machine with the lowest id, as far as that
+machine knows. It proposes a round, and every machine in the proposal must vote yes and is then bound until it
+receives the decision. The vote is unanimous, so no quorum is needed, and a job with two machines works like
+one with fifty. If the coordinator fails, the round ends whatever the decision was, because the coordinator is
+itself a participant. Two machines that propose at the same time reject each other's proposals and retry after
+a random delay.
 
-A round lasts until every process in it has left; until then its machines keep their keys for each other.
+A round lasts until all of its processes have left. Until then, its machines keep serving their keys of the
+round's store.
+
+A participant's *node rank* is its position in the round. On the wire it is called ``place`` or ``seat``, and
+``RoundPropose.seats`` lists ``(index into peers, participant id, number of ranks)`` for each node rank.
 """
 
 from __future__ import annotations
@@ -43,22 +48,25 @@ from frogzmq.wire.messages import (
     TeamBeat,
 )
 
-REPEAT_S = 1.0  # pause between two times that a proposal or a vote is sent
-PATIENCE_S = 8.0  # how long a proposal waits for all votes
-RETRY_S = (0.1, 0.6)  # bounds of the random pause after a round was not agreed on
-CLOSING_S = 5.0  # who comes to a closed job waits so long for its processes to end: then a new one begins
-# while it waits, a process is told every so often who is missing
+REPEAT_S = 1.0  # for proposals and votes
+PATIENCE_S = 8.0  # how long the coordinator waits for all votes
+RETRY_S = (0.1, 0.6)  # bounds of the random delay before proposing again after an aborted round
+CLOSING_S = 5.0  # how long a process that joins a closed job waits for the job's old processes to exit
+# A waiting process periodically receives a note that says which machines are missing.
 FIRST_NOTE_S = 2.0
 NOTE_S = 5.0
-PUSHES = 32  # a change is told at once to so many neighbours; the others hear of it from them
+PUSHES = 32  # a changed record is pushed to this many random neighbors, and gossip carries it to the rest
 FULL_WARNING_INTERVAL_S = 600.0  # a job table that stays full is reported again after this time
 
 Learn = Callable[[Identity, float, list[Effect]], None]
-Waiting = list[tuple[PeerId, Participant]]  # who could begin a round, with their machines
+# (machine, participant) for the participants that could start a round
+Waiting = list[tuple[PeerId, Participant]]
 
 
 @dataclass(slots=True)
 class Proposal:
+    """A round that this machine has proposed as coordinator, and the yes votes received so far."""
+
     message: RoundPropose
     until: float
     repeat_at: float
@@ -67,93 +75,134 @@ class Proposal:
 
 @dataclass(slots=True)
 class Promise:
-    """A round that this machine has agreed to; ``proposer`` decides."""
+    """A proposed round that this machine has voted for. The ``coordinator`` makes the decision."""
 
     message: RoundPropose
     proposer: PeerId
     repeat_at: float
-    participants: list[local.RoundParticipant]  # as known then: one of them may be gone when the round begins
+    # Captured at the time of the vote, because a participant may have left by the time that the round starts.
+    participants: list[local.RoundParticipant]
 
 
 @dataclass(slots=True)
 class Round:
+    """A round that has started and still has participants."""
+
     message: RoundPropose
     store: RoundStore
-    conns: dict[int, ConnId] = field(default_factory=dict)  # local processes by their place in the order
-    gone: dict[int, bool] = field(default_factory=dict)  # places whose process has left; whether it was done
+    conns: dict[int, ConnId] = field(default_factory=dict)  # the local processes, by node rank
+    gone: dict[int, bool] = field(default_factory=dict)  # by node rank: whether the process left cleanly
 
     @property
     def over(self) -> bool:
         return len(self.gone) == len(self.message.seats)
 
     def awaits(self, peer: PeerId) -> bool:
-        """Whether a process of that machine has not left yet."""
+        """Return whether a process on that machine is still in the round."""
         seats = enumerate(self.message.seats)
         peers = self.message.peers
-        return any(peers[index] == peer and place not in self.gone for place, (index, _, _) in seats)
+        return any(peers[index] == peer and node_rank not in self.gone for node_rank, (index, _, _) in seats)
 
-    def leaves(self, peer: PeerId, row: JobRow | None, why: str = "") -> list[local.JobNews]:
-        """Note who of a machine has gone, by its row (None: the machine has, ``why``); return the news."""
-        listed = {one.id: one for one in row.parties} if row is not None else {}
-        news = []
-        for place, (index, number, _) in enumerate(self.message.seats):
-            one = listed.get(number)
-            if self.message.peers[index] != peer or place in self.gone or (one and one.state in LIVE):
+    def leaves(self, peer: PeerId, row: JobRow | None, reason: str = "") -> list[local.JobNews]:
+        """Record which of a machine's participants have left, and return a notification for each new one.
+
+        ``row`` is the machine's job record, or None if the machine itself was lost because of ``reason``.
+        """
+        participants = {participant.id: participant for participant in row.parties} if row is not None else {}
+        notifications = []
+        for node_rank, (index, participant_id, _) in enumerate(self.message.seats):
+            participant = participants.get(participant_id)
+            if (
+                self.message.peers[index] != peer
+                or node_rank in self.gone
+                or (participant and participant.state in LIVE)
+            ):
                 continue
-            clean = self.gone[place] = one is not None and one.state == ParticipantState.LEFT
-            text = one.text if one is not None else why or "it has left the job"
-            news.append(local.JobNews(seat=place, clean=clean, text=limits.clip(text)))
-        return news
+            clean = self.gone[node_rank] = (
+                participant is not None and participant.state == ParticipantState.LEFT
+            )
+            text = participant.text if participant is not None else reason or "it has left the job"
+            notifications.append(local.JobNews(seat=node_rank, clean=clean, text=limits.clip(text)))
+        return notifications
 
 
 def without_rivals(waiting: Waiting) -> Waiting:
-    """Drop the processes that lose their node rank to another claimant (``LocalParticipant.rival``)."""
+    """Drop the processes that lose their node rank to another one
+    (``LocalParticipant.conflicting_process``)."""
     ordered = sorted(waiting, key=lambda item: (item[0], item[1].id), reverse=True)
-    keeps = {one.place: one for _, one in ordered}
-    return [(peer, one) for peer, one in waiting if one.place < 0 or keeps[one.place] is one]
+    winners = {participant.place: participant for _, participant in ordered}
+    return [
+        (peer, participant)
+        for peer, participant in waiting
+        if participant.place < 0 or winners[participant.place] is participant
+    ]
 
 
 def arrange(waiting: Waiting, names: dict[PeerId, str]) -> Waiting:
-    """The order of ranks: places that were asked for, the rest by machine name: equal at the next start."""
+    """Order the participants by node rank.
+
+    Requested node ranks are honored. The rest are assigned by machine name, so the order is the same after a
+    restart.
+    """
     free = [item for item in waiting if item[1].place < 0]
     free.sort(key=lambda item: (names[item[0]], item[0], item[1].id))
-    fixed = {one.place: (peer, one) for peer, one in waiting if one.place >= 0}
+    fixed = {
+        participant.place: (peer, participant) for peer, participant in waiting if participant.place >= 0
+    }
     order = []
-    for place in range(len(waiting)):
-        if place in fixed:
-            order.append(fixed.pop(place))
+    for node_rank in range(len(waiting)):
+        if node_rank in fixed:
+            order.append(fixed.pop(node_rank))
         elif free:
             order.append(free.pop(0))
-    return order + [fixed[place] for place in sorted(fixed)]
+    return order + [fixed[node_rank] for node_rank in sorted(fixed)]
 
 
 class Jobs:
-    """The jobs of peer ``me``. ``learn`` makes a machine of a job known to the peer table."""
+    """The state machine for one peer's jobs: local participants, rendezvous rounds and their stores.
+
+    Args:
+        me: This machine's identity.
+        membership: The cluster membership, which provides the peer table and anti-entropy.
+        rng: The source of randomness for ids, retry delays and gossip targets.
+        add_peer: Adds another machine of a job to the peer table.
+        measured_identity: Returns this machine's identity, including its measured uplink bandwidth.
+    """
 
     def __init__(
-        self, me: Identity, swarm: Membership, rng: Random, learn: Learn, measured: Callable[[], Identity]
+        self,
+        me: Identity,
+        membership: Membership,
+        rng: Random,
+        add_peer: Learn,
+        measured_identity: Callable[[], Identity],
     ) -> None:
         self.me = me
         self.id = me.peer
-        self.peers = swarm.peers
-        self.learn = learn
-        self.directory = JobDirectory(me, self.peers, swarm.members, swarm.anti_entropy, self._awaited)
+        self.peers = membership.peers
+        self.learn = add_peer
+        self.directory = JobDirectory(
+            me, self.peers, membership.members, membership.anti_entropy, self._awaited
+        )
         self.participants: dict[ConnId, LocalParticipant] = {}
-        self.teams = HeartbeatRelay(self.directory, self.peers, self.participants, measured)
-        self.past: dict[str, list[Participant]] = {}  # processes of ours that have left rounds which go on
+        self.teams = HeartbeatRelay(self.directory, self.peers, self.participants, measured_identity)
+        # By job: the local processes that have left a round that is still running or being decided.
+        self.past: dict[str, list[Participant]] = {}
         self.proposals: dict[str, Proposal] = {}
         self.promises: dict[str, Promise] = {}
         self.rounds: dict[str, Round] = {}
         self.deadline = math.inf
         self._rng = rng
         self._changed: dict[str, tuple[frozenset[tuple[PeerId, int]], float]] = {}
-        """Who waits for a job or is in its round, and since when: who leaves a round may come back."""
-        self._not_before: dict[str, float] = {}  # when to propose again, after a round that was not agreed on
-        self._again: dict[str, float] = {}  # when to look at a job again
+        """By job: (the participants that are waiting or running, when that set last changed). Running ones
+        are included because a process that leaves a round may rejoin."""
+        self._not_before: dict[str, float] = {}  # by job: the earliest time to propose after an aborted round
+        self._again: dict[str, float] = {}  # by job
         self._rounds_proposed = 0
         self._overflow_reported = 0
         self._warn_at = -math.inf
-        self._numbers = rng.randrange(1 << 30)  # the last local participant's; unlike a former instance's
+        # Starts at a random value, so that the ids differ from those used before a restart of the peer.
+        self._numbers = rng.randrange(1 << 30)
         self.events: dict[type, Callable[..., None]] = {JobAsked: self._asked, JobClosed: self._closed}
         self._requests: dict[type, Callable[[JobAsked, Any, float, list[Effect]], None]] = {
             local.JobJoin: self._join,
@@ -176,7 +225,7 @@ class Jobs:
 
     @property
     def busy(self) -> bool:
-        """Whether somebody here takes part in a job, or others may need the keys that are here."""
+        """Whether a local process is in a job, or other machines may still need the keys stored here."""
         return bool(self.participants or self.rounds)
 
     def _received(self, peer: PeerId, message: Control, now: float, out: list[Effect]) -> None:
@@ -184,45 +233,52 @@ class Jobs:
         self._arm()
 
     def moved(self, me: Identity) -> None:
+        """Update this machine's identity, for example after its addresses have changed."""
         self.me = self.directory.me = me
 
-    # ------------------------------------------------------- what local processes ask
+    # ------------------------------------------------------- requests from local processes
     def _asked(self, event: JobAsked, now: float, out: list[Effect]) -> None:
         self._requests[type(event.message)](event, event.message, now, out)
         self._arm()
 
     def _join(self, event: JobAsked, join: local.JobJoin, now: float, out: list[Effect]) -> None:
-        before = self._remove(event.conn, False, "it begins anew", now, out)
-        if before not in ("", join.job):
-            self._publish(before, now, out)
-            self._consider(before, now, out)
-        refusal = self._refusal(join)
-        if refusal:
-            out.append(TellProcess(event.conn, local.JobFailed(code="ConfigError", text=refusal)))
-            if before == join.job:
+        previous_job = self._remove(event.conn, False, "it is joining a new round", now, out)
+        if previous_job not in ("", join.job):
+            self._publish(previous_job, now, out)
+            self._consider(previous_job, now, out)
+        error_text = self._refusal(join)
+        if error_text:
+            out.append(TellProcess(event.conn, local.JobFailed(code="ConfigError", text=error_text)))
+            if previous_job == join.job:
                 self._publish(join.job, now, out)
             return
         self._numbers += 1
-        one = LocalParticipant(event.conn, event.pid, self._numbers, join, now, now + FIRST_NOTE_S)
-        one.until = now + join.timeout_s
+        participant = LocalParticipant(event.conn, event.pid, self._numbers, join, now, now + FIRST_NOTE_S)
+        participant.until = now + join.timeout_s
         if join.member:
-            one.state = ParticipantState.MEMBER
+            participant.state = ParticipantState.MEMBER
         if any(map(closed_in, self.directory.of(join.job).values())):
-            one.apart_until = now + CLOSING_S
-        self.participants[event.conn] = one
+            participant.apart_until = now + CLOSING_S
+        self.participants[event.conn] = participant
         self._publish(join.job, now, out)
         for row in self.directory.known(join.job).values():
             self._meet(row, now, out)
         self._consider(join.job, now, out)
 
     def _refusal(self, join: local.JobJoin) -> str:
-        mine = len(self._of(join.job))
-        if mine + len(self.past.get(join.job, ())) >= limits.PARTICIPANTS:
-            return f"job {join.job!r}: {mine} processes of this machine take part, which is the limit"
+        """Return an error message if a join request is invalid, or an empty string if it is valid."""
+        num_local = len(self._of(join.job))
+        if num_local + len(self.past.get(join.job, ())) >= limits.PARTICIPANTS:
+            return (
+                f"Job {join.job!r} already has {num_local} processes on this machine and cannot accept more."
+            )
         if join.low > join.high:
-            return f"job {join.job!r}: at least {join.low} and at most {join.high} cannot be"
+            return f"The minimum size of job {join.job!r} ({join.low}) exceeds its maximum ({join.high})."
         if join.place >= join.high:
-            return f"job {join.job!r}: {join.place} is not one of its {join.high} places, counted from 0"
+            return (
+                f"Rank or node rank {join.place} is out of range for job {join.job!r}. It must be less than "
+                f"{join.high}."
+            )
         return ""
 
     def _leave(self, event: JobAsked, leave: local.JobLeave, now: float, out: list[Effect]) -> None:
@@ -241,69 +297,80 @@ class Jobs:
             self._consider(job, now, out)
 
     def _remove(self, conn: ConnId, clean: bool, reason: str, now: float, out: list[Effect]) -> str:
-        one = self.participants.pop(conn, None)
-        if one is None:
+        """Remove a local participant and return the name of its job, or "" if ``conn`` was not in a job."""
+        participant = self.participants.pop(conn, None)
+        if participant is None:
             return ""
-        self.teams.departed(one, clean, reason, now, out)
-        if one.round or one.bound:
-            self.past.setdefault(one.join.job, []).append(one.gone(clean, reason, now))
-        return one.join.job
+        self.teams.departed(participant, clean, reason, now, out)
+        if participant.round or participant.bound:
+            self.past.setdefault(participant.join.job, []).append(participant.gone(clean, reason, now))
+        return participant.join.job
 
-    def _look(self, event: JobAsked, look: local.JobLook, now: float, out: list[Effect]) -> None:
-        one = self.participants.get(event.conn)
-        round_ = self.rounds.get(one.round) if one is not None else None
+    def _look(self, event: JobAsked, query: local.JobLook, now: float, out: list[Effect]) -> None:
+        """Reply with the number of waiting participants that would fit into the caller's job."""
+        participant = self.participants.get(event.conn)
+        round_ = self.rounds.get(participant.round) if participant is not None else None
         waiting = 0
-        team = one is not None and self.teams.runs(one.join.team)
-        if one is not None and round_ is not None and not team:
-            room = one.join.high - len(round_.message.seats) + len(round_.gone)
-            waiting = min(max(0, room), len(self._waiting(one)))
-        out.append(TellProcess(event.conn, local.JobSeen(req=look.req, waiting=waiting, team=team)))
+        team_running = participant is not None and self.teams.runs(participant.join.team)
+        if participant is not None and round_ is not None and not team_running:
+            free_slots = participant.join.high - len(round_.message.seats) + len(round_.gone)
+            waiting = min(max(0, free_slots), len(self._waiting(participant)))
+        out.append(TellProcess(event.conn, local.JobSeen(req=query.req, waiting=waiting, team=team_running)))
 
-    def _say(self, event: JobAsked, say: local.TeamSay, now: float, out: list[Effect]) -> None:
-        one = self.participants.get(event.conn)
-        if one is not None and one.join.member:
-            self.teams.said(one, say.beat, now, out)
+    def _say(self, event: JobAsked, request: local.TeamSay, now: float, out: list[Effect]) -> None:
+        participant = self.participants.get(event.conn)
+        if participant is not None and participant.join.member:
+            self.teams.said(participant, request.beat, now, out)
 
     def _close(self, event: JobAsked, close: local.JobClose, now: float, out: list[Effect]) -> None:
-        """All who take part now, here and elsewhere, are to begin no further round."""
+        """Close a job, so that none of its current participants, on any machine, starts another round."""
         job = close.job
-        one = self.participants.get(event.conn)
-        gone = list[Participant]()
-        if one is None or one.join.job != job:  # it has just given up, and others still wait
+        participant = self.participants.get(event.conn)
+        placeholders = list[Participant]()
+        # If the caller has already left the job, publish a placeholder for it, because others may still wait.
+        if participant is None or participant.join.job != job:
             self._numbers += 1
-            left = {"id": self._numbers, "pid": event.pid, "state": ParticipantState.LEFT, "closed": True}
-            rest = {"slots": 1, "place": -1, "low": 0, "high": 0, "round": "", "waited_s": 0.0, "text": ""}
-            gone = [Participant.model_validate(left | rest)]
-        text = f"process {event.pid} on {self.me.name} has closed job {job!r}: {close.reason}"
-        self._shut(job, text, now, out, event.conn, *gone)
+            fields = {"id": self._numbers, "pid": event.pid, "state": ParticipantState.LEFT, "closed": True}
+            defaults = {
+                "slots": 1,
+                "place": -1,
+                "low": 0,
+                "high": 0,
+                "round": "",
+                "waited_s": 0.0,
+                "text": "",
+            }
+            placeholders = [Participant.model_validate(fields | defaults)]
+        text = f"Process {event.pid} on {self.me.name} closed job {job!r}: {close.reason}"
+        self._shut(job, text, now, out, event.conn, *placeholders)
 
     def _store(self, event: JobAsked, request: local.StoreRequest, now: float, out: list[Effect]) -> None:
         round_ = self.rounds.get(request.round)
         if round_ is None:
-            text = f"the round {request.round[:8]} of the job is over on {self.me.name}, or never was there"
+            text = f"Round {request.round[:8]} of the job has ended on {self.me.name}, or never ran there."
             outcome = StoreOutcome(code="PeerUnreachable", text=text)
             out.append(TellProcess(event.conn, local.StoreReply(req=request.req, outcome=outcome)))
         else:
             round_.store.request(event.conn, request.req, request.call, now, out)
 
-    # ------------------------------------------------------------------ who takes part
+    # ------------------------------------------------------------------ participants and job records
     def _of(self, job: str) -> list[LocalParticipant]:
-        return [one for one in self.participants.values() if one.join.job == job]
+        return [participant for participant in self.participants.values() if participant.join.job == job]
 
-    def _publish(self, job: str, now: float, out: list[Effect], *more: Participant) -> None:
-        """Tell the neighbours who takes part here, and this once of ``more``."""
-        parties = [*(one.record(now) for one in self._of(job)), *self.past.get(job, ())]
-        row = self.directory.publish(job, [*parties, *more], now, in_use=bool(parties))
+    def _publish(self, job: str, now: float, out: list[Effect], *extra: Participant) -> None:
+        """Publish this machine's record of a job to the neighbors. ``extra`` appears in this version only."""
+        participants = [*(participant.record(now) for participant in self._of(job)), *self.past.get(job, ())]
+        row = self.directory.publish(job, [*participants, *extra], now, in_use=bool(participants))
         self._report_overflow(now, out)
-        neighbours = self.peers.reachable()
-        if len(neighbours) > PUSHES:
-            inside = [peer for peer in self.directory.of(job) if self.peers.is_up(peer)]
-            neighbours = list(dict.fromkeys(inside + self._rng.sample(neighbours, PUSHES)))
-        out.extend(Send(peer, row) for peer in neighbours)
+        neighbors = self.peers.reachable()
+        if len(neighbors) > PUSHES:
+            job_peers = [peer for peer in self.directory.of(job) if self.peers.is_up(peer)]
+            neighbors = list(dict.fromkeys(job_peers + self._rng.sample(neighbors, PUSHES)))
+        out.extend(Send(peer, row) for peer in neighbors)
         self._review(job, self.id, now, out)
 
     def _on_row(self, peer: PeerId, row: JobRow, now: float, out: list[Effect]) -> None:
-        before = self.directory.of(row.job).get(row.who.peer)
+        previous_row = self.directory.of(row.job).get(row.who.peer)
         outcome = self.directory.merge(row, now)
         self._report_overflow(now, out)
         if outcome == Merge.REFUTE:
@@ -311,9 +378,9 @@ class Jobs:
         if outcome != Merge.STORED:
             return
         self._meet(row, now, out)
-        # Who was closed before this machine heard of it concerns those that were there then.
-        if before is not None and closed_in(row) - closed_in(before) and self._open(row.job):
-            self._shut(row.job, f"job {row.job!r} was closed on {row.who.name}", now, out)
+        # Only a new closure counts. One that was already in the first record seen concerns earlier processes.
+        if previous_row is not None and closed_in(row) - closed_in(previous_row) and self._open(row.job):
+            self._shut(row.job, f"Job {row.job!r} was closed on {row.who.name}.", now, out)
         self._review(row.job, row.who.peer, now, out)
         self._consider(row.job, now, out)
 
@@ -329,134 +396,190 @@ class Jobs:
         return any(round_.message.job == job and round_.awaits(peer) for round_ in self.rounds.values())
 
     def _meet(self, row: JobRow, now: float, out: list[Effect]) -> None:
+        """Authorize and connect to a record's machine if it is waiting for, or a member of, a local job."""
         denied = row.who.peer in self.peers.denied or self.id in row.denies
         if row.who.peer == self.id or denied or not self._of(row.job):
             return
-        if any(one.state in (ParticipantState.WAITING, ParticipantState.MEMBER) for one in row.parties):
+        if any(
+            participant.state in (ParticipantState.WAITING, ParticipantState.MEMBER)
+            for participant in row.parties
+        ):
             if row.who.key:
                 out.append(AuthoriseKey(row.who.key))
             self.learn(row.who, now, out)
 
     def _review(self, job: str, peer: PeerId, now: float, out: list[Effect], why: str = "") -> None:
-        """Note who of a machine has left the rounds of a job, and drop those that are over."""
+        """Record which of a machine's participants have left the job's rounds, and drop finished rounds.
+
+        A non-empty ``reason`` means that the machine itself was lost.
+        """
         row = None if why else self.directory.get(job, peer)
         if row is None and not why:
             return
-        over = False
+        any_finished = False
         for round_ in [r for r in self.rounds.values() if r.message.job == job]:
-            for news in round_.leaves(peer, row, why):
+            for notification in round_.leaves(peer, row, why):
                 conns = round_.conns.values()
-                out.extend(TellProcess(conn, news) for conn in conns if conn in self.participants)
+                out.extend(TellProcess(conn, notification) for conn in conns if conn in self.participants)
             if round_.over:
                 del self.rounds[round_.message.round]
-                over = True
-        if over and self._forget_past(job):
+                any_finished = True
+        if any_finished and self._forget_past(job):
             self._publish(job, now, out)
 
     def _forget_past(self, job: str) -> bool:
-        """Forget who has left rounds that are over; whether there was anybody."""
-        before = self.past.pop(job, [])
-        past = [one for one in before if one.round in self.rounds or one.round in self.promises]
-        if past:
-            self.past[job] = past
-        return len(past) < len(before)
+        """Forget the local processes that left rounds that have ended. Return whether there were any."""
+        departed = self.past.pop(job, [])
+        kept = [
+            participant
+            for participant in departed
+            if participant.round in self.rounds or participant.round in self.promises
+        ]
+        if kept:
+            self.past[job] = kept
+        return len(kept) < len(departed)
 
-    def _waiting(self, mine: LocalParticipant) -> Waiting:
-        """Who could begin a round with a local process, itself among them."""
-        if self.id in self.directory.excluded(mine.join.job):
+    def _waiting(self, local_participant: LocalParticipant) -> Waiting:
+        """Return the participants that could start a round together with a local one, including itself."""
+        if self.id in self.directory.excluded(local_participant.join.job):
             return []
-        listed = self.directory.listed(mine.join.job)
-        waiting = [(who.peer, one) for who, one in listed if one.state == ParticipantState.WAITING]
-        fitting = [item for item in waiting if mine.same_size(item[1]) and not item[1].closed]
-        return without_rivals([item for item in fitting if item[0] == self.id or self.peers.is_up(item[0])])
+        participants = self.directory.listed(local_participant.join.job)
+        waiting = [
+            (machine.peer, participant)
+            for machine, participant in participants
+            if participant.state == ParticipantState.WAITING
+        ]
+        compatible = [item for item in waiting if local_participant.same_size(item[1]) and not item[1].closed]
+        return without_rivals(
+            [item for item in compatible if item[0] == self.id or self.peers.is_up(item[0])]
+        )
 
-    def _is_full(self, mine: LocalParticipant) -> bool:
-        listed = self.directory.listed(mine.join.job)
-        running = sum(one.state == ParticipantState.RUNNING for _, one in listed)
-        return mine.state == ParticipantState.WAITING and mine.join.stays and running >= mine.join.high
+    def _is_full(self, local_participant: LocalParticipant) -> bool:
+        """Return whether a local participant is waiting on standby because the job has no free slot."""
+        participants = self.directory.listed(local_participant.join.job)
+        running = sum(participant.state == ParticipantState.RUNNING for _, participant in participants)
+        return (
+            local_participant.state == ParticipantState.WAITING
+            and local_participant.join.stays
+            and running >= local_participant.join.high
+        )
 
     # ------------------------------------------------------------------- closing a job
     def _open(self, job: str) -> list[LocalParticipant]:
-        return [one for one in self._of(job) if not one.closed]
+        return [participant for participant in self._of(job) if not participant.closed]
 
     def _shut(
-        self, job: str, why: str, now: float, out: list[Effect], but: ConnId | None = None, *more: Participant
+        self,
+        job: str,
+        reason: str,
+        now: float,
+        out: list[Effect],
+        closed_by: ConnId | None = None,
+        *extra: Participant,
     ) -> None:
-        """The job is closed for all who take part in it here; the other machines are told."""
-        for one in [one for one in self._open(job) if now >= one.apart_until]:
-            one.closed = True
-            spare = self._is_full(one) and not one.apart_until
-            if one.conn != but:
-                out.append(TellProcess(one.conn, local.JobOver(job=job, spare=spare, text=limits.clip(why))))
-        self._publish(job, now, out, *more)
+        """Close a job for its local participants and publish that. All but ``closed_by`` are notified."""
+        for participant in [participant for participant in self._open(job) if now >= participant.apart_until]:
+            participant.closed = True
+            on_standby = self._is_full(participant) and not participant.apart_until
+            if participant.conn != closed_by:
+                out.append(
+                    TellProcess(
+                        participant.conn, local.JobOver(job=job, spare=on_standby, text=limits.clip(reason))
+                    )
+                )
+        self._publish(job, now, out, *extra)
 
     def _refuse_late(self, job: str, now: float, out: list[Effect]) -> None:
-        """Turn away who came after the job was closed, if processes of that one are still there."""
-        late = [one for one in self._open(job) if one.state == ParticipantState.WAITING and not one.bound]
-        closed = [(who, one) for who, one in self.directory.listed(job) if one.closed and one.state in LIVE]
-        left = [f"process {one.pid} on {who.name}" for who, one in closed]
-        if not late or not left:
+        """Reject the processes that joined a closed job if its old processes do not exit in time."""
+        late_joiners = [
+            participant
+            for participant in self._open(job)
+            if participant.state == ParticipantState.WAITING and not participant.bound
+        ]
+        closed = [
+            (machine, participant)
+            for machine, participant in self.directory.listed(job)
+            if participant.closed and participant.state in LIVE
+        ]
+        remaining = [f"process {participant.pid} on {machine.name}" for machine, participant in closed]
+        if not late_joiners or not remaining:
             return
-        at = max(one.since for one in late) + CLOSING_S
-        if now >= at:
-            text = f"job {job!r} was closed, but {left[0]} is still in it; wait for that, or name another job"
+        reject_at = max(participant.since for participant in late_joiners) + CLOSING_S
+        if now >= reject_at:
+            text = (
+                f"Job {job!r} was closed, but {remaining[0]} is still in it. Wait for that process to exit, "
+                "or use a different job name."
+            )
             self._shut(job, text, now, out)
         else:
-            self._again[job] = at
+            self._again[job] = reject_at
 
     def _refuse_rivals(self, job: str, now: float, out: list[Effect]) -> None:
-        listed = self.directory.listed(job)
-        for one in [one for one in self._of(job) if not one.round and not one.bound]:
-            other = one.rival(self.id, listed)
+        """Reject the local participants whose requested node rank belongs to another process."""
+        participants = self.directory.listed(job)
+        for participant in [
+            participant for participant in self._of(job) if not participant.round and not participant.bound
+        ]:
+            other = participant.rival(self.id, participants)
             if other:
                 text = (
-                    f"place {one.join.place} of job {job!r} belongs to {other}; process {one.pid} on "
-                    f"{self.me.name} claims it too. Give each its own, or none"
+                    f"Rank or node rank {participant.join.place} of job {job!r} belongs to {other}, "
+                    f"but process {participant.pid} on {self.me.name} also requested it. Give each process "
+                    "a different one, or omit it to have it assigned automatically."
                 )
-                out.append(TellProcess(one.conn, local.JobFailed(code="DuplicateIdentity", text=text)))
-                del self.participants[one.conn]
+                out.append(
+                    TellProcess(participant.conn, local.JobFailed(code="DuplicateIdentity", text=text))
+                )
+                del self.participants[participant.conn]
                 self._publish(job, now, out)
 
-    # ------------------------------------------------- agreeing on a round: the proposer
+    # ------------------------------------------------- two-phase commit: the coordinator
     def _consider(self, job: str, now: float, out: list[Effect]) -> None:
-        """Propose a round if enough are there and it is on this machine to do so."""
-        if self.id not in self.directory.excluded(job):  # else the denial is the reason to report
+        """Propose a round if enough participants are waiting and this machine is the coordinator."""
+        if self.id not in self.directory.excluded(job):  # otherwise the denial is the problem to report
             self._refuse_rivals(job, now, out)
         self._refuse_late(job, now, out)
-        mine = [one for one in self._open(job) if one.state == ParticipantState.WAITING]
-        if not mine:
+        local_waiting = [
+            participant for participant in self._open(job) if participant.state == ParticipantState.WAITING
+        ]
+        if not local_waiting:
             self._changed.pop(job, None)
             self._not_before.pop(job, None)
             return
-        if any(one.bound for one in mine):
+        if any(participant.bound for participant in local_waiting):
             return
-        if self.teams.runs(mine[0].join.team):  # its workers join that team by themselves
-            self._propose(job, [(self.id, mine[0].record(now))], now, out)
+        # start alone, because the workers join the running team
+        if self.teams.runs(local_waiting[0].join.team):
+            self._propose(job, [(self.id, local_waiting[0].record(now))], now, out)
             return
-        listed = self.directory.listed(job)
-        waiting = self._waiting(mine[0])
-        join = mine[0].join
-        running = {(who.peer, one.id) for who, one in listed if one.state == ParticipantState.RUNNING}
-        who = frozenset(running | {(peer, one.id) for peer, one in waiting})
-        if self._changed.get(job, (None,))[0] != who:
-            self._changed[job] = (who, now)
+        participants = self.directory.listed(job)
+        waiting = self._waiting(local_waiting[0])
+        join = local_waiting[0].join
+        running = {
+            (machine.peer, participant.id)
+            for machine, participant in participants
+            if participant.state == ParticipantState.RUNNING
+        }
+        present = frozenset(running | {(peer, participant.id) for peer, participant in waiting})
+        if self._changed.get(job, (None,))[0] != present:
+            self._changed[job] = (present, now)
         if running or len(waiting) < join.low or min(peer for peer, _ in waiting) != self.id:
             return
-        patience = join.last_call_s if len(waiting) < join.high else 0.0
-        at = max(self._not_before.get(job, 0.0), self._changed[job][1] + patience)
-        if now < at:
-            self._again[job] = at
+        last_call_s = join.last_call_s if len(waiting) < join.high else 0.0
+        propose_at = max(self._not_before.get(job, 0.0), self._changed[job][1] + last_call_s)
+        if now < propose_at:
+            self._again[job] = propose_at
             return
         ages = {peer: self.directory.age_s(job, peer, now) for peer, _ in waiting}
         waiting.sort(key=lambda item: (-item[1].waited_s - ages[item[0]], item[0], item[1].id))
-        names = {who.peer: who.name for who, _ in listed}
+        names = {machine.peer: machine.name for machine, _ in participants}
         self._propose(job, arrange(waiting[: join.high], names), now, out)
 
     def _propose(self, job: str, order: Waiting, now: float, out: list[Effect]) -> None:
         self._rounds_proposed += 1
         seed = f"{self.me.instance} {self._rounds_proposed}".encode()
         peers = list(dict.fromkeys(peer for peer, _ in order))
-        seats = [(peers.index(peer), one.id, one.slots) for peer, one in order]
+        seats = [(peers.index(peer), participant.id, participant.slots) for peer, participant in order]
         round_id = blake3(seed, derive_key_context="frogzmq 2026 v1 round").hexdigest(16)
         message = RoundPropose(job=job, round=round_id, peers=peers, seats=seats)
         if len(peers) > limits.ROUND_PEERS or self._objection(message):
@@ -469,81 +592,93 @@ class Jobs:
     def _postpone(self, job: str, now: float) -> None:
         self._not_before[job] = self._again[job] = now + self._rng.uniform(*RETRY_S)
 
-    def _on_vote(self, peer: PeerId, vote: RoundVote, now: float, out: list[Effect]) -> None:
+    def _on_vote(self, voter: PeerId, vote: RoundVote, now: float, out: list[Effect]) -> None:
+        """Count a vote. A yes vote that arrives after the decision is answered with that decision."""
         proposal = self.proposals.get(vote.round)
         if proposal is None:
             if vote.yes:
-                go = vote.round in self.rounds
-                out.append(Send(peer, RoundDecide(job=vote.job, round=vote.round, go=go)))
+                commit = vote.round in self.rounds
+                out.append(Send(voter, RoundDecide(job=vote.job, round=vote.round, go=commit)))
         elif not vote.yes:
             self._decide(proposal, False, now, out)
-        elif peer in proposal.message.peers:
-            proposal.agreed.add(peer)
+        elif voter in proposal.message.peers:
+            proposal.agreed.add(voter)
             if len(proposal.agreed) == len(proposal.message.peers):
                 self._decide(proposal, True, now, out)
 
-    def _decide(self, proposal: Proposal, go: bool, now: float, out: list[Effect]) -> None:
+    def _decide(self, proposal: Proposal, commit: bool, now: float, out: list[Effect]) -> None:
         message = proposal.message
         del self.proposals[message.round]
-        decision = RoundDecide(job=message.job, round=message.round, go=go)
+        decision = RoundDecide(job=message.job, round=message.round, go=commit)
         out.extend(Send(peer, decision) for peer in message.peers if peer != self.id)
-        if not go:
+        if not commit:
             self._postpone(message.job, now)
         self._on_decide(self.id, decision, now, out)
 
-    # ------------------------------------------- agreeing on a round: every machine in it
+    # ------------------------------------------- two-phase commit: every machine in the round
     def _on_propose(self, peer: PeerId, message: RoundPropose, now: float, out: list[Effect]) -> None:
-        why = "" if message.round in self.rounds else self._objection(message)
-        vote = RoundVote(job=message.job, round=message.round, yes=not why, text=why)
-        if not why and message.round not in self.rounds:
+        reason = "" if message.round in self.rounds else self._objection(message)
+        vote = RoundVote(job=message.job, round=message.round, yes=not reason, text=reason)
+        if not reason and message.round not in self.rounds:
             self.promises[message.round] = Promise(message, peer, now + REPEAT_S, self._listed(message))
-            for one in self._named(message):
-                one.bound = message.round
+            for participant in self._named(message):
+                participant.bound = message.round
         if peer == self.id:
             self._on_vote(peer, vote, now, out)
         else:
             out.append(Send(peer, vote))
 
     def _named(self, message: RoundPropose) -> list[LocalParticipant]:
-        ids = {number for index, number, _ in message.seats if message.peers[index] == self.id}
-        return [one for one in self.participants.values() if one.id in ids]
+        """Return the local participants that a proposal includes."""
+        ids = {
+            participant_id for index, participant_id, _ in message.seats if message.peers[index] == self.id
+        }
+        return [participant for participant in self.participants.values() if participant.id in ids]
 
     def _objection(self, message: RoundPropose) -> str:
-        """Why this machine does not agree; empty: it does."""
+        """Return the reason why this machine votes against a proposal, or an empty string to vote for it."""
         rows = self.directory.of(message.job)
         if self.id not in message.peers or any(n >= len(message.peers) for n, _, _ in message.seats):
-            return f"{self.me.name} has no place in it"
-        for index, number, _ in message.seats:
+            return f"{self.me.name} is not part of the proposed round"
+        for index, participant_id, _ in message.seats:
             peer = message.peers[index]
             row = rows.get(peer)
-            states = [one.state for one in row.parties if one.id == number] if row is not None else []
+            states = (
+                [participant.state for participant in row.parties if participant.id == participant_id]
+                if row is not None
+                else []
+            )
             if not states or states[0] != ParticipantState.WAITING:
-                return f"{self.me.name} has not heard yet that {self._name(peer)} takes part"
+                return f"{self.me.name} does not know yet that {self._name(peer)} is waiting"
             if peer != self.id and not self.peers.is_up(peer):
-                return f"{self.me.name} does not reach {self._name(peer)} yet"
-        named = self._named(message)
-        mine = sum(message.peers[index] == self.id for index, _, _ in message.seats)
-        if len(named) != mine or any(one.round or one.bound not in ("", message.round) for one in named):
-            return f"{self.me.name} is bound to another round"
+                return f"{self.me.name} cannot reach {self._name(peer)} yet"
+        included = self._named(message)
+        num_local = sum(message.peers[index] == self.id for index, _, _ in message.seats)
+        if len(included) != num_local or any(
+            participant.round or participant.bound not in ("", message.round) for participant in included
+        ):
+            return f"{self.me.name} is already committed to another round"
         return ""
 
     def _name(self, peer: PeerId) -> str:
-        who = self.peers.who(peer)
-        return who.name if who is not None else peer
+        machine = self.peers.who(peer)
+        return machine.name if machine is not None else peer
 
     def _listed(self, message: RoundPropose) -> list[local.RoundParticipant]:
-        """Who takes part in a round, as its processes are told."""
+        """Build the list of a round's participants that is sent to the local processes."""
         rows = self.directory.of(message.job)
-        listed = []
-        for index, number, slots in message.seats:
+        participants = []
+        for index, participant_id, slots in message.seats:
             row = rows[message.peers[index]]
-            who = row.who
-            pid = next(one.pid for one in row.parties if one.id == number)
-            address = who.endpoints[0] if who.endpoints else who.local_endpoint
-            listed.append(
-                local.RoundParticipant(peer=who.peer, name=who.name, address=address, slots=slots, pid=pid)
+            machine = row.who
+            pid = next(participant.pid for participant in row.parties if participant.id == participant_id)
+            address = machine.endpoints[0] if machine.endpoints else machine.local_endpoint
+            participants.append(
+                local.RoundParticipant(
+                    peer=machine.peer, name=machine.name, address=address, slots=slots, pid=pid
+                )
             )
-        return listed
+        return participants
 
     def _on_decide(self, peer: PeerId, decision: RoundDecide, now: float, out: list[Effect]) -> None:
         promise = self.promises.get(decision.round)
@@ -554,48 +689,54 @@ class Jobs:
                 self._release(promise, now, out)
 
     def _release(self, promise: Promise, now: float, out: list[Effect]) -> None:
-        """A round does not come about: its processes wait again."""
+        """Abort a proposed round, so that its local participants wait for another one."""
         message = promise.message
         del self.promises[message.round]
-        for one in self._named(message):
-            one.bound = ""
+        for participant in self._named(message):
+            participant.bound = ""
         self._forget_past(message.job)
         self._consider(message.job, now, out)
 
     def _begin(self, promise: Promise, now: float, out: list[Effect]) -> None:
+        """Commit a proposed round: create its store and notify its local participants."""
         message = promise.message
         del self.promises[message.round]
         round_ = Round(message, RoundStore(message.round, self.id, message.peers, self._name))
         self.rounds[message.round] = round_
-        named = {one.id: one for one in self._named(message)}
-        for place, (index, number, _) in enumerate(message.seats):
-            one = named.get(number) if message.peers[index] == self.id else None
-            if one is not None:
-                one.state = ParticipantState.RUNNING
-                one.round = message.round
-                one.bound = ""
-                one.apart_until = 0.0  # a round begins when nobody is left in the last one
-                round_.conns[place] = one.conn
-                formed = local.JobFormed(round=message.round, here=place, seats=promise.participants)
-                out.append(TellProcess(one.conn, formed))
+        included = {participant.id: participant for participant in self._named(message)}
+        for node_rank, (index, participant_id, _) in enumerate(message.seats):
+            participant = included.get(participant_id) if message.peers[index] == self.id else None
+            if participant is not None:
+                participant.state = ParticipantState.RUNNING
+                participant.round = message.round
+                participant.bound = ""
+                participant.apart_until = 0.0  # a round starts only after everyone has left the previous one
+                round_.conns[node_rank] = participant.conn
+                formed = local.JobFormed(round=message.round, here=node_rank, seats=promise.participants)
+                out.append(TellProcess(participant.conn, formed))
         self._publish(message.job, now, out)
         for peer in message.peers:
-            why = "" if self.directory.get(message.job, peer) else "its machine was lost as the round began"
-            if why:  # it died after it had agreed
-                round_.store.peer_down(peer, why, out)
-            self._review(message.job, peer, now, out, why)
+            reason = (
+                "" if self.directory.get(message.job, peer) else "its machine failed as the round started"
+            )
+            if reason:  # the machine failed after it had voted
+                round_.store.peer_down(peer, reason, out)
+            self._review(message.job, peer, now, out, reason)
 
-    def _on_store_ask(self, peer: PeerId, ask: StoreAsk, now: float, out: list[Effect]) -> None:
-        promise = self.promises.get(ask.round)
+    def _on_store_ask(self, peer: PeerId, request: StoreAsk, now: float, out: list[Effect]) -> None:
+        promise = self.promises.get(request.round)
         if promise is not None and peer in promise.message.peers:
-            self._begin(promise, now, out)  # who asks its store has heard that the round begins
-        round_ = self.rounds.get(ask.round)
+            self._begin(promise, now, out)  # a store request proves that the round was committed
+        round_ = self.rounds.get(request.round)
         if round_ is not None:
-            round_.store.asked(peer, ask, now, out)
+            round_.store.asked(peer, request, now, out)
         else:
-            text = f"{self.me.name} has restarted since the round began, or everybody had left it there"
+            text = (
+                f"{self.me.name} no longer has this round's store. Either its peer has restarted, or all "
+                "participants have left the round."
+            )
             outcome = StoreOutcome(code="PeerUnreachable", text=text)
-            out.append(Send(peer, StoreAnswer(round=ask.round, n=ask.n, outcome=outcome)))
+            out.append(Send(peer, StoreAnswer(round=request.round, n=request.n, outcome=outcome)))
 
     def _on_store_answer(self, peer: PeerId, answer: StoreAnswer, now: float, out: list[Effect]) -> None:
         round_ = self.rounds.get(answer.round)
@@ -604,9 +745,9 @@ class Jobs:
 
     # ------------------------------------------------------------------------- machines
     def peer_up(self, peer: PeerId, now: float, out: list[Effect]) -> None:
-        who = self.peers.who(peer)
-        assert who is not None
-        self.directory.link_up(who)
+        machine = self.peers.who(peer)
+        assert machine is not None
+        self.directory.link_up(machine)
         for round_ in self.rounds.values():
             if peer in round_.message.peers:
                 round_.store.peer_up(peer, now, out)
@@ -618,7 +759,7 @@ class Jobs:
         self._consider_all(now, out)
 
     def denials_changed(self, now: float, out: list[Effect]) -> None:
-        """This machine has denied or allowed another one, which its records tell the others."""
+        """Republish the local job records after this machine has denied or allowed another machine."""
         for job in self._local_jobs():
             self._publish(job, now, out)
             for row in self.directory.known(job).values():
@@ -626,7 +767,7 @@ class Jobs:
         self._consider_all(now, out)
 
     def _local_jobs(self) -> list[str]:
-        return list(dict.fromkeys(one.join.job for one in self.participants.values()))
+        return list(dict.fromkeys(participant.join.job for participant in self.participants.values()))
 
     def _consider_all(self, now: float, out: list[Effect]) -> None:
         for job in self._local_jobs():
@@ -644,10 +785,10 @@ class Jobs:
         for round_ in [r for r in self.rounds.values() if peer in r.message.peers]:
             round_.store.peer_down(peer, down.reason, out)
         for job in dict.fromkeys(round_.message.job for round_ in self.rounds.values()):
-            self._review(job, peer, now, out, why=down.reason or "its machine is gone")
+            self._review(job, peer, now, out, why=down.reason or "its machine is unreachable")
         self.member_departed(peer, now, out)
 
-    # ----------------------------------------------------------------------------- time
+    # ----------------------------------------------------------------------------- timers
     def tick(self, now: float, out: list[Effect]) -> None:
         for round_ in self.rounds.values():
             if now >= round_.store.deadline:
@@ -659,66 +800,76 @@ class Jobs:
         if now >= self.teams.deadline:
             self.teams.report_outsiders(now, out)
         self._tick_rounds(now, out)
-        for one in self._unsettled():
-            if now >= min(one.until, one.note_at):
-                self._tick_waiting(one, now, out)
+        for participant in self._unsettled():
+            if now >= min(participant.until, participant.note_at):
+                self._tick_waiting(participant, now, out)
         self._arm()
 
     def _tick_rounds(self, now: float, out: list[Effect]) -> None:
+        """Abort timed-out proposals, retransmit proposals and votes, and recheck the jobs that are due."""
         for proposal in list(self.proposals.values()):
             if now >= proposal.until:
                 self._decide(proposal, False, now, out)
             elif now >= proposal.repeat_at:
                 proposal.repeat_at = now + REPEAT_S
-                silent = [p for p in proposal.message.peers if p not in proposal.agreed and p != self.id]
-                out.extend(Send(peer, proposal.message) for peer in silent)
+                not_voted = [p for p in proposal.message.peers if p not in proposal.agreed and p != self.id]
+                out.extend(Send(peer, proposal.message) for peer in not_voted)
         for promise in self.promises.values():
             if now >= promise.repeat_at and promise.proposer != self.id:
                 promise.repeat_at = now + REPEAT_S
                 vote = RoundVote(job=promise.message.job, round=promise.message.round, yes=True, text="")
                 out.append(Send(promise.proposer, vote))
-        for job in [job for job, at in self._again.items() if now >= at]:
+        for job in [job for job, recheck_at in self._again.items() if now >= recheck_at]:
             del self._again[job]
             self._consider(job, now, out)
 
     def _unsettled(self) -> list[LocalParticipant]:
-        """Local processes that wait, and for nothing that is decided already."""
-        waiting = [one for one in self.participants.values() if one.state == ParticipantState.WAITING]
-        return [one for one in waiting if not one.bound and not one.closed]
+        """Return the local participants that are waiting and are neither promised to a round nor closed."""
+        waiting = [
+            participant
+            for participant in self.participants.values()
+            if participant.state == ParticipantState.WAITING
+        ]
+        return [participant for participant in waiting if not participant.bound and not participant.closed]
 
-    def _tick_waiting(self, one: LocalParticipant, now: float, out: list[Effect]) -> None:
-        former = any(other.closed and other.state in LIVE for _, other in self.directory.listed(one.join.job))
-        if now >= one.apart_until and not former:
-            one.apart_until = 0.0  # whatever is closed from now on is this process's own job
-        full = self._is_full(one)
+    def _tick_waiting(self, participant: LocalParticipant, now: float, out: list[Effect]) -> None:
+        """Send a waiting participant a status note, or fail it if its timeout has expired."""
+        old_run_active = any(
+            other.closed and other.state in LIVE for _, other in self.directory.listed(participant.join.job)
+        )
+        if now >= participant.apart_until and not old_run_active:
+            participant.apart_until = 0.0  # from now on, a closure concerns this process's own run of the job
+        full = self._is_full(participant)
         if full:
-            one.until = math.inf
-        elif one.spare:  # there is room for it now: its time begins
-            one.until = now + one.join.timeout_s
-        one.spare = full
-        late = now >= one.until
-        text = missing_text(one, self.directory, self.peers, late=late)
-        if late:
-            text = f"nothing began in {one.join.timeout_s:g} s: {text}"
-            out.append(TellProcess(one.conn, local.JobFailed(code="DeadlineExceeded", text=text)))
-            self._depart(one.conn, False, "it had waited long enough", now, out)
-        elif self.teams.runs(one.join.team):  # heard of only since it began to wait
-            one.note_at = now + FIRST_NOTE_S
-            self._again[one.join.job] = now
+            participant.until = math.inf
+        elif participant.spare:  # a slot has become free, so the timeout starts now
+            participant.until = now + participant.join.timeout_s
+        participant.spare = full
+        timed_out = now >= participant.until
+        text = missing_text(participant, self.directory, self.peers, late=timed_out)
+        if timed_out:
+            text = f"The job did not start within {participant.join.timeout_s:g} s. {text}"
+            out.append(TellProcess(participant.conn, local.JobFailed(code="DeadlineExceeded", text=text)))
+            self._depart(participant.conn, False, "it timed out waiting for the job to start", now, out)
+        # the team was discovered after this process began to wait
+        elif self.teams.runs(participant.join.team):
+            participant.note_at = now + FIRST_NOTE_S
+            self._again[participant.join.job] = now
         else:
-            one.note_at = now + NOTE_S
-            out.append(TellProcess(one.conn, local.JobNote(text=text)))
+            participant.note_at = now + NOTE_S
+            out.append(TellProcess(participant.conn, local.JobNote(text=text)))
 
     def _arm(self) -> None:
-        """Work out ``deadline``: asked after every event, so not there."""
+        """Recompute ``deadline``. It is cached because the driver reads it after every event."""
         times = [self.directory.deadline, self.teams.deadline, *self._again.values()]
         times += [round_.store.deadline for round_ in self.rounds.values()]
         times += [min(proposal.until, proposal.repeat_at) for proposal in self.proposals.values()]
         times += [promise.repeat_at for promise in self.promises.values() if promise.proposer != self.id]
-        times += [min(one.note_at, one.until) for one in self._unsettled()]
+        times += [min(participant.note_at, participant.until) for participant in self._unsettled()]
         self.deadline = min(times)
 
     def stores(self) -> list[dict[str, object]]:
+        """Return one status row per running round, with the size of this machine's part of its store."""
         return [
             {
                 "job": round_.message.job,
@@ -732,14 +883,20 @@ class Jobs:
         ]
 
     def snapshot(self, now: float) -> list[dict[str, object]]:
+        """Return one status row per job record in this peer's table."""
         return [
             {
                 "job": job,
                 "machine": record.row.who.name,
                 "heard_s_ago": now - record.received_at,
                 "parties": [
-                    {"pid": one.pid, "ranks": one.slots, "state": str(one.state), "round": one.round[:8]}
-                    for one in record.row.parties
+                    {
+                        "pid": participant.pid,
+                        "ranks": participant.slots,
+                        "state": str(participant.state),
+                        "round": participant.round[:8],
+                    }
+                    for participant in record.row.parties
                 ],
             }
             for (job, _), record in self.directory.records.items()
