@@ -178,7 +178,8 @@ class Client(PeerSession):
         """
         self.check_usable()
         with self.lock:
-            handle, self._next_handle = self._next_handle, self._next_handle + 1
+            handle = self._next_handle
+            self._next_handle += 1
             group = self._groups[handle] = GroupHandle(self, handle, request)
             self._joins[handle] = PendingReply()
         fields = {name: getattr(request, name) for name in JoinGroup.model_fields}

@@ -94,7 +94,8 @@ class WaitBudget:
     def spend(self, started_at: float, now: float, *, in_vain: bool) -> None:
         """Charge a wait to the budget. A failed wait empties the budget and doubles the required minimum."""
         if in_vain:
-            self._since, self._least = now, min(2 * self._least, MOST_S)
+            self._since = now
+            self._least = min(2 * self._least, MOST_S)
         else:
             empty_at = max(self._since, now - MOST_S / SHARE)
             self._since = min(now, empty_at + max(now - started_at - BRIEF_S, 0.0) / SHARE)
@@ -188,7 +189,8 @@ class SharedReduce:
         """Copy the other ranks' shards of a chunk to ``slot``. Do nothing after the last chunk."""
         if step < self.steps:
             shards, start = self._at(step)
-            (low, high), size = shards[self._rank], shards[-1][1]
+            low, high = shards[self._rank]
+            size = shards[-1][1]
             if low:
                 slot[:low] = src[start : start + low]
             if high < size:
@@ -199,7 +201,8 @@ class SharedReduce:
         low, high = shards[self._rank]
         if low < high:
             inputs = [chunk[low:high] for chunk in chunks]
-            out, inputs[self._rank] = inputs[self._rank], src[start + low : start + high]
+            out = inputs[self._rank]
+            inputs[self._rank] = src[start + low : start + high]
             self._kernel(out, inputs)
 
     def take(self, src: Bytes, step: int, chunks: Sequence[Bytes], outputs: Sequence[Bytes]) -> None:

@@ -203,7 +203,8 @@ class JobCalls:
 
     def _number(self) -> int:
         with self._client.lock:
-            req, self._next = self._next, self._next % 0xFFFFFFFF + 1
+            req = self._next
+            self._next = req % 0xFFFFFFFF + 1
         return req
 
     def _send(self, message: local.JobLook | local.StoreRequest) -> tuple[int, PendingReply]:

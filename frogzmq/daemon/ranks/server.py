@@ -276,7 +276,9 @@ class RankServer:
     def __init__(
         self, driver: Driver, path: Path, arena: Arena, epoll: select.epoll, ephemeral: bool
     ) -> None:
-        self.driver, self.core, self.stats = driver, driver.core, driver.core.stats
+        self.driver = driver
+        self.core = driver.core
+        self.stats = driver.core.stats
         self.path = path
         self.arena = arena
         self.ephemeral = ephemeral
@@ -340,7 +342,9 @@ class RankServer:
     # ------------------------------------------------------------------ connections
     def _bind(self, path: Path) -> None:
         self.listener = _listener(path)
-        self.path, self.fd, self._socket_file = path, self.listener.fileno(), path.stat()
+        self._socket_file = path.stat()
+        self.path = path
+        self.fd = self.listener.fileno()
         self._epoll.register(self.fd, select.EPOLLIN)
 
     def listen(self, path: Path) -> None:
