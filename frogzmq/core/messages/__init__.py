@@ -1,1 +1,1 @@
-"""Messages between single ranks: ``send`` and ``recv``."""
+"""Point-to-point messages between ranks: `send` and `recv`."""

@@ -1,8 +1,8 @@
-"""Which message meets which receive: the matching queue of one rank in one group.
+"""Matches messages with receives for one rank in one group.
 
-Messages enter in the order of their numbers for each sender. A receive takes the earliest message that
-fits; a message goes to the earliest receive that fits. So messages with one tag between two ranks are
-received in the order in which they were sent, and different tags do not wait for each other.
+The messages of each sender enter the queue in the order in which they were sent. A receive takes the earliest
+matching message, and a message goes to the earliest matching receive. Messages with the same tag between two
+ranks are therefore received in order, and messages with different tags do not block each other.
 """
 
 from __future__ import annotations
@@ -20,42 +20,42 @@ class PostedReceive:
     """A receive that a local rank has posted."""
 
     rank: int
-    n: int
-    src: int
+    n: int  # Identifies the receive among those of `rank`.
+    src: int  # May be `ANY_RANK`.
     tag: int
     dtype: str
     size: int
     at: float
-    order: int = 0
+    order: int = 0  # Position in the matching queue. Lower values are matched first.
 
 
 @dataclass(slots=True, eq=False)
 class RankMessage:
-    """A message as the machine of its receiver, or of its sender, knows it."""
+    """The state of a point-to-point message on the sender's or the receiver's machine."""
 
     key: MessageKey
     tag: int
     dtype: str
     size: int
     at: float
-    local: bool  # Sent by a rank of this machine.
-    ready: int = -1  # bytes from its start that can be read here; -1: none were given, even if it is empty
-    order: int = 0
-    receive: PostedReceive | None = None
-    delivered: int = -1  # How many bytes its receiver was told of.
-    lost: str = ""  # Why its bytes never come.
-    reserved: bool = False  # It counts among what its receiver has to read, before its bytes are here.
-    # What a message to or from another machine needs besides.
+    local: bool  # Whether the sending rank is on this machine.
+    ready: int = -1  # Length of the readable prefix, or -1 while even an empty payload is only announced.
+    order: int = 0  # Position in the matching queue. Lower values are matched first.
+    receive: PostedReceive | None = None  # The receive that it was matched with.
+    delivered: int = -1  # The prefix length last reported to the receiving rank, or -1 if there was none.
+    lost: str = ""  # If not empty, the reason that the payload will never arrive.
+    reserved: bool = False  # Already counted in `MatchingQueue.inline_sent`, before its payload is here.
+    # The remaining fields are for messages to or from another machine.
     chunks: int = 1
-    next: int = 0  # Sent: chunks handed out for hashing.
-    digests: dict[int, Digest] = field(default_factory=dict)
-    offered: bool = False
-    wanted: bool = False
-    asked: bool = False
-    cost: int = 0  # Of the receiver's room for messages that come unasked.
-    have: bytearray | None = None  # Received: which chunks are here, once its room is open.
-    left: int = 0
-    prefix: int = 0
+    next: int = 0  # Sender: the next chunk to submit for hashing.
+    digests: dict[int, Digest] = field(default_factory=dict)  # Sender: by chunk index.
+    offered: bool = False  # Sender: a `MessageOffer` was sent.
+    wanted: bool = False  # Sender: chunks may be sent, either eagerly or because they were requested.
+    asked: bool = False  # `RequestPayload` was sent to the local sending rank.
+    cost: int = 0  # The bytes that it uses of the receiver's eager buffer, or 0 if it is not sent eagerly.
+    have: bytearray | None = None  # Receiver: one flag per chunk. None while no buffer is allocated.
+    left: int = 0  # Receiver: the number of missing chunks.
+    prefix: int = 0  # Receiver: the index of the first missing chunk.
     repair_at: float = float("inf")
     repair_wait: float = 0.0
 
@@ -65,34 +65,39 @@ class RankMessage:
 
 
 class MatchingQueue:
-    """Unmatched messages and receives of one rank, and what it has been sent and not read."""
+    """One rank's unmatched messages and receives, and the flow control for its inline messages.
+
+    An *inline* message is small enough to be delivered to the rank inside a datagram.
+    """
 
     def __init__(self) -> None:
         self._messages: dict[int, dict[int, deque[RankMessage]]] = {}
         self._receives: dict[tuple[int, int], deque[PostedReceive]] = {}
         self._count = 0
-        self.waiting = 0  # Receives without a message.
-        self.told = self.read = 0  # Messages that went, or go, to it inside datagrams; those it has read.
-        self.held: deque[RankMessage] = deque()  # Small and matched; waiting until it has read others.
+        self.waiting = 0  # The number of unmatched receives.
+        self.told = self.read = 0  # Inline messages sent to or reserved for the rank, and those it has read.
+        self.held: deque[RankMessage] = deque()  # Matched inline messages that wait for the rank to catch up.
 
     @property
     def has_room(self) -> bool:
-        """Whether it has read enough to be sent another small message."""
+        """Whether the rank has read enough inline messages to be sent another one."""
         return self.told - self.read < MESSAGES_UNREAD
 
     @property
     def full(self) -> bool:
+        """Whether a new inline message has to wait in `backlog`."""
         return bool(self.held) or not self.has_room
 
     def arrive(self, message: RankMessage) -> PostedReceive | None:
+        """Match a message with the earliest matching receive, or queue it and return None."""
         src = message.key.src
         tag = message.tag
-        named = self._receives.get((src, tag))
-        other = self._receives.get((ANY_RANK, tag))
-        if named and other:
-            queue = named if named[0].order < other[0].order else other
+        from_source = self._receives.get((src, tag))
+        from_any = self._receives.get((ANY_RANK, tag))
+        if from_source and from_any:
+            queue = from_source if from_source[0].order < from_any[0].order else from_any
         else:
-            queue = named or other or deque()
+            queue = from_source or from_any or deque()
         if queue:
             receive = queue.popleft()
             if not queue:
@@ -106,6 +111,7 @@ class MatchingQueue:
         return None
 
     def post(self, receive: PostedReceive) -> RankMessage | None:
+        """Match a receive with the earliest matching message, or queue it and return None."""
         sources = self._messages.get(receive.tag, {})
         if receive.src == ANY_RANK:
             queue = min(sources.values(), key=lambda queue: queue[0].order, default=None)
@@ -126,17 +132,21 @@ class MatchingQueue:
         return None
 
     def messages(self) -> list[RankMessage]:
-        """Messages that nobody has asked for yet, in the order of arrival."""
-        found = [one for sources in self._messages.values() for queue in sources.values() for one in queue]
+        """Return the unmatched messages in arrival order."""
+        found = [
+            entry for sources in self._messages.values() for queue in sources.values() for entry in queue
+        ]
         return sorted(found, key=lambda message: message.order)
 
     def receives(self) -> list[PostedReceive]:
+        """Return the unmatched receives in the order in which they were posted."""
         found = [receive for queue in self._receives.values() for receive in queue]
         return sorted(found, key=lambda receive: receive.order)
 
     def drop_receives(self, src: int) -> list[PostedReceive]:
-        found: list[PostedReceive] = []
+        """Remove and return the unmatched receives that were posted with source `src`."""
+        dropped: list[PostedReceive] = []
         for key in [key for key in self._receives if key[0] == src]:
-            found += self._receives.pop(key)
-        self.waiting -= len(found)
-        return sorted(found, key=lambda receive: receive.order)
+            dropped += self._receives.pop(key)
+        self.waiting -= len(dropped)
+        return sorted(dropped, key=lambda receive: receive.order)

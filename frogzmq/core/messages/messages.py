@@ -1,15 +1,16 @@
-"""Messages between single ranks of one group, as one machine sees them: who sends, who receives, what meets.
+"""The point-to-point messages of one group on one machine.
 
-The machine of the receiver decides which message meets which receive (``core.messages.matching``). Between
-two ranks of one machine that is all: the receiver reads where the sender wrote. A message to another machine
-waits in the ``MessageSender`` until its bytes are wanted there; one from another machine in the
-``MessageReceiver`` until it is read. A rank that could not hand its bytes over (too much lies unread) has
-only announced its message, and is asked for the bytes when they are waited for: so any order of calls works
-that works where sends wait for their receives.
+The receiver's machine matches messages with receives (`core.messages.matching`). If both ranks are on the
+same machine, the receiver then reads directly from the sender's buffer. A message to another machine waits in
+`MessageSender` until that machine needs its payload. A message from another machine waits in
+`MessageReceiver` until it is read.
 
-Messages take no numbers of collectives. A receive that meets a message of another size or dtype fails the
-group, as ranks that disagree on a collective do; so does whatever else fails the group, and then everything
-here ends. A rank that leaves cleanly ends only what needs it.
+If too much data is unread, a sending rank only announces its message, and the payload is requested once a
+receive matches it. Any call order that works with synchronous sends therefore also works here.
+
+Messages do not use the sequence numbers of collectives. If a receive matches a message with a different size
+or dtype, the group fails, as it does when ranks disagree on a collective. Any group failure also ends all of
+the group's messages. A rank that leaves cleanly fails only the sends and receives that depend on it.
 """
 
 from __future__ import annotations
@@ -27,30 +28,36 @@ from frogzmq.types import PeerId
 from frogzmq.wire.limits import INLINE_BYTES
 from frogzmq.wire.messages import MessageAsk, MessageLost, MessageOffer, MessageSeen, MessageWant
 
-DELIVER_BYTES = 2 << 20  # A receiver is told of more bytes in steps of this size.
-MAX_SHOWN = 64
+DELIVER_BYTES = 2 << 20  # A receiving rank is notified of progress in steps of this size.
+MAX_SHOWN = 64  # The maximum number of pending sends and receives in a snapshot.
 AboutMessage: TypeAlias = MessageOffer | MessageWant | MessageSeen | MessageAsk | MessageLost
 FailGroup: TypeAlias = Callable[[str, str, float, list[Effect]], None]
 
 
 class GroupMessages:
-    """All messages of a group on this machine. ``fail`` ends the group: code, text, time, effects."""
+    """All point-to-point messages of a group on this machine.
 
-    def __init__(self, group: GroupState, transfer: FlowControl, fail: FailGroup) -> None:
+    `fail` is a callback that fails the group. It takes an error code, an error message, `now` and `out`.
+    """
+
+    def __init__(self, group: GroupState, flow_control: FlowControl, fail: FailGroup) -> None:
         self.group = group
         self._fail = fail
-        here = group.hosts[group.here].ranks
-        self.queues = {rank: MatchingQueue() for rank in here}
-        self.sender = MessageSender(group, transfer)
-        self.receiver = MessageReceiver(group, transfer, self._visible)
-        self.here: dict[events.MessageKey, RankMessage] = {}  # Messages between ranks of this machine.
-        self.matched: dict[tuple[int, int], RankMessage] = {}  # By receiver and receive: on its way, or read.
-        self.gone: dict[int, str] = {}  # Ranks that have left, and in which words.
-        self.totals: dict[tuple[int, int], int] = {}  # (src, dst), src gone from elsewhere: how many it sent.
-        self.over = False
+        local_ranks = group.hosts[group.here].ranks
+        self.queues = {rank: MatchingQueue() for rank in local_ranks}
+        self.sender = MessageSender(group, flow_control)
+        self.receiver = MessageReceiver(group, flow_control, self._visible)
+        self.here: dict[events.MessageKey, RankMessage] = {}  # Messages between two local ranks.
+        # Matched messages that are in flight or being read, by (receiving rank, receive number).
+        self.matched: dict[tuple[int, int], RankMessage] = {}
+        self.gone: dict[int, str] = {}  # Maps each rank that has left to the error message for its departure.
+        # The final number of messages sent, by (src, dst), for each remote `src` that has left.
+        self.totals: dict[tuple[int, int], int] = {}
+        self.over = False  # The group has failed or closed.
         self.sent = self.received = 0
 
     def handle(self, event: events.MessageEvent, now: float, out: list[Effect]) -> None:
+        """Handle an event from a local rank or the driver."""
         match event:
             case events.MessagePosted():
                 self._send(event, now, out)
@@ -67,26 +74,29 @@ class GroupMessages:
             case events.MessageHashed():
                 self.sender.hashed(event.key, event.index, event.digest, out)
 
-    def heard(self, peer: PeerId, told: AboutMessage, now: float, out: list[Effect]) -> None:
-        """Another machine says something about a message; only that of its sender, or receiver, may."""
+    def heard(self, peer: PeerId, control: AboutMessage, now: float, out: list[Effect]) -> None:
+        """Handle a control message. It is ignored unless `peer` hosts the sending or receiving rank."""
         if self.over:
             return
         members = self.group.members
-        if isinstance(told, MessageOffer):
-            self.receiver.offer(peer, told, now, out)
-        elif isinstance(told, MessageAsk):
-            self.receiver.ask(peer, told, out)
-        elif isinstance(told, MessageLost):
-            message = self.receiver.message(events.MessageKey(self.group.gid, told.src, told.dst, told.n))
-            if message is not None and not message.complete and self.receiver.peer(told.src) == peer:
-                self._lose(message, told.text, out)
-        elif told.dst in members and members[told.dst].who.peer == peer:
-            if isinstance(told, MessageSeen):
-                self.sender.seen(told, now, out)
-            elif told.src in self.queues:
-                self.sender.want(told, now, out)
+        if isinstance(control, MessageOffer):
+            self.receiver.offer(peer, control, now, out)
+        elif isinstance(control, MessageAsk):
+            self.receiver.ask(peer, control, out)
+        elif isinstance(control, MessageLost):
+            message = self.receiver.message(
+                events.MessageKey(self.group.gid, control.src, control.dst, control.n)
+            )
+            if message is not None and not message.complete and self.receiver.peer(control.src) == peer:
+                self._lose(message, control.text, out)
+        elif control.dst in members and members[control.dst].who.peer == peer:
+            if isinstance(control, MessageSeen):
+                self.sender.seen(control, now, out)
+            elif control.src in self.queues:
+                self.sender.want(control, now, out)
 
     def _send(self, event: events.MessagePosted, now: float, out: list[Effect]) -> None:
+        """Handle a local rank's `send`."""
         key = event.key
         if self.over or key.dst in self.gone:
             if not self.over:
@@ -94,27 +104,29 @@ class GroupMessages:
             out.append(effects.CloseMessage(key))
             return
         self.sent += 1
-        ready = event.size if event.given else -1
-        message = RankMessage(key, event.tag, event.dtype, event.size, now, True, ready=ready)
+        ready_bytes = event.size if event.given else -1
+        message = RankMessage(key, event.tag, event.dtype, event.size, now, True, ready=ready_bytes)
         if key.dst in self.queues:
             self.here[key] = message
             self._visible(message, now, out)
         else:
             self.sender.send(message, now, out)
 
-    def _ready(self, key: events.MessageKey, ready: int, now: float, out: list[Effect]) -> None:
+    def _ready(self, key: events.MessageKey, ready_bytes: int, now: float, out: list[Effect]) -> None:
+        """Handle more of a local sender's payload becoming readable."""
         message = self.here.get(key)
         if message is not None:
-            message.ready = max(message.ready, ready)
+            message.ready = max(message.ready, ready_bytes)
             if message.receive is not None:
                 self._deliver(message, message.receive, now, out)
             return
         message = self.sender.message(key)
         if message is not None:
-            message.ready = max(message.ready, ready)
+            message.ready = max(message.ready, ready_bytes)
             self.sender.grown(message, out)
 
     def _receive(self, event: events.ReceivePosted, now: float, out: list[Effect]) -> None:
+        """Handle a local rank's `recv`."""
         if self.over:
             return
         receive = PostedReceive(event.rank, event.n, event.src, event.tag, event.dtype, event.size, now)
@@ -125,21 +137,21 @@ class GroupMessages:
             self._check_gone(event.rank, event.src, out)
 
     def _read(self, rank: int, count: int, now: float, out: list[Effect]) -> None:
-        """A local rank has read ``count`` inline messages in all."""
-        reader = self.queues[rank]
-        reader.read = min(max(reader.read, count), reader.told)
-        while reader.held and reader.has_room:
-            message = reader.held.popleft()
+        """Record that a local rank has read `count` inline messages in total, and work off its backlog."""
+        queue = self.queues[rank]
+        queue.read = min(max(queue.read, count), queue.told)
+        while queue.held and queue.has_room:
+            message = queue.held.popleft()
             receive = message.receive
             if receive is None or (rank, receive.n) not in self.matched:
-                continue  # it was lost meanwhile
+                continue  # The message was lost while it waited.
             if message.complete:
                 self._hand_over(message, receive, now, out)
             else:
-                self._ask(message, reader, out)
+                self._ask(message, queue, out)
 
     def _visible(self, message: RankMessage, now: float, out: list[Effect]) -> None:
-        """A message has its turn in the queue of its receiver."""
+        """Add a message to its receiver's matching queue. Must be called in each sender's send order."""
         key = message.key
         if key.dst in self.gone:
             self._close(message, now, out)
@@ -151,6 +163,7 @@ class GroupMessages:
             self._check_gone(key.dst, key.src, out)
 
     def _met(self, message: RankMessage, receive: PostedReceive, now: float, out: list[Effect]) -> None:
+        """Validate a message against the receive that it matched, then fetch or deliver its payload."""
         key = message.key
         if message.lost:
             self._lose(message, message.lost, out)
@@ -158,10 +171,10 @@ class GroupMessages:
         if (message.size, message.dtype) != (receive.size, receive.dtype):
             group = self.group
             text = (
-                f"ranks disagree on a message of group {group.name!r} with tag {message.tag}: "
-                f"rank {key.src} sent {message.size} bytes of {message.dtype}, rank {key.dst} called "
-                f"recv for {receive.size} bytes of {receive.dtype}; send and recv must name "
-                "tensors of one dtype and size"
+                f"Ranks disagree on a message with tag {message.tag} in group {group.name!r}: "
+                f"rank {key.src} sent {message.size} bytes of {message.dtype}, but rank {key.dst} called "
+                f"recv for {receive.size} bytes of {receive.dtype}. The tensors passed to send and recv "
+                "must have the same dtype and size."
             )
             self._fail("Mismatch", text, now, out)
             return
@@ -179,28 +192,31 @@ class GroupMessages:
         else:
             self._ask(message, self.queues[receive.rank], out)
 
-    def _ask(self, message: RankMessage, reader: MatchingQueue, out: list[Effect]) -> None:
+    def _ask(self, message: RankMessage, queue: MatchingQueue, out: list[Effect]) -> None:
+        """Reserve an inline slot at the receiving rank, and request the payload from the sending rank."""
         message.asked = message.reserved = True
-        reader.told += 1
+        queue.told += 1
         out.append(effects.AskBytes(message.key))
 
     def _deliver(self, message: RankMessage, receive: PostedReceive, now: float, out: list[Effect]) -> None:
+        """Deliver an inline message once it is complete, or report the progress of a larger one."""
         if message.size <= INLINE_BYTES:
-            reader = self.queues[receive.rank]
+            queue = self.queues[receive.rank]
             if message.complete and message.delivered < 0:
                 message.delivered = message.size
-                if reader.full and not message.reserved:
-                    reader.held.append(message)
+                if queue.full and not message.reserved:
+                    queue.held.append(message)
                 else:
                     self._hand_over(message, receive, now, out)
             return
-        step = message.ready - max(message.delivered, 0)
-        if message.delivered < message.size and (message.complete or step >= DELIVER_BYTES):
+        new_bytes = message.ready - max(message.delivered, 0)
+        if message.delivered < message.size and (message.complete or new_bytes >= DELIVER_BYTES):
             message.delivered = message.ready
             self.received += message.complete
             out.append(effects.DeliverMessage(message.key, receive.n, message.ready, message.size, False))
 
     def _hand_over(self, message: RankMessage, receive: PostedReceive, now: float, out: list[Effect]) -> None:
+        """Deliver a complete inline message and close it."""
         self.queues[receive.rank].told += not message.reserved
         self.received += 1
         del self.matched[receive.rank, receive.n]
@@ -215,69 +231,79 @@ class GroupMessages:
             self.receiver.closed(message, now, out)
 
     def grown(self, message: RankMessage, now: float, out: list[Effect]) -> None:
+        """Deliver the newly arrived bytes of a remote message, if a receive has matched it."""
         if message.receive is not None:
             self._deliver(message, message.receive, now, out)
 
     def _lose(self, message: RankMessage, text: str, out: list[Effect]) -> None:
+        """Mark a message's payload as lost, and fail the receive that matched it, if any."""
         message.lost = text
         receive = message.receive
         if receive is None:
-            return  # whoever receives it hears of it
+            return  # The receive that matches it later will fail.
         self.matched.pop((receive.rank, receive.n), None)
         self.queues[receive.rank].told -= message.reserved
-        what = f"a message with tag {message.tag} from rank {message.key.src} never arrives: {text}"
-        out.append(effects.FailReceive(self.group.gid, receive.rank, receive.n, "RankLost", what))
+        error_text = f"A message with tag {message.tag} from rank {message.key.src} was lost: {text}"
+        out.append(effects.FailReceive(self.group.gid, receive.rank, receive.n, "RankLost", error_text))
         self._close(message, message.at, out)
 
     def rank_left(self, rank: int, now: float, out: list[Effect]) -> None:
+        """Clean up after a local rank that left: drop its incoming messages and its unfinished sends."""
         if self.over:
             return
         for key in [key for key in self.matched if key[0] == rank]:
             self._close(self.matched.pop(key), now, out)
-        who = self.group.rank_text(rank)
+        rank_text = self.group.rank_text(rank)
         for message in self.queues[rank].messages():
             if message.local and not message.complete:
-                out.append(effects.FailMessage(message.key, "RankLost", f"{who} has left"))
+                out.append(effects.FailMessage(message.key, "RankLost", f"{rank_text} has left the group"))
             self._close(message, now, out)
         self.queues[rank] = MatchingQueue()
-        for message in [one for one in self.here.values() if one.key.src == rank and not one.complete]:
-            self._lose(message, f"{who} left before it gave the bytes", out)
+        for message in [
+            entry for entry in self.here.values() if entry.key.src == rank and not entry.complete
+        ]:
+            self._lose(message, f"{rank_text} left before providing the data", out)
         self.sender.rank_left(rank, out)
 
-    def rank_gone(self, rank: int, text: str, totals: list[tuple[int, int]], out: list[Effect]) -> None:
-        """A rank, here or elsewhere, has left in good order. ``totals``: what it has sent, by receiver."""
+    def rank_gone(self, rank: int, text: str, sent_counts: list[tuple[int, int]], out: list[Effect]) -> None:
+        """Fail the sends and receives that depend on a local or remote rank that has left cleanly.
+
+        `sent_counts` holds (destination rank, number of messages that the departed rank sent to it).
+        """
         if self.over:
             return
         self.gone[rank] = text
         self.sender.drop((rank,), text, out)
-        sent = dict(totals)
+        count_by_dst = dict(sent_counts)
         for dst in self.queues:
             if rank not in self.queues:
-                self.totals[rank, dst] = sent.get(dst, 0)
+                self.totals[rank, dst] = count_by_dst.get(dst, 0)
             self._check_gone(dst, rank, out)
             self._check_gone(dst, events.ANY_RANK, out)
 
     def _silent(self, src: int, dst: int) -> bool:
-        """Whether nothing new can come from ``src``: it has left, and everything it sent is known."""
+        """Return whether `src` has left and all messages that it sent to `dst` are known."""
         if src not in self.gone:
             return False
         return src in self.queues or self.receiver.known(src, dst) >= self.totals.get((src, dst), 0)
 
     def _check_gone(self, dst: int, src: int, out: list[Effect]) -> None:
+        """Fail `dst`'s receives from `src`, which may be `ANY_RANK`, if no more messages can arrive."""
         sources = [src] if src != events.ANY_RANK else [rank for rank in self.group.members if rank != dst]
         if not sources or not all(self._silent(rank, dst) for rank in sources):
             return
         text = self.gone[sources[-1]]
         if src == events.ANY_RANK:
-            text = f"every other rank has left the group; {text}"
-        found = self.queues[dst].drop_receives(src)
-        for receive in found:
-            what = f"recv with tag {receive.tag} on rank {dst}: {text}"
-            out.append(effects.FailReceive(self.group.gid, dst, receive.n, "RankLost", what))
+            text = f"all other ranks have left the group, and {text}"
+        receives = self.queues[dst].drop_receives(src)
+        for receive in receives:
+            error_text = f"Rank {dst} cannot receive a message with tag {receive.tag}: {text}"
+            out.append(effects.FailReceive(self.group.gid, dst, receive.n, "RankLost", error_text))
         if src != events.ANY_RANK:
             self._check_gone(dst, events.ANY_RANK, out)
 
     def host_gone(self, ranks: tuple[int, ...], text: str, out: list[Effect]) -> None:
+        """Fail unfinished messages to and from the `ranks` of a machine that failed or closed the group."""
         if self.over:
             return
         self.sender.drop(ranks, text, out)
@@ -286,7 +312,7 @@ class GroupMessages:
                 self._lose(message, text, out)
 
     def fail(self, out: list[Effect]) -> None:
-        """The group has failed: everything ends, but what a rank may still be reading stays until it has."""
+        """End all messages after a group failure, except those that a local rank may still be reading."""
         if self.over:
             return
         self.over = True
@@ -304,6 +330,7 @@ class GroupMessages:
         self.queues = {rank: MatchingQueue() for rank in self.queues}
 
     def close(self, out: list[Effect]) -> None:
+        """Free all messages, including those that `fail` keeps."""
         self.fail(out)
         out.extend(effects.CloseMessage(message.key) for message in self.matched.values())
         self.matched.clear()
@@ -317,44 +344,50 @@ class GroupMessages:
         self.receiver.tick(now, out)
 
     def waiting(self) -> list[RankMessage | PostedReceive]:
-        found: list[RankMessage | PostedReceive] = [*self.here.values(), *self.receiver.messages()]
-        found += self.sender.messages()
+        """Return the pending messages and unmatched receives, oldest first."""
+        entries: list[RankMessage | PostedReceive] = [*self.here.values(), *self.receiver.messages()]
+        entries += self.sender.messages()
         for queue in self.queues.values():
-            found += queue.receives()
-        return sorted(found, key=lambda one: one.at)
+            entries += queue.receives()
+        return sorted(entries, key=lambda entry: entry.at)
 
     def snapshot(self, now: float) -> dict[str, Any]:
-        waiting = self.waiting()
+        """Return the message counters and pending messages for `peek`."""
+        pending = self.waiting()
         return {
             "sent": self.sent,
             "received": self.received,
             "repairs_asked": self.receiver.repairs,
             "repairs_answered": self.sender.repairs,
-            "waiting": [_row(one, now) for one in waiting[:MAX_SHOWN]],
-            "waits": len(waiting),
+            "waiting": [_row(entry, now) for entry in pending[:MAX_SHOWN]],
+            "waits": len(pending),
         }
 
-    def explain(self, rank: int, n: int) -> str:
-        message = self.matched.get((rank, n))
+    def explain(self, rank: int, receive_number: int) -> str:
+        """Explain why a local rank's receive has not finished, as a fragment for its timeout error."""
+        message = self.matched.get((rank, receive_number))
         if message is not None:
-            where = self.group.rank_text(message.key.src)
-            return f"its message from {where} has {max(message.ready, 0)} of {message.size} bytes here"
+            sender = self.group.rank_text(message.key.src)
+            return f"{max(message.ready, 0)} of {message.size} bytes have arrived from {sender}"
         queue = self.queues.get(rank)
         if queue is None:
             return f"rank {rank} is not on this machine"
-        receive = next((one for one in queue.receives() if one.n == n), None)
+        receive = next((entry for entry in queue.receives() if entry.n == receive_number), None)
         if receive is None:
-            return "it is over, or not known here"
-        others = [one for one in queue.messages() if receive.src in (events.ANY_RANK, one.key.src)]
-        if not others:
-            return "no message is there that nobody has received"
-        shown = ", ".join(f"tag {o.tag} from rank {o.key.src} ({o.size} bytes)" for o in others[:8])
-        return f"{len(others)} messages are there that nobody has received, with other tags: {shown}"
+            return "the receive has already finished or is unknown on this machine"
+        unmatched = [entry for entry in queue.messages() if receive.src in (events.ANY_RANK, entry.key.src)]
+        if not unmatched:
+            return "no unmatched message has arrived"
+        shown = ", ".join(
+            f"tag {other.tag} from rank {other.key.src} ({other.size} bytes)" for other in unmatched[:8]
+        )
+        return f"found {len(unmatched)} unmatched message(s) with other tags: {shown}"
 
 
-def _row(one: RankMessage | PostedReceive, now: float) -> dict[str, Any]:
-    if isinstance(one, PostedReceive):
-        fields = {"what": "recv", "rank": one.rank, "peer_rank": one.src}
+def _row(entry: RankMessage | PostedReceive, now: float) -> dict[str, Any]:
+    """Describe a pending send or receive for `peek`."""
+    if isinstance(entry, PostedReceive):
+        fields = {"what": "recv", "rank": entry.rank, "peer_rank": entry.src}
     else:
-        fields = {"what": "send", "rank": one.key.src, "peer_rank": one.key.dst}
-    return {**fields, "tag": one.tag, "bytes": one.size, "dtype": one.dtype, "age_s": now - one.at}
+        fields = {"what": "send", "rank": entry.key.src, "peer_rank": entry.key.dst}
+    return {**fields, "tag": entry.tag, "bytes": entry.size, "dtype": entry.dtype, "age_s": now - entry.at}

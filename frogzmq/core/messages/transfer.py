@@ -1,4 +1,4 @@
-"""Messages between ranks of different machines: both ends, and the record that each keeps of a pair."""
+"""The sending and receiving ends of point-to-point messages between ranks on different machines."""
 
 from __future__ import annotations
 
@@ -33,55 +33,55 @@ from frogzmq.wire.messages import (
     MessageWant,
 )
 
-EARLY_BYTES = 64 << 20  # A machine's room for messages that come unasked in one group, for all pairs.
-PAIR_BYTES = 2 << 20  # The most that one pair of ranks has of it.
-MESSAGE_COST = 512  # What even an empty message costs of it.
-SLOWEST = 8  # Times the first pause: the longest one between two questions.
+EARLY_BYTES = 64 << 20  # The size of a machine's buffer for eagerly sent messages, per group.
+PAIR_BYTES = 2 << 20  # The maximum share of that buffer for one pair of ranks.
+MESSAGE_COST = 512  # Bytes charged against that buffer for each message, in addition to its payload.
+SLOWEST = 8  # The longest retry delay, as a multiple of `repair_after_s`.
 
 
 def early_room(group: GroupState, host: int) -> int:
-    """Bytes that may lie unasked on machine ``host`` for each pair of ranks."""
-    there = len(group.hosts[host].ranks)
-    return min(PAIR_BYTES, EARLY_BYTES // max(1, there * (group.size - there)))
+    """Return how many bytes each pair of ranks may send to machine `host` before a receive is posted."""
+    num_ranks = len(group.hosts[host].ranks)
+    return min(PAIR_BYTES, EARLY_BYTES // max(1, num_ranks * (group.size - num_ranks)))
 
 
 @dataclass(slots=True, eq=False)
 class Pair:
-    """Messages from one rank to another that are not over, by number."""
+    """One machine's state for the messages from one rank to another. Both ends use this class."""
 
-    room: int  # bytes that may lie unasked at the receiver's
-    early: int = 0  # ... and that do
-    messages: dict[int, RankMessage] = field(default_factory=dict)
-    known: int = 0  # up to which number the receiver's machine knows all messages
-    at: float = float("inf")  # when to ask or tell the other machine
-    wait: float = 0.0  # how long the pause before that was
-    sent: int = 0
-    # The receiver's end:
-    open: int = 0  # of the messages up to ``known``, how many are not over
-    taken: list[int] = field(default_factory=list)  # over here, and the sender has not heard of it
+    room: int  # May be sent before a matching receive is posted.
+    early: int = 0  # Sent eagerly and not yet consumed.
+    messages: dict[int, RankMessage] = field(default_factory=dict)  # Unfinished messages, by number.
+    known: int = 0  # The receiver's machine knows every message up to this number.
+    at: float = float("inf")  # When to send the next `MessageAsk` (sender) or `MessageSeen` (receiver).
+    wait: float = 0.0  # Sender: the current delay between two `MessageAsk`.
+    sent: int = 0  # Sender: the number of the latest message.
+    # The remaining fields are used only by the receiver.
+    open: int = 0  # Unfinished messages among those up to `known_through`.
+    taken: list[int] = field(default_factory=list)  # Finished messages that have not been acknowledged yet.
     taken_bytes: int = 0
-    rejects: dict[tuple[int, int], int] = field(default_factory=dict)  # (message, chunk) -> damaged copies
+    rejects: dict[tuple[int, int], int] = field(default_factory=dict)  # By (message number, chunk index).
 
 
 class MessagePairs:
-    """The pairs of a group that have one rank here and one elsewhere, in one direction."""
+    """Base class that tracks a group's pairs of one local and one remote rank, for one direction."""
 
-    def __init__(self, group: GroupState, transfer: FlowControl) -> None:
+    def __init__(self, group: GroupState, flow_control: FlowControl) -> None:
         self.group = group
-        self.transfer = transfer
+        self.transfer = flow_control
         self.pairs: dict[tuple[int, int], Pair] = {}
         self.deadline = float("inf")
-        self.repairs = 0  # Chunks that were asked for, or sent, once more.
+        self.repairs = 0  # Chunks that were requested again (receiver) or retransmitted (sender).
 
     def peer(self, rank: int) -> PeerId:
         return PeerId(self.group.members[rank].who.peer)
 
     def pair(self, src: int, dst: int) -> Pair:
-        """The pair, made when it is first named. Both ends know how much room it has."""
+        """Return the state of a pair, creating it on first use. Both ends compute the same eager limit."""
         pair = self.pairs.get((src, dst))
         if pair is None:
-            room = early_room(self.group, self.group.host_of[self.peer(dst)])
-            pair = self.pairs[src, dst] = Pair(room)
+            limit_bytes = early_room(self.group, self.group.host_of[self.peer(dst)])
+            pair = self.pairs[src, dst] = Pair(limit_bytes)
         return pair
 
     def message(self, key: MessageKey) -> RankMessage | None:
@@ -91,26 +91,30 @@ class MessagePairs:
     def messages(self) -> list[RankMessage]:
         return [message for pair in self.pairs.values() for message in pair.messages.values()]
 
-    def tell(self, rank: int, told: Control, out: list[Effect]) -> None:
-        out.append(Send(self.peer(rank), told))
+    def tell(self, rank: int, control: Control, out: list[Effect]) -> None:
+        """Send a control message to the machine that hosts `rank`."""
+        out.append(Send(self.peer(rank), control))
 
 
 # ----------------------------------------------------------------------------------------------------
-# The sender: from ranks of this machine to ranks of others, until the receiver's machine has the message.
+# The sender keeps each message from a local rank until the receiver's machine has it.
 #
-# A message of one chunk is pushed unasked while the receiver's machine has room set aside for this pair of
-# ranks; any other is offered, and its chunks go when a receive asks for them. One whose bytes the rank has
-# yet to write is offered too, for the order. Nothing is forgotten before the other side has said that it
-# needs no more of it. Where that word does not come, it is asked for (``MessageAsk``), and what turns out to
-# be unknown there is said again.
+# A single-chunk message is pushed eagerly if it fits into the buffer that the receiver's machine reserves for
+# this pair of ranks. Any other message is announced with `MessageOffer`, and its chunks are sent once a
+# receive requests them. A message whose payload the rank has not written yet is also announced, to preserve
+# the message order.
+#
+# A message is kept until the receiver acknowledges that it is no longer needed. If no acknowledgment arrives,
+# the sender requests one with `MessageAsk` and retransmits the messages that the receiver does not know.
 
-SAY_AGAIN = 64  # Messages that are said again at once.
+SAY_AGAIN = 64  # The maximum number of messages that are retransmitted in response to one acknowledgment.
 
 
 class MessageSender(MessagePairs):
-    """All messages of a group that leave this machine."""
+    """Sends a group's messages from local ranks to other machines."""
 
     def send(self, message: RankMessage, now: float, out: list[Effect]) -> None:
+        """Push a new message eagerly if possible, or else offer it to the receiver."""
         key = message.key
         pair = self.pair(key.src, key.dst)
         pair.sent = key.n
@@ -123,13 +127,14 @@ class MessageSender(MessagePairs):
             self._arm(pair, now)
 
     def grown(self, message: RankMessage, out: list[Effect]) -> None:
+        """Send what can be sent after the local rank has written more of a message."""
         if message.wanted:
             self._hash(message, out)
         else:
             self._unasked(message, self.pair(message.key.src, message.key.dst), out)
 
     def _unasked(self, message: RankMessage, pair: Pair, out: list[Effect]) -> bool:
-        """Push a message of one chunk where the other machine has room for it."""
+        """Push a complete single-chunk message if the receiver has buffer space. Returns whether it did."""
         cost = message.size + MESSAGE_COST
         if message.wanted or not message.complete or message.chunks > 1 or pair.early + cost > pair.room:
             return False
@@ -153,10 +158,11 @@ class MessageSender(MessagePairs):
         self.tell(key.dst, offer, out)
 
     def _hash(self, message: RankMessage, out: list[Effect]) -> None:
-        step = self.group.settings.chunk_bytes
+        """Submit the chunks that are ready to be sent for hashing. `on_hashed` then sends each one."""
+        chunk_bytes = self.group.settings.chunk_bytes
         while message.wanted and message.next < message.chunks:
-            start = message.next * step
-            stop = min(start + step, message.size)
+            start = message.next * chunk_bytes
+            stop = min(start + chunk_bytes, message.size)
             if stop > message.ready:
                 return
             out.append(HashMessage(message.key, message.next, start, stop))
@@ -170,8 +176,8 @@ class MessageSender(MessagePairs):
 
     def _push(self, message: RankMessage, index: int, out: list[Effect]) -> None:
         key = message.key
-        step = self.group.settings.chunk_bytes
-        size = min(step, message.size - index * step)
+        chunk_bytes = self.group.settings.chunk_bytes
+        size = min(chunk_bytes, message.size - index * chunk_bytes)
         header = ChunkHeader(
             key.gid,
             message_seq(key.dst, key.n),
@@ -188,7 +194,7 @@ class MessageSender(MessagePairs):
     def _push_again(
         self, message: RankMessage, index: int, arrived: bool, now: float, out: list[Effect]
     ) -> None:
-        """Repeat a chunk that went before, unless it is still on its way."""
+        """Retransmit a chunk that was sent before, unless it is still in flight."""
         key = message.key
         seq = message_seq(key.dst, key.n)
         chunk = (int(Role.MESSAGE), key.src, index)
@@ -199,6 +205,7 @@ class MessageSender(MessagePairs):
             self._push(message, index, out)
 
     def want(self, want: MessageWant, now: float, out: list[Effect]) -> None:
+        """Handle the receiver's request to start sending a message or to retransmit some of its chunks."""
         key = MessageKey(self.group.gid, want.src, want.dst, want.n)
         message = self.message(key)
         if message is None:
@@ -215,18 +222,19 @@ class MessageSender(MessagePairs):
         self._hash(message, out)
 
     def seen(self, seen: MessageSeen, now: float, out: list[Effect]) -> None:
+        """Handle an acknowledgment: free the finished messages and retransmit those that were lost."""
         pair = self.pairs.get((seen.src, seen.dst))
         if pair is None:
             return
         pair.known = max(pair.known, min(seen.known, pair.sent))
-        for n in seen.numbers:
-            message = pair.messages.pop(n, None)
+        for number in seen.numbers:
+            message = pair.messages.pop(number, None)
             if message is not None:
                 pair.early -= message.cost
                 self._close(message, out)
-        missing = [n for n in pair.messages if seen.known < n <= seen.answers]
-        for n in missing[:SAY_AGAIN]:
-            message = pair.messages[n]
+        missing = [number for number in pair.messages if seen.known < number <= seen.answers]
+        for number in missing[:SAY_AGAIN]:
+            message = pair.messages[number]
             if message.offered:
                 self._offer(message, out)
             if message.cost:
@@ -242,7 +250,7 @@ class MessageSender(MessagePairs):
         out.append(CloseMessage(key))
 
     def drop(self, dsts: tuple[int, ...], text: str, out: list[Effect]) -> None:
-        """Ranks elsewhere are gone: what was on its way to them is not needed; what was not given, fails."""
+        """Discard the messages to remote ranks that are gone. A send fails if its payload was incomplete."""
         for (_, dst), pair in self.pairs.items():
             if dst in dsts:
                 for message in pair.messages.values():
@@ -254,22 +262,23 @@ class MessageSender(MessagePairs):
                 pair.at = float("inf")
 
     def rank_left(self, rank: int, out: list[Effect]) -> None:
+        """Discard the messages whose payload a departed local rank did not finish writing."""
         for message in self.messages():
             if message.key.src == rank and not message.complete:
                 del self.pair(rank, message.key.dst).messages[message.key.n]
                 self._close(message, out)
 
     def sent_by(self, rank: int) -> list[tuple[int, int]]:
-        """How many messages a local rank has sent, by receiver on other machines."""
+        """Return (destination rank, message count) for each remote rank that a local rank has sent to."""
         return [(dst, pair.sent) for (src, dst), pair in self.pairs.items() if src == rank]
 
     @property
     def owes(self) -> bool:
-        """Whether another machine may still need bytes that are only here."""
+        """Whether another machine may still need a payload that exists only on this machine."""
         return any(
-            message.offered or n > pair.known
+            message.offered or number > pair.known
             for pair in self.pairs.values()
-            for n, message in pair.messages.items()
+            for number, message in pair.messages.items()
         )
 
     def close(self, out: list[Effect]) -> None:
@@ -280,17 +289,19 @@ class MessageSender(MessagePairs):
             pair.at = float("inf")
         self.deadline = float("inf")
 
-    def _arm(self, pair: Pair, now: float, times: int = 1) -> None:
-        pair.wait = times * self.group.settings.repair_after_s
+    def _arm(self, pair: Pair, now: float, delay_factor: int = 1) -> None:
+        """Schedule the next `MessageAsk` for a pair, `delay_factor` times `repair_after_s` from now."""
+        pair.wait = delay_factor * self.group.settings.repair_after_s
         pair.at = now + pair.wait
         self.deadline = min(self.deadline, pair.at)
 
     def tick(self, now: float, out: list[Effect]) -> None:
+        """Request acknowledgments that are overdue, with exponential backoff."""
         if now < self.deadline:
             return
         for (src, dst), pair in self.pairs.items():
             if now >= pair.at:
-                numbers = [n for n in pair.messages if n <= pair.known][:MESSAGE_ITEMS]
+                numbers = [number for number in pair.messages if number <= pair.known][:MESSAGE_ITEMS]
                 ask = MessageAsk(gid=self.group.hex, src=src, dst=dst, upto=pair.sent, numbers=numbers)
                 self.tell(dst, ask, out)
                 pair.wait = min(pair.wait * 2, SLOWEST * self.group.settings.repair_after_s)
@@ -299,36 +310,41 @@ class MessageSender(MessagePairs):
 
 
 # ----------------------------------------------------------------------------------------------------
-# The receiver: from ranks of other machines to ranks of this one, until the message is handed over.
+# The receiver keeps each message from another machine until it has been delivered to the local rank.
 #
-# Messages become visible in the order of their numbers, whatever order they came in. The bytes of one that
-# was only offered are asked for when a receive matches it, and placed where the receiving rank reads them.
+# Messages enter the matching queue in the order of their numbers, regardless of their arrival order. The
+# payload of an offered message is requested when a receive matches it, and is written directly to the buffer
+# that the receiving rank reads.
 
-OPEN_BYTES = 256 << 20  # For messages being fetched, in one group; one larger may be fetched alone.
-MAX_AHEAD = 4096  # Messages of a pair that came ahead of a lost one; more are said again later.
-SAY_DELAY_S = 0.02  # After this the sender is told what has arrived and been taken; sooner if it frees much.
+OPEN_BYTES = 256 << 20  # Limits the messages being fetched per group. A larger message is fetched alone.
+MAX_AHEAD = 4096  # Out-of-order messages kept per pair. Further ones are dropped and retransmitted later.
+SAY_DELAY_S = 0.02  # Acknowledgments are delayed this long, unless one of the next two limits is reached.
 SAY_COUNT = 16
 SAY_BYTES = 256 << 10
-PATIENCE_REJECTS = 3  # Damaged copies of one chunk before the group fails and names who sent them.
-WANT_AT_ONCE = 64
+PATIENCE_REJECTS = 3  # The group fails after this many corrupted copies of a chunk, and names the sender.
+WANT_AT_ONCE = 64  # The maximum number of chunks in one repair request.
 
 
 class MessageReceiver(MessagePairs):
-    """All messages of a group that come from other machines. ``visible``: a message has its turn."""
+    """Receives a group's messages from other machines.
+
+    `on_message` is called for each message once all earlier messages of the same pair are known.
+    """
 
     def __init__(
         self,
         group: GroupState,
-        transfer: FlowControl,
-        visible: Callable[[RankMessage, float, list[Effect]], None],
+        flow_control: FlowControl,
+        on_message: Callable[[RankMessage, float, list[Effect]], None],
     ) -> None:
-        super().__init__(group, transfer)
-        self.visible = visible
+        super().__init__(group, flow_control)
+        self.visible = on_message
         self.open_bytes = 0
-        self.fetching: dict[MessageKey, RankMessage] = {}  # Asked for, and not all here.
-        self.queue: deque[RankMessage] = deque()  # Matched, and waiting for room.
+        self.fetching: dict[MessageKey, RankMessage] = {}  # Requested and not yet complete.
+        self.queue: deque[RankMessage] = deque()  # Matched, but waiting for capacity under `MAX_FETCH_BYTES`.
 
     def _sent_by(self, peer: PeerId, src: int, dst: int) -> bool:
+        """Return whether `peer` hosts rank `src` and this machine hosts rank `dst`."""
         group = self.group
         return src in group.members and self.peer(src) == peer and dst in group.hosts[group.here].ranks
 
@@ -338,32 +354,37 @@ class MessageReceiver(MessagePairs):
             self._learn(RankMessage(key, offer.tag, offer.dtype, offer.size, now, False), now, out)
 
     def accepts(self, peer: PeerId, header: ChunkHeader) -> bool:
-        dst, n = split_seq(header.seq)
-        if not self._sent_by(peer, header.part, dst) or n < 1:
+        """Return whether a chunk's payload should be stored. False for duplicates and unexpected chunks."""
+        dst, number = split_seq(header.seq)
+        if not self._sent_by(peer, header.part, dst) or number < 1:
             return False
         pair = self.pair(header.part, dst)
-        message = pair.messages.get(n)
+        message = pair.messages.get(number)
         if message is None:
-            return pair.known < n <= pair.known + MESSAGE_WINDOW and self._fits(header, pair)
+            return pair.known < number <= pair.known + MESSAGE_WINDOW and self._fits(header, pair)
         if message.complete or read_address(header.descriptor) != (message.tag, message.dtype):
             return False
         if message.have is None:
             return header.size == message.size and not message.lost and self._fits(header, pair)
-        step = self.group.settings.chunk_bytes
+        chunk_bytes = self.group.settings.chunk_bytes
         return (
             header.index < message.chunks
-            and header.size == min(step, message.size - header.index * step)
+            and header.size == min(chunk_bytes, message.size - header.index * chunk_bytes)
             and not message.have[header.index]
         )
 
     def _fits(self, header: ChunkHeader, pair: Pair) -> bool:
-        small = header.size <= self.group.settings.chunk_bytes
-        return header.index == 0 and small and pair.early + header.size + MESSAGE_COST <= pair.room
+        """Return whether a chunk can be a whole eager message that fits into the pair's buffer."""
+        is_single_chunk = header.size <= self.group.settings.chunk_bytes
+        return header.index == 0 and is_single_chunk and pair.early + header.size + MESSAGE_COST <= pair.room
 
     def chunk(self, header: ChunkHeader, now: float, out: list[Effect]) -> RankMessage | None:
-        """A verified chunk that ``accepts`` said yes to: the message whose bytes have grown, if one has."""
-        dst, n = split_seq(header.seq)
-        key = MessageKey(self.group.gid, header.part, dst, n)
+        """Record a verified and accepted chunk. Returns the message if its readable prefix has grown.
+
+        The result is None for a new eager message, which is passed to `on_message` instead.
+        """
+        dst, number = split_seq(header.seq)
+        key = MessageKey(self.group.gid, header.part, dst, number)
         message = self.message(key)
         if message is None:
             tag, dtype = read_address(header.descriptor)
@@ -371,7 +392,7 @@ class MessageReceiver(MessagePairs):
             message.cost = header.size + MESSAGE_COST
             self._learn(message, now, out)
             return None
-        if message.have is None:  # it was offered, and comes whole before it was asked for
+        if message.have is None:  # The message was offered, and then pushed eagerly before it was requested.
             message.ready = message.size
             message.cost = message.size + MESSAGE_COST
             self.pair(key.src, key.dst).early += message.cost
@@ -391,57 +412,60 @@ class MessageReceiver(MessagePairs):
         return message
 
     def _learn(self, message: RankMessage, now: float, out: list[Effect]) -> None:
-        """A message is new here: it has its turn when all before it are known."""
-        n = message.key.n
+        """Register a newly arrived message, and pass on every message whose predecessors are all known."""
+        number = message.key.n
         pair = self.pair(message.key.src, message.key.dst)
         self._say_soon(pair, now)
-        crowded = n > pair.known + 1 and len(pair.messages) - pair.open >= MAX_AHEAD
-        if n <= pair.known or n in pair.messages or crowded:
-            if message.cost and n not in pair.messages:
+        too_far_ahead = number > pair.known + 1 and len(pair.messages) - pair.open >= MAX_AHEAD
+        if number <= pair.known or number in pair.messages or too_far_ahead:
+            if message.cost and number not in pair.messages:
                 out.append(CloseMessage(message.key))
             return
         pair.early += message.cost
-        pair.messages[n] = message
+        pair.messages[number] = message
         while pair.known + 1 in pair.messages and pair.open < MESSAGE_WINDOW:
             pair.known += 1
             pair.open += 1
             self.visible(pair.messages[pair.known], now, out)
 
     def rejected(self, peer: PeerId, header: ChunkHeader, now: float, out: list[Effect]) -> str:
-        """A damaged chunk: ask for it again. Returns what is wrong where that has been done enough."""
+        """Request a corrupted chunk again. Returns an error message, which is empty while retries remain."""
         if not self.accepts(peer, header):
             return ""
-        dst, n = split_seq(header.seq)
+        dst, number = split_seq(header.seq)
         rejects = self.pair(header.part, dst).rejects
-        count = rejects[n, header.index] = rejects.get((n, header.index), 0) + 1
+        count = rejects[number, header.index] = rejects.get((number, header.index), 0) + 1
         if count >= PATIENCE_REJECTS:
             host = self.group.machine(self.group.host_of[peer])
             return (
-                f"a chunk of message {n} from rank {header.part} to rank {dst} arrived damaged "
-                f"{PATIENCE_REJECTS} times from {host}; check that machine's memory, disk and network"
+                f"A chunk of message {number} from rank {header.part} to rank {dst} arrived corrupted "
+                f"{PATIENCE_REJECTS} times from {host}. Check that machine's memory, disk and network."
             )
-        self._want(MessageKey(self.group.gid, header.part, dst, n), [header.index], out, arrived=True)
+        self._want(MessageKey(self.group.gid, header.part, dst, number), [header.index], out, arrived=True)
         return ""
 
     def fetch(self, message: RankMessage, now: float, out: list[Effect]) -> None:
+        """Queue the download of a message that a receive has matched."""
         self.queue.append(message)
         self._fetch_more(now, out)
 
     def _fetch_more(self, now: float, out: list[Effect]) -> None:
+        """Allocate buffers for queued messages and request them, as far as `MAX_FETCH_BYTES` allows."""
         while self.queue and (not self.open_bytes or self.open_bytes + self.queue[0].size <= OPEN_BYTES):
             message = self.queue.popleft()
             self.open_bytes += message.size
-            step = self.group.settings.chunk_bytes
-            message.chunks = message.left = max(1, -(-message.size // step))
+            chunk_bytes = self.group.settings.chunk_bytes
+            message.chunks = message.left = max(1, -(-message.size // chunk_bytes))
             message.have = bytearray(message.chunks)
             message.repair_wait = self.group.settings.repair_after_s
             message.repair_at = now + message.repair_wait
             self.deadline = min(self.deadline, message.repair_at)
             self.fetching[message.key] = message
-            out.append(OpenMessage(message.key, message.size, step))
+            out.append(OpenMessage(message.key, message.size, chunk_bytes))
             self._want(message.key, [], out)
 
     def _want(self, key: MessageKey, chunks: list[int], out: list[Effect], *, arrived: bool = False) -> None:
+        """Ask the sender to start sending a message, and to retransmit the listed `chunks`."""
         self.repairs += len(chunks)
         if chunks:
             self.transfer.tell(self.peer(key.src), out)
@@ -450,7 +474,7 @@ class MessageReceiver(MessagePairs):
         self.tell(key.src, want, out)
 
     def closed(self, message: RankMessage, now: float, out: list[Effect]) -> None:
-        """The message's bytes are not needed here any more: its sender may forget it, the next has room."""
+        """Free a message that is no longer needed, acknowledge it, and start fetching the next ones."""
         out.append(CloseMessage(message.key))
         if self.message(message.key) is not None:
             self._took(message, now, out)
@@ -462,6 +486,7 @@ class MessageReceiver(MessagePairs):
             self.queue.remove(message)
 
     def _took(self, message: RankMessage, now: float, out: list[Effect]) -> None:
+        """Remove a message that the sender no longer has to keep, and schedule its acknowledgment."""
         key = message.key
         self.fetching.pop(key, None)
         pair = self.pair(key.src, key.dst)
@@ -469,7 +494,9 @@ class MessageReceiver(MessagePairs):
         pair.early -= message.cost
         pair.open -= 1
         if pair.rejects:
-            pair.rejects = {which: count for which, count in pair.rejects.items() if which[0] != key.n}
+            pair.rejects = {
+                chunk_id: count for chunk_id, count in pair.rejects.items() if chunk_id[0] != key.n
+            }
         pair.taken.append(key.n)
         pair.taken_bytes += message.size
         if len(pair.taken) >= SAY_COUNT or pair.taken_bytes >= SAY_BYTES:
@@ -481,7 +508,8 @@ class MessageReceiver(MessagePairs):
         pair.at = min(pair.at, now + SAY_DELAY_S)
         self.deadline = min(self.deadline, pair.at)
 
-    def _say(self, src: int, dst: int, pair: Pair, answers: int, out: list[Effect]) -> None:
+    def _say(self, src: int, dst: int, pair: Pair, reply_to: int, out: list[Effect]) -> None:
+        """Send a pair's pending acknowledgments. `reply_to` is the `upto` of a `MessageAsk`, or 0."""
         for start in range(0, max(1, len(pair.taken)), MESSAGE_ITEMS):
             numbers = pair.taken[start : start + MESSAGE_ITEMS]
             seen = MessageSeen(
@@ -490,7 +518,7 @@ class MessageReceiver(MessagePairs):
                 dst=dst,
                 known=pair.known,
                 numbers=numbers,
-                answers=0 if start else answers,
+                answers=0 if start else reply_to,
             )
             self.tell(src, seen, out)
         pair.taken = []
@@ -498,19 +526,24 @@ class MessageReceiver(MessagePairs):
         pair.at = float("inf")
 
     def ask(self, peer: PeerId, ask: MessageAsk, out: list[Effect]) -> None:
+        """Reply to the sender's request for an acknowledgment, repeating any that it has missed."""
         if self._sent_by(peer, ask.src, ask.dst):
             pair = self.pair(ask.src, ask.dst)
-            over = [n for n in ask.numbers if n <= pair.known and n not in pair.messages]
-            pair.taken = list(dict.fromkeys([*over, *pair.taken]))
+            finished = [
+                number for number in ask.numbers if number <= pair.known and number not in pair.messages
+            ]
+            pair.taken = list(dict.fromkeys([*finished, *pair.taken]))
             self._say(ask.src, ask.dst, pair, ask.upto, out)
 
     def known(self, src: int, dst: int) -> int:
+        """Return the number up to which all messages from `src` to `dst` are known."""
         pair = self.pairs.get((src, dst))
         return pair.known if pair is not None else 0
 
     def close(self, reading: set[MessageKey], out: list[Effect]) -> None:
-        here = [message for message in self.messages() if message.have is not None or message.complete]
-        out.extend(CloseMessage(message.key) for message in here if message.key not in reading)
+        """Discard all messages, but keep the buffers of those in `reading`."""
+        buffered = [message for message in self.messages() if message.have is not None or message.complete]
+        out.extend(CloseMessage(message.key) for message in buffered if message.key not in reading)
         self.fetching.clear()
         self.pairs.clear()
         self.queue.clear()
@@ -518,6 +551,7 @@ class MessageReceiver(MessagePairs):
         self.deadline = float("inf")
 
     def tick(self, now: float, out: list[Effect]) -> None:
+        """Send delayed acknowledgments and request overdue chunks again."""
         if now < self.deadline:
             return
         for (src, dst), pair in self.pairs.items():
@@ -527,9 +561,9 @@ class MessageReceiver(MessagePairs):
             if message.have is not None and now >= message.repair_at:
                 missing = [i for i in range(message.prefix, message.chunks) if not message.have[i]]
                 self._want(message.key, missing[:WANT_AT_ONCE], out)
-                longest = SLOWEST * self.group.settings.repair_after_s
-                message.repair_wait = min(message.repair_wait * 2, longest)
+                max_delay_s = SLOWEST * self.group.settings.repair_after_s
+                message.repair_wait = min(message.repair_wait * 2, max_delay_s)
                 message.repair_at = now + message.repair_wait
-        due = [pair.at for pair in self.pairs.values()]
-        due += [message.repair_at for message in self.fetching.values()]
-        self.deadline = min(due, default=float("inf"))
+        deadlines = [pair.at for pair in self.pairs.values()]
+        deadlines += [message.repair_at for message in self.fetching.values()]
+        self.deadline = min(deadlines, default=float("inf"))
