@@ -1,1 +1,1 @@
-"""Process groups and their collectives: plans, operations, failures, receipts."""
+"""Process groups and their collective operations, including planning, failure handling and receipts."""

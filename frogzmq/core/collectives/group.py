@@ -1,4 +1,4 @@
-"""One process group on one machine: it runs, asks again for what is lost, fails, and closes."""
+"""One process group on one machine: runs its operations, repairs lost chunks and handles failures."""
 
 from __future__ import annotations
 
@@ -49,46 +49,47 @@ from frogzmq.wire.messages import (
 )
 
 FAR_AHEAD = 4
-"""A chunk may be this many windows ahead of this machine's watermark; further is a protocol error."""
+"""Chunks that are this many windows or more ahead of this machine's watermark violate the protocol."""
 LEAD = 2
-"""Windows of ops that may be open at once; ranks that need nothing back are held from opening more."""
+"""If more windows of operations than this are open, ranks that only contribute are held back."""
 EAGER_DONE_BYTES = 1 << 20
-"""Completion of ops at least this large is told at once, so that their memory is free early."""
+"""Completion is reported immediately for results of at least this size, so that memory is freed early."""
 DONE_DELAY_S = 0.02
-"""Completion of smaller ops usually rides on the next chunk; after this long it is told anyway."""
+"""Completion of smaller operations is piggybacked on the next chunk, or sent separately after this delay."""
 LINGERING = 8
-"""Brief ops are closed once more of them are open, or when the group looks for what it lacks: all in one go,
-which costs a fraction."""
+"""Small operations are closed in batches, which is much cheaper than closing them one by one.
+
+A batch is closed when more than this many operations are open, or during the next repair pass.
+"""
 RECENT_OPS = 8
-"""Closed ops whose order of observation is kept for ``peek``."""
+"""The number of closed operations for which `peek` shows the arrival order of the contributions."""
 
 RESULTS = -1
-"""Stands for the pieces of the result where holders are kept by part."""
+"""The key in `Op.holders` that stands for the result pieces instead of a part."""
 REJECTS = 3
-"""Damaged copies of one chunk before the op fails and names who sent them."""
+"""An operation fails after this many corrupted copies of one chunk. The error names the senders."""
 AGAIN = 2
-"""Times the usual patience for a machine that said that it is sending."""
+"""Caps the repair delay, as a multiple of `repair_after_s`, after a machine reports chunks in flight."""
 AT_ONCE = 64
-"""Chunks that are asked for in one go."""
+"""The maximum number of chunks that one repair attempt requests for each machine that owes chunks."""
 LAST_CHANCE_S = 3.0
-"""How long a machine that holds what a dead one made has to hand it on, before the op fails after all."""
-
+"""How long an operation may try to fetch a failed machine's chunks from other holders before it fails."""
 HELP_S = 12.0
-"""In larger groups others may hold a chunk that cannot reach a machine: they have had their turn by then."""
+"""With more than two machines, how long other holders get to supply a chunk that an MTU black hole blocks."""
 LATELY_S = 12.0
-"""Who has not asked for so long has got it: the longest pause between two questions is shorter."""
+"""A request that is not repeated within this time was fulfilled, since repair delays are always shorter."""
 REMEMBERED = 1024
-"""Questions that are kept; beyond it the oldest are forgotten, and their op fails by its timeout."""
+"""The size limit of `Group.repair_requests`. An operation whose entry is evicted fails by timeout instead."""
 MESSAGES = 0
-"""Stands for messages between ranks where asked ops are kept by number."""
+"""The sequence number in `Group.repair_requests` that stands for point-to-point messages."""
 FIX = (
-    "a VPN, tunnel or router on the way has a smaller MTU and does not say so. Set segment = 1180 in the "
-    "peer configuration of both machines, or lower the MTU of the interface that leads there"
+    "A VPN, tunnel or router on the route has a smaller MTU and does not report it. Set tcp_mss = 1180 in "
+    "the peer configuration of both machines, or lower the MTU of the network interface between them."
 )
 
 
 def due(plan: Plan, key: Key) -> tuple[int, ...]:
-    """Machines that come to hold a chunk by the plan; whoever pushes it to the others is first."""
+    """Return the machines that will hold a chunk according to the plan. The original sender comes first."""
     role, part, index = key
     if role == Role.PART:
         return (plan.parts[part].host, *plan.part_targets(part, index))
@@ -97,20 +98,23 @@ def due(plan: Plan, key: Key) -> tuple[int, ...]:
 
 
 class Group(GroupState):
-    """A group while it lives. ``heard``: when each peer's last chunk came, for all groups.
+    """An active process group on this machine.
 
-    Ops are numbered by each rank alike. ``done`` is this machine's watermark: every op below it is complete
-    here. It rides on every chunk, and in ``OpDone`` when nothing else is sent; an op is closed (its bytes
-    dropped) when all machines are past it.
+    All ranks number their operations in the same order. `watermark` is the lowest sequence number that is not
+    complete on this machine. It is piggybacked on every chunk, and sent in `OpDone` if there is no chunk to
+    carry it. An operation is closed, which frees its buffers, once all machines' watermarks have passed it.
 
-    Chunks are pushed along the plan. Each machine knows exactly what it lacks, so nothing waits for a message
-    that says so; ``Want`` is sent only when nothing has come for a while, to any machine that holds what it
-    names. Two things tell who does: ``Have``, which a machine publishes about an op that is late there, and
-    its watermark, for whoever is past an op has all of it.
+    Chunks are pushed according to the plan. Each machine knows exactly which chunks it is missing, so no
+    request is needed in the normal case. If nothing arrives for a while, the machine sends `Want` to any
+    holder of the missing chunks. It learns about holders from `Have`, which machines publish for delayed
+    operations, and from watermarks, because a machine that has completed an operation has all its chunks.
 
-    A group fails from the first op on that cannot complete, on every machine and with the same words; ops
-    before it complete. A rank that only gives (a broadcast's source) may have been told that it is done by
-    then: its call is over, so it hears of it at its next one, and the error names the op.
+    A group fails from the first operation that cannot complete, with the same error on every machine. Earlier
+    operations still complete. A rank that only contributes, such as the source of a broadcast, may already
+    have returned from the failed operation. It gets the error on its next call, and the error names the
+    operation that failed.
+
+    `last_chunk_at` is shared by all groups and holds the arrival time of the latest chunk from each peer.
     """
 
     def __init__(
@@ -118,49 +122,55 @@ class Group(GroupState):
         join: JoinGroup,
         me: PeerId,
         settings: CoreSettings,
-        transfer: FlowControl,
+        flow_control: FlowControl,
         stats: Counters,
-        heard: dict[PeerId, float],
+        last_chunk_at: dict[PeerId, float],
     ) -> None:
         super().__init__(join, me, settings)
-        self.transfer = transfer
+        self.transfer = flow_control
         self.stats = stats
-        self.heard = heard
+        self.heard = last_chunk_at
         self.forming: Forming | None = None
-        """Until every machine has heard every other."""
-        self.messages = GroupMessages(self, transfer, self._fail_from_here)
+        """The formation handshake, or None once it has finished."""
+        self.messages = GroupMessages(self, flow_control, self._fail_from_here)
         self.receipts = ReceiptLog(self) if join.options.keeps_receipts else None
         self.plans = GroupPlans(self)
         self.stragglers = Stragglers()
         self.left_at = 0.0
-        """When the last local rank left, if others still needed bytes of the group then."""
+        """The time at which the last local rank left, if other machines still needed the group's data."""
         self.ops_done = 0
         self.recent: deque[tuple[int, Op]] = deque(maxlen=RECENT_OPS)
         self.complete: set[int] = set()
-        """Complete ops above ``done``."""
+        """Operations above `watermark` that are already complete."""
         self.told = [PAST_ALL if host == self.here else 1 for host in range(len(self.hosts))]
-        """The watermark that each other machine has been told."""
+        """The latest watermark that was sent to each other machine."""
         self.closes_late = False
-        """Whether only brief ops are open (``LocalPlan.brief``) and all is well, so that they may linger."""
+        """Whether operations are closed in batches.
+
+        This requires a healthy group in which all open operations have `LocalPlan.can_defer_close`.
+        """
         self.tell_at = self.next_repair = math.inf
         self.waiting: list[RankPosted | RankLeft] = []
-        """What local ranks called before it is known by which plan, and their leave after that."""
+        """Calls that wait for a new bandwidth table, and departures of the ranks that made those calls."""
         self.held_back: deque[tuple[Op, int]] = deque()
-        """Ranks that only give, and have run ahead of who receives: told later that they are done."""
+        """(operation, rank) for independent ranks that ran too far ahead. Their completion is delayed."""
         self.disputed = 1 << 62
-        """First op that another machine calls something else; it is about to fail."""
+        """The first operation for which another machine has a different descriptor. It is about to fail."""
         self.gone: dict[int, int] = {}
-        """Ranks that take no further part, with the last op that has their contribution."""
+        """Maps each rank that left or failed to the last operation that has its contribution."""
         self.given_up: dict[int, int] = {}
-        """Machines that were taken for dead, with the watermark that each had told by then."""
+        """Maps each machine that was declared failed to the last watermark that it had reported."""
         self.orphans: dict[int, tuple[float, int, str]] = {}
-        """Ops that lack what a dead machine made and others hold: until when, which machine, its text."""
-        self.asking: dict[tuple[int, int], tuple[float, float]] = {}
-        """(machine, op) of chunks that were sent and are asked for again: since when, and when last."""
+        """Operations that are missing chunks of a failed machine, which other machines still hold.
 
-    # --------------------------------------------------------------- what local ranks say
+        Maps the sequence number to (deadline, the failed machine's host index, error message).
+        """
+        self.asking: dict[tuple[int, int], tuple[float, float]] = {}
+        """Maps (host, seq) to the times of the first and latest requests for already sent chunks."""
+
+    # ------------------------------------------------------- events from local ranks
     def posted(self, event: RankPosted, now: float, out: list[Effect]) -> None:
-        """A local rank called an op."""
+        """Handle a local rank's call of a collective operation."""
         rank = event.rank
         seq = event.seq
         descriptor = event.descriptor
@@ -176,13 +186,16 @@ class Group(GroupState):
             if seq > self.disputed:
                 op.early.clear()
             try:
-                local = self.plans.local_plan(seq, descriptor)
+                local_plan = self.plans.local_plan(seq, descriptor)
             except Mismatch as error:
-                text = f"op {seq} of group {self.name!r}, called by {self.rank_text(rank)}: {error}"
+                text = (
+                    f"Operation {seq} of group {self.name!r}, called by {self.rank_text(rank)}, is invalid: "
+                    f"{error}"
+                )
                 self.fail(seq, "Mismatch", text, now, out)
                 return
-            op.open(descriptor, local, out)
-            self.closes_late = self.closes_late and local.brief and self.receipts is None
+            op.open(descriptor, local_plan, out)
+            self.closes_late = self.closes_late and local_plan.brief and self.receipts is None
         elif op.descriptor is not descriptor and op.descriptor != descriptor:
             self._mismatch(seq, next(iter(op.posted)), op.descriptor, rank, descriptor, now, out)
             return
@@ -196,17 +209,17 @@ class Group(GroupState):
         self.settle(op, now, out)
 
     def _posted_in_vain(self, event: RankPosted, out: list[Effect]) -> None:
-        """The group has failed before that op."""
+        """Reject an operation that was posted at or after the group's first failing operation."""
         assert self.limit is not None
         self.called_upto(event.rank, event.seq)
         out.append(Fail(self.gid, event.rank, *self.limit))
-        known = self.ops.get(event.seq)
-        if known is None or known.plan is None:
+        op = self.ops.get(event.seq)
+        if op is None or op.plan is None:
             self.ops.pop(event.seq, None)
             out.append(CloseOp(self.gid, event.seq))
 
     def _op_at(self, seq: int, now: float) -> Op:
-        """Op ``seq``, new if nothing was heard of it yet."""
+        """Return operation `seq`, creating it if it is not known yet."""
         op = self.ops.get(seq)
         if op is None:
             op = self.ops[seq] = Op(self.gid, seq, self.here, now, self.settings.repair_after_s)
@@ -216,12 +229,15 @@ class Group(GroupState):
         return op
 
     def called_upto(self, rank: int, seq: int) -> None:
-        """A local rank has called every op up to ``seq``; where it lives alone, not all are told."""
+        """Record that a local rank has called every operation up to `seq`.
+
+        In a single-machine group, ranks can run operations without the peer, so `seq` may skip numbers.
+        """
         if seq >= self.next_post.get(rank, 1):
             self.next_post[rank] = seq + 1
 
     def ready(self, event: RankReady, now: float, out: list[Effect]) -> None:
-        """More of a local rank's contribution can be read."""
+        """Handle more of a local rank's contribution becoming readable."""
         for held in self.waiting:
             if isinstance(held, RankPosted) and (held.rank, held.seq) == (event.rank, event.seq):
                 held.ready = max(held.ready, event.ready)
@@ -232,21 +248,21 @@ class Group(GroupState):
             self.settle(op, now, out)
 
     def part_reduced(self, event: PartReduced, now: float, out: list[Effect]) -> None:
-        """A chunk of what local ranks give is made."""
+        """Handle a chunk of a local part that the driver has reduced and hashed."""
         op = self.ops.get(event.seq)
         if op is not None:
             op.part_reduced(event.part, event.span, event.digest, now, out)
             self.settle(op, now, out)
 
     def piece_reduced(self, event: PieceReduced, now: float, out: list[Effect]) -> None:
-        """A piece of the result stands here."""
+        """Handle a piece of the result that the driver has reduced."""
         op = self.ops.get(event.seq)
         if op is not None:
             op.piece_reduced(event.piece, event.digest, out)
             self.settle(op, now, out)
 
     def consumed(self, event: RankConsumed | RankGot, now: float, out: list[Effect]) -> None:
-        """A local rank has copied its result out."""
+        """Handle a local rank having copied out its result."""
         if isinstance(event, RankGot) and self.receipts is not None:
             self.receipts.got(event.rank, event.seq, event.root, now, out)
         op = self.ops.get(event.seq)
@@ -255,7 +271,7 @@ class Group(GroupState):
             self.settle(op, now, out)
 
     def result_hashed(self, event: ResultHashed, now: float, out: list[Effect]) -> None:
-        """What an op's receipt needs is hashed."""
+        """Handle the result digests that the driver computed for an operation's receipt."""
         if self.receipts is not None:
             self.receipts.hashed(event.seq, event.roots, now, out)
 
@@ -263,18 +279,18 @@ class Group(GroupState):
         self.messages.handle(event, now, out)
 
     def on_message(self, host: int, message: AboutMessage, now: float, out: list[Effect]) -> None:
-        """Another machine says something about a message between two ranks."""
+        """Handle another machine's control message about a point-to-point message."""
         if isinstance(message, MessageWant) and message.chunks and not message.arrived:
             self.asked_again(host, MESSAGES, now)
         self.messages.heard(self.hosts[host].peer, message, now, out)
 
     def on_bandwidth(self, host: int, message: AboutBandwidth, now: float, out: list[Effect]) -> None:
-        """Another machine's word about bandwidths, by which ops that are held may go on."""
+        """Handle another machine's bandwidth message, and resume held operations if it allows that."""
         if self.plans.handle(host, message, now, out):
             self._resume(now, out)
 
     def _resume(self, now: float, out: list[Effect]) -> None:
-        """Go on with what was held, as far as it is not held still."""
+        """Replay the deferred events. Those that still have to wait are deferred again."""
         waiting, self.waiting = self.waiting, []
         for event in waiting:
             if isinstance(event, RankPosted):
@@ -284,7 +300,7 @@ class Group(GroupState):
 
     # ------------------------------------------------------------------------- chunks
     def accepts(self, peer: PeerId, header: ChunkHeader) -> bool:
-        """Whether a chunk's bytes should be kept; False for duplicates and for what was never due."""
+        """Return whether a chunk's payload should be stored. False for duplicates and unexpected chunks."""
         host = self.host_of.get(peer)
         seq = header.seq
         if host is None or host == self.here or seq < 1:
@@ -297,14 +313,14 @@ class Group(GroupState):
             return False
         op = self.ops.get(seq)
         if op is None:
-            # Without ranks here it would stay: what they had called is closed, and nobody calls more.
+            # Without local ranks, a new operation would never be called here and so would never be closed.
             return seq >= self.done and seq not in self.complete and any(self.local.values())
         if op.plan is not None and header.descriptor != op.tag:
-            return True  # not to be used, but to be heard of: see ``chunk``
+            return True  # The payload is not used, but `on_chunk` must see the header to report the mismatch.
         return op.wanted(header)
 
     def chunk(self, event: ChunkReceived, now: float, out: list[Effect]) -> None:
-        """A verified chunk, or one whose bytes the driver dropped because ``accepts`` had said no."""
+        """Handle a verified chunk, or the header of a chunk that `accepts` declined."""
         peer = event.peer
         header = event.header
         host = self.host_of.get(peer)
@@ -330,14 +346,17 @@ class Group(GroupState):
         if op is None:
             op = self._op_at(header.seq, now)
         elif op.seq not in self.ops:
-            return  # that was the last thing it waited for
+            return  # The piggybacked watermark has just closed the operation.
         if op.plan is None:
             op.early_tags[host] = header.descriptor
         op.arrived(header, now, out)
         self.settle(op, now, out)
 
     def rejected(self, peer: PeerId, header: ChunkHeader, now: float, out: list[Effect]) -> None:
-        """A damaged chunk: ask another holder, or the same one again; after three, give up by name."""
+        """Handle a corrupted chunk by requesting it again, from another holder if there is one.
+
+        After `MAX_CORRUPT_COPIES` corrupted copies, the operation fails with an error that names the senders.
+        """
         if header.role == Role.MESSAGE:
             text = "" if self.messages.over else self.messages.receiver.rejected(peer, header, now, out)
             if text:
@@ -347,38 +366,42 @@ class Group(GroupState):
         if op is None or op.plan is None or not op.wanted(header):
             return
         key: Key = (int(header.role), header.part, header.index)
-        tried = op.rejects.setdefault(key, [])
-        tried.append(self.host_of[peer])
-        if len(tried) >= REJECTS:
-            names = ", ".join(sorted({self.machine(host) for host in tried}))
+        senders = op.rejects.setdefault(key, [])
+        senders.append(self.host_of[peer])
+        if len(senders) >= REJECTS:
+            names = ", ".join(sorted({self.machine(host) for host in senders}))
             text = (
-                f"op {op.seq} {op.plan.descriptor.describe()}: a chunk arrived damaged {len(tried)} times "
-                f"from {names}; check that machine's memory, disk and network"
+                f"Operation {op.seq} {op.plan.descriptor.describe()} failed: a chunk from {names} arrived "
+                f"corrupted {len(senders)} times. Check that machine's memory, disk and network."
             )
             self.fail(op.seq, "IntegrityError", text, now, out)
             return
-        known = [*self._others_with(op, key), *due(op.plan, key)]
-        others = [h for h in known if h not in (self.here, *tried) and self.done_there[h] < PAST_ALL]
-        self._want(op, others[0] if others else self.host_of[peer], [key], out, arrived=True)
+        holders = [*self._others_with(op, key), *due(op.plan, key)]
+        candidates = [
+            holder
+            for holder in holders
+            if holder not in (self.here, *senders) and self.done_there[holder] < PAST_ALL
+        ]
+        self._want(op, candidates[0] if candidates else self.host_of[peer], [key], out, arrived=True)
 
     def on_manifest(self, host: int, message: Manifest, now: float, out: list[Effect]) -> None:
-        """The root of a contribution, from the machine that made it: must be what was received."""
+        """Verify a received contribution against the root digest from the machine that produced it."""
         op = self.ops.get(message.seq)
         if op is None or op.plan is None or message.part >= len(op.plan.parts):
             return
         if op.plan.parts[message.part].host != host:
-            return  # it has called another op by that number: the chunks' tags tell
+            return  # The sender called a different operation. The chunks' descriptor tags will reveal that.
         root = op.root(message.part)
         if root is not None and root.hex() != message.root:
             text = (
-                f"op {op.seq} {op.plan.descriptor.describe()}: the contribution of {self.machine(host)} is "
-                "not the one its manifest names"
+                f"Operation {op.seq} {op.plan.descriptor.describe()} failed: the contribution received from "
+                f"{self.machine(host)} does not match the digest in its manifest."
             )
             self.fail(op.seq, "IntegrityError", text, now, out)
 
-    # --------------------------------------------------------------- completion, closing
+    # ------------------------------------------------------------ completion and closing
     def settle(self, op: Op, now: float, out: list[Effect]) -> None:
-        """After anything happened to an op: note completion, close it if nobody needs it."""
+        """Handle a change to an operation: record its completion, and close it if it is no longer needed."""
         if op.held:
             self.held_back.extend((op, rank) for rank in op.held)
             op.held.clear()
@@ -389,6 +412,7 @@ class Group(GroupState):
                 self._close(op, out)
 
     def _completed(self, op: Op, now: float, out: list[Effect]) -> None:
+        """Advance the watermark for a newly complete operation, and schedule the report to other machines."""
         self.ops_done += 1
         op.done_at = now
         self.stragglers.completed(op, now)
@@ -403,45 +427,57 @@ class Group(GroupState):
             self.done += 1
         if len(self.hosts) > 1:
             self.next_repair = min(self.next_repair, now + self.settings.repair_after_s)
-            tell_at = now + DONE_DELAY_S
+            report_at = now + DONE_DELAY_S
             if not op.local.brief:
                 self._tell_manifests(op, out)
                 if op.local.plan.result_nbytes(self.here) >= EAGER_DONE_BYTES:
-                    tell_at = now
-            self.tell_at = min(self.tell_at, tell_at)
+                    report_at = now
+            self.tell_at = min(self.tell_at, report_at)
         if self.receipts is not None:
             self.receipts.completed(op, now, out)
 
     def _pass_over(self, seq: int) -> None:
-        """Ranks that are alone do ops without telling: up to ``seq``, what is not open here has been done."""
-        still = [other for other, op in self.ops.items() if other <= seq and not op.complete]
-        self.ops_done = max(self.ops_done, seq - len(still))
-        first = min(still, default=seq + 1)
-        if first > self.done:
-            self.done = first
-            self.complete = {other for other in self.complete if other >= first}
+        """Advance the watermark past operations that local ranks ran without the peer.
+
+        In a single-machine group, every operation up to `seq` that is not pending here has completed.
+        """
+        pending = [other for other, op in self.ops.items() if other <= seq and not op.complete]
+        self.ops_done = max(self.ops_done, seq - len(pending))
+        watermark = min(pending, default=seq + 1)
+        if watermark > self.done:
+            self.done = watermark
+            self.complete = {other for other in self.complete if other >= watermark}
 
     def _tell_manifests(self, op: Op, out: list[Effect]) -> None:
-        """Say the roots of what went to others in several chunks; the digest of a single one has said it."""
+        """Send the root digest of each local part that was sent as several chunks.
+
+        A part with a single chunk needs no manifest, because the chunk's digest already covers it.
+        """
         for part in dict.fromkeys(op.local.part_of.values()) if op.local.plan.pieces > 1 else ():
             root = op.root(part.index) if len(op.local.plan.cuts[part.index]) > 1 else None
-            if root is not None:  # else some of it never left this machine
-                times = [(r, at) for ranks, host, at in op.observed if host == self.here for r in ranks]
+            if root is not None:  # Otherwise some of its chunks were never sent, and so were not hashed.
+                arrivals = [
+                    (rank, elapsed_s)
+                    for ranks, host, elapsed_s in op.observed
+                    if host == self.here
+                    for rank in ranks
+                ]
                 manifest = Manifest(
-                    gid=self.hex, seq=op.seq, part=part.index, root=root.hex(), observed=times
+                    gid=self.hex, seq=op.seq, part=part.index, root=root.hex(), observed=arrivals
                 )
                 self._to_all(manifest, out)
 
     def _close(self, op: Op, out: list[Effect]) -> None:
+        """Close an operation unless a rank, a receipt or another machine still needs its buffers."""
         if op.unconsumed:
             return
-        over = self.broken and self.limit is not None and op.seq >= self.limit[0]
-        if not over and (op.watched or self.needed(op)):
+        has_failed = self.broken and self.limit is not None and op.seq >= self.limit[0]
+        if not has_failed and (op.watched or self.needed(op)):
             return
         if self.ops.pop(op.seq, None) is None:
-            return  # it failed while it was settled
+            return  # The operation failed during `update_op` and is already closed.
         while self.held_back and len(self.ops) <= LEAD * self.settings.window:
-            # Ranks that only give may go on as far as everybody else has followed.
+            # The other ranks have caught up, so a throttled rank can continue.
             held, rank = self.held_back.popleft()
             if held.seq in self.ops:
                 held.finish(rank, out)
@@ -451,7 +487,7 @@ class Group(GroupState):
         out.append(CloseOp(self.gid, op.seq))
 
     def needed(self, op: Op) -> bool:
-        """Whether a local rank or another machine has not come to the end of a complete op."""
+        """Return whether a local rank or another machine still needs an operation that is complete here."""
         if op.seq >= self.disputed:
             return True
         for rank, alive in self.local.items():
@@ -460,20 +496,22 @@ class Group(GroupState):
         return self._others_done() <= op.seq
 
     def _others_done(self) -> int:
-        there = self.done_there
-        here = self.here
-        return min(there[:here] + there[here + 1 :], default=PAST_ALL)
+        """Return the lowest watermark among the other machines."""
+        watermarks = self.done_there
+        my_host = self.here
+        return min(watermarks[:my_host] + watermarks[my_host + 1 :], default=PAST_ALL)
 
     def close_ready(self, out: list[Effect]) -> None:
-        """Close what can be closed: another machine went on, or a rank is gone.
+        """Close all operations that are no longer needed, after a watermark advanced or a rank left.
 
-        That is complete ops, and any op that nobody here or elsewhere waits for any more.
+        This covers complete operations and, once all local ranks have left, incomplete ones that no other
+        machine is waiting for.
         """
-        deserted = self.deserted
-        upto = PAST_ALL if self.broken else self._others_done()
+        all_ranks_left = self.deserted
+        min_watermark = PAST_ALL if self.broken else self._others_done()
         for op in list(self.ops.values()):
-            owes = self.receipts is not None and op.plan is not None  # its receipt, once it is complete
-            if (op.complete and op.seq < upto) or (deserted and not owes):
+            needs_receipt = self.receipts is not None and op.plan is not None  # It is produced on completion.
+            if (op.complete and op.seq < min_watermark) or (all_ranks_left and not needs_receipt):
                 self._close(op, out)
         self.closes_late = (
             self.limit is None
@@ -482,116 +520,127 @@ class Group(GroupState):
             and all(op.plan is None or op.local.brief for op in self.ops.values())
         )
 
-    def other_done(self, host: int, upto: int, out: list[Effect]) -> None:
-        """Another machine has completed every op below ``upto``; all: it has dropped the group."""
-        before = self.done_there[host]
-        if upto <= before:
+    def other_done(self, host: int, watermark: int, out: list[Effect]) -> None:
+        """Record another machine's watermark. `FINAL_WATERMARK` means that it has closed the group."""
+        previous = self.done_there[host]
+        if watermark <= previous:
             return
-        self.done_there[host] = upto
-        if self._others_done() > before:  # else somebody needs as much as before
+        self.done_there[host] = watermark
+        if self._others_done() > previous:  # Otherwise another machine still needs the same operations.
             self.close_ready(out)
-        if upto >= PAST_ALL:
-            text = f"{self.machine(host)} has ended the group"
+        if watermark >= PAST_ALL:
+            text = f"{self.machine(host)} has closed the group"
             self.messages.host_gone(self.hosts[host].ranks, text, out)
 
     def on_done(self, host: int, message: OpDone, now: float, out: list[Effect]) -> None:
-        """Another machine says how far it is. One that drops the group waits for who needs its bytes, but not
-        for ever."""
+        """Handle another machine's watermark.
+
+        A machine keeps a group open for a limited time while others need its chunks. If it closes the group
+        before they have arrived and no other machine holds them, the operation fails.
+        """
         self.other_done(host, message.upto, out)
         for seq in sorted(self.ops) if message.upto >= PAST_ALL else ():
             op = self.ops[seq]
             if op.plan is not None and host in op.lacking() and not self._obtainable(op, host):
-                text = f"{self.machine(host)} ended before all that it had given to op {seq} had arrived"
+                text = (
+                    f"Operation {seq} failed: {self.machine(host)} closed the group before all of its data "
+                    "had arrived."
+                )
                 self.fail(seq, "RankLost", text, now, out)
                 break
         if message.ask:
             out.append(Send(self.hosts[host].peer, OpDone(gid=self.hex, upto=self.done)))
 
     def _tell_done(self, out: list[Effect]) -> None:
-        """Say how far this machine is to those that have not been told with a chunk."""
+        """Send the watermark to the machines that have not already received it with a chunk."""
         self.tell_at = math.inf
-        for host, there in enumerate(self.hosts):
+        for host, machine in enumerate(self.hosts):
             if self.told[host] < self.done and self.done_there[host] < PAST_ALL:
                 self.told[host] = self.done
-                out.append(Send(there.peer, OpDone(gid=self.hex, upto=self.done)))
+                out.append(Send(machine.peer, OpDone(gid=self.hex, upto=self.done)))
 
     def tells(self, peer: PeerId) -> int:
-        """A chunk leaves for another machine, and says how far this one is: this watermark."""
-        done = self.done
-        told = self.told
+        """Return the watermark to piggyback on a chunk for `peer`, and record that it was sent."""
+        watermark = self.done
+        sent_watermarks = self.told
         host = self.host_of.get(peer, self.here)
-        if told[host] < done:
-            told[host] = done
-            if min(told) == done:
-                self.tell_at = math.inf  # else it is said again, just when the next op's chunks come
-        return done
+        if sent_watermarks[host] < watermark:
+            sent_watermarks[host] = watermark
+            if min(sent_watermarks) == watermark:
+                # Cancel the separate `OpDone`. It would arrive just when the next operation's chunks do.
+                self.tell_at = math.inf
+        return watermark
 
-    # ----------------------------------------------------------------- asking again
+    # ----------------------------------------------------------------------- repair
     def _others_with(self, op: Op, key: Key) -> list[int]:
-        """Machines that are known to hold a chunk which they did not make."""
+        """Return the machines, other than its original sender, that are known to hold a chunk."""
         assert op.plan is not None
-        said = op.holders.get(key[1] if key[0] == Role.PART else RESULTS, set())
-        there = self.done_there
+        announced = op.holders.get(key[1] if key[0] == Role.PART else RESULTS, set())
+        watermarks = self.done_there
         return [
             host
             for host in due(op.plan, key)[1:]
-            if host != self.here and there[host] < PAST_ALL and (host in said or op.seq < there[host])
+            if host != self.here
+            and watermarks[host] < PAST_ALL
+            and (host in announced or op.seq < watermarks[host])
         ]
 
-    def _obtainable(self, op: Op, maker: int) -> bool:
-        """Whether all that is still to come from ``maker`` is known to be held elsewhere, too."""
-        return all(self._others_with(op, key) for key in op.lacking().get(maker, ()))
+    def _obtainable(self, op: Op, origin: int) -> bool:
+        """Return whether every missing chunk from `origin` is known to be held by another machine."""
+        return all(self._others_with(op, key) for key in op.lacking().get(origin, ()))
 
     def _want(self, op: Op, host: int, keys: list[Key], out: list[Effect], *, arrived: bool = False) -> None:
+        """Request chunks from a machine. `arrived` means that a copy was received but was corrupted."""
         self.stats.repairs_asked += len(keys)
         peer = self.hosts[host].peer
         self.transfer.tell(peer, out)
         out.append(Send(peer, Want(gid=self.hex, seq=op.seq, items=keys[:256], arrived=arrived)))
 
     def on_want(self, host: int, message: Want, now: float, out: list[Effect]) -> None:
-        """Another machine asks for chunks of an op: send what is here, and say whom we wait for ourselves."""
+        """Retransmit the requested chunks that are available, and report local ranks that are late."""
         op = self.ops.get(message.seq)
         peer = self.hosts[host].peer
         if op is not None:
             if not message.arrived and any(op.holds(item) for item in message.items):
                 self.asked_again(host, op.seq, now)
             plan = op.plan
-            coming = False
+            in_flight = False
             if plan is not None and any(not plan.due(host, *item) for item in message.items):
-                # Our plan owes it none of that kind: it has called another op. Where each waits for the other
-                # (two machines that gather to different roots), no chunk would ever tell them.
+                # The plan does not send that chunk to the requester, so it called a different operation. If
+                # both machines are waiting, as in a gather with different roots, no chunk would reveal that.
                 self._disagree(op, host, out)
             for key in message.items:
                 if key[0] not in (Role.PART, Role.RESULT):
                     continue
                 arrived = message.arrived
                 if op.owes(key) or self.transfer.coming(peer, op.gid, op.seq, key, now, arrived=arrived):
-                    coming = True
+                    in_flight = True
                 else:
                     self.stats.repairs_answered += op.resend(key, peer, out)
-            if coming:
+            if in_flight:
                 out.append(Send(peer, Coming(gid=self.hex, seq=op.seq)))
-        late = self.late(message.seq)
-        if late:  # last: ``Coming`` says that nobody is
-            out.append(Send(peer, Late(gid=self.hex, seq=message.seq, ranks=late)))
+        late_ranks = self.late(message.seq)
+        if late_ranks:  # This must come last, because `Coming` clears the receiver's list of late ranks.
+            out.append(Send(peer, Late(gid=self.hex, seq=message.seq, ranks=late_ranks)))
 
     def late(self, seq: int) -> list[int]:
-        """Local ranks that live and have not given what an op needs of them."""
+        """Return the live local ranks that have not finished contributing to an operation."""
         op = self.ops.get(seq)
         if op is None:
             return [] if seq < self.done else sorted(self.living)
         return sorted(op.absent(tuple(self.living)))
 
     def on_late(self, host: int, message: Late, now: float, out: list[Effect]) -> None:
-        """A machine that was asked waits for ranks of its own."""
+        """Record which of its own ranks another machine is still waiting for."""
         op = self.ops.get(message.seq)
         if op is not None:
             op.awaited[host] = [rank for rank in message.ranks if rank in self.hosts[host].ranks]
 
     def on_coming(self, host: int, message: Coming, now: float, out: list[Effect]) -> None:
-        """A machine that was asked says that it is sending: it is the one to wait for.
+        """Handle a reply that the requested chunks are in flight, and keep waiting for that machine.
 
-        It is asked again soon, as it may find out that nothing arrives; then others have their turn.
+        The request is repeated soon, because the sender may find that its chunks are not arriving. Other
+        holders are tried after that.
         """
         self.heard[self.hosts[host].peer] = now
         op = self.ops.get(message.seq)
@@ -602,46 +651,50 @@ class Group(GroupState):
             self._ask_by(op, now + op.repair_wait)
 
     def on_have(self, host: int, message: Have, now: float, out: list[Effect]) -> None:
-        """Another machine announces what it holds; if that is what is waited for, it is asked soon.
+        """Record which chunks another machine holds, and schedule a repair if that adds a new holder.
 
-        Not at once: who makes it was asked perhaps a moment ago, and may say that it is coming.
+        The repair is not immediate. The original sender may have just been asked, and may still reply that
+        the chunks are in flight.
         """
         op = self.ops.get(message.seq)
         if op is None or op.plan is None or op.complete:
             return
-        rows = [part for part in message.parts if part < len(op.plan.parts)]
-        news = False
-        for row in [*rows, RESULTS] if message.results else rows:
-            holders = op.holders.setdefault(row, set())
-            news = news or host not in holders
+        parts = [part for part in message.parts if part < len(op.plan.parts)]
+        has_new_holder = False
+        for holder_key in [*parts, RESULTS] if message.results else parts:
+            holders = op.holders.setdefault(holder_key, set())
+            has_new_holder = has_new_holder or host not in holders
             holders.add(host)
-        if news and op.asked:
+        if has_new_holder and op.asked:
             self._ask_by(op, now + self.settings.repair_after_s)
 
     def reconnected(self, now: float) -> None:
-        """There is a new link to a machine: what was lost with the old one is asked for soon, on both sides.
+        """Reset the repair backoff after a link to a machine was reestablished.
 
-        During an outage the pauses between two questions had grown.
+        The backoff grows during an outage. Both ends reset it, so lost chunks are requested soon.
         """
         for op in self.ops.values():
             op.repair_wait = self.settings.repair_after_s
             self._ask_by(op, now + op.repair_wait)
 
     def _ask_by(self, op: Op, at: float) -> None:
+        """Make sure that the next repair attempt for an operation happens no later than `at`."""
         op.repair_at = min(op.repair_at, at)
         self.next_repair = min(self.next_repair, op.repair_at)
 
     def _repair(self, now: float, out: list[Effect]) -> None:
+        """Request overdue chunks, watermarks and receipts, with exponential backoff."""
         self.next_repair = math.inf
-        self.close_ready(out)  # brief ones may have been left open
+        self.close_ready(out)  # Closing small operations may have been deferred.
         for seq in sorted(self.ops):
             op = self.ops[seq]
             if now >= op.repair_at:
                 if op.complete:
-                    for host, there in enumerate(self.hosts):
-                        if host != self.here and self.done_there[host] <= seq:  # its word or ours was lost
-                            out.append(Send(there.peer, OpDone(gid=self.hex, upto=self.done, ask=True)))
-                    if seq >= self.done:  # else the watermark says so
+                    for host, machine in enumerate(self.hosts):
+                        # One of the two machines may have missed the other's watermark.
+                        if host != self.here and self.done_there[host] <= seq:
+                            out.append(Send(machine.peer, OpDone(gid=self.hex, upto=self.done, ask=True)))
+                    if seq >= self.done:  # Otherwise the watermark already implies that the chunks are here.
                         self._announce(op, out)
                     if op.watched and self.receipts is not None:
                         self.receipts.ask(seq, out)
@@ -652,41 +705,44 @@ class Group(GroupState):
             self.next_repair = min(self.next_repair, op.repair_at)
 
     def _ask(self, op: Op, now: float, out: list[Effect]) -> None:
-        """Ask for what has not come: who makes it and whoever announced that it holds it, in turn.
+        """Request missing chunks, rotating between the original sender and the other known holders.
 
-        A machine that sends us chunks is not asked, nor is anyone in its place: the rest is on the way, and a
-        second copy of it would only take its room. On a thin line the next chunk may take longer than our
-        patience; then the maker says so (``Coming``), and its turn comes again.
+        Nothing is requested for a machine whose chunks are still arriving. The rest is in flight, and a
+        duplicate would only waste bandwidth. On a slow link, a single chunk can take longer than the repair
+        delay. The sender then replies with `Coming`, which restarts the rotation with that sender.
         """
-        for maker, keys in sorted(op.lacking().items()):
-            alive = self.done_there[maker] < PAST_ALL
-            last = self.heard.get(self.hosts[maker].peer)
-            if alive and last is not None and now - last < self.settings.repair_after_s:
+        for origin, keys in sorted(op.lacking().items()):
+            alive = self.done_there[origin] < PAST_ALL
+            last_chunk_at = self.heard.get(self.hosts[origin].peer)
+            if alive and last_chunk_at is not None and now - last_chunk_at < self.settings.repair_after_s:
                 continue
-            turn = op.asked[maker] = op.asked.get(maker, -1) + 1
-            wants: dict[int, list[Key]] = {}
+            attempt = op.asked[origin] = op.asked.get(origin, -1) + 1
+            keys_by_host: dict[int, list[Key]] = {}
             for key in keys[:AT_ONCE]:
-                whom = [maker] * alive + self._others_with(op, key)
-                if whom:
-                    wants.setdefault(whom[turn % len(whom)], []).append(key)
-            for host, wanted in sorted(wants.items()):
-                self._want(op, host, wanted, out)
+                candidates = [origin] * alive + self._others_with(op, key)
+                if candidates:
+                    keys_by_host.setdefault(candidates[attempt % len(candidates)], []).append(key)
+            for host, host_keys in sorted(keys_by_host.items()):
+                self._want(op, host, host_keys, out)
         self._announce(op, out)
 
     def _announce(self, op: Op, out: list[Effect]) -> None:
-        """Say what is held here of an op that is late: another may lack just that."""
+        """Publish which chunks of a delayed operation are here, in case another machine is missing them."""
         if op.plan is None:
             return
-        whole = [part for part, left in op.part_left.items() if left == 0]
+        complete_parts = [part for part, remaining in op.part_left.items() if remaining == 0]
         receives = op.local.receives
-        results = any(receives) and all(map(int.__le__, receives, op.piece_done))
-        out.append(Publish(Have(peer=self.me, gid=self.hex, seq=op.seq, parts=whole, results=results)))
+        has_results = any(receives) and all(map(int.__le__, receives, op.piece_done))
+        out.append(
+            Publish(Have(peer=self.me, gid=self.hex, seq=op.seq, parts=complete_parts, results=has_results))
+        )
 
     def asked_again(self, host: int, seq: int, now: float) -> None:
-        """A machine asks for chunks of an op, or of ``MESSAGES``, that were sent.
+        """Record that a machine requested chunks that were already sent.
 
-        That is normal on a thin line, and where one way is broken, a third machine may help. So it says
-        nothing by itself: see ``large_lost``.
+        `seq` is an operation or `POINT_TO_POINT_SEQ`. A repeated request is not an error in itself. It is
+        normal on a slow link, and a third machine may supply the chunks if one route is broken. The records
+        are used only by `on_mtu_black_hole`.
         """
         since, last = self.asking.pop((host, seq), (now, now))
         self.asking[host, seq] = (since if now - last < LATELY_S else now, now)
@@ -694,47 +750,51 @@ class Group(GroupState):
             del self.asking[next(iter(self.asking))]
 
     def large_lost(self, peers: Iterable[PeerId], now: float, out: list[Effect]) -> None:
-        """The driver knows from the kernel that nothing large reaches ``peers``: fail what they wait for."""
-        self.asking = {key: at for key, at in self.asking.items() if now - at[1] < LATELY_S}
-        patience = HELP_S if len(self.hosts) > 2 else 0.0
+        """Fail the operations that `peers` are waiting for, after the driver detected an MTU black hole."""
+        self.asking = {key: times for key, times in self.asking.items() if now - times[1] < LATELY_S}
+        grace_s = HELP_S if len(self.hosts) > 2 else 0.0
         hosts = {self.host_of[peer] for peer in peers if peer in self.host_of}
         for (host, seq), (since, _) in sorted(self.asking.items(), key=lambda row: row[0][1]):
-            if self.broken or host not in hosts or now - since < patience:
+            if self.broken or host not in hosts or now - since < grace_s:
                 continue
             if seq != MESSAGES and (seq not in self.ops or self.done_there[host] > seq):
                 continue
-            what = "messages" if seq == MESSAGES else f"op {seq}"
+            subject = "Point-to-point messages" if seq == MESSAGES else f"Operation {seq}"
             text = (
-                f"{what} of group {self.name!r}: small packets from {self.machine(self.here)} reach "
-                f"{self.machine(host)}, but large packets are lost: {FIX}"
+                f"{subject} of group {self.name!r} failed: small packets from "
+                f"{self.machine(self.here)} reach {self.machine(host)}, "
+                f"but large packets are lost. {FIX}"
             )
-            self.given_up.setdefault(host, self.done_there[host])  # is told once more if it comes anew
+            self.given_up.setdefault(host, self.done_there[host])  # The failure is resent if it reconnects.
             self.fail(seq or self.next_op, "PeerUnreachable", text, now, out)
 
     # ------------------------------------------------------------------------- failure
     @property
     def next_op(self) -> int:
-        """The first op that nobody here has called."""
+        """The first sequence number that no local rank has called yet."""
         return max(self.done, *self.next_post.values(), 1)
 
     def _fail_from_here(self, code: str, text: str, now: float, out: list[Effect]) -> None:
-        """What goes wrong with a message ends the group, too."""
+        """Fail the group from its next operation onward, because a point-to-point message failed."""
         self.fail(self.next_op, code, text, now, out)
 
     def fail(
         self, seq: int, code: str, text: str, now: float, out: list[Effect], *, tell: bool = True
     ) -> None:
-        """Every op from ``seq`` on fails, and every message, here and (``tell``) on the other machines."""
+        """Fail all messages and every operation from `seq` onward.
+
+        With `notify_peers`, the failure is also sent to the other machines.
+        """
         if self.limit is not None:
             if self.broken and self.limit[0] <= seq:
                 return
-            seq = min(seq, self.limit[0])  # what a clean leave has ended does not begin again
+            seq = min(seq, self.limit[0])  # Operations ruled out by a clean departure stay ruled out.
         self.limit = (seq, code, text)
         self.broken = True
         self.closes_late = False
         out.extend(Fail(self.gid, rank, seq, code, text) for rank in self.living)
         for op in [op for op in self.ops.values() if op.seq >= seq]:
-            # A rank that was told of its complete result may not have read it yet: its bytes stay till then.
+            # A rank may not have read its complete result yet, so keep the buffer until it has.
             if not (op.complete and op.unconsumed):
                 del self.ops[op.seq]
                 out.append(CloseOp(self.gid, op.seq))
@@ -744,9 +804,10 @@ class Group(GroupState):
         self._resume(now, out)
 
     def failure(self, host: int = -1) -> GroupFailed:
-        """How a broken group failed, for another machine.
+        """Build the message that reports this group's failure to another machine.
 
-        ``host``: one that was taken for dead and lives after all. What it lacked then it will never get.
+        Pass `host` for a machine that was declared failed but came back. The failure then starts no later
+        than that machine's last watermark, because it will never get the chunks that it was missing.
         """
         assert self.limit is not None
         seq, code, text = self.limit
@@ -754,19 +815,26 @@ class Group(GroupState):
         return GroupFailed(gid=self.hex, seq=seq, code=code, text=clip(text))
 
     def on_failed(self, host: int, message: GroupFailed, now: float, out: list[Effect]) -> None:
-        """The group failed elsewhere. Whoever slept is not to read that it is gone itself."""
-        here = self.machine(self.here)
+        """Handle a group failure reported by another machine.
+
+        If the report says that this machine is gone, for example because it was suspended, the message is
+        reworded so that it makes sense here.
+        """
+        this_machine = self.machine(self.here)
         text = message.text
-        gone = f"{here} is gone: "
-        if text.startswith(gone):
-            text = f"{self.machine(host)} went on without {here}, of which it says: {text.removeprefix(gone)}"
+        gone_prefix = f"{this_machine} is gone: "
+        if text.startswith(gone_prefix):
+            text = (
+                f"This machine was dropped from the group: {self.machine(host)} declared "
+                f"{this_machine} failed. Its reason: {text.removeprefix(gone_prefix)}"
+            )
         self.fail(message.seq, message.code, text, now, out, tell=False)
 
     def _disagree(self, op: Op, host: int, out: list[Effect]) -> None:
-        """A machine's chunk belongs to another op than ours of this number: tell it what we called.
+        """Send this machine's descriptor to a machine that called a different operation with the same number.
 
-        It may think that it is done (a broadcast's source), and so may we. The op stays until it has failed,
-        and no chunks of later ones are taken.
+        Either machine may consider the operation complete, for example as the source of a broadcast. The
+        operation stays open until it fails, and chunks of later operations are declined.
         """
         if op.descriptor is None or not op.posted:
             return
@@ -777,34 +845,43 @@ class Group(GroupState):
         out.append(Send(self.hosts[host].peer, message))
 
     def on_descriptor(self, host: int, message: OpDescriptor, now: float, out: list[Effect]) -> None:
-        """Another machine says what one of its ranks called as this op."""
+        """Fail the group if another machine's descriptor for an operation differs from the local one."""
         if message.rank not in self.hosts[host].ranks:
             return
-        theirs = decode_descriptor(message.descriptor.encode())
+        remote_descriptor = decode_descriptor(message.descriptor.encode())
         op = self.ops.get(message.seq)
-        if op is not None and op.descriptor is not None and op.descriptor != theirs and op.posted:
+        if op is not None and op.descriptor is not None and op.descriptor != remote_descriptor and op.posted:
             rank = next(iter(op.posted))
-            self._mismatch(message.seq, rank, op.descriptor, message.rank, theirs, now, out)
+            self._mismatch(message.seq, rank, op.descriptor, message.rank, remote_descriptor, now, out)
 
     def _mismatch(
-        self, seq: int, a: int, ours: Descriptor, b: int, theirs: Descriptor, now: float, out: list[Effect]
+        self,
+        seq: int,
+        rank_a: int,
+        op_a: Descriptor,
+        rank_b: int,
+        op_b: Descriptor,
+        now: float,
+        out: list[Effect],
     ) -> None:
-        """Two ranks called different operations as op ``seq``."""
-        if b < a:
-            a, ours, b, theirs = b, theirs, a, ours
+        """Fail the group because two ranks called different operations with sequence number `seq`."""
+        if rank_b < rank_a:
+            rank_a, op_a, rank_b, op_b = rank_b, op_b, rank_a, op_a
         text = (
-            f"ranks disagree on op {seq} of group {self.name!r}: rank {a} called {ours.describe()}, "
-            f"rank {b} called {theirs.describe()}; all ranks must call the same operation with the same "
-            "dtype and shape, in the same order"
+            f"Ranks disagree on operation {seq} of group {self.name!r}: "
+            f"rank {rank_a} called {op_a.describe()}, but rank {rank_b} called {op_b.describe()}. "
+            "All ranks must call the same operations in the same order, with the same dtype and shape."
         )
         self.fail(seq, "Mismatch", text, now, out)
 
     def left(self, event: RankLeft, now: float, out: list[Effect]) -> None:
-        """A local rank is gone."""
+        """Handle a local rank that left or failed."""
         if event.rank not in self.hosts[self.here].ranks:
-            return  # another table than this group's has it here; it was told so
+            return  # The rank joined with a conflicting member table and has already received an error.
         if self.forming is not None and not self.forming.settled:
-            text = f"{self.rank_text(event.rank)} left while group {self.name!r} formed: {event.reason}"
+            text = (
+                f"Group {self.name!r} did not form because {self.rank_text(event.rank)} left: {event.reason}"
+            )
             self.local[event.rank] = False
             self.fail(0, "RankLost", text, now, out)
             return
@@ -814,87 +891,103 @@ class Group(GroupState):
         self._leave(event, now, out)
 
     def _leave(self, event: RankLeft, now: float, out: list[Effect]) -> None:
-        """A local rank takes no further part; its peers on other machines are told."""
+        """Remove a local rank from the group and notify the other machines."""
         rank = event.rank
         clean = event.clean
         reason = event.reason
         if any(held.rank == rank for held in self.waiting):
-            self.waiting.append(event)  # what it called before is called first
+            self.waiting.append(event)  # The rank's deferred operations must be posted first.
             return
         if not self.local.get(rank):
             return
         self.local[rank] = self.closes_late = False
-        last = self._last_handed_over(rank)
-        sent = self.messages.sender.sent_by(rank)
+        last_seq = self._last_handed_over(rank)
+        sent_counts = self.messages.sender.sent_by(rank)
         if self.broken and self.limit is not None and self.limit[1] != "RankLost":
-            # Who has not heard why would take the leave for the reason. What somebody's absence broke is each
-            # machine's own affair: one that called fewer ops may have nothing to fail.
+            # Send the real cause first, or a machine that missed it would blame this departure. `RankLost`
+            # is left for each machine to determine, since one that called fewer operations may be unaffected.
             self._to_all(self.failure(), out)
         self._to_all(
-            RankGone(gid=self.hex, rank=rank, last_seq=last, clean=clean, reason=reason[:4000], mail=sent),
+            RankGone(
+                gid=self.hex,
+                rank=rank,
+                last_seq=last_seq,
+                clean=clean,
+                reason=reason[:4000],
+                mail=sent_counts,
+            ),
             out,
         )
         for op in self.ops.values():
             op.forget(rank)
-        self._rank_gone(rank, last, clean, reason, [], now, out)
+        self._rank_gone(rank, last_seq, clean, reason, [], now, out)
         if self.receipts is not None:
             self.receipts.ranks_left(now, out)
         self.close_ready(out)
         self.messages.rank_left(rank, now, out)
 
     def _last_handed_over(self, rank: int) -> int:
-        """The last op up to which this machine holds everything that a local rank owes."""
-        last = self.next_post.get(rank, 1) - 1
+        """Return the last operation up to which this machine has all of a local rank's contributions."""
+        last_seq = self.next_post.get(rank, 1) - 1
         for seq in sorted(self.ops):
             op = self.ops[seq]
-            if seq <= last and op.plan is not None and not op.handed_over(rank):
+            if seq <= last_seq and op.plan is not None and not op.handed_over(rank):
                 return seq - 1
-        return last
+        return last_seq
 
     def on_rank_gone(self, host: int, message: RankGone, now: float, out: list[Effect]) -> None:
-        """A rank of another machine takes no further part."""
+        """Handle the departure or failure of a rank on another machine."""
         if message.rank in self.hosts[host].ranks:
-            last = message.last_seq
+            last_seq = message.last_seq
             clean = message.clean
             reason = message.reason
-            self._rank_gone(message.rank, last, clean, reason, message.mail, now, out)
+            self._rank_gone(message.rank, last_seq, clean, reason, message.mail, now, out)
 
     def _rank_gone(
         self,
         rank: int,
-        last: int,
+        last_seq: int,
         clean: bool,
         reason: str,
-        sent: list[tuple[int, int]],
+        sent_counts: list[tuple[int, int]],
         now: float,
         out: list[Effect],
     ) -> None:
-        """A rank takes no part in ops after ``last``; ``sent``: how many messages each rank got from it."""
-        self.gone[rank] = last
-        verb = "has left the group" if clean else "failed"
-        text = f"{self.rank_text(rank)} {verb} after op {last}: {reason}"
-        if not clean or any(seq > last and op.posted and not op.complete for seq, op in self.ops.items()):
-            self.fail(last + 1, "RankLost", text, now, out, tell=False)
-        elif self.limit is None or self.limit[0] > last + 1:
-            self.limit = (last + 1, "RankLost", text)
-        self.messages.rank_gone(rank, f"{self.rank_text(rank)} has left the group: {reason}", sent, out)
+        """Record that a rank takes no part in operations after `last_seq`.
+
+        `sent_counts` holds (destination rank, number of messages that the departed rank sent to it).
+        """
+        self.gone[rank] = last_seq
+        verb = "left the group" if clean else "failed"
+        # `backend/create.py` expects the message to start with `rank_text`.
+        text = f"{self.rank_text(rank)} {verb} after operation {last_seq}: {reason}"
+        if not clean or any(seq > last_seq and op.posted and not op.complete for seq, op in self.ops.items()):
+            self.fail(last_seq + 1, "RankLost", text, now, out, tell=False)
+        elif self.limit is None or self.limit[0] > last_seq + 1:
+            self.limit = (last_seq + 1, "RankLost", text)
+        self.messages.rank_gone(
+            rank, f"{self.rank_text(rank)} has left the group: {reason}", sent_counts, out
+        )
 
     def peer_gone(self, host: int, reason: str, now: float, out: list[Effect]) -> None:
-        """A machine is gone: what it still owes never comes; what it gave stays."""
-        text = f"{self.machine(host)} is gone: {reason}"
+        """Handle the failure of another machine. The chunks that it already delivered remain usable."""
+        text = f"{self.machine(host)} is gone: {reason}"  # `on_failed` matches this prefix on other peers.
         ranks = self.hosts[host].ranks
         if self.done_there[host] < PAST_ALL:
             self.given_up[host], self.done_there[host] = self.done_there[host], PAST_ALL
-            owed = self._owed(host, text, now)
-            if owed or any(rank not in self.gone for rank in ranks):
-                self.fail(owed or self.next_op, "RankLost", text, now, out)
+            failed_seq = self._owed(host, text, now)
+            if failed_seq or any(rank not in self.gone for rank in ranks):
+                self.fail(failed_seq or self.next_op, "RankLost", text, now, out)
             if self.receipts is not None:
                 self.receipts.machine_left(host, reason, now, out)
             self.close_ready(out)
         self.messages.host_gone(ranks, text, out)
 
     def _owed(self, host: int, text: str, now: float) -> int:
-        """The first op that lacks what only a dead machine had, or 0; earlier ones get a last chance."""
+        """Return the first operation that is missing chunks that only a failed machine had, or 0 if none is.
+
+        Earlier operations, whose missing chunks other machines hold, get `ORPHAN_TIMEOUT_S` to fetch them.
+        """
         for seq in sorted(self.ops):
             op = self.ops[seq]
             if op.complete or (op.plan is not None and host not in op.lacking()):
@@ -906,25 +999,25 @@ class Group(GroupState):
         return 0
 
     def _give_up_orphans(self, now: float, out: list[Effect]) -> None:
-        """Fail ops that still lack what a dead machine made, though others announced that they hold it."""
-        for seq, (at, host, text) in sorted(self.orphans.items()):
+        """Fail operations that could not fetch a failed machine's chunks from other holders in time."""
+        for seq, (deadline, host, text) in sorted(self.orphans.items()):
             op = self.ops.get(seq)
             if op is None or host not in op.lacking():
                 del self.orphans[seq]
-            elif now >= at:
+            elif now >= deadline:
                 self.orphans.clear()
                 self.fail(seq, "RankLost", text, now, out)
                 return
 
-    # ------------------------------------------------------------------- time, the end
+    # ------------------------------------------------------------ timers and shutdown
     @property
     def deadline(self) -> float:
-        """When ``tick`` wants to run."""
+        """The time at which `tick` must run next."""
         at = min(self.tell_at, self.next_repair, self.messages.deadline, self.plans.deadline)
         return at if self.forming is None else min(at, self.forming.deadline)
 
     def tick(self, now: float, out: list[Effect]) -> None:
-        """Do what is due."""
+        """Run the timers that have expired."""
         if self.forming is not None:
             if now >= self.forming.deadline:
                 self.forming.tick(now, out)
@@ -943,16 +1036,16 @@ class Group(GroupState):
             self._resume(now, out)
 
     def _to_all(self, message: GroupFailed | Manifest | RankGone, out: list[Effect]) -> None:
-        """Send to every other machine."""
+        """Send a message to every other machine of the group."""
         out.extend(Send(host.peer, message) for index, host in enumerate(self.hosts) if index != self.here)
 
     @property
     def finished(self) -> bool:
-        """Whether nothing is left to do for the group on this machine."""
+        """Whether this machine has no work left for the group."""
         return self.deserted and not self.ops and not self.messages.sender.owes
 
     def close(self, out: list[Effect]) -> None:
-        """Drop the group and what is left of its ops; tell the others that it needs nothing any more."""
+        """Close the group and its remaining operations, and send the final watermark to all machines."""
         for index, host in enumerate(self.hosts):
             if index != self.here and self.done_there[index] < PAST_ALL:
                 out.append(Send(host.peer, OpDone(gid=self.hex, upto=PAST_ALL)))

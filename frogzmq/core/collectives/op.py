@@ -1,4 +1,4 @@
-"""One collective on one machine, from the first call to the last byte."""
+"""The state of one collective operation on one machine."""
 
 from __future__ import annotations
 
@@ -12,24 +12,30 @@ from frogzmq.wire.limits import INLINE_BYTES
 from frogzmq.wire.messages import ChunkHeader
 
 DELIVER_BYTES = 4 << 20
-"""A rank is told of a longer prefix in steps of this size: fewer messages, still overlapped copies."""
+"""Ranks are notified of result progress in steps of this size, which overlaps copying with few messages."""
 
 ROLES = tuple(Role)
 Key: TypeAlias = tuple[int, int, int]
-"""(role, part, index): one chunk of an op."""
+"""Identifies a chunk within an operation as (role, part, index). The index is that of a span or a piece."""
 
 
 class Op:
-    """State of op ``seq`` of a group on host ``here`` (an index into the plan's hosts).
+    """The state of operation `seq` of a group on machine `my_host` (an index into the plan's hosts).
 
-    Local ranks post; as soon as every rank of a local part has written a span that other machines reduce, the
-    part chunk is made (``ReducePart``) and pushed to them. A piece whose sources have all been observed is
-    reduced (``ReducePiece``), local ranks among them; its owner hands it to the receivers. Local ranks are
-    told how long a prefix of what they read is there. The op is *complete* when this machine owes nothing and
-    lacks nothing; its group *closes* it when no other machine can still ask for its bytes.
+    An operation goes through these stages, which overlap for different chunks:
 
-    For editors: no clock, no payload bytes, no iteration over sets. Chunks only ever go from absent to
-    present, so arrivals commute: the order of events changes effects' order, never the result.
+    1. Local ranks post the operation and write their inputs.
+    2. Once every rank of a local part has written a span that other machines reduce, the part chunk is
+       produced (`ReducePart`) and pushed to those machines.
+    3. Once all local and remote sources of a piece are available, the piece is reduced (`ReducePiece`). Its
+       owner sends it to the receivers.
+    4. Local ranks are notified as the readable prefix of their result grows (`Deliver`).
+
+    The operation is *complete* when this machine has nothing left to produce or receive. Its group *closes*
+    it when no other machine can still request its chunks.
+
+    This class must not read a clock, touch payload bytes or iterate over sets. Chunks only change from absent
+    to present, so arrivals commute. The order of events affects the order of effects, but never the result.
     """
 
     __slots__ = (
@@ -72,125 +78,139 @@ class Op:
         "watched",
     )
     local: LocalPlan
-    """Set with ``plan``."""
+    """Set together with `plan`, in `open`."""
 
-    def __init__(self, gid: GroupId, seq: int, here: int, now: float, repair_after: float) -> None:
+    def __init__(self, gid: GroupId, seq: int, my_host: int, now: float, repair_after_s: float) -> None:
         self.gid = gid
         self.seq = seq
-        self.here = here
+        self.here = my_host
         self.opened_at = now
         self.done_at = 0.0
         self.plan: Plan | None = None
         self.descriptor: Descriptor | None = None
         self.tag = b""
         self.posted: dict[int, float] = {}
+        """Maps each local rank that has called the operation to its delay in seconds after `opened_at`."""
         self.ready: dict[int, int] = {}
+        """The readable prefix length of each local rank's input."""
         self.have: dict[tuple[int, int], Digest | None] = {}
-        """Digest of each (part, span) that is here; -1 in place of the part: of a piece of the result."""
+        """The digests of the available chunks, by (part, span) for part chunks and (-1, piece) for results.
+
+        The digest is None for a local chunk that did not need to be hashed.
+        """
         self.early: dict[Key, tuple[ChunkHeader, float]] = {}
-        """What came before the plan was known, and when."""
+        """Chunks that arrived before the plan was known, with their arrival times."""
         self.early_tags: dict[int, bytes] = {}
+        """The descriptor tag of those early chunks, by sending machine."""
         self.parts_left = self.pieces_left = self.unheard = 0
         self.piece_done = bytearray()
         self.observed: list[tuple[tuple[int, ...], int, float]] = []
-        """Contributions as they came: ranks, their machine, seconds after the op began."""
+        """Completed contributions in arrival order, as (ranks, host, seconds after `opened_at`)."""
         self.delivered: dict[int, int] = {}
+        """The result prefix length last reported to each local rank, or -1 if there was no report yet."""
         self.final: set[int] = set()
+        """Local ranks that have been notified that the operation is done."""
         self.unconsumed: set[int] = set()
+        """Local ranks that still have to copy their result out of the arena."""
         self.complete = False
         self.receipt = self.watched = False
-        """Whether a receipt is to be taken; whether it is due, so that the op's bytes have to stay."""
+        """Whether the group keeps receipts, and whether a pending receipt still needs the buffers."""
         self.hold = False
-        """Whether ranks that only give have to wait before they are told that they are done."""
+        """Whether to delay the completion of independent ranks, so that they do not run further ahead."""
         self.held: list[int] = []
-        self.repair_wait = repair_after
-        self.repair_at = now + repair_after
+        """Ranks whose completion was just delayed. The group moves them to its own queue."""
+        self.repair_wait = repair_after_s
+        self.repair_at = now + repair_after_s
         self.rejects: dict[Key, list[int]] = {}
+        """For each chunk, the machines that sent a corrupted copy."""
         self.asked: dict[int, int] = {}
-        """How often chunks that a machine owes were asked for, there or elsewhere."""
+        """For each machine that owes chunks, the index of the latest attempt to get them from any holder."""
         self.awaited: dict[int, list[int]] = {}
-        """Machine -> its ranks that it waits for itself, as far as it has said."""
+        """For each other machine, the ranks that it has reported it is still waiting for."""
         self.holders: dict[int, set[int]] = {}
-        """Part -> machines that announced all of it."""
+        """For each part, the machines that announced that they hold its chunks. Key -1 is the result."""
 
-    def open(self, descriptor: Descriptor, local: LocalPlan, out: list[Effect]) -> None:
-        """The first local rank called the op: its plan is known from now on."""
+    def open(self, descriptor: Descriptor, local_plan: LocalPlan, out: list[Effect]) -> None:
+        """Set the plan when the first local rank calls the operation, and process chunks that came early."""
         self.descriptor = descriptor
-        self.local = local
-        self.plan = local.plan
+        self.local = local_plan
+        self.plan = local_plan.plan
         self.tag = descriptor.digest(self.seq)[:8]
-        self.parts_left = local.parts_left
-        self.pieces_left = local.pieces_left
-        self.unheard = local.unheard
-        self.piece_done = bytearray(local.plan.pieces)
-        self.next_span = local.none_made.copy()
-        self.prefix = local.firsts.copy()
-        """For each group of readers, the first piece that is not there."""
-        self.missing = local.missing.copy()
-        self.part_left = local.part_left.copy()
-        out.append(OpenOp(self.gid, self.seq, local, self.tag))
+        self.parts_left = local_plan.parts_left
+        self.pieces_left = local_plan.pieces_left
+        self.unheard = local_plan.unheard
+        self.piece_done = bytearray(local_plan.plan.pieces)
+        self.next_span = local_plan.none_made.copy()
+        self.prefix = local_plan.firsts.copy()
+        """For each reader group, the first piece that is still missing."""
+        self.missing = local_plan.missing.copy()
+        self.part_left = local_plan.part_left.copy()
+        out.append(OpenOp(self.gid, self.seq, local_plan, self.tag))
         if self.early:
             early, self.early = self.early, {}
-            for header, at in early.values():
-                if self.wanted(header):  # nobody could tell before the plan was known
-                    self.arrived(header, at, out)
+            for header, arrived_at in early.values():
+                if self.wanted(header):  # The chunk could not be validated without the plan.
+                    self.arrived(header, arrived_at, out)
 
     # ------------------------------------------------------------- contributions
     def post(
         self, rank: int, ready: int, now: float, out: list[Effect], digest: Digest | None = None
     ) -> None:
-        """A local rank called the op (which is open); ``digest``: of all that it gives, if that is known."""
+        """Record that a local rank called the operation, which must already be open.
+
+        `digest` is the digest of the rank's whole input, if it is known.
+        """
         self.posted[rank] = now - self.opened_at
         self.ready[rank], self.delivered[rank] = 0, -1
         self.more(rank, ready, now, out, digest)
         self._deliver(rank, out)
 
     def more(
-        self, rank: int, ready: int, now: float, out: list[Effect], digest: Digest | None = None
+        self, rank: int, ready_bytes: int, now: float, out: list[Effect], digest: Digest | None = None
     ) -> None:
-        """The first ``ready`` bytes of a local rank's contribution can be read."""
-        local = self.local
-        part = local.part_of.get(rank)
-        if part is None or ready < self.ready[rank]:
+        """Record that the first `ready_bytes` of a local rank's input are readable."""
+        local_plan = self.local
+        part = local_plan.part_of.get(rank)
+        if part is None or ready_bytes < self.ready[rank]:
             return
-        self.ready[rank] = ready
-        whole = ready >= local.gives[rank]
-        if whole:
+        self.ready[rank] = ready_bytes
+        is_complete = ready_bytes >= local_plan.gives[rank]
+        if is_complete:
             self.observed.append(((rank,), self.here, now - self.opened_at))
-            if rank in local.alone and rank not in local.reads:
+            if rank in local_plan.alone and rank not in local_plan.reads:
                 self._done(rank, out)
         self._make(part, now, out, digest)
-        if whole and local.plan.layout is not None:
-            self._deliver_all(out)  # its result may be there already, and waited for this
+        if is_complete and local_plan.plan.layout is not None:
+            self._deliver_all(out)  # The rank's result may have been waiting only for this input.
 
     def _make(self, part: Part, now: float, out: list[Effect], digest: Digest | None) -> None:
-        """Have the part's chunks made, as far as all its ranks have written them."""
-        ready = self.ready
-        local = self.local
+        """Produce the chunks of a local part that all of its ranks have written so far."""
+        ready_by_rank = self.ready
+        local_plan = self.local
         if len(part.ranks) == 1:
-            upto = ready[part.ranks[0]]
-        elif any(rank not in ready for rank in part.ranks):
+            ready_bytes = ready_by_rank[part.ranks[0]]
+        elif any(rank not in ready_by_rank for rank in part.ranks):
             return
         else:
-            upto = min(ready[rank] for rank in part.ranks)
-        spans = local.plan.cuts[part.index]
-        targets = local.targets[part.index]
+            ready_bytes = min(ready_by_rank[rank] for rank in part.ranks)
+        spans = local_plan.plan.cuts[part.index]
+        targets = local_plan.targets[part.index]
         index = self.next_span[part.index]
         if len(spans) > 1 or len(part.ranks) > 1:
             digest = None
-        while index < len(spans) and spans[index].stop <= upto:
+        while index < len(spans) and spans[index].stop <= ready_bytes:
             if self.receipt or targets[index]:
                 if digest is not None:
                     self.part_reduced(part.index, index, digest, now, out)
                 else:
                     out.append(ReducePart(self.gid, self.seq, part.index, index))
-            else:  # local ranks are reduced when the other machines' parts are: in one go, while in the cache
+            else:  # The chunk stays here. It is reduced in one pass with the remote parts, while in cache.
                 self._made(part.index, index, None, now, out)
             index += 1
         self.next_span[part.index] = index
 
     def part_reduced(self, part: int, span: int, digest: Digest, now: float, out: list[Effect]) -> None:
-        """A local part chunk is reduced and hashed: push it, and count it as observed here."""
+        """Send a reduced and hashed local part chunk to its reducers, and record it as available."""
         self._push(self.local.targets[part][span], (Role.PART, part, span), digest, out)
         self._made(part, span, digest, now, out)
 
@@ -201,7 +221,7 @@ class Op:
 
     # ------------------------------------------------------------------ arrivals
     def wanted(self, header: ChunkHeader) -> bool:
-        """Whether a chunk is one that this machine lacks; False: a duplicate, or nothing it was due."""
+        """Return whether this machine is missing a chunk. False for duplicates and unexpected chunks."""
         plan = self.plan
         part = header.part
         index = header.index
@@ -212,11 +232,11 @@ class Op:
             return False
         if header.role != Role.PART:
             return self.local.receives[index] and not self.piece_done[index]
-        due = self.local.reduces[plan.piece_of(part, index)] and plan.parts[part].host != self.here
-        return due and (part, index) not in self.have
+        is_expected = self.local.reduces[plan.piece_of(part, index)] and plan.parts[part].host != self.here
+        return is_expected and (part, index) not in self.have
 
     def arrived(self, header: ChunkHeader, now: float, out: list[Effect]) -> None:
-        """A verified chunk from another machine (``wanted`` said yes to it)."""
+        """Record a verified chunk from another machine. `needs_chunk` must have returned True for it."""
         if self.plan is None:
             self.early[int(header.role), header.part, header.index] = header, now
             return
@@ -228,29 +248,32 @@ class Op:
         self.complete = not self.parts_left and not self.pieces_left
 
     def _observe(self, part: int, span: int, digest: Digest | None, now: float, out: list[Effect]) -> None:
-        local = self.local
+        """Record a part chunk as available, and reduce its piece if it was the last missing source."""
+        local_plan = self.local
         plan = self.local.plan
         self.have[part, span] = digest
         piece = plan.piece_of(part, span)
-        if not local.reduces[piece]:
+        if not local_plan.reduces[piece]:
             return
-        left = self.part_left[part] = self.part_left[part] - 1
-        if self.unheard and left == local.part_left[part] - 1:
+        remaining = self.part_left[part] = self.part_left[part] - 1
+        if self.unheard and remaining == local_plan.part_left[part] - 1:
             self.unheard -= 1
             if not self.unheard:
                 self._deliver_all(out)
-        owner = plan.parts[part]
-        if left == 0 and owner.host != self.here:
-            self.observed.append((owner.ranks, owner.host, now - self.opened_at))
+        source = plan.parts[part]
+        if remaining == 0 and source.host != self.here:
+            self.observed.append((source.ranks, source.host, now - self.opened_at))
         self.missing[piece] -= 1
         if self.missing[piece] == 0:
-            out.append(ReducePiece(self.gid, self.seq, piece, bool(local.hands_out[piece]), local.quick))
-            if local.quick:
+            out.append(
+                ReducePiece(self.gid, self.seq, piece, bool(local_plan.hands_out[piece]), local_plan.quick)
+            )
+            if local_plan.quick:
                 self._piece(piece, out)
 
     # ------------------------------------------------------------------- results
     def piece_reduced(self, piece: int, digest: Digest | None, out: list[Effect]) -> None:
-        """A piece stands in the result here; hand it out if that is ours to do."""
+        """Record a piece that was reduced here, and send it to the receivers if this machine owns it."""
         if digest is not None:
             self._push(self.local.hands_out[piece], (Role.RESULT, 0, piece), digest, out)
             self.have[-1, piece] = digest
@@ -258,6 +281,7 @@ class Op:
         self.complete = not self.parts_left and not self.pieces_left
 
     def _piece(self, piece: int, out: list[Effect]) -> None:
+        """Mark a piece as done, and notify the ranks whose readable prefix has grown."""
         self.piece_done[piece] = 1
         self.pieces_left -= 1
         index = self.local.readers_of[piece]
@@ -271,44 +295,46 @@ class Op:
                 self._deliver(rank, out)
 
     def _deliver_all(self, out: list[Effect]) -> None:
-        """What kept ranks from being handed what is there may be over."""
+        """Retry delivery for every local rank, after a condition that blocked it may have cleared."""
         for rank in self.delivered:
             self._deliver(rank, out)
 
     def _deliver(self, rank: int, out: list[Effect]) -> None:
-        """Tell a rank that has called the op how much of what it reads is there, where that is news."""
-        local = self.local
-        index = local.reader.get(rank)
+        """Notify a rank if its result is complete, or if the readable prefix has grown by a full step."""
+        local_plan = self.local
+        index = local_plan.reader.get(rank)
         if index is None or rank in self.final or self.unheard:
             return
-        readers = local.readers[index]
+        readers = local_plan.readers[index]
         prefix = self.prefix[index]
         if prefix == readers.last:
-            if self.ready[rank] >= local.gives.get(rank, 0):  # else it would stop copying what it gives
+            # If the rank were finished earlier, it would stop writing the rest of its input.
+            if self.ready[rank] >= local_plan.gives.get(rank, 0):
                 self._done(rank, out)
-        elif prefix > readers.first and rank in local.reads:
-            upto = local.plan.bounds(prefix)[0] - readers.start
-            if upto - max(self.delivered[rank], 0) >= DELIVER_BYTES:
-                self.delivered[rank] = upto
-                out.append(Deliver(self.gid, self.seq, rank, upto, False))
+        elif prefix > readers.first and rank in local_plan.reads:
+            ready_bytes = local_plan.plan.bounds(prefix)[0] - readers.start
+            if ready_bytes - max(self.delivered[rank], 0) >= DELIVER_BYTES:
+                self.delivered[rank] = ready_bytes
+                out.append(Deliver(self.gid, self.seq, rank, ready_bytes, False))
 
     def _done(self, rank: int, out: list[Effect]) -> None:
-        """Nothing keeps a rank any more, unless it needs nobody and has run ahead of the others."""
+        """Finish a rank, unless it is an independent rank that has run too far ahead of the others."""
         if self.hold and rank in self.local.alone:
             self.held.append(rank)
         else:
             self.finish(rank, out)
 
     def finish(self, rank: int, out: list[Effect]) -> None:
-        """Tell a rank that its result, if it gets any, is complete."""
+        """Notify a rank that the operation is done and that its result, if it has one, is complete."""
         if rank in self.final:
             return
         self.final.add(rank)
         interval = self.local.reads.get(rank)
-        upto = -1 if interval is None else interval.stop - interval.start
-        if upto > INLINE_BYTES and rank in self.delivered:  # else it is gone
+        result_bytes = -1 if interval is None else interval.stop - interval.start
+        # A rank that has left will not read its result.
+        if result_bytes > INLINE_BYTES and rank in self.delivered:
             self.unconsumed.add(rank)
-        out.append(Deliver(self.gid, self.seq, rank, upto, True))
+        out.append(Deliver(self.gid, self.seq, rank, result_bytes, True))
 
     # -------------------------------------------------------------------- repair
     def _push(self, hosts: tuple[int, ...], key: Key, digest: Digest, out: list[Effect]) -> None:
@@ -321,12 +347,12 @@ class Op:
         role, part, index = key
         start, stop = self.local.plan.chunk_bounds(role, part, index)
         fields = self.gid, self.seq, ROLES[role], part, index, stop - start, digest, self.tag, 0
-        return tuple.__new__(ChunkHeader, fields)  # at half the price of its constructor
+        return tuple.__new__(ChunkHeader, fields)  # Twice as fast as the NamedTuple constructor.
 
     def lacking(self) -> dict[int, list[Key]]:
-        """Chunks from other machines that are still to come, by the host that owes them."""
+        """Return the missing chunks, grouped by the machine that is supposed to send them."""
         plan = self.plan
-        lacking = dict[int, list[Key]]()
+        missing = dict[int, list[Key]]()
         for piece in range(plan.pieces) if plan is not None else ():
             assert plan is not None
             if self.piece_done[piece]:
@@ -335,13 +361,13 @@ class Op:
                 for part, span in plan.sources(piece):
                     host = plan.parts[part].host
                     if host != self.here and (part, span) not in self.have:
-                        lacking.setdefault(host, []).append((int(Role.PART), part, span))
+                        missing.setdefault(host, []).append((int(Role.PART), part, span))
             elif self.local.receives[piece]:
-                lacking.setdefault(plan.sender(piece), []).append((int(Role.RESULT), 0, piece))
-        return lacking
+                missing.setdefault(plan.sender(piece), []).append((int(Role.RESULT), 0, piece))
+        return missing
 
     def owes(self, key: Key) -> bool:
-        """Whether a reduced piece is this machine's to hand out, and is not there yet: it comes unasked."""
+        """Return whether `key` is a piece that this machine will send once it has been reduced."""
         role, _, index = key
         plan = self.plan
         if plan is None or role != Role.RESULT or index >= plan.pieces or self.piece_done[index]:
@@ -349,13 +375,13 @@ class Op:
         return plan.sender(index) == self.here
 
     def root(self, part: int) -> Digest | None:
-        """The root of a part; None unless every chunk of it was hashed here."""
+        """Return the root digest of a part, or None unless the digests of all its chunks are known here."""
         digests = [self.have.get((part, span)) for span in range(len(self.local.plan.cuts[part]))]
-        kept = [digest for digest in digests if digest is not None]
-        return root_of(kept) if len(kept) == len(digests) else None
+        known = [digest for digest in digests if digest is not None]
+        return root_of(known) if len(known) == len(digests) else None
 
     def holds(self, key: Key) -> bool:
-        """Whether a chunk is here, so that it was sent, or is sent now."""
+        """Return whether a chunk is available here, which means that it has been or is being sent."""
         role, part, index = key
         if role == Role.PART:
             return (part, index) in self.have
@@ -363,7 +389,7 @@ class Op:
         return done or (-1, index) in self.have
 
     def resend(self, key: Key, peer: PeerId, out: list[Effect]) -> bool:
-        """Another machine asks for a chunk: send it if it is here, whoever made it."""
+        """Retransmit any available chunk, even another machine's. Returns whether it was sent."""
         role, part, index = key
         plan = self.plan
         if plan is None:
@@ -371,20 +397,20 @@ class Op:
         digest = self.have.get((part, index) if role == Role.PART else (-1, index))
         if digest is None and role == Role.RESULT and index < plan.pieces and self.piece_done[index]:
             sources = plan.sources(index)
-            digest = self.have.get(sources[0]) if len(sources) == 1 else None  # the same bytes
+            digest = self.have.get(sources[0]) if len(sources) == 1 else None  # It equals its only source.
         if digest is not None:
             out.append(SendChunk(peer, self._header(key, digest)))
         return digest is not None
 
     # --------------------------------------------------------------------- ranks
     def handed_over(self, rank: int) -> bool:
-        """Whether everything that the op needs of a local rank is in this machine's hands."""
+        """Return whether a local rank has called the operation and written its whole input."""
         if rank not in self.posted:
             return False
         return rank not in self.local.part_of or self.ready[rank] >= self.local.gives[rank]
 
     def absent(self, ranks: tuple[int, ...]) -> list[int]:
-        """Local ranks among ``ranks`` that have not handed over what the op needs of them."""
+        """Return those of the local `ranks` whose input is needed but not complete."""
         return [
             rank
             for rank in ranks
@@ -392,6 +418,6 @@ class Op:
         ]
 
     def forget(self, rank: int) -> None:
-        """A local rank is gone: what it gave stays, it gets nothing more and need not say that it read it."""
+        """Stop delivering to a local rank that has left. Its input remains usable."""
         self.delivered.pop(rank, None)
         self.unconsumed.discard(rank)

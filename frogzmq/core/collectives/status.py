@@ -1,4 +1,4 @@
-"""What a peer can say about its groups: snapshots for ``peek`` and words for error messages."""
+"""Status reports about a peer's groups: snapshots for `peek` and explanations for error messages."""
 
 from __future__ import annotations
 
@@ -12,54 +12,69 @@ from frogzmq.core.plan import Plan
 from frogzmq.wire.frames import MESSAGE_SEQ, split_seq
 
 MAX_OPS_SHOWN = 64
-MAX_WAITS_SHOWN = 16  # Ranks elsewhere that were waited for; those of this machine are all told.
+MAX_WAITS_SHOWN = 16  # Limits the stragglers listed from other machines. Local ranks are always listed.
 
 
 def explain(group: Group, seq: int, peers: PeerTable) -> str:
-    """Why op ``seq`` is not done: which ranks have not arrived, and whether they are alive."""
+    """Explain why operation `seq` has not finished: which ranks are late and whether they are alive.
+
+    The result is a fragment that the client appends to its timeout error.
+    """
     if group.limit is not None and seq >= group.limit[0] and (seq < MESSAGE_SEQ or group.broken):
         return group.limit[2]
     if seq >= MESSAGE_SEQ:
         return group.messages.explain(*split_seq(seq))
     op = group.ops.get(seq)
     if op is None:
-        return f"op {seq} {'has completed on this machine' if seq < group.done else 'was not called yet'}"
+        return f"operation {seq} {'has completed' if seq < group.done else 'has not started'} on this machine"
     if op.complete and op.watched:
-        late = group.receipts.awaited(seq) if group.receipts is not None else []
-        names = ", ".join(group.machine(host) for host in late) or "its ranks"
-        return f"op {seq} has completed on this machine and waits for the receipts of {names}"
-    words = [
-        f"rank {rank} alive, "
-        + (f"has handed over {op.ready[rank]} bytes so far" if rank in op.posted else "not arrived")
+        missing_hosts = group.receipts.awaited(seq) if group.receipts is not None else []
+        names = ", ".join(group.machine(host) for host in missing_hosts) or "its ranks"
+        return f"operation {seq} has completed on this machine and is waiting for receipts from {names}"
+    reasons = [
+        f"rank {rank} is alive but "
+        + (
+            f"has contributed only {op.ready[rank]} bytes so far"
+            if rank in op.posted
+            else "has not called the operation"
+        )
         for rank, alive in group.local.items()
         if not op.handed_over(rank) and alive
     ]
-    words += _elsewhere(group, op, peers) if op.plan is not None else []
-    return "; ".join(words) or f"op {seq} has every contribution and is being reduced"
+    reasons += _elsewhere(group, op, peers) if op.plan is not None else []
+    return "; ".join(reasons) or f"operation {seq} has all contributions and is being reduced"
 
 
 def _elsewhere(group: Group, op: Op, peers: PeerTable) -> list[str]:
-    """What is missing from other machines. Where some say that ranks of theirs are late, that is why."""
-    lacking = sorted(op.lacking())
-    known = any(op.awaited.get(host) for host in lacking)
-    words = []
-    for host in lacking:
-        late = op.awaited.get(host)
-        up = peers.is_up(group.hosts[host].peer)
-        if late and up:
+    """Describe what is missing from other machines.
+
+    If some machines have reported late ranks, those ranks are the cause, and the other reachable machines are
+    not listed.
+    """
+    missing_hosts = sorted(op.lacking())
+    cause_known = any(op.awaited.get(host) for host in missing_hosts)
+    reasons = []
+    for host in missing_hosts:
+        late_ranks = op.awaited.get(host)
+        is_up = peers.is_up(group.hosts[host].peer)
+        if late_ranks and is_up:
             name = group.members[group.hosts[host].ranks[0]].who.name
-            ranks = f"ranks {', '.join(map(str, late))}" if len(late) > 1 else f"rank {late[0]}"
-            words.append(f"{ranks} on machine {name} alive, not arrived")
-        elif not up or not known:
-            state = "alive" if up else "not reachable"
-            words.append(f"{group.machine(host)} {state}, its contribution has not arrived in full")
-    return words
+            ranks = (
+                f"ranks {', '.join(map(str, late_ranks))}" if len(late_ranks) > 1 else f"rank {late_ranks[0]}"
+            )
+            reasons.append(f"waiting for {ranks} on machine {name} (alive) to contribute")
+        elif not is_up or not cause_known:
+            state = "alive" if is_up else "not reachable"
+            reasons.append(f"{group.machine(host)} is {state} and its contribution has not fully arrived")
+    return reasons
 
 
 def group_snapshot(group: Group, now: float) -> dict[str, Any]:
-    forming = group.forming is not None and not group.forming.settled
-    state = "broken" if group.broken else "forming" if forming else "running"
-    in_flight = [  # without brief ones that nobody needs any more: see ``LocalPlan.brief``
+    """Return the state of an active group for `peek`, as JSON-compatible values."""
+    is_forming = group.forming is not None and not group.forming.settled
+    state = "broken" if group.broken else "forming" if is_forming else "running"
+    # Leave out operations that are open only because closing them is deferred (`LocalPlan.can_defer_close`).
+    in_flight = [
         op
         for _, op in sorted(group.ops.items())
         if not op.complete or op.unconsumed or op.watched or group.needed(op)
@@ -97,32 +112,32 @@ def group_snapshot(group: Group, now: float) -> dict[str, Any]:
 
 
 def waits_snapshot(group: Group) -> dict[str, Any]:
-    """Who was waited for, longest first (``core.collectives.stragglers`` says what that is).
+    """Return the ranks that kept the group waiting, longest first, as defined in `stragglers`.
 
-    ``share`` is the part of the group's time, ``time_s``, which began with the end of its first operation: at
-    ``began_at`` of this machine's monotonic clock (None: there was none yet).
+    `share` is a rank's wait as a fraction of `time_s`. That period starts when the group's first operation
+    completes, at `began_at` on this machine's monotonic clock. `began_at` is None until then.
     """
-    waits = group.stragglers
+    stragglers = group.stragglers
     host_of = {rank: index for index, host in enumerate(group.hosts) for rank in host.ranks}
     return {
-        "began_at": waits.began,
-        "time_s": waits.seconds,
+        "began_at": stragglers.began,
+        "time_s": stragglers.seconds,
         "for": [
             {
                 "ranks": row.ranks,
                 "peer": group.hosts[row.host].peer,
                 "local": row.host == group.here,
                 "waited_s": row.seconds,
-                "share": min(row.seconds / waits.seconds, 1.0),  # sums of floats may end a little above
+                "share": min(row.seconds / stragglers.seconds, 1.0),  # Rounding can push the ratio above 1.
             }
-            for index, row in enumerate(waits.most(host_of))
+            for index, row in enumerate(stragglers.most(host_of))
             if index < MAX_WAITS_SHOWN or row.host == group.here
         ],
     }
 
 
 def past_snapshot(group: Group) -> dict[str, Any]:
-    """What is still told of a group that is over."""
+    """Return the part of a group's snapshot that is kept after the group has closed."""
     return {
         "gid": group.hex,
         "job": group.job,
@@ -138,18 +153,24 @@ def past_snapshot(group: Group) -> dict[str, Any]:
 
 
 def receipts_of(group: Group) -> list[dict[str, Any]]:
+    """Return the receipts that this machine keeps for a group, ordered by sequence number."""
     records = sorted(group.receipts.records.items()) if group.receipts is not None else []
     return [_receipt(group, record, record.plan) for _, record in records if record.plan is not None]
 
 
 def _receipt(group: Group, record: OpRecord, plan: Plan) -> dict[str, Any]:
+    """Convert a record to JSON-compatible values. The key `said` holds this machine's `OpDigests`."""
     descriptor = plan.descriptor
     digest = descriptor.digest(record.seq)
     result = record.result
     roots = [record.parts.get(part.index) for part in plan.parts]
-    known = [root for root in roots if root is not None]
-    whole = receipt_digest(record.seq, digest, known, result) if result and len(known) == len(roots) else None
-    said = record.heard.get(group.here)
+    known_roots = [root for root in roots if root is not None]
+    receipt = (
+        receipt_digest(record.seq, digest, known_roots, result)
+        if result and len(known_roots) == len(roots)
+        else None
+    )
+    report = record.heard.get(group.here)
     names = [group.members[host.ranks[0]].who.name for host in group.hosts]
     return {
         "group": group.name,
@@ -165,16 +186,16 @@ def _receipt(group: Group, record: OpRecord, plan: Plan) -> dict[str, Any]:
             for part, root in zip(plan.parts, roots, strict=True)
         ],
         "result": result.hex() if result else None,
-        "receipt": whole.hex() if whole else None,
+        "receipt": receipt.hex() if receipt else None,
         "got": {str(rank): root.hex() for rank, root in sorted(record.got.items())},
         "root": descriptor.root,
         "host": group.here,
         "machines": [
             {"name": name, "ranks": list(host.ranks)} for name, host in zip(names, group.hosts, strict=True)
         ],
-        "said": said
+        "said": report
         and {
-            key: list(map(list, row)) if isinstance(row, list) else row for key, row in said.plain().items()
+            key: list(map(list, row)) if isinstance(row, list) else row for key, row in report.plain().items()
         },
     }
 
@@ -184,11 +205,13 @@ def _op_snapshot(group: Group, op: Op, now: float) -> dict[str, Any]:
     missing = list[int]()
     if plan is not None:
         seen = {rank for ranks, _, _ in op.observed for rank in ranks}
-        due = [part for part in plan.parts if part.host == group.here or part.index in op.local.part_left]
-        missing = [rank for part in due for rank in part.ranks if rank not in seen]
+        expected_parts = [
+            part for part in plan.parts if part.host == group.here or part.index in op.local.part_left
+        ]
+        missing = [rank for part in expected_parts for rank in part.ranks if rank not in seen]
     return {
         "seq": op.seq,
-        "what": plan.descriptor.describe() if plan is not None else "not called here yet",
+        "what": plan.descriptor.describe() if plan is not None else "not called on this machine yet",
         "mode": str(plan.mode) if plan is not None else "",
         "age_s": now - op.opened_at,
         "pieces": op.local.pieces_left if plan is not None else 0,
@@ -200,8 +223,8 @@ def _op_snapshot(group: Group, op: Op, now: float) -> dict[str, Any]:
 
 
 def observed(group: Group, op: Op) -> list[dict[str, Any]]:
-    """Contributions in the order in which this machine observed them."""
+    """Return an operation's contributions in the order in which they arrived on this machine."""
     return [
-        {"ranks": list(ranks), "peer": group.hosts[host].peer, "local": host == group.here, "at_s": at}
-        for ranks, host, at in op.observed
+        {"ranks": list(ranks), "peer": group.hosts[host].peer, "local": host == group.here, "at_s": elapsed_s}
+        for ranks, host, elapsed_s in op.observed
     ]

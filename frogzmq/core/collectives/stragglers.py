@@ -1,15 +1,17 @@
-"""Who is waited for: how long the ranks of a group kept each other waiting, as one machine sees it.
+"""Straggler detection: how long each rank kept its group waiting, as seen from one machine.
 
-An operation waits for a rank from the moment at which half of the other ranks have given their parts until
-that rank's own is there. Of a *step* only the longest such wait counts. A training loop repeats itself, so a
-step is taken to end where an operation comes again (the same kind, type and shape). Most operations of a
-step run beside the computing, as DDP's buckets do: a rank that is a little late for the first is late for
-them all, and the sum of that would be several times what the others lost.
+An operation waits for a rank from the time that half of the other ranks have contributed until that rank's
+own contribution is complete. Only the longest wait in each *step* is counted. Most operations in a step
+overlap with computation, as DDP's buckets do. A rank that is slightly late for the first one is late for all
+of them, so the sum would be several times what the other ranks really lost. A training loop repeats, so a
+step is assumed to end when an operation recurs with the same kind, dtype and shape.
 
-So a rank's waits never overlap, and can be compared with the time that passed. The first operation is left
-out: ranks begin at different times. What a local rank gives is there when it was handed over; what comes from
-another machine when all of it that is due here has arrived, so its line counts as well. A rank's own machine
-has the better word: there the lines of others can only make its wait look shorter.
+A rank's waits therefore never overlap and can be compared with the elapsed time. The first operation is
+excluded, because ranks start at different times.
+
+A local contribution is complete when the rank has written it. A remote one is complete when all chunks needed
+here have arrived, so the sender's link counts toward the wait. A rank's own machine gives the more reliable
+measurement, because there the other machines' links can only make its wait look shorter.
 """
 
 from __future__ import annotations
@@ -20,12 +22,12 @@ from typing import NamedTuple
 from frogzmq.core.collectives.op import Op
 from frogzmq.core.plan import EVERYONE_WAITS
 
-TOGETHER = 32  # So many small operations are looked at in one go, which costs a fraction.
-STEP_OPS = 256  # Where nothing comes again, a step ends after so many operations.
+TOGETHER = 32  # Small operations are processed in batches of this size, which is much cheaper.
+STEP_OPS = 256  # If no operation recurs, a step ends after this many operations.
 
 
 class Waited(NamedTuple):
-    """Each of ``ranks``, on machine ``host`` (an index into the group's hosts), was waited for so long."""
+    """The group waited `seconds` for each of `ranks`, which run on the machine with index `host`."""
 
     ranks: list[int]
     host: int
@@ -33,51 +35,54 @@ class Waited(NamedTuple):
 
 
 class Stragglers:
-    """The account of one group: a few numbers for each rank."""
+    """Accumulates the time that one group waited for each rank, using a few numbers per rank."""
 
     __slots__ = ("_ended", "_late", "_longest", "_step", "_sum", "_turned", "began")
 
     def __init__(self) -> None:
-        self.began: float | None = None  # When the first operation was complete.
-        self._ended = self._turned = 0.0  # When the last operation, and the last step, was complete.
-        self._late: list[Op] = []  # Operations that were not looked at yet.
-        self._step: set[int] = set()  # Plans of this step's operations, by id, as they may be large.
-        self._longest: dict[int, float] = {}  # By rank, the longest wait of this step.
-        self._sum: dict[int, float] = {}  # The same of all steps before.
+        self.began: float | None = None  # When the first operation completed.
+        self._ended = self._turned = 0.0  # When the latest operation and the latest step completed.
+        self._late: list[Op] = []  # Completed operations that have not been processed yet.
+        self._step: set[int] = set()  # The `id()` of each plan in this step, since plans can be large.
+        self._longest: dict[int, float] = {}  # Each rank's longest wait in the current step.
+        self._sum: dict[int, float] = {}  # Each rank's total wait over all earlier steps.
 
     def completed(self, op: Op, now: float) -> None:
+        """Record a completed operation."""
         if self.began is None:
             self.began = now
         self._late.append(op)
-        # Else ranks may still call it, which would change who was waited for.
-        final = op.local.plan.descriptor.kind in EVERYONE_WAITS
-        if len(self._late) >= TOGETHER or len(op.piece_done) > 1 or not final:
+        # Other kinds are processed immediately, because late calls could still change their waits.
+        is_synchronizing = op.local.plan.descriptor.kind in EVERYONE_WAITS
+        if len(self._late) >= TOGETHER or len(op.piece_done) > 1 or not is_synchronizing:
             self._catch_up()
 
     def _catch_up(self) -> None:
-        late, self._late = self._late, []
-        for op in late:
+        batch, self._late = self._late, []
+        for op in batch:
             self._look(op)
 
     def _look(self, op: Op) -> None:
+        """Add an operation's waits to the current step, after starting a new step if its plan recurred."""
         step = self._step
         key = id(op.local)
         if not step:
-            self._ended = op.done_at  # the first one
+            self._ended = op.done_at  # This is the group's first operation.
         if key in step or not step or len(step) >= STEP_OPS:
             self._turn()
         step.add(key)
         self._ended = op.done_at
         since = max(op.opened_at + _half(op), self._turned)
         longest = self._longest
-        for ranks, _, at in op.observed:
-            waited = op.opened_at + at - since
-            if waited > 1e-6:  # less is what rounding leaves
+        for ranks, _, elapsed_s in op.observed:
+            waited = op.opened_at + elapsed_s - since
+            if waited > 1e-6:  # Anything smaller is floating-point error.
                 for rank in ranks:
                     if waited > longest.get(rank, 0.0):
                         longest[rank] = waited
 
     def _turn(self) -> None:
+        """Add the current step's longest waits to the totals, and start a new step."""
         self._turned = self._ended
         for rank, seconds in self._longest.items():
             self._sum[rank] = self._sum.get(rank, 0.0) + seconds
@@ -86,25 +91,28 @@ class Stragglers:
 
     @property
     def seconds(self) -> float:
-        """From the end of the first operation to that of the last one."""
+        """The time from the end of the first operation to the end of the latest one."""
         self._catch_up()
         return self._ended - self.began if self.began is not None else 0.0
 
     def most(self, host_of: dict[int, int]) -> list[Waited]:
-        """Who was waited for, longest first; ``host_of``: the machine of every rank."""
+        """Return the waits, longest first. `host_of` maps each rank to its host index."""
         self._catch_up()
         total = {rank: self._sum.get(rank, 0.0) + self._longest.get(rank, 0.0) for rank in host_of}
         rows = sorted((-seconds, host_of[rank], rank) for rank, seconds in total.items() if seconds > 0.0)
-        # Ranks of another machine that arrive as one contribution were waited for alike.
+        # Remote ranks that arrive as one contribution have identical waits, so they share a row.
         return [
-            Waited([rank for _, _, rank in alike], host, -minus)
-            for (minus, host), alike in groupby(rows, key=lambda row: row[:2])
+            Waited([rank for _, _, rank in same_wait], host, -negated_seconds)
+            for (negated_seconds, host), same_wait in groupby(rows, key=lambda row: row[:2])
         ]
 
 
 def _half(op: Op) -> float:
-    """When half of the other ranks had given what they give, or had called where they give nothing."""
-    times = [at for ranks, _, at in op.observed for _ in ranks]
-    times += [at for rank, at in op.posted.items() if rank not in op.local.part_of]
+    """Return the time, relative to `op.opened_at`, at which half of the other ranks had contributed.
+
+    For a rank that has no input, the time of its call is used.
+    """
+    times = [elapsed_s for ranks, _, elapsed_s in op.observed for _ in ranks]
+    times += [elapsed_s for rank, elapsed_s in op.posted.items() if rank not in op.local.part_of]
     times.sort()
     return times[max(len(times) // 2 - 1, 0)] if times else 0.0
