@@ -1,10 +1,18 @@
-"""Every decision of a peer, and no I/O: events in, effects out. No clock, no sockets, no threads.
+"""The sans-I/O state machine that makes all of a peer's decisions.
 
-``peer``         the one machine that drivers know
-``events``       what goes in; ``effects``: what comes out; ``settings``: sizes and times
-``connections``  which machines are linked, and by what way
-``collectives``  groups and their operations
-``messages``     send and recv
-``jobs``         who takes part, rounds, and their key-value store
-``gossip``       who is there at all
+The core consumes events and returns effects. It has no clock, sockets or threads. A *driver* (the daemon or
+the simulator) performs the I/O. Most methods take `now`, the current time in seconds, and append their
+effects to a list named `out`.
+
+- `peer`: `PeerCore`, the entry point for drivers.
+- `events` and `effects`: the inputs and outputs of the state machine.
+- `settings`: size limits, timeouts and counters.
+- `plan`: which machine reduces and sends which bytes of a collective.
+- `group_state`: the state that a group's collectives and messages share.
+- `names`: unique display names for machines.
+- `connections`: which machines are connected, and over which route.
+- `collectives`: process groups and their operations.
+- `messages`: point-to-point `send` and `recv`.
+- `jobs`: job participants, rendezvous rounds and their key-value store.
+- `gossip`: cluster membership and replicated tables.
 """

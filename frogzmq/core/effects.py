@@ -1,4 +1,8 @@
-"""What the core wants done: a driver carries these out."""
+"""Effects: the actions that the core asks its driver to perform.
+
+`gid` identifies a process group, and `seq` is the sequence number of an operation in that group. Parts, spans
+and pieces are defined in `core.plan`.
+"""
 
 from __future__ import annotations
 
@@ -14,67 +18,81 @@ from frogzmq.wire.messages import ChunkHeader, HostRecord, Message
 
 @dataclass(slots=True)
 class Dial:
+    """Open an outbound connection."""
+
     endpoint: str  # tcp://ip:port
-    key: str = ""  # to encrypt to, in Z85; empty: in the clear
+    key: str = ""  # The remote peer's public key in Z85, or empty for a plaintext connection.
 
 
 @dataclass(slots=True)
 class Hangup:
+    """Close the link to `endpoint`."""
+
     endpoint: str
 
 
 @dataclass(slots=True)
 class Attach:
-    """From now on ``Send`` and ``SendChunk`` to ``peer`` use the link to ``endpoint``."""
+    """Route all later `Send` and `SendChunk` effects for `peer` over the link to `endpoint`."""
 
     peer: PeerId
     endpoint: str
     pub_endpoint: str = ""
-    bulk: bool = field(default=True, repr=False)  # chunks will follow: open the lanes for them
+    bulk: bool = field(default=True, repr=False)  # Chunks will follow, so open the lanes for them.
 
 
 @dataclass(slots=True)
 class SendLink:
-    endpoint: str  # of our own link, whoever answers there
+    """Send a message on the link to `endpoint`, regardless of which peer is at the other end."""
+
+    endpoint: str
     message: Message
 
 
 @dataclass(slots=True)
 class ReplyOn:
-    route: bytes  # the connection that a ``Received`` came by
+    """Reply on the inbound connection that delivered a `Received` event."""
+
+    route: bytes  # The `route` of that event.
     message: Message
 
 
 @dataclass(slots=True)
 class Send:
+    """Send a control message to a peer."""
+
     peer: PeerId
     message: Message
 
 
 @dataclass(slots=True)
 class Publish:
-    """Announce to everyone who listens; may be lost."""
+    """Broadcast a message to all subscribers. Delivery is not guaranteed."""
 
     message: Message
 
 
 @dataclass(slots=True)
 class SendChunk:
+    """Send the chunk that `header` describes. The driver looks up the payload."""
+
     peer: PeerId
     header: ChunkHeader
 
 
 @dataclass(slots=True)
 class OpenOp:
+    """Allocate the buffers for an operation whose plan is now known."""
+
     gid: GroupId
     seq: int
     local: LocalPlan
-    tag: bytes  # of the descriptor, as in ``ChunkHeader``
+    tag: bytes  # Truncated digest of the descriptor, as in `ChunkHeader.descriptor`.
 
 
 @dataclass(slots=True)
 class ReducePart:
-    """Reduce the local ranks of ``part`` over ``span`` (if several), and hash it."""
+    """Hash one span of a local part, after reducing it across the part's ranks if there are several."""
 
     gid: GroupId
     seq: int
@@ -84,92 +102,110 @@ class ReducePart:
 
 @dataclass(slots=True)
 class ReducePiece:
-    """Reduce the sources of ``piece`` into the result and, if it ``leaves``, hash it."""
+    """Reduce the sources of `piece` into the result buffer."""
 
     gid: GroupId
     seq: int
     piece: int
-    leaves: bool
+    leaves: bool  # The piece will be sent to other machines, so it must also be hashed.
     at_once: bool = False
-    """Do it now, as the next effects need it; no event answers. Two events less for each small op: they took
-    a fifth of a peer's time for it."""
+    """Reduce synchronously, because the following effects need the result. No `PieceReduced` event follows.
+
+    This saves two events per small operation, which would cost a fifth of the peer's time for it.
+    """
 
 
 @dataclass(slots=True)
 class Deliver:
+    """Notify a local rank of how much of its result is readable."""
+
     gid: GroupId
     seq: int
     rank: int
-    upto: int  # bytes of its result that can be read; -1: it gets none (it is not the root, or the source)
-    final: bool  # the result is complete
+    upto: int  # -1 if the rank gets no result, such as a broadcast's source or a non-root rank of a reduce.
+    final: bool  # The result is complete.
 
 
 @dataclass(slots=True)
 class HashResult:
-    """Hash these intervals of the op's result as it stands now; the op is not closed meanwhile."""
+    """Hash byte ranges of the operation's current result. The operation stays open until they are hashed."""
 
     gid: GroupId
     seq: int
-    intervals: tuple[tuple[int, int], ...]
-    urgent: bool  # ranks wait for the outcome
+    intervals: tuple[tuple[int, int], ...]  # (start, stop) byte offsets.
+    urgent: bool  # Ranks are blocked until the digests are available.
 
 
 @dataclass(slots=True)
 class TellVerified:
+    """Notify a local rank that the receipts of all machines and ranks match for an operation."""
+
     gid: GroupId
-    seq: int  # of the op on which all machines and ranks agree
+    seq: int
     rank: int
 
 
 @dataclass(slots=True)
 class CloseOp:
+    """Free the buffers of an operation."""
+
     gid: GroupId
     seq: int
 
 
 @dataclass(slots=True)
 class TellJoined:
-    gid: GroupId  # of the group, which is complete
+    """Notify a local rank that its group has formed."""
+
+    gid: GroupId
     rank: int
 
 
 @dataclass(slots=True)
 class TellNote:
+    """Send a local rank a notice to log for the user, such as which machines the group is waiting for."""
+
     gid: GroupId
     rank: int
-    text: str  # for the people who run the rank: what is waited for, what fell back
+    text: str
 
 
 @dataclass(slots=True)
 class Fail:
+    """Fail a local rank's operations from `seq` onward."""
+
     gid: GroupId
     rank: int
-    seq: int  # every op from this one on; 0 before the group is complete: the join itself fails
-    code: str
+    seq: int  # 0 if the group has not formed yet, in which case the join itself fails.
+    code: str  # The name of an error class in `frogzmq.errors`.
     text: str
 
 
 @dataclass(slots=True)
 class CloseGroup:
-    gid: GroupId  # of the group, in which no local rank is any more
+    """Free the resources of a group that has no local ranks left."""
+
+    gid: GroupId
 
 
 @dataclass(slots=True)
 class TellProcess:
-    conn: ConnId  # of the local process, if it is still there
+    """Send a job message to a local process, if it is still connected."""
+
+    conn: ConnId
     message: JobJson
 
 
 @dataclass(slots=True)
 class AuthoriseKey:
-    """Somebody who is let in, or a job that runs here, speaks for the holder of ``key``: let it in."""
+    """Authorize `key`, because an authorized peer or a job on this machine vouches for its holder."""
 
     key: str
 
 
 @dataclass(slots=True)
 class StoreHosts:
-    """Known-host records changed when those of ``sender`` were merged: save and apply them."""
+    """Save and apply the known-host records that changed when the records from `sender` were merged."""
 
     sender: PeerId
     records: list[HostRecord]
@@ -177,63 +213,69 @@ class StoreHosts:
 
 @dataclass(slots=True)
 class Warn:
-    """Something that the machine's user should know: write it to the peer's log and the event log."""
+    """Write a warning for this machine's user to the peer log and the event log."""
 
     text: str
 
 
 @dataclass(slots=True)
 class Fault:
-    """A bug of ours was met, and what it had to do with has ended: write both to the log."""
+    """Log an internal error, along with the group, job or message that it affected."""
 
-    what: str
+    what: str  # A noun phrase that names what was affected.
     error: Exception
-    conns: tuple[ConnId, ...] = ()  # local processes that are to be disconnected for it
+    conns: tuple[ConnId, ...] = ()  # Local processes to disconnect because of the error.
 
 
-# ------------------------------------------------------------ messages between ranks
+# ------------------------------------------------------------ point-to-point messages
 @dataclass(slots=True)
 class AskBytes:
-    """Tell the sending rank, which is local, that the message's bytes are waited for."""
+    """Ask the local sending rank for the payload of a message that it has only announced."""
 
     key: MessageKey
 
 
 @dataclass(slots=True)
 class HashMessage:
+    """Hash bytes `start:stop` of an outgoing message. A `MessageHashed` event follows."""
+
     key: MessageKey
-    index: int  # of the chunk that these bytes are
+    index: int  # The index of the chunk that consists of these bytes.
     start: int
     stop: int
 
 
 @dataclass(slots=True)
 class OpenMessage:
+    """Allocate a buffer of `size` bytes for a message from another machine."""
+
     key: MessageKey
-    size: int  # to make room for
-    chunk_bytes: int  # in which another machine sends it
+    size: int
+    chunk_bytes: int  # The chunk size that the sending machine uses.
 
 
 @dataclass(slots=True)
 class DeliverMessage:
-    """Tell a local rank that the first ``upto`` of ``size`` bytes for its receive ``n`` can be read."""
+    """Notify a local rank that the first `ready_bytes` of a message of `size` bytes are readable."""
 
     key: MessageKey
     n: int
     upto: int
     size: int
-    inline: bool  # all of them go to it at once, and the message is closed by the next effect
+    inline: bool  # The whole payload goes with the notification, and the next effect closes the message.
 
 
 @dataclass(slots=True)
 class CloseMessage:
-    """Nobody needs the message's bytes any more; where its sender is local, it is told so."""
+    """Free the payload of a message. If the sending rank is local, it is notified."""
 
     key: MessageKey
 
 
 @dataclass(slots=True)
 class FailReceive:
+    """Fail one posted receive of a local rank."""
+
     gid: GroupId
     rank: int
     n: int
@@ -243,7 +285,9 @@ class FailReceive:
 
 @dataclass(slots=True)
 class FailMessage:
-    key: MessageKey  # of a message whose receiver is gone
+    """Fail a local rank's send because the receiving rank has left or failed."""
+
+    key: MessageKey
     code: str
     text: str
 

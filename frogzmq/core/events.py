@@ -1,6 +1,9 @@
-"""What the core is told: a driver turns its world into these. Ranks are those of this machine.
+"""Events: the inputs that a driver feeds to the core.
 
-Plain slotted dataclasses: a frozen one costs about a microsecond a field to build.
+Events named after a rank are about a rank on this machine. `gid` identifies a process group, and `seq` is the
+sequence number of an operation in that group.
+
+The dataclasses are not frozen, because a frozen one costs about a microsecond per field to construct.
 """
 
 from __future__ import annotations
@@ -12,23 +15,30 @@ from frogzmq.types import ConnId, Descriptor, Digest, GroupId, PeerId
 from frogzmq.wire.local import JobJson
 from frogzmq.wire.messages import ChunkHeader, JoinGroup, Message
 
-ANY_RANK = -1  # source of a receive that takes a message from whomever
+ANY_RANK = -1  # The source of a receive that accepts a message from any rank.
 AUTH_FAILED = "authentication failed"
-"""So begins the reason of a ``LinkDown`` where a key was refused: trying again soon is of no use."""
-OWN_ADDRESS = "that is an address of this machine itself"
-"""Reason of a ``LinkDown`` where nothing was dialled: two private networks may have the same addresses."""
+"""Prefix of `LinkDown.reason` if a key was rejected. An immediate retry would fail again."""
+OWN_ADDRESS = "that address belongs to this machine"
+"""`LinkDown.reason` for an address that was not dialed because it is local.
+
+This can happen when two private networks use the same address range.
+"""
 
 
 class MessageKey(NamedTuple):
+    """Identifies a point-to-point message from rank `src` to rank `dst`."""
+
     gid: GroupId
     src: int
     dst: int
-    n: int
+    n: int  # Counts the messages from `src` to `dst`, starting at 1.
 
 
-# ------------------------------------------------------------ messages between ranks
+# ------------------------------------------------------------ point-to-point messages
 @dataclass(slots=True)
 class _OfMessage:
+    """Base class of the events that are identified by a `MessageKey`."""
+
     key: MessageKey
 
     @property
@@ -38,20 +48,24 @@ class _OfMessage:
 
 @dataclass(slots=True)
 class MessagePosted(_OfMessage):
+    """A local rank called `send` with a payload of `size` bytes."""
+
     tag: int
     dtype: str
     size: int
-    given: bool  # all its bytes are in the driver's hands
+    given: bool  # The driver already has the whole payload. Otherwise the message is only announced.
 
 
 @dataclass(slots=True)
 class MessageReady(_OfMessage):
-    ready: int  # bytes that can be read, from its start
+    """A local rank has written more of the payload of a message that it is sending."""
+
+    ready: int  # Length of the readable prefix.
 
 
 @dataclass(slots=True)
 class ReceivePosted:
-    """A local rank wants a message with this tag from ``src`` (or ``ANY_RANK``) into ``size`` bytes."""
+    """A local rank called `recv` for `size` bytes with the given tag from `src`, which may be `ANY_RANK`."""
 
     gid: GroupId
     rank: int
@@ -64,20 +78,26 @@ class ReceivePosted:
 
 @dataclass(slots=True)
 class MessageCopied:
+    """A local rank has copied a received message out of the arena."""
+
     gid: GroupId
     rank: int
-    n: int  # of the receive whose bytes the rank has copied out of the arena
+    n: int
 
 
 @dataclass(slots=True)
 class MessagesRead:
+    """A local rank acknowledges the inline messages that it has read."""
+
     gid: GroupId
     rank: int
-    count: int  # inline messages of the group that the rank has read in all
+    count: int  # Cumulative count for this group.
 
 
 @dataclass(slots=True)
 class MessageHashed(_OfMessage):
+    """Chunk `index` of an outgoing message has been hashed, in response to `HashMessage`."""
+
     index: int
     digest: Digest
 
@@ -90,46 +110,54 @@ MessageEvent: TypeAlias = (
 # -------------------------------------------------- time, links, collectives, jobs
 @dataclass(slots=True)
 class Tick:
-    """The deadline has passed."""
+    """`PeerCore.deadline` has passed."""
 
 
 @dataclass(slots=True)
 class LinkUp:
-    endpoint: str  # to which the transport has connected (again)
+    """The transport connected or reconnected to `endpoint`."""
+
+    endpoint: str
 
 
 @dataclass(slots=True)
 class LinkDown:
-    endpoint: str  # that the transport lost, or could not connect to
-    reason: str  # in words
+    """The transport lost its connection to `endpoint` or could not connect."""
+
+    endpoint: str
+    reason: str  # Human-readable.
 
 
 @dataclass(slots=True)
 class LinkReceived:
+    """A reply (`Welcome`, `Refuse` or `Pong`) arrived on a link that this peer dialed."""
+
     endpoint: str
-    message: Message  # that came back on our own link: Welcome, Refuse or Pong
+    message: Message
 
 
 @dataclass(slots=True)
 class Received:
-    peer: PeerId  # the sender that the transport vouches for
+    """A control message arrived from another peer."""
+
+    peer: PeerId  # The sender, as identified by the transport.
     instance: str
-    route: bytes  # the connection that it came by, for ``ReplyOn``
+    route: bytes  # The connection that delivered the message, for use in `ReplyOn`.
     message: Message
 
 
 @dataclass(slots=True)
 class ChunkReceived:
-    """A chunk arrived, matched its digest, and its bytes are in the driver's hands."""
+    """A chunk arrived. Unless `PeerCore.accepts` declined it, the driver has verified and stored it."""
 
     peer: PeerId
     header: ChunkHeader
-    accepted: bool = False  # ``PeerCore.accepts`` has just said yes: it need not be asked again
+    accepted: bool = False  # `PeerCore.accepts` has just returned True, so the check can be skipped.
 
 
 @dataclass(slots=True)
 class ChunkRejected:
-    """A chunk arrived whose bytes do not match its digest; the driver has dropped them."""
+    """A chunk arrived that does not match its digest. The driver has dropped the payload."""
 
     peer: PeerId
     header: ChunkHeader
@@ -137,56 +165,68 @@ class ChunkRejected:
 
 @dataclass(slots=True)
 class RankJoined:
+    """A local process asks to join a process group as one of its ranks."""
+
     conn: ConnId
     join: JoinGroup
 
 
 @dataclass(slots=True)
 class RankPosted:
+    """A local rank called a collective operation."""
+
     gid: GroupId
     rank: int
     seq: int
     descriptor: Descriptor
-    ready: int  # bytes of its contribution that can be read, from its start
-    digest: Digest | None = None  # of all that it gives, where that is little: saves ``ReducePart``
+    ready: int  # Length of the readable prefix of the rank's contribution.
+    digest: Digest | None = None  # Digest of the whole contribution if it is small. Saves a `ReducePart`.
 
 
 @dataclass(slots=True)
 class RankReady:
+    """A local rank has written more of its contribution."""
+
     gid: GroupId
     rank: int
     seq: int
-    ready: int  # as in ``RankPosted``, and more than before
+    ready: int  # The new length of the readable prefix.
 
 
 @dataclass(slots=True)
 class RankConsumed:
-    gid: GroupId
-    rank: int
-    seq: int  # of the op whose result the rank has copied out
-
-
-@dataclass(slots=True)
-class RankGot:
-    """Takes the place of ``RankConsumed`` in groups that keep receipts."""
+    """A local rank has copied out the result of an operation."""
 
     gid: GroupId
     rank: int
     seq: int
-    root: Digest  # of the bytes that the rank has now
+
+
+@dataclass(slots=True)
+class RankGot:
+    """A local rank has copied out and hashed its result. Replaces `RankConsumed` in groups with receipts."""
+
+    gid: GroupId
+    rank: int
+    seq: int
+    root: Digest  # Root digest of the bytes that the rank received.
 
 
 @dataclass(slots=True)
 class RankLeft:
+    """A local rank left its group or failed."""
+
     gid: GroupId
     rank: int
-    clean: bool  # else it failed or died
-    reason: str  # in words
-    called: int = 0  # the last op that it did with the others on this machine without telling, if any
+    clean: bool  # False if the rank failed or its process died.
+    reason: str  # Human-readable.
+    called: int = 0  # The last operation that it ran with the other local ranks without the peer, or 0.
 
 
 @dataclass(slots=True)
 class PartReduced:
+    """The driver finished a `ReducePart`."""
+
     gid: GroupId
     seq: int
     part: int
@@ -196,21 +236,27 @@ class PartReduced:
 
 @dataclass(slots=True)
 class PieceReduced:
+    """The driver finished a `ReducePiece`."""
+
     gid: GroupId
     seq: int
     piece: int
-    digest: Digest | None  # None: it stays here
+    digest: Digest | None  # None if the piece is not sent to other machines and was therefore not hashed.
 
 
 @dataclass(slots=True)
 class ResultHashed:
+    """The driver finished a `HashResult`."""
+
     gid: GroupId
     seq: int
-    roots: list[Digest]  # of the intervals that ``HashResult`` named
+    roots: list[Digest]  # One root digest for each of `HashResult.intervals`.
 
 
 @dataclass(slots=True)
 class JobAsked:
+    """A local process sent a request about a job or its key-value store."""
+
     conn: ConnId
     pid: int
     message: JobJson
@@ -218,31 +264,37 @@ class JobAsked:
 
 @dataclass(slots=True)
 class JobClosed:
-    conn: ConnId  # of a process that took part in a job, or used a store, and has gone
-    clean: bool  # it said so
+    """A local process that took part in a job or used a job's store has disconnected."""
+
+    conn: ConnId
+    clean: bool  # The process announced that it was leaving.
     reason: str
 
 
 @dataclass(slots=True)
 class UplinkSample:
-    """What left while the line was the limit."""
+    """A throughput measurement, taken while the uplink was the bottleneck."""
 
-    rate: float  # bits per second; infinity: it never was
-    full: bool = False  # there was a queue all the time: then no other line was the limit
-    own: bool = False  # no more was let go: then the line may take more
+    rate: float  # Bits per second, or infinity if the uplink was never the bottleneck.
+    full: bool = False  # Data was queued throughout, so no other link was the bottleneck.
+    own: bool = False  # This peer's own pacing limited the rate, so the uplink may be faster.
 
 
-# Notices between core machines: effects of one, events of another.
+# The peer table emits these two as effects, and the other components of the core consume them as events.
 @dataclass(slots=True)
 class PeerUp:
+    """A peer became reachable."""
+
     peer: PeerId
-    epoch: int  # grows with every (re)connection
+    epoch: int  # Increases with every connection or reconnection.
 
 
 @dataclass(slots=True)
 class PeerDown:
+    """A peer failed, was replaced by a new instance, or became unreachable."""
+
     peer: PeerId
-    reason: str  # in words: dead, replaced by a new instance, or out of reach
+    reason: str  # Human-readable.
     said_bye: bool = field(default=False, repr=False, compare=False)
 
 

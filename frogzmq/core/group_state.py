@@ -1,4 +1,4 @@
-"""What a process group is on one machine: its members, its ops, and how far each machine has come."""
+"""The state of a process group on one machine: its members, its operations and each machine's progress."""
 
 from __future__ import annotations
 
@@ -13,11 +13,15 @@ from frogzmq.types import GroupId, PeerId
 from frogzmq.wire.messages import JoinGroup
 
 PAST_ALL = 1 << 62
-"""Watermark of a machine that needs nothing of the group any more, or is gone."""
+"""The watermark of a machine that has failed or needs nothing more from the group."""
 
 
 class GroupState(ABC):
-    """What the parts of a ``Group`` share (plans, receipts, messages). ``here``: our place in ``hosts``."""
+    """State shared by the components of a `Group`, such as its plans, receipts and messages.
+
+    Machines are identified by their *host index*, which is their position in `hosts`. `my_host` is the index
+    of this machine.
+    """
 
     def __init__(self, join: JoinGroup, me: PeerId, settings: CoreSettings) -> None:
         self.gid = GroupId(bytes.fromhex(join.gid))
@@ -34,50 +38,57 @@ class GroupState(ABC):
         self.here = next(i for i, host in enumerate(self.hosts) if host.peer == me)
         self.host_of = {host.peer: i for i, host in enumerate(self.hosts)}
         self.local: dict[int, bool] = {}
-        """Local ranks that joined; False once they are gone."""
+        """Maps each local rank that has joined to whether it is still in the group."""
         self.ops: dict[int, Op] = {}
         self.next_post: dict[int, int] = {}
-        """The op that each local rank calls next."""
+        """Maps each local rank to the sequence number of the next operation that it will call."""
         self.done = 1
-        """This machine's watermark: every op below it is complete here."""
+        """This machine's watermark: every operation with a lower sequence number is complete here."""
         self.done_there = [1] * len(self.hosts)
-        """The other machines' watermarks, as far as they have said."""
+        """The latest watermark that each other machine has reported, by host index."""
         self.limit: tuple[int, str, str] | None = None
-        """(first op that fails, error code, text); None while all is well."""
+        """(first failing sequence number, error code, error message), or None if no operation has to fail."""
         self.broken = False
+        """Whether the group has failed. A rank that leaves cleanly can set `first_failure` without this."""
 
     def machine(self, host: int) -> str:
+        """Describe a machine for use in messages, for example `machine vm (ranks 2, 3)`."""
         ranks = self.hosts[host].ranks
         return machine_text(self.members[ranks[0]].who.name, ranks)
 
     def instance(self, host: int) -> str:
-        """The instance of a machine's peer that its ranks joined with."""
+        """Return the id of the peer instance through which a machine's ranks joined."""
         return self.members[self.hosts[host].ranks[0]].who.instance
 
     def rank_text(self, rank: int) -> str:
+        """Describe a rank for use in messages. Must match the client's `GroupHandle.rank_text`."""
         member = self.members[rank]
         return f"rank {rank} (process {member.pid} on {member.who.name})"
 
     @property
     def living(self) -> list[int]:
-        """Local ranks that take part."""
+        """The local ranks that are still in the group."""
         return [rank for rank, alive in self.local.items() if alive]
 
     @property
     def deserted(self) -> bool:
-        """Whether local ranks have joined, and all of them are gone."""
+        """Whether at least one local rank joined and all of those that joined have left."""
         return True not in self.local.values() and bool(self.local)
 
     @abstractmethod
     def fail(
         self, seq: int, code: str, text: str, now: float, out: list[Effect], *, tell: bool = True
     ) -> None:
-        """Every op from ``seq`` on fails, and every message, here and (``tell``) on the other machines."""
+        """Fail all messages and every operation from `seq` onward.
+
+        With `notify_peers`, the failure is also sent to the other machines.
+        """
 
     @abstractmethod
     def settle(self, op: Op, now: float, out: list[Effect]) -> None:
-        """After anything happened to an op: note completion, close it if nobody needs it."""
+        """Handle a change to an operation: record its completion, and close it if it is no longer needed."""
 
 
 def machine_text(name: str, ranks: tuple[int, ...] | list[int]) -> str:
+    """Format a machine name with its ranks, for example `machine vm (ranks 2, 3)`."""
     return f"machine {name} (rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))})"

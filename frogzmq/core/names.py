@@ -1,7 +1,7 @@
 """Machine names that stay distinct when several machines have the same host name.
 
-Such machines append the start of their peer id to the name, as in ``ubuntu-3fa2``. A peer does this to the
-name that it announces, so logs, errors and commands all print the same name.
+Such machines append the start of their peer id to the name, as in `ubuntu-3fa2`. Each peer adds the suffix to
+the name that it announces, so logs, errors and commands all print the same name.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ SUFFIX_CHARS = 4
 
 
 def base_name(name: str, peer: PeerId) -> str:
-    """Return ``name`` without the suffix that ``distinct_names`` may have added for ``peer``."""
+    """Return `name` without the suffix that `distinct_names` may have added for `peer`."""
     base, _, suffix = name.rpartition("-")
     return base if base and suffix in (peer[:SUFFIX_CHARS], peer) else name
 
@@ -31,25 +31,30 @@ def distinct_names(names: Mapping[PeerId, str]) -> dict[PeerId, str]:
     """Add a suffix to every name that occurs more than once. A machine without a name gets its peer id."""
     counts = Counter(names.values())
     result = {peer: name or peer for peer, name in names.items()}
-    shared = {peer: suffixed_names(name, peer) for peer, name in names.items() if name and counts[name] > 1}
-    short_counts = Counter(short for short, _ in shared.values())
-    for peer, (short, full) in shared.items():
+    candidates = {
+        peer: suffixed_names(name, peer) for peer, name in names.items() if name and counts[name] > 1
+    }
+    short_counts = Counter(short for short, _ in candidates.values())
+    for peer, (short, full) in candidates.items():
         result[peer] = short if short_counts[short] == 1 else full
     return result
 
 
 def announced_name(name: str, me: PeerId, others: Mapping[PeerId, str]) -> str:
-    """Return the name that this peer announces, given its configured ``name`` and the other machines' names.
+    """Return the name that this peer announces, given its configured `name` and the other machines' names.
 
     The others' suffixes are ignored in the comparison. All machines that share a name therefore keep their
     suffixes, and none of them inherits the bare name.
     """
-    same = {peer: name for peer, other in others.items() if base_name(other, peer) == name}
-    return distinct_names(same | {me: name})[me]
+    same_name = {peer: name for peer, other in others.items() if base_name(other, peer) == name}
+    return distinct_names(same_name | {me: name})[me]
 
 
 def with_distinct_names(members: Sequence[Member]) -> list[Member]:
-    """Give a group's machines distinct names. Peers that meet through a job have not added suffixes yet."""
+    """Give a group's machines distinct names.
+
+    Peers that discovered each other through a job's rendezvous have not added their suffixes yet.
+    """
     names = distinct_names({member.who.peer: member.who.name for member in members})
     return [
         member

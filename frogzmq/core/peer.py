@@ -1,4 +1,4 @@
-"""``PeerCore``: everything that a peer decides. Events go in, effects come out; drivers know nothing else."""
+"""`PeerCore`, the top-level state machine of a peer and the entry point for drivers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from frogzmq.wire import messages
 from frogzmq.wire.messages import ChunkHeader, Control, Identity
 
 REST_S = 0.5
-"""After a bug at a deadline that belongs to no group, the next one is met no sooner: it may be the same."""
+"""Minimum delay of the next tick after an internal error outside any group, since the error may recur."""
 
 
 LOCAL: dict[type, Callable[[Group, Any, float, list[Effect]], None]] = {
@@ -40,7 +40,7 @@ LOCAL: dict[type, Callable[[Group, Any, float, list[Effect]], None]] = {
     events.ResultHashed: Group.result_hashed,
     **dict.fromkeys(get_args(events.MessageEvent), Group.message_event),
 }
-"""What local ranks and the driver say about a group."""
+"""The `Group` method that handles each event from a local rank or from the driver."""
 
 REMOTE: dict[type[Control], Callable[[Group, int, Any, float, list[Effect]], None]] = {
     messages.OpDone: Group.on_done,
@@ -55,14 +55,15 @@ REMOTE: dict[type[Control], Callable[[Group, int, Any, float, list[Effect]], Non
     **dict.fromkeys(get_args(AboutBandwidth), Group.on_bandwidth),
     **dict.fromkeys(get_args(AboutMessage), Group.on_message),
 }
-"""What another machine of a group (an index into its hosts) says about it."""
+"""The `Group` method that handles each message from another machine, given the sender's host index."""
 
 
 class PeerCore:
-    """The core of one peer. ``me``: how this peer is known and reached.
+    """The state machine that makes all decisions for one peer.
 
-    It has no sockets, clock, threads or payload bytes: a driver turns its world into events, carries effects
-    out, and sends a ``Tick`` at ``deadline``. Times are seconds on any monotonic clock.
+    The core has no sockets, clock or threads, and never sees payload bytes. A driver translates I/O into
+    events, executes the effects that `handle` returns, and sends a `Tick` at `deadline`. Times are in seconds
+    on any monotonic clock. `me` holds this peer's identity and addresses.
     """
 
     def __init__(
@@ -107,9 +108,12 @@ class PeerCore:
         }
         self._rest_until = float("-inf")
 
-    # ---------------------------------------------------------------- the machine
+    # -------------------------------------------------------------- state machine
     def handle(self, event: events.Event, now: float) -> list[Effect]:
-        """Take one event and say what to do. Raises nothing: see ``fault``."""
+        """Process one event and return the resulting effects.
+
+        This method does not raise. Internal errors are contained by `handle_internal_error`.
+        """
         out: list[Effect] = []
         try:
             handler = self._events.get(type(event))
@@ -118,101 +122,115 @@ class PeerCore:
             return self.gate(out)
         except Exception as error:
             if isinstance(error, WireError) and isinstance(event, events.Received):
-                self.stats.rejected_frames += 1  # not our bug: nothing was done
+                self.stats.rejected_frames += 1  # The sender is at fault, and no state was changed.
                 self.stats.blame(event.peer)
                 return self.gate(out)
-            # What was let go before stays true. Chunks that did not come to the window will be asked for.
-            done = [effect for effect in out if not isinstance(effect, SendChunk) or effect.header.done]
-            return done + self.fault(event, error, now)
+            # Effects emitted before the error remain valid. Chunks that have not passed flow control are
+            # dropped, and their receivers will request them again.
+            valid_effects = [
+                effect for effect in out if not isinstance(effect, SendChunk) or effect.header.done
+            ]
+            return valid_effects + self.fault(event, error, now)
 
     def gate(self, out: list[Effect]) -> list[Effect]:
-        """Pass chunks through the windows; count failures."""
-        gated: list[Effect] = []
+        """Pass outgoing chunks through flow control and return the effects that can run now.
+
+        This also discards the queued chunks of closed operations and counts failures.
+        """
+        runnable: list[Effect] = []
         for effect in out:
             if type(effect) is SendChunk:
-                if effect.header.done == 0:  # else it has been through the window
-                    self.transfer.send(effect, gated)
+                if effect.header.done == 0:  # The watermark is set once a chunk has passed flow control.
+                    self.transfer.send(effect, runnable)
                     continue
             elif type(effect) is CloseOp:
                 self.transfer.drop_op(effect.gid, effect.seq)
             elif type(effect) is Fail:
                 self.stats.ops_failed += 1
-            gated.append(effect)
-        return gated
+            runnable.append(effect)
+        return runnable
 
     def _leaves(self, effect: SendChunk) -> SendChunk:
-        """A chunk leaves the window: it says how far its group is here."""
+        """Stamp a chunk that flow control has released with the group's watermark, and count it as sent."""
         header = effect.header
         group = self.groups.get(header.gid)
-        done = 1 if group is None else group.tells(effect.peer)
-        effect.header = tuple.__new__(ChunkHeader, (*header[:-1], done))
+        watermark = 1 if group is None else group.tells(effect.peer)
+        effect.header = tuple.__new__(ChunkHeader, (*header[:-1], watermark))
         self.stats.chunks_sent += 1
         self.stats.chunk_bytes_sent += header.size
         return effect
 
     @property
     def deadline(self) -> float:
-        """When to send the next ``Tick``; infinity while idle."""
+        """The time at which the driver must send the next `Tick`, or infinity if the core is idle."""
         deadline = min(self._groups.deadline, self.peers.deadline, self.jobs.deadline, self.swarm.deadline)
         return max(deadline, self._rest_until)
 
     def _tick(self, _: events.Tick, now: float, out: list[Effect]) -> None:
-        parts: list[tuple[Any, Callable[[], object]]] = [
+        """Run the timers of each component whose deadline has passed."""
+        components: list[tuple[Any, Callable[[], object]]] = [
             (self.peers, lambda: self._peers(self.peers.handle(events.Tick(), now), now, out)),
             (self._groups, lambda: self._groups.tick(now, out)),
             (self.jobs, lambda: self.jobs.tick(now, out)),
             (self.swarm, lambda: self.swarm.tick(now, out, busy=self.busy)),
         ]
-        for part, tick in parts:
+        for component, tick in components:
             try:
-                if now >= part.deadline:
+                if now >= component.deadline:
                     tick()
-            except Exception as error:  # of no group, which would have ended: it may come again at once
+            except Exception as error:  # No group was terminated, so the error may recur immediately.
                 self._rest_until = now + REST_S
                 out.extend(self.fault(events.Tick(), error, now))
 
     @property
     def busy(self) -> bool:
-        """Whether any group or job lives here: an ephemeral peer must not end yet."""
+        """Whether a group or job is active on this machine. An ephemeral peer must not exit while busy."""
         return bool(self.groups) or self.jobs.busy
 
-    # -------------------------------------------------------------- bugs of ours
-    def fault(self, about: object, error: Exception, now: float) -> list[Effect]:
-        """A bug of ours was met while something was done about ``about``: end what that belongs to.
+    # ------------------------------------------------------------ internal errors
+    def fault(self, context: object, error: Exception, now: float) -> list[Effect]:
+        """Contain an internal error by terminating the group or job that `context` belongs to.
 
-        ``about`` is an event, or whatever the driver was at: an effect, a chunk. A group ends on all
-        machines, with a named error for its ranks; a job's processes here are disconnected. Nobody else
-        notices.
+        `context` is the event, effect or chunk that was being processed. An affected group fails on all
+        machines, and its ranks get an `InternalError`. The local processes of an affected job are
+        disconnected. Other groups and jobs are not affected.
         """
         out: list[Effect] = []
-        gid = group_of(about)
+        gid = group_of(context)
         if gid is not None:
             group = self.groups.get(gid)
-            first = about.seq if isinstance(about, ReducePiece) else PAST_ALL
-            self._groups.fault(gid, error, now, out, first)
-            if isinstance(about, events.RankJoined) and (group is None or about.join.rank not in group.local):
-                text = f"internal error while group {about.join.name!r} formed: {error!r}"
-                out.append(Fail(gid, about.join.rank, 0, "InternalError", text))
+            incomplete_seq = context.seq if isinstance(context, ReducePiece) else PAST_ALL
+            self._groups.fault(gid, error, now, out, incomplete_seq)
+            if isinstance(context, events.RankJoined) and (
+                group is None or context.join.rank not in group.local
+            ):
+                text = f"Internal error while forming group {context.join.name!r}: {error!r}."
+                out.append(Fail(gid, context.join.rank, 0, "InternalError", text))
             return self.gate(out)
         self.stats.internal_errors += 1
-        conns = self._callers(about)
-        if isinstance(about, events.JobClosed):
-            self.jobs.participants.pop(about.conn, None)
-        what = type(getattr(about, "message", about)).__name__
-        return [Fault(f"{len(conns)} processes of a job" if conns else f"a {what}", error, conns)]
+        conns = self._callers(context)
+        if isinstance(context, events.JobClosed):
+            self.jobs.participants.pop(context.conn, None)
+        type_name = type(getattr(context, "message", context)).__name__
+        return [Fault(f"{len(conns)} processes of a job" if conns else f"a {type_name}", error, conns)]
 
-    def _callers(self, about: object) -> tuple[ConnId, ...]:
-        """The local process, or all processes of the job, that something is about."""
-        conn = getattr(about, "conn", None)
+    def _callers(self, context: object) -> tuple[ConnId, ...]:
+        """Return the connection that `context` refers to, or else all local connections of its job."""
+        conn = getattr(context, "conn", None)
         if conn is not None:
             return (conn,)
-        message = getattr(about, "message", None)
+        message = getattr(context, "message", None)
         round_ = self.jobs.rounds.get(getattr(message, "round", ""))
         job = getattr(message, "job", "") or (round_.message.job if round_ is not None else "")
-        return tuple(one.conn for one in self.jobs.participants.values() if job and one.join.job == job)
+        return tuple(
+            participant.conn
+            for participant in self.jobs.participants.values()
+            if job and participant.join.job == job
+        )
 
-    # ------------------------------------------------------- the way to each group
+    # ---------------------------------------------------------- dispatch to groups
     def _local(self, event: Any, now: float, out: list[Effect]) -> None:
+        """Dispatch an event from a local rank or the driver to its group."""
         group = self.groups.get(event.gid)
         if group is None:
             self._groups.unknown(event, out)
@@ -222,7 +240,7 @@ class PeerCore:
             self._groups.release(group, now, out)
 
     def _remote(self, peer: PeerId, message: Any, now: float, out: list[Effect]) -> None:
-        """A message goes to its group, where the sender is one of its machines."""
+        """Dispatch a message to its group, provided that the sender is one of the group's machines."""
         group = self.groups.get(GroupId(bytes.fromhex(message.gid)))
         if group is not None and peer in group.host_of:
             REMOTE[type(message)](group, group.host_of[peer], message, now, out)
@@ -232,7 +250,7 @@ class PeerCore:
             out.append(Send(peer, messages.OpDone(gid=message.gid, upto=PAST_ALL)))
 
     def accepts(self, peer: PeerId, header: ChunkHeader) -> bool:
-        """Ask before keeping a chunk's bytes: False for duplicates and whatever was never due here."""
+        """Return whether the driver should store a chunk. Duplicates and unexpected chunks are declined."""
         group = self.groups.get(header.gid)
         if group is None:
             self.stats.drops += 1
@@ -242,7 +260,7 @@ class PeerCore:
         return accepted
 
     def _chunk(self, event: events.ChunkReceived, now: float, out: list[Effect]) -> None:
-        """A chunk that ``accepts`` agreed to, or one whose bytes the driver dropped because it did not."""
+        """Handle a received chunk, including one whose payload was dropped because `accepts` declined it."""
         self._took(event.peer, event.header, now, out)
         group = self.groups.get(event.header.gid)
         if group is not None:
@@ -251,7 +269,7 @@ class PeerCore:
                 self._groups.release(group, now, out)
 
     def _took(self, peer: PeerId, header: ChunkHeader, now: float, out: list[Effect]) -> None:
-        """A chunk was taken off its link, whatever becomes of it."""
+        """Update counters, liveness and flow control for a received chunk, whether or not it is used."""
         self.stats.chunks_received += 1
         self.stats.chunk_bytes_received += header.size
         self._groups.heard[peer] = now
@@ -270,26 +288,26 @@ class PeerCore:
         self.transfer.credited(peer, message.cost, out)
 
     def lost(self, peer: PeerId) -> list[Effect]:
-        """A connection for chunks to ``peer`` broke: what it asks for is not thought to be under way."""
+        """Handle a broken chunk connection: chunks sent to `peer` no longer count as in flight."""
         out: list[Effect] = []
         self.transfer.reconnected(peer, out)
         return out
 
     def unsent(self, peer: PeerId, cost: int) -> list[Effect]:
-        """Chunks for ``peer`` were dropped before they left; ``cost``: what they took of its window."""
+        """Return `cost` units of credit to `peer`'s window for chunks that were dropped before sending."""
         out: list[Effect] = []
         self.transfer.unsent(peer, cost, out)
         return out
 
     def swallowed(self, peers: Sequence[PeerId], now: float) -> list[Effect]:
-        """Small packets reach ``peers`` and large ones do not: fail what they have waited for in vain."""
+        """Handle a path MTU black hole by failing the operations whose chunks cannot reach `peers`."""
         out: list[Effect] = []
         self._groups.large_lost(peers, now, out)
         return self.gate(out)
 
     # ------------------------------------------------------------- other machines
     def _heard(self, event: events.Received | events.LinkReceived, now: float, out: list[Effect]) -> None:
-        """Another machine says something."""
+        """Dispatch a control message from another machine."""
         message = event.message
         if isinstance(event, events.Received) and type(message) in self._messages:
             self.peers.heard(event.peer, now)
@@ -309,18 +327,19 @@ class PeerCore:
     def _link(self, event: events.LinkUp | events.LinkDown, now: float, out: list[Effect]) -> None:
         self._peers(self.peers.handle(event, now), now, out)
 
-    def _learn(self, who: Identity, now: float, out: list[Effect]) -> None:
-        self.swarm.held.add(who.peer)
-        self._peers(self.peers.learn(who, now), now, out)
+    def _learn(self, identity: Identity, now: float, out: list[Effect]) -> None:
+        """Add a machine of a group or job to the peer table, and keep a link to it."""
+        self.swarm.held.add(identity.peer)
+        self._peers(self.peers.learn(identity, now), now, out)
 
     def _peers(self, effects: list[Effect], now: float, out: list[Effect]) -> None:
-        """Take the peer table's notices to everyone else; pass the rest on."""
+        """Append the peer table's effects to `out`, and notify all components of `PeerUp` and `PeerDown`."""
         for effect in effects:
             out.append(effect)
             try:
                 if isinstance(effect, events.PeerUp):
-                    who = self.peers.who(effect.peer)
-                    self.transfer.met(effect.peer, who.instance if who is not None else "")
+                    identity = self.peers.who(effect.peer)
+                    self.transfer.met(effect.peer, identity.instance if identity is not None else "")
                     self.transfer.reconnected(effect.peer, out)
                     self._groups.peer_up(effect.peer, now, out)
                     self.jobs.peer_up(effect.peer, now, out)
@@ -330,24 +349,25 @@ class PeerCore:
                     self._groups.peer_down(effect, now, out)
                     self.jobs.peer_down(effect, now, out)
                     self.swarm.peer_down(effect, now, out)
-            except Exception as error:  # the rest is to be told all the same: the table will not say it again
+            except Exception as error:  # Continue with the other effects. The table will not repeat them.
                 out.extend(self.fault(effect, error, now))
 
     def _tell_peers(self, effects: list[Effect], now: float) -> list[Effect]:
+        """Dispatch the peer table's effects and return everything that the driver must execute."""
         out: list[Effect] = []
         self._peers(effects, now, out)
         return self.gate(out)
 
     def seed(self, endpoint: str, now: float) -> list[Effect]:
-        """Dial a configured address from now on."""
+        """Start dialing a seed address from the configuration."""
         return self._tell_peers(self.peers.seed(endpoint, now), now)
 
-    def know(self, who: Identity, addresses: list[str], now: float) -> list[Effect]:
-        """Keep a link to a machine that is known for good; ``addresses``: where it may also be."""
-        return self._tell_peers(self.peers.know(who, addresses, now), now)
+    def know(self, identity: Identity, addresses: list[str], now: float) -> list[Effect]:
+        """Keep a link to a known host. `addresses` lists additional addresses to try."""
+        return self._tell_peers(self.peers.know(identity, addresses, now), now)
 
     def moved(self, me: Identity, now: float) -> list[Effect]:
-        """This peer has other addresses or another name from now on."""
+        """Apply a change to this peer's addresses or name."""
         self.me = me
         self.jobs.moved(me)
         self.swarm.moved(me)
@@ -355,7 +375,7 @@ class PeerCore:
         return self.peers.moved(me, now)
 
     def deny(self, peer: PeerId, now: float, *, denied: bool) -> list[Effect]:
-        """Drop a machine and let no job name it, or take that back."""
+        """Disconnect a machine and refuse jobs that include it, or lift the ban if `denied` is False."""
         changed = denied != (peer in self.peers.denied)
         out = list[Effect]()
         self._peers(self.peers.deny(peer, now, denied=denied), now, out)
@@ -363,18 +383,21 @@ class PeerCore:
             self.jobs.denials_changed(now, out)
         return self.gate(out)
 
-    def mismatch(self, where: str, theirs: int, now: float) -> list[Effect]:
-        """Another protocol version was met at ``where`` (an endpoint that we dialled, or a peer id)."""
-        return self._tell_peers(self.peers.mismatch(where, theirs, now), now)
+    def mismatch(self, remote: str, remote_version: int, now: float) -> list[Effect]:
+        """Record that the peer at `remote` (a dialed endpoint or a peer id) uses another protocol version."""
+        return self._tell_peers(self.peers.mismatch(remote, remote_version, now), now)
 
-    # ---------------------------------------------------------------------- people
+    # ---------------------------------------------------------------------- status
     @property
     def measured_uplink(self) -> float:
-        """What this machine's uplink takes, as measured, in bits per second; 0: not known."""
+        """The measured upload bandwidth in bits per second, or 0 if it is unknown."""
         return self._groups.uplink.rate
 
     def measured(self) -> Identity:
-        """This machine as its ranks tell the others of it: their first plans follow what its uplink took."""
+        """Return this peer's identity with the measured uplink filled in, unless bandwidth is configured.
+
+        Ranks share this identity with the other machines, so a group's first plans use the measurement.
+        """
         me = self.me
         rate = self.measured_uplink
         if me.uplink or me.downlink or not rate:
@@ -382,23 +405,23 @@ class PeerCore:
         return me.model_copy(update={"uplink": float(f"{rate:.2g}")})
 
     def groups_with_receipts(self) -> list[Group]:
-        """Groups that keep receipts, those that are over first."""
+        """Return the groups that keep receipts, with closed groups first."""
         groups = [*self._groups.past, *self.groups.values()]
         return [group for group in groups if group.receipts is not None]
 
     def explain(self, gid: GroupId, seq: int, now: float) -> str:
-        """Why an op is not done yet, for an error message."""
+        """Explain why an operation has not finished, as a fragment for an error message."""
         group = self.groups.get(gid)
-        return explain(group, seq, self.peers) if group is not None else "the group is gone"
+        return explain(group, seq, self.peers) if group is not None else "the group no longer exists"
 
     def past(self, gid: GroupId, seq: int) -> bool:
-        """Whether nobody needs an op any more: all ranks have called the same, or have left."""
+        """Return whether an operation is no longer needed because all ranks have completed it or left."""
         group = self.groups.get(gid)
         op = group.ops.get(seq) if group is not None else None
         return group is None or op is None or (op.complete and not group.needed(op))
 
     def snapshot(self, now: float) -> dict[str, Any]:
-        """State for ``frogzmq peek``; plain values only."""
+        """Return the state shown by `frogzmq peek`, as JSON-compatible values."""
         counters = {name: getattr(self.stats, name) for name in self.stats.__slots__}
         counters["ops_done"] += sum(group.ops_done for group in self.groups.values())
         return {
@@ -414,7 +437,7 @@ class PeerCore:
         }
 
     def check(self) -> None:
-        """Invariants, for tests after every event."""
+        """Assert the core's invariants. The simulator and tests call this after every event."""
         for group in self.groups.values():
             assert group.done not in group.complete
             for seq, op in group.ops.items():
@@ -425,11 +448,17 @@ class PeerCore:
                     assert op.complete == (op.pieces_left == 0 and op.parts_left == 0)
 
 
-def group_of(about: object) -> GroupId | None:
-    """The group that an event, an effect, a message or a chunk belongs to; of a tuple, the first one's."""
-    for part in (about, *(getattr(about, name, None) for name in ("key", "header", "join", "message"))):
-        gid = getattr(part, "gid", None)
+def group_of(context: object) -> GroupId | None:
+    """Return the id of the group that an event, effect, message or chunk belongs to, if any.
+
+    For a tuple, this is the group of the first element that has one.
+    """
+    for candidate in (
+        context,
+        *(getattr(context, name, None) for name in ("key", "header", "join", "message")),
+    ):
+        gid = getattr(candidate, "gid", None)
         if gid:
             return GroupId(bytes.fromhex(gid) if isinstance(gid, str) else gid)
-    found = map(group_of, about) if isinstance(about, tuple) else ()
-    return next((gid for gid in found if gid is not None), None)
+    gids = map(group_of, context) if isinstance(context, tuple) else ()
+    return next((gid for gid in gids if gid is not None), None)

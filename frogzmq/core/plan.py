@@ -1,4 +1,4 @@
-"""The plan of one collective: who reduces which bytes in which order, and who sends what to whom."""
+"""Plans for collectives: which machine reduces which bytes, in which order, and where they are sent."""
 
 from __future__ import annotations
 
@@ -15,205 +15,245 @@ from frogzmq.errors import Mismatch
 from frogzmq.types import REDUCING, Descriptor, Mode, OpKind, Order, PeerId, ReduceOp, Role, dtype_of
 from frogzmq.wire.limits import CHUNK_BYTES, INLINE_BYTES, POST_ROOM
 
-# A collective's bytes are cut three ways:
+# The bytes of a collective are divided in three ways:
 #
-# * a **part** is what one machine (order ``machine``) or one rank (order ``rank``) contributes,
-# * a **span** is a range of a part's bytes that travels as one chunk,
-# * a **piece** is one range of the *result*. Its *sources* are the part chunks it is reduced from, its
-#   *reducers* the machines that do it, and its *receivers* those that are handed the outcome.
+# * A **part** is the contribution of one machine (order `machine`) or one rank (order `rank`).
+# * A **span** is a byte range of a part that is sent as one chunk.
+# * A **piece** is a byte range of the *result*. Its *sources* are the part chunks that it is reduced from.
+#   Its *reducers* are the machines that compute it, and its *receivers* are the machines that get a copy.
 #
-# ``faithful``: every machine that needs a piece reduces it. ``shard``: one owner does, and hands it out. A
-# broadcast reduces one source, an all_gather one source per piece; so ``core.collectives.op`` carries out
-# every kind. Where the result is more than one contribution, or not the same on all machines, a
-# ``ResultLayout`` says which piece stands where: a machine's result then holds the intervals of its own
-# ranks, one after the other.
+# In mode `faithful`, every machine that needs a piece reduces it. In mode `shard`, a single *owner* reduces
+# it and sends it to the receivers. A broadcast is treated as a reduction with one source, and an all_gather
+# as a reduction with one source per piece, so `core.collectives.op` can execute every kind of collective.
+#
+# If the result has a different shape than a contribution, or differs between machines, a `ResultLayout` gives
+# the position of each piece. A machine's result buffer then holds the intervals of its ranks back to back.
 
-RING_SEGMENT_BYTES = 1 << 20  # The most that Gloo moves at once along its ring: see ``rings``.
-RINGED = ("float", "half")  # Kinds of dtype whose results depend on the order; integers' never do.
+RING_SEGMENT_BYTES = 1 << 20  # The largest segment that Gloo sends along its ring. See `ring_ranges`.
+RINGED = ("float", "half")  # Dtype kinds whose result depends on the reduction order, unlike integers.
 
 
 class RingRun(NamedTuple):
-    """Bytes ``start:stop`` of a contribution, which are (in) chunk ``chunk`` of a ring."""
+    """Bytes `start:stop` of a contribution, which belong to chunk number `chunk` of Gloo's ring."""
 
     start: int
     stop: int
     chunk: int
 
 
-def chunk_nbytes(kind: OpKind, nbytes: int, itemsize: int, world: int) -> int:
-    """Bytes of every chunk but the last ones, which may be short or empty."""
+def chunk_nbytes(kind: OpKind, nbytes: int, itemsize: int, world_size: int) -> int:
+    """Return the size in bytes of Gloo's ring chunks. The last chunks may be shorter or empty."""
     if not nbytes:
         return 0
-    most = itemsize * max(1, RING_SEGMENT_BYTES // itemsize)
+    max_segment = itemsize * max(1, RING_SEGMENT_BYTES // itemsize)
     if kind == OpKind.REDUCE:
-        segment = _up(min(_ratio(nbytes, 2 * world), most), itemsize)
-        segments = _up(max(_ratio(nbytes, segment), 2 * world), world)
+        segment = _up(min(_ratio(nbytes, 2 * world_size), max_segment), itemsize)
+        segments = _up(max(_ratio(nbytes, segment), 2 * world_size), world_size)
     else:
-        segments = _up(max(_ratio(nbytes, most), 2 * world), world)
+        segments = _up(max(_ratio(nbytes, max_segment), 2 * world_size), world_size)
         segment = _up(_ratio(nbytes, segments), itemsize)
-    return segments // world * segment
+    return segments // world_size * segment
 
 
-def rings(descriptor: Descriptor, world: int) -> tuple[RingRun, ...]:
-    """A contribution cut into the chunks of Gloo's ring (order ``gloo``); empty where the order is no matter.
+def rings(descriptor: Descriptor, world_size: int) -> tuple[RingRun, ...]:
+    """Split a contribution into the chunks of Gloo's ring, to reproduce Gloo's reduction order.
 
-    Gloo reduces along a ring of P ranks. The tensor is cut into P chunks; chunk c starts as what rank c - 1
-    gives, travels to ranks c - 2, c - 3, ..., c + 1 and ends at rank c (all modulo P), each adding its own.
-    Segments, in which Gloo moves a chunk, never change the order, only where a chunk ends. (``ring`` in
-    gloo/allreduce.cc; gloo/reduce.cc; torch's reduce_scatter is an all_reduce with a slice for each rank.)
-    A reduce_scatter with splits stands for a list of tensors, and has a ring for each.
+    The result is empty if the order does not affect the operation's result.
+
+    Gloo reduces along a ring of P ranks and splits the tensor into P chunks. Chunk c starts as the input of
+    rank c - 1, visits ranks c - 2, c - 3, ..., c + 1, and ends at rank c (all modulo P). Each rank adds its
+    own input. Gloo sends a chunk in segments, which affect the chunk boundaries but not the order. See `ring`
+    in gloo/allreduce.cc, and gloo/reduce.cc.
+
+    In torch, Gloo's reduce_scatter is an all_reduce from which each rank takes a slice. A reduce_scatter with
+    splits represents a list of tensors and uses a separate ring for each tensor.
     """
     if descriptor.kind not in REDUCING or dtype_of(descriptor.dtype).kind not in RINGED:
         return ()
-    blocks = descriptor.blocks(0, world) if descriptor.splits else [descriptor.nbytes]
-    runs: list[RingRun] = []
+    blocks = descriptor.blocks(0, world_size) if descriptor.splits else [descriptor.nbytes]
+    ranges: list[RingRun] = []
     base = 0
     for nbytes in blocks:
-        step = chunk_nbytes(descriptor.kind, nbytes, descriptor.itemsize, world)
-        starts = range(0, nbytes, step) if step else range(0)
-        runs += [RingRun(base + at, base + min(at + step, nbytes), c) for c, at in enumerate(starts)]
+        chunk_size = chunk_nbytes(descriptor.kind, nbytes, descriptor.itemsize, world_size)
+        starts = range(0, nbytes, chunk_size) if chunk_size else range(0)
+        ranges += [
+            RingRun(base + offset, base + min(offset + chunk_size, nbytes), chunk)
+            for chunk, offset in enumerate(starts)
+        ]
         base += nbytes
-    return tuple(runs)
+    return tuple(ranges)
 
 
-def cut_rings(runs: Sequence[RingRun], owners: Sequence[int], shares: Sequence[float], step: int) -> Spans:
-    """Spans of at most ``step`` bytes that cross no chunk's border; owner i gets about ``shares[i]``."""
+def cut_rings(
+    ranges: Sequence[RingRun], owners: Sequence[int], shares: Sequence[float], max_span_bytes: int
+) -> Spans:
+    """Split a contribution into spans of at most `max_span_bytes` that do not cross ring chunk boundaries.
+
+    Each owner gets a number of bytes roughly proportional to its entry in `shares`.
+    """
     total = sum(shares)
-    ends = list(accumulate(share / total * runs[-1].stop for share in shares))
+    ends = list(accumulate(share / total * ranges[-1].stop for share in shares))
     spans: list[Span] = []
-    for run in runs:
-        for start in range(run.start, run.stop, step):
-            stop = min(start + step, run.stop)
+    for ring_range in ranges:
+        for start in range(ring_range.start, ring_range.stop, max_span_bytes):
+            stop = min(start + max_span_bytes, ring_range.stop)
             middle = (start + stop) / 2
-            owner = next((o for o, end in zip(owners, ends, strict=True) if middle <= end), owners[-1])
+            owner = next(
+                (candidate for candidate, end in zip(owners, ends, strict=True) if middle <= end), owners[-1]
+            )
             spans.append(Span(len(spans), start, stop, owner))
     return tuple(spans) or (Span(0, 0, 0, owners[0]),)
 
 
-def turns(spans: Spans, runs: Sequence[RingRun]) -> tuple[int, ...]:
-    """The chunk that each span is in; runs are in order."""
-    starts = [run.start for run in runs]
-    return tuple(runs[bisect_right(starts, span.start) - 1].chunk for span in spans)
+def turns(spans: Spans, ranges: Sequence[RingRun]) -> tuple[int, ...]:
+    """Return the index of the ring chunk that contains each span. `ranges` must be sorted by offset."""
+    starts = [ring_range.start for ring_range in ranges]
+    return tuple(ranges[bisect_right(starts, span.start) - 1].chunk for span in spans)
 
 
 def _ratio(a: int, b: int) -> int:
     return -(-a // b)
 
 
-def _up(value: int, to: int) -> int:
-    return _ratio(value, to) * to
+def _up(value: int, multiple: int) -> int:
+    return _ratio(value, multiple) * multiple
 
 
 GATHERED = (OpKind.ALL_GATHER, OpKind.GATHER)
 DEALT = (OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)
 
 
-def cut_run(spans: list[Span], start: int, stop: int, owner: int, step: int) -> None:
-    for at in range(start, stop, step):
-        spans.append(Span(len(spans), at, min(at + step, stop), owner))
+def cut_run(spans: list[Span], start: int, stop: int, owner: int, max_span_bytes: int) -> None:
+    """Append spans of at most `max_span_bytes` that cover `start:stop` and belong to `owner`."""
+    for offset in range(start, stop, max_span_bytes):
+        spans.append(Span(len(spans), offset, min(offset + max_span_bytes, stop), owner))
 
 
 def gathered(
-    descriptor: Descriptor, hosts: Sequence[Machine], parts: Sequence[Part], step: int
+    descriptor: Descriptor, hosts: Sequence[Machine], parts: Sequence[Part], max_span_bytes: int
 ) -> tuple[tuple[Spans, ...], ResultLayout]:
-    world = len(parts)
-    everyone = descriptor.kind == OpKind.ALL_GATHER
-    readers = tuple(i for i, host in enumerate(hosts) if everyone or descriptor.root in host.ranks)
-    known: dict[int, Spans] = {}
-    cuts: list[Spans] = []
+    """Return each part's spans and the result layout for a gather or all_gather.
+
+    The result is the concatenation of all parts.
+    """
+    world_size = len(parts)
+    is_all_gather = descriptor.kind == OpKind.ALL_GATHER
+    reader_hosts = tuple(i for i, host in enumerate(hosts) if is_all_gather or descriptor.root in host.ranks)
+    spans_by_size: dict[int, Spans] = {}
+    part_spans: list[Spans] = []
     pieces: list[Piece] = []
-    number: list[tuple[int, ...]] = []
+    piece_index: list[tuple[int, ...]] = []
     base = 0
     for part in parts:
-        nbytes = descriptor.gives(part.ranks[0], world)
-        spans = known.get(nbytes)
+        nbytes = descriptor.gives(part.ranks[0], world_size)
+        spans = spans_by_size.get(nbytes)
         if spans is None:
-            run: list[Span] = []
-            cut_run(run, 0, nbytes, readers[0], step)
-            spans = known[nbytes] = tuple(run) or (Span(0, 0, 0, readers[0]),)
-        cuts.append(spans)
-        number.append(tuple(range(len(pieces), len(pieces) + len(spans))))
-        pieces += [Piece(base + s.start, s.stop - s.start, part.index, s.index, readers) for s in spans]
+            new_spans: list[Span] = []
+            cut_run(new_spans, 0, nbytes, reader_hosts[0], max_span_bytes)
+            spans = spans_by_size[nbytes] = tuple(new_spans) or (Span(0, 0, 0, reader_hosts[0]),)
+        part_spans.append(spans)
+        piece_index.append(tuple(range(len(pieces), len(pieces) + len(spans))))
+        pieces += [Piece(base + s.start, s.stop - s.start, part.index, s.index, reader_hosts) for s in spans]
         base += nbytes
-    whole = Interval(0, base, 0, len(pieces))
-    ranks = [rank for host in readers for rank in hosts[host].ranks if everyone or rank == descriptor.root]
-    room = tuple(base if host in readers else 0 for host in range(len(hosts)))
-    return tuple(cuts), ResultLayout(tuple(pieces), tuple(number), dict.fromkeys(ranks, whole), room)
+    full_result = Interval(0, base, 0, len(pieces))
+    ranks = [
+        rank
+        for host in reader_hosts
+        for rank in hosts[host].ranks
+        if is_all_gather or rank == descriptor.root
+    ]
+    result_bytes = tuple(base if host in reader_hosts else 0 for host in range(len(hosts)))
+    return tuple(part_spans), ResultLayout(
+        tuple(pieces), tuple(piece_index), dict.fromkeys(ranks, full_result), result_bytes
+    )
 
 
 def dealt(
-    descriptor: Descriptor, hosts: Sequence[Machine], parts: Sequence[Part], step: int, borders: list[int]
+    descriptor: Descriptor,
+    hosts: Sequence[Machine],
+    parts: Sequence[Part],
+    max_span_bytes: int,
+    boundaries: list[int],
 ) -> tuple[tuple[Spans, ...], ResultLayout]:
-    """Cuts and layout of an op that gives every rank something of its own.
+    """Return each part's spans and the result layout for an operation in which each rank gets different data.
 
-    What is given is cut into blocks, one for each rank: a span never crosses a block's border, goes only to
-    the machine of the rank that reads it, and stands in that rank's interval. A block of no bytes has no
-    span, except where a part has nothing else for a machine: then one empty chunk tells that machine that the
-    part's ranks have called the same op.
+    Each contribution is divided into blocks, one per destination rank. A span never crosses a block boundary.
+    It is sent only to the machine of its destination rank and is placed in that rank's interval.
 
-    ``borders``: offsets, ascending, that no span may cross besides those of the blocks.
+    An empty block has no span, unless the part has no other data for that machine. In that case one empty
+    chunk is sent, which confirms that the part's ranks called the same operation.
+
+    `boundaries` lists additional offsets, in ascending order, that spans must not cross.
     """
     host_of = {rank: index for index, host in enumerate(hosts) for rank in host.ranks}
-    world = len(host_of)
-    joined = descriptor.kind in JOINED
-    given = parts[:1] if joined else parts  # all parts of a reduce_scatter are cut alike
-    cuts: list[Spans] = []
-    by_reader: list[list[list[Span]]] = []  # Of each part, for each reading rank: its spans.
-    for part in given:
-        blocks = descriptor.blocks(part.ranks[0], world)
-        readers = _cut_blocks(blocks, host_of, step, borders)
-        by_reader.append(readers)
-        cuts.append(tuple(span for spans in readers for span in spans))
-    # The root's machine hands out its own ranks' slices from where the root wrote them.
-    in_place = host_of[descriptor.root] if descriptor.kind == OpKind.SCATTER else -1
-    room = [0] * len(hosts)
+    world_size = len(host_of)
+    is_reduction = descriptor.kind in JOINED
+    # All parts of a reduce_scatter are split identically.
+    distinct_parts = parts[:1] if is_reduction else parts
+    part_spans: list[Spans] = []
+    spans_by_destination: list[list[list[Span]]] = []  # Indexed by part, then by destination rank.
+    for part in distinct_parts:
+        blocks = descriptor.blocks(part.ranks[0], world_size)
+        rank_spans = _cut_blocks(blocks, host_of, max_span_bytes, boundaries)
+        spans_by_destination.append(rank_spans)
+        part_spans.append(tuple(span for spans in rank_spans for span in spans))
+    # In a scatter, the ranks on the root's machine read their slices directly from the root's input buffer.
+    in_place_host = host_of[descriptor.root] if descriptor.kind == OpKind.SCATTER else -1
+    result_bytes = [0] * len(hosts)
     pieces: list[Piece] = []
-    number = [[0] * len(spans) for spans in cuts]
+    piece_index = [[0] * len(spans) for spans in part_spans]
     intervals: dict[int, Interval] = {}
-    for rank in range(world):
+    for rank in range(world_size):
         host = host_of[rank]
-        first = len(pieces)
-        start = at = rank * descriptor.nbytes if host == in_place else room[host]
-        for part, readers in zip(given, by_reader, strict=True):
-            for span in readers[rank]:
-                number[part.index][span.index] = len(pieces)
-                source = -1 if joined else part.index
-                pieces.append(Piece(at, span.stop - span.start, source, span.index, (host,)))
-                at += span.stop - span.start
-        room[host] = at
-        intervals[rank] = Interval(start, at, first, len(pieces))
-    if in_place >= 0:
-        room[in_place] = world * descriptor.nbytes
-    copies = len(parts) if joined else 1
-    numbers = tuple(tuple(row) for row in number) * copies
-    return tuple(cuts) * copies, ResultLayout(tuple(pieces), numbers, intervals, tuple(room))
+        first_piece = len(pieces)
+        start = offset = rank * descriptor.nbytes if host == in_place_host else result_bytes[host]
+        for part, rank_spans in zip(distinct_parts, spans_by_destination, strict=True):
+            for span in rank_spans[rank]:
+                piece_index[part.index][span.index] = len(pieces)
+                source = -1 if is_reduction else part.index
+                pieces.append(Piece(offset, span.stop - span.start, source, span.index, (host,)))
+                offset += span.stop - span.start
+        result_bytes[host] = offset
+        intervals[rank] = Interval(start, offset, first_piece, len(pieces))
+    if in_place_host >= 0:
+        result_bytes[in_place_host] = world_size * descriptor.nbytes
+    copies = len(parts) if is_reduction else 1
+    piece_indices = tuple(tuple(row) for row in piece_index) * copies
+    return tuple(part_spans) * copies, ResultLayout(
+        tuple(pieces), piece_indices, intervals, tuple(result_bytes)
+    )
 
 
-def _cut_blocks(blocks: list[int], where: dict[int, int], step: int, borders: list[int]) -> list[list[Span]]:
-    told = {where[rank] for rank, nbytes in enumerate(blocks) if nbytes}
+def _cut_blocks(
+    blocks: list[int], host_of: dict[int, int], max_span_bytes: int, boundaries: list[int]
+) -> list[list[Span]]:
+    """Split one part's blocks into spans, and return the spans grouped by destination rank."""
+    hosts_with_spans = {host_of[rank] for rank, nbytes in enumerate(blocks) if nbytes}
     spans: list[Span] = []
-    readers: list[list[Span]] = []
+    rank_spans: list[list[Span]] = []
     offset = 0
     for rank, nbytes in enumerate(blocks):
-        before = len(spans)
-        owner = where[rank]
-        inside = borders[bisect_right(borders, offset) : bisect_left(borders, offset + nbytes)]
-        for start, stop in pairwise((offset, *inside, offset + nbytes)):
-            cut_run(spans, start, stop, owner, step)
-        if owner not in told:
-            told.add(owner)
+        first_span = len(spans)
+        owner = host_of[rank]
+        inner_boundaries = boundaries[
+            bisect_right(boundaries, offset) : bisect_left(boundaries, offset + nbytes)
+        ]
+        for start, stop in pairwise((offset, *inner_boundaries, offset + nbytes)):
+            cut_run(spans, start, stop, owner, max_span_bytes)
+        if owner not in hosts_with_spans:
+            hosts_with_spans.add(owner)
             spans.append(Span(len(spans), offset, offset, owner))
-        readers.append(spans[before:])
+        rank_spans.append(spans[first_span:])
         offset += nbytes
-    return readers
+    return rank_spans
 
 
-JOINED = (*REDUCING, OpKind.BARRIER)  # Kinds in which a piece is made of the same span of every part.
+JOINED = (*REDUCING, OpKind.BARRIER)  # Kinds in which each piece combines the same span of every part.
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """A machine of the group and the ranks that live on it, ascending."""
+    """One machine of a group and its ranks in ascending order."""
 
     peer: PeerId
     ranks: tuple[int, ...]
@@ -221,7 +261,7 @@ class Machine:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One unit of contribution: ``ranks`` are reduced on ``host`` before it leaves."""
+    """One unit of contribution. The inputs of `ranks` are reduced on `host` before they are sent."""
 
     index: int
     host: int
@@ -230,7 +270,11 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Bytes ``start:stop`` of a part; ``owner`` (a host index) reduces it in ``shard``, or alone needs it."""
+    """Bytes `start:stop` of a part.
+
+    `owner` is the host index of the machine that reduces the span in mode `shard`, or of the only machine
+    that needs it.
+    """
 
     index: int
     start: int
@@ -242,9 +286,9 @@ Spans = tuple[Span, ...]
 
 
 class Piece(NamedTuple):
-    """A piece in a ``ResultLayout``: ``nbytes`` at offset ``at`` of the result on each of ``hosts``.
+    """A piece in a `ResultLayout`: `nbytes` at `offset` in the result buffer of each machine in `hosts`.
 
-    It is made of chunk ``span`` of ``part``, or of all parts where that is -1.
+    Its source is span `span` of part `part`. If `part` is -1, it is reduced from that span of every part.
     """
 
     at: int
@@ -255,7 +299,10 @@ class Piece(NamedTuple):
 
 
 class Interval(NamedTuple):
-    """What a rank reads: bytes ``start:stop`` of its machine's result, which are pieces ``first:last``."""
+    """The result of one rank: bytes `start:stop` of its machine's result buffer.
+
+    It consists of pieces `first_piece:stop_piece`.
+    """
 
     start: int
     stop: int
@@ -265,26 +312,31 @@ class Interval(NamedTuple):
 
 @dataclass(frozen=True)
 class ResultLayout:
-    """Which piece of which chunk stands where."""
+    """The source of each piece and its position in each machine's result buffer."""
 
     pieces: tuple[Piece, ...]
-    number: tuple[tuple[int, ...], ...]  # Part -> span -> piece.
-    intervals: dict[int, Interval]  # By rank; ranks that get no data have none.
-    room: tuple[int, ...]  # Bytes in each machine's result.
+    number: tuple[tuple[int, ...], ...]  # Indexed by part, then by span.
+    intervals: dict[int, Interval]  # By rank. Ranks that receive no data have no entry.
+    room: tuple[int, ...]  # The size of each machine's result buffer, by host index.
 
 
 @dataclass(frozen=True)
 class Plan:
-    """Everything that the machines of a group must agree on for one op (all indices are host indices)."""
+    """Everything that the machines of a group must agree on to run one operation.
+
+    Machines are identified by their index in `hosts`.
+    """
 
     descriptor: Descriptor
     hosts: tuple[Machine, ...]
-    mode: Mode  # ``FAITHFUL`` or ``SHARD``; ``AUTO`` has been resolved.
+    mode: Mode  # `FAITHFUL` or `SHARD`. `AUTO` has already been resolved.
     order: Order
     parts: tuple[Part, ...]
-    cuts: tuple[Spans, ...]  # Each part's spans.
-    layout: ResultLayout | None = None  # None: shape and spans are a contribution's, the same for everyone.
-    turns: tuple[int, ...] = ()  # Order ``gloo``: the ring's chunk that each span is in: who comes first.
+    cuts: tuple[Spans, ...]  # The spans of each part.
+    layout: ResultLayout | None = None
+    """None if the result is the same on every machine and has the shape and spans of a contribution."""
+    turns: tuple[int, ...] = ()
+    """For order `gloo`, the ring chunk that contains each span. It determines which rank is reduced first."""
 
     @cached_property
     def size(self) -> int:
@@ -292,12 +344,12 @@ class Plan:
 
     @cached_property
     def divide_by(self) -> int:
-        """By how much the sum is divided in the end; 0: not at all."""
+        """The divisor applied to the sum for `ReduceOp.AVG`, or 0 if there is no division."""
         return self.size if self.descriptor.reduce == ReduceOp.AVG else 0
 
     @cached_property
     def spans(self) -> Spans:
-        """Spans of the first part: of every part, where all are cut alike."""
+        """The spans of the first part. Without a `layout`, all parts have the same spans."""
         return self.cuts[0]
 
     @cached_property
@@ -306,38 +358,39 @@ class Plan:
 
     @cached_property
     def fan_in(self) -> int:
-        """How many part chunks each piece is reduced from."""
+        """The number of part chunks that each piece is reduced from."""
         return len(self.parts) if self.descriptor.kind in JOINED else 1
 
     @cached_property
     def pieces(self) -> int:
-        """How many pieces all results have together (at least one, perhaps of no bytes)."""
+        """The total number of pieces across all results. There is at least one, which may be empty."""
         return len(self.layout.pieces) if self.layout is not None else len(self.spans)
 
     @cached_property
     def root_host(self) -> int:
-        """Host of the root rank, -1 where there is no root."""
+        """The host index of the root rank, or -1 if the operation has no root."""
         root = self.descriptor.root
         return next((i for i, host in enumerate(self.hosts) if root in host.ranks), -1)
 
     @cached_property
     def arriving(self) -> tuple[int, ...]:
-        """Bytes of other machines' part chunks that each machine receives."""
+        """For each machine, the total size in bytes of the part chunks it receives from other machines."""
         totals = [0] * len(self.hosts)
-        foreign = [sum(part.host != host for part in self.parts) for host in range(len(self.hosts))]
+        remote_parts = [sum(part.host != host for part in self.parts) for host in range(len(self.hosts))]
         for piece in range(self.pieces):
             start, stop = self.bounds(piece)
             for host in self.reducers(piece):
-                far = foreign[host]
+                remote_sources = remote_parts[host]
                 if self.fan_in != len(self.parts):
-                    far = int(self.parts[self.sources(piece)[0][0]].host != host)
-                totals[host] += (stop - start) * far
+                    remote_sources = int(self.parts[self.sources(piece)[0][0]].host != host)
+                totals[host] += (stop - start) * remote_sources
         return tuple(totals)
 
     def result_nbytes(self, host: int) -> int:
         return self.layout.room[host] if self.layout is not None else self.descriptor.nbytes
 
     def interval(self, rank: int) -> Interval | None:
+        """Return the location of a rank's result, or None if the rank receives no data."""
         if self.layout is not None:
             return self.layout.intervals.get(rank)
         if self.descriptor.gets(rank, self.size) < 0:
@@ -345,17 +398,18 @@ class Plan:
         return Interval(0, self.descriptor.nbytes, 0, self.pieces)
 
     def piece_of(self, part: int, span: int) -> int:
+        """Return the index of the piece that a part chunk is a source of."""
         return self.layout.number[part][span] if self.layout is not None else span
 
     def bounds(self, piece: int) -> tuple[int, int]:
-        """Where the piece stands in the result of each machine that needs it: byte offsets."""
+        """Return a piece's (start, stop) byte offsets in the result buffer of each machine that needs it."""
         if self.layout is not None:
             row = self.layout.pieces[piece]
             return row.at, row.at + row.nbytes
         return self.spans[piece].start, self.spans[piece].stop
 
     def chunk_bounds(self, role: int, part: int, index: int) -> tuple[int, int]:
-        """Where a chunk stands in its part, or in the result; (0, -1): the plan has no such chunk."""
+        """Return a chunk's (start, stop) offsets in its part or the result, or (0, -1) if it is invalid."""
         if role != Role.PART:
             return self.bounds(index) if 0 <= index < self.pieces else (0, -1)
         if 0 <= part < len(self.cuts) and 0 <= index < len(self.cuts[part]):
@@ -364,7 +418,7 @@ class Plan:
         return 0, -1
 
     def sources(self, piece: int) -> list[tuple[int, int]]:
-        """Part chunks (part, span) in the order in which they are reduced."""
+        """Return the sources of a piece as (part, span) pairs, in reduction order."""
         span = piece
         if self.layout is not None:
             row = self.layout.pieces[piece]
@@ -373,14 +427,16 @@ class Plan:
             span = row.span
         if self.turns:
             first = self.turns[span] - 1
-            world = len(self.parts)
-            return [((first - step) % world, span) for step in range(world)]
+            world_size = len(self.parts)
+            return [((first - step) % world_size, span) for step in range(world_size)]
         return [(part.index, span) for part in self.parts]
 
     def needs(self, host: int) -> bool:
+        """Return whether a machine needs the result. In a reduce or gather, only the root's machine does."""
         return self.descriptor.kind not in (OpKind.REDUCE, OpKind.GATHER) or host == self.root_host
 
     def reducers(self, piece: int) -> tuple[int, ...]:
+        """Return the machines that compute a piece from its sources."""
         if self.layout is not None:
             return self.layout.pieces[piece].hosts
         kind = self.descriptor.kind
@@ -394,35 +450,38 @@ class Plan:
         return tuple(range(len(self.hosts)))
 
     def receivers(self, piece: int) -> tuple[int, ...]:
+        """Return the machines that get a piece from its owner instead of computing it."""
         if self.mode != Mode.SHARD or self.layout is not None:
             return ()
         reducers = self.reducers(piece)
         return tuple(h for h in range(len(self.hosts)) if h not in reducers and self.needs(h))
 
     def sender(self, piece: int) -> int:
+        """Return the machine that sends a reduced piece to its receivers."""
         return self.spans[piece].owner
 
     def part_targets(self, part: int, span: int) -> tuple[int, ...]:
+        """Return the other machines that a part chunk is sent to."""
         origin = self.parts[part].host
         return tuple(h for h in self.reducers(self.piece_of(part, span)) if h != origin)
 
     def due(self, host: int, role: int, part: int, index: int) -> bool:
-        """Whether the machine can have use for a chunk, whoever sends it."""
+        """Return whether a machine needs a chunk according to the plan, regardless of the sender."""
         if role == Role.RESULT:
             return index < self.pieces and host in self.receivers(index)
         known = part < len(self.parts) and index < len(self.cuts[part])
         return known and host in self.reducers(self.piece_of(part, index))
 
 
-def make_hosts(places: dict[int, PeerId]) -> tuple[Machine, ...]:
-    """Group ranks by machine; machines in the order of their lowest rank."""
+def make_hosts(peer_of_rank: dict[int, PeerId]) -> tuple[Machine, ...]:
+    """Group ranks by machine. Machines are ordered by their lowest rank."""
     ranks: dict[PeerId, list[int]] = {}
-    for rank in sorted(places):
-        ranks.setdefault(places[rank], []).append(rank)
-    return tuple(Machine(peer, tuple(mine)) for peer, mine in ranks.items())
+    for rank in sorted(peer_of_rank):
+        ranks.setdefault(peer_of_rank[rank], []).append(rank)
+    return tuple(Machine(peer, tuple(peer_ranks)) for peer, peer_ranks in ranks.items())
 
 
-QUICK_BYTES = 256 << 10  # Operands of a piece that is reduced at once, not by a worker.
+QUICK_BYTES = 256 << 10  # Maximum total operand size for reducing a piece synchronously, without a worker.
 EVERYONE_WAITS = (
     OpKind.ALL_REDUCE,
     OpKind.ALL_GATHER,
@@ -430,11 +489,11 @@ EVERYONE_WAITS = (
     OpKind.REDUCE_SCATTER,
     OpKind.ALL_TO_ALL,
 )
-"""Kinds in which every rank waits for every other, so that nobody can be handed anything earlier."""
+"""Kinds in which every rank waits for every other rank, so no rank can finish early."""
 
 
 class Readers(NamedTuple):
-    """Local ``ranks`` that read the same interval: bytes from ``start`` on, pieces ``first:last``."""
+    """Local ranks that read the same interval: pieces `first_piece:stop_piece`, from byte offset `start`."""
 
     ranks: tuple[int, ...]
     start: int
@@ -443,38 +502,44 @@ class Readers(NamedTuple):
 
 
 class LocalPlan:
-    """A plan as machine ``here`` sees it, worked out once and used by every op with that plan.
+    """The view of a plan from machine `my_host`, computed once and shared by all operations with that plan.
 
-    A training loop repeats a handful of plans; asking the plan anew for every span of every op would cost
-    more than the rest of the op's bookkeeping.
+    A training loop repeats a handful of plans. Querying the plan for every span of every operation would cost
+    more than the rest of the operation's bookkeeping. `Op` copies the counters here as its initial state.
     """
 
-    def __init__(self, plan: Plan, here: int) -> None:
+    def __init__(self, plan: Plan, my_host: int) -> None:
         self.plan = plan
-        self.here = here
+        self.here = my_host
         descriptor = plan.descriptor
-        ranks = plan.hosts[here].ranks
-        mine = [part for part in plan.parts if part.host == here]
-        self.part_of: dict[int, Part] = {rank: part for part in mine for rank in part.ranks}
+        ranks = plan.hosts[my_host].ranks
+        local_parts = [part for part in plan.parts if part.host == my_host]
+        self.part_of: dict[int, Part] = {rank: part for part in local_parts for rank in part.ranks}
         self.gives = {rank: plan.part_nbytes[part.index] for rank, part in self.part_of.items()}
-        self.parts_left = sum(len(plan.cuts[part.index]) for part in mine)  # Chunks to make of local parts.
+        # The number of chunks in the local parts.
+        self.parts_left = sum(len(plan.cuts[part.index]) for part in local_parts)
+        # For each local part and each of its spans, the machines that the chunk is sent to.
         self.targets = {
             part.index: [plan.part_targets(part.index, span) for span in range(len(plan.cuts[part.index]))]
-            for part in mine
-        }  # Local part -> for each span, the machines that it is pushed to.
+            for part in local_parts
+        }
         pieces = range(plan.pieces)
-        self.reduces = [here in plan.reducers(piece) for piece in pieces]
+        self.reduces = [my_host in plan.reducers(piece) for piece in pieces]
         receivers = [plan.receivers(piece) for piece in pieces]
-        self.receives = [here in each for each in receivers]
+        self.receives = [my_host in hosts for hosts in receivers]
+        # For each piece, the machines that this machine sends it to.
         self.hands_out = [
-            each if each and plan.sender(piece) == here else () for piece, each in enumerate(receivers)
-        ]  # For each piece, the machines that this one hands it to.
+            hosts if hosts and plan.sender(piece) == my_host else () for piece, hosts in enumerate(receivers)
+        ]
+        # For each piece, the number of sources that this machine needs in order to reduce it.
         self.missing = [plan.fan_in if reduces else 0 for reduces in self.reduces]
-        self.pieces_left = sum(self.reduces) + sum(self.receives)
-        due = (part for piece in pieces if self.reduces[piece] for part, _ in plan.sources(piece))
-        self.part_left = dict(Counter(due))  # Part -> how many of its chunks are due here.
-        # Parts of which a chunk must have come before a rank may be handed anything: a piece reduced of all
-        # parts shows that all ranks called the same op; one that is gathered or dealt out speaks for one.
+        self.pieces_left = sum(self.reduces) + sum(self.receives)  # Pieces that are reduced or received here.
+        source_parts = (part for piece in pieces if self.reduces[piece] for part, _ in plan.sources(piece))
+        # For each part, the number of its chunks that are needed here.
+        self.part_left = dict(Counter(source_parts))
+        # The number of parts that must each supply a chunk before any output is delivered to a rank. A piece
+        # that is reduced from all parts proves that all ranks called the same operation. A gathered or
+        # scattered piece proves it for only one part.
         self.unheard = 0 if plan.layout is None else len(self.part_left)
         self.reads: dict[int, Interval] = {
             rank: interval for rank in ranks if (interval := plan.interval(rank)) is not None
@@ -482,60 +547,67 @@ class LocalPlan:
         self.largest = max((i.stop - i.start for i in self.reads.values()), default=0)
         root = descriptor.root if descriptor.kind == OpKind.SCATTER else -1
         barrier = descriptor.kind == OpKind.BARRIER
+        # Ranks that do not depend on any other rank: those that only contribute, and the root of a scatter.
         self.alone = frozenset(
             rank for rank in self.part_of if not barrier and (rank not in self.reads or rank == root)
-        )  # Ranks that need nothing from anybody else: those that only give, and a scatter's root.
-        self.readers, self.readers_of = self._readers()  # For every piece which of ``readers`` read it.
-        self.reader = {rank: index for index, each in enumerate(self.readers) for rank in each.ranks}
+        )
+        # `reader_group_of_piece` and `reader_group_of_rank` hold indices into `reader_groups`.
+        self.readers, self.readers_of = self._readers()
+        self.reader = {rank: index for index, group in enumerate(self.readers) for rank in group.ranks}
         self.firsts = [readers.first for readers in self.readers]
         self.none_made = dict.fromkeys(self.targets, 0)
-        self.lone = plan.pieces == 1 and all(len(part.ranks) == 1 for part in mine)
-        """Whether the only piece is reduced from what single ranks gave, or other machines."""
+        self.lone = plan.pieces == 1 and all(len(part.ranks) == 1 for part in local_parts)
+        """Whether there is only one piece, and no local part has to be reduced across ranks first."""
         self.small = (
             len(plan.hosts) == 1
             and descriptor.kind in EVERYONE_WAITS
-            and (most := max((*self.gives.values(), self.largest))) <= INLINE_BYTES
-            and most + len(descriptor.encoded) <= POST_ROOM
-        )  # Whether the ranks of one machine may do the op among themselves, in one go.
+            and (max_bytes := max((*self.gives.values(), self.largest))) <= INLINE_BYTES
+            and max_bytes + len(descriptor.encoded) <= POST_ROOM
+        )
+        """Whether all ranks are on this machine and can run the operation in one step without the peer."""
         start, stop = plan.bounds(0)
         copies = plan.fan_in + len(ranks)
         self.quick = plan.pieces == 1 and not self.hands_out[0] and (stop - start) * copies <= QUICK_BYTES
-        """Whether the op's only piece is reduced at once, and stays here."""
-        most = max(*self.gives.values(), self.largest, 0)
+        """Whether the operation's only piece is reduced synchronously and is not sent to other machines."""
+        max_bytes = max(*self.gives.values(), self.largest, 0)
         self.brief = (
             len(plan.hosts) > 1
             and self.quick
             and self.reduces[0]
             and plan.layout is None
             and descriptor.kind in EVERYONE_WAITS
-            and most <= INLINE_BYTES
-        )  # Whether the op holds so little that it may stay open for a while after nobody needs it.
-        self.sources = plan.sources(0)  # Of the first piece.
+            and max_bytes <= INLINE_BYTES
+        )
+        """Whether the operation holds so little memory that closing it can be deferred."""
+        self.sources = plan.sources(0)
 
     @cached_property
     def in_place(self) -> bool:
-        """Whether the result stands in a local rank's contribution, where nobody needs that any more.
+        """Whether the result is stored in the input buffer of a local rank.
 
-        So it is with one machine, and where owners reduce an all_reduce: each span goes to one owner, who has
-        it when its result comes. On the machine of the root of a broadcast or scatter the result *is* the
-        contribution.
+        Overwriting the input is safe on a single machine. It is also safe in a sharded all_reduce, because
+        each span goes to a single owner, and the owner has received it by the time the result comes back. On
+        the root's machine in a broadcast or scatter, the result *is* the input.
         """
         plan = self.plan
         kind = self.plan.descriptor.kind
         if kind in (OpKind.BROADCAST, OpKind.SCATTER):
             return self.here == plan.root_host
-        owners = plan.mode == Mode.SHARD and kind == OpKind.ALL_REDUCE
-        return owners or (len(plan.hosts) == 1 and kind in REDUCING)
+        sharded_all_reduce = plan.mode == Mode.SHARD and kind == OpKind.ALL_REDUCE
+        return sharded_all_reduce or (len(plan.hosts) == 1 and kind in REDUCING)
 
     @cached_property
     def once(self) -> bool:
-        """Whether a contribution that came from elsewhere is used here only: no third machine asks for it."""
-        owners = self.plan.mode == Mode.SHARD and self.plan.descriptor.kind == OpKind.ALL_REDUCE
-        return owners or len(self.plan.hosts) == 2
+        """Whether received part chunks are needed only here, so that no third machine will request them."""
+        sharded_all_reduce = self.plan.mode == Mode.SHARD and self.plan.descriptor.kind == OpKind.ALL_REDUCE
+        return sharded_all_reduce or len(self.plan.hosts) == 2
 
     @cached_property
     def retained(self) -> int:
-        """Bytes that the op may hold besides contributions and result: received, or reduced for others."""
+        """The bytes that the operation may hold in addition to the local inputs and the result.
+
+        These are received part chunks, and pieces that are reduced only on behalf of other machines.
+        """
         plan = self.plan
         retained = self.plan.arriving[self.here]
         if not plan.needs(self.here) and plan.mode == Mode.SHARD and plan.layout is None:
@@ -543,44 +615,54 @@ class LocalPlan:
         return retained
 
     def _readers(self) -> tuple[tuple[Readers, ...], bytes | list[int]]:
+        """Group the local ranks by the interval that they read.
+
+        Returns the groups, and the index of the group that reads each piece.
+        """
         plan = self.plan
-        same = dict[Interval, list[int]]()
+        ranks_by_interval = dict[Interval, list[int]]()
         if plan.descriptor.kind == OpKind.BARRIER:
             return (Readers(plan.hosts[self.here].ranks, 0, 0, plan.pieces),), bytes(plan.pieces)
         for rank, interval in self.reads.items():
-            same.setdefault(interval, []).append(rank)
-        readers = tuple(Readers(tuple(ranks), at.start, at.first, at.last) for at, ranks in same.items())
-        if len(readers) <= 1:
-            return readers or (Readers((), 0, 0, plan.pieces),), bytes(plan.pieces)
-        readers_of = [0] * plan.pieces
-        for index, each in enumerate(readers):
-            readers_of[each.first : each.last] = [index] * (each.last - each.first)
-        return readers, readers_of
+            ranks_by_interval.setdefault(interval, []).append(rank)
+        groups = tuple(
+            Readers(tuple(ranks), shared.start, shared.first, shared.last)
+            for shared, ranks in ranks_by_interval.items()
+        )
+        if len(groups) <= 1:
+            return groups or (Readers((), 0, 0, plan.pieces),), bytes(plan.pieces)
+        group_of_piece = [0] * plan.pieces
+        for index, group in enumerate(groups):
+            group_of_piece[group.first : group.last] = [index] * (group.last - group.first)
+        return groups, group_of_piece
 
 
-# How much of a tensor each machine should reduce for all: water-filling over the rates of their lines.
-# With N machines and shares f (summing to 1), machine i hands over its contribution to the bytes that others
-# own and the outcome of its own to N-1 others: S * (1 + (N-2) * f_i) bytes out, and as many in. So a share
-# costs time on its owner's line only, and a machine without one moves each byte once each way, which is the
-# least there is. The shares here make the slowest machine as fast as it can be: each takes what its line has
-# left while that one is busy (Bertsekas & Gallager, Data Networks, 6.5: max-min fairness).
+# Shard sizes are chosen by water-filling over the machines' bandwidths.
+#
+# Take a tensor of S bytes and N machines with shares f that sum to 1. Machine i sends its contribution to the
+# shards of the other machines, and sends its own reduced shard to the other N - 1 machines. In total it sends
+# S * (1 + (N - 2) * f_i) bytes and receives the same amount. A share therefore costs time only on its owner's
+# link, and a machine without a share moves each byte once in each direction, which is the lower bound.
+#
+# The shares below minimize the time of the slowest machine. Each machine gets as much as its spare bandwidth
+# allows during that time (max-min fairness; Bertsekas & Gallager, Data Networks, section 6.5).
 
-STEPS = 4096  # Shares are whole numbers of these parts, so that every machine rounds alike.
-PLENTY = 64.0  # A line of which nothing is said counts as this many times the fastest of which something is.
+STEPS = 4096  # Shares are integers that sum to this value, so that every machine rounds identically.
+PLENTY = 64.0  # A link of unknown bandwidth is assumed to be this many times the fastest known link.
 TURN_BYTES = 16 << 10
 TURN_S = 0.01
-"""An owner's turn is worth at least so many bytes, and what the thinnest line takes in so many seconds: a
-chunk costs the peers' loops about half a millisecond together."""
+"""An owner's turn (see `split_spans`) covers at least `MIN_TURN_BYTES`, and at least this many seconds of
+transfer on the slowest link. Each chunk costs the peers' event loops about half a millisecond in total."""
 UNKNOWN_TURN_BYTES = 32 << 10
-"""... or so many, where lines are not known: a chunk is handed on when all of it has come, and on a thin line
-that is shared by ten connections a large one takes seconds."""
+"""The minimum turn size if no bandwidth is known. A chunk is forwarded only after it has fully arrived, and a
+large chunk takes seconds on a slow link that ten connections share."""
 
 
 def turn_bytes(rates: Sequence[float]) -> int | None:
-    """Least worth of an owner's turn along a tensor (``cut``), bytes; None: as much as fits.
+    """Return the minimum size of an owner's turn in `split_spans`, or None to use full-size chunks.
 
-    Turns that are short against the lines keep all of them busy from the start. Two machines keep each other
-    busy as it is, and chunks of full size cost the peers least.
+    Turns that are short relative to the bandwidth keep all links busy from the start. Two machines keep each
+    other's links busy anyway, and full-size chunks have the lowest overhead. `rates` is in bits per second.
     """
     known = [rate for rate in rates if rate > 0]
     if not known:
@@ -589,74 +671,92 @@ def turn_bytes(rates: Sequence[float]) -> int | None:
 
 
 def slowest(rates: Sequence[float], shares: Sequence[float] | None) -> float:
-    """How long the slowest machine is busy where owners have these ``shares`` (None: equal); relative."""
-    lines = _lines(rates)
+    """Return the relative transfer time of the slowest machine for these `shares` (None for equal shares)."""
+    link_rates = _lines(rates)
     count = len(rates)
     total = sum(shares) if shares is not None else count
-    parts = shares if shares is not None else [1.0] * count
-    return max((1 + (count - 2) * part / total) / line for part, line in zip(parts, lines, strict=True))
+    weights = shares if shares is not None else [1.0] * count
+    return max(
+        (1 + (count - 2) * weight / total) / rate for weight, rate in zip(weights, link_rates, strict=True)
+    )
 
 
 def _lines(rates: Sequence[float]) -> list[float]:
-    top = PLENTY * max(rates)
-    return [rate if rate > 0 else top or 1.0 for rate in rates]
+    """Return `rates` with each unknown rate (0) replaced by a rate far above the known ones."""
+    assumed_rate = PLENTY * max(rates)
+    return [rate if rate > 0 else assumed_rate or 1.0 for rate in rates]
 
 
 def owner_shares(rates: Sequence[float]) -> list[int] | None:
-    """Weights of the machines as owners, of ``STEPS`` in all; None: equal. A rate of 0 is not known."""
+    """Return each machine's share of an all_reduce out of `TOTAL_SHARES`, or None for equal shares.
+
+    A rate of 0 means that the bandwidth is unknown.
+    """
     known = [rate for rate in rates if rate > 0]
     if len(rates) < 3 or not known or (min(known) == max(known) and len(known) == len(rates)):
-        return None  # between two machines the same bytes move, whatever the shares
-    lines = _lines(rates)
-    # Up to here the thinnest line is busy with its own contribution anyway.
-    free = [rate / min(lines) - 1.0 for rate in lines]
-    if sum(free) >= len(rates) - 2:
-        shares = free
+        return None  # With two machines, the shares do not affect how many bytes are sent.
+    link_rates = _lines(rates)
+    # The spare capacity of each link during the time that the slowest link needs for its own contribution.
+    spare = [rate / min(link_rates) - 1.0 for rate in link_rates]
+    if sum(spare) >= len(rates) - 2:
+        shares = spare
     else:
-        # All lines are needed: sum of (T * rate - 1) = N - 2 gives the time T that all of them are busy.
-        time = (2 * len(rates) - 2) / sum(lines)
-        shares = [max(time * rate - 1.0, 0.0) for rate in lines]
+        # Every link is needed. Solving sum(T * rate - 1) = N - 2 gives the time T for which all are busy.
+        time = (2 * len(rates) - 2) / sum(link_rates)
+        shares = [max(time * rate - 1.0, 0.0) for rate in link_rates]
     return _whole(shares)
 
 
 def passing_shares(rates: Sequence[float]) -> list[int] | None:
-    """Weights of owners who only pass bytes on (broadcast), or reduce for one machine (reduce); None: equal.
+    """Return each machine's share of a broadcast or reduce, or None for equal shares.
 
-    Such an owner's line carries N-2 copies of its share, or N-1 contributions to it, and nothing else that
-    depends on shares. So these follow the rates, and what is wrong with a measurement is not made larger.
+    An owner forwards N - 2 copies of its shard in a broadcast, and receives N - 1 contributions to it in a
+    reduce. No other traffic on its link depends on the shares. The shares are therefore proportional to the
+    rates, which does not amplify measurement errors.
     """
     if len(rates) < 3 or min(rates) == max(rates):
         return None
-    top = max(rates)
-    return _whole([rate or top for rate in rates])
+    fastest = max(rates)
+    return _whole([rate or fastest for rate in rates])
 
 
 def _whole(shares: Sequence[float]) -> list[int]:
-    """Round to ``STEPS`` parts in all; the largest share takes what rounding left."""
+    """Scale shares to integers that sum to `TOTAL_SHARES`. The largest share absorbs the remainder."""
     total = sum(shares)
-    parts = [int(share / total * STEPS) for share in shares]
-    parts[parts.index(max(parts))] += STEPS - sum(parts)
-    return parts
+    rounded = [int(share / total * STEPS) for share in shares]
+    rounded[rounded.index(max(rounded))] += STEPS - sum(rounded)
+    return rounded
 
 
-RULES = 4  # Number of the rules here: machines must cut alike. Raise it with every change of them.
-ALIGN = 64  # Spans begin at multiples of this many bytes: whole elements of every dtype, whole cache lines.
+RULES = 4  # All machines must make identical plans, so increment this whenever the planning rules change.
+ALIGN = 64  # Spans start at multiples of this size, which aligns them to every dtype and to cache lines.
 TWO_OWNERS_BYTES = 2 << 20
-"""From this size on two machines share the work of an all_reduce. Both ways move the same bytes; owners
-reduce each byte once instead of twice. The results of one half leave while parts of the other come, so that
-costs no time where sending half a tensor takes longer than the way there. The price: the other's death fails
-the op until it has handed out its half."""
-LARGE_CHUNKS = 48  # Chunks of a tensor of that many are twice as large: the pipeline is full anyway.
-TURNS = 24  # Turns of the owners along a tensor, at least, where that leaves each of them worth its while.
+"""The minimum size at which an all_reduce between two machines is sharded.
+
+Both modes send the same number of bytes, but sharding reduces each byte once instead of twice. The results of
+one half are sent while the inputs of the other half arrive, so sharding adds no time if sending half the
+tensor takes longer than the one-way latency. The drawback is that the operation fails if the other machine
+fails before it has sent its half of the result.
+"""
+LARGE_CHUNKS = 48  # Tensors of at least this many chunks fill the pipeline anyway, so their chunks double.
+TURNS = 24  # The target number of turns per owner, provided that each turn reaches the minimum turn size.
 LEAST_TURNS = 8
+"""The minimum number of turns on links of any speed, provided that each turn covers `SHORT_TURN_BYTES`.
+
+The results of one turn are sent while the sources of the next arrive, so k turns take about 1 + 1/k times the
+lower bound.
+"""
 SHORT_TURN_BYTES = 128 << 10
-"""... and so many, however fast the lines, unless an owner's turn would be worth less than so many bytes.
-Results of one turn leave while sources of the next come, so k turns take about 1 + 1/k times the least."""
-LONG_TURN_BYTES = 256 << 10  # More turns than that where each is worth more: lines wait for the last one.
+LONG_TURN_BYTES = 256 << 10
+"""Turns above this size are split beyond `TARGET_TURNS`, because links idle during the last turn."""
 
 
 def resolve_mode(descriptor: Descriptor, hosts: int, mode: Mode, small_bytes: int) -> Mode:
-    """Turn ``auto`` into a mode: one exchange where latency rules or two machines meet, else owners."""
+    """Resolve mode `auto` to `faithful` or `shard`.
+
+    `faithful` needs only one exchange. It is chosen for small tensors, where latency dominates, for gathers
+    and scatters, and for two machines, except for a large all_reduce. Everything else uses `shard`.
+    """
     if mode != Mode.AUTO:
         return mode
     if hosts == 2 and descriptor.kind == OpKind.ALL_REDUCE and descriptor.nbytes >= TWO_OWNERS_BYTES:
@@ -667,64 +767,66 @@ def resolve_mode(descriptor: Descriptor, hosts: int, mode: Mode, small_bytes: in
 
 
 def has_owners(descriptor: Descriptor, hosts: int, mode: Mode, small_bytes: int) -> bool:
-    """Whether machines reduce or pass on shares of the op's bytes, so that its plan follows their lines."""
+    """Return whether the operation is divided among owners, which makes its plan depend on bandwidth."""
     if descriptor.kind in (*GATHERED, *DEALT, OpKind.BARRIER):
         return False
     return resolve_mode(descriptor, hosts, mode, small_bytes) == Mode.SHARD
 
 
 def cut(
-    nbytes: int, owners: list[int], shares: list[float], step: int, turn_bytes: int | None = None
+    nbytes: int, owners: list[int], shares: list[float], max_span_bytes: int, turn_bytes: int | None = None
 ) -> Spans:
-    """Cut ``nbytes`` into spans of at most ``step`` bytes; owner i gets about ``shares[i]`` of them.
+    """Split `nbytes` into spans of at most `max_span_bytes` and assign them to owners by their `shares`.
 
-    Owners take turns along the tensor: spans travel in order, and so every owner gets its sources, and hands
-    out its results, all the time. With one range each, the last one would start when the first has nearly
-    ended. In each turn an owner gets what it is due by then, if that is worth a span (deficit round robin,
-    Shreedhar & Varghese 1995), and at the end all of it. Turns are as short as the largest share needs for
-    chunks of full size, and shorter where an average owner's turn is worth ``turn_bytes`` even so, or where
-    there would be fewer than ``LEAST_TURNS``.
+    Owners take turns along the tensor. Spans are sent in order, so this keeps every owner receiving sources
+    and sending results throughout the operation. With one contiguous range per owner, the last owner would
+    start only when the first had nearly finished.
 
-    Shares need not sum to one; an owner without a share gets nothing (equal shares if nobody has one).
-    There is always at least one span, perhaps of no bytes.
+    In each turn, an owner gets its accumulated deficit if that is large enough for a span, and in the last
+    turn it gets whatever remains (deficit round robin; Shreedhar & Varghese, 1995). There are at least enough
+    turns for the largest share to fit into one full-size chunk per turn. More turns are used if the average
+    turn still covers `turn_bytes`, or to reach `MIN_TURNS`.
+
+    Shares do not have to sum to 1. An owner with a share of 0 gets nothing, unless all shares are 0, in which
+    case they are treated as equal. The result always has at least one span, which may be empty.
     """
-    weighed = [(owner, share) for owner, share in zip(owners, shares, strict=True) if share > 0]
-    weighed = weighed or [(owner, 1.0) for owner in owners]
-    total = sum(share for _, share in weighed)
-    largest = nbytes * max(share for _, share in weighed) / total
-    turns = max(1, ceil(largest / step))
-    if len(weighed) == 1:
-        turns = 1  # nobody to take turns with
+    weighted = [(owner, share) for owner, share in zip(owners, shares, strict=True) if share > 0]
+    weighted = weighted or [(owner, 1.0) for owner in owners]
+    total = sum(share for _, share in weighted)
+    largest = nbytes * max(share for _, share in weighted) / total
+    num_turns = max(1, ceil(largest / max_span_bytes))
+    if len(weighted) == 1:
+        num_turns = 1  # A single owner does not take turns.
     elif turn_bytes is not None:
-        most = max(TURNS, nbytes // (LONG_TURN_BYTES * len(weighed)))
-        fewest = min(LEAST_TURNS, nbytes // (SHORT_TURN_BYTES * len(weighed)))
-        turns = max(turns, fewest, min(most, nbytes // (turn_bytes * len(weighed))))
-    least = nbytes / (2 * turns * len(weighed))
+        max_turns = max(TURNS, nbytes // (LONG_TURN_BYTES * len(weighted)))
+        min_turns = min(LEAST_TURNS, nbytes // (SHORT_TURN_BYTES * len(weighted)))
+        num_turns = max(num_turns, min_turns, min(max_turns, nbytes // (turn_bytes * len(weighted))))
+    min_span_bytes = nbytes / (2 * num_turns * len(weighted))
     spans: list[Span] = []
-    given = [0] * len(weighed)
-    place = 0
-    for turn in range(1, turns + 1):
-        for i, (owner, share) in enumerate(weighed):
-            due = int(nbytes * share * turn / total / turns) // ALIGN * ALIGN - given[i]
-            if turn == turns:
-                due = min(due, nbytes - place) if i + 1 < len(weighed) else nbytes - place
-            elif due < least:
+    assigned = [0] * len(weighted)
+    offset = 0
+    for turn in range(1, num_turns + 1):
+        for i, (owner, share) in enumerate(weighted):
+            deficit = int(nbytes * share * turn / total / num_turns) // ALIGN * ALIGN - assigned[i]
+            if turn == num_turns:
+                deficit = min(deficit, nbytes - offset) if i + 1 < len(weighted) else nbytes - offset
+            elif deficit < min_span_bytes:
                 continue
-            cut_run(spans, place, place + due, owner, step)
-            given[i] += due
-            place += due
-    return tuple(spans) or (Span(0, 0, 0, weighed[0][0]),)
+            cut_run(spans, offset, offset + deficit, owner, max_span_bytes)
+            assigned[i] += deficit
+            offset += deficit
+    return tuple(spans) or (Span(0, 0, 0, weighted[0][0]),)
 
 
 def make_parts(descriptor: Descriptor, hosts: Sequence[Machine], order: Order) -> tuple[Part, ...]:
-    """The units of contribution, in the order in which they are reduced (or stand in the result)."""
-    where = {rank: index for index, host in enumerate(hosts) for rank in host.ranks}
+    """Return the parts of an operation, in the order in which they are reduced or concatenated."""
+    host_of = {rank: index for index, host in enumerate(hosts) for rank in host.ranks}
     if descriptor.kind in (OpKind.BROADCAST, OpKind.SCATTER):
-        return (Part(0, where[descriptor.root], (descriptor.root,)),)
+        return (Part(0, host_of[descriptor.root], (descriptor.root,)),)
     if descriptor.kind in JOINED and order == Order.MACHINE and len(hosts) > 1:
         return tuple(Part(i, i, host.ranks) for i, host in enumerate(hosts))
-    # One machine: one level of reducing in rank order, which is what ``machine`` means there too.
-    return tuple(Part(rank, where[rank], (rank,)) for rank in sorted(where))
+    # On a single machine, order `machine` also means one reduction in rank order.
+    return tuple(Part(rank, host_of[rank], (rank,)) for rank in sorted(host_of))
 
 
 def make_plan(
@@ -738,43 +840,60 @@ def make_plan(
     shares: Sequence[float] | None = None,
     turn_bytes: int | None = None,
 ) -> Plan:
-    """Plan one op; ``Mismatch`` where this group cannot run it. ``shares``: of each host as an owner."""
+    """Build the plan for one operation.
+
+    `shares` gives the relative shard size of each machine, or is None for equal shards.
+
+    Raises:
+        Mismatch: If this group cannot run the operation, for example because the root is not a member.
+    """
     ranks = [rank for host in hosts for rank in host.ranks]
-    misfit = descriptor.misfit(ranks)
-    if misfit:
-        raise Mismatch(f"{descriptor.describe()}: {misfit}")
+    problem = descriptor.misfit(ranks)
+    if problem:
+        raise Mismatch(f"{descriptor.describe()}: {problem}")
     mode = resolve_mode(descriptor, len(hosts), mode, small_bytes)
     parts = make_parts(descriptor, hosts, order)
     largest = max(descriptor.gives(part.ranks[0], len(ranks)) for part in parts)
     if largest >= LARGE_CHUNKS * chunk_bytes:
         chunk_bytes = min(2 * chunk_bytes, CHUNK_BYTES)
-    step = max(ALIGN, chunk_bytes // ALIGN * ALIGN)
-    runs = rings(descriptor, len(ranks)) if order == Order.GLOO else ()
+    max_span_bytes = max(ALIGN, chunk_bytes // ALIGN * ALIGN)
+    ranges = rings(descriptor, len(ranks)) if order == Order.GLOO else ()
     layout = None
     if descriptor.kind in GATHERED:
-        cuts, layout = gathered(descriptor, hosts, parts, step)
+        part_spans, layout = gathered(descriptor, hosts, parts, max_span_bytes)
     elif descriptor.kind in DEALT:
-        cuts, layout = dealt(descriptor, hosts, parts, step, [run.start for run in runs])
+        part_spans, layout = dealt(
+            descriptor, hosts, parts, max_span_bytes, [ring_range.start for ring_range in ranges]
+        )
     else:
         owners, weights = _owners(descriptor, hosts, mode, shares)
-        if runs:
-            spans = cut_rings(runs, owners, weights, step)
+        if ranges:
+            spans = cut_rings(ranges, owners, weights, max_span_bytes)
         else:
-            spans = cut(descriptor.nbytes, owners, weights, step, turn_bytes)
-        cuts = (spans,) * len(parts)
-    return Plan(descriptor, hosts, mode, order, parts, cuts, layout, turns(cuts[0], runs) if runs else ())
+            spans = cut(descriptor.nbytes, owners, weights, max_span_bytes, turn_bytes)
+        part_spans = (spans,) * len(parts)
+    return Plan(
+        descriptor,
+        hosts,
+        mode,
+        order,
+        parts,
+        part_spans,
+        layout,
+        turns(part_spans[0], ranges) if ranges else (),
+    )
 
 
 def _owners(
     descriptor: Descriptor, hosts: Sequence[Machine], mode: Mode, shares: Sequence[float] | None
 ) -> tuple[list[int], list[float]]:
-    """Machines that reduce for others, and how much of the result each."""
+    """Return the host indices of the owners and the relative size of each owner's shard."""
     if descriptor.kind == OpKind.BARRIER:
         return [0], [1.0]
     root = next((i for i, host in enumerate(hosts) if descriptor.root in host.ranks), 0)
     if mode == Mode.FAITHFUL:
-        return [root], [1.0]  # nobody reduces for others, so owners would only add cuts
+        return [root], [1.0]  # Nothing is sharded, so more owners would only add span boundaries.
     weights = list(shares) if shares is not None else [1.0] * len(hosts)
     if descriptor.kind == OpKind.BROADCAST and len(hosts) > 1:
-        weights[root] = 0.0  # the source sends each byte once; the others pass it on
+        weights[root] = 0.0  # The source sends each byte once, and the other machines forward it.
     return list(range(len(hosts))), weights

@@ -1,4 +1,4 @@
-"""Sizes and times that a driver may choose for the core, with their reasons; and its counters."""
+"""The size limits and timeouts that a driver can configure for the core, and the core's counters."""
 
 from __future__ import annotations
 
@@ -6,37 +6,59 @@ from dataclasses import dataclass, field, fields
 
 from frogzmq.errors import ConfigError
 
-MAX_BLAMED = 4096
+MAX_BLAMED = 4096  # Maximum number of entries in `Counters.rejected_by_peer`.
 
 
 @dataclass(frozen=True, slots=True)
 class CoreSettings:
-    """Immutable settings of one peer's core; ``ConfigError`` for values that cannot work together."""
+    """Immutable settings of one peer's core.
 
-    chunk_bytes: int = 1 << 20  # Largest chunk. Larger: fewer headers; smaller: finer pipelining.
-    small_bytes: int = 64 << 10  # ``auto``: one direct exchange up to this size, which saves a round trip.
-    window: int = 64  # Ops in flight per group; bounds every per-op table.
-    credit_bytes: int = 32 << 20  # On the way to one peer. Rate * RTT: 32 MiB fill 1 Gbit/s at 250 ms.
-    repair_after_s: float = 0.5  # A chunk that is due and has not moved for this long is asked for.
-    ping_interval_s: float = 1.0  # One small message each way per attached peer and interval.
-    slow_after_s: float = 3.0  # Silence after which a peer is shown as slow; nothing fails.
+    Raises:
+        ConfigError: If a value is not positive, or if two values are inconsistent.
+    """
+
+    chunk_bytes: int = 1 << 20
+    """Chunk size limit, doubled for large tensors. Larger chunks need fewer headers but pipeline less."""
+    small_bytes: int = 64 << 10
+    """Up to this tensor size, mode `auto` uses a single direct exchange, which saves a round trip."""
+    window: int = 64
+    """Maximum number of operations in flight per group. This bounds every per-operation table."""
+    credit_bytes: int = 32 << 20
+    """Maximum bytes in flight to one peer. 32 MiB is the bandwidth-delay product of 1 Gbit/s at 250 ms."""
+    repair_after_s: float = 0.5
+    """A missing chunk is requested again after this long without progress."""
+    ping_interval_s: float = 1.0
+    """Each attached peer exchanges one small message in each direction per interval."""
+    slow_after_s: float = 3.0
+    """A peer that is silent for this long is shown as slow. Nothing fails because of it."""
     silent_dead_after_s: float = 15.0
-    """Silence after which a peer is dead and its ops fail: price of surviving an outage of 10 s, as the last
-    word may be a second old then, and the next connection a second and five round trips late."""
-    lost_after_s: float = 2.5  # A closed connection must be back within this time, or its peer is dead.
-    probe_timeout_s: float = 1.5  # For the holder of an identity to answer a newcomer's claim.
-    hello_timeout_s: float = 2.0  # Dial to Welcome at one address (4 round trips); grows with every round.
-    reach_timeout_s: float = 20.0  # All addresses together, before a peer counts as unreachable.
-    redial_min_s: float = 1.0  # First pause before dialling a lost or configured peer again; doubles.
-    redial_max_s: float = 30.0  # Longest pause. 50 dead peers cost 2 dials a second.
-    redial_for_s: float = 600.0  # How long a peer that no configuration names is dialled after it was lost.
-    max_peers: int = 4096  # Kept at once; beyond, the oldest dead one makes room, or a newcomer is refused.
+    """A peer that is silent for this long is declared failed, and its operations fail.
+
+    The default survives an outage of 10 s. The last message may already be a second old when the outage
+    starts, and reconnecting can take another second plus five round trips.
+    """
+    lost_after_s: float = 2.5
+    """A peer whose connection closed is declared failed unless it reconnects within this time."""
+    probe_timeout_s: float = 1.5
+    """How long the current holder of an identity has to respond when another instance claims it."""
+    hello_timeout_s: float = 2.0
+    """Time from dialing one address to its `Welcome` (4 round trips). Grows with each round of attempts."""
+    reach_timeout_s: float = 20.0
+    """Total time for trying all addresses of a peer before it is declared unreachable."""
+    redial_min_s: float = 1.0
+    """Initial delay before redialing a lost or configured peer. Doubles with each attempt."""
+    redial_max_s: float = 30.0
+    """Maximum redial delay. With the default, 50 failed peers cost about 2 dials per second."""
+    redial_for_s: float = 600.0
+    """How long to keep redialing a lost peer that is not named in the configuration."""
+    max_peers: int = 4096
+    """Capacity of the peer table. When full, it evicts the oldest failed peer or else refuses the new one."""
 
     def __post_init__(self) -> None:
-        for each in fields(self):
-            if getattr(self, each.name) <= 0:
-                raise ConfigError(f"{each.name} = {getattr(self, each.name)!r}: must be above zero")
-        pairs = (
+        for setting in fields(self):
+            if getattr(self, setting.name) <= 0:
+                raise ConfigError(f"{setting.name} must be positive, but is {getattr(self, setting.name)!r}.")
+        ordered_pairs = (
             ("ping_interval_s", "slow_after_s"),
             ("slow_after_s", "silent_dead_after_s"),
             ("probe_timeout_s", "hello_timeout_s"),
@@ -44,34 +66,39 @@ class CoreSettings:
             ("redial_min_s", "redial_max_s"),
             ("chunk_bytes", "credit_bytes"),
         )
-        for small, large in pairs:
-            if getattr(self, small) > getattr(self, large):
-                values = f"{small} = {getattr(self, small)!r} is above {large} = {getattr(self, large)!r}"
-                raise ConfigError(values)
+        for lower, upper in ordered_pairs:
+            if getattr(self, lower) > getattr(self, upper):
+                message = (
+                    f"{lower} = {getattr(self, lower)!r} must not exceed {upper} = {getattr(self, upper)!r}."
+                )
+                raise ConfigError(message)
 
 
 @dataclass(slots=True)
 class Counters:
-    """Plain counters of one peer; only the border turns them into metrics."""
+    """Counters of one peer, kept as plain integers and converted to metrics outside the core.
+
+    The field names are keys in status snapshots, so they must not change.
+    """
 
     chunks_sent: int = 0
     chunk_bytes_sent: int = 0
-    bytes_saved: int = 0  # ... of which did not have to leave, because chunks were packed.
+    bytes_saved: int = 0  # The portion of `chunk_bytes_sent` that compression saved.
     chunks_received: int = 0
     chunk_bytes_received: int = 0
-    duplicates: int = 0
-    rejected_chunks: int = 0
-    repairs_asked: int = 0
-    repairs_answered: int = 0
-    drops: int = 0
+    duplicates: int = 0  # Chunks that were already present or not expected.
+    rejected_chunks: int = 0  # Chunks that did not match their digest.
+    repairs_asked: int = 0  # Chunks that this peer requested again.
+    repairs_answered: int = 0  # Chunks that this peer retransmitted on request.
+    drops: int = 0  # Messages and chunks that were discarded, for example because a queue was full.
     ops_done: int = 0
     ops_failed: int = 0
-    internal_errors: int = 0  # Bugs of ours that were met; each ended only what it had to do with.
-    rejected_frames: int = 0
-    strangers: int = 0
+    internal_errors: int = 0  # Bugs in frogzmq. Each one terminated only the affected group, job or process.
+    rejected_frames: int = 0  # Frames that violated the protocol.
+    strangers: int = 0  # Rejected connections and messages from unknown peers or processes.
     rejected_by_peer: dict[str, int] = field(default_factory=dict)
 
     def blame(self, peer: str) -> None:
-        """Count what was wrong against who sent it."""
+        """Count a rejected chunk or frame against the peer that sent it."""
         if peer in self.rejected_by_peer or len(self.rejected_by_peer) < MAX_BLAMED:
             self.rejected_by_peer[peer] = self.rejected_by_peer.get(peer, 0) + 1
