@@ -65,10 +65,8 @@ def _sizes(local_size: int, local_name: str, remote_size: int | str, remote_name
 
 def _options(local_config: str, local_name: str, remote_config: str, remote_name: str) -> str:
     """Describe the difference between two results of `shared_config`."""
-    (local_options, local_params), (remote_options, remote_params) = (
-        _parsed(local_config),
-        _parsed(remote_config),
-    )
+    local_options, local_params = _parsed(local_config)
+    remote_options, remote_params = _parsed(remote_config)
     differing = [
         name
         for name in local_options

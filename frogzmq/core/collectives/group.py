@@ -202,7 +202,8 @@ class Group(GroupState):
         op.hold = len(self.ops) > LEAD * self.settings.window
         op.post(rank, event.ready, now, out, event.digest)
         if op.early_tags:
-            early_tags, op.early_tags = op.early_tags, {}
+            early_tags = op.early_tags
+            op.early_tags = {}
             for host, tag in early_tags.items():
                 if tag != op.tag:
                     self._disagree(op, host, out)
@@ -291,7 +292,8 @@ class Group(GroupState):
 
     def _resume(self, now: float, out: list[Effect]) -> None:
         """Replay the deferred events. Those that still have to wait are deferred again."""
-        waiting, self.waiting = self.waiting, []
+        waiting = self.waiting
+        self.waiting = []
         for event in waiting:
             if isinstance(event, RankPosted):
                 self.posted(event, now, out)
@@ -974,7 +976,8 @@ class Group(GroupState):
         text = f"{self.machine(host)} is gone: {reason}"  # `on_failed` matches this prefix on other peers.
         ranks = self.hosts[host].ranks
         if self.done_there[host] < PAST_ALL:
-            self.given_up[host], self.done_there[host] = self.done_there[host], PAST_ALL
+            self.given_up[host] = self.done_there[host]
+            self.done_there[host] = PAST_ALL
             failed_seq = self._owed(host, text, now)
             if failed_seq or any(rank not in self.gone for rank in ranks):
                 self.fail(failed_seq or self.next_op, "RankLost", text, now, out)

@@ -147,7 +147,8 @@ class Op:
         self.part_left = local_plan.part_left.copy()
         out.append(OpenOp(self.gid, self.seq, local_plan, self.tag))
         if self.early:
-            early, self.early = self.early, {}
+            early = self.early
+            self.early = {}
             for header, arrived_at in early.values():
                 if self.wanted(header):  # The chunk could not be validated without the plan.
                     self.arrived(header, arrived_at, out)
@@ -161,7 +162,8 @@ class Op:
         `digest` is the digest of the rank's whole input, if it is known.
         """
         self.posted[rank] = now - self.opened_at
-        self.ready[rank], self.delivered[rank] = 0, -1
+        self.ready[rank] = 0
+        self.delivered[rank] = -1
         self.more(rank, ready, now, out, digest)
         self._deliver(rank, out)
 

@@ -58,7 +58,8 @@ class Stragglers:
             self._catch_up()
 
     def _catch_up(self) -> None:
-        batch, self._late = self._late, []
+        batch = self._late
+        self._late = []
         for op in batch:
             self._look(op)
 
