@@ -1,11 +1,15 @@
-"""Bytes on the wire and back: what is said, how it is framed, and how large it may be.
+"""The wire protocol: message types, their encoding, and their size limits.
 
-``limits``    every bound on what another process may send
-``messages``  what peers say to each other, as models; the protocol's version
-``frames``    peer <-> peer: ZeroMQ frames to messages and chunks, and back
-``local``     rank <-> peer: datagrams of the machine-local socket to values, and back
+``limits``     upper bounds on everything that another process may send
+``messages``   models of the messages between peers, and the protocol version
+``frames``     encoding of messages and chunks as ZeroMQ frames, between peers
+``local``      encoding of the datagrams between a rank and its machine's peer
+``published``  the events that a peer publishes to subscribers
+``reports``    the monitoring reports that machines exchange
+``team``       the data that members of a team exchange and store in checkpoints
 
-Pure functions: nothing here has a socket, a clock or a thread. Whatever bytes come in, the decoders
-return a valid value or raise ``WireError``; they look at sizes before they parse, and no number that a
-remote sent sizes an allocation. ``WIRE.md`` is generated from this package by ``tools/wiredoc.py``.
+The package consists of pure functions and uses no sockets, clocks or threads. For any input, a decoder either
+returns a valid value or raises ``WireError``. Decoders check sizes before parsing and never allocate memory
+based on an unchecked number from the sender. ``tools/wiredoc.py`` generates ``docs/reference/protocol.md``
+from this package.
 """

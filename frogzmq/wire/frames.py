@@ -1,9 +1,11 @@
-"""Peer <-> peer: ZeroMQ frames to messages and chunks, and back.
+"""Encoding of peer-to-peer messages and chunks as ZeroMQ frames.
 
-Frame 1 begins with a head of four bytes that no version changes: ``FZ``, protocol version, kind. A control
-message is one frame: head and compact JSON. A chunk is two: head and a fixed little-endian header
-(``CHUNK_LAYOUT``), then the payload, as it is or packed. A small one may be one frame with both. The digest
-of a chunk is not checked here: whoever takes the payload does that (``digests``).
+Frame 1 starts with a four-byte prefix that is the same in every protocol version: ``FZ``, the version and the
+kind. A control message is one frame, which holds the prefix and compact JSON. A chunk is two frames: a fixed
+little-endian header (``CHUNK_LAYOUT``) and the payload, which may be compressed. A small chunk may combine
+both in one frame.
+
+This module does not verify a chunk's digest. The consumer of the payload does that (see ``frogzmq.digests``).
 """
 
 from __future__ import annotations
@@ -42,76 +44,86 @@ CHUNK_LAYOUT: tuple[tuple[str, str], ...] = (
     ("descriptor", "8s"),
     ("digest", "32s"),
 )
-"""Field names and ``struct`` codes of a chunk's first frame. ``width``: 0 where the payload is the chunk as
-it is; else the payload is packed (``pack``), and these are the bytes of one number."""
+"""Field names and ``struct`` codes of a chunk's first frame.
+
+``width`` is 0 if the payload is uncompressed. Otherwise it is the element size in bytes that was passed to
+``compress_floats``.
+"""
 _CHUNK = struct.Struct("<" + "".join(code for _, code in CHUNK_LAYOUT))
 CHUNK_HEADER_BYTES = _CHUNK.size
 _WIDTH_AT = struct.calcsize("<2sBB16sQB")
-CHUNK_NAME = slice(4, struct.calcsize("<2sBB16sQBBHI"))  #: Which one of all chunks it is.
+CHUNK_NAME = slice(4, struct.calcsize("<2sBB16sQBBHI"))  #: The header bytes that identify a chunk.
 
 _HEADS: dict[int, bytes] = {cls.KIND: MAGIC + bytes((PROTOCOL, cls.KIND)) for cls in CONTROL}
-CHUNK_HEAD = MAGIC + bytes((PROTOCOL, CHUNK_KIND))  #: What frame 1 of every chunk begins with.
+CHUNK_HEAD = MAGIC + bytes((PROTOCOL, CHUNK_KIND))  #: The prefix of every chunk's first frame.
 _MODELS: dict[int, type[BaseModel]] = {cls.KIND: cls for cls in CONTROL}
 _ROLES = (Role.PART, Role.RESULT, Role.MESSAGE)
 _SEQ_END = 1 << 63
-_new = tuple.__new__  # the named tuples' own constructor costs as much as the rest of the decoder
+_new = tuple.__new__  #: Bypasses the named tuple constructor, which costs as much as the rest of the decoder.
 
 
 class ChunkFrame(NamedTuple):
-    """A chunk as it came in: ``payload`` is ``header.size`` bytes, not yet checked against the digest."""
+    """A received chunk. ``payload`` has ``header.size`` bytes and is not yet verified against the digest."""
 
     header: ChunkHeader
     payload: Buffer
 
 
 def encode(message: Message) -> bytes:
+    """Encode a control message as one frame."""
     frame = _HEADS[message.KIND] + message.__pydantic_serializer__.to_json(message)
-    assert len(frame) <= limits.CONTROL_BYTES, f"{type(message).__name__} of {len(frame)} bytes"
+    assert len(frame) <= limits.CONTROL_BYTES, f"{type(message).__name__} is too large ({len(frame)} bytes)."
     return frame
 
 
 def encode_chunk(header: ChunkHeader, width: int = 0) -> bytes:
-    """Return a chunk's header; its payload follows: ``header.size`` bytes, or packed numbers of ``width``."""
+    """Encode a chunk's header. ``width`` is the element size of a compressed payload, otherwise 0."""
     gid, seq, role, part, index, size, digest, descriptor, done = header
-    assert (len(gid), len(descriptor), len(digest)) == (16, 8, 32), "ids of a chunk have fixed lengths"
-    assert size <= limits.CHUNK_BYTES, f"chunk of {size} bytes"
+    assert (len(gid), len(descriptor), len(digest)) == (16, 8, 32), "A chunk's IDs have fixed lengths."
+    assert size <= limits.CHUNK_BYTES, f"A chunk of {size} bytes is too large."
     return _CHUNK.pack(
         MAGIC, PROTOCOL, CHUNK_KIND, gid, seq, role, width, part, index, size, done, descriptor, digest
     )
 
 
 def encode_whole(header: ChunkHeader, payload: Buffer) -> bytes:
-    assert header.size <= limits.WHOLE_BYTES, f"chunk of {header.size} bytes in one frame"
+    """Encode a small chunk's header and payload as one frame."""
+    assert header.size <= limits.WHOLE_BYTES, f"A chunk of {header.size} bytes does not fit in one frame."
     return b"".join((encode_chunk(header), payload))
 
 
 def is_packed(head: Buffer) -> bool:
-    """Whether frame 1 of a chunk says that its payload is packed; for any bytes."""
+    """Whether a chunk's first frame marks the payload as compressed. Accepts arbitrary bytes."""
     return bool(len(head) > _WIDTH_AT and head[_WIDTH_AT])
 
 
 def decode(frames: Sequence[Buffer]) -> Message | ChunkFrame:
-    """``VersionMismatch`` where the head has another protocol version, ``WireError`` for other garbage."""
+    """Decode the frames of a control message or a chunk.
+
+    Raises:
+        VersionMismatch: The prefix has a different protocol version.
+        WireError: The frames are invalid in any other way.
+    """
     count = len(frames)
     if not 1 <= count <= limits.FRAMES:
-        raise WireError(f"message of {count} frames, allowed are 1 to {limits.FRAMES}")
+        raise WireError(f"The message has {count} frames; expected 1 to {limits.FRAMES}.")
     head = bytes(frames[0][: limits.HEAD_BYTES])
     if head == CHUNK_HEAD:
         return _decode_chunk(frames)
     if len(head) < limits.HEAD_BYTES or not head.startswith(MAGIC):
-        raise WireError(f"frame does not begin with {MAGIC!r}: not a frogzmq message")
+        raise WireError(f"The frame does not start with {MAGIC!r}, so it is not a frogzmq message.")
     version = head[2]
     kind = head[3]
     if version != PROTOCOL:
         raise VersionMismatch(PROTOCOL, version)
     model = _MODELS.get(kind)
     if model is None:
-        raise WireError(f"unknown message kind {kind}")
+        raise WireError(f"The message has unknown kind {kind}.")
     if count != 1:
-        raise WireError(f"{model.__name__} in {count} frames, expected 1")
+        raise WireError(f"{model.__name__} has {count} frames; expected 1.")
     size = len(frames[0])
     if size > limits.CONTROL_BYTES:
-        raise WireError(f"{model.__name__} of {size} bytes, limit {limits.CONTROL_BYTES}")
+        raise WireError(f"{model.__name__} has {size} bytes; the limit is {limits.CONTROL_BYTES}.")
     return cast(Message, parse_json(model, bytes(frames[0][limits.HEAD_BYTES :])))
 
 
@@ -120,20 +132,24 @@ def _decode_chunk(frames: Sequence[Buffer]) -> ChunkFrame:
     if len(frames) == 2:
         payload = frames[1]
         if len(head) != CHUNK_HEADER_BYTES:
-            raise WireError(f"chunk header of {len(head)} bytes, expected {CHUNK_HEADER_BYTES}")
+            raise WireError(f"The chunk header has {len(head)} bytes; expected {CHUNK_HEADER_BYTES}.")
     else:
         payload = memoryview(head)[CHUNK_HEADER_BYTES:]
         if not CHUNK_HEADER_BYTES <= len(head) <= CHUNK_HEADER_BYTES + limits.WHOLE_BYTES:
-            raise WireError(f"chunk in one frame of {len(head)} bytes, limit {limits.WHOLE_BYTES} of payload")
+            raise WireError(
+                f"A single-frame chunk has {len(head)} bytes; expected a header and at most "
+                f"{limits.WHOLE_BYTES} bytes of payload."
+            )
     (_, _, _, gid, seq, role, width, part, index, size, done, descriptor, digest) = _CHUNK.unpack_from(head)
     if size > limits.CHUNK_BYTES or (len(payload) >= size if width else len(payload) != size):
         raise WireError(
-            f"chunk says {size} bytes and has {len(payload)}; both must agree, limit {limits.CHUNK_BYTES}"
+            f"The chunk header declares {size} bytes and the payload has {len(payload)}. "
+            f"The sizes must be consistent and at most {limits.CHUNK_BYTES}."
         )
     if role > 2:
-        raise WireError(f"chunk with role {role}, which is 0 to 2")
+        raise WireError(f"The chunk has role {role}; expected 0 to 2.")
     if seq >= _SEQ_END or done >= _SEQ_END:
-        raise WireError(f"chunk with op number {max(seq, done)}, which is beyond 63 bits")
+        raise WireError(f"The chunk has operation number {max(seq, done)}, which does not fit in 63 bits.")
     if width:
         payload = memoryview(unpack(payload, width, size))
     fields = (gid, seq, _ROLES[role], part, index, size, digest, descriptor, done)
@@ -141,60 +157,61 @@ def _decode_chunk(frames: Sequence[Buffer]) -> ChunkFrame:
 
 
 def parse_json(model: type[BaseModel], body: bytes) -> BaseModel:
-    """Validate JSON against ``model``; ``WireError`` names the model and the first field that is wrong."""
+    """Validate JSON against ``model``. The ``WireError`` names the model and the first invalid field."""
     try:
         return model.__pydantic_validator__.validate_json(body)  # type: ignore[no-any-return]
     except ValidationError as error:
         raise WireError(_explain(model.__name__, error)) from None
 
 
-def _explain(what: str, error: ValidationError) -> str:
+def _explain(model_name: str, error: ValidationError) -> str:
     count = error.error_count()
-    if count > 64:  # a sender of garbage does not get us to format all of it
-        return f"{what} has {count} wrong fields"
+    if count > 64:  # do not let a sender of garbage make this process format every error
+        return f"{model_name} has {count} invalid fields."
     first = error.errors(include_url=False, include_context=False, include_input=False)[0]
-    where = ".".join(str(part) for part in first["loc"])
-    return limits.clip(f"{what} is malformed at {where or 'the top'}: {first['msg']}", 300)
+    location = ".".join(str(part) for part in first["loc"])
+    return limits.clip(f"{model_name} is malformed at {location or 'the top level'}: {first['msg']}", 300)
 
 
-# ----------------------------------------------------- how messages between ranks are named
-# A chunk's header has no fields for two ranks, a tag and a dtype; they ride in ``seq``, ``part`` and
-# ``descriptor``. Numbers above ``MESSAGE_SEQ`` never meet those of collectives.
+# ---------------------------------------- addressing of point-to-point messages
+# The chunk header has no dedicated fields for the two ranks, the tag and the dtype, so they are encoded in
+# ``seq``, ``part`` and ``descriptor``. Values of ``seq`` above ``MESSAGE_SEQ`` never collide with those of
+# collectives.
 MESSAGE_SEQ = 1 << 62
 _SHIFT = MESSAGE_NUMBER.bit_length() - 1
 _ADDRESS = struct.Struct("<I4s")
 
 
 def message_seq(rank: int, number: int) -> int:
-    """``seq`` of message ``number`` to ``rank``; also how a rank's receive is named when it asks why."""
+    """Return the ``seq`` of message ``number`` to ``rank``. It also identifies a receive in ``Explain``."""
     return MESSAGE_SEQ | rank << _SHIFT | number
 
 
 def split_seq(seq: int) -> tuple[int, int]:
-    """Rank and number in a ``seq`` that ``message_seq`` made."""
+    """Return the ``(rank, number)`` that ``message_seq`` encoded."""
     return (seq & (MESSAGE_SEQ - 1)) >> _SHIFT, seq & (MESSAGE_NUMBER - 1)
 
 
 @lru_cache(maxsize=256)
 def mark_of(dtype: str) -> bytes:
-    """Four bytes that stand for a dtype's name."""
+    """Return a four-byte hash of a dtype's name."""
     return blake3(dtype.encode()).digest(4)
 
 
 @lru_cache(maxsize=4096)
 def address(tag: int, dtype: str) -> bytes:
-    """The eight bytes of ``ChunkHeader.descriptor``."""
+    """Return the eight bytes of ``ChunkHeader.descriptor`` for a point-to-point message."""
     return _ADDRESS.pack(tag, mark_of(dtype))
 
 
 @lru_cache(maxsize=4096)
 def read_address(raw: bytes) -> tuple[int, str]:
-    """Tag and dtype; a mark that this release does not know stands for itself."""
-    tag, mark = _ADDRESS.unpack(raw)
-    return tag, next((name for name in DTYPES if mark_of(name) == mark), f"dtype #{mark.hex()}")
+    """Return ``(tag, dtype name)``. A dtype that this release does not know is named by its hash."""
+    tag, name_hash = _ADDRESS.unpack(raw)
+    return tag, next((name for name in DTYPES if mark_of(name) == name_hash), f"dtype #{name_hash.hex()}")
 
 
-# ------------------------------------------- chunks that travel beside the encrypted connection
+# ------------------------------------------------- chunks sent to the bulk port
 ANNOUNCE_KIND = 34
 SEALED_KIND = 35
 NAME_BYTES = 16
@@ -202,121 +219,149 @@ KEY_BYTES = 32
 
 
 class ChunkAnnouncement(NamedTuple):
-    """A chunk that is to come by the other port: how its frame 1 looks there, and what it is."""
+    """A decoded announcement of a chunk that arrives on the bulk port."""
 
-    name: bytes  #: Frame 1 on that port.
-    head: bytes  #: Frame 1 of the chunk.
-    key: bytes = b""  #: What opens the payload; empty: it travels in the clear.
+    name: bytes  #: Frame 1 as it appears on the bulk port; it matches the payload to this announcement.
+    head: bytes  #: The chunk's header.
+    key: bytes = b""  #: Key that decrypts the payload; empty if the payload is plaintext.
 
 
 def announce(head: bytes) -> bytes:
-    """Announce a chunk that travels to the receiver's ``bulk_port`` in the clear.
+    """Announce a chunk that is sent to the receiver's ``bulk_port`` in plaintext.
 
-    One frame on the encrypted connection: frame 1 of the chunk with this kind in place of the chunk's. That
-    port takes chunks and nothing else, and uses one only if a frame 1 was announced that is the same byte for
-    byte. Either may come first. The port is a PULL with ZeroMQ's PLAIN mechanism (RFC 24), which hides
-    nothing: the user name is the peer that the caller expects there, the password ``-``.
+    The announcement is one frame on the encrypted connection: the chunk's frame 1, with its kind replaced by
+    this one. The bulk port accepts only chunks, and uses a chunk only if its frame 1 matches an announcement
+    byte for byte. The chunk and its announcement may arrive in either order.
+
+    The bulk port is a PULL socket with ZeroMQ's PLAIN mechanism (RFC 24), which does not encrypt. The user
+    name is the ID of the peer that the sender expects to reach, and the password is ``-``.
     """
     return head[:3] + bytes((ANNOUNCE_KIND,)) + head[4:]
 
 
 def announce_sealed(name: bytes, key: bytes, head: bytes) -> bytes:
-    """Announce a chunk that travels there sealed: what it is, and what opens it.
+    """Announce a chunk that is sent to the receiver's ``bulk_port`` encrypted, and deliver its key.
 
-    One frame on the encrypted connection: this kind, then ``name`` (16 bytes) and ``key`` (32 bytes), both
-    random and used once, then the rest of the chunk's frame 1. What comes to the ``bulk_port`` is ``name`` in
-    frame 1, and in frame 2 the payload under AES-256-GCM (NIST SP 800-38D) with that key, a nonce of twelve
-    zero bytes and the chunk's frame 1 as associated data, followed by the tag (16 bytes).
+    The announcement is one frame on the encrypted connection: the prefix with this kind, ``name`` (16 bytes),
+    ``key`` (32 bytes), and the rest of the chunk's frame 1. Both ``name`` and ``key`` are random and used
+    only once.
+
+    The message on the bulk port has ``name`` in frame 1. Frame 2 holds the payload encrypted with AES-256-GCM
+    (NIST SP 800-38D), followed by the 16-byte tag. The cipher uses ``key``, a nonce of twelve zero bytes, and
+    the chunk's frame 1 as associated data.
     """
     return head[:3] + bytes((SEALED_KIND,)) + name + key + head[HEAD_BYTES:]
 
 
 def announced(frame: bytes) -> ChunkAnnouncement:
-    """What ``frame`` announces; ``WireError`` where it cannot be an announcement of either kind."""
-    secrets = NAME_BYTES + KEY_BYTES if frame[3:4] == bytes((SEALED_KIND,)) else 0
-    if len(frame) != CHUNK_HEADER_BYTES + secrets or not frame.startswith(MAGIC):
-        raise WireError(f"announcement of {len(frame)} bytes, expected {CHUNK_HEADER_BYTES + secrets}")
+    """Decode an announcement of either kind. Raises ``WireError`` if ``frame`` is not one."""
+    secret_bytes = NAME_BYTES + KEY_BYTES if frame[3:4] == bytes((SEALED_KIND,)) else 0
+    if len(frame) != CHUNK_HEADER_BYTES + secret_bytes or not frame.startswith(MAGIC):
+        raise WireError(
+            f"The chunk announcement is invalid: it has {len(frame)} bytes; "
+            f"expected {CHUNK_HEADER_BYTES + secret_bytes}, starting with the frogzmq prefix."
+        )
     if frame[2] != PROTOCOL:
         raise VersionMismatch(PROTOCOL, frame[2])
     body = frame[HEAD_BYTES:]
-    head = CHUNK_HEAD + body[secrets:]
-    return ChunkAnnouncement(body[:NAME_BYTES] if secrets else head, head, body[NAME_BYTES:secrets])
+    head = CHUNK_HEAD + body[secret_bytes:]
+    return ChunkAnnouncement(body[:NAME_BYTES] if secret_bytes else head, head, body[NAME_BYTES:secret_bytes])
 
 
-# ------------------------------------------------------------------ pieces of relayed connections
+# ---------------------------------------------------------- relayed connections
 RELAY_KIND = 33
 
 
 class RelayAction(IntEnum):
+    """What a relay message does to its connection."""
+
     OPEN = 0
     DATA = 1
     CLOSE = 2
 
 
 class RelayPiece(NamedTuple):
-    """A piece of a connection that a third machine passes on. Frame 2 has its bytes."""
+    """Header of a message on a connection that a third machine relays. Frame 2 holds the relayed bytes."""
 
-    passed: int  #: 0: to be passed on to ``peer``; 1: was passed on, and comes from ``peer``.
-    what: int  #: 0: open the connection; 1: bytes, or only news of ``taken``; 2: it is closed.
-    opener: int  #: 1: who sends this has opened the connection, so the number is the sender's.
-    peer: str  #: Peer id, as 8 bytes.
-    stream: int  #: Number that the opener gave the connection.
-    offset: int  #: Bytes of this direction before this piece: a gap ends the connection.
-    taken: int  #: Bytes of the other direction that were handed over; ``PIECE_WINDOW`` more may come.
+    passed: int  #: 0: the relay should forward this to ``peer``. 1: the relay forwarded it from ``peer``.
+    what: int  #: 0: open the connection. 1: data, or only an update of ``acked``. 2: close the connection.
+    opener: int  #: 1 if the sender opened the connection and therefore chose ``stream``.
+    peer: str  #: Peer ID of the other end, as 8 bytes.
+    stream: int  #: Connection number, chosen by the side that opened it.
+    offset: int  #: Bytes sent in this direction before this message. A gap closes the connection.
+    taken: int
+    """Bytes delivered in the opposite direction. The other end may send ``RELAY_WINDOW_BYTES`` beyond this.
+    """
 
 
 RELAY_LAYOUT: tuple[tuple[str, str], ...] = (
     ("magic", "2s"),
     ("version", "B"),
     ("kind", "B"),
-    ("passed", "B"),
-    ("what", "B"),
-    ("opener", "B"),
+    ("forwarded", "B"),
+    ("action", "B"),
+    ("from_opener", "B"),
     ("reserved", "B"),
     ("peer", "8s"),
     ("stream", "Q"),
     ("offset", "Q"),
-    ("taken", "Q"),
+    ("acked", "Q"),
 )
 """Field names and ``struct`` codes of frame 1; ``reserved`` is 0."""
 _PIECE = struct.Struct("<" + "".join(code for _, code in RELAY_LAYOUT))
 
 
-def encode_piece(piece: RelayPiece) -> bytes:
-    passed, what, opener, peer, stream, offset, taken = piece
+def encode_piece(header: RelayPiece) -> bytes:
+    forwarded, action, from_opener, peer, stream, offset, acked = header
     return _PIECE.pack(
-        MAGIC, PROTOCOL, RELAY_KIND, passed, what, opener, 0, bytes.fromhex(peer), stream, offset, taken
+        MAGIC,
+        PROTOCOL,
+        RELAY_KIND,
+        forwarded,
+        action,
+        from_opener,
+        0,
+        bytes.fromhex(peer),
+        stream,
+        offset,
+        acked,
     )
 
 
 def decode_piece(head: bytes, size: int) -> RelayPiece:
-    """Parse frame 1; ``size`` is that of frame 2. ``WireError`` where it is not one."""
+    """Decode frame 1 of a relay message whose frame 2 has ``size`` bytes. Raises ``WireError`` if invalid."""
     if len(head) != _PIECE.size or size > limits.PIECE_BYTES:
-        raise WireError(f"relayed piece with a header of {len(head)} and {size} bytes")
-    magic, version, kind, passed, what, opener, reserved, peer, stream, offset, taken = _PIECE.unpack(head)
+        raise WireError(f"The relay message has invalid sizes: header {len(head)} bytes, payload {size}.")
+    magic, version, kind, forwarded, action, from_opener, reserved, peer, stream, offset, acked = (
+        _PIECE.unpack(head)
+    )
     if version != PROTOCOL:
         raise VersionMismatch(PROTOCOL, version)
-    if magic != MAGIC or kind != RELAY_KIND or max(passed, opener) > 1 or what > 2 or reserved:
-        raise WireError("relayed piece with values that do not exist")
-    return RelayPiece(passed, what, opener, peer.hex(), stream, offset, taken)
+    if magic != MAGIC or kind != RELAY_KIND or max(forwarded, from_opener) > 1 or action > 2 or reserved:
+        raise WireError("The header of the relay message has invalid values.")
+    return RelayPiece(forwarded, action, from_opener, peer.hex(), stream, offset, acked)
 
 
-# ------------------------------------------------------------------ floats in fewer bytes, without loss
-# The numbers of a gradient are of much the same size, so the bytes with their signs and exponents are alike:
-# a Huffman code makes them a third as long. The other bytes are noise, except where most numbers are 0. So
-# each number is taken apart: its lower half, the lower half of what is left, and so on down to two single
-# bytes. What stands at the same place in all numbers is kept together (shuffled, as in HDF5 and Blosc), and
-# packed where that is worth it. float32 gets a sixth shorter, bfloat16 a third, at 1 GB/s; it opens twice as
-# fast.
+# ----------------------------------------------- lossless compression of floats
+# The elements of a gradient have similar magnitudes, so the bytes that hold their signs and exponents are
+# similar, and Huffman coding shrinks them to a third. The other bytes are noise unless most elements are
+# zero.
 #
-# Form: the length of each place's bytes (u32, lowest place first), then these. As many bytes as the numbers
-# have there: stored as they are. Fewer: one Zstandard frame that says its size (RFC 8878).
+# Each element is therefore split into byte planes: its lower half, the lower half of the remainder, and so on
+# down to two single bytes. Each plane is stored contiguously for all elements (the shuffle filter of HDF5 and
+# Blosc) and is compressed if that helps. This saves a sixth for float32 and a third for bfloat16. Compression
+# runs at 1 GB/s and decompression is twice as fast.
+#
+# Format: the stored length of each plane (u32, least significant plane first), followed by the planes. A
+# plane that has its full length is uncompressed. A shorter one is a single Zstandard frame that includes its
+# content size (RFC 8878).
 
 PLACES = {2: ((0, 1), (1, 1)), 4: ((0, 2), (2, 1), (3, 1)), 8: ((0, 4), (4, 2), (6, 1), (7, 1))}
-"""For numbers of so many bytes: where each place begins, and its bytes."""
+"""Maps an element size to the ``(offset, size)`` of each of its planes, in bytes."""
 WIDTHS = tuple(PLACES)
-WORTH = 0.95  #: Packed bytes by bytes, above which the chunk goes as it is.
-#: Where one in 4 ends in 0, all places are worth a try; every 16th is looked at.
+WORTH = 0.95  #: A chunk that does not shrink below this ratio is sent uncompressed.
+# All planes are compressed if the lowest plane is zero in more than one in SPARSE_ONE_IN elements. This is
+# estimated from every SAMPLE_STRIDE-th element.
 ZEROS = 4
 SAMPLE = 16
 CODED = zstandard.ZstdCompressionParameters(
@@ -330,58 +375,67 @@ CODED = zstandard.ZstdCompressionParameters(
     write_content_size=1,
     write_checksum=0,
 )
-"""Hardly any search for what repeats, as exponents do not: three times as fast as level 1, and shorter."""
+"""Zstandard with almost no match search, because exponents do not form repeated sequences. This is three
+times as fast as level 1, and the output is smaller.
+"""
 REPEATED = zstandard.ZstdCompressionParameters.from_level(1, write_content_size=1, write_checksum=0)
 
 
 def pack(data: bytes | memoryview, width: int) -> bytes | None:
-    """``data``, little-endian numbers of ``width`` bytes, packed; None where that saves next to nothing."""
-    import numpy as np  # there is nothing to pack before ranks come, and until then a peer does without
+    """Compress little-endian elements of ``width`` bytes. Returns None if the saving is negligible."""
+    import numpy as np  # imported lazily: a peer does not need numpy until ranks connect
 
-    count, rest = divmod(len(data), width)
-    if rest or not count:
+    count, remainder = divmod(len(data), width)
+    if remainder or not count:
         return None
-    places = [np.ndarray((count,), f"<u{size}", data, at, (width,)) for at, size in PLACES[width]]
-    sample = places[0][::SAMPLE]
-    empty = ZEROS * (len(sample) - np.count_nonzero(sample)) > len(sample)
-    packer = zstandard.ZstdCompressor(compression_params=REPEATED if empty else CODED)
-    parts = [place.tobytes() for place in places]
-    for number in range(0 if empty else len(parts) - 1, len(parts)):
-        packed = packer.compress(parts[number])
-        if len(packed) < len(parts[number]):
-            parts[number] = packed
+    planes = [np.ndarray((count,), f"<u{size}", data, offset, (width,)) for offset, size in PLACES[width]]
+    sample = planes[0][::SAMPLE]
+    is_sparse = ZEROS * (len(sample) - np.count_nonzero(sample)) > len(sample)
+    compressor = zstandard.ZstdCompressor(compression_params=REPEATED if is_sparse else CODED)
+    parts = [plane.tobytes() for plane in planes]
+    for index in range(0 if is_sparse else len(parts) - 1, len(parts)):
+        compressed = compressor.compress(parts[index])
+        if len(compressed) < len(parts[index]):
+            parts[index] = compressed
     out = b"".join((struct.pack(f"<{len(parts)}I", *map(len, parts)), *parts))
     return out if len(out) < WORTH * len(data) else None
 
 
-def unpack(packed: bytes | memoryview, width: int, size: int) -> bytearray:
-    """The ``size`` bytes of which ``pack`` made ``packed``. ``WireError`` where it cannot have."""
+def unpack(compressed: bytes | memoryview, width: int, size: int) -> bytearray:
+    """Invert ``compress_floats`` and return ``size`` bytes. Raises ``WireError`` if the input is invalid."""
     import numpy as np
 
-    view = memoryview(packed)
-    places = PLACES.get(width, ())
-    at = 4 * len(places)
-    if not places or size <= 0 or size % width or len(view) < at:
-        raise WireError(f"{len(view)} packed bytes cannot be {size} bytes of numbers of {width}")
-    lengths = struct.unpack_from(f"<{len(places)}I", view)
+    view = memoryview(compressed)
+    planes = PLACES.get(width, ())
+    position = 4 * len(planes)
+    if not planes or size <= 0 or size % width or len(view) < position:
+        raise WireError(
+            f"{len(view)} compressed bytes cannot expand to {size} bytes with element size {width}."
+        )
+    lengths = struct.unpack_from(f"<{len(planes)}I", view)
     count = size // width
-    if at + sum(lengths) != len(view):
-        raise WireError(f"packed chunk of {len(view)} bytes has parts of {lengths}")
+    if position + sum(lengths) != len(view):
+        raise WireError(f"The compressed chunk has {len(view)} bytes, but its plane lengths are {lengths}.")
     out = bytearray(size)
-    for (begin, each), length in zip(places, lengths, strict=True):
-        part: bytes | memoryview = view[at : at + length]
-        if length != count * each:
-            part = _opened(part, count * each)
-        np.ndarray((count,), f"<u{each}", out, begin, (width,))[:] = np.frombuffer(part, f"<u{each}")
-        at += length
+    for (offset, plane_width), length in zip(planes, lengths, strict=True):
+        plane: bytes | memoryview = view[position : position + length]
+        if length != count * plane_width:
+            plane = _opened(plane, count * plane_width)
+        np.ndarray((count,), f"<u{plane_width}", out, offset, (width,))[:] = np.frombuffer(
+            plane, f"<u{plane_width}"
+        )
+        position += length
     return out
 
 
-def _opened(part: bytes | memoryview, size: int) -> bytes:
+def _opened(plane: bytes | memoryview, size: int) -> bytes:
     try:
-        said = zstandard.frame_content_size(part)  # so many bytes would be taken for it at once
-        if said != size:
-            raise WireError(f"packed chunk has {said} bytes in a place for {size}")
-        return zstandard.ZstdDecompressor().decompress(part, allow_extra_data=False)
+        # checked first: the decompressor allocates this much
+        declared_size = zstandard.frame_content_size(plane)
+        if declared_size != size:
+            raise WireError(
+                f"A plane of the compressed chunk declares {declared_size} bytes; expected {size}."
+            )
+        return zstandard.ZstdDecompressor().decompress(plane, allow_extra_data=False)
     except zstandard.ZstdError as error:
-        raise WireError(f"packed chunk is malformed: {error}") from None
+        raise WireError(f"The compressed chunk is malformed: {error}") from None

@@ -1,9 +1,11 @@
-"""Rank <-> peer: datagrams of the machine-local socket to values, and back.
+"""Encoding of the datagrams that a rank and its peer exchange over the local socket.
 
-The first byte of a datagram is its kind: ``DATAGRAMS`` lists all. Frequent ones are *packed*: numbers in
-little endian, some with a payload behind them. The others are JSON: a byte that says whether more follows,
-then a piece of one object. Senders put all pieces of a JSON message on the socket under one lock; packed
-datagrams may come in between. ``encode_*`` trust their callers; decoders trust nobody, raising ``WireError``.
+The first byte of a datagram is its kind; ``DATAGRAMS`` lists all kinds. Frequent datagrams are *packed*: they
+are little-endian structs, some followed by a payload. The others are JSON: a byte that indicates whether more
+fragments follow, then a fragment of one JSON object. A sender writes all fragments of a JSON message while
+holding one lock, but packed datagrams may be interleaved with them.
+
+The ``encode_*`` functions trust their callers. The decoders validate their input and raise ``WireError``.
 """
 
 from __future__ import annotations
@@ -47,24 +49,26 @@ Buffer: TypeAlias = bytes | bytearray | memoryview
 LongText = Annotated[str, Field(max_length=limits.EXPLAIN_CHARS)]
 FilePath = Annotated[str, Field(max_length=limits.PATH_CHARS)]
 
-INLINE = 1  #: Flag: the bytes follow in the datagram, all of them.
-NODATA = 2  #: Flag of Post: the rank calls the op and gives no bytes. Of Result: the rank gets none.
-FINAL = 4  #: Flag of Result and MessageArrived: it is complete.
-MAPPED = 8  #: Flag of Result: its bytes stand in several places of the arena, which follow: ``encode_runs``.
-ANY = RANKS - 1  #: In place of the sending rank of a message: from whomever.
+INLINE = 1  #: Flag: the entire payload follows in the datagram.
+NODATA = 2  #: Flag of ``Post``: the rank contributes no data. Flag of ``Result``: the rank receives none.
+FINAL = 4  #: Flag of ``Result`` and ``MessageArrived``: the data is complete.
+MAPPED = 8
+"""Flag of ``Result``: the data is in several arena extents, which the payload lists (see ``encode_extents``).
+"""
+ANY = RANKS - 1  #: Source rank of a receive that accepts a message from any rank.
 
 
 class Packed(NamedTuple):
-    """A field of a packed datagram: its ``struct`` code, what it may be, and how a refusal names it."""
+    """Describes a field of a packed datagram: its ``struct`` code, its valid range and its error text."""
 
     code: str
     least: int = 0
-    most: int = 0  #: 0: whatever the code can hold.
-    shown: str = ""
+    most: int = 0  #: 0 disables the range check.
+    shown: str = ""  #: Format string that shows the field's value in an error message.
 
 
 Flags = Annotated[int, Packed("B")]
-GroupNumber = Annotated[int, Packed("I")]  #: How the rank has named a group when it joined.
+GroupNumber = Annotated[int, Packed("I")]  #: The handle that the rank chose when it joined the group.
 RequestNumber = Annotated[int, Packed("I")]
 OpNumber = Annotated[int, Packed("Q", 1, (1 << 63) - 1, " of op {}")]
 MessageNumber = Annotated[int, Packed("Q", 1, limits.MESSAGE_NUMBER - 1, " {}")]
@@ -72,239 +76,242 @@ RankNumber = Annotated[int, Packed("H")]
 SegmentNumber = Annotated[int, Packed("H")]
 Offset = Annotated[int, Packed("Q", 0, (1 << 63) - 1, " at {}")]
 Size = Annotated[int, Packed("Q", 0, TENSOR_BYTES, " of {} bytes")]
-Readable = Annotated[int, Packed("Q", 0, TENSOR_BYTES, " with {} bytes")]  #: From the first byte on, by now.
+Readable = Annotated[int, Packed("Q", 0, TENSOR_BYTES, " with {} bytes")]  #: Length of the readable prefix.
 TagNumber = Annotated[int, Packed("I")]
 DtypeText = Annotated[str, Packed(f"{limits.DTYPE_CHARS}s")]
 Root = Annotated[bytes, Packed("32s")]
-DescriptorBytes = Annotated[bytes, Packed("H")]  #: Stands behind the numbers, among which is its length.
+DescriptorBytes = Annotated[bytes, Packed("H")]
+"""The struct holds the descriptor's length, and its bytes follow the struct."""
 
 
 class RankJson(BaseModel):
-    """Base of all JSON datagrams."""
+    """Base class of the JSON datagrams."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False, defer_build=True)
 
 
 class _Versioned(RankJson):
-    # Fields of other versions are let through, so that the version is what is complained about.
+    # Unknown fields are ignored, so that another version is reported as a version mismatch.
     model_config = ConfigDict(extra="ignore")
 
-    protocol: U32  #: ``messages.PROTOCOL`` of the sender; another one raises ``VersionMismatch``.
+    protocol: U32  #: The sender's protocol version. A different version raises ``VersionMismatch``.
 
     @field_validator("protocol")
     @classmethod
-    def _same(cls, theirs: int) -> int:
-        if theirs != PROTOCOL:
-            who = "this machine's peer" if issubclass(cls, LocalWelcome) else "the rank or command"
-            raise VersionMismatch(PROTOCOL, theirs, who)
-        return theirs
+    def _same(cls, version: int) -> int:
+        if version != PROTOCOL:
+            sender = "this machine's peer" if issubclass(cls, LocalWelcome) else "the rank or command"
+            raise VersionMismatch(PROTOCOL, version, sender)
+        return version
 
 
 class LocalHello(_Versioned):
-    """First datagram of a rank (or of a command line tool, which leaves ``torch`` empty)."""
+    """The first datagram from a rank or a command-line tool."""
 
     pid: U32
-    version: Name  #: frogzmq's release.
-    torch: Name
-    python: Name
+    version: Name  #: frogzmq version.
+    torch: Name  #: PyTorch version; empty for a command-line tool.
+    python: Name  #: Python version.
 
 
 class LocalWelcome(_Versioned):
-    """Answer to Hello: who the peer is and which files its arena has."""
+    """Accepts a ``LocalHello`` and describes the peer."""
 
     who: Identity
     pid: U32
     arena: Annotated[list[FilePath], Field(max_length=limits.SEGMENTS)]
-    ephemeral: bool  #: The peer was started by a rank and ends with the last one.
+    """Paths of the arena's segment files."""
+    ephemeral: bool  #: Whether the peer was started by a rank and exits with the last rank.
 
 
 class LocalBye(RankJson):
-    """The rank closes the connection on purpose."""
+    """The rank is closing the connection deliberately."""
 
-    clean: bool
+    clean: bool  #: False if the rank is exiting because of an error.
     reason: Text
 
 
 class LocalNote(RankJson):
-    """A line for the people who run the rank."""
+    """A message that the rank should show to the user."""
 
     handle: U32
     text: LongText
 
 
 class Error(RankJson):
-    """A request of the rank is refused; ``req`` is a Lease's number, 0 where it was another request."""
+    """The peer has rejected a request from the rank."""
 
     code: Name
     text: LongText
-    req: U32
+    req: U32  #: Number of the rejected ``Lease``; 0 for any other request.
 
 
 class Peek(RankJson):
-    """Ask for a snapshot of the peer, or (``receipts``) for the receipts that it keeps.
+    """Requests a snapshot of the peer's state, or the receipts that it keeps."""
 
-    ``gid`` empty: of all groups; else of this one.
-    """
-
-    receipts: bool = False
-    gid: Name = ""
+    receipts: bool = False  #: Request the receipts instead of a snapshot.
+    gid: Name = ""  #: Restricts the receipts to one group; empty for all groups.
 
 
 class Peeked(RankJson):
-    """Answer to Peek."""
+    """Reply to ``Peek``."""
 
     snapshot: dict[str, JsonValue]
 
 
 class Query(RankJson):
-    """Base of typed questions that the peer answers at once, with the same ``req``."""
+    """Base class of the queries that the peer answers immediately, echoing ``req``."""
 
     req: U32
 
 
 class QueryAnswer(RankJson):
-    """Base of the answers to a Query."""
+    """Base class of the replies to a ``Query``."""
 
     req: U32
 
 
 class GroupQuery(Query):
-    """Ask which ranks have left a group."""
+    """Asks which ranks have left a group."""
 
     gid: HexGroup
 
 
 class GroupAnswer(QueryAnswer):
-    """Answer to GroupQuery. Both fields are empty if the peer does not know the group."""
+    """Reply to ``GroupQuery``. ``gone`` and ``error`` are empty if the peer does not know the group."""
 
     gone: Annotated[list[Count], Field(max_length=RANKS)]  #: Ranks that have left or failed.
     error: LongText  #: Why the group's operations fail; empty if they do not.
 
 
 class ProcessQuery(Query):
-    """Ask about a process on this machine."""
+    """Asks about a process on this machine."""
 
     pid: U32
 
 
 class ProcessAnswer(QueryAnswer):
-    """Answer to ProcessQuery."""
+    """Reply to ``ProcessQuery``."""
 
     groups: U32  #: How many groups the process is in.
 
 
 class RoundQuery(Query):
-    """Ask about the job that a round belongs to. A launcher's ranks know only the round."""
+    """Asks about the job that a round belongs to. Ranks started by a launcher know only the round."""
 
     round: HexGroup
 
 
 class RoundAnswer(QueryAnswer):
-    """Answer to RoundQuery."""
+    """Reply to ``RoundQuery``."""
 
     waiting: U32  #: Participants waiting for the job's next round; 0 if the peer does not know the round.
 
 
 class StopIfIdle(Query):
-    """Ask the peer to stop unless a job is using it. No rank can connect between the check and the stop."""
+    """Asks the peer to stop unless a job is using it. No rank can connect between the check and the stop."""
 
 
 class StopAnswer(QueryAnswer):
-    """Answer to StopIfIdle."""
+    """Reply to ``StopIfIdle``."""
 
     stopping: bool
 
 
 class Stepped(RankJson):
-    """How a process's training goes, once a second at most; for whoever looks."""
+    """The training progress of a process, for monitoring. Sent at most once per second."""
 
     steps: U63
     steps_per_s: PerSecond
     elapsed_s: Seconds
-    left_s: Seconds  #: 0: not known.
-    waiting_share: Seconds  #: Of each recent second, in waiting for others.
+    left_s: Seconds  #: Estimated time remaining; 0 if unknown.
+    waiting_share: Seconds  #: Fraction of recent time spent waiting for other ranks.
 
 
 class Examine(RankJson):
-    """Ask the peer to send ``size`` bytes of filler to another one and back."""
+    """Asks the peer to send ``size`` bytes of test data to another peer and back."""
 
     peer: HexId
     size: Annotated[int, Field(ge=1, le=limits.FILLER_BYTES)]
 
 
 class Examined(RankJson):
-    """Answer to Examine: what came ``there`` and ``back``; empty where there is no link."""
+    """Reply to ``PathCheckRequest``."""
 
     report: dict[str, JsonValue]
+    """The measurements for the outbound (``there``) and return (``back``) directions; empty if there is no
+    link.
+    """
 
 
 class Stop(RankJson):
-    """Ask the peer to stop."""
+    """Asks the peer to stop."""
 
 
 class PeerStopping(RankJson):
-    """The peer's last datagram on a connection: why it is stopping."""
+    """The peer's last datagram on a connection. It gives the reason for stopping."""
 
     reason: Text
 
 
 class LocalJoin(JoinGroup):
-    """Take part in a group; ``handle`` names it on this connection from now on."""
+    """Joins a group."""
 
-    handle: U32
+    handle: U32  #: Number that identifies the group on this connection from now on.
 
     def group(self) -> JoinGroup:
+        """Return this request without its handle."""
         return JoinGroup.model_construct(**{name: getattr(self, name) for name in JoinGroup.model_fields})
 
 
 class LocalJoined(RankJson):
-    """The group is complete."""
+    """All ranks have joined the group."""
 
     handle: U32
 
 
 class Leave(RankJson):
-    """The rank leaves a group; ``clean`` where the program destroyed the group by itself."""
+    """The rank leaves a group."""
 
     handle: U32
-    clean: bool
+    clean: bool  #: Whether the program destroyed the group deliberately.
     reason: Text
 
 
 class Failed(RankJson):
-    """Every op of the group from ``seq`` on fails; ``code`` names an error class. ``seq`` 0: the join."""
+    """All operations of the group fail, starting with ``seq``."""
 
     handle: U32
-    seq: U63
+    seq: U63  #: The first failed operation; 0 if joining the group failed.
     code: Name
     text: LongText
 
 
 class Explain(NamedTuple):
-    """A rank asks what op ``seq`` waits for."""
+    """Asks what operation ``seq`` is waiting for."""
 
     handle: GroupNumber
     seq: OpNumber
 
 
 class Explained(RankJson):
-    """Answer to Explain: what the op waits for."""
+    """Reply to ``Explain``."""
 
     handle: U32
     seq: U63
-    text: LongText
-    past: bool = False  #: Every rank has called the same operation, or has left, and is through with it.
+    text: LongText  #: What the operation is waiting for.
+    past: bool = False  #: Whether every rank has either left or called and finished the same operation.
 
 
 class Lease(NamedTuple):
-    """A rank asks for ``size`` bytes of the arena; ``req`` is its number for the answer."""
+    """Requests ``size`` bytes of the arena."""
 
     req: RequestNumber
     size: Size
 
 
 class Leased(NamedTuple):
-    """Answer to Lease: the extent."""
+    """Reply to ``Lease`` with the allocated extent."""
 
     req: RequestNumber
     seg: SegmentNumber
@@ -313,16 +320,17 @@ class Leased(NamedTuple):
 
 
 class Unlease(NamedTuple):
-    """The rank gives the extent at (``seg``, ``off``) back."""
+    """Returns the extent at (``seg``, ``off``) to the arena."""
 
     seg: SegmentNumber
     off: Offset
 
 
 class Post(NamedTuple):
-    """A rank calls op ``seq``: its contribution of ``nbytes`` is inline, or at (``seg``, ``off``).
+    """The rank calls operation ``seq`` with a contribution of ``nbytes`` bytes.
 
-    The first ``ready`` bytes can be read now. ``payload`` is a view of the datagram.
+    The contribution is either inline or in the arena at (``seg``, ``off``). Its first ``ready`` bytes can be
+    read now. After decoding, ``payload`` is a view of the datagram.
     """
 
     handle: GroupNumber
@@ -337,7 +345,7 @@ class Post(NamedTuple):
 
 
 class Ready(NamedTuple):
-    """The first ``ready`` bytes of the contribution to op ``seq`` can be read."""
+    """The first ``ready`` bytes of the contribution to operation ``seq`` can be read."""
 
     handle: GroupNumber
     seq: OpNumber
@@ -345,17 +353,18 @@ class Ready(NamedTuple):
 
 
 class Freed(NamedTuple):
-    """The rank's contribution to op ``seq`` is not needed any more: its extent may be used again."""
+    """The rank's contribution to operation ``seq`` is no longer needed, so its extent can be reused."""
 
     handle: GroupNumber
     seq: OpNumber
 
 
 class Result(NamedTuple):
-    """The first ``ready`` of ``total`` bytes of op ``seq``'s result are inline, or at (``seg``, ``off``).
+    """The first ``ready`` of the ``total`` bytes of the result of operation ``seq`` can be read.
 
-    Inline and no-data results are final. ``payload`` is a view of the datagram: the bytes, or with MAPPED
-    the places where they stand (``decode_runs``).
+    The result is either inline or in the arena at (``seg``, ``off``). Inline and no-data results are always
+    final. After decoding, ``payload`` is a view of the datagram that holds the inline data or, with
+    ``MAPPED``, the list of extents.
     """
 
     handle: GroupNumber
@@ -369,14 +378,14 @@ class Result(NamedTuple):
 
 
 class Consumed(NamedTuple):
-    """The rank has copied its result of op ``seq`` out of the arena."""
+    """The rank has copied the result of operation ``seq`` out of the arena."""
 
     handle: GroupNumber
     seq: OpNumber
 
 
 class Got(NamedTuple):
-    """The rank has its result of op ``seq``, and ``root`` stands for the bytes: Consumed with a receipt."""
+    """Like ``Consumed``, but includes the root digest of the rank's result for the receipt."""
 
     handle: GroupNumber
     seq: OpNumber
@@ -384,26 +393,26 @@ class Got(NamedTuple):
 
 
 class LocalVerified(NamedTuple):
-    """Everybody agrees on op ``seq``: the rank may go on with its result."""
+    """All receipts of operation ``seq`` match, so the rank may use its result."""
 
     handle: GroupNumber
     seq: OpNumber
 
 
 class Met(NamedTuple):
-    """The ranks of this machine have done op ``seq`` without the peer, but for those that posted it."""
+    """The local ranks completed operation ``seq`` without the peer, except for any that posted it."""
 
     handle: GroupNumber
     seq: OpNumber
 
 
-# -------------------------------------------------------------------- messages
-# A message is named by its receiver and its number (from 1, for each receiver), a receive by its number (from
-# 1, for each rank).
+# ------------------------------------------------------ point-to-point messages
+# A message is identified by its destination rank and its number, which starts at 1 for each destination. A
+# receive is identified by its number, which starts at 1 for each rank.
 
 
 class SendMessage(NamedTuple):
-    """A rank sends message ``n`` of ``size`` bytes to ``dst``, which are inline or come by MessageBytes."""
+    """The rank sends message ``n`` to ``dst``. The payload is inline or follows in ``MessageBytes``."""
 
     handle: GroupNumber
     n: MessageNumber
@@ -416,7 +425,10 @@ class SendMessage(NamedTuple):
 
 
 class MessageBytes(NamedTuple):
-    """The first ``ready`` bytes of message ``n`` to ``dst`` are inline (all of them), or at (seg, off)."""
+    """The first ``ready`` bytes of message ``n`` to ``dst`` can be read.
+
+    They are in the arena at (``seg``, ``off``), or the entire message is inline.
+    """
 
     handle: GroupNumber
     n: MessageNumber
@@ -429,7 +441,7 @@ class MessageBytes(NamedTuple):
 
 
 class MessageAsked(NamedTuple):
-    """A receive matches message ``n`` to ``dst``: its bytes are waited for."""
+    """A receive has matched message ``n`` to ``dst``, so the rank should provide the payload."""
 
     handle: GroupNumber
     n: MessageNumber
@@ -437,7 +449,7 @@ class MessageAsked(NamedTuple):
 
 
 class MessageDone(NamedTuple):
-    """The bytes of message ``n`` to ``dst`` are not needed any more."""
+    """The payload of message ``n`` to ``dst`` is no longer needed."""
 
     handle: GroupNumber
     n: MessageNumber
@@ -445,18 +457,21 @@ class MessageDone(NamedTuple):
 
 
 class ReceiveMessage(NamedTuple):
-    """A rank receives a message of ``size`` bytes with this tag from ``src`` (65535: from whomever)."""
+    """The rank posts receive ``n`` for a message of ``size`` bytes with this tag."""
 
     handle: GroupNumber
     n: MessageNumber
-    src: RankNumber
+    src: RankNumber  #: The sending rank; 65535 for any rank.
     tag: TagNumber
     size: Size
     dtype: DtypeText
 
 
 class MessageArrived(NamedTuple):
-    """The first ``ready`` of ``total`` bytes of receive ``n`` are inline, or at (``seg``, ``off``)."""
+    """The first ``ready`` of the ``total`` bytes of receive ``n`` can be read.
+
+    They are either inline or in the arena at (``seg``, ``off``).
+    """
 
     handle: GroupNumber
     n: MessageNumber
@@ -470,141 +485,149 @@ class MessageArrived(NamedTuple):
 
 
 class MessageTaken(NamedTuple):
-    """The rank has copied what it received as number ``n`` out of the arena."""
+    """The rank has copied the data of receive ``n`` out of the arena."""
 
     handle: GroupNumber
     n: MessageNumber
 
 
 class MessagesCounted(NamedTuple):
-    """The rank has read ``n`` inline messages in all."""
+    """Flow control: the rank has read a total of ``n`` inline messages."""
 
     handle: GroupNumber
     n: MessageNumber
 
 
 class MessageFailed(RankJson):
-    """Message ``n`` to ``dst`` (-1: receive ``n``) never comes to an end; ``code`` names an error class."""
+    """A point-to-point send or receive has failed."""
 
     handle: U32
-    n: U63
-    dst: Annotated[int, Field(ge=-1, lt=RANKS)]
+    n: U63  #: Number of the message or of the receive.
+    dst: Annotated[int, Field(ge=-1, lt=RANKS)]  #: Destination of the failed message; -1 if a receive failed.
     code: Name
     text: LongText
 
 
 class JobJson(RankJson):
-    """Base of datagrams about jobs and their stores."""
+    """Base class of the datagrams about jobs and their stores."""
 
 
 class JobJoin(JobJson):
-    """Take part in a job, once per connection at a time. See ``messages.Participant``."""
+    """Joins a job as a ``Participant``. A connection can take part in only one job at a time."""
 
     job: JobName
     slots: Annotated[int, Field(ge=1, le=limits.MEMBERS)]
+    """Number of ranks that the participant provides."""
     place: Annotated[int, Field(ge=-1, lt=limits.MEMBERS)]
-    low: Annotated[int, Field(ge=1, le=limits.MEMBERS)]
-    high: Annotated[int, Field(ge=1, le=limits.MEMBERS)]
-    last_call_s: Seconds  #: With ``low`` participants there and more allowed: how long to wait for another.
+    """The position that it requires among the participants; -1 for any."""
+    low: Annotated[int, Field(ge=1, le=limits.MEMBERS)]  #: Minimum number of participants.
+    high: Annotated[int, Field(ge=1, le=limits.MEMBERS)]  #: Maximum number of participants.
+    last_call_s: Seconds
+    """How long to wait for another participant once ``low`` have joined and more are allowed."""
     timeout_s: Seconds
     at: Annotated[list[Endpoint], Field(max_length=limits.PLACES)] = Field(default=[])
-    """Where else machines of the job may be found, as ``tcp://address:port``."""
+    """Additional ``tcp://address:port`` addresses at which machines of the job may be found."""
     stays: bool = False
-    """While ``high`` participants run the job, this one waits for a free place without a limit of time."""
-    member: bool = False  #: Of a team: it waits for no round, and hears the others' heartbeats.
-    team: Name = ""  #: Of a launcher: while a team of this name runs, it begins alone and restarts nobody.
+    """Whether to wait for a free slot without a timeout while ``high`` participants are running."""
+    member: bool = False
+    """Whether this is a team member, which waits for no round and receives the team's heartbeats."""
+    team: Name = ""
+    """Set by a launcher. While a team with this name is running, the launcher starts on its own and causes no
+    restart of other participants.
+    """
 
 
 class RoundParticipant(WireModel):
-    """One participant of a round, in the order of ranks."""
+    """One participant of a rendezvous round."""
 
     peer: HexId
-    name: Name  #: Its machine.
-    address: Endpoint  #: Where that machine is reached; empty: nowhere from outside.
-    slots: Count
+    name: Name  #: Name of its machine.
+    address: Endpoint  #: Address of that machine; empty if it cannot be reached from outside.
+    slots: Count  #: Number of ranks that it provides.
     pid: U32
 
 
 class JobFormed(JobJson):
-    """The round begins. ``here``: this participant's place in ``seats``."""
+    """A rendezvous round has started."""
 
     round: HexGroup
-    here: Count
+    here: Count  #: Index of this participant in ``seats``.
     seats: Annotated[list[RoundParticipant], Field(max_length=limits.MEMBERS)]
+    """All participants, in rank order."""
 
 
 class JobNote(JobJson):
-    """Who is missing, for people."""
+    """A human-readable note about which participants are still missing."""
 
     text: LongText
 
 
 class JobFailed(JobJson):
-    """This participant cannot take part; ``code`` names an error class."""
+    """This participant cannot take part in the job."""
 
     code: Name
     text: LongText
 
 
 class JobNews(JobJson):
-    """Another participant of the round is gone: ``clean`` where it was done."""
+    """Another participant of the round has left or failed."""
 
-    seat: Count
-    clean: bool
+    seat: Count  #: Index of that participant in the ``seats`` of ``JobFormed``.
+    clean: bool  #: Whether it finished normally.
     text: LongText
 
 
 class JobOver(JobJson):
-    """The job was closed. ``spare``: this participant had waited for a free place among ``high``."""
+    """The job was closed."""
 
     job: JobName
-    spare: bool
+    spare: bool  #: Whether this participant was waiting for a free slot in a full job.
     text: LongText
 
 
 class JobLeave(JobJson):
-    """Take no further part in the job."""
+    """Leaves the job."""
 
-    clean: bool
+    clean: bool  #: Whether the participant finished normally.
     reason: Text
 
 
 class JobClose(JobJson):
-    """The job is over for all that take part in it now: none of them begins another round."""
+    """Closes the job for all current participants. None of them starts another round."""
 
     job: JobName
     reason: Text
 
 
 class JobLook(JobJson):
-    """How many participants wait to be let into the job?"""
+    """Asks how many participants are waiting to join the job."""
 
     req: U32
 
 
 class JobSeen(JobJson):
-    """Answer to JobLook."""
+    """Reply to ``JobStatusRequest``."""
 
     req: U32
-    waiting: Count
-    team: bool = False  #: The team that its JobJoin named runs.
+    waiting: Count  #: Number of waiting participants.
+    team: bool = False  #: Whether the team named in this participant's ``JobJoin`` is running.
 
 
 class TeamSay(JobJson):
-    """A member's heartbeat, for all of its team."""
+    """A member sends its heartbeat to its team."""
 
     beat: Heartbeat
 
 
 class TeamHeard(JobJson):
-    """The heartbeat of a member on machine ``who``; a member hears its own, too."""
+    """Delivers a member's heartbeat. Members also receive their own heartbeats."""
 
-    who: Identity
+    who: Identity  #: Identity of the peer on that member's machine.
     beat: Heartbeat
 
 
 class StoreRequest(JobJson):
-    """An operation on the store of ``round``."""
+    """Requests an operation on the key-value store of ``round``."""
 
     req: U32
     round: HexGroup
@@ -612,7 +635,7 @@ class StoreRequest(JobJson):
 
 
 class StoreReply(JobJson):
-    """Answer to StoreRequest."""
+    """Reply to ``StoreRequest``."""
 
     req: U32
     outcome: StoreOutcome
@@ -680,7 +703,7 @@ DATAGRAMS: dict[int, type] = {
     116: JobOver,
     117: TeamHeard,
 }
-"""What the first byte of a datagram says that it is. Ranks send 1 to 63, the peer 64 and up. Append only."""
+"""Datagram classes by kind byte. Ranks send kinds 1 to 63, and the peer sends 64 and above. Append-only."""
 KINDS = {cls: kind for kind, cls in DATAGRAMS.items()}
 FROM_RANK = frozenset(kind for kind in DATAGRAMS if kind < 64)
 FROM_PEER = frozenset(DATAGRAMS) - FROM_RANK
@@ -690,7 +713,7 @@ Datagram: TypeAlias = Json | tuple[Any, ...]
 
 
 def packed_fields(cls: type) -> dict[str, Packed]:
-    """Names of a packed datagram's numbers, in order, and how each is written; empty for JSON."""
+    """Return the struct fields of a packed datagram by name, in order. Empty for a JSON datagram."""
     if not issubclass(cls, tuple):
         return {}
     hints = get_type_hints(cls, include_extras=True).items()
@@ -709,6 +732,7 @@ T = TypeVar("T")
 
 
 def _encoder(cls: Callable[P, object]) -> Callable[P, bytes]:
+    """Build the function that encodes a packed datagram from its field values."""
     kind = cast(type, cls)
     fields = packed_fields(cast(type, cls))
     pack = partial(_STRUCTS[kind].pack, KINDS[kind])
@@ -718,8 +742,8 @@ def _encoder(cls: Callable[P, object]) -> Callable[P, bytes]:
         numbers = [value.encode() if isinstance(value, str) else value for value in values[:count]]
         return b"".join((pack(*numbers), *values[count:]))
 
-    plain = "payload" not in kind.__annotations__ and "dtype" not in fields
-    return cast("Callable[P, bytes]", pack if plain else encode)
+    is_numeric = "payload" not in kind.__annotations__ and "dtype" not in fields
+    return cast("Callable[P, bytes]", pack if is_numeric else encode)
 
 
 encode_lease = _encoder(Lease)
@@ -766,47 +790,51 @@ def encode_result(
     return b"".join((head, payload)) if payload else head
 
 
-def encode_runs(runs: Sequence[tuple[int, int, int]]) -> bytes:
-    return b"".join(starmap(_run.pack, runs))
+def encode_runs(extents: Sequence[tuple[int, int, int]]) -> bytes:
+    """Encode the ``(segment, offset, size)`` extents of a ``MAPPED`` result."""
+    return b"".join(starmap(_run.pack, extents))
 
 
 def encode_json(message: Json) -> list[bytes]:
-    """The datagrams of a JSON message, in order; ``WireError`` if it is too long, or not for UTF-8."""
+    """Encode a JSON message as datagrams. Raises ``WireError`` if it is too long or not valid UTF-8."""
     name = type(message).__name__
     step = limits.JSON_PIECE_BYTES
     try:
         body: bytes = message.__pydantic_serializer__.to_json(message)
     except PydanticSerializationError as error:
-        raise WireError(f"{name} cannot be written as JSON: {error}") from None
+        raise WireError(f"{name} cannot be serialized as JSON: {error}") from None
     if len(body) > limits.JSON_BYTES:
-        raise WireError(f"{name} of {len(body)} bytes, limit {limits.JSON_BYTES}")
+        raise WireError(f"{name} has {len(body)} bytes; the limit is {limits.JSON_BYTES}.")
     kind = KINDS[type(message)]
-    last = max(0, len(body) - 1) // step * step
-    return [bytes((kind, at < last)) + body[at : at + step] for at in range(0, last + 1, step)]
+    last_start = max(0, len(body) - 1) // step * step
+    return [
+        bytes((kind, start < last_start)) + body[start : start + step]
+        for start in range(0, last_start + 1, step)
+    ]
 
 
 # ------------------------------------------------------------------------------ decode
 _BOUNDS = (
-    f"numbers are 1 to 2**63 - 1 (ops) and 2**40 - 1 (messages), sizes at most {TENSOR_BYTES}, offsets below "
-    "2**63, ready within size"
+    "Operation numbers must be 1 to 2**63 - 1, message numbers 1 to 2**40 - 1, sizes at most "
+    f"{TENSOR_BYTES} and offsets below 2**63. The ready bytes must not exceed the size."
 )
-_RUNS = f"at most {RUNS}, of {_run.size} bytes each, whose sizes add up to the result's"
-_new = tuple.__new__  #: Half the price of a named tuple's constructor, which costs as much as the decoding.
+_RUNS = f"Expected at most {RUNS} entries of {_run.size} bytes each, whose sizes add up to the result's size."
+_new = tuple.__new__  #: Twice as fast as a named tuple's constructor, which costs as much as the decoding.
 
 
 def _decoder(cls: type[T]) -> Callable[[Buffer], T]:
-    """Build what unpacks a datagram and checks its numbers; a payload is left to the caller."""
+    """Build the function that unpacks a datagram and checks its ranges. The caller handles any payload."""
     fields = list(packed_fields(cls).values())
     body = struct.Struct("<x" + _CODES[cls])
     unpack = body.unpack_from if "payload" in cls._fields else body.unpack  # type: ignore[attr-defined]
-    bounds = [(at, field.least, field.most) for at, field in enumerate(fields) if field.most]
+    bounds = [(index, field.least, field.most) for index, field in enumerate(fields) if field.most]
 
     def decode_packed(datagram: Buffer) -> T:
         values = unpack(datagram)
-        for at, least, most in bounds:
-            if not least <= values[at] <= most:
-                found = [field.shown.format(value) for field, value in zip(fields, values, strict=True)]
-                raise WireError(f"{cls.__name__}{''.join(found)}: {_BOUNDS}")
+        for index, minimum, maximum in bounds:
+            if not minimum <= values[index] <= maximum:
+                details = [field.shown.format(value) for field, value in zip(fields, values, strict=True)]
+                raise WireError(f"{cls.__name__}{''.join(details)} is out of range. {_BOUNDS}")
         return _new(cls, values)  # type: ignore[type-var]
 
     return decode_packed
@@ -819,55 +847,72 @@ _result_body = struct.Struct("<x" + _CODES[Result]).unpack_from
 def _decode_post(datagram: Buffer) -> Post:
     handle, seq, flags, seg, off, nbytes, ready, length = _post_body(datagram)
     end = _POST_BYTES + length
-    rest = len(datagram) - end
-    if length > DESCRIPTOR_BYTES or rest < 0:
-        raise WireError(f"Post with a descriptor of {length} bytes in a datagram of {len(datagram)}")
+    trailing_bytes = len(datagram) - end
+    if length > DESCRIPTOR_BYTES or trailing_bytes < 0:
+        raise WireError(f"Post has an invalid descriptor length of {length} in {len(datagram)} bytes.")
     if not 0 < seq < 1 << 63 or not ready <= nbytes <= TENSOR_BYTES or off >= 1 << 63:
-        raise WireError(f"Post of op {seq} with {ready} of {nbytes} bytes ready at {off}: {_BOUNDS}")
+        raise WireError(
+            f"Post of operation {seq} with {ready} of {nbytes} bytes ready at offset {off} is out of range. "
+            f"{_BOUNDS}"
+        )
     descriptor = bytes(datagram[_POST_BYTES:end])
     if flags == INLINE:
-        if not rest == nbytes == ready <= INLINE_BYTES:
-            said = f"inline Post says {ready} of {nbytes} bytes"
-            raise WireError(f"{said} and has {rest}; limit {INLINE_BYTES}")
+        if not trailing_bytes == nbytes == ready <= INLINE_BYTES:
+            declared = f"An inline Post declares {ready} of {nbytes} bytes ready"
+            raise WireError(
+                f"{declared} and carries {trailing_bytes}. "
+                f"All three must be equal and at most {INLINE_BYTES}."
+            )
         payload = memoryview(datagram)[end:]
         return _new(Post, (handle, seq, flags, seg, off, nbytes, ready, descriptor, payload))
-    if rest or flags not in (0, NODATA):
-        raise WireError(f"Post with flags {flags} and {rest} bytes behind its descriptor")
+    if trailing_bytes or flags not in (0, NODATA):
+        raise WireError(
+            f"Post is invalid: it has flags {flags} and {trailing_bytes} bytes after its descriptor."
+        )
     return _new(Post, (handle, seq, flags, seg, off, nbytes, ready, descriptor, b""))
 
 
 def _decode_result(datagram: Buffer) -> Result:
     fields = _result_body(datagram)
     _, seq, flags, _, off, ready, total = fields
-    rest = len(datagram) - _RESULT_BYTES
+    trailing_bytes = len(datagram) - _RESULT_BYTES
     if not 0 < seq < 1 << 63 or not ready <= total <= TENSOR_BYTES or off >= 1 << 63:
-        raise WireError(f"Result of op {seq} with {ready} of {total} bytes ready at {off}: {_BOUNDS}")
+        raise WireError(
+            f"Result of operation {seq} with {ready} of {total} bytes ready at offset {off} is out of range. "
+            f"{_BOUNDS}"
+        )
     if flags == INLINE | FINAL:
-        if not rest == total == ready <= INLINE_BYTES:
-            said = f"inline Result says {ready} of {total} bytes"
-            raise WireError(f"{said} and has {rest}; limit {INLINE_BYTES}")
+        if not trailing_bytes == total == ready <= INLINE_BYTES:
+            declared = f"An inline Result declares {ready} of {total} bytes ready"
+            raise WireError(
+                f"{declared} and carries {trailing_bytes}. "
+                f"All three must be equal and at most {INLINE_BYTES}."
+            )
         return _new(Result, (*fields, memoryview(datagram)[_RESULT_BYTES:]))
     if flags & ~FINAL == MAPPED:
         payload = memoryview(datagram)[_RESULT_BYTES:]
         _check_runs(seq, flags, ready, total, payload)
         return _new(Result, (*fields, payload))
-    if rest or flags not in (0, FINAL, NODATA | FINAL) or (flags == FINAL and ready != total):
-        raise WireError(f"Result with flags {flags}, {ready} of {total} bytes ready, {rest} bytes behind it")
+    if trailing_bytes or flags not in (0, FINAL, NODATA | FINAL) or (flags == FINAL and ready != total):
+        raise WireError(
+            f"Result is invalid: it has flags {flags}, {ready} of {total} bytes ready "
+            f"and {trailing_bytes} trailing bytes."
+        )
     return _new(Result, (*fields, b""))
 
 
 def _check_runs(seq: int, flags: int, ready: int, total: int, payload: memoryview) -> None:
     if len(payload) % _run.size or len(payload) > RUNS * _run.size:
-        raise WireError(f"Result of op {seq} lists its places in {len(payload)} bytes: {_RUNS}")
-    runs = decode_runs(payload)
-    if any(off >= 1 << 63 for _, off, _ in runs) or sum(size for _, _, size in runs) != total:
-        raise WireError(f"Result of op {seq} with {total} bytes has places for other bytes: {_RUNS}")
+        raise WireError(f"Result of operation {seq} has an extent list of {len(payload)} bytes. {_RUNS}")
+    extents = decode_runs(payload)
+    if any(off >= 1 << 63 for _, off, _ in extents) or sum(size for _, _, size in extents) != total:
+        raise WireError(f"Result of operation {seq} has invalid extents for its {total} bytes. {_RUNS}")
     if flags & FINAL and ready != total:
-        raise WireError(f"final Result of op {seq} with {ready} of {total} bytes ready")
+        raise WireError(f"The final Result of operation {seq} has only {ready} of {total} bytes ready.")
 
 
 def decode_runs(payload: Buffer) -> list[tuple[int, int, int]]:
-    """The places of a MAPPED result: (segment, offset, bytes) of each, in order."""
+    """Return the ``(segment, offset, size)`` extents of a ``MAPPED`` result, in order."""
     return list(_run.iter_unpack(payload))
 
 
@@ -880,14 +925,14 @@ _arrived_head = _decoder(MessageArrived)
 def _decode_send_message(datagram: Buffer) -> SendMessage:
     head = _send_head(datagram)
     if head.flags not in (0, INLINE) or head.dst == ANY:
-        raise WireError(f"SendMessage with flags {head.flags} to rank {head.dst}")
+        raise WireError(f"SendMessage is invalid: it has flags {head.flags} and destination {head.dst}.")
     return _new(SendMessage, (*head[:-1], _dtype(head.dtype), _payload(head, datagram, head.size)))
 
 
 def _decode_message_bytes(datagram: Buffer) -> MessageBytes:
     head = _bytes_head(datagram)
     if head.flags not in (0, INLINE):
-        raise WireError(f"MessageBytes with flags {head.flags}")
+        raise WireError(f"MessageBytes has invalid flags {head.flags}.")
     return _new(MessageBytes, (*head, _payload(head, datagram, head.ready)))
 
 
@@ -902,7 +947,7 @@ def _decode_message_arrived(datagram: Buffer) -> MessageArrived:
     ready = head.ready
     total = head.total
     if flags not in (0, FINAL, FINAL | INLINE) or ready > total or (flags and ready != total):
-        raise WireError(f"MessageArrived with flags {flags}, {ready} of {total} bytes ready")
+        raise WireError(f"MessageArrived is invalid: flags {flags} with {ready} of {total} bytes ready.")
     return _new(MessageArrived, (*head, _payload(head, datagram, total)))
 
 
@@ -911,19 +956,23 @@ def _dtype(raw: str | bytes) -> str:
     try:
         return raw.rstrip(b"\0").decode("ascii")
     except UnicodeDecodeError:
-        raise WireError(f"a message's dtype is called {raw!r}") from None
+        raise WireError(f"The message's dtype name {raw!r} is not ASCII.") from None
 
 
 def _payload(head: SendMessage | MessageBytes | MessageArrived, datagram: Buffer, size: int) -> Buffer:
+    """Return a view of the ``size`` inline bytes after the struct, or ``b""`` if the data is not inline."""
     start = _STRUCTS[type(head)].size
     name = type(head).__name__
-    rest = len(datagram) - start
+    trailing_bytes = len(datagram) - start
     if head.flags & INLINE:
-        if not rest == size <= INLINE_BYTES:
-            raise WireError(f"inline {name} says {size} bytes and has {rest}; limit {INLINE_BYTES}")
+        if not trailing_bytes == size <= INLINE_BYTES:
+            raise WireError(
+                f"An inline {name} declares {size} bytes and carries {trailing_bytes}. "
+                f"Both must be equal and at most {INLINE_BYTES}."
+            )
         return memoryview(datagram)[start:]
-    if rest:
-        raise WireError(f"{name} with flags {head.flags} and {rest} bytes behind it")
+    if trailing_bytes:
+        raise WireError(f"{name} is not inline (flags {head.flags}) but has {trailing_bytes} trailing bytes.")
     return b""
 
 
@@ -939,29 +988,33 @@ _DECODERS: dict[int, Callable[[Buffer], tuple[Any, ...]]] = {
 
 
 def decode(datagram: Buffer) -> Datagram:
-    """Parse one whole datagram; payloads are views of it, not copies.
+    """Decode one complete datagram. Payloads are views of the datagram, not copies.
 
-    ``WireError`` for anything that is not exactly one valid message (``VersionMismatch`` where a Hello or
-    Welcome carries another version), also for one piece of a longer JSON message: see ``Assembler``.
+    Raises:
+        VersionMismatch: A ``LocalHello`` or ``LocalWelcome`` has a different protocol version.
+        WireError: The datagram is not exactly one valid message. This includes a fragment of a longer JSON
+            message; use ``Assembler`` for those.
     """
     if not 1 <= len(datagram) <= limits.DATAGRAM_BYTES:
-        raise WireError(f"datagram of {len(datagram)} bytes, allowed are 1 to {limits.DATAGRAM_BYTES}")
+        raise WireError(f"The datagram has {len(datagram)} bytes; expected 1 to {limits.DATAGRAM_BYTES}.")
     kind = datagram[0]
-    packed = _DECODERS.get(kind)
-    if packed is not None:
+    decode_packed = _DECODERS.get(kind)
+    if decode_packed is not None:
         try:
-            return packed(datagram)
+            return decode_packed(datagram)
         except struct.error:
             size = _STRUCTS[DATAGRAMS[kind]].size
-            raise WireError(f"datagram of kind {kind} has {len(datagram)} bytes, its struct {size}") from None
+            raise WireError(
+                f"A datagram of kind {kind} has {len(datagram)} bytes, but its struct has {size}."
+            ) from None
     body, more = _piece(datagram)
     if more:
-        raise WireError(f"datagram of kind {kind} is a piece of a longer message")
+        raise WireError(f"The datagram of kind {kind} is a fragment of a longer message.")
     return _parse(kind, body)
 
 
 def stop_reason(datagrams: Iterable[bytes]) -> str:
-    """The reason in the PeerStopping among a peer's last datagrams; empty if there is none."""
+    """Return the reason from the ``PeerStopping`` among a peer's last datagrams; empty if there is none."""
     for datagram in datagrams:
         if datagram[0] == KINDS[PeerStopping]:
             with suppress(WireError):
@@ -970,31 +1023,32 @@ def stop_reason(datagrams: Iterable[bytes]) -> str:
 
 
 class Assembler:
-    """Decodes the datagrams of one connection in order, and holds the pieces of a split JSON message.
+    """Decodes the datagrams of one connection in order and reassembles fragmented JSON messages.
 
-    ``accept`` are the kinds that the other end may send. After a ``WireError`` the pieces are dropped.
+    ``accept`` is the set of kinds that the other end may send. An invalid or unexpected JSON datagram raises
+    ``WireError`` and discards the buffered fragments.
     """
 
     def __init__(self, accept: frozenset[int] = FROM_RANK | FROM_PEER) -> None:
         self._accept = accept
         self._packed = {kind: unpack for kind, unpack in _DECODERS.items() if kind in accept}
-        self._kind = 0
+        self._kind = 0  #: kind of the partly received JSON message; 0 if there is none
         self._body = bytearray()
 
     def feed(self, datagram: Buffer) -> Datagram | None:
-        """Return the message that this datagram is or completes, or None while pieces are missing."""
+        """Return the message that this datagram completes, or None if more fragments are needed."""
         kind = datagram[0] if datagram else 0
-        packed = self._packed.get(kind)
-        if packed is not None:
+        decode_packed = self._packed.get(kind)
+        if decode_packed is not None:
             try:
                 if len(datagram) <= limits.DATAGRAM_BYTES:
-                    return packed(datagram)  # the hot path, without a detour
+                    return decode_packed(datagram)  # the hot path, which skips decode()
             except struct.error:
                 pass
-            return decode(datagram)  # says what is wrong
+            return decode(datagram)  # raises the appropriate error
         if kind not in self._accept:
             self._drop()
-            raise WireError(f"datagram of {len(datagram)} bytes with unexpected kind {kind}")
+            raise WireError(f"A datagram of {len(datagram)} bytes has unexpected kind {kind}.")
         try:
             return self._gather(kind, datagram)
         except WireError:
@@ -1004,18 +1058,18 @@ class Assembler:
     def _gather(self, kind: int, datagram: Buffer) -> Json | None:
         body, more = _piece(datagram)
         if self._kind not in (0, kind):
-            raise WireError(f"JSON of kind {kind} in the middle of one of kind {self._kind}")
+            raise WireError(f"A JSON message of kind {kind} interrupted a message of kind {self._kind}.")
         if len(self._body) + len(body) > limits.JSON_BYTES:
-            raise WireError(f"JSON of kind {kind} is longer than {limits.JSON_BYTES} bytes")
+            raise WireError(f"A JSON message of kind {kind} is longer than {limits.JSON_BYTES} bytes.")
         if not more and not self._kind:
             return _parse(kind, body)
         self._kind = kind
         self._body += body
         if more:
             return None
-        whole = bytes(self._body)
+        complete_body = bytes(self._body)
         self._drop()
-        return _parse(kind, whole)
+        return _parse(kind, complete_body)
 
     def _drop(self) -> None:
         self._kind = 0
@@ -1023,12 +1077,13 @@ class Assembler:
 
 
 def _piece(datagram: Buffer) -> tuple[bytes, bool]:
+    """Return ``(JSON fragment, whether more fragments follow)`` for a JSON datagram."""
     kind = datagram[0]
     size = len(datagram) - 2
     if kind not in DATAGRAMS:
-        raise WireError(f"unknown datagram kind {kind}")
+        raise WireError(f"The datagram has unknown kind {kind}.")
     if size < 0 or size > limits.JSON_PIECE_BYTES or datagram[1] > 1:
-        raise WireError(f"JSON datagram of kind {kind} is malformed ({len(datagram)} bytes)")
+        raise WireError(f"A JSON datagram of kind {kind} is malformed ({len(datagram)} bytes).")
     return bytes(datagram[2:]), datagram[1] == 1
 
 

@@ -1,8 +1,10 @@
-"""What peers say to each other, and what a rank tells its peer when it joins.
+"""The messages that peers exchange, and the request with which a rank joins a group.
 
-Control messages are pydantic models, validated where bytes come in. Chunks have a fixed binary header
-(``ChunkHeader``), because they are the hot path, and descriptors a canonical text (``decode_descriptor``).
-Kind numbers are append only; 42, 49 and 73 to 76 were in use once.
+Control messages are pydantic models and are validated on receipt. Chunks are on the hot path, so they have a
+fixed binary header (``ChunkHeader``). Descriptors have a canonical text encoding (``decode_descriptor``).
+
+Field names are part of the wire format. Kind numbers are append-only; 42, 49 and 73 to 76 are retired and
+must not be reused.
 """
 
 from __future__ import annotations
@@ -31,13 +33,13 @@ from frogzmq.types import (
 )
 from frogzmq.wire import limits
 
-PROTOCOL = 3  #: Version of everything in this package; both sides of a connection must speak the same.
+PROTOCOL = 3  #: Version of everything in this package. Both ends of a connection must use the same one.
 CHUNK_KIND = 32
 
 Name = Annotated[str, Field(max_length=limits.NAME_CHARS)]
 Text = Annotated[str, Field(max_length=limits.TEXT_CHARS)]
 HexId = Annotated[PeerId, Field(pattern=r"^[0-9a-f]{16}$")]
-HexGroup = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]  #: A group id.
+HexGroup = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]  #: A group ID.
 HexDigest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 MaybeDigest = Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")]  #: A digest, or empty.
 U32 = Annotated[int, Field(ge=0, lt=1 << 32)]
@@ -50,9 +52,9 @@ PerSecond = Annotated[float, Field(ge=0, le=1e13, allow_inf_nan=False)]
 
 
 class WireModel(BaseModel):
-    """Base of everything that travels as JSON; bytes do so as base64."""
+    """Base class of all models that are sent as JSON. ``bytes`` fields are encoded as base64."""
 
-    # Built when it is first used, as most models are not in most processes: 0.06 s of each start.
+    # Validators are built on first use, because most processes use few models. This saves 0.06 s at startup.
     model_config = ConfigDict(
         frozen=True,
         extra="forbid",
@@ -65,227 +67,253 @@ class WireModel(BaseModel):
 
 
 class Control(WireModel):
-    """Base of all control messages; ``KIND`` is the byte on the wire."""
+    """Base class of all control messages. ``KIND`` is the kind byte on the wire."""
 
     KIND: ClassVar[int]
 
-    def __init_subclass__(cls, kind: int = 0, **more: Any) -> None:
-        super().__init_subclass__(**more)
+    def __init_subclass__(cls, kind: int = 0, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
         if kind:
             cls.KIND = kind
             CONTROL.append(cls)
 
 
-CONTROL: list[type[Control]] = []  #: Every control message.
+CONTROL: list[type[Control]] = []  #: All control message classes, in order of definition.
 Message: TypeAlias = Control
 
 
 class Identity(WireModel):
-    """Who a peer is and how it is reached."""
+    """A peer's identity and the addresses at which it can be reached."""
 
-    peer: HexId
-    instance: Name  #: Fresh for each start of the process, so that a restart is told from a duplicate.
-    name: Name  #: For people: the machine's host name, or what its configuration says.
-    endpoints: Endpoints  #: ``tcp://ip:port`` for other machines, best first; never a loopback address.
+    peer: HexId  #: The peer ID.
+    instance: Name
+    """Unique to each start of the process. It distinguishes a restart from a duplicate identity."""
+    name: Name  #: Display name: the machine's host name, unless its configuration sets another.
+    endpoints: Endpoints
+    """``tcp://ip:port`` addresses for other machines, best first. Never a loopback address."""
     local_endpoint: Endpoint = ""  #: ``tcp://127.0.0.1:port`` for peers in the same network namespace.
-    pub_endpoints: Endpoints = []  #: Announcement socket, in the order of ``endpoints``; last the local one.
-    key: Name = ""  #: CURVE public key (Z85); empty: plain.
-    netns: Name = ""  #: Boot id and network namespace: equal on two peers that share a loopback interface.
-    python: Name = ""
-    version: Name = ""
-    uplink: PerSecond = 0.0  #: Bits per second that its line takes; 0: nothing is said.
-    downlink: PerSecond = 0.0  #: Bits per second that it brings.
+    pub_endpoints: Endpoints = []
+    """Addresses of the announcement socket, in the order of ``endpoints``, followed by the local address."""
+    key: Name = ""  #: CURVE public key (Z85); empty if encryption is off.
+    netns: Name = ""  #: Boot ID and network namespace. Equal on peers that share a loopback interface.
+    python: Name = ""  #: Python version.
+    version: Name = ""  #: frogzmq version.
+    uplink: PerSecond = 0.0  #: Declared upload bandwidth in bits per second; 0 if not declared.
+    downlink: PerSecond = 0.0  #: Declared download bandwidth in bits per second; 0 if not declared.
     bulk_port: Annotated[int, Field(ge=0, lt=1 << 16)] = 0
-    """Takes large chunks beside the encrypted connections, on the host that was reached; 0: nowhere."""
-    sealed: bool = False  #: Whether it sends and takes them sealed, and ``clear`` in the clear.
-    clear: bool = False
+    """Port that accepts large chunks outside the CURVE connections, at the same address that was used to
+    reach the peer; 0 if there is none.
+    """
+    sealed: bool = False  #: Whether the peer sends and accepts AES-encrypted chunks on the bulk port.
+    clear: bool = False  #: Whether the peer sends and accepts plaintext chunks on the bulk port.
 
 
 class Hello(Control, kind=1):
-    """First message on a link: who calls."""
+    """The first message on a link. It identifies the connecting peer."""
 
     who: Identity
 
 
 class Welcome(Control, kind=2):
-    """Answer to Hello on the same connection: who was reached."""
+    """Accepts a ``Hello`` and identifies the peer that was reached. Sent on the same connection."""
 
     who: Identity
 
 
 class Refuse(Control, kind=3):
-    """Answer to Hello: why not. ``code`` names an error class of ``frogzmq.errors``."""
+    """Rejects a ``Hello``."""
 
-    code: Name
-    text: Text
+    code: Name  #: Name of an error class in ``frogzmq.errors``.
+    text: Text  #: The reason.
 
 
 class Ping(Control, kind=4):
-    """Are you there? ``sent`` is the sender's own clock and only the sender reads it back."""
+    """Checks that the receiver is alive and measures the round-trip time."""
 
     nonce: U63
-    sent: float
+    sent: float  #: Send time on the sender's clock. Only the sender interprets it.
 
 
 class Pong(Control, kind=5):
-    """Answer to Ping on the same connection."""
+    """Reply to ``Ping`` on the same connection. It echoes ``nonce`` and ``sent``."""
 
     nonce: U63
     sent: float
-    clock: float = 0.0  #: Unix time of who answers, to show how far clocks are apart; it decides nothing.
+    clock: float = 0.0  #: Unix time of the replying peer. Used only to display clock skew.
 
 
 class Bye(Control, kind=6):
-    """This peer stops."""
+    """The sender is shutting down."""
 
     reason: Text
 
 
 class GroupControl(Control):
+    """Base class of the messages about one process group."""
+
     gid: HexGroup
 
 
 class OpControl(GroupControl):
+    """Base class of the messages about one operation."""
+
     seq: U63
 
 
 class PairControl(GroupControl):
-    """Base of the messages about what rank ``src`` sends to rank ``dst``."""
+    """Base class of the control messages about point-to-point traffic from rank ``src`` to rank ``dst``."""
 
-    src: Rank
-    dst: Rank
+    src: Rank  #: The sending rank.
+    dst: Rank  #: The receiving rank.
 
 
 class MessageControl(PairControl):
-    """Base of the messages about one message between two ranks; they are numbered from 1 for each pair."""
+    """Base class of the control messages about one point-to-point message."""
 
-    n: U63
+    n: U63  #: Message number, starting at 1 for each pair of ranks.
 
 
 class GroupReady(GroupControl, kind=7):
-    """All ranks that this peer hosts have joined ``gid``. ``settled``: it has heard so from everyone."""
+    """All ranks on the sender's machine have joined the group."""
 
     ranks: Annotated[list[Rank], Field(max_length=limits.MEMBERS)]
-    members: HexDigest  #: Digest of the member table as this peer's ranks gave it.
-    options: Text  #: The group's options as text; must be equal on all.
-    settled: bool
+    members: HexDigest  #: Digest of the member table that the sender's ranks provided.
+    options: Text  #: The group's options as text. They must be equal on all machines.
+    settled: bool  #: Whether the sender has received ``GroupReady`` from every other machine.
 
 
 class GroupFailed(OpControl, kind=8):
-    """The group cannot go on from op ``seq``; ``code`` names an error class."""
+    """The group has failed, starting with operation ``seq``."""
 
-    code: Name
+    code: Name  #: Name of an error class.
     text: Text
 
 
 class RankGone(GroupControl, kind=9):
-    """A rank hosted by the sender takes no further part; ops up to ``last_seq`` have its contribution."""
+    """A rank on the sender's machine has left the group or failed."""
 
     rank: Rank
     last_seq: Annotated[int, Field(ge=-1, lt=1 << 63)]
-    clean: bool
+    """The last operation that has the rank's contribution."""
+    clean: bool  #: Whether the rank left deliberately.
     reason: Text
     mail: Annotated[list[tuple[Rank, U63]], Field(max_length=limits.MEMBERS)] = []
-    """How many messages it has sent to each rank, where it has sent any."""
+    """``(destination rank, count)`` for each rank to which it sent point-to-point messages."""
 
 
 class OpDescriptor(OpControl, kind=10):
-    """What ``rank`` called as op ``seq``: sent when another machine's chunk disagrees."""
+    """The descriptor with which ``rank`` called operation ``seq``.
+
+    Sent when a chunk from another machine has a different descriptor digest.
+    """
 
     rank: Rank
     descriptor: Annotated[str, Field(max_length=limits.DESCRIPTOR_BYTES, pattern=r"^[ -~]*$")]
 
 
 class Manifest(OpControl, kind=11):
-    """The chunk digests of a contribution, from the machine that made it."""
+    """Describes a contribution. Sent by the machine that produced it."""
 
-    part: Rank
-    root: HexDigest
+    part: Rank  #: Index of the contribution.
+    root: HexDigest  #: Root digest over the contribution's chunk digests.
     observed: Annotated[list[tuple[Rank, float]], Field(max_length=limits.MEMBERS)]
-    """Ranks in it, with seconds between the op's first call on that machine and each rank's."""
+    """``(rank, seconds)`` for each contributing rank: how long after the first call on that machine the rank
+    called the operation.
+    """
 
 
 class Want(OpControl, kind=12):
-    """Please (re)send these chunks: (role, part, index)."""
+    """Requests that chunks be sent or retransmitted."""
 
     items: Annotated[list[tuple[RoleNumber, Rank, U32]], Field(max_length=limits.WANT_ITEMS)]
-    arrived: bool = False  #: They came and could not be used: send them even though they were sent.
+    """``(role, part, index)`` of each chunk."""
+    arrived: bool = False  #: The chunks arrived but were unusable, so they must be sent again.
 
 
 class Coming(OpControl, kind=25):
-    """Answer to Want where nothing was sent again: some of it is under way, on a link that stands."""
+    """Reply to ``Want`` if nothing was retransmitted because some of the chunks are still in flight."""
 
 
 class Late(OpControl, kind=36):
-    """Answer to Want where the sender itself still waits for what these ranks of its own give."""
+    """Reply to ``Want`` if the sender is still waiting for the contributions of these local ranks."""
 
     ranks: Annotated[list[Rank], Field(max_length=limits.MEMBERS)]
 
 
 class Have(Control, kind=13):
-    """Announcement: parts of which the sender holds every chunk that it is due; the same for the result."""
+    """Announces which chunks of an operation the sender holds."""
 
-    peer: HexId
+    peer: HexId  #: The sender.
     gid: HexGroup
     seq: U63
     parts: Annotated[list[Rank], Field(max_length=limits.MEMBERS)]
-    results: bool = False
+    """Parts of which the sender holds every chunk that the plan assigns to it."""
+    results: bool = False  #: Whether the sender also holds every result chunk that the plan assigns to it.
 
 
 class OpDone(GroupControl, kind=14):
-    """All ops below ``upto`` are complete on the sender's machine."""
+    """Reports the sender's completion watermark for a group."""
 
-    upto: U63
-    ask: bool = False  #: The sender lacks the receiver's own watermark: please repeat it.
+    upto: U63  #: All operations below this number are complete on the sender's machine.
+    ask: bool = False  #: The sender is missing the receiver's watermark and requests it again.
 
 
 class Credit(Control, kind=15):
-    """The sender has taken ``cost`` more units of chunks off the link."""
+    """Flow control: a cumulative acknowledgment of the chunks that the sender has received from this peer."""
 
-    cost: U63
+    cost: U63  #: Total bytes received so far. Each chunk counts as at least 4096 bytes.
 
 
 class BandwidthReport(GroupControl, kind=26):
-    """What the sender's line takes, as measured: for the group's first machine, which proposes tables."""
+    """Reports the sender's measured uplink to the group's first machine, which proposes bandwidth tables."""
 
-    rate: PerSecond
+    rate: PerSecond  #: Bits per second.
 
 
 class BandwidthOffer(GroupControl, kind=27):
-    """A new table of line rates, by the first machine: when can everyone begin?"""
+    """The group's first machine proposes a bandwidth table. The others reply with ``BandwidthHold``."""
 
     version: U32
     rates: Annotated[list[PerSecond], Field(max_length=limits.LINE_ROWS)]
+    """Bits per second for each machine in the group."""
 
 
 class BandwidthHold(GroupControl, kind=28):
-    """The sender has the table, and waits with ops from ``first`` on until it hears when it counts."""
+    """The sender has the proposed table and holds back operations until it receives ``BandwidthStart``."""
 
     version: U32
-    first: U63
+    first: U63  #: The first operation that the sender holds back.
 
 
 class BandwidthStart(GroupControl, kind=29):
-    """The table counts from op ``first`` on, on every machine."""
+    """Commits the proposed bandwidth table on every machine."""
 
     version: U32
-    first: U63
+    first: U63  #: The first operation that is planned with the new table.
 
 
 class OpReceipt(OpControl, kind=17):
-    """What the sender's machine says of op ``seq``, in roots: see ``core.collectives.receipts``."""
+    """The sender's root digests for operation ``seq``. See ``core.collectives.receipts``."""
 
-    op: HexDigest  #: Digest of the op number and its descriptor.
-    given: Annotated[list[tuple[Rank, HexDigest]], Field(max_length=limits.RECEIPT_ROWS)]  #: Parts it gave.
-    held: MaybeDigest  #: Digest over the roots of all parts as it observed them; empty: it lacks some.
+    op: HexDigest  #: Digest of the operation's number and descriptor.
+    given: Annotated[list[tuple[Rank, HexDigest]], Field(max_length=limits.RECEIPT_ROWS)]
+    """``(part, root digest)`` of each part that the sender contributed."""
+    held: MaybeDigest
+    """Digest over the roots of all parts as the sender observed them; empty if it did not observe all of
+    them.
+    """
     result: MaybeDigest
+    """Root digest of the sender's result; empty if it has no result that others can compare with."""
     odd: Annotated[list[tuple[Rank, HexDigest]], Field(max_length=limits.RECEIPT_ROWS)]
-    """Its ranks that got other bytes than the machine had for them."""
-    ask: bool = False  #: The sender lacks the receiver's own: please repeat it.
+    """``(rank, root digest)`` of each local rank whose result differs from the machine's copy."""
+    ask: bool = False  #: The sender is missing the receiver's receipt and requests it again.
 
 
 class MessageOffer(MessageControl, kind=20):
-    """Message ``n`` from rank ``src`` (of the sender) to rank ``dst``: its bytes come when asked for."""
+    """Announces a point-to-point message from a rank on the sender's machine.
+
+    The payload is sent once the receiver requests it with ``MessageWant``.
+    """
 
     tag: U32
     size: U63
@@ -293,70 +321,76 @@ class MessageOffer(MessageControl, kind=20):
 
 
 class MessageWant(MessageControl, kind=21):
-    """A receive matches message ``n``: send its chunks, and these ones again."""
+    """A receive has matched message ``n``, so its chunks should be sent."""
 
     chunks: Annotated[list[U32], Field(max_length=limits.WANT_ITEMS)]
-    arrived: bool = False  #: They came and could not be used: send them even though they were sent.
+    """Indices of chunks to retransmit."""
+    arrived: bool = False  #: The chunks arrived but were unusable, so they must be sent again.
 
 
 class MessageSeen(PairControl, kind=22):
-    """The sender knows of every message up to ``known``; those in ``numbers`` need not be kept for it."""
+    """Acknowledges point-to-point messages."""
 
-    known: U63
+    known: U63  #: The sender knows of every message up to this number.
     numbers: Annotated[list[U63], Field(max_length=limits.MESSAGE_ITEMS)]
-    answers: U63  #: ``upto`` of the MessageAsk that this answers; 0: none.
+    """Messages that no longer need to be kept for retransmission."""
+    answers: U63  #: The ``upto`` of the ``MessageAckRequest`` that this replies to; 0 if it is unsolicited.
 
 
 class MessageAsk(PairControl, kind=23):
-    """``upto`` messages were sent: how many are known there, and which of ``numbers`` are not needed?"""
+    """Requests a ``MessageAck``."""
 
-    upto: U63
+    upto: U63  #: Number of messages sent so far.
     numbers: Annotated[list[U63], Field(max_length=limits.MESSAGE_ITEMS)]
+    """Messages that the sender still keeps and would like to release."""
 
 
 class MessageLost(MessageControl, kind=24):
-    """Answer to MessageWant: the message's bytes never come, because ..."""
+    """Reply to ``MessageWant`` if the message's payload will never be sent."""
 
-    text: Text
+    text: Text  #: The reason.
 
 
 class ChunkHeader(NamedTuple):
-    """What a chunk is, with the digest its bytes must match. Fixed binary form: see ``wire.frames``."""
+    """Identifies a chunk and holds the digest that its payload must match."""
 
-    gid: GroupId
-    seq: int  #: Op number; for ``Role.MESSAGE`` 2**62 + 2**40 * receiving rank + message number.
-    role: Role
-    part: int  #: Contribution index for ``Role.PART``; 0 for results; sending rank for ``Role.MESSAGE``.
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
-    """Span index for ``Role.PART``, piece index for ``Role.RESULT``, place in its message for MESSAGE."""
-    size: int
-    digest: Digest
+    gid: GroupId  #: ID of the process group.
+    seq: int
+    """Operation number. For a point-to-point message: ``2**62 + 2**40 * receiving rank + message number``."""
+    role: Role  #: 0: part of a contribution. 1: part of a result. 2: part of a point-to-point message.
+    part: int  #: Index of the contribution; 0 for a result; the sending rank for a point-to-point message.
+    index: int  # type: ignore[assignment]  # shadows tuple.index, which is not used
+    """Span index in a contribution, piece index in a result, or chunk index in a point-to-point message."""
+    size: int  #: Size of the uncompressed payload in bytes.
+    digest: Digest  #: BLAKE3 digest of the uncompressed payload.
     descriptor: bytes
-    """First 8 bytes of the descriptor's digest: ops that differ are noticed at the first chunk. For
-    ``Role.MESSAGE`` the tag (u32) and the mark of the dtype (first 4 bytes of its name's BLAKE3)."""
-    done: int  #: Every op of the group below this number is complete on the sender's machine.
+    """The first 8 bytes of the descriptor's digest, so that mismatched operations are detected at the first
+    chunk. For a point-to-point message: the tag (u32) and the first 4 bytes of the BLAKE3 digest of the
+    dtype's name.
+    """
+    done: int  #: All operations of the group below this number are complete on the sender's machine.
 
 
-CACHED_BYTES = 1024  # Descriptors up to this length are remembered by the thousand, longer ones by the dozen.
+CACHED_BYTES = 1024  #: Thousands of descriptors up to this size are cached, but only 32 longer ones.
 
 
 def decode_descriptor(encoded: bytes) -> Descriptor:
-    """Parse canonical bytes from a rank or a peer; ``WireError`` for anything else. Cached."""
+    """Decode and cache a canonically encoded descriptor. Raises ``WireError`` for any other input."""
     return _decode_small(encoded) if len(encoded) <= CACHED_BYTES else _decode_large(encoded)
 
 
 def _decode(encoded: bytes) -> Descriptor:
     if len(encoded) > limits.DESCRIPTOR_BYTES:
-        raise WireError(f"descriptor of {len(encoded)} bytes, limit {limits.DESCRIPTOR_BYTES}")
+        raise WireError(f"The descriptor has {len(encoded)} bytes; the limit is {limits.DESCRIPTOR_BYTES}.")
     try:
         kind, reduce, dtype, shape, root, *rest = json.loads(encoded)
         splits, segment = [*rest, [], []][: max(2, len(rest))]
         if not isinstance(dtype, str) or not all(map(_sizes, (shape, splits, segment))):
-            raise WireError("descriptor fields have wrong types")
+            raise WireError("The descriptor's fields have the wrong types.")
         if type(root) is not int or len(shape) > limits.DIMS:
-            raise WireError(f"descriptor's root must be an integer, and dimensions at most {limits.DIMS}")
+            raise WireError(f"A descriptor must have an integer root and at most {limits.DIMS} dimensions.")
         if not -1 <= root < limits.RANKS:
-            raise WireError(f"descriptor names root rank {root}, limit {limits.RANKS - 1}")
+            raise WireError(f"The descriptor has root rank {root}; expected -1 to {limits.RANKS - 1}.")
         descriptor = Descriptor(
             OpKind(kind), ReduceOp(reduce), dtype, tuple(shape), root, tuple(splits), _segment(segment)
         )
@@ -364,29 +398,31 @@ def _decode(encoded: bytes) -> Descriptor:
     except WireError:
         raise
     except (ValueError, TypeError, RecursionError) as error:
-        raise WireError(f"descriptor is malformed: {error}") from None
+        raise WireError(f"The descriptor is malformed: {error}") from None
     if descriptor.encoded != encoded:
-        raise WireError("descriptor is not in canonical form")
+        raise WireError("The descriptor is not in canonical form.")
     return descriptor
 
 
 def _check_whole(descriptor: Descriptor) -> None:
+    """Check the tensor's size, and that the splits and the segment fit the operation's kind and shape."""
     kind = descriptor.kind
-    whole = prod(descriptor.shape)
+    numel = prod(descriptor.shape)
     segment = descriptor.segment
-    if whole * descriptor.itemsize > limits.TENSOR_BYTES:
+    if numel * descriptor.itemsize > limits.TENSOR_BYTES:
         raise WireError(
-            f"descriptor asks for {whole * descriptor.itemsize} bytes, limit {limits.TENSOR_BYTES}"
+            f"The descriptor specifies {numel * descriptor.itemsize} bytes; "
+            f"the limit is {limits.TENSOR_BYTES}."
         )
-    if descriptor.splits and (kind not in SPLIT or sum(descriptor.splits) != whole):
-        raise WireError(f"{descriptor.describe()}: splits do not belong to this kind, or to this shape")
-    if segment and (kind not in SEGMENTED or sum(segment) > whole):
-        raise WireError(f"{descriptor.describe()}: no segment of this kind, or of this shape")
+    if descriptor.splits and (kind not in SPLIT or sum(descriptor.splits) != numel):
+        raise WireError(f"The splits of {descriptor.describe()} are invalid for its kind or shape.")
+    if segment and (kind not in SEGMENTED or sum(segment) > numel):
+        raise WireError(f"The segment of {descriptor.describe()} is invalid for its kind or shape.")
 
 
 def _segment(value: list[int]) -> tuple[int, int] | tuple[()]:
     if len(value) not in (0, 2) or (value and not value[1]):
-        raise WireError(f"a descriptor's segment is a first element and a number of them, not {value}")
+        raise WireError(f"A descriptor's segment must be a start index and a nonzero count, not {value}.")
     return (value[0], value[1]) if value else ()
 
 
@@ -399,30 +435,30 @@ _decode_large = lru_cache(maxsize=32)(_decode)
 
 
 class Member(WireModel):
-    """One rank of a group: where it lives and how its machine's peer is reached."""
+    """One rank of a group, with the machine that it runs on."""
 
     rank: Rank
     pid: U32
-    host: Name
-    who: Identity
+    host: Name  #: Name of the rank's machine.
+    who: Identity  #: Identity of that machine's peer.
 
 
 class GroupOptions(WireModel):
-    """What all ranks of a group must agree on."""
+    """The options that all ranks of a group must agree on."""
 
     mode: Mode = Field(default=Mode.AUTO, strict=False)
     order: Order = Field(default=Order.MACHINE, strict=False)
-    receipts: bool = False  #: Keep a receipt of every op.
-    verify: bool = False  #: Compare the receipts of every op before a rank may go on with its result.
+    receipts: bool = False  #: Keep a receipt of every operation.
+    verify: bool = False  #: Compare the receipts of every operation before releasing its result to a rank.
 
     @property
     def keeps_receipts(self) -> bool:
-        """Whether results are hashed on the machine that has them and in the ranks that get them."""
+        """Whether results are hashed, both by the peer that holds them and by the ranks that read them."""
         return self.receipts or self.verify
 
 
 class JoinGroup(WireModel):
-    """A rank's request to its own peer: take part in a group."""
+    """A rank's request to its own peer to join a group."""
 
     gid: HexGroup
     job: Name
@@ -434,33 +470,33 @@ class JoinGroup(WireModel):
     members: Annotated[list[Member], Field(max_length=limits.MEMBERS)]
 
 
-# ------------------------------------------------- who knows whom, and the way between two machines
+# ------------------------------------------ pairing, path checks and monitoring
 class TokenJoin(Control, kind=40):
-    """Sent with an invitation's key: take me in for good. ``who`` has the newcomer's own key."""
+    """Requests permanent pairing. Sent on a connection that is authenticated with an invite token's key."""
 
-    who: Identity
+    who: Identity  #: Identity of the joining machine, with its own key.
 
 
 class TokenJoined(Control, kind=41):
-    """Answer to TokenJoin: who invited."""
+    """Accepts a ``TokenJoin``."""
 
-    who: Identity
+    who: Identity  #: Identity of the inviting machine.
 
 
 HostName = Annotated[str, Field(max_length=limits.HOST_NAME_CHARS)]
 
 
 class HostRecord(WireModel):
-    """A known host. Of two records with the same key, the higher version and the higher counters count."""
+    """A known host. Records with the same key are merged by taking the higher version and counters."""
 
     key: Annotated[str, Field(pattern=r"^[0-9a-zA-Z.:+=^!/*?&<>()\[\]{}@%\x24#-]{40}$")]
-    """CURVE public key (Z85); the peer id is its hash."""
+    """CURVE public key (Z85). The peer ID is its hash."""
     name: HostName
-    name_version: U63 = 0  #: Increased only by that machine; 0 if it has not published a name.
+    name_version: U63 = 0  #: Increased only by the host itself; 0 if it has not published a name.
     revocations: U63 = 0  #: Incremented by a revocation and by undoing it; odd while the key is revoked.
-    removals: U63 = 0  #: The same for ``frogzmq forget``; odd while the machine is forgotten.
+    removals: U63 = 0  #: Like ``revocations``, for ``frogzmq forget``; odd while the host is forgotten.
     other_names: Annotated[list[HostName], Field(max_length=limits.HOST_NAMES)] = Field(default=[])
-    """Names that it had before, most recent first."""
+    """Former names of the host, most recent first."""
     endpoints: Annotated[list[Endpoint], Field(max_length=limits.HOST_ENDPOINTS)]
 
 
@@ -471,44 +507,51 @@ class HostRows(Control, kind=80):
 
 
 class Filler(Control, kind=43):
-    """Filler, to see whether large messages arrive and how fast; travels where chunks do."""
+    """Test data for a path check, which measures whether large messages arrive and how fast.
 
-    nonce: U63
-    total: Annotated[int, Field(ge=1, le=limits.FILLER_BYTES)]  #: Bytes of this measurement and direction.
-    back: bool  #: It answers the receiver's own measurement.
+    It is sent over the same connections as chunks.
+    """
+
+    nonce: U63  #: Identifies the path check.
+    total: Annotated[int, Field(ge=1, le=limits.FILLER_BYTES)]
+    """Total bytes that the check sends in this direction."""
+    back: bool  #: Whether this is the return direction of a check that the receiver started.
     filler: Annotated[str, Field(max_length=limits.FILLER_CHARS, pattern=r"^[a-z]+$")]
 
 
 class Filled(Control, kind=44):
-    """All filler has come; the same amount follows the other way."""
+    """All ``Filler`` data has arrived. The same amount follows in the opposite direction."""
 
     nonce: U63
-    size: U63
-    rate: float  #: Bytes per second; 0: too little to tell.
-    way: Name  #: How the sender of this reaches its receiver, and at which address.
-    endpoint: Endpoint
+    size: U63  #: Bytes received.
+    rate: float  #: Bytes per second; 0 if there was too little data to measure.
+    way: Name
+    """How the sender reaches the receiver: ``direct``, ``relayed`` or ``called`` (over the receiver's
+    outbound connection).
+    """
+    endpoint: Endpoint  #: The address at which the sender reaches the receiver.
 
 
 class ReportAsk(Control, kind=45):
-    """Somebody looks at the sender: how do you do, and what has happened since your event of that time?"""
+    """Requests the receiver's status report and recent events. Sent while the sender is being monitored."""
 
-    after: float
+    after: float  #: Request only events after this Unix time on the receiver's clock.
 
 
 class ReportAnswer(Control, kind=46):
-    """Answer to the ReportAsk with that ``after``."""
+    """Reply to the ``ReportRequest`` with the same ``after``."""
 
     after: float
     news: Annotated[bytes, Field(max_length=limits.NEWS_BYTES)]
-    """``wire.reports.MachineNews`` as JSON, compressed by zlib."""
+    """A ``wire.reports.MachineUpdate`` as JSON, compressed with zlib."""
 
 
 # ------------------------------------------------------------------------------------------- jobs
-# A *job* is a name that processes on several machines gather under. A *round* is one agreed membership of a
-# job, with ranks and a store of its own; whoever comes or goes makes a new round necessary.
+# A *job* is a name under which processes on several machines rendezvous. A *round* is one agreed membership
+# of a job, with its own ranks and key-value store. Any change of membership requires a new round.
 
 JobName = Annotated[str, Field(pattern=r"^[ -~]{1,64}$")]
-MaybeRound = Annotated[str, Field(pattern=r"^([0-9a-f]{32})?$")]  #: A round's id, or empty.
+MaybeRound = Annotated[str, Field(pattern=r"^([0-9a-f]{32})?$")]  #: A round ID, or empty.
 Key = Annotated[str, Field(max_length=limits.KEY_CHARS)]
 Value = Annotated[bytes, Field(max_length=limits.VALUE_BYTES)]
 Seconds = Annotated[float, Field(ge=0, le=1e9)]
@@ -517,122 +560,131 @@ Signed = Annotated[int, Field(ge=-(1 << 63), lt=1 << 63)]
 
 
 class ParticipantState(StrEnum):
-    """Where a process stands with its job."""
+    """The state of a process in its job."""
 
     WAITING = "waiting"
     RUNNING = "running"
-    MEMBER = "member"  #: Of a team, which needs no round.
-    LEFT = "left"  #: Done, and said so.
-    FAILED = "failed"  #: Died, or gave up.
+    MEMBER = "member"  #: A member of a team, which does not use rounds.
+    LEFT = "left"  #: Finished and left cleanly.
+    FAILED = "failed"  #: Crashed or gave up.
 
 
 class Participant(WireModel):
-    """A process that takes part in a job: a launcher for all its ranks, or one rank for itself."""
+    """A process that takes part in a job: either a launcher that represents its ranks, or a single rank."""
 
-    id: U32  #: Its number on its machine.
+    id: U32  #: Number of the participant on its machine.
     pid: U32
-    slots: Annotated[int, Field(ge=1, le=limits.MEMBERS)]  #: How many ranks it brings.
-    place: Annotated[int, Field(ge=-1, lt=limits.MEMBERS)]  #: The place in the order it insists on; -1: any.
-    low: Count
-    high: Count  #: Between how many participants it wants the job to have.
+    slots: Annotated[int, Field(ge=1, le=limits.MEMBERS)]  #: Number of ranks that it provides.
+    place: Annotated[int, Field(ge=-1, lt=limits.MEMBERS)]
+    """The position that it requires among the participants; -1 for any."""
+    low: Count  #: Minimum number of participants that it accepts for the job.
+    high: Count  #: Maximum number of participants that it accepts for the job.
     state: ParticipantState = Field(strict=False)
-    round: MaybeRound  #: The round that it is or was in.
-    waited_s: Seconds
-    text: Annotated[str, Field(max_length=limits.PARTICIPANT_CHARS)]  #: Why it has left, for people.
-    closed: bool = False  #: Its job was closed while it took part: it begins no further round.
+    round: MaybeRound  #: Its current or most recent round.
+    waited_s: Seconds  #: Seconds that it has been waiting.
+    text: Annotated[str, Field(max_length=limits.PARTICIPANT_CHARS)]
+    """Human-readable reason why it left."""
+    closed: bool = False  #: Its job was closed while it was taking part, so it starts no further round.
 
 
 class JobRow(Control, kind=48):
-    """A job record: the processes of one machine in one job. Pushed by that machine, and by anti-entropy."""
+    """A job record, which lists the processes of one machine in one job.
+
+    That machine pushes the record, and anti-entropy replicates it further.
+    """
 
     job: JobName
-    who: Identity
-    version: U63  #: From one counter per machine; the highest counts.
-    lifetime_s: Annotated[float, Field(ge=0, le=limits.JOB_LIFETIME_S)]  #: Remaining when it was sent.
+    who: Identity  #: The machine that owns the record.
+    version: U63  #: Taken from one counter per machine. The highest version wins.
+    lifetime_s: Annotated[float, Field(ge=0, le=limits.JOB_LIFETIME_S)]
+    """Remaining lifetime when the record was sent."""
     parties: Annotated[list[Participant], Field(max_length=limits.PARTICIPANTS)]
+    """The machine's participants in the job."""
     denies: Annotated[list[HexId], Field(max_length=limits.JOB_DENIALS)]
-    """Machines that ``who`` has denied; they are kept out of the job while it takes part."""
+    """Machines that the owner has denied. They are excluded from the job while the owner takes part."""
 
 
 class RoundPropose(Control, kind=50):
-    """The sender proposes a round: its participants in the order of their ranks."""
+    """Proposes a rendezvous round. This is the first phase of a two-phase commit."""
 
     job: JobName
     round: HexGroup
     peers: Annotated[list[HexId], Field(max_length=limits.ROUND_PEERS)]
+    """The machines in the round."""
     seats: Annotated[list[tuple[Count, U32, Count]], Field(max_length=limits.MEMBERS)]
-    """Of each participant: its machine's place in ``peers``, its number there, its ranks."""
+    """The participants in rank order, each as ``(index into peers, participant ID, number of ranks)``."""
 
 
 class RoundVote(Control, kind=51):
-    """Answer to RoundPropose. After ``yes`` the machine is bound until it hears the decision."""
+    """Reply to ``RoundPropose``. A vote of yes is binding until the machine learns the decision."""
 
     job: JobName
     round: HexGroup
     yes: bool
-    text: Text  #: Why not.
+    text: Text  #: The reason for voting no.
 
 
 class RoundDecide(Control, kind=52):
-    """All have agreed, and the round begins; or it does not."""
+    """The coordinator's decision on a proposed round."""
 
     job: JobName
     round: HexGroup
-    go: bool
+    go: bool  #: True if every machine voted yes and the round starts; false if it is aborted.
 
 
 class StoreOp(StrEnum):
-    """What may be asked of the owner of a key."""
+    """The operations that can be requested from the machine that owns a key."""
 
     SET = "set"
-    GET = "get"  #: The value; waits until there is one.
-    WAIT = "wait"  #: As GET, without the value.
+    GET = "get"  #: Return the value, waiting until the key exists.
+    WAIT = "wait"  #: Like GET, but do not return the value.
     CHECK = "check"
     ADD = "add"
     COMPARE_SET = "compare_set"
     APPEND = "append"
     DELETE = "delete"
-    COUNT = "count"  #: How many keys machine ``amount`` has.
-    KEYS = "keys"  #: The first keys of machine ``amount`` that come after ``key``.
+    COUNT = "count"  #: Return the number of keys on the machine with index ``amount``.
+    KEYS = "keys"  #: Return the first keys after ``key`` on the machine with index ``amount``.
     PUSH = "push"
-    POP = "pop"  #: Take the first value out of a queue, if there is one.
-    READY = "ready"  #: Wait until a queue has a value.
+    POP = "pop"  #: Remove and return the first value of a queue, if there is one.
+    READY = "ready"  #: Wait until a queue is not empty.
     LENGTH = "length"
 
 
 class StoreCall(WireModel):
-    """One operation on one key."""
+    """One operation on one key of a round's key-value store."""
 
     op: StoreOp = Field(strict=False)
     key: Key
     value: Value = b""
-    expected: Value = b""  #: For COMPARE_SET.
-    amount: Signed = 0  #: For ADD; for COUNT and KEYS a machine's place in the round.
-    wait_s: Seconds = 0.0  #: How long the key may stay away.
+    expected: Value = b""  #: The value that ``compare_set`` compares against.
+    amount: Signed = 0
+    """The increment for ``add``. For ``count`` and ``keys``, the index of a machine in the round."""
+    wait_s: Seconds = 0.0  #: How long a blocking operation waits for the key.
 
 
 class StoreOutcome(WireModel):
-    """What came of it. ``code`` names an error class; empty: it was done."""
+    """The result of a ``StoreCall``."""
 
-    code: Name = ""
-    text: Text = ""
+    code: Name = ""  #: Name of an error class; empty on success.
+    text: Text = ""  #: The error message.
     value: Value = b""
-    number: Signed = 0
+    number: Signed = 0  #: The numeric result: a sum, count or length, or 0 or 1 for a boolean.
     keys: Annotated[list[Key], Field(max_length=limits.STORE_KEYS_PAGE)] = []
 
 
 class StoreAsk(Control, kind=53):
-    """To the owner of a key in ``round``. Asked again where no answer comes."""
+    """Sends a store call to the machine that owns the key. Retransmitted if no reply arrives."""
 
     round: HexGroup
-    n: U63  #: The sender's number for the answer.
-    once: U63  #: Changes are numbered from 1, so that none is made twice; 0: nothing changes.
-    upto: U63  #: Answers to changes below this number have arrived and need not be kept.
+    n: U63  #: Request number, which the reply echoes.
+    once: U63  #: Sequence number of a write, starting at 1, so that it is applied only once; 0 for a read.
+    upto: U63  #: The replies to writes below this number have arrived and no longer need to be kept.
     call: StoreCall
 
 
 class StoreAnswer(Control, kind=54):
-    """Answer to StoreAsk ``n``."""
+    """Reply to the ``RemoteStoreRequest`` with the same ``n``."""
 
     round: HexGroup
     n: U63
@@ -640,19 +692,19 @@ class StoreAnswer(Control, kind=54):
 
 
 # ------------------------------------------------------------------------------------------ teams
-# A *team* is a job whose processes come and go. They agree among themselves, by heartbeats.
+# A *team* is an elastic job. Its members agree on the membership among themselves, using heartbeats.
 
 MemberId = Annotated[str, Field(pattern=r"^[0-9a-f]{16}$")]
 SampleSpans = Annotated[list[tuple[U63, U63]], Field(max_length=limits.TEAM_SPANS)]
-"""Places in an epoch's order of samples: (first, behind the last), ascending."""
+"""Half-open ``(start, stop)`` ranges of positions in an epoch's sample order, ascending."""
 
 
 class TeamPhase(StrEnum):
-    """Where a process stands with its team."""
+    """The state of a process in its team."""
 
-    JOINING = "joining"  #: Catches up; nobody waits for it.
-    SPARE = "spare"  #: The team is full.
-    READY = "ready"  #: Waits for a new view, and is waited for.
+    JOINING = "joining"  #: Catching up. The other members do not wait for it.
+    SPARE = "spare"  #: Waiting because the team is full.
+    READY = "ready"  #: Waiting for a new view. The other members wait for it.
     TRAINING = "training"
     LEFT = "left"
     LOST = "lost"
@@ -662,44 +714,51 @@ GONE = (TeamPhase.LEFT, TeamPhase.LOST)
 
 
 class Heartbeat(WireModel):
-    """All that a member tells its team of itself. A *view* is one agreed membership."""
+    """The state that a member reports to its team. A *view* is one agreed membership of the team."""
 
-    id: MemberId  #: Random, for the life of its process.
+    id: MemberId  #: Random ID that is fixed for the lifetime of the process.
     pid: U32
-    setup: Name  #: What it trains, for people; equal on all.
-    script: Name = ""  #: Digest of its main script; empty if unknown. A difference is only a warning.
-    serial: U63 = 0  #: The highest counts.
+    setup: Name  #: Human-readable description of what the member trains. It must be equal on all members.
+    script: Name = ""  #: Digest of the main script; empty if unknown. A mismatch causes only a warning.
+    serial: U63 = 0  #: Sequence number of the heartbeat. The highest one wins.
     phase: TeamPhase = Field(default=TeamPhase.JOINING, strict=False)
-    step: U63 = 0  #: Steps that it has the outcome of.
-    lineage: MaybeRound = ""  #: Digest of these steps: equal lineages, equal states.
-    done: bool = False  #: It is past the last epoch.
-    attempt: U63 = 0  #: Views that it has left; no view comes twice.
-    view: MaybeRound = ""  #: The view that it trains in or, while it is ready, proposes.
-    last_view: MaybeRound = ""  #: The view in which it finished its last step.
-    size: Count = 0  #: Members of that view.
-    since: Annotated[int, Field(ge=-1, lt=1 << 63)] = -1  #: Step from which it has taken part; -1: not yet.
-    held: SampleSpans = []  #: Samples whose gradient it has, of a step that was broken off.
-    share: U32 = 0  #: Samples in its last step.
-    speed: PerSecond = 0.0  #: Samples per second; 0: not known.
-    uplink: PerSecond = 0.0
-    fetch: MaybeRound = ""  #: Names the groups of two in which it wants to meet each of ``donors``.
+    step: U63 = 0  #: Number of steps whose result the member has.
+    lineage: MaybeRound = ""  #: Digest of those steps. Equal lineages imply equal states.
+    done: bool = False  #: Whether the member has finished the last epoch.
+    attempt: U63 = 0  #: Number of views that the member has left. It ensures that no view is repeated.
+    view: MaybeRound = ""
+    """The view in which the member trains, or the view that it proposes while it is ``ready``."""
+    last_view: MaybeRound = ""  #: The view in which the member finished its last step.
+    size: Count = 0  #: Number of members in that view.
+    since: Annotated[int, Field(ge=-1, lt=1 << 63)] = -1
+    """The first step in which the member took part; -1 if it has not yet."""
+    held: SampleSpans = []  #: Samples of an interrupted step whose gradient the member still holds.
+    share: U32 = 0  #: Number of samples that the member processed in its last step.
+    speed: PerSecond = 0.0  #: Samples per second; 0 if unknown.
+    uplink: PerSecond = 0.0  #: Upload bandwidth in bits per second.
+    fetch: MaybeRound = ""
+    """ID of the member's state transfer. It identifies the two-rank groups that the member forms with its
+    donors.
+    """
     donors: Annotated[list[MemberId], Field(max_length=limits.TEAM_DONORS)] = []
+    """The members from which it fetches the training state."""
     lost: Annotated[list[tuple[MemberId, U63]], Field(max_length=limits.TEAM_LOSSES)] = []
-    """The last members that it has lost, each with the last serial that it had heard."""
-    dropped: U63 = 0  #: Steps that it gave up for another part's, in all.
-    text: Name = ""  #: Why it is gone, or why it is on standby.
+    """``(member ID, last serial received)`` of the members that it most recently declared failed."""
+    dropped: U63 = 0  #: Total steps that the member rolled back to adopt the state of another partition.
+    text: Name = ""  #: Why the member has left or failed, or why it is on standby.
 
 
 class TeamBeat(Control, kind=55):
-    """The heartbeat of a member on the sender's machine."""
+    """Forwards the heartbeat of a member on the sender's machine."""
 
     job: JobName
-    instance: Name  #: Of the sender.
+    instance: Name  #: The ``instance`` of the sending peer.
     beat: Heartbeat
 
 
-# ---------------------------------------------------------------------------------------- members
-# A row is a claim about a member: (peer, its incarnation, 0 alive 1 suspect 2 dead 3 left, who says so, why).
+# ----------------------------------------------------------- cluster membership
+# A membership update is (peer, incarnation, status, reporting peer, reason). The status is 0 for alive, 1 for
+# suspect, 2 for dead and 3 for left.
 
 Why = Annotated[str, Field(max_length=limits.WHY_CHARS, pattern=r"^[ !#-\[\]-~]*$")]
 Claim: TypeAlias = tuple[HexId, U63, Annotated[int, Field(ge=0, le=3)], HexId, Why]
@@ -707,7 +766,9 @@ Rows = Annotated[list[Claim], Field(max_length=limits.MEMBER_ROWS)]
 Length = Annotated[float, Field(ge=-limits.DELAY_S, le=limits.DELAY_S)]
 Height = Annotated[float, Field(ge=0, le=limits.DELAY_S)]
 Coordinates: TypeAlias = tuple[Length, Length, Height, Annotated[float, Field(ge=0, le=2)]]
+"""Vivaldi network coordinates: x, y and height in seconds, followed by the relative error."""
 Located: TypeAlias = tuple[HexId, Annotated[float, Field(ge=0, le=1e9)], Coordinates]
+"""``(peer, age in seconds, coordinates)`` of a member."""
 
 
 class TableId(IntEnum):
@@ -725,93 +786,113 @@ Bucket = Annotated[int, Field(ge=0, le=limits.SYNC_BUCKETS)]
 
 
 class SwarmControl(Control):
-    """Base of the messages of membership and anti-entropy."""
+    """Base class of the membership and anti-entropy messages.
+
+    The class names of these messages are keys in the JSON output of ``frogzmq sim``.
+    """
 
 
 class ProbeBase(SwarmControl):
-    """What probes and their answers bring along: rumors, and the digests of the sender's tables."""
+    """The fields that probes and their acks share, including piggybacked updates and table digests."""
 
-    nonce: U63
-    digests: TableDigests
-    spot: Coordinates  #: Where the sender is in the space of delays: x, y, height, error (Vivaldi); seconds.
-    others: Annotated[list[Located], Field(max_length=4)]  #: Where another member was, how many seconds ago.
+    nonce: U63  #: Matches an ack to its probe.
+    digests: TableDigests  #: Digests of the sender's tables, as in ``Digests``.
+    spot: Coordinates
+    """The sender's Vivaldi coordinates: x, y and height in seconds, followed by the relative error."""
+    others: Annotated[list[Located], Field(max_length=4)]
+    """``(peer, age in seconds, coordinates)`` of other members."""
     rows: Annotated[list[Claim], Field(max_length=limits.MEMBER_RIDERS)]
+    """Piggybacked membership updates, as in ``News``."""
 
 
 class Probe(ProbeBase, kind=64):
-    """Are you there?"""
+    """A SWIM probe, which checks that the receiver is alive."""
 
 
 class Alive(ProbeBase, kind=65):
-    """Answer to Probe."""
+    """Acknowledges a ``Probe``."""
 
 
 class ProbeFor(SwarmControl, kind=66):
-    """Please probe ``target``: it does not answer me."""
+    """Requests an indirect probe of ``target``, which has not answered the sender."""
 
     nonce: U63
     target: HexId
 
 
 class ProbedFor(SwarmControl, kind=67):
-    """Answer to ProbeFor, whether or not ``target`` answered."""
+    """Reply to ``ProbeFor``. It is sent whether or not ``target`` answered."""
 
     nonce: U63
     target: HexId
-    alive: bool
+    alive: bool  #: Whether ``target`` answered.
 
 
 class News(SwarmControl, kind=68):
-    """Rumours, on their own."""
+    """Membership updates that are pushed on their own instead of being piggybacked."""
 
     rows: Rows
+    """Each update is ``(peer, incarnation, status, reporting peer, reason)``. The status is 0 for alive, 1
+    for suspect, 2 for dead and 3 for left.
+    """
 
 
 class Digests(SwarmControl, kind=78):
     """The digests of the sender's tables, sent when a link comes up or a table changes."""
 
     digests: TableDigests
+    """One digest each for members, job records and known hosts; 0 if the table is empty or not shared with
+    the receiver.
+    """
 
 
 class Compare(SwarmControl, kind=69):
-    """Our replicas of ``table`` differ: send your records of the differing buckets from ``start`` on."""
+    """Starts an anti-entropy exchange by requesting the receiver's records in the buckets that differ."""
 
     table: TableId = Field(strict=False)
-    buckets: BucketDigests
-    start: Bucket
+    buckets: BucketDigests  #: The sender's digest of each bucket.
+    start: Bucket  #: The first bucket to compare.
 
 
 class Compared(SwarmControl, kind=79):
-    """Follows the records that answer Compare: send yours of the buckets in this range that still differ."""
+    """Follows the records sent in reply to ``Compare``.
+
+    It requests the receiver's records in the buckets from ``start`` up to ``stop`` that still differ.
+    """
 
     table: TableId = Field(strict=False)
-    buckets: BucketDigests
+    buckets: BucketDigests  #: The sender's digest of each bucket.
     start: Bucket
-    stop: Bucket  #: The first bucket that was not covered; the receiver continues there with a new Compare.
+    stop: Bucket
+    """The first bucket that was not covered. The receiver continues there with a new ``Compare``."""
 
 
 class Share(SwarmControl, kind=70):
-    """Records of the member table, sent by anti-entropy. A member's bucket follows from its first byte."""
+    """Records of the member table, sent by anti-entropy. A peer ID's first byte determines its bucket."""
 
-    living: U32  #: How many members live as far as the sender knows.
-    doubt: Annotated[int, Field(ge=0, le=limits.DOUBT)]  #: How little it trusts itself: answers are missing.
-    rows: Rows
+    living: U32  #: Number of live members that the sender knows of.
+    doubt: Annotated[int, Field(ge=0, le=limits.DOUBT)]
+    """The sender's Lifeguard health score. It rises when the sender misses expected replies."""
+    rows: Rows  #: Membership updates, as in ``News``.
 
 
 class AskCards(SwarmControl, kind=71):
-    """Who are these members, and how are they reached?"""
+    """Requests the identities and addresses of these members."""
 
     peers: Annotated[list[HexId], Field(max_length=limits.MEMBER_CARDS)]
 
 
 class Card(SwarmControl, kind=72):
-    """Answer to AskCards, one message for each member that the sender knows."""
+    """The identity of one member. A reply to ``AskCards`` consists of one ``Card`` per known member."""
 
     incarnation: U63
     who: Identity
 
 
 class CloseLink(SwarmControl, kind=77):
-    """The sender needs no link to the receiver; ``agreed``: neither does it the other way, so both close."""
+    """The sender no longer needs its link to the receiver."""
 
     agreed: bool
+    """False in the request. True in the reply, if the link is not needed in the other direction either; both
+    peers then close it.
+    """

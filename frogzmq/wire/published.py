@@ -1,6 +1,7 @@
-"""What every peer publishes about its machine, for whoever watches: topics, and the JSON object of each.
+"""The events that every peer publishes about its machine: the topics and the JSON object of each.
 
-docs/EVENTS.md tells people how to subscribe. Fields may be added; those that are here stay, and so do topics.
+docs/reference/events.md explains how to subscribe. Fields may be added, but existing fields and topics are
+never removed.
 """
 
 from __future__ import annotations
@@ -11,121 +12,130 @@ from pydantic import BaseModel, ConfigDict
 
 
 class Published(BaseModel):
-    """One message: its topic, and this as JSON."""
+    """Base class of published events. An event is sent as its topic, followed by the model as JSON."""
 
     model_config = ConfigDict(extra="forbid", defer_build=True)
 
     TOPIC: ClassVar[str]
-    n: int  #: Number of the message within its topic; where one is missing, the reader was too slow for it.
-    at: float  #: When it happened: Unix time in seconds.
+    n: int  #: Sequence number within the topic. A gap means that the subscriber was too slow.
+    at: float  #: Time of the event, in seconds since the Unix epoch.
 
 
 class ContributionSeen(Published):
-    """What some ranks give to an operation has been observed here in full."""
+    """This machine has observed the complete contribution of one or more ranks to an operation."""
 
     TOPIC = "contribution"
-    group: str  #: Id of the process group.
-    op: int  #: Number of the operation in its group, from 1 on.
-    ranks: list[int]  #: Whose contribution it is; several ranks where their machine has reduced theirs first.
-    peer: str  #: Id of the machine's peer.
-    local: bool  #: Whether that is this machine.
-    after_s: float  #: Seconds since the operation was first heard of here.
-    chunks: int  #: In how many chunks this machine has its bytes; 0: they never left it.
-    digests: list[str]  #: BLAKE3 of the first 64 of them, in order.
+    group: str  #: ID of the process group.
+    op: int  #: Number of the operation in its group, starting at 1.
+    ranks: list[int]
+    """The contributing ranks. There are several if their machine reduced their inputs first."""
+    peer: str  #: Peer ID of the contributing machine.
+    local: bool  #: Whether the contribution comes from this machine.
+    after_s: float  #: Seconds since this machine first learned of the operation.
+    chunks: int
+    """Number of chunks of the contribution on this machine; 0 if the data never left the machine."""
+    digests: list[str]  #: BLAKE3 digests of the first 64 chunks, in order.
 
 
 class OpFinished(Published):
-    """An operation is complete on this machine."""
+    """An operation has completed on this machine."""
 
     TOPIC = "op"
-    group: str  #: Id of the process group.
+    group: str  #: ID of the process group.
     op: int  #: Number of the operation in its group.
-    what: str  #: Such as `all_reduce(SUM) of float32[1000]`.
-    bytes: int  #: Size of the tensor that a rank gives.
-    time_s: float  #: Seconds since the operation was first heard of here.
+    what: str  #: Description, such as `all_reduce(SUM) of float32[1000]`.
+    bytes: int  #: Size of one rank's input tensor.
+    time_s: float  #: Seconds since this machine first learned of the operation.
 
 
 class GroupChanged(Published):
-    """A process group begins, ends, or has done something since it was last told of."""
+    """A process group has started, has ended, or has made progress since its previous event."""
 
     TOPIC = "group"
-    group: str  #: Id of the process group.
-    name: str  #: Its name in the job.
-    job: str  #: The job, where its launcher has named it.
-    size: int  #: How many ranks it has.
+    group: str  #: ID of the process group.
+    name: str  #: Name of the group within its job.
+    job: str  #: Name of the job, if its launcher set one.
+    size: int  #: Number of ranks.
     state: str  #: `forming`, `running`, `broken` or `over`.
-    error: str  #: Why it is broken.
-    machines: list[dict[str, Any]]  #: For each machine `peer`, `name` and `ranks`.
-    ops_done: int  #: Operations so far, those that are not told one by one among them.
-    ops_in_flight: int  #: Operations that are not over.
-    messages: int  #: Messages between single ranks so far, sent and received here.
-    messages_waiting: int  #: Messages and receives that wait.
+    error: str  #: The error that broke the group, if any.
+    machines: list[dict[str, Any]]  #: The `peer`, `name` and `ranks` of each machine.
+    ops_done: int  #: Operations completed so far, including those that were not published individually.
+    ops_in_flight: int  #: Operations that have not finished.
+    messages: int  #: Point-to-point messages sent and received on this machine so far.
+    messages_waiting: int  #: Pending point-to-point messages and receives.
 
 
 class PeerChanged(Published):
-    """Another machine can be reached, or no longer, or by another way."""
+    """Another machine has become reachable or unreachable, or is now reached over a different route."""
 
     TOPIC = "peer"
-    peer: str  #: Id of its peer.
-    name: str  #: Its name for people.
-    state: str  #: `up`, `slow`, `lost`, `down`, `dialling`, `known`; `forgotten` where it is no longer kept.
+    peer: str  #: Peer ID of the machine.
+    name: str  #: Display name of the machine.
+    state: str  #: `up`, `slow`, `lost`, `down`, `dialling` or `known`; `forgotten` once the entry is removed.
     endpoint: str  #: The address in use.
-    reason: str  #: Why it is not up.
+    reason: str  #: Why the machine is not up.
 
 
 class MemberChanged(Published):
-    """Somebody has joined the swarm, or is gone."""
+    """A machine has joined the cluster, has left it, or has failed."""
 
     TOPIC = "member"
-    peer: str  #: Id of the peer.
-    name: str  #: Its name for people.
-    state: str  #: `self`, `alive`, `suspect`, `dead`, `left`; `forgotten` where it is no longer kept.
-    reason: str  #: Why it is thought to be gone.
+    peer: str  #: Peer ID of the machine.
+    name: str  #: Display name of the machine.
+    state: str  #: `self`, `alive`, `suspect`, `dead` or `left`; `forgotten` once the entry is removed.
+    reason: str  #: Why the machine is believed to have left or failed.
 
 
 class JobChanged(Published):
-    """Processes of a machine take part in a job, or no longer."""
+    """Processes on a machine have joined or left a job."""
 
     TOPIC = "job"
-    job: str  #: The job's name.
+    job: str  #: Name of the job.
     machine: str  #: Name of the machine.
     participants: list[dict[str, Any]]
-    """For each process `pid`, `ranks` (how many) and `state`; empty where none is left."""
+    """The `pid`, `ranks` (a count) and `state` of each process; empty if none remain."""
 
 
 class CountersRead(Published):
-    """What changes all the time, about once a second."""
+    """A snapshot of the peer's counters and gauges, published about once per second."""
 
     TOPIC = "counters"
     uptime_s: float  #: Seconds since the peer started.
     process: dict[str, Any]  #: Memory, CPU time, threads and open files of the peer's process.
-    counters: dict[str, Any]  #: Chunks, bytes, operations, repairs, errors since the start.
+    counters: dict[str, Any]
+    """Counts of chunks, bytes, operations, repairs and errors since the peer started."""
     arena: dict[str, Any]  #: Shared memory in use.
-    traffic: dict[str, float]  #: Bytes that the peer has sent and received, in all and per second.
+    traffic: dict[str, float]  #: Bytes sent and received by the peer, in total and per second.
     peers: dict[str, dict[str, Any]]
-    """By id, each peer with a link: `rtt_s`, `heard_s_ago`, `sent_bytes_per_s`, `received_bytes_per_s`."""
-    processes: int  #: Local processes that are connected.
-    members: int  #: Living members of the swarm.
+    """The `rtt_s`, `heard_s_ago`, `sent_bytes_per_s` and `received_bytes_per_s` of each connected peer, by
+    peer ID.
+    """
+    processes: int  #: Number of connected local processes.
+    members: int  #: Number of live cluster members.
 
 
 class MachineReported(Published):
-    """How a machine does: this one and up to 64 others, each once a second."""
+    """The status of a machine, published once per second for this machine and for up to 64 others."""
 
     TOPIC = "machine"
-    peer: str  #: Id of its peer.
-    name: str  #: Its name for people.
-    local: bool  #: Whether it is this machine.
-    report: dict[str, Any]  #: `load`, `counters`, `links`, `processes`, `groups`: `frogzmq/wire/reports.py`.
+    peer: str  #: Peer ID of the machine.
+    name: str  #: Display name of the machine.
+    local: bool  #: Whether the report is about this machine.
+    report: dict[str, Any]
+    """The `load`, `counters`, `links`, `processes` and `groups` defined in `frogzmq/wire/reports.py`."""
 
 
 class EventLogged(Published):
-    """A line of the event log of one of these machines. The last 200 of each come with every subscription."""
+    """An entry in the event log of a monitored machine.
+
+    Each new subscription also delivers the last 200 entries of every machine.
+    """
 
     TOPIC = "event"
-    peer: str  #: Id of the peer that wrote it.
-    machine: str  #: Its name for people.
-    kind: str  #: `began`, `ended`, `joined`, `left`, `lost`, `failed`, `slow` or `line`.
-    text: str  #: Who or what, and why.
+    peer: str  #: ID of the peer that wrote the entry.
+    machine: str  #: Display name of its machine.
+    kind: str  #: `began`, `ended`, `joined`, `left`, `lost`, `failed`, `slow` or `line` (a link changed).
+    text: str  #: Human-readable description of the event.
 
 
 TOPICS: dict[str, type[Published]] = {kind.TOPIC: kind for kind in Published.__subclasses__()}

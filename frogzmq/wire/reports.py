@@ -1,4 +1,7 @@
-"""What a machine tells others of itself while somebody looks there. Every text in here is safe to print."""
+"""The status reports that a machine sends to another machine that is monitoring it.
+
+Every string in these models is sanitized, so it is safe to print to a terminal.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from frogzmq.wire.messages import U63, Rank
 
 
 def printable(text: str) -> str:
-    """One line, without what a terminal would obey."""
+    """Replace newlines, control codes and other unprintable characters with spaces."""
     return text if text.isprintable() else "".join(char if char.isprintable() else " " for char in text)
 
 
@@ -22,83 +25,102 @@ Amount = Annotated[float, Field(ge=-1e19, le=1e19), AfterValidator(lambda value:
 
 
 class Reported(BaseModel):
-    """Made of a snapshot's rows; what else these have is left out."""
+    """Base class of the report models. They are built from status snapshot rows and ignore extra keys."""
 
     model_config = ConfigDict(frozen=True, extra="ignore", allow_inf_nan=False, defer_build=True)
 
 
 class GpuLoad(Reported):
+    """Utilization and memory use of one GPU."""
+
     name: Words
-    busy: Amount  #: From 0 to 1.
+    busy: Amount  #: Utilization, from 0 to 1.
     memory_bytes: U63
     memory_total_bytes: U63
 
 
 class MachineLoad(Reported):
-    cpu: Amount | None  #: Of all cores, from 0 to 1; None at the first look.
+    """CPU, memory, GPU and network use of one machine."""
+
+    cpu: Amount | None  #: Utilization of all cores, from 0 to 1; None in the first sample.
     memory_bytes: U63
     memory_total_bytes: U63
     gpus: list[GpuLoad]
-    sent_bytes: U63  #: By the peer's connections, headers included.
+    sent_bytes: U63  #: Sent over the peer's connections, including headers.
     received_bytes: U63
     sent_bytes_per_s: Amount
     received_bytes_per_s: Amount
-    uplink: Amount  #: Bits per second, declared or measured; 0: not known.
+    uplink: Amount  #: Declared or measured bandwidth in bits per second; 0 if unknown.
     downlink: Amount
 
 
 class LinkReport(Reported):
+    """The state of the link from the reporting machine to another machine."""
+
     peer: Words
     name: Words
     state: Words
     reason: Words
-    way: Words = ""  #: Empty: it is a member of the swarm, and there is no link.
+    way: Words = ""
+    """Route type: ``direct``, ``relayed`` or ``called`` (over the other machine's outbound connection). Empty
+    for a cluster member to which there is no link.
+    """
     rtt_s: Amount | None
     sent_bytes_per_s: Amount = 0.0
 
 
 class ProcessReport(Reported):
-    """See ``local.Stepped``, which it said ``told_s_ago``."""
+    """The training progress of one local process. See ``local.ProgressReport`` for the rate fields."""
 
     pid: U63
     job: Words
-    state: Words  #: ``stopped``; else where it stands with its team or job.
+    state: Words  #: ``stopped``, or the state of the process in its team or job.
     steps: U63 = 0
     steps_per_s: Amount = 0.0
     elapsed_s: Amount = 0.0
     left_s: Amount = 0.0
     waiting_share: Amount = 0.0
-    told_s_ago: Amount = 0.0
+    told_s_ago: Amount = 0.0  #: Seconds since the process last reported its progress.
 
 
 class RankReport(Reported):
+    """One local rank of a group."""
+
     rank: Rank
     pid: U63
-    called: U63  #: Its latest op.
+    called: U63  #: Number of the latest operation that the rank called.
 
 
 class HostRanks(Reported):
+    """The ranks of a group that run on one machine."""
+
     peer: Words
     name: Words
     ranks: list[Rank]
 
 
 class PartArrival(Reported):
+    """The arrival of one part of an operation, ``at_s`` seconds after the operation began."""
+
     peer: Words
     ranks: list[Rank]
     at_s: Amount
 
 
 class OpReport(Reported):
-    seq: U63  #: 0: it is a receive.
-    what: Words
+    """One completed or pending operation."""
+
+    seq: U63  #: Number of the operation; 0 for a point-to-point receive.
+    what: Words  #: Description of the operation.
     complete: bool = True
     age_s: Amount = 0.0
     observed: list[PartArrival] = []
-    missing: list[Rank] = []
+    missing: list[Rank] = []  #: Ranks whose contributions have not arrived.
 
 
 class GroupReport(Reported):
+    """One process group, as seen from the reporting machine."""
+
     gid: Words
     job: Words
     name: Words
@@ -106,12 +128,15 @@ class GroupReport(Reported):
     ops_done: U63
     elapsed_s: Amount
     hosts: list[HostRanks]
-    ranks: list[RankReport]  #: Those of this machine.
-    waited_for_s: dict[Rank, Amount]  #: See ``core.collectives.stragglers``.
-    ops: list[OpReport]  #: The last that are done, then the first that are not.
+    ranks: list[RankReport]  #: The ranks on the reporting machine.
+    waited_for_s: dict[Rank, Amount]
+    """Seconds that each rank kept the others waiting. See ``core.collectives.stragglers``."""
+    ops: list[OpReport]  #: The most recent completed operations, followed by the oldest pending ones.
 
 
 class MachineReport(Reported):
+    """The complete status of one machine."""
+
     load: MachineLoad
     counters: dict[Words, U63]
     links: list[LinkReport]
@@ -120,32 +145,37 @@ class MachineReport(Reported):
 
 
 class LogEntry(Reported):
-    """A line of the event log."""
+    """An entry in the event log."""
 
-    at: Annotated[float, Field(ge=0, le=1e11)]  #: Unix time; it grows from line to line.
-    machine: Words  #: That wrote it.
+    at: Annotated[float, Field(ge=0, le=1e11)]  #: Unix time; increases with every entry.
+    machine: Words  #: Name of the machine that wrote the entry.
     kind: Words
     text: Words
 
 
 class MachineNews(Reported):
+    """A machine's report and its recent events: the payload of ``ReportReply``."""
+
     report: MachineReport
     events: Annotated[list[LogEntry], Field(max_length=limits.EVENTS_TOLD)]
 
     def packed(self) -> bytes:
-        """What does not fit one message is left out: groups first, then the older events."""
-        plain = self.model_dump_json().encode()
-        packed = zlib.compress(plain, 1)
+        """Serialize and compress. To fit in one message, groups are dropped first, then the older events."""
+        serialized = self.model_dump_json().encode()
+        compressed = zlib.compress(serialized, 1)
         groups = self.report.groups
-        if len(packed) <= limits.NEWS_BYTES and len(plain) <= limits.NEWS_JSON_BYTES:
-            return packed
+        if len(compressed) <= limits.NEWS_BYTES and len(serialized) <= limits.NEWS_JSON_BYTES:
+            return compressed
         report = self.report.model_copy(update={"groups": groups[: len(groups) // 2]})
         events = self.events if groups else self.events[len(self.events) // 2 + 1 :]
         return MachineNews(report=report, events=events).packed()
 
     @classmethod
-    def unpack(cls, packed: bytes) -> MachineNews:
+    def unpack(cls, compressed: bytes) -> MachineNews:
+        """Invert ``to_bytes``. Raises ``WireError`` if the data is invalid."""
         try:
-            return cls.model_validate_json(zlib.decompressobj().decompress(packed, limits.NEWS_JSON_BYTES))
+            return cls.model_validate_json(
+                zlib.decompressobj().decompress(compressed, limits.NEWS_JSON_BYTES)
+            )
         except (zlib.error, ValidationError) as error:
-            raise WireError(f"a machine's report is malformed: {printable(str(error)[:200])}") from None
+            raise WireError(f"A machine's report is malformed: {printable(str(error)[:200])}") from None

@@ -1,4 +1,4 @@
-"""What members of a team hand each other, and keep on disk: positions, manifests, reports."""
+"""The data that members of a team exchange and store in checkpoints: positions, manifests and reports."""
 
 from __future__ import annotations
 
@@ -22,29 +22,37 @@ from frogzmq.wire.messages import (
     WireModel,
 )
 
-STATE_CHUNK_BYTES = 512 << 10  #: A fifth of a second on a thin line: donors end nearly together.
-REQUEST_BYTES = 256  #: Every request is padded to this, as a receive must know its size.
-REPORT_BYTES = 2048  #: Every ``OuterReport`` is padded to this.
-LEASE_SPANS = 16  #: Runs of batches that a member holds; with as many that it has trained, they fit in there.
-ENDLESS = 1 << 62  #: Where an epoch's pool ends: a stream does not know its length.
+STATE_CHUNK_BYTES = 512 << 10
+"""Chunk size for state transfer. A chunk takes about 0.2 s on a slow link, so all donors finish at nearly the
+same time.
+"""
+REQUEST_BYTES = 256  #: Every ``StateRequest`` is padded to this size, because a receive needs a known size.
+REPORT_BYTES = 2048  #: Every ``OuterReport`` is padded to this size.
+LEASE_SPANS = 16
+"""Most ranges of batches that a member may lease. This many leased ranges and this many trained ranges
+together fit in ``REPORT_BYTES``.
+"""
+ENDLESS = 1 << 62  #: End of an epoch's initial sample pool, because a stream has no known length.
 
 
 class Position(WireModel):
-    """How far a training has come."""
+    """The progress of a training run."""
 
     step: U63 = 0
     epoch: U63 = 0
-    pool: SampleSpans = Field(default=[(0, ENDLESS)], min_length=1)  #: What is left of the epoch.
-    lineage: MaybeRound = ""
+    pool: SampleSpans = Field(default=[(0, ENDLESS)], min_length=1)  #: The remaining samples of the epoch.
+    lineage: MaybeRound = ""  #: Digest of the steps that led to this state.
     origin: MaybeRound = ""  #: The lineage before the first step.
-    sealed: bool = False  #: The lineage is the digest of the state's bytes, as at the start and the end.
+    sealed: bool = False
+    """Whether the lineage is a digest of the state's bytes, as at the start and the end of a run."""
     views: Annotated[list[tuple[HexGroup, U63]], Field(max_length=limits.TEAM_VIEWS)] = Field(default=[])
-    """The latest views that made steps, each with its last."""
-    data: Name = ""  #: The samples and their order, for people; empty: any.
+    """``(view ID, last step)`` of the most recent views that completed a step."""
+    data: Name = ""
+    """Human-readable description of the dataset and its order. An empty string matches any dataset."""
 
 
 class TensorEntry(WireModel):
-    """A tensor, by the digests of its chunks."""
+    """A tensor in a manifest, identified by the digests of its chunks."""
 
     dtype: Name
     shape: Annotated[list[U63], Field(max_length=limits.DIMS)]
@@ -53,14 +61,17 @@ class TensorEntry(WireModel):
     @model_validator(mode="after")
     def _is_covered(self) -> Self:
         if self.dtype not in DTYPES:
-            raise ValueError(f"unknown dtype {self.dtype!r}")
+            raise ValueError(f"The dtype {self.dtype!r} is unknown.")
         if -(-prod(self.shape) * DTYPES[self.dtype].itemsize // STATE_CHUNK_BYTES) != len(self.chunks):
-            raise ValueError(f"{len(self.chunks)} chunks do not make {self.dtype}{self.shape}")
+            raise ValueError(f"{len(self.chunks)} is the wrong chunk count for {self.dtype}{self.shape}.")
         return self
 
 
 class StateManifest(WireModel):
-    """A state at ``position``, or the outcome of the step to there. ``tree``: see ``team.state.content``."""
+    """Describes the training state at ``position``, or the result of the step that led to ``position``.
+
+    ``tree`` is the structure of the state, in the format defined by ``team.state.content``.
+    """
 
     format: Literal[1] = 1
     position: Position
@@ -69,7 +80,11 @@ class StateManifest(WireModel):
 
 
 class StateRequest(WireModel):
-    """To a donor: the steps after ``lineage``, the state at ``step`` or later, or the chunk ``digest``."""
+    """A request to a donor.
+
+    ``what`` selects the steps after ``lineage``, the state at ``step`` or later, or the chunk with
+    ``digest``.
+    """
 
     what: Literal["steps", "state", "chunk"]
     lineage: MaybeRound = ""
@@ -78,28 +93,28 @@ class StateRequest(WireModel):
 
 
 class StateOffer(WireModel):
-    """A donor's answer; it keeps these chunks until its next one."""
+    """A donor's reply to a ``StateRequest``. The donor keeps the offered chunks until its next offer."""
 
-    manifests: list[StateManifest] | None  #: None: it has no such thing.
-    soon: U63  #: A step that it will not be past when the next request comes.
+    manifests: list[StateManifest] | None  #: None if the donor does not have the requested data.
+    soon: U63  #: A step that the donor expects not to have passed when the next request arrives.
 
 
 class Readiness(IntEnum):
-    """Where a member of DiLoCo stands with the open exchange."""
+    """The state of a DiLoCo member with respect to the current fragment exchange."""
 
-    TRAINS = 0
-    DUE = 1  #: It has made its inner steps.
-    IDLE = 2  #: It has nothing to train.
-    ASKS = 3  #: In a notice: it wants the reports gathered now.
+    TRAINS = 0  #: The member is still running inner steps.
+    DUE = 1  #: The member has completed its inner steps.
+    IDLE = 2  #: The member has no batches to train on.
+    ASKS = 3  #: Used only in notices: the member wants the reports to be gathered now.
 
 
 class OuterReport(WireModel):
-    """What a member of DiLoCo tells all others in each of their steps."""
+    """The report that each DiLoCo member sends to all other members in every outer step."""
 
-    place: int  #: Its rank in torch's group, by which sums are ordered; -1 in a ``Team``.
+    place: int  #: The member's rank in the torch process group, which orders the sums; -1 in a ``Team``.
     readiness: Readiness
-    steps: U63  #: Inner steps in the fragment that it can give; 0: it is late.
+    steps: U63  #: Inner steps covered by the fragment that the member can contribute; 0 if it is late.
     speed: PerSecond  #: Inner steps per second.
-    done: SampleSpans  #: Batches that it has trained since its last report.
-    held: SampleSpans  #: Batches that it goes on with meanwhile.
-    wants: U63  #: How many it would hold.
+    done: SampleSpans  #: Batches that the member has trained on since its previous report.
+    held: SampleSpans  #: Leased batches that the member continues to train on during the exchange.
+    wants: U63  #: Number of batches that the member would like to have leased.
