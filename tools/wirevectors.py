@@ -1,6 +1,7 @@
-"""Write the golden vectors of the wire tests anew: ``python tools/wirevectors.py``.
+"""Regenerate the golden vectors of the wire tests: ``python tools/wirevectors.py``.
 
-Only where the protocol changes on purpose, together with ``frogzmq.wire.messages.PROTOCOL``.
+Run this only after renaming a message class, because the files are named after the classes, or after a
+deliberate protocol change, which also requires increasing ``frogzmq.wire.messages.PROTOCOL``.
 """
 
 from __future__ import annotations
@@ -14,15 +15,15 @@ from support.wire_samples import VECTORS, vectors
 
 
 def main() -> None:
-    """Write one file per message kind and remove files of kinds that are gone."""
+    """Write one file per message kind and delete the files of kinds that no longer exist."""
     VECTORS.mkdir(exist_ok=True)
-    wanted = vectors()
+    expected = vectors()
     for path in VECTORS.glob("*.bin"):
-        if path.name not in wanted:
+        if path.name not in expected:
             path.unlink()
-    for name, data in wanted.items():
+    for name, data in expected.items():
         (VECTORS / name).write_bytes(data)
-    print(f"{len(wanted)} vectors in {VECTORS}")
+    print(f"Wrote {len(expected)} vectors to {VECTORS}.")
 
 
 if __name__ == "__main__":
