@@ -1,1 +1,1 @@
-"""Which machines are connected, by which link, and how many bytes may be under way on it."""
+"""Connections to other peers: dialing, liveness, route selection and flow control."""

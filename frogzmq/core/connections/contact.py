@@ -1,4 +1,4 @@
-"""What a peer knows of one other peer: its addresses, and what is measured on the way to it."""
+"""The state that a peer keeps about each other peer: its addresses, its link and the link's measurements."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ from frogzmq.wire.messages import Identity
 
 @dataclass(slots=True)
 class RttEstimate:
-    """Round-trip time smoothed as RFC 6298 says (alpha 1/8); seconds, negative before a sample."""
+    """Round-trip time in seconds, smoothed as in RFC 6298 (alpha = 1/8)."""
 
-    smoothed: float = -1.0
+    smoothed: float = -1.0  # negative until the first sample
     least: float = math.inf
 
     def sample(self, rtt: float) -> None:
-        """Take one measurement; negative ones (a clock that went back) are ignored."""
+        """Add a measurement. Negative values, caused by a clock that went backward, are ignored."""
         if rtt < 0.0:
             return
         self.least = min(self.least, rtt)
         self.smoothed = rtt if self.smoothed < 0.0 else self.smoothed + (rtt - self.smoothed) / 8
 
 
-TOGETHER_S = 0.005  # bytes that come within so long count as having come at once: small ops are many
+TOGETHER_S = 0.005  # bytes within this interval count as simultaneous; keeps small operations cheap
 
 
 @dataclass(slots=True)
 class RateMeter:
-    """Bytes per second, forgetting with time constant ``memory_s``; also the highest rate seen."""
+    """Exponentially weighted throughput in bytes per second, and its peak."""
 
     memory_s: float = 2.0
     total: int = 0
@@ -57,33 +57,40 @@ class RateMeter:
         return self._held * math.exp(-max(0.0, now - self._at) / self.memory_s) if self._held else 0.0
 
 
-PLENTY_LEAST_BPS = 120e6  # a line that has plenty takes at least so much
-PLENTY_BPS = 2e9  # a line counts as no faster than this: above it, the machines themselves are the limit
-DROPPED = 0.7  # a full line that takes less than this part of what it took has changed
+PLENTY_LEAST_BPS = 120e6  # minimum bandwidth assumed for a link that was never the bottleneck
+PLENTY_BPS = 2e9  # cap on bandwidth estimates; above it, the machines themselves are the bottleneck
+DROPPED = 0.7  # a saturated link below this fraction of its estimate has lost bandwidth
 KEPT = 0.8
-"""What was let go slowly says little: the line takes at least this part of the most so far, or a path that
-becomes longer would slow the machine down ever more."""
+"""Lower bound on a sample that was limited by pacing, as a fraction of the highest sample so far.
+
+Such a sample says little about the link. Without the bound, a path whose latency grows would make the machine
+send ever more slowly.
+"""
 
 
 @dataclass(slots=True)
 class BandwidthEstimate:
-    """What an uplink or a path takes, in bits per second: the most that was measured of late.
+    """The bandwidth of an uplink or a path in bits per second: the maximum of the recent samples.
 
-    Another line may have been the limit at times, so many measurements are too low (Cardwell et al. 2016 take
-    the maximum of BBR's for the same reason).
+    Many samples are too low because another link was the bottleneck at the time. BBR uses a windowed maximum
+    for the same reason (Cardwell et al. 2016).
     """
 
     memory_s: float = 5.0
     _samples: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=9))
-    """(when, rate). Old ones end with new ones only, so an idle line is remembered."""
-    _slack: bool = False
-    _most: float = 0.0  # the highest sample since the line last dropped
+    """``(time, rate)`` pairs. Only a new sample expires old ones, so an idle link keeps its estimate."""
+    _slack: bool = False  # a sample showed that the link was not the bottleneck
+    _most: float = 0.0  # the highest sample since the bandwidth last dropped
 
     def sample(self, rate: float, now: float, *, full: bool = False, own: bool = False) -> None:
-        """Take one measurement; infinity: the line has never been the limit.
+        """Add a measurement.
 
-        ``full``: there was a queue all the time, so no other line was the limit; one that took far more has
-        dropped. ``own``: no more was let go.
+        Args:
+            rate: Bits per second, or infinity if the link was never the bottleneck.
+            now: The current time.
+            saturated: Data was queued the whole time, so no other link was the bottleneck. A much lower rate
+                then means that the bandwidth has dropped.
+            paced: The sender's own pacing limited the rate, so the link may be faster.
         """
         if rate == math.inf:
             self._slack = True
@@ -102,22 +109,24 @@ class BandwidthEstimate:
 
     @property
     def rate(self) -> float:
-        """The estimate; 0 before a sample."""
+        """The estimate. Without samples: ``AMPLE_BPS`` if the link had spare capacity, otherwise 0."""
         return max((rate for _, rate in self._samples), default=PLENTY_BPS if self._slack else 0.0)
 
 
 MAX_ENDPOINTS = 32
-VIA = "via://"  # ``via://RELAY/PEER`` is the way to a peer through another one that both can reach
-RETURN = "from://"  # ``from://PEER`` is the way back on the connection that this peer has opened to us
-MAX_PINGS = 16  # pings on one link whose answers are still awaited; older ones no longer count
+VIA = "via://"  # ``via://RELAY/PEER`` reaches a peer through a relay that both can reach
+RETURN = "from://"  # ``from://PEER`` reaches a peer over the connection that it opened
+MAX_PINGS = 16  # unanswered pings that are tracked per link; older ones are dropped
 
 
 class State(StrEnum):
-    DIALLING = "dialling"  # trying its addresses; nothing was promised yet
+    """The state of the link to another peer."""
+
+    DIALLING = "dialling"  # its addresses are being tried; neither PeerUp nor PeerDown was reported yet
     UP = "up"
-    SLOW = "slow"  # attached, but silent for a while. Nothing fails for that
-    LOST = "lost"  # its connection closed a moment ago and may come back
-    DOWN = "down"  # told as dead or unreachable; perhaps dialled again now and then
+    SLOW = "slow"  # connected, but silent for a while; this causes no failures
+    LOST = "lost"  # the connection has just closed and may be reestablished
+    DOWN = "down"  # reported as failed or unreachable; it may be redialed occasionally
 
 
 REACHABLE = (State.UP, State.SLOW)
@@ -126,78 +135,86 @@ ATTACHED = (State.UP, State.SLOW, State.LOST)
 
 @dataclass(slots=True)
 class Challenger:
-    """A newcomer that claims the identity of a living peer, while the living one is asked."""
+    """A process that claims the identity of a live peer. It waits while the current holder is probed."""
 
     who: Identity
-    route: bytes  # connection its Hello came by; empty where a job told of it
+    route: bytes  # the connection of its Hello; empty if it was learned from a job
     deadline: float
 
 
 @dataclass(slots=True)
 class Attempt:
+    """An attempt to connect to one address."""
+
     deadline: float
-    connected: bool = False  # the transport is through; Hello is not answered yet
-    greeted: bool = False  # Hello was sent beside a link that stands: see ``Dialer.greet_beside``
+    connected: bool = False  # the transport is connected, but the Hello is not answered yet
+    greeted: bool = False  # only used while a link exists; see ``Dialer.greet_replacement``
 
 
 @dataclass(slots=True)
 class PathTrial:
-    """An address that is compared with the link in use: see ``core.connections.dialer``."""
+    """A trial connection that is compared with the current link. See ``dialer.PathSearch``."""
 
     deadline: float
     ping_at: float = math.inf
-    pings: dict[int, float] = field(default_factory=dict)
+    pings: dict[int, float] = field(default_factory=dict)  # send time by nonce
     answers: int = 0
-    rtt_s: float = math.inf  # the shortest round trip
-    why: str = ""  # it was chosen, for this reason; its Welcome makes it the link
+    rtt_s: float = math.inf  # minimum round-trip time
+    why: str = ""  # set once this path is chosen; its Welcome then makes it the link
 
 
 @dataclass(slots=True)
 class Contact:
-    """One other peer; ``deadline``: of what is awaited in the present state."""
+    """Everything that this peer knows about one other peer."""
 
     who: Identity
     state: State = State.DOWN
     epoch: int = 0
-    endpoint: str = ""  # the link in use; empty while there is none
+    endpoint: str = ""  # the link in use; empty if there is none
     trying: dict[str, Attempt] = field(default_factory=dict)
-    """Addresses that are raced: the first that leads to a Welcome is the link, in place of a silent one."""
-    trials: dict[str, PathTrial] = field(default_factory=dict)  # links that may be better than ``endpoint``
-    look_at: float = math.inf  # when to look for a better way
-    pause_s: float = 0.0  # ... and how long to wait after that
-    linked_at: float = -math.inf  # when the link in use was made
-    gain: str = ""  # why it took the place of another one
-    dead: set[str] = field(default_factory=set)  # addresses that did not answer in the last search
-    measured: dict[str, BandwidthEstimate] = field(default_factory=dict)  # what addresses carried when full
-    next_at: float = math.inf  # when to begin with the next address though others are still being tried
-    deadline: float = math.inf
-    idle: bool = False  # no job needs it: it is not pinged, and membership judges whether it lives
-    lent: bool = False  # no job here needs it, but relayed connections do: it is judged as a job's machine
-    lent_at: float = -math.inf  # when something of them was last seen
-    greeting: bool = False  # a Hello after a reconnection is unanswered: the next Welcome starts a new epoch
-    queue: list[str] = field(default_factory=list)  # addresses still to be tried in this round, best first
-    spare: list[str] = field(default_factory=list)  # ways to be tried once no address was any good
-    rounds: int = 0
-    refusals: int = 0  # rounds in a row that ended with a key being refused
-    tried: dict[str, str] = field(default_factory=dict)  # what happened at each address since ``since``
-    seeds: dict[str, str] = field(default_factory=dict)  # configured addresses that led here, with their keys
-    kept: bool = False  # known for good: whether a job needs it or not, there is to be a link
-    since: float = 0.0  # when the present dialling or downtime began
-    round_at: float = -math.inf
-    reason: str = ""  # why it is lost or down
+    """Connection attempts that are racing, by endpoint. The first to receive a Welcome becomes the link,
+    replacing a silent link if there is one.
+    """
+    trials: dict[str, PathTrial] = field(default_factory=dict)  # paths that may be better
+    look_at: float = math.inf  # time of the next search for a better path
+    pause_s: float = 0.0  # delay from that search to the following one
+    linked_at: float = -math.inf  # when the current link was established
+    gain: str = ""  # why the current path was preferred over others
+    dead: set[str] = field(default_factory=set)  # addresses that failed in a path search
+    measured: dict[str, BandwidthEstimate] = field(default_factory=dict)
+    """Throughput while saturated, by address."""
+    next_at: float = math.inf  # when to dial the next address, even if attempts are still pending
+    deadline: float = math.inf  # when the wait of the current state ends
+    idle: bool = False  # no job needs the peer, so it is not pinged and SWIM decides whether it is alive
+    lent: bool = False  # only relayed connections need the peer; it is monitored as if a job did
+    lent_at: float = -math.inf  # time of the last relayed traffic
+    greeting: bool = False
+    """Whether a Hello sent after a reconnect is unanswered. The next Welcome then starts a new epoch."""
+    queue: list[str] = field(default_factory=list)  # addresses left in this round, best first
+    spare: list[str] = field(default_factory=list)
+    """Inbound and relayed routes, which are tried after all addresses have failed."""
+    rounds: int = 0  # dialing rounds that have failed so far
+    refusals: int = 0  # consecutive rounds in which authentication failed
+    tried: dict[str, str] = field(default_factory=dict)  # the error at each address since ``since``
+    seeds: dict[str, str] = field(default_factory=dict)
+    """Configured addresses that lead to this peer, each with its key."""
+    kept: bool = False  # a known host, which keeps a link whether or not a job needs it
+    since: float = 0.0  # when the current dialing or downtime began
+    round_at: float = -math.inf  # when the last dialing round began
+    reason: str = ""  # why the peer is lost or down
     lost_at: float = -math.inf  # when its connection closed
-    resting: bool = True  # down and not to be dialled: it said Bye, or was never asked for
-    heard_at: float = -math.inf
-    answered_at: float = -math.inf  # when our link to it last said anything, or took bytes of chunks
-    again_at: float = -math.inf  # when the next connection may be begun beside a silent link
-    stale: bool = False  # it was silent for so long that it is to be replaced, though it may speak again
-    calling: int = 0  # connections in a row that were begun beside the link while it called us
-    called_at: float = -math.inf  # when it last said something on a connection of its own
+    resting: bool = True  # down and not redialed, because it sent Bye or nothing needs it
+    heard_at: float = -math.inf  # when anything last arrived from it
+    answered_at: float = -math.inf  # when the outbound link last delivered a reply or chunk data
+    again_at: float = -math.inf  # earliest time to dial another replacement for a silent link
+    stale: bool = False  # the link was silent for so long that it will be replaced even if it recovers
+    calling: int = 0  # consecutive replacement rounds with inbound traffic from the peer
+    called_at: float = -math.inf  # when it last sent anything over its own outbound connection
     ping_at: float = math.inf
-    pings: dict[int, float] = field(default_factory=dict)
-    clock: tuple[float, float] | None = None  # what its clock said, and when that was on ours
+    pings: dict[int, float] = field(default_factory=dict)  # send time by nonce
+    clock: tuple[float, float] | None = None  # (its Unix time, this peer's clock at that moment)
     challenger: Challenger | None = None
-    armed: float = math.inf
+    armed: float = math.inf  # time of its current entry in the timer heap
     rtt: RttEstimate = field(default_factory=RttEstimate)
     received: RateMeter = field(default_factory=RateMeter)
     sent: RateMeter = field(default_factory=RateMeter)
@@ -208,30 +225,31 @@ class Contact:
 
     @property
     def unlinked(self) -> bool:
+        """Whether there is neither a link nor a connection attempt."""
         return not self.endpoint and not self.trying
 
     @property
     def soonest(self) -> float:
-        """When something is due about the ways that are tried, or the pause between two rounds is over."""
+        """The next time at which an attempt expires or starts, or the current wait ends."""
         deadlines = [attempt.deadline for attempt in self.trying.values()]
         return min(self.deadline, self.next_at, *deadlines)
 
-    def calls(self, now: float, patience_s: float) -> bool:
-        """Whether it has a connection of its own to us, by which it could be reached."""
-        return now - self.called_at < patience_s
+    def calls(self, now: float, timeout_s: float) -> bool:
+        """Whether the peer's own outbound connection was active within ``timeout_s``, so it can be used."""
+        return now - self.called_at < timeout_s
 
     @property
     def wanted(self) -> bool:
-        """It is dialled for ever."""
+        """Whether the peer is a known host or has a configured address, and is therefore redialed forever."""
         return self.kept or bool(self.seeds)
 
     @property
     def unmet(self) -> bool:
-        """Known by its key alone: it has never said who it is."""
+        """Whether only the peer's key is known, because it has never sent its identity."""
         return not self.who.instance
 
     def candidates(self, me: Identity) -> list[tuple[str, str]]:
-        """Addresses to dial, best first, with the key to encrypt to (empty: plain)."""
+        """Return ``(address, key)`` pairs to dial, best first. An empty key means no encryption."""
         if self.who.netns and self.who.netns == me.netns and self.who.local_endpoint:
             rows = [(self.who.local_endpoint, "")]
         else:
@@ -240,7 +258,7 @@ class Contact:
         return list(dict(rows).items())[:MAX_ENDPOINTS]
 
     def pub_endpoint(self, endpoint: str) -> str:
-        """The announcement socket that goes with ``endpoint``; empty where it has none."""
+        """Return the announcement socket that corresponds to ``endpoint``; empty if there is none."""
         pubs = self.who.pub_endpoints
         endpoint = address_of(endpoint)
         if not pubs or way_of(endpoint) != "direct":
@@ -250,26 +268,27 @@ class Contact:
         if endpoint in self.who.endpoints:
             index = self.who.endpoints.index(endpoint)
             return pubs[index] if index < len(pubs) else ""
-        # A configured address that the peer itself does not know of: same host, its announcement port.
+        # The peer does not advertise this configured address. Use the same host with its announcement port.
         return endpoint.rpartition(":")[0] + ":" + pubs[0].rpartition(":")[2]
 
     @property
     def why(self) -> str:
-        """Why it is reached in this way and no other."""
-        way = way_of(self.endpoint)
-        used = address_of(self.endpoint)
-        if way == "called":
-            return "it cannot be dialled from here, but has called"
-        if way == "relayed":
-            return "neither machine can dial the other"
-        if not way or used == self.who.local_endpoint:
-            return "on this machine" if way else ""
-        others = {address for address in (*self.who.endpoints, *self.seeds) if address != used}
+        """A human-readable reason why the current route was chosen."""
+        route_type = way_of(self.endpoint)
+        current_address = address_of(self.endpoint)
+        if route_type == "called":
+            return "it accepts no connections from this machine, so its own connection is used"
+        if route_type == "relayed":
+            return "neither machine can connect to the other"
+        if not route_type or current_address == self.who.local_endpoint:
+            return "on this machine" if route_type else ""
+        others = {address for address in (*self.who.endpoints, *self.seeds) if address != current_address}
         if self.gain or not others:
             return self.gain or "its only address"
-        return "the only address that answers" if others <= self.dead else "the first address that answered"
+        return "the only address that responds" if others <= self.dead else "the first address that responded"
 
     def row(self, now: float) -> dict[str, object]:
+        """Return this peer's row in the status snapshot."""
         return {
             "peer": self.who.peer,
             "name": self.who.name,
@@ -298,19 +317,20 @@ class Contact:
 
 @dataclass(slots=True)
 class Seed:
-    """A configured address whose owner is not known until it answers."""
+    """A configured address. The peer behind it is unknown until it responds."""
 
     endpoint: str
-    peer: PeerId | None = None  # who answered; from then on its ``Contact`` does the dialling
+    peer: PeerId | None = None  # the peer that responded; its ``Contact`` does the dialing from then on
     dialled: bool = False
     connected: bool = False
     deadline: float = math.inf
     failures: int = 0
     error: str = ""
-    own: bool = False  # the address leads back to this very peer: nothing to do
-    armed: float = math.inf
+    own: bool = False  # the address leads back to this peer, so it is not dialed again
+    armed: float = math.inf  # time of its current entry in the timer heap
 
     def row(self) -> dict[str, object]:
+        """Return this address's row in the status snapshot."""
         state = "self" if self.own else "known" if self.peer else "dialling"
         return {
             "peer": self.peer or "",
@@ -322,15 +342,17 @@ class Seed:
 
 
 def address_of(endpoint: str) -> str:
-    """Where a link leads; several to one address are called ``address#number``."""
+    """Strip the ``#number`` suffix that distinguishes several links to the same address."""
     return endpoint.partition("#")[0]
 
 
 def host_of(endpoint: str) -> str:
+    """Return the host part of a ``tcp://host:port`` endpoint."""
     return endpoint.removeprefix("tcp://").rpartition(":")[0].strip("[]")
 
 
 def way_of(endpoint: str) -> str:
+    """Return ``direct``, ``relayed`` or ``called`` (the peer's own connection); empty for no endpoint."""
     if not endpoint:
         return ""
     if endpoint.startswith(VIA):
@@ -339,61 +361,65 @@ def way_of(endpoint: str) -> str:
 
 
 def called(who: Identity) -> str:
-    """A peer for people: ``alice (0123456789abcdef)``."""
+    """Format a peer for messages, as in ``alice (0123456789abcdef)``."""
     return f"{who.name} ({who.peer})"
 
 
 def _families(endpoints: Iterable[str]) -> set[str]:
-    """IP versions of some addresses; names say nothing."""
+    """Return the IP versions of these endpoints. Host names are ignored."""
     hosts = [host_of(endpoint) for endpoint in endpoints]
     return {"IPv6" if ":" in host else "IPv4" for host in hosts if not host[-1:].isalpha()}
 
 
 def unreachable_text(contact: Contact, me: Identity, now: float) -> str:
+    """Explain why ``contact`` could not be reached."""
     who = contact.who
     waited = f"{now - contact.since:.1f} s"
-    way = f"{me.name} -> {who.name}"
-    way_back = f"{who.name} -> {me.name}"
+    outbound = f"{me.name} -> {who.name}"
+    inbound = f"{who.name} -> {me.name}"
     if not contact.tried:
         return (
-            f"peer {called(who)} has no address that {me.name} can dial, and has not called in {waited} "
-            f"({way}, {way_back}): set `advertise` in its configuration"
+            f"peer {called(who)} has no address that {me.name} can connect to ({outbound}), and no "
+            f"connection from it arrived in {waited} ({inbound}): set `advertise` in its configuration"
         )
-    tried = "; ".join(f"{endpoint}: {why}" for endpoint, why in contact.tried.items())
-    back = (
-        f"it called us {now - contact.called_at:.1f} s ago, so only the way from here to there is blocked"
+    errors = "; ".join(f"{endpoint}: {error}" for endpoint, error in contact.tried.items())
+    diagnosis = (
+        f"It was last seen on its own connection {now - contact.called_at:.1f} s ago, so only the outbound "
+        "direction is blocked"
         if contact.called_at > -math.inf
-        else f"nothing came from it to us either ({way_back}); "
-        "a known machine that both can reach would relay between them"
+        else f"No connection arrived from it either ({inbound}). "
+        "A known host that both machines can reach could relay between them"
     )
-    ours = _families(me.endpoints)
-    theirs = _families(who.endpoints)
-    if ours and theirs and not ours & theirs:
-        back += (
-            f". {me.name} has only {ours.pop()} and {who.name} only {theirs.pop()}: "
-            "they need a common version, or a machine that has both"
+    local_versions = _families(me.endpoints)
+    remote_versions = _families(who.endpoints)
+    if local_versions and remote_versions and not local_versions & remote_versions:
+        diagnosis += (
+            f". {me.name} has only {local_versions.pop()} addresses "
+            f"and {who.name} has only {remote_versions.pop()} addresses, "
+            "so they need a common IP version or a relay that has both"
         )
-    return f"cannot reach peer {called(who)} from {me.name} in {waited} ({way}): {tried}. {back}"
+    return f"cannot reach peer {called(who)} from {me.name} in {waited} ({outbound}): {errors}. {diagnosis}"
 
 
-DENIED_THERE = "this machine is denied there; `frogzmq allow` on that machine lets it in again"
+DENIED_THERE = "this machine is denied on the remote machine; run `frogzmq allow` there to authorize it again"
 
 
 def silence_text(connected: bool) -> str:
+    """Explain why an attempt timed out. ``frogzmq doctor`` looks for the words "no connection in time"."""
     return (
-        "connected, but no answer to our Hello (a peer that is stopped, or no peer)"
+        "connected, but the handshake was not answered (the peer is suspended, or this is another program)"
         if connected
-        else "no connection in time (packets are dropped on the way, or that address is not in use)"
+        else "no connection in time (packets are being dropped, or the address is not in use)"
     )
 
 
 def restarted_text(old: Identity) -> str:
-    return f"peer {called(old)} restarted: its instance {old.instance} is gone, with what it held"
+    return f"peer {called(old)} restarted: the state of its previous instance {old.instance} is lost"
 
 
 def denied_text(who: Identity, me: Identity) -> str:
     return (
-        f"peer {called(who)} is denied on {me.name}; to undo that, run `frogzmq allow {who.peer}` there "
+        f"peer {called(who)} is denied on {me.name}; to undo this, run `frogzmq allow {who.peer}` there "
         "(with --everywhere if it was denied everywhere)"
     )
 
@@ -402,14 +428,14 @@ def duplicate_text(old: Identity, new: Identity) -> str:
     return (
         f"two running peers have the identity {old.peer}: {old.name} (instance {old.instance}, "
         f"{', '.join(old.endpoints) or 'no address'}) and {new.name} (instance {new.instance}, "
-        f"{', '.join(new.endpoints) or 'no address'}); stop one of them, or give it a key of its own "
+        f"{', '.join(new.endpoints) or 'no address'}). Stop one of them, or give it its own key "
         "(remove its keys/peer.key, then pair it again)"
     )
 
 
 def superseded_text(current: Identity) -> str:
-    """What a peer is told whose place was taken while it did not answer."""
+    """Return the message for a peer whose identity was taken over while it was unresponsive."""
     return (
         f"the identity {current.peer} was taken over by {current.name} (instance {current.instance}) "
-        "while this peer did not answer"
+        "while this peer was unresponsive"
     )

@@ -1,8 +1,8 @@
-"""Making links to other peers: racing their addresses, beginning anew, and looking for a better path.
+"""Establishes links to other peers, replaces silent links, and searches for better paths.
 
-Addresses of one peer are raced, best first, in rounds with growing pauses; the first that leads to a Welcome
-is the link. If none does and the peer has called us, its own connection is used both ways. Who lives and
-which links are wanted is decided in ``core.connections.table``.
+A peer's addresses are raced, best first, in rounds with exponential backoff. The first address that yields a
+Welcome becomes the link. If none does and the peer has connected to this machine, that inbound connection is
+used in both directions. ``core.connections.table`` decides which peers are alive and which links are needed.
 """
 
 from __future__ import annotations
@@ -31,37 +31,38 @@ from frogzmq.core.events import AUTH_FAILED
 from frogzmq.core.settings import CoreSettings
 from frogzmq.wire.messages import Hello, Identity, Message, Ping, Pong, Welcome
 
-STAGGER_S = 0.25  # head start of one address before the next is tried as well (RFC 8305, section 5)
+STAGGER_S = 0.25  # delay before the next address is dialed in parallel (RFC 8305, section 5)
 REFUSED_REDIAL_S = 0.5
-REFUSED_GROWTH = 2.7  # pauses after a key was refused: 0.5, 1.4, 3.6, 10, 27, 30 s
-RELAYS = 2  # other peers that are asked in one round to pass a connection on
+REFUSED_GROWTH = 2.7  # delays after failed authentication: 0.5, 1.4, 3.6, 10, 27, 30 s
+RELAYS = 2  # other peers that are tried as relays in one round
 EAGER_REDIAL_S = 0.25
-EAGER_REDIAL_MAX_S = 2.0  # pauses between rounds while somebody waits to reach a peer
-MAX_PATIENCE = 4  # ``hello_timeout_s`` is multiplied by the number of the round, up to this
-AGAIN_S = 1.0  # time between two connections that are begun beside a silent link; it grows where that lasts
-RENEWALS = 20  # a link that speaks again is kept after so many of them in vain
-IN_TURN = 3  # after so many of them, every other address of the peer has been tried as well
+EAGER_REDIAL_MAX_S = 2.0  # longest delay between rounds while something is waiting for the peer
+MAX_PATIENCE = 4  # ``hello_timeout_s`` is multiplied by the round number, up to this
+AGAIN_S = 1.0  # initial interval between attempts to replace a silent link
+RENEWALS = 20  # after this many failed rounds, a link that has recovered is kept
+IN_TURN = 3  # all other addresses of the peer are tried within this many replacement rounds
 
 
 class Dialer:
-    """All links of one peer, dialled and connected; what is to be done is appended to ``out``."""
+    """Opens and closes the links of one peer. Effects for the driver are appended to ``out``."""
 
     def __init__(self, me: Identity, settings: CoreSettings, rng: Random) -> None:
         self.me = me
         self.settings = settings
-        self.links: dict[str, Contact | Seed] = {}  # who uses the link to an endpoint
+        self.links: dict[str, Contact | Seed] = {}  # the owner of each endpoint's link
         self.out: list[Effect] = []
-        self.route: Callable[[str], Route] = lambda endpoint: Route()  # the kernel's word on the way there
+        # Looks up the kernel's route to an endpoint.
+        self.route: Callable[[str], Route] = lambda endpoint: Route()
         self._rng = rng
         self._others = 0
 
     def dial(self, owner: Contact | Seed, endpoint: str, key: str) -> None:
-        """Begin to make a link; ``key``: encrypt to its holder."""
+        """Start connecting to ``endpoint``. ``key`` is the expected public key; empty if there is none."""
         self.links[endpoint] = owner
         self.out.append(Dial(endpoint, key))
 
     def dial_beside(self, contact: Contact, address: str, key: str) -> str:
-        """Dial an address while there is a link, perhaps to the same one; returns the new link's name."""
+        """Dial an address while a link exists, possibly to the same address. Returns the new endpoint."""
         self._others += 1
         endpoint = f"{address}#{self._others}"
         self.dial(contact, endpoint, key)
@@ -76,42 +77,43 @@ class Dialer:
 
     # ------------------------------------------------------------------- rounds
     def begin_round(self, contact: Contact, others: Iterable[Contact], now: float) -> bool:
-        """Try every address once, then ways through ``others``; see ``next`` for what is returned.
+        """Start a round that tries every address and then the fallback routes. Returns as ``dial_next`` does.
 
-        The peer's own connection to us comes last: two machines that leaned on each other's connections at
-        the same moment would both hang up.
+        ``others`` are the possible relays. The peer's inbound connection is tried after its addresses,
+        because two machines that switched to each other's connections at the same moment would both
+        disconnect.
         """
         contact.queue = [endpoint for endpoint, _ in contact.candidates(self.me)]
         contact.queue.sort(key=lambda endpoint: not self.route(endpoint).direct)
         contact.round_at = now
         contact.deadline = math.inf
         contact.spare = [RETURN + contact.peer, *self._relays(contact, others)]
-        # Where nobody listened, its peer may only have started later: a second refusal costs no time.
-        closed = all("refused" in contact.tried.get(endpoint, "").lower() for endpoint in contact.queue)
-        in_vain = contact.rounds and not contact.refusals and not closed
-        if in_vain and contact.calls(now, self.settings.slow_after_s):
+        # If all connections were refused, the peer may just have started late, and retrying costs no time.
+        all_refused = all("refused" in contact.tried.get(endpoint, "").lower() for endpoint in contact.queue)
+        addresses_failed = contact.rounds and not contact.refusals and not all_refused
+        if addresses_failed and contact.calls(now, self.settings.slow_after_s):
             contact.queue.insert(0, contact.spare.pop(0))
         return self.next(contact, now)
 
     def next(self, contact: Contact, now: float) -> bool:
-        """Begin with the next address, whether the last has failed or not. False: the round was in vain."""
+        """Dial the next address, even if attempts are pending. Returns False if the round has failed."""
         keys = dict(contact.candidates(self.me))
         while contact.queue or (contact.spare and not contact.trying):
             if not contact.queue:
                 contact.queue, contact.spare = contact.spare, []
             endpoint = contact.queue.pop(0)
-            other = self.links.get(endpoint)
+            owner = self.links.get(endpoint)
             if endpoint.startswith(RETURN):
                 if not contact.calls(now, self.settings.silent_dead_after_s):
                     continue
             elif endpoint.startswith(VIA):
                 keys[endpoint] = contact.who.key
-            elif other is not None or endpoint not in keys:
-                user = called(other.who) if isinstance(other, Contact) else "a configured peer"
-                contact.tried[endpoint] = f"in use for {user}"
+            elif owner is not None or endpoint not in keys:
+                owner_name = called(owner.who) if isinstance(owner, Contact) else "a configured peer"
+                contact.tried[endpoint] = f"already in use for {owner_name}"
                 continue
-            patience = min(contact.rounds + 1, MAX_PATIENCE)
-            contact.trying[endpoint] = Attempt(now + self.settings.hello_timeout_s * patience)
+            timeout_factor = min(contact.rounds + 1, MAX_PATIENCE)
+            contact.trying[endpoint] = Attempt(now + self.settings.hello_timeout_s * timeout_factor)
             contact.next_at = now + STAGGER_S if contact.queue else math.inf
             self.dial(contact, endpoint, keys.get(endpoint, ""))
             return True
@@ -120,32 +122,34 @@ class Dialer:
 
     @staticmethod
     def _relays(contact: Contact, others: Iterable[Contact]) -> list[str]:
-        """Ways through others: the nearest ones, other ones in every round.
+        """Return the relayed endpoints for this round, rotating through the other peers in order of RTT.
 
-        Not in the first one: a slow path deserves a second chance before a long way round is taken for good.
+        The first round uses no relay, so that a slow direct path gets a second chance before a detour is
+        chosen.
         """
         if not contact.rounds:
             return []
-        near = [
+        relays = [
             other
             for other in others
             if other.state in REACHABLE and other is not contact and not other.endpoint.startswith(VIA)
         ]
-        near.sort(key=lambda other: other.rtt.smoothed)
-        first = contact.rounds * RELAYS % max(len(near), 1)
-        return [f"{VIA}{other.peer}/{contact.peer}" for other in (near[first:] + near[:first])[:RELAYS]]
+        relays.sort(key=lambda other: other.rtt.smoothed)
+        first = contact.rounds * RELAYS % max(len(relays), 1)
+        return [f"{VIA}{other.peer}/{contact.peer}" for other in (relays[first:] + relays[:first])[:RELAYS]]
 
     def pause_after(self, contact: Contact) -> float:
-        """How long to leave a peer alone after a round in vain."""
-        if any(why.startswith(AUTH_FAILED) for why in contact.tried.values()):
-            # Only a person, or a job that begins there too, can change that: 6 attempts a minute at most.
+        """Return the delay in seconds before redialing a peer after a failed round."""
+        if any(error.startswith(AUTH_FAILED) for error in contact.tried.values()):
+            # Only a user, or a job that also starts on that machine, can fix this. Make at most 6 attempts
+            # per minute.
             contact.refusals += 1
-            pause = REFUSED_REDIAL_S * REFUSED_GROWTH ** min(contact.refusals - 1, 16)
-            return min(pause, self.settings.redial_max_s) * self._rng.uniform(0.9, 1.0)
+            delay = REFUSED_REDIAL_S * REFUSED_GROWTH ** min(contact.refusals - 1, 16)
+            return min(delay, self.settings.redial_max_s) * self._rng.uniform(0.9, 1.0)
         return self.pause(contact.rounds, eager=contact.state == State.DIALLING)
 
     def pause(self, rounds: int, *, eager: bool = False) -> float:
-        """Exponential back-off with jitter, so that many peers do not dial in step."""
+        """Return an exponential backoff in seconds, with jitter so that peers do not dial in lockstep."""
         first = self.settings.redial_min_s
         longest = self.settings.redial_max_s
         if eager:
@@ -161,13 +165,13 @@ class Dialer:
         contact.spare = []
         contact.next_at = math.inf
 
-    # ------------------------------------------------------- beside a silent link
-    # After an outage TCP sends again only after a pause as long as that was, so fresh connections are begun
-    # beside a silent link every second. The first that gets a Welcome takes its place, though it may speak
-    # again: the connections for chunks beside it may have to wait on.
+    # ------------------------------------------------------ replacing a silent link
+    # After an outage, TCP waits about as long as the outage lasted before it retransmits. New connections are
+    # therefore dialed every second while a link is silent. The first to receive a Welcome replaces the link,
+    # even if the link recovers, because its chunk lanes may still be waiting to retransmit.
 
     def keep(self, contact: Contact) -> None:
-        """The link of a contact need not be replaced."""
+        """Keep the contact's current link and cancel any attempts to replace it."""
         contact.stale = False
         if contact.trying:
             self.drop_attempts(contact)
@@ -175,44 +179,46 @@ class Dialer:
         contact.rounds = 0
 
     def again_at(self, contact: Contact) -> float:
-        """When to begin one more connection beside the link."""
+        """Return when to dial the next replacement for the link."""
         if address_of(contact.endpoint) == contact.who.local_endpoint:
-            return math.inf  # no line between us that could be down
+            return math.inf  # a loopback connection cannot have an outage
         silent_at = contact.answered_at + self.settings.slow_after_s
         return contact.again_at if contact.stale else max(silent_at, contact.again_at)
 
     def begin_beside(self, contact: Contact, now: float) -> None:
-        """Dial where the silent link leads, and some of the other addresses in turn.
+        """Dial the silent link's address and a rotating subset of the other addresses.
 
-        Who goes on calling us though none of them answers is reached by its own connection.
+        If none of them responds but the peer keeps sending on its own connection, that connection is tried
+        too.
         """
         contact.again_at = now + AGAIN_S * (1 + contact.rounds // RENEWALS)
         contact.stale = True
         if contact.rounds >= RENEWALS and now < contact.answered_at + self.settings.slow_after_s:
             self.keep(contact)
             return
-        used = address_of(contact.endpoint)
+        current_address = address_of(contact.endpoint)
         keys = dict(contact.candidates(self.me))
-        others = [address for address in keys if address != used]
-        addresses = [used] if way_of(used) != "called" else []  # its caller must call again
+        others = [address for address in keys if address != current_address]
+        # an inbound connection cannot be redialed
+        addresses = [current_address] if way_of(current_address) != "called" else []
         addresses += others[contact.rounds % IN_TURN :: IN_TURN]
-        calls = contact.rounds > 0 and contact.calls(now, self.settings.slow_after_s)
-        contact.calling = contact.calling + 1 if calls else 0
+        has_inbound = contact.rounds > 0 and contact.calls(now, self.settings.slow_after_s)
+        contact.calling = contact.calling + 1 if has_inbound else 0
         contact.rounds += 1
-        until = now + 2 * self.settings.hello_timeout_s
+        deadline = now + 2 * self.settings.hello_timeout_s
         for address in addresses:
             endpoint = self.dial_beside(contact, address, keys.get(address, contact.who.key))
-            contact.trying[endpoint] = Attempt(until)
-        back = RETURN + contact.peer
-        if contact.calling >= IN_TURN and back not in self.links:
-            contact.trying[back] = Attempt(until)
-            self.dial(contact, back, "")
+            contact.trying[endpoint] = Attempt(deadline)
+        inbound = RETURN + contact.peer
+        if contact.calling >= IN_TURN and inbound not in self.links:
+            contact.trying[inbound] = Attempt(deadline)
+            self.dial(contact, inbound, "")
 
     def greet_beside(self, contact: Contact) -> None:
-        """Say Hello on one of the connections beside the link, once that is up.
+        """Send Hello on one connected replacement, unless a Hello is already pending.
 
-        Not on several: who uses our connection as its own changes to each that greets it, and all but one of
-        them are closed.
+        Only one Hello may be pending. A peer that relies on this machine's outbound connection switches to
+        every connection that sends a Hello, and all but one of them would then be closed.
         """
         ready = [endpoint for endpoint, attempt in contact.trying.items() if attempt.connected]
         if ready and not any(attempt.greeted for attempt in contact.trying.values()):
@@ -221,49 +227,47 @@ class Dialer:
 
 
 # ----------------------------------------------------------------------------------------------------
-# The search for a better path to a peer than the link in use; ``core.connections.routes`` has the rule.
+# The search for a better path to a peer than the current link. ``core.connections.routes`` compares paths.
 #
-# Now and then, and when addresses have changed, connections are made beside the link to addresses that
-# promise more. Round trips are asked for on all, and where the gain is clear the best becomes the link. The
-# search is made more rarely after each in vain and after each change, so nothing goes back and forth.
+# Periodically, and whenever addresses change, trial connections are opened to promising addresses and their
+# round-trip times are measured. If the best one is a clear gain, it becomes the link. The interval grows
+# after every search, whether or not it changed the link, which prevents flapping.
 
-FIRST_LOOK_S = 1.0  # from the first link of a job to the first search
-# from a search or a change to the next search: doubled each time
+FIRST_LOOK_S = 1.0  # delay from a job's first link to the first search
+# The delay from a search or a link change to the next search doubles each time, within this range.
 PAUSE_S = 5.0
 LONGEST_PAUSE_S = 120.0
-CALM_S = 600.0  # a link that stood for so long is no sign of going back and forth
-# addresses of one peer that are tried at a time, and about so many of all
-AT_ONCE = 4
-MOST = 32
-PATIENCE_S = 5.0
-EVERY_S = 0.3
-ANSWERS = 6
-"""How long a search may take, time between two pings on each path, and answers that are compared: a gain that
-does not last two seconds is none."""
+CALM_S = 600.0  # a link that lasted this long was not flapping, so the search interval is reset
+AT_ONCE = 4  # concurrent trial connections to one peer
+MOST = 32  # no search starts while this many trial connections are open in total
+PATIENCE_S = 5.0  # time allowed for a connected trial
+EVERY_S = 0.3  # interval between the pings of a trial
+ANSWERS = 6  # pongs required per trial, so that a gain must last about two seconds
 
 
 class PathSearch:
-    """The search, for all contacts; ``Contact.trials`` are the connections of one that is under way."""
+    """Searches for better paths to all contacts. ``Contact.trials`` holds a running search's connections."""
 
     def __init__(self, dialer: Dialer) -> None:
         self._dialer = dialer
         self._nonce = self._open = 0
 
     def due(self, contact: Contact) -> float:
+        """Return when ``tick`` must next be called for ``contact``."""
         if not contact.trials:
             return contact.look_at
-        busy = [trial for trial in contact.trials.values() if trial.why or trial.answers < ANSWERS]
-        return min(min(trial.deadline, trial.ping_at) for trial in busy)
+        pending = [trial for trial in contact.trials.values() if trial.why or trial.answers < ANSWERS]
+        return min(min(trial.deadline, trial.ping_at) for trial in pending)
 
     def linked(self, contact: Contact, now: float, *, first: bool) -> None:
-        """There is a new link. ``first``: the peer was not reached before."""
+        """Schedule a search after connecting. ``first`` means that there was no link before."""
         if first or now - contact.linked_at > CALM_S:
             contact.pause_s = PAUSE_S
         contact.look_at = now + (FIRST_LOOK_S if first else contact.pause_s)
         contact.linked_at = now
 
     def changed(self, contact: Contact, now: float) -> None:
-        """One of the two machines has other addresses now: look soon."""
+        """Schedule an early search, because the addresses of either machine have changed."""
         if not contact.trials:
             contact.look_at = min(contact.look_at, now + FIRST_LOOK_S)
 
@@ -276,7 +280,7 @@ class PathSearch:
         self._dialer.hang_up(endpoint)
 
     def take(self, contact: Contact, endpoint: str) -> None:
-        """Leave a connection to somebody else, if it is one of these."""
+        """Remove ``endpoint`` from the trials, if it is one, without closing its connection."""
         self._open -= contact.trials.pop(endpoint, None) is not None
 
     def failed(self, contact: Contact, endpoint: str, now: float) -> None:
@@ -294,13 +298,14 @@ class PathSearch:
         return NetworkPath(host_of(address), route, rtt_s, measured, way_of(address) == "relayed")
 
     def tick(self, contact: Contact, now: float) -> None:
+        """Start a search if one is due, or send the pings and enforce the timeouts of the running search."""
         if not contact.trials:
             if now >= contact.look_at:
                 self._look(contact, now)
             return
         for endpoint, trial in list(contact.trials.items()):
             if not trial.why and trial.answers >= ANSWERS:
-                continue  # it waits for the others
+                continue  # finished; waiting for the other trials
             if now >= trial.deadline:
                 self._give_up(contact, endpoint)
             elif now >= trial.ping_at:
@@ -308,25 +313,30 @@ class PathSearch:
                 trial.pings[self._nonce] = now
                 trial.ping_at = now + EVERY_S
                 self._dialer.out.append(SendLink(endpoint, Ping(nonce=self._nonce, sent=now)))
-                contact.ping_at = min(contact.ping_at, now)  # to compare with the link as it is now
+                contact.ping_at = min(contact.ping_at, now)  # measure the current link at the same time
         self._judge(contact, now)
 
     def _look(self, contact: Contact, now: float) -> None:
+        """Open trial connections to the most promising addresses, and schedule the next search."""
         if contact.rtt.least == math.inf or self._open >= MOST:
             contact.look_at = now + FIRST_LOOK_S
             return
         contact.look_at = now + contact.pause_s
         contact.pause_s = min(2 * contact.pause_s, LONGEST_PAUSE_S)
-        used = address_of(contact.endpoint)
+        current_address = address_of(contact.endpoint)
         dialer = self._dialer
-        if used == contact.who.local_endpoint:
+        if current_address == contact.who.local_endpoint:
             contact.look_at = math.inf
             return
         old = self._path(contact, contact.endpoint, contact.rtt.least)
         keys = dict(contact.candidates(dialer.me))
-        good = [at for at in keys if at != used and promises(host_of(at), dialer.route(at), old)]
-        good.sort(key=lambda address: -dialer.route(address).carries)
-        for address in good[:AT_ONCE]:
+        promising = [
+            candidate
+            for candidate in keys
+            if candidate != current_address and promises(host_of(candidate), dialer.route(candidate), old)
+        ]
+        promising.sort(key=lambda address: -dialer.route(address).carries)
+        for address in promising[:AT_ONCE]:
             endpoint = dialer.dial_beside(contact, address, keys[address])
             contact.trials[endpoint] = PathTrial(now + dialer.settings.hello_timeout_s)
             self._open += 1
@@ -335,13 +345,14 @@ class PathSearch:
         trial = contact.trials[endpoint]
         trial.deadline = now + PATIENCE_S
         contact.dead.discard(address_of(endpoint))
-        if way_of(contact.endpoint) == "called":  # it has not heard our name yet
+        # the peer has never received a Hello from this machine
+        if way_of(contact.endpoint) == "called":
             self._dialer.greet(endpoint)
         else:
             trial.ping_at = now
 
     def heard(self, contact: Contact, endpoint: str, message: Message, now: float) -> bool:
-        """An answer came. True: this is the link from now on."""
+        """Handle a message on a trial connection. Returns True if the connection should become the link."""
         trial = contact.trials[endpoint]
         if isinstance(message, Pong):
             sent = trial.pings.pop(message.nonce, None)
@@ -357,19 +368,19 @@ class PathSearch:
         return False
 
     def _judge(self, contact: Contact, now: float) -> None:
-        """Change over once everybody has answered often enough or is out, if it is worth it."""
+        """Once every trial has finished or failed, switch to the best path if it is a clear gain."""
         trials = contact.trials
         if not trials or any(trial.why or trial.answers < ANSWERS for trial in trials.values()):
             return
         old = self._path(contact, contact.endpoint, contact.rtt.least)
         paths = {endpoint: self._path(contact, endpoint, trial.rtt_s) for endpoint, trial in trials.items()}
         best = min(paths, key=lambda endpoint: paths[endpoint].seconds(measured=False))
-        why = better(paths[best], old)
+        reason = better(paths[best], old)
         for endpoint in list(trials):
-            if endpoint != best or not why:
+            if endpoint != best or not reason:
                 self._drop(contact, endpoint)
-        if why:
-            trials[best].why = why
+        if reason:
+            trials[best].why = reason
             trials[best].ping_at = math.inf
             trials[best].deadline = now + PATIENCE_S
             self._dialer.greet(best)

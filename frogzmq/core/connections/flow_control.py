@@ -1,16 +1,17 @@
-"""Flow control of chunks: how much may be under way to each peer.
+"""Credit-based flow control, which limits the chunks in flight to each peer.
 
-A sender keeps at most ``window`` units of chunks on the link to one peer that the peer has not yet taken
-off it; the rest waits here, earlier ops first. The receiver says how much it has taken *in all*
-(``Credit``), so a lost credit is healed by the next one. Without this, chunks would pile up in ZeroMQ's
-queues, where control messages would wait behind them and memory would have no bound. Credits are given
-when a chunk is verified, not when it is used: what an op needs later never blocks what it needs now.
+A sender keeps at most ``window`` units of unacknowledged chunks in flight to one peer. Further chunks are
+queued here, earliest operation first. Without this limit, chunks would pile up in ZeroMQ's queues, delay
+control messages and use unbounded memory. A ``Credit`` is a cumulative acknowledgment, so the next credit
+makes up for a lost one. The receiver grants credit when it verifies a chunk, not when it uses it, so data
+that an operation needs later never blocks data that it needs now.
 
-A link that stands loses nothing, however thin it is. So a chunk that is under way is not sent again when
-it is asked for: on a thin line it may take seconds, and a second copy would take the room of the first.
-Who asks says first what it has taken, so that nothing is thought to be under way that is not; and where
-that has not grown for ``STUCK_S``, and the driver saw no bytes leave for that peer meanwhile either, the link
-did lose what was on it. (Ten connections that share a thin line may take minutes for a chunk each.)
+An established link loses no data, however slow it is. A chunk that is still in flight is therefore not
+retransmitted on request: it may take seconds on a slow link, and a second copy would compete with the first
+for bandwidth. A receiver sends its credit before it requests a repair, so the sender's record of what is in
+flight is current. The sender treats the chunks in flight as lost only if the credit has not advanced for
+``STALL_TIMEOUT_S`` and the driver saw no bytes leave for that peer in that time. The second condition matters
+because ten connections that share a slow link may each need minutes for one chunk.
 """
 
 from __future__ import annotations
@@ -25,16 +26,16 @@ from frogzmq.core.effects import Effect, Send, SendChunk
 from frogzmq.types import PeerId
 from frogzmq.wire.messages import ChunkHeader, Credit
 
-MIN_COST = 4096  # even an empty chunk costs this much, so that the window bounds messages as well as bytes
-STUCK_S = 3.0  # a link that brought nothing for so long, says who waits there, lost what was under way
+MIN_COST = 4096  # minimum cost of a chunk, so that the window limits messages as well as bytes
+STUCK_S = 3.0  # chunks in flight count as lost after this long without progress
 
 
 def cost_of(header: ChunkHeader) -> int:
-    """Units that a chunk takes of the window: its bytes, at least ``MIN_COST``."""
+    """Return the units of the window that a chunk uses: its size in bytes, but at least ``MIN_COST``."""
     return max(header.size, MIN_COST)
 
 
-Name: TypeAlias = tuple[bytes, int, int, int, int]  # a chunk: group, op, role, part, index
+Name: TypeAlias = tuple[bytes, int, int, int, int]  # (group ID, operation, role, part, index)
 
 
 def _name(header: ChunkHeader) -> Name:
@@ -43,18 +44,20 @@ def _name(header: ChunkHeader) -> Name:
 
 @dataclass(slots=True)
 class _Flow:
-    """Chunks to and from one peer, in units of ``cost_of``."""
+    """Flow control state for both directions of the link to one peer. Counters are in ``cost_of`` units."""
 
-    queue: list[tuple[int, int, SendChunk]] = field(default_factory=list)  # by op number, then as they came
-    flying: dict[Name, int] = field(default_factory=dict)  # maybe under way, in order -> ``sent`` with them
-    instance: str = ""
+    queue: list[tuple[int, int, SendChunk]] = field(default_factory=list)
+    """Heap of ``(operation number, insertion order, effect)`` for the chunks that wait for credit."""
+    flying: dict[Name, int] = field(default_factory=dict)
+    """Chunks that may be in flight, in send order, each with the value of ``sent`` just after it was sent."""
+    instance: str = ""  # the instance of the peer that the counters refer to
     sent: int = 0
-    forgiven: int = 0  # under way when a link broke: arrived or lost, nobody can tell
-    taken_there: int = 0
-    moved_to: int = -1  # ``taken_there`` when somebody asked for what is under way, and when that changed
-    moved_at: float = 0.0
-    taken_here: int = 0
-    said: int = 0  # of ``taken_here``
+    forgiven: int = 0  # no longer counted as in flight, although it was not acknowledged
+    taken_there: int = 0  # the peer's cumulative credit
+    moved_to: int = -1  # ``acked`` at the last progress; -1 if stall detection is not running
+    moved_at: float = 0.0  # time of the last progress
+    taken_here: int = 0  # total received from the peer
+    said: int = 0  # the value of ``received`` in the last credit sent
 
     @property
     def under_way(self) -> int:
@@ -62,19 +65,20 @@ class _Flow:
 
     def leaves(self, header: ChunkHeader) -> None:
         if self.sent - self.forgiven <= self.taken_there:
-            self.moved_to = -1  # the link had nothing to bring until now
+            self.moved_to = -1  # the link was idle, so restart stall detection
         self.sent += cost_of(header)
-        name = header[:5]
-        self.flying.pop(name, None)  # a second copy is under way for longer than the first
-        self.flying[name] = self.sent
+        chunk_id = header[:5]
+        self.flying.pop(chunk_id, None)  # move a retransmitted chunk to the end of the order
+        self.flying[chunk_id] = self.sent
 
     def forgive(self) -> None:
+        """Stop counting the unacknowledged chunks as in flight. They have either arrived or been lost."""
         self.forgiven += max(self.under_way, 0)
         self.flying.clear()
         self.moved_to = -1
 
     def is_stuck(self, now: float) -> bool:
-        """Whether nothing was taken off the link since somebody asked ``STUCK_S`` ago."""
+        """Whether there was no progress for ``STALL_TIMEOUT_S``. The first call starts the timer."""
         if self.taken_there != self.moved_to:
             self.moved_to = self.taken_there
             self.moved_at = now
@@ -82,16 +86,21 @@ class _Flow:
 
 
 class FlowControl:
-    """Windows and queues towards all peers. ``leaves`` is given each chunk that leaves, to complete it."""
+    """The flow control windows and send queues for all peers.
 
-    def __init__(self, window: int, leaves: Callable[[SendChunk], SendChunk] = lambda effect: effect) -> None:
+    ``finalize`` is applied to each chunk just before it is sent, to complete its header.
+    """
+
+    def __init__(
+        self, window: int, finalize: Callable[[SendChunk], SendChunk] = lambda effect: effect
+    ) -> None:
         self.window = window
-        self._leaves = leaves
+        self._leaves = finalize
         self._flows: defaultdict[PeerId, _Flow] = defaultdict(_Flow)
         self._count = 0
 
     def send(self, effect: SendChunk, out: list[Effect]) -> None:
-        """Now if the window allows, else queue it (by op number)."""
+        """Send a chunk now if the window allows. Otherwise queue it by operation number."""
         flow = self._flows[effect.peer]
         if not flow.queue and flow.under_way < self.window:
             flow.leaves(effect.header)
@@ -99,7 +108,7 @@ class FlowControl:
             return
         self._count += 1
         heappush(flow.queue, (effect.header.seq, self._count, effect))
-        self._drain(flow, out)  # the window may have opened since, where what was under way is given up
+        self._drain(flow, out)  # a write-off may have opened the window since the last drain
 
     def _drain(self, flow: _Flow, out: list[Effect]) -> None:
         while flow.queue and flow.under_way < self.window:
@@ -107,73 +116,78 @@ class FlowControl:
             flow.leaves(effect.header)
             out.append(self._leaves(effect))
 
-    def credited(self, peer: PeerId, taken: int, out: list[Effect]) -> None:
-        """``peer`` has taken ``taken`` units off our link to it in all."""
+    def credited(self, peer: PeerId, acked: int, out: list[Effect]) -> None:
+        """Handle a credit: ``peer`` has received ``acked`` units in total."""
         flow = self._flows[peer]
-        flow.taken_there = min(max(flow.taken_there, taken), flow.sent)
+        flow.taken_there = min(max(flow.taken_there, acked), flow.sent)
         if flow.under_way <= 0:
             flow.flying.clear()
         else:
-            # A link has several connections: what was sent later on one may be taken before.
-            arrived = flow.forgiven + flow.taken_there - self.window // 4
-            while flow.flying and next(iter(flow.flying.values())) <= arrived:
+            # A link has several lanes, so chunks may arrive out of order. Allow a quarter of the window.
+            delivered = flow.forgiven + flow.taken_there - self.window // 4
+            while flow.flying and next(iter(flow.flying.values())) <= delivered:
                 del flow.flying[next(iter(flow.flying))]
         self._drain(flow, out)
 
     def took(self, peer: PeerId, header: ChunkHeader, out: list[Effect]) -> None:
-        """A chunk from ``peer`` was taken off its link: owe it credit, and say so now and then."""
+        """Count a chunk from ``peer``, and send a credit after every eighth of the window."""
         flow = self._flows[peer]
         flow.taken_here += cost_of(header)
         if flow.taken_here - flow.said >= self.window // 8:
             self.tell(peer, out)
 
     def tell(self, peer: PeerId, out: list[Effect], *, again: bool = False) -> None:
-        """Say now what has been taken off the link from ``peer``; before asking for what did not come."""
+        """Send any outstanding credit to ``peer``. Call this before requesting a repair.
+
+        With ``resend``, the credit is sent even if it has not changed.
+        """
         flow = self._flows[peer]
         if flow.taken_here > (0 if again else flow.said):
             flow.said = flow.taken_here
             out.append(Send(peer, Credit(cost=flow.taken_here)))
 
     def reconnected(self, peer: PeerId, out: list[Effect]) -> None:
-        """The link is new: what was under way has arrived or is lost."""
+        """Handle a new link to ``peer``. Chunks in flight on the old link have arrived or been lost."""
         self._flows[peer].forgive()
         self.tell(peer, out, again=True)
         self._drain(self._flows[peer], out)
 
     def unsent(self, peer: PeerId, cost: int, out: list[Effect]) -> None:
-        """Chunks of this ``cost_of`` were let go and never left: the window is open to others again."""
+        """Reopen the window for chunks of total ``cost`` that were passed to the driver but never sent."""
         flow = self._flows[peer]
         flow.forgiven += min(cost, max(flow.under_way, 0))
         self._drain(flow, out)
 
     def forget(self, peer: PeerId) -> None:
-        """``peer`` is taken for dead. Its counts stay: one that only slept goes on with its own."""
+        """Drop the chunks for a failed peer. The counters stay, because a suspended peer resumes with its
+        own.
+        """
         flow = self._flows.get(peer)
         if flow is not None:
             flow.queue.clear()
             flow.forgive()
 
     def met(self, peer: PeerId, instance: str) -> None:
-        """``peer`` is up; a new instance of it counts from nothing."""
+        """Handle ``peer`` coming up. The counters are reset if it is a new instance."""
         if self._flows[peer].instance not in ("", instance):
             del self._flows[peer]
         self._flows[peer].instance = instance
 
     def drop_op(self, gid: bytes, seq: int, part: int | None = None) -> None:
-        """Forget queued chunks (of one part) of an op that failed or closed."""
+        """Drop the queued chunks of a failed or closed operation, or only those of ``part``."""
 
-        def stays(header: ChunkHeader) -> bool:
+        def is_kept(header: ChunkHeader) -> bool:
             return header.seq != seq or header.gid != gid or part not in (None, header.part)
 
         for flow in self._flows.values():
             if flow.queue:
-                flow.queue = [row for row in flow.queue if stays(row[2].header)]
+                flow.queue = [row for row in flow.queue if is_kept(row[2].header)]
                 heapify(flow.queue)
 
     def wanted(self, peer: PeerId, now: float, out: list[Effect]) -> None:
-        """``peer`` asks for chunks: if its link brought nothing for long, what is queued goes without credit.
+        """Handle a repair request. If the link is stalled, write off its chunks and send the queued ones.
 
-        Else a queue behind lost chunks that nobody asks for any more would wait for ever.
+        Otherwise the queue would wait forever behind lost chunks that are no longer requested.
         """
         flow = self._flows[peer]
         if flow.under_way > 0 and flow.is_stuck(now):
@@ -181,7 +195,7 @@ class FlowControl:
             self._drain(flow, out)
 
     def moving(self, peer: PeerId, now: float) -> None:
-        """The driver sees bytes of chunks arrive at ``peer``, though perhaps no whole one yet."""
+        """Record that the driver sees chunk data reaching ``peer``, even if no chunk is complete yet."""
         flow = self._flows.get(peer)
         if flow is not None:
             flow.moved_to = flow.taken_there
@@ -190,26 +204,28 @@ class FlowControl:
     def coming(
         self, peer: PeerId, gid: bytes, seq: int, key: tuple[int, int, int], now: float, *, arrived: bool
     ) -> bool:
-        """Whether that chunk is under way to ``peer`` or waits here for credit: a repair would be a copy.
+        """Whether a chunk is in flight to ``peer`` or queued for it, so that a repair would be a duplicate.
 
-        ``arrived``: the peer has had it, and could not use it; then only a queued one counts.
+        ``key`` is ``(role, part, index)``. ``arrived`` means that the peer received the chunk but could not
+        use it, in which case only a queued copy counts.
         """
         flow = self._flows.get(peer)
         if flow is None:
             return False
-        name = (gid, seq, *key)
-        if not arrived and name in flow.flying:
+        chunk_id = (gid, seq, *key)
+        if not arrived and chunk_id in flow.flying:
             if not flow.is_stuck(now):
                 return True
             flow.forgive()
-        return any(row[0] == seq and _name(row[2].header) == name for row in flow.queue)
+        return any(row[0] == seq and _name(row[2].header) == chunk_id for row in flow.queue)
 
     def owed(self) -> dict[PeerId, int]:
-        """Units that each peer was to get and is not known to have taken; none where nothing is owed."""
+        """Return the queued and unacknowledged units for each peer that has any."""
         return {
             peer: max(flow.under_way, 0) + sum(cost_of(row[2].header) for row in flow.queue)
             for peer, flow in self._flows.items()
-            if flow.queue or flow.under_way >= self.window // 8  # less may have been taken and not said yet
+            # A smaller amount may have arrived without triggering a credit.
+            if flow.queue or flow.under_way >= self.window // 8
         }
 
     def snapshot(self) -> dict[str, dict[str, int]]:

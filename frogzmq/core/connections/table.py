@@ -1,4 +1,4 @@
-"""Which machines are connected: who they are, whether they live, and by which link they are reached."""
+"""The table of connected peers: their identities, their liveness and the link to each."""
 
 from __future__ import annotations
 
@@ -37,34 +37,36 @@ from frogzmq.errors import VersionMismatch
 from frogzmq.types import PeerId
 from frogzmq.wire.messages import PROTOCOL, Bye, Hello, Identity, Message, Ping, Pong, Refuse, Welcome
 
-ASLEEP_S = 1.0  # woken so much later than asked, this process itself was stopped: nobody else is to blame
-LENT_S = 30.0  # so long after the last piece of a relayed connection a machine is membership's affair again
+ASLEEP_S = 1.0  # a timer this late means that this process itself was suspended
+LENT_S = 30.0  # a link that is needed only for relaying becomes idle after this long without traffic
 
 
 class PeerTable:
-    """Every peer owns one link (a dialled connection) to each other peer and sends on it.
+    """Maintains one link (an outbound connection) to each other peer and tracks whether that peer is alive.
 
-    Answers to Hello and Ping come back on the same link. A peer is *up* from a Welcome on our link to it
-    until that link is closed for longer than a moment, or nothing at all has been heard of it for long.
-    ``PeerUp`` and ``PeerDown`` tell the rest of the core; each PeerUp has a new epoch, because what was under
-    way before it may be lost.
+    A peer sends on its own link, and replies to Hello and Ping come back on the same link. A peer is *up*
+    from its Welcome until the link stays closed for ``lost_after_s`` or nothing is received for
+    ``silent_dead_after_s``. ``PeerUp`` and ``PeerDown`` notify the rest of the core. Each ``PeerUp`` starts a
+    new epoch, because messages that were in flight before it may have been lost.
 
-    Liveness counts anything heard, on either connection: chunks may keep a Pong waiting, and a path that is
-    blocked in one direction only is noticed by the transport, which then reports the link as down.
+    Any traffic on either connection counts as a sign of life, because chunks can delay a Pong. If a path is
+    blocked in only one direction, the transport detects that and reports the link as down.
 
-    Each wait has a deadline in a heap. An item is armed for the earliest one and looked at anew then, so that
-    what is put off (a Pong came) costs nothing.
+    Deadlines are kept in a heap. Each contact or seed is scheduled for its earliest deadline and reevaluated
+    at that time, so postponing a deadline, for example when a Pong arrives, costs nothing.
     """
 
     def __init__(self, me: Identity, settings: CoreSettings, rng: Random) -> None:
         self.settings = settings
-        self.fatal: str | None = None  # why this peer must stop, once its identity is taken
-        self.denied: set[PeerId] = set()  # peers that this machine's user wants nothing to do with
+        # set to the reason if this peer must stop because of a duplicate identity
+        self.fatal: str | None = None
+        self.denied: set[PeerId] = set()  # peers that the user has denied on this machine
         self.contacts: dict[PeerId, Contact] = {}
         self._seeds: dict[str, Seed] = {}
         self._dialer = Dialer(me, settings, rng)
         self._search = PathSearch(self._dialer)
-        self._changed: list[Contact | Seed] = []  # since the last ``_finish``: their deadlines may have moved
+        # Items whose deadlines may have changed since the last ``_finish``.
+        self._changed: list[Contact | Seed] = []
         self._timers: list[tuple[float, int, Contact | Seed]] = []
         self._count = self._nonce = self._epochs = 0
 
@@ -74,10 +76,11 @@ class PeerTable:
 
     @property
     def deadline(self) -> float:
-        """When to send the next ``Tick``; infinity while idle."""
+        """The time of the next ``Tick``; infinity if no timer is pending."""
         return self._timers[0][0] if self._timers else math.inf
 
     def handle(self, event: Event, now: float) -> list[Effect]:
+        """Process an event, run the timers that are due, and return the resulting effects."""
         self._excuse(now)
         match event:
             case LinkUp():
@@ -90,26 +93,28 @@ class PeerTable:
                 self._on_received(event, now)
         return self._finish(now)
 
-    # -------------------------------------------------------- which peers are wanted
+    # ------------------------------------------------------- which peers are needed
     def learn(self, who: Identity, now: float) -> list[Effect]:
-        """A job told of a peer: reach it. Ends in ``PeerUp`` or, within ``reach_timeout_s``, ``PeerDown``."""
-        why = ""
+        """Connect to a peer that a job needs. Results in ``PeerUp``, or ``PeerDown`` within
+        ``reach_timeout_s``.
+        """
+        reason = ""
         if who.peer == self.me.peer:
-            why = "" if who.instance == self.me.instance else duplicate_text(self.me, who)
+            reason = "" if who.instance == self.me.instance else duplicate_text(self.me, who)
         elif who.peer in self.denied:
-            why = denied_text(who, self.me)
+            reason = denied_text(who, self.me)
         else:
             contact = self._ensure(who)
             if contact is None:
-                why = self._full_text()
+                reason = self._full_text()
             else:
                 self._reach_for_job(contact, who, now)
-        if why:
-            self._dialer.out.append(PeerDown(PeerId(who.peer), why))
+        if reason:
+            self._dialer.out.append(PeerDown(PeerId(who.peer), reason))
         return self._finish(now)
 
     def _reach_for_job(self, contact: Contact, who: Identity, now: float) -> None:
-        if contact.idle or contact.lent:  # it was there for membership only
+        if contact.idle or contact.lent:  # no local job needed this peer until now
             contact.idle = contact.lent = False
             contact.heard_at = contact.answered_at = contact.ping_at = contact.since = now
             self._search.linked(contact, now, first=True)
@@ -127,7 +132,7 @@ class PeerTable:
             self._start(contact, now)
 
     def reach(self, who: Identity, now: float) -> list[Effect]:
-        """Membership wants to talk to a peer that no job needs: dial it. Nobody is told of a failure."""
+        """Connect to a peer that only the membership protocol needs. A failure is not reported."""
         contact = None if who.peer == self.me.peer or who.peer in self.denied else self._ensure(who)
         if contact is not None and contact.state == State.DOWN:
             contact.who = who
@@ -135,7 +140,7 @@ class PeerTable:
         return self._finish(now)
 
     def rest(self, peer: PeerId, now: float) -> list[Effect]:
-        """No job needs a peer any more."""
+        """Record that no job needs ``peer`` anymore."""
         contact = self._known(peer)
         if contact is not None:
             contact.idle = True
@@ -145,7 +150,7 @@ class PeerTable:
         return self._finish(now)
 
     def seed(self, endpoint: str, now: float) -> list[Effect]:
-        """A configured address: dial it for ever, whoever answers there."""
+        """Add a configured address. It is dialed indefinitely, whichever peer is behind it."""
         if endpoint not in self._seeds and len(self._seeds) < self.settings.max_peers:
             self._seeds[endpoint] = Seed(endpoint)
             self._try_soon(self._seeds[endpoint], now)
@@ -157,7 +162,7 @@ class PeerTable:
         self._changed.append(seed)
 
     def call_seeds(self, now: float) -> list[Effect]:
-        """Dial configured addresses again whose peers were released, or were lost since."""
+        """Redial the configured addresses whose peers have been released or lost."""
         for seed in self._seeds.values():
             contact = self.contacts.get(seed.peer) if seed.peer is not None else None
             gone = contact is None or (contact.state == State.DOWN and not contact.wanted)
@@ -166,7 +171,10 @@ class PeerTable:
         return self._finish(now)
 
     def know(self, who: Identity, addresses: list[str], now: float) -> list[Effect]:
-        """Dial a machine for ever, at ``addresses`` and where it says it is; ``who`` has no instance yet."""
+        """Dial a known host indefinitely, at ``addresses`` and at its advertised addresses.
+
+        ``who`` has no instance yet.
+        """
         contact = self._ensure(who) if who.peer != self.me.peer else None
         if contact is not None:
             contact.kept = True
@@ -176,7 +184,7 @@ class PeerTable:
         return self._finish(now)
 
     def deny(self, peer: PeerId, now: float, *, denied: bool) -> list[Effect]:
-        """Drop a peer and refuse jobs that name it; ``denied`` False takes that back."""
+        """Disconnect a peer and reject jobs that include it. ``denied=False`` lifts the ban."""
         (self.denied.add if denied else self.denied.discard)(peer)
         contact = self._known(peer)
         if denied and contact is not None:
@@ -186,22 +194,22 @@ class PeerTable:
         return self._finish(now)
 
     def release(self, peer: PeerId) -> list[Effect]:
-        """Hang up for now, even where the configuration names an address of ``peer``: see ``call_seeds``."""
+        """Disconnect from ``peer`` for now, even if it has a configured address. See ``redial_seeds``."""
         contact = self.contacts.get(peer)
         if contact is not None:
             self._remove(contact)
         return self._take()
 
-    def give_up(self, peer: PeerId, why: str, now: float) -> list[Effect]:
-        """Membership found that ``peer`` is dead; a sign of life brings it back."""
+    def give_up(self, peer: PeerId, reason: str, now: float) -> list[Effect]:
+        """Mark an idle peer as down because SWIM declared it dead. Any later message from it revives it."""
         contact = self._known(peer)
         if contact is not None and contact.idle and contact.state in ATTACHED:
-            self._down(contact, f"peer {called(contact.who)}: {why}", now)
+            self._down(contact, f"peer {called(contact.who)}: {reason}", now)
         return self._finish(now)
 
-    # ------------------------------------------------------- what else the driver sees
+    # -------------------------------------------------- other input from the driver
     def moved(self, me: Identity, now: float) -> list[Effect]:
-        """Say to everyone who can be reached where we are now; there may be better paths to them."""
+        """Send this peer's new identity to all reachable peers, and search for better paths to them."""
         self._dialer.me = me
         for contact in self.contacts.values():
             if contact.state in REACHABLE:
@@ -211,7 +219,7 @@ class PeerTable:
         return self._finish(now)
 
     def ping_idle(self, peers: list[PeerId], now: float) -> list[Effect]:
-        """Somebody looks at round trips, which nothing else keeps current where no job needs the link."""
+        """Ping the idle peers among ``peers`` for monitoring. Nothing else keeps their RTTs up to date."""
         for contact in [self.contacts[peer] for peer in peers if self.is_up(peer)]:
             if contact.idle:
                 self._ping(contact, now)
@@ -219,24 +227,24 @@ class PeerTable:
         return self._take()
 
     def routes(self, route: Callable[[str], Route]) -> None:
-        """Where the kernel's word on the way to an endpoint comes from."""
+        """Set the function that looks up the kernel's route to an endpoint."""
         self._dialer.route = route
 
     def heard(self, peer: PeerId, now: float, nbytes: int = 0) -> None:
-        """Something arrived from ``peer`` (``nbytes`` of chunks): it lives."""
+        """Record that ``peer`` is alive because something arrived from it, including ``nbytes`` of chunks."""
         contact = self.contacts.get(peer)
         if contact is not None:
             contact.called_at = now
             if nbytes:
                 contact.received.add(nbytes, now)
             if contact.state == State.UP:
-                contact.heard_at = now  # whatever is due comes later for that
+                contact.heard_at = now  # this only postpones deadlines, so no timer needs to change
             else:
                 self._sign_of_life(contact, now)
                 self._arm(contact)
 
     def lend(self, peer: PeerId, now: float) -> None:
-        """Part of a relayed connection came from ``peer`` or goes there: a job somewhere needs that link."""
+        """Record relayed traffic from or to ``peer``, which means that a job elsewhere needs the link."""
         contact = self.contacts.get(peer)
         if contact is None:
             return
@@ -248,7 +256,10 @@ class PeerTable:
             self._arm(contact)
 
     def moving(self, peer: PeerId, now: float, rate: float = 0.0) -> None:
-        """Chunks arrive there and may delay a Pong. ``rate``: bits/s, where no more could have left."""
+        """Record that chunk data is reaching ``peer``, which may delay its Pongs.
+
+        ``rate`` is the throughput in bits per second if the path was saturated, and otherwise 0.
+        """
         contact = self.contacts.get(peer)
         if contact is not None and contact.endpoint:
             contact.answered_at = now
@@ -261,14 +272,14 @@ class PeerTable:
         if contact is not None:
             contact.sent.add(nbytes, now)
 
-    def mismatch(self, where: str, theirs: int, now: float) -> list[Effect]:
-        """Another protocol version was met at ``where`` (an endpoint that we dialled, or a peer id)."""
-        owner = self._owner(where) or self._known(PeerId(where))
-        name = called(owner.who) if isinstance(owner, Contact) else f"the peer at {where}"
-        self._refused(owner, where, str(VersionMismatch(PROTOCOL, theirs, name)), now)
+    def mismatch(self, source: str, remote_version: int, now: float) -> list[Effect]:
+        """Handle a different protocol version at ``source``, which is a dialed endpoint or a peer ID."""
+        owner = self._owner(source) or self._known(PeerId(source))
+        name = called(owner.who) if isinstance(owner, Contact) else f"the peer at {source}"
+        self._refused(owner, source, str(VersionMismatch(PROTOCOL, remote_version, name)), now)
         return self._finish(now)
 
-    # ---------------------------------------------------------------- what is known
+    # ---------------------------------------------------------------------- queries
     def is_up(self, peer: PeerId) -> bool:
         contact = self.contacts.get(peer)
         return contact is not None and contact.state in REACHABLE
@@ -278,7 +289,7 @@ class PeerTable:
         return contact is not None and contact.state != State.DOWN
 
     def is_wanted(self, peer: PeerId) -> bool:
-        """Whether the configuration names ``peer``."""
+        """Whether ``peer`` is a known host or has a configured address."""
         contact = self.contacts.get(peer)
         return contact is not None and contact.wanted
 
@@ -304,12 +315,12 @@ class PeerTable:
         return rows + [seed.row() for seed in self._seeds.values() if seed.peer is None]
 
     def check(self) -> None:
-        """Assert what must always hold; for tests and the simulator."""
+        """Assert the invariants. Used by tests and the simulator."""
         links = self._dialer.links
         assert len(self.contacts) <= self.settings.max_peers
         for endpoint, owner in links.items():
-            more = {**owner.trying, **owner.trials} if isinstance(owner, Contact) else {}
-            assert owner.endpoint == endpoint or endpoint in more
+            extra_links = {**owner.trying, **owner.trials} if isinstance(owner, Contact) else {}
+            assert owner.endpoint == endpoint or endpoint in extra_links
         for peer, contact in self.contacts.items():
             assert contact.peer == peer
             assert not contact.endpoint or links[contact.endpoint] is contact
@@ -321,19 +332,24 @@ class PeerTable:
             assert self._due(contact) >= contact.armed
 
     def _owner(self, endpoint: str) -> Contact | Seed | None:
+        """Return the owner of the link to ``endpoint``, if any, and mark it for rescheduling."""
         owner = self._dialer.links.get(endpoint)
         if owner is not None:
             self._changed.append(owner)
         return owner
 
     def _known(self, peer: PeerId) -> Contact | None:
+        """Return the contact for ``peer``, if any, and mark it for rescheduling."""
         contact = self.contacts.get(peer)
         if contact is not None:
             self._changed.append(contact)
         return contact
 
     def _ensure(self, who: Identity) -> Contact | None:
-        """The contact of ``who``; None where there is no room, not even that of a dead one."""
+        """Return the contact for ``who``, creating it if needed.
+
+        Returns None if the table is full and has no failed contact to evict.
+        """
         contact = self._known(PeerId(who.peer))
         if contact is None:
             if len(self.contacts) >= self.settings.max_peers:
@@ -341,20 +357,20 @@ class PeerTable:
                 if not dead:
                     return None
                 self._remove(min(dead, key=lambda contact: contact.since))
-            contact = self.contacts[PeerId(who.peer)] = Contact(who, idle=True)  # until a job names it
+            contact = self.contacts[PeerId(who.peer)] = Contact(who, idle=True)  # until a job needs it
             self._changed.append(contact)
         return contact
 
     def _full_text(self) -> str:
-        return f"{self.me.name} knows {self.settings.max_peers} peers already, which is its limit"
+        return f"{self.me.name} has reached its limit of {self.settings.max_peers} peers"
 
     def _remove(self, contact: Contact) -> None:
         self._hang_up(contact)
         del self.contacts[contact.peer]
 
-    # ------------------------------------------------------------------ who calls us
-    # A newcomer with the identity of a living peer is let in only if that one does not answer any more: a
-    # copied key must not take over a machine, and a restarted machine must not be kept out.
+    # ---------------------------------------------------------- inbound connections
+    # A process that claims the identity of a live peer is accepted only if that peer no longer responds. A
+    # copied key must not take over a machine's identity, but a restarted machine must not be locked out.
 
     def _reply(self, route: bytes, message: Message) -> None:
         self._dialer.out.append(ReplyOn(route, message))
@@ -371,7 +387,7 @@ class PeerTable:
         if contact is None:
             return
         if event.instance != contact.who.instance:
-            # Of a former instance; or the present one is the challenger and has not been let in yet.
+            # The sender is either a previous instance or a challenger that has not been accepted yet.
             if isinstance(message, Ping) and contact.state in REACHABLE and contact.challenger is None:
                 self._refuse(event.route, superseded_text(contact.who), "DuplicateIdentity")
             return
@@ -388,11 +404,11 @@ class PeerTable:
 
     def _on_hello(self, event: Received, who: Identity, now: float) -> None:
         if who.peer != event.peer:
-            text = f"this connection belongs to {event.peer}, but its Hello says {who.peer}"
+            text = f"this connection belongs to peer {event.peer}, but its Hello claims to be from {who.peer}"
             self._refuse(event.route, text, "WireError")
         elif who.peer == self.me.peer:
             self._on_own_name(event.route, who)
-        elif event.peer in self.denied:  # on this machine's own port nobody has asked for its key
+        elif event.peer in self.denied:  # the local port does not authenticate keys, so check here
             self._refuse(event.route, DENIED_THERE)
         elif (contact := self._known(event.peer)) is None:
             contact = self._ensure(who)
@@ -413,15 +429,16 @@ class PeerTable:
             self._take_over(contact, Challenger(who, event.route, now), now)
 
     def _on_own_name(self, route: bytes, who: Identity) -> None:
-        if who.instance == self.me.instance:  # a loop to ourselves: the link's other end finds out
+        """Handle a Hello that carries this peer's own ID."""
+        if who.instance == self.me.instance:  # this peer dialed itself; the dialing side detects that
             self._reply(route, Welcome(who=self.me))
         elif who.instance > self.me.instance:
             self._refuse(route, duplicate_text(self.me, who), "DuplicateIdentity")
         else:
-            # Instances begin with the time of their start, so this peer is the newcomer: it goes,
-            # whoever of the two found the other, and must not make the older one go too.
+            # Instance IDs start with the start time, so this peer is the newer one. The newer peer stops,
+            # whichever side detected the conflict, and must not make the older one stop too.
             self.fatal = self.fatal or duplicate_text(who, self.me)
-            self._refuse(route, "this peer stops")
+            self._refuse(route, "this peer is stopping")
 
     def _let_in(self, contact: Contact, who: Identity, route: bytes, now: float) -> None:
         if set(who.endpoints) != set(contact.who.endpoints):
@@ -432,13 +449,14 @@ class PeerTable:
         self._sign_of_life(contact, now)
 
     def _challenge(self, contact: Contact, who: Identity, route: bytes, now: float) -> None:
-        """A newcomer has the identity of a living peer: ask whoever is at the end of our link who it is."""
+        """Handle a claim to a live peer's identity by checking which instance answers on the link."""
         current = contact.challenger
         if contact.state == State.LOST:
             self._take_over(contact, Challenger(who, route, now), now)
         elif current is None:
             contact.challenger = Challenger(who, route, now + self.settings.probe_timeout_s)
-            # Hello, not Ping: the transport may already have reconnected to the newcomer itself.
+            # Send Hello instead of Ping, because the transport may already have reconnected to the
+            # challenger.
             self._dialer.greet(contact.endpoint)
         elif current.who.instance == who.instance:
             current.route = route or current.route
@@ -446,6 +464,7 @@ class PeerTable:
             self._refuse(route, duplicate_text(current.who, who), "DuplicateIdentity")
 
     def _take_over(self, contact: Contact, challenger: Challenger, now: float) -> None:
+        """Replace the contact's instance with the challenger, and connect to it."""
         if contact.state in ATTACHED:
             self._dialer.out.append(PeerDown(contact.peer, restarted_text(contact.who)))
         contact.who = challenger.who
@@ -455,7 +474,7 @@ class PeerTable:
             self._reply(challenger.route, Welcome(who=self.me))
         self._start(contact, now)
 
-    # --------------------------------------------------------------------- our links
+    # --------------------------------------------------------------- outbound links
     def _on_link_up(self, endpoint: str, now: float) -> None:
         owner = self._owner(endpoint)
         if owner is None:
@@ -497,7 +516,7 @@ class PeerTable:
             if owner.challenger is not None:
                 self._take_over(owner, owner.challenger, now)
         elif "refused" in reason.lower():
-            self._closed(owner, "nobody listens there any more: its peer has stopped", now)
+            self._closed(owner, "nothing is listening there anymore, so the peer has stopped", now)
 
     def _on_link_received(self, endpoint: str, message: Message, now: float) -> None:
         owner = self._owner(endpoint)
@@ -515,7 +534,7 @@ class PeerTable:
             case Refuse():
                 if message.code == "DuplicateIdentity":
                     self.fatal = self.fatal or message.text
-                self._refused(owner, endpoint, f"refused us: {message.text}", now)
+                self._refused(owner, endpoint, f"refused the handshake: {message.text}", now)
             case Pong() if isinstance(owner, Contact):
                 sent = owner.pings.pop(message.nonce, None)
                 if sent is not None:
@@ -525,33 +544,33 @@ class PeerTable:
 
     def _on_welcome(self, owner: Contact | Seed, endpoint: str, who: Identity, now: float) -> None:
         if who.peer == self.me.peer:
-            own = who.instance == self.me.instance
-            text = "that is this peer itself" if own else duplicate_text(self.me, who)
+            is_self = who.instance == self.me.instance
+            text = "the address leads back to this peer" if is_self else duplicate_text(self.me, who)
             if isinstance(owner, Contact):
                 self._misled(owner, endpoint, text, now)
             else:
                 self._seed_failed(owner, text, now)
-                owner.own = own
+                owner.own = is_self
         elif isinstance(owner, Seed):
             self._adopt(owner, who, now)
         elif who.peer == owner.peer:
             self._welcomed(owner, endpoint, who, now)
-        elif endpoint in self._seeds:  # the machine at a configured address is another one now: begin afresh
+        elif endpoint in self._seeds:  # a different machine has this configured address now; start over
             owner.seeds.pop(endpoint, None)
-            self._misled(owner, endpoint, f"its address {endpoint} is answered by {called(who)} now", now)
+            self._misled(owner, endpoint, f"its address {endpoint} now belongs to {called(who)}", now)
             self._try_soon(self._seeds[endpoint], now)
         else:
-            self._misled(owner, endpoint, f"answered by {called(who)}, not by {called(owner.who)}", now)
+            self._misled(owner, endpoint, f"reached {called(who)} instead of {called(owner.who)}", now)
 
-    def _misled(self, contact: Contact, endpoint: str, why: str, now: float) -> None:
-        """The link to ``endpoint`` turned out not to lead to ``contact``."""
+    def _misled(self, contact: Contact, endpoint: str, reason: str, now: float) -> None:
+        """Handle a link to ``endpoint`` that leads to a peer other than ``contact``."""
         if endpoint == contact.endpoint:
-            self._down(contact, f"peer {called(contact.who)}: {why}", now)
+            self._down(contact, f"peer {called(contact.who)}: {reason}", now)
         else:
-            self._failed(contact, endpoint, why, now)
+            self._failed(contact, endpoint, reason, now)
 
     def _adopt(self, seed: Seed, who: Identity, now: float) -> None:
-        """Somebody answered at a configured address: hand the link to its contact."""
+        """Transfer a seed's link to the contact of the peer that responded."""
         contact = self._ensure(who)
         if contact is None:
             self._seed_failed(seed, self._full_text(), now)
@@ -561,7 +580,8 @@ class PeerTable:
         seed.failures = 0
         seed.dialled = False
         contact.seeds[seed.endpoint] = ""
-        if contact.state in REACHABLE:  # a second address of a peer that we have: one link is enough
+        # the peer is already connected at another address; one link is enough
+        if contact.state in REACHABLE:
             self._dialer.hang_up(seed.endpoint)
             return
         self._hang_up(contact)
@@ -570,6 +590,7 @@ class PeerTable:
         self._welcomed(contact, seed.endpoint, who, now)
 
     def _welcomed(self, contact: Contact, endpoint: str, who: Identity, now: float) -> None:
+        """Handle a Welcome from the expected peer. A new link or instance starts a new epoch."""
         restarted = who.instance != contact.who.instance
         if contact.state in ATTACHED and restarted:
             self._dialer.out.append(PeerDown(contact.peer, restarted_text(contact.who)))
@@ -579,8 +600,8 @@ class PeerTable:
                 self._reply(challenger.route, Welcome(who=self.me))
             else:
                 self._refuse(challenger.route, duplicate_text(who, challenger.who), "DuplicateIdentity")
-        fresh = contact.greeting or endpoint != contact.endpoint
-        if contact.state in REACHABLE and not restarted and not fresh:
+        is_new_link = contact.greeting or endpoint != contact.endpoint
+        if contact.state in REACHABLE and not restarted and not is_new_link:
             contact.who = who
             self._sign_of_life(contact, now)
             return
@@ -603,7 +624,7 @@ class PeerTable:
         self._dialer.out.append(PeerUp(contact.peer, contact.epoch))
 
     def _change_link(self, contact: Contact, endpoint: str, now: float) -> None:
-        """The link to ``endpoint`` takes the place of what there was, and of whatever else was tried."""
+        """Make ``endpoint`` the contact's link, and close its previous link and all attempts and trials."""
         old = address_of(contact.endpoint)
         self._search.linked(contact, now, first=contact.state not in ATTACHED)
         if contact.state not in ATTACHED:
@@ -612,7 +633,7 @@ class PeerTable:
             if endpoint in contact.trials:
                 contact.gain = contact.trials[endpoint].why
             elif old:
-                contact.gain = f"{host_of(old)} fell silent"
+                contact.gain = f"{host_of(old)} stopped responding"
             contact.rtt = RttEstimate()
         contact.trying.pop(endpoint, None)
         self._search.take(contact, endpoint)
@@ -623,19 +644,21 @@ class PeerTable:
         contact.endpoint = endpoint
 
     def _refused(self, owner: Contact | Seed | None, endpoint: str, text: str, now: float) -> None:
+        """Handle a handshake that was refused or that failed because of a version mismatch."""
         if isinstance(owner, Seed):
             self._seed_failed(owner, text, now)
         elif owner is not None and endpoint in owner.trials:
             self._search.failed(owner, endpoint, now)
         elif owner is not None:
-            beside = bool(owner.endpoint) and endpoint in owner.trying  # a link stands: see what it says
-            if owner.state != State.DOWN and not beside:
+            # a link still exists, and its own state decides
+            is_replacement = bool(owner.endpoint) and endpoint in owner.trying
+            if owner.state != State.DOWN and not is_replacement:
                 owner.tried[endpoint] = text
                 self._down(owner, f"peer {called(owner.who)}: {text}", now)
             elif endpoint in owner.trying:
                 self._failed(owner, endpoint, text, now)
 
-    # ----------------------------------------------------------- dialling, and giving up
+    # ------------------------------------------------- dialing and failure handling
     def _start(self, contact: Contact, now: float) -> None:
         self._hang_up(contact)
         contact.state = State.DIALLING
@@ -655,8 +678,9 @@ class PeerTable:
             self._in_vain(contact, now)
 
     def _in_vain(self, contact: Contact, now: float) -> None:
-        """No address was any good in this round."""
-        if contact.idle and contact.state == State.DIALLING:  # nobody waits: once is enough
+        """Handle a round in which every address failed."""
+        # nothing is waiting, so one round is enough
+        if contact.idle and contact.state == State.DIALLING:
             self._down(contact, unreachable_text(contact, self.me, now), now)
         elif contact.idle and not contact.wanted:
             contact.resting = True
@@ -664,9 +688,9 @@ class PeerTable:
             contact.deadline = now + self._dialer.pause_after(contact)
             contact.rounds += 1
 
-    def _failed(self, contact: Contact, endpoint: str, why: str, now: float) -> None:
-        """An address that was being tried is no good: go on with the next."""
-        contact.tried[address_of(endpoint)] = why
+    def _failed(self, contact: Contact, endpoint: str, reason: str, now: float) -> None:
+        """Record that the attempt at ``endpoint`` failed, and continue with the next one."""
+        contact.tried[address_of(endpoint)] = reason
         if contact.trying.pop(endpoint, None) is not None:
             self._dialer.hang_up(endpoint)
         if contact.endpoint:
@@ -684,86 +708,100 @@ class PeerTable:
         self._dialer.drop_attempts(contact)
         self._search.stop(contact)
 
-    def _closed(self, contact: Contact, why: str, now: float) -> None:
+    def _closed(self, contact: Contact, reason: str, now: float) -> None:
         text = (
             f"peer {called(contact.who)}: the connection to {address_of(contact.endpoint)} closed "
-            f"{now - contact.lost_at:.1f} s ago ({contact.reason}); {why}"
+            f"{now - contact.lost_at:.1f} s ago ({contact.reason}); {reason}"
         )
         self._down(contact, text, now)
 
     def _down(self, contact: Contact, reason: str, now: float, *, bye: bool = False) -> None:
-        """Tell once that a peer is gone, and dial it again later."""
+        """Report once that a peer is down, and schedule a redial."""
         challenger, contact.challenger = contact.challenger, None
         contact.idle = contact.idle or contact.lent
         contact.lent = False
         self._hang_up(contact)
-        tried = contact.idle and contact.state == State.DIALLING  # nobody was promised anything
+        # it was never reported as up, and no job is waiting
+        is_unreported = contact.idle and contact.state == State.DIALLING
         contact.resting |= contact.idle and not contact.wanted
         contact.state = State.DOWN
         contact.reason = reason
         contact.since = now
         contact.rounds = 0
         contact.deadline = now + self._dialer.pause_after(contact)
-        if tried:
-            contact.rounds = 1  # that was the first
+        if is_unreported:
+            contact.rounds = 1  # the failed round counts as the first
         else:
             self._dialer.out.append(PeerDown(contact.peer, reason, bye))
         if challenger is not None:
             self._take_over(contact, challenger, now)
 
-    def _seed_failed(self, seed: Seed, why: str, now: float) -> None:
-        """Nobody (of use) answered at a configured address: try again later."""
+    def _seed_failed(self, seed: Seed, reason: str, now: float) -> None:
+        """Record that no usable peer responded at a configured address, and schedule a retry."""
         if seed.dialled:
             self._dialer.hang_up(seed.endpoint)
         seed.dialled = False
         seed.connected = False
-        seed.error = why
+        seed.error = reason
         seed.peer = None
         seed.deadline = now + self._dialer.pause(seed.failures)
         seed.failures += 1
 
-    # -------------------------------------------------------------------------- time
+    # ----------------------------------------------------------------------- timers
     def _sign_of_life(self, contact: Contact, now: float) -> None:
         contact.heard_at = now
         if contact.state == State.SLOW:
             contact.state = State.UP
         elif contact.state == State.DOWN and contact.unlinked and (contact.idle or not contact.resting):
             contact.resting = False
-            # It lives after all. Not at every sign: the way from here to there may be the broken one.
+            # The peer is alive after all. Limit the redial rate, because only the outbound path may be
+            # broken.
             soon = max(now, contact.round_at + 2 * self.settings.hello_timeout_s)
             contact.deadline = min(contact.deadline, soon)
 
     def _excuse(self, now: float) -> None:
-        """If this process was stopped for a while, nobody could be heard: give the time back."""
-        late = now - self.deadline
-        if late <= ASLEEP_S or late == math.inf:
+        """Extend the timeouts by the time for which this process was suspended and could not receive."""
+        suspended_s = now - self.deadline
+        if suspended_s <= ASLEEP_S or suspended_s == math.inf:
             return
         for contact in self.contacts.values():
-            contact.heard_at += late
-            contact.answered_at += late
-            contact.deadline += late
-            contact.next_at += late
+            contact.heard_at += suspended_s
+            contact.answered_at += suspended_s
+            contact.deadline += suspended_s
+            contact.next_at += suspended_s
             for attempt in contact.trying.values():
-                attempt.deadline += late
+                attempt.deadline += suspended_s
             if contact.state == State.DIALLING:
-                contact.since += late
+                contact.since += suspended_s
             if contact.challenger is not None:
-                contact.challenger.deadline += late
+                contact.challenger.deadline += suspended_s
         for seed in self._seeds.values():
             if seed.dialled:
-                seed.deadline += late
+                seed.deadline += suspended_s
 
     def _due(self, item: Contact | Seed) -> float:
+        """Return the earliest time at which ``item`` needs attention."""
         if isinstance(item, Seed):
             return math.inf if item.own or item.peer is not None else item.deadline
         if item.state in REACHABLE:
             settings = self.settings
-            patience = settings.slow_after_s if item.state == State.UP else settings.silent_dead_after_s
-            probe = item.challenger.deadline if item.challenger is not None else math.inf
+            silence_timeout_s = (
+                settings.slow_after_s if item.state == State.UP else settings.silent_dead_after_s
+            )
+            challenge_deadline = item.challenger.deadline if item.challenger is not None else math.inf
             if item.idle:
-                return min(item.ping_at, probe)
-            beside = [self._dialer.again_at(item), *(attempt.deadline for attempt in item.trying.values())]
-            return min(item.ping_at, item.heard_at + patience, probe, self._search.due(item), *beside)
+                return min(item.ping_at, challenge_deadline)
+            replacement_deadlines = [
+                self._dialer.again_at(item),
+                *(attempt.deadline for attempt in item.trying.values()),
+            ]
+            return min(
+                item.ping_at,
+                item.heard_at + silence_timeout_s,
+                challenge_deadline,
+                self._search.due(item),
+                *replacement_deadlines,
+            )
         if item.state == State.DIALLING:
             return min(item.soonest, item.since + self.settings.reach_timeout_s)
         if item.state == State.LOST:
@@ -778,15 +816,15 @@ class PeerTable:
             heappush(self._timers, (due, self._count, item))
 
     def _finish(self, now: float) -> list[Effect]:
-        """Let everything happen whose time has come, and hand out the effects."""
+        """Run all timers that are due and return the accumulated effects."""
         self._arm_changed()
         while self._timers and self._timers[0][0] <= now:
             when, _, item = heappop(self._timers)
             if when != item.armed:
-                continue  # armed anew for an earlier time, which has come and gone
+                continue  # superseded by an earlier timer
             item.armed = math.inf
             if isinstance(item, Contact) and self.contacts.get(item.peer) is not item:
-                continue  # forgotten
+                continue  # the contact was removed
             self._changed.append(item)
             if self._due(item) > now:
                 continue
@@ -809,34 +847,35 @@ class PeerTable:
     def _on_seed_time(self, seed: Seed, now: float) -> None:
         if seed.dialled:
             self._seed_failed(seed, silence_text(seed.connected), now)
-        elif seed.endpoint in self._dialer.links:  # a contact has that address: wait for how that ends
+        # a contact is using this address; wait for the outcome
+        elif seed.endpoint in self._dialer.links:
             seed.deadline = now + self.settings.hello_timeout_s
         else:
-            patience = min(seed.failures + 1, MAX_PATIENCE)
+            timeout_factor = min(seed.failures + 1, MAX_PATIENCE)
             seed.dialled = True
-            seed.deadline = now + self.settings.hello_timeout_s * patience
+            seed.deadline = now + self.settings.hello_timeout_s * timeout_factor
             self._dialer.dial(seed, seed.endpoint, "")
 
     def _on_time(self, contact: Contact, now: float) -> None:
-        away_s = now - contact.since
+        down_s = now - contact.since
         if contact.state in REACHABLE:
             self._on_attached_time(contact, now)
         elif contact.state == State.LOST and now >= contact.deadline:
-            why = "it is not back: its process or machine has stopped, or the network between is down"
-            self._closed(contact, why, now)
+            reason = "it has not come back, so its process or machine has stopped or the network is down"
+            self._closed(contact, reason, now)
         elif contact.state == State.DIALLING and now >= contact.since + self.settings.reach_timeout_s:
             for endpoint, attempt in contact.trying.items():
                 contact.tried.setdefault(endpoint, silence_text(attempt.connected))
             self._down(contact, unreachable_text(contact, self.me, now), now)
         elif contact.state == State.LOST or contact.trying or now >= contact.next_at:
             self._race(contact, now)
-        elif contact.state == State.DOWN and not contact.wanted and away_s > self.settings.redial_for_s:
-            contact.deadline = math.inf  # away for long; a sign of life still brings it back
+        elif contact.state == State.DOWN and not contact.wanted and down_s > self.settings.redial_for_s:
+            contact.deadline = math.inf  # stop redialing; any message from the peer still revives it
         else:
             self._begin_round(contact, now)
 
     def _race(self, contact: Contact, now: float) -> None:
-        """Drop addresses whose time is over, and begin with the next one whose time has come."""
+        """Fail the attempts that have timed out, and dial the next address if it is due."""
         for endpoint, attempt in list(contact.trying.items()):
             if now >= attempt.deadline and endpoint in contact.trying:
                 self._failed(contact, endpoint, silence_text(attempt.connected), now)
@@ -854,16 +893,16 @@ class PeerTable:
             contact.lent = False
             self._dialer.keep(contact)
             self._search.stop(contact)
-        if contact.idle:  # one Ping, for the round trip; membership does the rest
+        if contact.idle:  # one Ping measures the RTT; SWIM monitors liveness
             self._ping(contact, now)
             contact.ping_at = math.inf
             return
-        silence = now - contact.heard_at
+        silent_s = now - contact.heard_at
         if now >= contact.heard_at + settings.silent_dead_after_s:
-            where = f"peer {called(contact.who)} at {address_of(contact.endpoint)}"
+            description = f"peer {called(contact.who)} at {address_of(contact.endpoint)}"
             text = (
-                f"{where}: nothing heard for {silence:.1f} s though the connection is open; "
-                "its machine is stopped or the network between is down"
+                f"{description}: nothing was received for {silent_s:.1f} s although the connection is open, "
+                "so its machine is suspended or the network is down"
             )
             self._down(contact, text, now)
             return
