@@ -1,10 +1,11 @@
-"""Tables that all peers replicate, and cluster membership.
+"""Cluster membership and the tables that all peers replicate.
 
-``anti_entropy``      the protocol that keeps all replicated tables equal
+``anti_entropy``      the protocol that keeps the replicas of all tables equal
 ``hosts``             the known hosts as a replicated table
-``members``           the member list, and which members monitor which
-``member_table``      the member list as a replicated table; reuniting after a partition
-``failure_detector``  probing members, and what follows from silence
-``dissemination``     spreading claims about members as rumors
-``swim``              these parts as one state machine without links, and with the links of a real peer
+``members``           the member list, and which members monitor each other
+``member_table``      the member list as a replicated table, and recovery from a network partition
+``failure_detector``  direct and indirect probes, and round-trip estimates
+``dissemination``     applying and spreading membership updates
+``runtime``           the outbox, timers and timing parameters that these parts share
+``swim``              the parts combined into one state machine, and its integration with a peer's links
 """

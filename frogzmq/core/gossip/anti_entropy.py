@@ -28,7 +28,7 @@ from frogzmq.types import PeerId
 from frogzmq.wire.limits import SYNC_BUCKETS, SYNC_ROWS
 from frogzmq.wire.messages import Compare, Compared, Control, Digests, TableId
 
-MARK_MASK = (1 << 53) - 1  # any JSON reader represents such numbers exactly
+MARK_MASK = (1 << 53) - 1  # any JSON reader represents 53-bit integers exactly
 ANNOUNCE_DELAY_S = 0.2  # changes within this time are announced together
 # backoff while the same two digests keep differing
 RETRY_MIN_S = 2.0
@@ -39,17 +39,17 @@ RowT = TypeVar("RowT")
 
 
 def hash_of(*parts: object) -> int:
-    """A hash that is equal on all machines, for ``TableDigest`` marks."""
+    """Return a hash that is equal on all machines, for use in a ``TableDigest``."""
     return int.from_bytes(blake3("\0".join(map(str, parts)).encode()).digest(8)) & MARK_MASK
 
 
 def bucket_for(*key: object) -> int:
-    """The bucket of the record with this key."""
+    """Return the bucket of the record with this key."""
     return hash_of(*key) % SYNC_BUCKETS
 
 
 class TableDigest:
-    """The XOR of a table's record marks, per bucket and in total. A mark hashes a key and its version."""
+    """The XOR of a table's record hashes, per bucket and in total. Each hash covers a key and its version."""
 
     __slots__ = ("buckets", "total")
 
@@ -57,44 +57,46 @@ class TableDigest:
         self.buckets = [0] * SYNC_BUCKETS
         self.total = 0
 
-    def toggle(self, bucket: int, mark: int) -> None:
-        """Add a record's mark, or remove one that was added before."""
-        self.buckets[bucket] ^= mark
-        self.total ^= mark
+    def toggle(self, bucket: int, record_hash: int) -> None:
+        """Add a record's hash, or remove one that was added before."""
+        self.buckets[bucket] ^= record_hash
+        self.total ^= record_hash
 
 
 class ReplicatedTable(ABC, Generic[RowT]):
-    """One peer's replica of a table. Its owner handles the messages that ``pack`` makes on other peers."""
+    """One peer's replica of a table. Its owner merges the messages that ``pack`` builds on other peers."""
 
     TABLE: ClassVar[TableId]
     digest: TableDigest
 
     @abstractmethod
     def rows(self, buckets: Container[int], now: float) -> Iterable[tuple[int, RowT]]:
-        """The records in these buckets as they are sent, each with its bucket."""
+        """Yield ``(bucket, record)`` for the records in these buckets, in the form in which they are sent."""
 
     @abstractmethod
     def pack(self, rows: list[RowT]) -> Iterable[Control]:
-        """The messages that carry these records."""
+        """Return the messages that carry these records."""
 
     def shared_with(self, peer: PeerId) -> bool:
         """Whether this table is synchronized with ``peer``."""
         return True
 
     def settle_s(self, peer: PeerId) -> float:
-        """How long a difference is tolerated, because updates usually arrive by another route."""
+        """Return how long to tolerate a difference, because updates usually arrive by other means first."""
         return 0.0
 
 
 @dataclass(slots=True)
 class _Attempt:
-    digests: tuple[int, int]  # ours and theirs when they were compared
+    """The most recent comparison of one table with one peer."""
+
+    digests: tuple[int, int]  # (local, remote) at the time of the comparison
     backoff_s: float
     retry_at: float
 
 
 class AntiEntropy:
-    """Synchronizes the tables that were added to it. ``neighbors`` lists the peers to announce changes to."""
+    """Synchronizes the tables that were added to it. ``neighbors`` returns the peers to notify of changes."""
 
     def __init__(self, runtime: Runtime, neighbors: Callable[[], Sequence[PeerId]]) -> None:
         self._runtime = runtime
@@ -108,7 +110,7 @@ class AntiEntropy:
         self._tables[table.TABLE] = table
 
     def digests(self, peer: PeerId) -> list[int]:
-        """One digest per ``TableId``; 0 for a table that is empty or not shared with ``peer``."""
+        """Return one digest per ``TableId``; 0 for a table that is empty or not shared with ``peer``."""
         digests = [0] * len(TableId)
         for number, table in self._tables.items():
             if table.shared_with(peer):
@@ -117,7 +119,7 @@ class AntiEntropy:
 
     # ---------------------------------------------------------------- sending digests
     def changed(self, now: float) -> None:
-        """A table has an update that should spread faster than probes would carry it."""
+        """Announce a table update that should spread faster than probes would carry it."""
         if not self._announcing and self._neighbors():
             self._announcing = True
             self._runtime.call_at(now + ANNOUNCE_DELAY_S, self._announce)
@@ -128,13 +130,13 @@ class AntiEntropy:
             self._send_digests(peer)
 
     def link_up(self, peer: PeerId) -> None:
-        """A link was established; what was sent to ``peer`` before may have been lost."""
+        """Send the digests on a new link, because earlier messages to ``peer`` may have been lost."""
         for table in TableId:
             self._attempts.pop((peer, table), None)
         self._send_digests(peer)
 
     def retry(self, table: TableId) -> None:
-        """``table`` may now accept records that it rejected, so its backoff ends."""
+        """Reset the backoff for ``table``, because it may now accept records that it rejected before."""
         self._attempts = {key: attempt for key, attempt in self._attempts.items() if key[1] != table}
 
     def _send_digests(self, peer: PeerId) -> None:
@@ -145,7 +147,9 @@ class AntiEntropy:
         self.seen(source, message.digests, now)
 
     def seen(self, source: PeerId, digests: Sequence[int], now: float) -> None:
-        """``source`` has tables with these digests."""
+        """Compare the digests of ``source`` with the local ones, and start an exchange if they keep
+        differing.
+        """
         for number, table in self._tables.items():
             if not table.shared_with(source):
                 continue
@@ -193,20 +197,27 @@ class AntiEntropy:
             self.compare(source, message.table, now, stop)
 
     def _send_rows(
-        self, peer: PeerId, table: ReplicatedTable[Any], theirs: Sequence[int], span: range, now: float
+        self,
+        peer: PeerId,
+        table: ReplicatedTable[Any],
+        remote_digests: Sequence[int],
+        span: range,
+        now: float,
     ) -> int:
         """Send the records of the differing buckets in ``span``; return the first bucket not covered."""
-        mine = table.digest.buckets
-        differing: dict[int, list[Any]] = {index: [] for index in span if mine[index] != theirs[index]}
+        local_digests = table.digest.buckets
+        differing: dict[int, list[Any]] = {
+            index: [] for index in span if local_digests[index] != remote_digests[index]
+        }
         for index, row in table.rows(differing, now) if differing else ():
             differing[index].append(row)
         rows: list[Any] = []
         stop = span.stop
-        for index, found in differing.items():
-            if rows and len(rows) + len(found) > SYNC_ROWS:
+        for index, bucket_rows in differing.items():
+            if rows and len(rows) + len(bucket_rows) > SYNC_ROWS:
                 stop = index
                 break
-            rows += found
+            rows += bucket_rows
         for message in table.pack(rows):
             self._runtime.send(peer, message)
         return stop

@@ -23,6 +23,7 @@ MAX_VERSION = (1 << 63) - 1
 
 
 def is_set(counter: int) -> bool:
+    """Whether the flag that ``counter`` represents is set."""
     return counter % 2 == 1
 
 
@@ -35,27 +36,27 @@ def _next_version(version: int) -> int:
     return min(version + 1, MAX_VERSION)
 
 
-def merge_records(ours: HostRecord, theirs: HostRecord) -> HostRecord:
+def merge_records(local: HostRecord, remote: HostRecord) -> HostRecord:
     """Combine two records of one machine."""
-    if theirs.name_version:
-        newer = (theirs.name_version, theirs.name) > (ours.name_version, ours.name)
+    if remote.name_version:
+        newer = (remote.name_version, remote.name) > (local.name_version, local.name)
     else:
-        newer = not ours.name and not ours.name_version
-    named = theirs if newer else ours
-    return ours.model_copy(
+        newer = not local.name and not local.name_version
+    name_source = remote if newer else local
+    return local.model_copy(
         update={
-            "name": named.name,
-            "name_version": named.name_version,
-            "revocations": max(ours.revocations, theirs.revocations),
-            "removals": max(ours.removals, theirs.removals),
-            "other_names": _other_names(named.name, ours, theirs),
-            "endpoints": ours.endpoints or theirs.endpoints,
+            "name": name_source.name,
+            "name_version": name_source.name_version,
+            "revocations": max(local.revocations, remote.revocations),
+            "removals": max(local.removals, remote.removals),
+            "other_names": _other_names(name_source.name, local, remote),
+            "endpoints": local.endpoints or remote.endpoints,
         }
     )
 
 
-def _other_names(current: str, ours: HostRecord, theirs: HostRecord) -> list[str]:
-    names = dict.fromkeys([ours.name, *ours.other_names, theirs.name, *theirs.other_names])
+def _other_names(current: str, local: HostRecord, remote: HostRecord) -> list[str]:
+    names = dict.fromkeys([local.name, *local.other_names, remote.name, *remote.other_names])
     return [name for name in names if name not in ("", current)][: limits.HOST_NAMES]
 
 
@@ -70,7 +71,7 @@ def _is_tombstone(record: HostRecord) -> bool:
 
 
 class HostTable(ReplicatedTable[HostRecord]):
-    """One peer's replica. It is shared only with trusted known hosts."""
+    """One peer's replica of the known hosts. It is shared only with trusted known hosts."""
 
     TABLE = TableId.HOSTS
 
@@ -78,7 +79,8 @@ class HostTable(ReplicatedTable[HostRecord]):
         self._sync = sync
         self.digest = TableDigest()
         self.records: dict[str, HostRecord] = {}  # of other machines, by key
-        # Not validated: a peer with secrecy off has no key. It shares this table with no peer.
+        # Skip validation, because a peer with encryption off has no key. Such a peer does not share this
+        # table.
         self.own = HostRecord.model_construct(key=me.key, name="", endpoints=[])
         self._denied: Collection[str] = ()
         self._trusted: Mapping[PeerId, str] = {}
@@ -109,7 +111,7 @@ class HostTable(ReplicatedTable[HostRecord]):
         self._rehash(now)
 
     def moved(self, me: Identity, now: float) -> None:
-        """This peer's name or addresses have changed."""
+        """Update this peer's own record after its name or addresses have changed."""
         self._update_own(me)
         self._rehash(now)
 
@@ -126,13 +128,14 @@ class HostTable(ReplicatedTable[HostRecord]):
         )
 
     def _shared(self) -> Iterator[HostRecord]:
+        """Yield the records that are sent to other machines."""
         yield self.own
         for key, record in self.records.items():
             if key not in self._denied or is_set(record.revocations) or is_set(record.removals):
                 yield record
 
     def _rehash(self, now: float) -> None:
-        """The table changes rarely, so its digest is simply computed again."""
+        """Recompute the digest from scratch, which is affordable because the table rarely changes."""
         before, self.digest = self.digest, TableDigest()
         for record in self._shared():
             self.digest.toggle(bucket_for(record.key), _mark(record))
@@ -159,7 +162,7 @@ class HostTable(ReplicatedTable[HostRecord]):
         changed = []
         for received in message.rows:
             record = received
-            if record.key == self._trusted[peer]:  # only other machines decide whether it is trusted
+            if record.key == self._trusted[peer]:  # a peer may not set these flags for itself
                 record = record.model_copy(update={"revocations": 0, "removals": 0})
             if record.key == self.own.key:
                 self._refute(record)
@@ -169,23 +172,23 @@ class HostTable(ReplicatedTable[HostRecord]):
         if changed:
             out.append(StoreHosts(peer, changed))
 
-    def _refute(self, theirs: HostRecord) -> None:
+    def _refute(self, remote: HostRecord) -> None:
         """Adopt the counters of a record about this machine, and supersede its name if that is stale."""
         own = self.own
-        least = theirs.name_version if theirs.name == own.name else _next_version(theirs.name_version)
-        ours = own.model_copy(update={"name_version": max(own.name_version, least)})
-        self.own = merge_records(ours, theirs.model_copy(update={"name_version": 0}))
+        min_version = remote.name_version if remote.name == own.name else _next_version(remote.name_version)
+        refuted = own.model_copy(update={"name_version": max(own.name_version, min_version)})
+        self.own = merge_records(refuted, remote.model_copy(update={"name_version": 0}))
 
-    def _merge(self, theirs: HostRecord) -> bool:
-        """Return whether the record changed the table."""
-        ours = self.records.get(theirs.key)
-        if ours is None and len(self.records) >= limits.HOSTS:
+    def _merge(self, remote: HostRecord) -> bool:
+        """Merge one record, and return whether the table changed."""
+        local = self.records.get(remote.key)
+        if local is None and len(self.records) >= limits.HOSTS:
             tombstone = next((key for key, record in self.records.items() if _is_tombstone(record)), None)
-            if tombstone is None or _is_tombstone(theirs):
+            if tombstone is None or _is_tombstone(remote):
                 return False
             del self.records[tombstone]
-        merged = theirs if ours is None else merge_records(ours, theirs)
-        if ours is not None and _mark(merged) == _mark(ours):
+        merged = remote if local is None else merge_records(local, remote)
+        if local is not None and _mark(merged) == _mark(local):
             return False
         self.records[merged.key] = merged
         return True

@@ -1,7 +1,7 @@
-"""The member list as a replicated table, and how a cluster reunites after a network partition.
+"""The member list as a replicated table, and recovery from a network partition.
 
-Anti-entropy repairs what rumors missed. Members that were declared dead are probed occasionally, so a member
-that was only cut off comes back together with everyone on its side of the partition.
+Anti-entropy repairs the updates that gossip missed. Members that were declared dead are probed occasionally,
+so a member that was only partitioned rejoins together with the rest of its partition.
 """
 
 from __future__ import annotations
@@ -17,11 +17,13 @@ from frogzmq.types import PeerId
 from frogzmq.wire.limits import MEMBER_ROWS
 from frogzmq.wire.messages import Claim, Probe, Share, TableId
 
-CLEARLY = 4  # a peer whose Lifeguard score is this much worse than another's trusts the other's list
+CLEARLY = 4  # a peer whose health score is this much worse than another's defers to that peer
 RECALL = 0  # nonce of a probe to a member that was declared dead
 
 
 class MemberTable(ReplicatedTable[Claim]):
+    """Synchronizes the member list by anti-entropy, and probes dead members to heal partitions."""
+
     TABLE = TableId.MEMBERS
 
     def __init__(self, runtime: Runtime, dissemination: Dissemination) -> None:
@@ -30,76 +32,80 @@ class MemberTable(ReplicatedTable[Claim]):
         self.members = dissemination.members
         self.digest = self.members.digest
         self._yields_until = -math.inf
-        self.resting = True  # no member is dead, so there is none to recall
+        self.resting = True  # no member is gone, so no reconnect timer is running
 
     def rows(self, buckets: Container[int], now: float) -> Iterator[tuple[int, Claim]]:
         me = self.members.me
         for peer, member in self.members.records.items():
             bucket = bucket_of(peer)
             if bucket in buckets:
-                standing = member.standing if member.standing >= DEAD else ALIVE  # suspicions stay local
-                yield bucket, (peer, member.incarnation, standing, me, "")
+                # suspicions stay local
+                status = member.standing if member.standing >= DEAD else ALIVE
+                yield bucket, (peer, member.incarnation, status, me, "")
 
     def pack(self, rows: list[Claim]) -> Iterator[Share]:
-        living = self.members.living
-        doubt = self.runtime.doubt
+        live_count = self.members.living
+        health_score = self.runtime.doubt
         for start in range(0, len(rows), MEMBER_ROWS):
-            yield Share(living=living, doubt=doubt, rows=rows[start : start + MEMBER_ROWS])
+            yield Share(living=live_count, doubt=health_score, rows=rows[start : start + MEMBER_ROWS])
 
     def settle_s(self, peer: PeerId) -> float:
-        """Rumors usually close the gap, but a member that was declared dead has missed them."""
+        """Gossip usually resolves a difference, but a member that was declared dead has missed it."""
         return 0.0 if self.members.is_gone(peer) else self.runtime.pace.settle_s
 
     def on_share(self, source: PeerId, message: Share, now: float) -> None:
-        """Merge another peer's rows. A failure that only it knows of becomes a suspicion, open to refutation.
+        """Merge another peer's rows. A failure that only that peer knows of becomes a refutable suspicion.
 
-        The exception is a side that was clearly the one cut off: it withdraws its verdicts on the others.
-        Otherwise one machine that was away for a while would make every member refute its own failure.
+        The exception is a side that was clearly the isolated one, because it is much smaller or much less
+        healthy. That side withdraws its own declarations of failure. Otherwise a single machine that was
+        disconnected for a while would force every member to refute its own failure.
         """
         me = self.members.me
-        mine = self.members.living
-        doubt = self.runtime.doubt
-        if 2 * mine <= message.living or doubt >= message.doubt + CLEARLY:
+        live_count = self.members.living
+        health_score = self.runtime.doubt
+        if 2 * live_count <= message.living or health_score >= message.doubt + CLEARLY:
             self._yields_until = now + 10 * self.runtime.pace.settle_s
         if now < self._yields_until:
-            for claim in message.rows:
-                self.dissemination.take_back(claim, source, now)
-        news: list[Claim] = []
-        ignores = 2 * message.living <= mine or message.doubt >= doubt + CLEARLY
-        for claim in message.rows:
-            peer, incarnation, standing = claim[:3]
-            given_up = standing == DEAD and peer in self.members.records and not self.members.is_gone(peer)
-            if given_up and ignores and peer != me:
+            for update in message.rows:
+                self.dissemination.take_back(update, source, now)
+        updates: list[Claim] = []
+        sender_was_isolated = 2 * message.living <= live_count or message.doubt >= health_score + CLEARLY
+        for update in message.rows:
+            peer, incarnation, status = update[:3]
+            dead_remotely = status == DEAD and peer in self.members.records and not self.members.is_gone(peer)
+            if dead_remotely and sender_was_isolated and peer != me:
                 continue
-            if peer == me or self.members.is_news(peer, (incarnation, SUSPECT if given_up else standing)):
-                suspicion = (peer, incarnation, SUSPECT, peer, "given up elsewhere")
-                news.append(suspicion if given_up else claim)
-        # What a joining member learns is already known to everyone else. What the larger side of a healed
-        # partition learns is not.
-        few = len(news) <= self.members.living
-        for claim in news:
-            self.dissemination.hear(claim, source, now, spread=few)
+            if peer == me or self.members.is_news(peer, (incarnation, SUSPECT if dead_remotely else status)):
+                suspicion = (peer, incarnation, SUSPECT, peer, "declared dead by another member")
+                updates.append(suspicion if dead_remotely else update)
+        # Do not spread a large batch: what a joining member learns is already known to all other members.
+        # What the larger side of a healed partition learns is new to that side, so it is spread.
+        should_spread = len(updates) <= self.members.living
+        for update in updates:
+            self.dissemination.hear(update, source, now, spread=should_spread)
 
     def start(self, now: float) -> None:
-        """Begin to recall dead members."""
+        """Start probing dead members periodically."""
         self.resting = False
         wait = self.runtime.rng.random() * self.runtime.pace.recall_least_s
         self.runtime.call_at(now + wait, self._on_recall)
 
     def _on_recall(self, _: None, now: float) -> None:
-        """The cluster as a whole probes one dead member every ``recall_s``, whatever its size."""
-        pace = self.runtime.pace
+        """Probe a dead member, so that a cluster of any size sends one such probe per
+        ``reconnect_interval_s``.
+        """
+        timing = self.runtime.pace
         rng = self.runtime.rng
         members = self.members
         if not members.gone:
             self.resting = True
             return
-        self.runtime.call_at(now + pace.recall_least_s * rng.uniform(0.8, 1.2), self._on_recall)
-        members.forget(pace, now)
-        if rng.random() * members.living * pace.recall_s < pace.recall_least_s:
+        self.runtime.call_at(now + timing.recall_least_s * rng.uniform(0.8, 1.2), self._on_recall)
+        members.forget(timing, now)
+        if rng.random() * members.living * timing.recall_s < timing.recall_least_s:
             dead = [p for p in members.gone if members.records[p].standing == DEAD and members.can_reach(p)]
             if dead:
-                spot = (0.0, 0.0, 0.0, 1.5)
+                coordinates = (0.0, 0.0, 0.0, 1.5)
                 digests = [self.digest.total] + [0] * (len(TableId) - 1)
-                probe = Probe(nonce=RECALL, digests=digests, spot=spot, others=[], rows=[])
+                probe = Probe(nonce=RECALL, digests=digests, spot=coordinates, others=[], rows=[])
                 self.runtime.send(rng.choice(dead), probe)

@@ -1,13 +1,14 @@
-"""The member list of one peer: who lives, who is gone and why, who watches whom, and a digest to compare.
+"""One peer's member list: which members are alive or gone, which monitor each other, and a digest.
 
-A claim about a member is ordered by (incarnation, standing): a member alone raises its incarnation, and
-within one the worse standing wins (SWIM, Das, Gupta and Motivala 2002, section 4.2).
+Updates about a member are ordered by ``(incarnation, status)``. Only the member itself increases its
+incarnation, and within one incarnation the worse status wins (SWIM: Das, Gupta and Motivala 2002, section
+4.2).
 
-Watching goes by rings: every id has a position on each of ``WATCH_RINGS`` rings, and watches the next living
-member on either side. So everyone computes the same random regular graph without a word, a newcomer or a
-death changes the links of its neighbours only, and nobody is left without watchers (the overlay of Rapid,
-Suresh et al. 2018). Probing *any* member, as SWIM does over datagrams, would cost an encrypted connection for
-each probe.
+Monitoring follows rings. Every peer ID has a position on each of ``MONITOR_RINGS`` rings and monitors the
+nearest live member on either side (the overlay of Rapid: Suresh et al. 2018). All members therefore compute
+the same random regular graph without communicating, a join or a failure changes only the links of its
+neighbors, and every member is always monitored. Probing arbitrary members, as SWIM does over datagrams, would
+require a new encrypted connection for each probe.
 """
 
 from __future__ import annotations
@@ -25,38 +26,47 @@ from frogzmq.types import PeerId
 from frogzmq.wire.limits import MEMBERS_KNOWN, SYNC_BUCKETS
 from frogzmq.wire.messages import Identity
 
-ALIVE, SUSPECT, DEAD, LEFT = range(4)  # as on the wire; SUSPECT: has a while to say that it lives
-RESTARTS = 1 << 16  # an incarnation: start in ms since 1970, times this, plus how often it said that it lives
+ALIVE, SUSPECT, DEAD, LEFT = range(4)  # the status values on the wire; a suspect has some time to refute
+RESTARTS = 1 << 16
+"""An incarnation is the start time in Unix milliseconds times this value, plus the number of refutations."""
 WATCH_RINGS = 4
-"""Each member is watched by two on each of so many rings. 8 links: random graphs of that degree stay in one
-piece with a quarter of the members gone, and reach 1,000 in 4 or 5 steps."""
-SPARE = 8  # neighbours known on each side of a ring, so that the next one is there when one dies
-MAX_GONE = 4096  # departures kept; the oldest ones make room
-Near: TypeAlias = list[tuple[int, PeerId]]  # members on one side of somebody, with distances, nearest first
+"""Each member is monitored by two neighbors on each ring, which makes 8 links.
+
+A random graph of that degree stays connected if a quarter of the members fail, and spans 1,000 members in 4
+or 5 hops.
+"""
+SPARE = 8  # neighbors tracked on each side of a ring, so that a failed one is replaced at once
+MAX_GONE = 4096  # departures that are kept; the oldest are evicted
+Near: TypeAlias = list[tuple[int, PeerId]]  # (distance, member) on one side of a ring, nearest first
 _MASK = (1 << 64) - 1
 
 
 class MemberState(NamedTuple):
-    """A member as the list has it. ``who``: None until somebody tells who it is and how it is reached."""
+    """One entry of the member list."""
 
     incarnation: int
-    standing: int
-    who: Identity | None
+    standing: int  # ALIVE, SUSPECT, DEAD or LEFT
+    who: Identity | None  # None until the member's identity has been received
 
 
 class Departure(NamedTuple):
+    """The most recent time that a member failed or left."""
+
     at: float
     reason: str
-    flaps: float  # how often it came and went lately: one for each time, halved every `Pace.forgive_s`
+    flaps: float  # flap count: one per departure, halved every ``TimingProfile.flap_half_life_s``
 
-    def flaps_at(self, now: float, pace: Pace) -> float:
-        return float(self.flaps * 0.5 ** ((now - self.at) / pace.forgive_s))
+    def flaps_at(self, now: float, timing: Pace) -> float:
+        """Return the flap count, decayed to time ``now``."""
+        return float(self.flaps * 0.5 ** ((now - self.at) / timing.forgive_s))
 
 
 def start_ms(who: Identity) -> int:
-    """When a peer started, by its own clock: its instance begins with that time in nanoseconds."""
-    found = re.search(r"\d+", who.instance)
-    start = int(found[0]) if found else 0
+    """Return a peer's start time in milliseconds on its own clock. Its instance ID begins with that time in
+    nanoseconds.
+    """
+    digits = re.search(r"\d+", who.instance)
+    start = int(digits[0]) if digits else 0
     return min(start // 10**6 if start > 10**15 else start, 1 << 46)
 
 
@@ -64,12 +74,13 @@ def first_incarnation(started_ms: int) -> int:
     return started_ms * RESTARTS
 
 
-def same_process(one: int, other: int) -> bool:
-    return one // RESTARTS == other // RESTARTS
+def same_process(first: int, second: int) -> bool:
+    """Whether two incarnations belong to the same start of a peer."""
+    return first // RESTARTS == second // RESTARTS
 
 
 def _mix(number: int) -> int:
-    """Spread the bits of a number (the end of splitmix64, Steele et al. 2014)."""
+    """Mix the bits of an integer with the splitmix64 finalizer (Steele et al. 2014)."""
     number = ((number ^ (number >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
     number = ((number ^ (number >> 27)) * 0x94D049BB133111EB) & _MASK
     return number ^ (number >> 31)
@@ -77,13 +88,14 @@ def _mix(number: int) -> int:
 
 @lru_cache(maxsize=1 << 16)
 def positions(peer: PeerId) -> tuple[int, ...]:
-    name = int(peer, 16)
-    return tuple(_mix(name + ring * 0x9E3779B97F4A7C15 & _MASK) for ring in range(1, WATCH_RINGS + 1))
+    """Return the position of ``peer`` on each ring."""
+    number = int(peer, 16)
+    return tuple(_mix(number + ring * 0x9E3779B97F4A7C15 & _MASK) for ring in range(1, WATCH_RINGS + 1))
 
 
 @lru_cache(maxsize=1 << 17)
 def mark(peer: PeerId, incarnation: int) -> int:
-    """What a living member adds to the digest of its bucket."""
+    """Return the hash that a live member contributes to its bucket's digest."""
     return _mix(int(peer, 16) ^ _mix(incarnation)) & MARK_MASK
 
 
@@ -92,20 +104,23 @@ def bucket_of(peer: PeerId) -> int:
 
 
 class MemberList:
+    """The members that one peer knows of, and that peer's neighbors on the rings."""
+
     def __init__(self, me: PeerId, incarnation: int, who: Identity) -> None:
         self.me = me
         self.records = {me: MemberState(incarnation, ALIVE, who)}
-        self.gone: dict[PeerId, Departure] = {}  # last departures, latest last; some of them have come back
+        # Each member's last departure, most recent last. Some of these members have since returned.
+        self.gone: dict[PeerId, Departure] = {}
         self.living = 1
-        self.digest = TableDigest()  # of the living members
+        self.digest = TableDigest()  # covers only live members
+        # The nearest members clockwise on each ring, followed by those counterclockwise on each ring.
         self.beside: list[Near] = [[] for _ in range(2 * WATCH_RINGS)]
-        """On each ring the next few members clockwise, then those counterclockwise, with their distances."""
         self._watched: tuple[PeerId, ...] | None = ()
         self._count(me, incarnation)
 
     # ------------------------------------------------------------------------ changes
     def put(self, peer: PeerId, member: MemberState) -> None:
-        """Set what is known of a member that is not gone."""
+        """Add or update a member that is alive or suspect."""
         old = self.records.get(peer)
         self.records[peer] = member
         if old is None or old.standing >= DEAD:
@@ -115,10 +130,11 @@ class MemberList:
             self._count(peer, old.incarnation)
         self._count(peer, member.incarnation)
 
-    def depart(self, peer: PeerId, member: MemberState, reason: str, pace: Pace, now: float) -> None:
+    def depart(self, peer: PeerId, member: MemberState, reason: str, timing: Pace, now: float) -> None:
+        """Record that a member has failed or left."""
         old = self.records.get(peer)
-        before = self.gone.pop(peer, None)
-        flaps = before.flaps_at(now, pace) if before is not None else 0.0
+        previous = self.gone.pop(peer, None)
+        flaps = previous.flaps_at(now, timing) if previous is not None else 0.0
         if old is not None and old.standing <= SUSPECT:
             flaps += 1.0
             self.living -= 1
@@ -129,20 +145,23 @@ class MemberList:
         if len(self.gone) > MAX_GONE:
             self._forget(next(iter(self.gone)))
 
-    def forget(self, pace: Pace, now: float) -> None:
+    def forget(self, timing: Pace, now: float) -> None:
+        """Remove the departures that are older than ``timing.forget_s``."""
         while self.gone:
             peer, departure = next(iter(self.gone.items()))
-            if now < departure.at + pace.forget_s:
+            if now < departure.at + timing.forget_s:
                 return
             self._forget(peer)
 
-    def adopt(self, members: dict[PeerId, MemberState], digest: TableDigest, beside: list[Near]) -> None:
-        """Take over a whole list of living members: how a simulated swarm starts."""
+    def adopt(self, members: dict[PeerId, MemberState], digest: TableDigest, neighbors: list[Near]) -> None:
+        """Replace the list with a precomputed list of live members. The simulator uses this to start a
+        cluster.
+        """
         self.records = members
         self.living = len(members)
         self.digest.buckets = list(digest.buckets)
         self.digest.total = digest.total
-        self.beside = beside
+        self.beside = neighbors
         self._watched = None
 
     def _forget(self, peer: PeerId) -> None:
@@ -153,78 +172,85 @@ class MemberList:
     def _count(self, peer: PeerId, incarnation: int) -> None:
         self.digest.toggle(bucket_of(peer), mark(peer, incarnation))
 
-    # -------------------------------------------------------------------------- facts
+    # ---------------------------------------------------------------------- queries
     def __iter__(self) -> Iterator[PeerId]:
-        """Living members, this one included."""
+        """Iterate over the live members, including suspects and this peer."""
         return (peer for peer, member in self.records.items() if member.standing <= SUSPECT)
 
-    def is_news(self, peer: PeerId, claim: tuple[int, int]) -> bool:
-        """Whether a claim (incarnation, standing) overrides what is known, and the list has room for it."""
+    def is_news(self, peer: PeerId, update: tuple[int, int]) -> bool:
+        """Whether an ``(incarnation, status)`` update is newer than the entry, or a new entry would fit."""
         member = self.records.get(peer)
-        return claim > member[:2] if member is not None else len(self.records) < MEMBERS_KNOWN
+        return update > member[:2] if member is not None else len(self.records) < MEMBERS_KNOWN
 
     def is_gone(self, peer: PeerId) -> bool:
         member = self.records.get(peer)
         return member is not None and member.standing >= DEAD
 
     def can_reach(self, peer: PeerId) -> bool:
+        """Whether the member's identity and addresses are known."""
         return self.records[peer].who is not None
 
     # -------------------------------------------------------------------------- rings
     @property
     def watched(self) -> tuple[PeerId, ...]:
-        """Whom this peer watches, and who watches it: everyone in a small swarm."""
+        """The members that this peer monitors, and that monitor it. In a small cluster, these are all
+        members.
+        """
         if self._watched is None:
             if self.living - 1 <= 2 * WATCH_RINGS:
-                found = [peer for peer in self if peer != self.me]
+                members = [peer for peer in self if peer != self.me]
             else:
-                found = [near[0][1] for near in self.beside]
-            self._watched = tuple(sorted(set(found)))
+                members = [neighbors[0][1] for neighbors in self.beside]
+            self._watched = tuple(sorted(set(members)))
         return self._watched
 
     def watchers(self, peer: PeerId) -> list[PeerId]:
+        """Return the other members that monitor ``peer``."""
         if self.living - 1 <= 2 * WATCH_RINGS:
-            found = list(self)
+            members = list(self)
         else:
-            found = [self._nearest(peer, side, 1)[0][1] for side in range(2 * WATCH_RINGS)]
-        return sorted({other for other in found if other not in (peer, self.me)})
+            members = [self._nearest(peer, side, 1)[0][1] for side in range(2 * WATCH_RINGS)]
+        return sorted({other for other in members if other not in (peer, self.me)})
 
     def _join_rings(self, peer: PeerId) -> None:
         self._watched = None
-        for side, near in enumerate(self.beside):
-            away = distance(positions(self.me), positions(peer), side)
-            if not near or away < near[-1][0]:
-                insort(near, (away, peer))
-                del near[SPARE:]
-        if self.living <= SPARE:  # nobody stands between: all are among the nearest
+        for side, neighbors in enumerate(self.beside):
+            gap = distance(positions(self.me), positions(peer), side)
+            if not neighbors or gap < neighbors[-1][0]:
+                insort(neighbors, (gap, peer))
+                del neighbors[SPARE:]
+        if self.living <= SPARE:  # in a cluster this small, every member is among the nearest
             self.beside = [self._nearest(self.me, side, SPARE) for side in range(2 * WATCH_RINGS)]
 
     def _leave_rings(self, peer: PeerId) -> None:
         self._watched = None
-        for side, near in enumerate(self.beside):
-            near[:] = [item for item in near if item[1] != peer]
-            if not near:
+        for side, neighbors in enumerate(self.beside):
+            neighbors[:] = [item for item in neighbors if item[1] != peer]
+            if not neighbors:
                 self.beside[side] = self._nearest(self.me, side, SPARE)
 
     def _nearest(self, peer: PeerId, side: int, count: int) -> Near:
-        mine = positions(peer)
-        away = [(distance(mine, positions(other), side), other) for other in self if other != peer]
-        return nsmallest(count, away)
+        origin = positions(peer)
+        distances = [(distance(origin, positions(other), side), other) for other in self if other != peer]
+        return nsmallest(count, distances)
 
     def check(self) -> None:
-        living = list(self)
-        assert self.living == len(living)
-        assert self.me in living
-        marks = [0] * SYNC_BUCKETS
-        for peer in living:
-            marks[bucket_of(peer)] ^= mark(peer, self.records[peer].incarnation)
-        assert marks == self.digest.buckets
+        """Assert the invariants. Used by tests and the simulator."""
+        live_members = list(self)
+        assert self.living == len(live_members)
+        assert self.me in live_members
+        hashes = [0] * SYNC_BUCKETS
+        for peer in live_members:
+            hashes[bucket_of(peer)] ^= mark(peer, self.records[peer].incarnation)
+        assert hashes == self.digest.buckets
         assert all(peer in self.gone for peer, member in self.records.items() if member.standing >= DEAD)
-        assert set(self.watched) <= set(living) - {self.me}
+        assert set(self.watched) <= set(live_members) - {self.me}
         assert len(self.gone) <= MAX_GONE
 
 
-def distance(mine: tuple[int, ...], other: tuple[int, ...], side: int) -> int:
-    """How far it is on a ring: clockwise on the first sides, counterclockwise on the others."""
+def distance(origin: tuple[int, ...], other: tuple[int, ...], side: int) -> int:
+    """Return the ring distance between two members: clockwise for the first half of the sides,
+    counterclockwise for the second.
+    """
     ring = side % WATCH_RINGS
-    return ((other[ring] - mine[ring]) if side < WATCH_RINGS else (mine[ring] - other[ring])) & _MASK
+    return ((other[ring] - origin[ring]) if side < WATCH_RINGS else (origin[ring] - other[ring])) & _MASK

@@ -1,4 +1,4 @@
-"""What the parts of membership share: messages to send, notices for the driver, timers, and the pace."""
+"""State shared by the parts of the membership protocol: the outbox, notices, timers and timing profile."""
 
 from __future__ import annotations
 
@@ -13,55 +13,58 @@ from frogzmq.types import PeerId
 from frogzmq.wire.limits import DOUBT
 from frogzmq.wire.messages import Control, Identity
 
-# median round trips above which the pace is the internet's, and below a LAN's
+# The WAN profile is selected above the first median RTT, and the LAN profile below the second.
 FAR_S = 0.015
 NEAR_S = 0.008
 
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """Times for one sort of network, in seconds."""
+    """The protocol's timing parameters for one type of network. Times are in seconds."""
 
     name: str = "lan"
-    probe_s: float = 1.4  # one watched member is asked in each such period
-    answer_s: float = 0.25  # after this or four round trips it is asked again, then through others
-    suspect_s: float = 2.6  # least time for a suspect to be heard after all
-    patience: float = 3.0  # times as long where nobody confirms the suspicion
-    rumour_s: float = 0.1  # news that arrive within this time travel together
-    settle_s: float = 2.0  # lists that differ for this long are compared
-    recall_s: float = 5.0  # all members together try one of the dead about this often
-    recall_least_s: float = 15.0  # each of them no more often than this
-    forget_s: float = 3600.0  # members that are gone for so long are forgotten
-    forgive_s: float = 120.0  # half of a member's flapping is forgotten in this time
-    hold_s: float = 5.0  # a flapping member is announced after this time, doubled for each flap beyond two
+    probe_s: float = 1.4  # one monitored member is probed per interval
+    answer_s: float = 0.25  # or four RTTs, if longer; then a second probe and indirect probes follow
+    suspect_s: float = 2.6  # minimum time for a suspect to refute the suspicion
+    patience: float = 3.0  # multiplies that time if no other member confirms the suspicion
+    rumour_s: float = 0.1  # updates that arrive within this interval are pushed together
+    settle_s: float = 2.0  # member lists that differ for this long are compared
+    recall_s: float = 5.0  # the cluster as a whole probes one dead member about this often
+    recall_least_s: float = 15.0  # a single member does so at most about this often
+    forget_s: float = 3600.0  # members that have been gone for this long are removed from the list
+    forgive_s: float = 120.0  # half-life of a member's flap count
+    hold_s: float = 5.0  # delay before a flapping member is announced; doubles per flap beyond two
     hold_most_s: float = 120.0
 
 
 LAN = Pace()
-# Round trips of 300 ms and lost segments that TCP sends again after a second: three times as slow in all
-# costs a third of the bytes, and a death is known in half a minute still.
+# The WAN profile allows for RTTs of 300 ms and for TCP retransmissions after one second. Being about three
+# times as slow overall cuts the traffic to a third, and a failure is still detected within half a minute.
 WAN = replace(LAN, name="wan", probe_s=2.8, answer_s=1.0, suspect_s=6.0, rumour_s=0.2, settle_s=4.0)
 
 
-def pace_for(rtt_s: float, now: Pace) -> Pace:
-    return WAN if rtt_s > FAR_S else LAN if rtt_s < NEAR_S else now
+def pace_for(rtt_s: float, current: Pace) -> Pace:
+    """Return the profile for a median RTT. Between the two thresholds, the current profile is kept."""
+    return WAN if rtt_s > FAR_S else LAN if rtt_s < NEAR_S else current
 
 
 class Arrived(NamedTuple):
-    """A member lives and it is known how it is reached; again after each restart."""
+    """Notice that a member is alive and its identity is known. It is repeated after each restart."""
 
     peer: PeerId
     who: Identity
 
 
 class Departed(NamedTuple):
+    """Notice that a member has failed, left or restarted."""
+
     peer: PeerId
     reason: str
-    standing: int
+    standing: int  # DEAD or LEFT
 
 
 class Doubted(NamedTuple):
-    """This peer itself got no answer from a member, and said so to the others."""
+    """Notice that this peer has started to suspect a member that did not respond to it."""
 
     peer: PeerId
     why: str
@@ -71,12 +74,13 @@ Notice: TypeAlias = Arrived | Departed | Doubted
 
 
 class Runtime:
-    """One per member. ``out`` and ``notices`` are taken by the driver after every call."""
+    """The shared state of one member. The driver drains ``out`` and ``notices`` after every call."""
 
     def __init__(self, rng: Random) -> None:
         self.rng = rng
         self.pace: Pace = LAN
-        self.doubt = 0  # Lifeguard: how little this peer trusts itself; its waits are so many times longer
+        # Lifeguard's local health score. 0 is healthy, and timeouts are multiplied by one plus the score.
+        self.doubt = 0
         self.out: list[tuple[PeerId, Control]] = []
         self.notices: list[Notice] = []
         self._timers: list[tuple[float, int, list[Any]]] = []
@@ -86,11 +90,11 @@ class Runtime:
         self.out.append((to, message))
 
     def judge(self, change: int) -> None:
-        """Below 0: an answer came in time. Above: one that should have did not, or others doubt us."""
+        """Change the health score. Timely acks lower it; missed replies and refuted suspicions raise it."""
         self.doubt = max(0, min(DOUBT, self.doubt + change))
 
     def call_at(self, when: float, action: Callable[[Any, float], None], subject: Any = None) -> list[Any]:
-        """Call ``action(subject, now)`` then; hand what is returned to ``cancel`` where it is not needed."""
+        """Schedule ``action(subject, now)`` for time ``when``. Returns a handle for ``cancel``."""
         timer = [action, subject]
         self._count += 1
         heappush(self._timers, (when, self._count, timer))
@@ -102,13 +106,14 @@ class Runtime:
 
     @property
     def deadline(self) -> float:
-        """When ``run`` has something to do; infinity for never."""
+        """The time of the next timer; infinity if there is none."""
         timers = self._timers
         while timers and timers[0][2][0] is None:
             heappop(timers)
         return timers[0][0] if timers else math.inf
 
     def run(self, now: float) -> None:
+        """Run the timers that are due."""
         timers = self._timers
         while timers and timers[0][0] <= now:
             action, subject = heappop(timers)[2]

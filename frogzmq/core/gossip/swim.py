@@ -1,8 +1,11 @@
-"""SWIM with Lifeguard for one peer: ``Swim`` knows no links, ``Membership`` runs it over a real peer's.
+"""SWIM with Lifeguard for one peer.
 
-A driver calls a method for everything that happens, with the time; then it takes ``out`` (messages to
-members) and ``notices`` (who arrived or left), and wakes the machine with ``tick`` at ``deadline``. Messages
-may be lost, come twice or late. Sending to a member that is not watched may cost a connection first.
+``Swim`` is the protocol as a state machine that knows nothing about links. ``Membership`` runs it over the
+links of a real peer.
+
+A driver calls a method for each event and passes the current time. It then drains ``out`` (messages to
+members) and ``notices`` (membership changes), and calls ``tick`` at ``deadline``. Messages may be lost,
+duplicated or delayed. Sending to a member that is not monitored may require a new connection first.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from frogzmq.wire.messages import CloseLink, Control, Hello, Identity, SwarmCont
 
 
 class Swim:
-    """``who``: how this peer is known and reached. ``incarnation``: see ``members``."""
+    """The membership protocol of one peer. ``who`` is its identity; see ``members`` for ``incarnation``."""
 
     def __init__(self, who: messages.Identity, incarnation: int, rng: Random) -> None:
         self.me = who.peer
@@ -55,19 +58,21 @@ class Swim:
         }
 
     def start(self, now: float) -> None:
-        """Begin what there is to do: a peer that is alone is not woken."""
+        """Start the timers that are needed. A peer without other members needs none and is never woken."""
         if self.detector.resting and self.members.living > 1:
             self.detector.start(now)
         if self.table.resting and self.members.gone:
             self.table.start(now)
 
     def hear(self, source: PeerId, message: messages.SwarmControl, now: float) -> None:
+        """Handle a message from another member."""
         self._handlers[type(message)](source, message, now)
         self.detector.heard(source, now)
         if source in self.dissemination.suspects:
             self.dissemination.cleared(source)
         if isinstance(message, messages.Probe):
-            self.detector.awake(now)  # last: what this member asks now is not answered by what has come
+            # last, so that this message does not count as the answer to the new probe
+            self.detector.awake(now)
         if self.detector.resting or self.table.resting:
             self.start(now)
 
@@ -77,26 +82,28 @@ class Swim:
             self.start(now)
 
     def met(self, who: messages.Identity, incarnation: int, now: float) -> None:
-        """The driver got to know a member by itself: a seed, or one that called."""
-        stranger = who.peer not in self.members.records or self.members.is_gone(who.peer)
+        """Add a member to which the driver has a direct connection, either a seed or an inbound peer."""
+        is_new = who.peer not in self.members.records or self.members.is_gone(who.peer)
         self.dissemination.met(who, incarnation, now)
-        if stranger:
+        if is_new:
             self.anti_entropy.compare(who.peer, TableId.MEMBERS, now)
         self.start(now)
 
-    def lost(self, peer: PeerId, why: str, now: float) -> None:
-        """The driver cannot reach a member, or its connection closed: a suspicion without a probe."""
-        self.dissemination.accuse(peer, why, now)
+    def lost(self, peer: PeerId, reason: str, now: float) -> None:
+        """Suspect a member immediately, because it cannot be reached or its connection has closed."""
+        self.dissemination.accuse(peer, reason, now)
         if peer in self.dissemination.suspects:
             self.detector.ask(peer, now)
 
-    def left(self, peer: PeerId, why: str, now: float) -> None:
+    def left(self, peer: PeerId, reason: str, now: float) -> None:
+        """Record that a member has shut down cleanly."""
         member = self.members.records.get(peer)
         if member is not None:
-            self.dissemination.hear((peer, member.incarnation, LEFT, peer, plain(why)), peer, now)
+            self.dissemination.hear((peer, member.incarnation, LEFT, peer, plain(reason)), peer, now)
         self.start(now)
 
     def take(self) -> tuple[list[tuple[PeerId, Control]], list[Notice]]:
+        """Return and clear the outgoing ``(recipient, message)`` pairs and the notices."""
         runtime = self.runtime
         out = runtime.out
         notices = runtime.notices
@@ -118,18 +125,21 @@ class Swim:
 
     def _on_news(self, source: PeerId, message: messages.News | messages.ProbeBase, now: float) -> None:
         self.dissemination.take(message.rows, source, now)
-        for peer, _, standing, _, _ in message.rows:
-            # Whoever watches a suspect tells it so, and it can say that it lives.
-            suspected = standing == SUSPECT and peer in self.dissemination.suspects
+        for peer, _, status, _, _ in message.rows:
+            # A suspect's monitors notify it of the suspicion, so that it can refute it.
+            suspected = status == SUSPECT and peer in self.dissemination.suspects
             if suspected and peer in self.members.watched and self.members.can_reach(peer):
                 self.detector.ask(peer, now)
 
     def snapshot(self, now: float) -> list[dict[str, Any]]:
+        """Return one row per member for the status snapshot."""
         rows = []
         states = ("alive", "suspect", "dead", "left")
         for peer, member in self.members.records.items():
             departure = self.members.gone.get(peer)
-            there = self.detector.here if peer == self.me else self.detector.located.get(peer, (None,))[0]
+            coordinates = (
+                self.detector.here if peer == self.me else self.detector.located.get(peer, (None,))[0]
+            )
             suspicion = self.dissemination.suspects.get(peer)
             row = {
                 "peer": peer,
@@ -141,7 +151,7 @@ class Swim:
                 "watched": peer in self.members.watched,
                 "rtt_s": self.detector.rtts.get(peer),
                 "estimated_rtt_s": self.detector.estimate(peer) if peer != self.me else None,
-                "spot": list(there) if there is not None else None,
+                "spot": list(coordinates) if coordinates is not None else None,
                 "reason": "",
             }
             if member.standing > SUSPECT and departure is not None:
@@ -152,48 +162,53 @@ class Swim:
         return rows
 
     def check(self) -> None:
-        """Assert what must always hold; for tests and the simulator."""
+        """Assert the invariants. Used by tests and the simulator."""
         self.members.check()
         for peer, suspicion in self.dissemination.suspects.items():
             assert self.members.records[peer][:2] == (suspicion.incarnation, SUSPECT)
-        rumours = self.dissemination.rumours.active.values()
+        updates = self.dissemination.rumours.active.values()
         limit = self.dissemination.limit
-        assert all(rumour.told < limit + 8 for rumour in rumours)
+        assert all(update.told < limit + 8 for update in updates)
 
 
 # ----------------------------------------------------------------------------------------------------
-# Membership inside a real peer: its messages travel over the control links, of which it keeps few.
+# Membership in a real peer. Its messages use the control links, and it keeps few of them open.
 #
-# Links that no job needs exist between members that watch each other (eight for each, see ``members``). They
-# are *idle*: the peer table does not ping them, membership judges whoever is at their end. A message to
-# anybody else opens a link for a while. A link that neither side needs is closed by agreement, so that no
-# side takes it for a death. Whether a job's machines live is judged by ``core.connections.table`` alone,
-# which tells it here.
+# Members that monitor each other (eight per member, see ``members``) have a link even if no job needs one.
+# Such links are *idle*: the peer table does not ping them, and SWIM decides whether the other end is alive. A
+# message to any other member opens a temporary link. A link that neither side needs is closed by agreement,
+# so that neither side mistakes it for a failure. Only ``core.connections.table`` decides whether the machines
+# of a job are alive, and it reports its verdicts here.
 
-SWEEP_S = 10.0  # how often links are looked through that nobody may need
-SPARE_S = 30.0  # a link stays open this long after it was opened, in case it is needed again
-FEW = 5  # in a swarm of fewer members the addresses of the settings are called, and their links kept
-WAITING = 8  # messages kept for a member while the link to it is made
-WAIT_S = 5.0
+SWEEP_S = 10.0  # interval between checks for unneeded links
+SPARE_S = 30.0  # a link stays open at least this long, in case it is needed again
+FEW = 5  # below this size, configured addresses are redialed and their links are kept
+WAITING = 8  # per member, while its link is being established
+WAIT_S = 5.0  # queued messages are dropped after this long
 
 TakeEffects = Callable[[list[Effect], float, list[Effect]], None]
 
 
 class Membership:
-    """``relay`` takes effects of the peer table to the rest of the core."""
+    """Runs ``Swim`` over a peer's links. ``dispatch`` passes the peer table's effects to the rest of the
+    core.
+    """
 
-    def __init__(self, me: Identity, peers: PeerTable, rng: Random, relay: TakeEffects) -> None:
+    def __init__(self, me: Identity, peers: PeerTable, rng: Random, dispatch: TakeEffects) -> None:
         self.me = me
         self.peers = peers
-        self._relay = relay
+        self._relay = dispatch
         self.swim = Swim(me, first_incarnation(start_ms(me)), rng)
         self.members = self.swim.members
         self.anti_entropy = self.swim.anti_entropy
         self.on_departed: Callable[[PeerId, float, list[Effect]], None] = lambda peer, now, out: None
-        self.held: set[PeerId] = set()  # machines that a job named, for as long as any job lives here
+        # Machines that a job needs. They stay in the set while any job is running on this machine.
+        self.held: set[PeerId] = set()
+        # Messages for members without a link: peer -> (time of the first message, messages).
         self._waiting: dict[PeerId, tuple[float, deque[Control]]] = {}
         self._opened: dict[PeerId, float] = {}
-        self._routes: dict[PeerId, bytes] = {}  # of members that call and cannot be dialled: behind a router
+        # Inbound connections of members that cannot be dialed, such as those behind NAT.
+        self._routes: dict[PeerId, bytes] = {}
         self._sweep_at = math.inf
 
     @property
@@ -201,13 +216,14 @@ class Membership:
         return min(self.swim.runtime.deadline, self._sweep_at)
 
     def tick(self, now: float, out: list[Effect], *, busy: bool) -> None:
+        """Run the timers that are due. ``busy`` is whether any job is running on this machine."""
         self.swim.tick(now)
         self._carry(now, out)
         if now >= self._sweep_at:
             self._sweep(now, out, busy=busy)
 
     def received(self, event: Received | LinkReceived, now: float, out: list[Effect]) -> None:
-        """A message from another member, on a connection of its own or on ours to it."""
+        """Handle a message from another member, received on either an inbound or an outbound connection."""
         message = event.message
         assert isinstance(message, SwarmControl)
         peer = event.peer if isinstance(event, Received) else self.peers.at(event.endpoint)
@@ -227,9 +243,9 @@ class Membership:
         self._opened[event.peer] = now
         self._routes.pop(event.peer, None)
         self._sweep_at = min(self._sweep_at, now + SWEEP_S)
-        since, waiting = self._waiting.pop(event.peer, (0.0, deque()))
+        since, queued = self._waiting.pop(event.peer, (0.0, deque()))
         if now - since <= WAIT_S:
-            out.extend(Send(event.peer, message) for message in waiting)
+            out.extend(Send(event.peer, message) for message in queued)
         self.swim.met(who, first_incarnation(start_ms(who)), now)
         self.anti_entropy.link_up(event.peer)
         self._carry(now, out)
@@ -249,13 +265,14 @@ class Membership:
         self.members.records[me.peer] = self.members.records[me.peer]._replace(who=me)
 
     def _carry(self, now: float, out: list[Effect]) -> None:
+        """Process the notices and send the messages that ``Swim`` has produced, until none are left."""
         while True:
-            said, notices = self.swim.take()
-            if not said and not notices:
+            outgoing, notices = self.swim.take()
+            if not outgoing and not notices:
                 return
             for notice in notices:
                 self._notice(notice, now, out)
-            for peer, message in said:
+            for peer, message in outgoing:
                 self._send(peer, message, now, out)
 
     def _send(self, peer: PeerId, message: Control, now: float, out: list[Effect]) -> None:
@@ -265,19 +282,21 @@ class Membership:
         if peer in self._routes:
             out.append(ReplyOn(self._routes[peer], message))
             return
-        since, waiting = self._waiting.get(peer, (-math.inf, deque()))
+        since, queued = self._waiting.get(peer, (-math.inf, deque()))
         if now - since > WAIT_S:
-            since, waiting = self._waiting[peer] = (now, deque(maxlen=WAITING))
-        waiting.append(message)
+            since, queued = self._waiting[peer] = (now, deque(maxlen=WAITING))
+        queued.append(message)
         self._reach(peer, now, out)
 
     def _reach(self, peer: PeerId, now: float, out: list[Effect]) -> None:
         member = self.members.records.get(peer)
         if member is None or member.who is None or self.peers.is_tried(peer):
             return
-        latest = self.peers.who(peer)  # of the same process: its addresses may have changed
-        same = latest is not None and latest.instance == member.who.instance
-        self._relay(self.peers.reach(latest if latest is not None and same else member.who, now), now, out)
+        latest = self.peers.who(peer)  # may have newer addresses for the same process
+        same_instance = latest is not None and latest.instance == member.who.instance
+        self._relay(
+            self.peers.reach(latest if latest is not None and same_instance else member.who, now), now, out
+        )
 
     def _notice(self, notice: Notice, now: float, out: list[Effect]) -> None:
         if isinstance(notice, Arrived):
@@ -287,25 +306,25 @@ class Membership:
                 self._reach(notice.peer, now, out)
         elif isinstance(notice, Departed):
             self._routes.pop(notice.peer, None)
-            # It may only have been started again.
+            # A member that only restarted is not gone.
             if self.members.is_gone(notice.peer) and notice.peer not in self.held:
                 self._relay(self.peers.give_up(notice.peer, notice.reason, now), now, out)
             self.on_departed(notice.peer, now, out)
             if self.members.living < FEW:
                 self._relay(self.peers.call_seeds(now), now, out)
 
-    # ------------------------------------------------------------------------- few links
-    def link_up(self, most: int, now: float, out: list[Effect]) -> None:
-        """Somebody looks at all members: keep links to the first so many."""
+    # ---------------------------------------------------- opening and closing links
+    def link_up(self, limit: int, now: float, out: list[Effect]) -> None:
+        """Open or keep links to the first ``limit`` members, in order to collect their status reports."""
         others = (peer for peer in self.members.records if peer != self.me.peer)
-        for peer in list(islice(filterfalse(self.members.is_gone, others), most)):
+        for peer in list(islice(filterfalse(self.members.is_gone, others), limit)):
             if peer in self._opened:
                 self._opened[peer] = now
             else:
                 self._reach(peer, now, out)
 
     def _sweep(self, now: float, out: list[Effect], *, busy: bool) -> None:
-        """Make the links that membership wants, and offer to close those that nobody here needs."""
+        """Open the links that membership needs, and offer to close those that this machine does not need."""
         if not busy:
             for peer in self.held:
                 self._relay(self.peers.rest(peer, now), now, out)
@@ -331,7 +350,7 @@ class Membership:
             self._opened.pop(peer, None)
             out.extend(self.peers.release(peer))
         elif isinstance(event, LinkReceived):
-            # Needed after all, since we asked: the other side has forgotten us.
+            # The link became needed after the request, but the other side has already dropped this peer.
             out.append(SendLink(event.endpoint, Hello(who=self.me)))
 
     def snapshot(self, now: float) -> dict[str, Any]:
@@ -340,5 +359,5 @@ class Membership:
             "pace": self.swim.runtime.pace.name,
             "health": self.swim.runtime.doubt,
             "members": self.swim.snapshot(now),
-            "announcements": [],  # always was empty; scripts may read it
+            "announcements": [],  # always empty; kept because scripts may read it
         }
