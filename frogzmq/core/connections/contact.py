@@ -42,7 +42,9 @@ class RateMeter:
 
     def add(self, nbytes: int, now: float) -> None:
         if now - self._at >= TOGETHER_S:
-            self._peak, self._held, self._at = self.peak, self._decayed(now), now
+            self._peak = self.peak
+            self._held = self._decayed(now)
+            self._at = now
         self._held += nbytes
         self.total += nbytes
 

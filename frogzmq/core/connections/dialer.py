@@ -100,7 +100,8 @@ class Dialer:
         keys = dict(contact.candidates(self.me))
         while contact.queue or (contact.spare and not contact.trying):
             if not contact.queue:
-                contact.queue, contact.spare = contact.spare, []
+                contact.queue = contact.spare
+                contact.spare = []
             endpoint = contact.queue.pop(0)
             owner = self.links.get(endpoint)
             if endpoint.startswith(RETURN):
@@ -357,7 +358,8 @@ class PathSearch:
         if isinstance(message, Pong):
             sent = trial.pings.pop(message.nonce, None)
             if sent is not None:
-                trial.answers, trial.rtt_s = trial.answers + 1, min(trial.rtt_s, now - sent)
+                trial.answers += 1
+                trial.rtt_s = min(trial.rtt_s, now - sent)
                 self._judge(contact, now)
         elif isinstance(message, Welcome) and message.who.peer == contact.peer:
             if trial.why:

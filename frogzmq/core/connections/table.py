@@ -594,7 +594,8 @@ class PeerTable:
         restarted = who.instance != contact.who.instance
         if contact.state in ATTACHED and restarted:
             self._dialer.out.append(PeerDown(contact.peer, restarted_text(contact.who)))
-        challenger, contact.challenger = contact.challenger, None
+        challenger = contact.challenger
+        contact.challenger = None
         if challenger is not None and challenger.route:
             if who.instance == challenger.who.instance:
                 self._reply(challenger.route, Welcome(who=self.me))
@@ -717,7 +718,8 @@ class PeerTable:
 
     def _down(self, contact: Contact, reason: str, now: float, *, bye: bool = False) -> None:
         """Report once that a peer is down, and schedule a redial."""
-        challenger, contact.challenger = contact.challenger, None
+        challenger = contact.challenger
+        contact.challenger = None
         contact.idle = contact.idle or contact.lent
         contact.lent = False
         self._hang_up(contact)
@@ -841,7 +843,8 @@ class PeerTable:
         self._changed.clear()
 
     def _take(self) -> list[Effect]:
-        out, self._dialer.out = self._dialer.out, []
+        out = self._dialer.out
+        self._dialer.out = []
         return out
 
     def _on_seed_time(self, seed: Seed, now: float) -> None:

@@ -136,7 +136,8 @@ class HostTable(ReplicatedTable[HostRecord]):
 
     def _rehash(self, now: float) -> None:
         """Recompute the digest from scratch, which is affordable because the table rarely changes."""
-        before, self.digest = self.digest, TableDigest()
+        before = self.digest
+        self.digest = TableDigest()
         for record in self._shared():
             self.digest.toggle(bucket_for(record.key), _mark(record))
         if self._trusted and self.digest.total != before.total:
