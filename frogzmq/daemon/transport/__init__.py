@@ -1,1 +1,1 @@
-"""Links to other machines: ZeroMQ sockets, who may use them, relays, and the port for large chunks."""
+"""Links to other machines: ZeroMQ sockets, authentication, relaying, and the AES port for large chunks."""

@@ -1,11 +1,13 @@
-"""Large chunks between machines of a local network: AES-GCM on a port of its own.
+"""A separate port for large chunks between machines on a LAN, encrypted with AES-GCM.
 
-ZeroMQ's encryption has no use for the processor's AES instructions, and on a fast LAN it is the limit. So
-large chunks may come by a port that neither encrypts nor knows who calls. They are sealed with AES-256-GCM,
-or in the clear where both machines say ``secrecy = "control"``. What is taken there is a chunk and nothing
-else, and only if a known machine has *announced* it on its encrypted connection: sent the chunk's header, and
-the key where it is sealed. The header has the digest that the bytes must match, so it does not matter who
-brought them.
+ZeroMQ's CURVE encryption does not use the CPU's AES instructions, which makes it the bottleneck on a fast
+LAN. Large chunks may therefore use a second port that has no transport encryption or authentication. Each
+chunk is encrypted with AES-256-GCM instead, or sent in plaintext if both machines set
+``encryption = "control"``.
+
+The port accepts only chunks, and only those that an authorized machine has *announced* on its CURVE
+connection. The announcement contains the chunk's header and, for an encrypted chunk, its key. The header
+includes the digest that the payload must match, so it does not matter which client delivered the payload.
 """
 
 from __future__ import annotations
@@ -44,99 +46,104 @@ from frogzmq.wire.messages import CHUNK_KIND, ChunkHeader, Identity
 
 log = logging.getLogger("frogzmq.fabric")
 
-NONCE = bytes(12)  # the same each time, because no key is used twice
+NONCE = bytes(12)  # A constant nonce is safe because each key encrypts only one chunk.
 TAG_BYTES = 16
 
 
 @cache
 def is_fast() -> bool:
-    """Whether this processor has instructions for AES; without, sealing would be the slower way."""
+    """Return whether the CPU has AES instructions. Without them, AES-GCM is slower than CURVE."""
     try:
-        with open("/proc/cpuinfo", encoding="utf-8", errors="replace") as lines:
-            words = next((line for line in lines if line.lower().startswith(("flags", "features"))), "")
+        with open("/proc/cpuinfo", encoding="utf-8", errors="replace") as cpuinfo:
+            flags = next((line for line in cpuinfo if line.lower().startswith(("flags", "features"))), "")
     except OSError:
         return False
-    return "aes" in words.split()  # on x86 and on ARM
+    return "aes" in flags.split()  # on x86 and on ARM
 
 
-# Both are imported for the first chunk that needs them: a peer that only knows others does without.
+# numpy and cryptography are imported on first use, so a peer that never transfers chunks does not load them.
 def sealed(payload: Any, key: bytes, head: bytes) -> memoryview:
-    """``payload`` for whoever has ``key``, which must be a new one; ``head`` is bound to it."""
+    """Encrypt ``payload`` with ``key``, which must never be reused. ``head`` is the associated data."""
     import numpy as np
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-    out = np.empty(len(payload) + TAG_BYTES, np.uint8).data  # zeroed, it would take half as long again
+    out = np.empty(len(payload) + TAG_BYTES, np.uint8).data  # A zeroed buffer would take 50% longer.
     AESGCM(key).encrypt_into(NONCE, payload, head, out)
     return out
 
 
 def opened(payload: Any, key: bytes, head: bytes) -> memoryview:
-    """The reverse; ``WireError`` where anything was changed."""
+    """Decrypt the output of ``encrypt_chunk``. Raises ``WireError`` if the payload or header was modified."""
     import numpy as np
     from cryptography.exceptions import InvalidTag
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
     if len(payload) < TAG_BYTES:
-        raise WireError(f"a sealed chunk of {len(payload)} bytes")
+        raise WireError(f"An encrypted chunk of {len(payload)} bytes is too short to be valid.")
     out = np.empty(len(payload) - TAG_BYTES, np.uint8).data
     try:
         AESGCM(key).decrypt_into(NONCE, payload, head, out)
     except InvalidTag:
-        raise WireError("a sealed chunk was changed on its way") from None
+        raise WireError("An encrypted chunk was modified in transit.") from None
     return out
 
 
-MAX_ANNOUNCED = 1 << 14  # that have not come: 0.5 KB each, and a machine has 1,024 under way at most
+# Announcements whose chunk has not arrived yet. Each takes 0.5 KB. A machine has at most 1,024 in flight.
+MAX_ANNOUNCED = 1 << 14
+# Limits on "early" chunks, which have arrived before their announcement.
 MAX_EARLY = 256
 MAX_EARLY_BYTES = 32 << 20
-EARLY_S = 10.0  # how long a chunk waits for its announcement, which is small and left at the same moment
-AES_DOMAIN = b"chunks"  # ZAP domain: callers have no key here, but an address (see ``AllowList``)
-WAITING_CHUNKS = 16  # chunks of one caller that wait in ZeroMQ: the rest waits at the sender's end
-# then others get their turn; a message may have any number
+EARLY_S = 10.0  # how long a chunk waits for its announcement, which is small and was sent at the same time
+AES_DOMAIN = b"chunks"  # ZAP domain. Clients are authorized by address instead of key (see ``AllowList``).
+WAITING_CHUNKS = 16  # chunks per client that ZeroMQ buffers here; further chunks wait at the sender
+# Read limits, after which other sockets are served. Frames are limited too: a message can have any number.
 CHUNKS_AT_ONCE = 8
 FRAMES_AT_ONCE = 1024
-# between signs of life, and when who gives none is cut off
+# Interval between ZeroMQ heartbeats, and the time after which a client that does not answer is disconnected.
 PULSE_MS = 10_000
 PULSELESS_MS = 30_000
 
 
 class AesPort:
-    """Brings chunks and their announcements together; ``deliver`` takes what has both. A ``PeriodicTask``.
+    """The receiving side: matches chunks with their announcements and passes them to ``deliver``.
 
-    The socket is a PULL: it has no way to answer and no names of callers that somebody could take. What came
-    before its announcement waits here, bounded in number, bytes and time; what is dropped is asked for again
-    like any lost chunk. ``clear``: whether chunks may come in the clear.
+    The socket is a PULL, so it cannot reply and has no routing ids that a client could hijack. A chunk that
+    arrives before its announcement is buffered, with limits on count, bytes and time (this class is a
+    ``PeriodicTask``). A dropped chunk is requested again like any other lost chunk.
+
+    ``allow_plaintext`` says whether unencrypted chunks are accepted.
     """
 
     def __init__(self, clock: Callable[[], float], *, clear: bool) -> None:
         self._clock = clock
         self._clear = clear
-        self.port = 0  # 0: this peer has none
+        self.port = 0  # 0 if this peer has no AES port
         self.deliver: Callable[[PeerId, ChunkHeader, memoryview], None] = lambda peer, header, payload: None
         self.deadline = math.inf
-        self.garbage = self.unannounced = 0  # no chunks, or changed ones; and chunks not announced in time
+        # Counts of malformed or modified chunks, and of chunks that were not announced in time.
+        self.garbage = self.unannounced = 0
         self._expected: dict[bytes, list[tuple[str, ChunkAnnouncement]]] = {}
-        """Frame 1 -> who has announced it, once for each copy that is to come."""
-        self._count = 0  # of these
-        self._early: deque[tuple[float, bytes, memoryview]] = deque()
+        """A chunk's first frame -> (sender, announcement), with one entry per copy that is expected."""
+        self._count = 0  # total number of entries in ``_expected``
+        self._early: deque[tuple[float, bytes, memoryview]] = deque()  # (arrival time, first frame, payload)
         self._early_bytes = 0
-        self._unfinished: list[zmq.Frame] = []  # what has been read of a message
+        self._unfinished: list[zmq.Frame] = []  # the frames read so far of the current message
 
     def listen(self, sockets: Sockets, settings: TransportSettings) -> None:
         socket = bounded(sockets.context.socket(zmq.PULL), WAITING_CHUNKS)
         socket.setsockopt(zmq.MAXMSGSIZE, limits.CHUNK_BYTES + TAG_BYTES)
         socket.setsockopt(zmq.HEARTBEAT_IVL, PULSE_MS)
         socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, PULSELESS_MS)
-        socket.setsockopt(zmq.PLAIN_SERVER, 1)  # callers say whom they expect here
+        socket.setsockopt(zmq.PLAIN_SERVER, 1)  # Clients send the expected peer id as their user name.
         socket.setsockopt(zmq.ZAP_DOMAIN, AES_DOMAIN)
         ports = [BULK_PORT, 0] if settings.bulk_port is None else [settings.bulk_port]
         self.port = bind(socket, settings.bind, "bulk_port", *ports)
         sockets.watch(socket, lambda: self._drain(socket))
         if self._clear:
             log.warning(
-                "secrecy is 'control': between this machine and those of its local network that have the "
-                "same setting, large chunks travel in the clear (port %d): others can read them, but not "
-                "change them",
+                "The setting `encryption` is 'control', so large chunks are sent in plaintext (port %d) "
+                "between this machine and machines on its LAN that have the same setting. Others can read "
+                "these chunks, but cannot modify them.",
                 self.port,
             )
 
@@ -152,37 +159,44 @@ class AesPort:
             if len(self._unfinished) <= limits.FRAMES:
                 self._unfinished.append(frame)
             if not frame.more:
-                parts, self._unfinished = self._unfinished, []
-                self.arrived(parts)
+                frames, self._unfinished = self._unfinished, []
+                self.arrived(frames)
                 chunks += 1
                 if chunks == CHUNKS_AT_ONCE:
                     break
         return True
 
     def announced(self, peer: str, frame: bytes) -> None:
-        """``peer`` announces a chunk, on a connection that is its own. Raises as ``codec.decode``."""
-        chunk = codec.announced(frame)
-        if not chunk.key and not self._clear:
-            raise WireError("a chunk in the clear, which this machine does not take")
-        for early in [early for early in self._early if early[1] == chunk.name]:
+        """Handle a chunk announcement from ``peer``'s authenticated connection.
+
+        Raises the same errors as ``codec.decode``.
+        """
+        announcement = codec.announced(frame)
+        if not announcement.key and not self._clear:
+            raise WireError(
+                "A plaintext chunk was announced, but this machine accepts only encrypted chunks."
+            )
+        for early in [early for early in self._early if early[1] == announcement.name]:
             self._early.remove(early)
             self._early_bytes -= len(early[2])
-            if self._take(peer, chunk, early[2]):
+            if self._take(peer, announcement, early[2]):
                 return
-        self._expected.setdefault(chunk.name, []).append((peer, chunk))
+        self._expected.setdefault(announcement.name, []).append((peer, announcement))
         self._count += 1
         if self._count > MAX_ANNOUNCED:
             self._count -= len(self._expected.pop(next(iter(self._expected))))
 
-    def arrived(self, parts: list[zmq.Frame]) -> None:
-        name = parts[0].bytes
-        if len(parts) != 2 or not (len(name) == NAME_BYTES or (self._clear and _is_chunk(name, parts[1]))):
+    def arrived(self, frames: list[zmq.Frame]) -> None:
+        """Handle a message on the AES port: deliver it if it was announced, and buffer it otherwise."""
+        name = frames[0].bytes
+        if len(frames) != 2 or not (len(name) == NAME_BYTES or (self._clear and _is_chunk(name, frames[1]))):
             self.garbage += 1
             return
-        payload = parts[1].buffer
+        payload = frames[1].buffer
         expected = self._expected.get(name)
         if expected:
-            if self._take(*expected[0], payload):  # else somebody has made it up: the true one may still come
+            # A payload that fails was forged. Keep the announcement, as the real one may still arrive.
+            if self._take(*expected[0], payload):
                 del expected[0]
                 self._count -= 1
             if not expected:
@@ -195,7 +209,7 @@ class AesPort:
         self.deadline = self._early[0][0] + EARLY_S if self._early else math.inf
 
     def _take(self, peer: str, announcement: ChunkAnnouncement, payload: memoryview) -> bool:
-        """False: it is not the one that was announced."""
+        """Decrypt and deliver a chunk. Return False if it does not match the announcement."""
         try:
             head = announcement.head
             key = announcement.key
@@ -212,12 +226,17 @@ class AesPort:
         self.unannounced += 1
 
     def run(self, now: float) -> None:
-        """Drop what nobody has announced."""
+        """Drop early chunks whose announcement did not arrive in time."""
         while self._early and now >= self._early[0][0] + EARLY_S:
             self._drop()
         self.deadline = self._early[0][0] + EARLY_S if self._early else math.inf
 
     def snapshot(self) -> dict[str, int]:
+        """Return the port's counters for ``peek``.
+
+        ``vouches`` is the number of announcements whose chunk has not arrived. ``unvouched`` is the number of
+        chunks that were dropped without an announcement. ``garbage`` counts invalid messages.
+        """
         return {
             "vouches": self._count,
             "early": len(self._early),
@@ -228,7 +247,10 @@ class AesPort:
 
 
 def _is_chunk(head: bytes, payload: zmq.Frame) -> bool:
-    """Whether these are a chunk in the clear: not a packed one, of which a few bytes may open to many."""
+    """Return whether the frames are a valid uncompressed plaintext chunk.
+
+    Compressed chunks are rejected, because a few unauthenticated bytes could expand to many.
+    """
     if head[3:4] != bytes((CHUNK_KIND,)) or codec.is_packed(head):
         return False
     try:
@@ -238,49 +260,50 @@ def _is_chunk(head: bytes, payload: zmq.Frame) -> bool:
     return True
 
 
-AHEAD = 16  # chunks that wait for one connection, sealed copies; those beyond take the encrypted ones
-# how long those are used after a failure: twice as long each time
+AHEAD = 16  # Encrypted copies that may be queued per connection. Further chunks use the CURVE lanes.
+# After a failure, only the CURVE lanes are used for this long. The time doubles with every failure.
 REST_S = 30.0
 MAX_REST_S = 600.0
-# 4 chunks, and one in 16, may be repeated before that is one
+# The connection counts as failed if more than 4 chunks, plus one per 16 chunks sent, had to be retransmitted.
 MAX_REPEATS = 4
 REPEATS_PER = 16
-LATELY = 256  # chunks after which what went before counts half
-REMEMBERED = 1024  # chunks of which a repeat is seen as such: as many as can be under way
+LATELY = 256  # When this many chunks have been counted, both counts are halved so that old ones weigh less.
+REMEMBERED = 1024  # Sent chunks remembered to detect retransmissions. This many can be in flight.
 SILENT_MS = 30_000
-"""The kernel gives a connection up when nothing was taken for so long. It also counts the time in which a
-receiver is full or stopped, so this is longer than any machine is waited for (``silent_dead_after_s``)."""
-TELL_AFTER_S = 3.0
+"""The kernel closes a connection if nothing is acknowledged for this long. Time during which the receiver is
+full or stopped counts too, so this exceeds the timeout for a silent machine (``silent_dead_after_s``)."""
+TELL_AFTER_S = 3.0  # how long a connection may take to open before that is logged
 
-UNTRIED = "none was sent yet"
+UNTRIED = "no large chunk has been sent yet"
 
 
 @dataclass(slots=True)
 class AesLink:
-    """The connections for such chunks to one peer; ``at`` is its port for them, or empty."""
+    """The connections to one peer's AES port. ``address`` is empty if that port cannot be used."""
 
     peer: str
     name: str
     at: str
-    clear: bool = False  # whether they travel in the clear
-    why: str = UNTRIED  # why chunks take the encrypted connections; empty: they do not
+    clear: bool = False  # whether chunks are sent unencrypted
+    why: str = UNTRIED  # why chunks use the CURVE lanes instead; empty while the AES port is in use
     socket: ZmqSocket | None = None
     monitor: ZmqSocket | None = None
     opened: float = 0.0
-    count: int = 0  # chunks sent since it was opened, the latest ones at least
-    again: int = 0  # ... and those that had to be repeated
+    count: int = 0  # chunks sent since the socket was opened, halved periodically
+    again: int = 0  # how many of those had to be retransmitted
     rest_s: float = REST_S
     rest_until: float = 0.0
-    sent: dict[bytes, bool] = field(default_factory=dict)  # chunk -> whether it was repeated
+    sent: dict[bytes, bool] = field(default_factory=dict)  # chunk id -> whether it was retransmitted
 
 
 class AesSender:
-    """Sends large chunks beside the encrypted connections, while that works; links by their endpoints.
+    """The sending side: sends large chunks to other peers' AES ports. Links are keyed by endpoint.
 
-    Nothing depends on it: a chunk that cannot leave so at once takes an encrypted connection, and so does
-    every one that has to be sent again. Where a connection breaks, or many chunks have to be repeated
-    (somebody changes them on the way, or a firewall has begun to swallow them), all take those for a while.
-    ``on_lost`` is told of a peer when chunks that are under way to it may never arrive.
+    The AES port is only an optimization. A chunk that cannot be sent on it immediately uses a CURVE lane, and
+    so does every retransmitted chunk. If a connection breaks, or many chunks need retransmission (they are
+    modified in transit, or a firewall has started to drop them), all chunks use the CURVE lanes for a while.
+
+    ``on_lost`` is called with a peer id if chunks in flight to that peer may have been lost.
     """
 
     def __init__(self, sockets: Sockets, settings: TransportSettings) -> None:
@@ -289,21 +312,24 @@ class AesSender:
         self._links: dict[str, AesLink] = {}
         self.on_lost: Callable[[str], None] = lambda peer: None
 
-    def found(self, endpoint: str, at: str, who: Identity) -> None:
-        """The link to ``endpoint`` (address ``at``) is encrypted, and ``who`` has answered there."""
-        host = host_of(at)
-        link = AesLink(who.peer, who.name, "", self._settings.clear and who.clear)
-        if not who.bulk_port or not (link.clear or (self._settings.sealed and who.sealed)):
-            link.why = f"{who.name} and this machine have no other way in common"
-        elif not at.startswith("tcp://"):
-            link.why = "it is reached through another machine"
+    def found(self, endpoint: str, address: str, identity: Identity) -> None:
+        """Decide whether to use the AES port of a peer that has answered on an encrypted link.
+
+        ``endpoint`` identifies the link, and ``address`` is its resolved address.
+        """
+        host = host_of(address)
+        link = AesLink(identity.peer, identity.name, "", self._settings.clear and identity.clear)
+        if not identity.bulk_port or not (link.clear or (self._settings.sealed and identity.sealed)):
+            link.why = f"{identity.name} and this machine do not both support the AES port"
+        elif not address.startswith("tcp://"):
+            link.why = "the connection is relayed"
         elif not is_near(host):
-            link.why = f"{host} is not an address of a local network"
+            link.why = f"{host} is not a LAN address"
         else:
-            link.at = tcp_endpoint(host, who.bulk_port)
+            link.at = tcp_endpoint(host, identity.bulk_port)
         old = self._links.get(endpoint)
-        known = old is not None and (old.peer, old.at, old.clear) == (link.peer, link.at, link.clear)
-        if not known:  # else it was only greeted again
+        unchanged = old is not None and (old.peer, old.at, old.clear) == (link.peer, link.at, link.clear)
+        if not unchanged:  # A repeated handshake on an unchanged link keeps the existing connections.
             self.drop(endpoint)
             self._links[endpoint] = link
 
@@ -313,18 +339,21 @@ class AesSender:
             self._shut(link)
 
     def send(self, endpoint: str, head: bytes, payload: Any) -> bytes:
-        """Send a chunk if it can leave now, and return its announcement; else it must go otherwise."""
+        """Send a chunk to the AES port and return the announcement, which the caller must send.
+
+        Returns b"" if the chunk cannot be sent this way right now. The caller then uses a CURVE lane.
+        """
         link = self._links.get(endpoint)
         if link is None or not link.at:
             return b""
-        name = head[codec.CHUNK_NAME]
-        if name in link.sent:
-            self._repeats(link, name)
+        chunk_id = head[codec.CHUNK_NAME]
+        if chunk_id in link.sent:
+            self._repeats(link, chunk_id)
             return b""
         if link.socket is None and not self._open(link):
             return b""
         assert link.socket is not None
-        if not link.socket.poll(0, zmq.POLLOUT):  # before it is sealed for nothing
+        if not link.socket.poll(0, zmq.POLLOUT):  # Check first, to avoid encrypting a chunk needlessly.
             self._waits(link)
             return b""
         if link.clear:
@@ -341,12 +370,12 @@ class AesSender:
         except zmq.Again:
             self._waits(link)
             return b""
-        self._count(link, name)
+        self._count(link, chunk_id)
         return announcement
 
     @staticmethod
-    def _count(link: AesLink, name: bytes) -> None:
-        link.sent[name] = False
+    def _count(link: AesLink, chunk_id: bytes) -> None:
+        link.sent[chunk_id] = False
         if len(link.sent) > REMEMBERED:
             del link.sent[next(iter(link.sent))]
         link.count += 1
@@ -355,14 +384,14 @@ class AesSender:
             link.again = link.again // 2
         if link.why:
             link.why = ""
-            how = "in the clear" if link.clear else "sealed"
-            log.info("large chunks to %s (%s) go %s, to %s", link.name, link.peer, how, link.at)
+            security = "in plaintext" if link.clear else "encrypted with AES-GCM"
+            log.info("Large chunks for %s (%s) are sent %s to %s.", link.name, link.peer, security, link.at)
 
-    def _repeats(self, link: AesLink, name: bytes) -> None:
-        link.again += not link.sent[name]
-        link.sent[name] = True
+    def _repeats(self, link: AesLink, chunk_id: bytes) -> None:
+        link.again += not link.sent[chunk_id]
+        link.sent[chunk_id] = True
         if link.again > MAX_REPEATS + link.count // REPEATS_PER:
-            self._fail(link, "too much of what was sent there did not arrive whole")
+            self._fail(link, "too many chunks sent to its AES port were lost or corrupted")
 
     def _open(self, link: AesLink) -> bool:
         now = time.monotonic()
@@ -373,18 +402,18 @@ class AesSender:
         link.again = 0
         try:
             self._connect(link)
-        except zmq.ZMQError as error:  # this process has too many open
+        except zmq.ZMQError as error:  # too many open sockets
             self._fail(link, f"cannot connect: {error.strerror}")
         return link.socket is not None
 
     def _connect(self, link: AesLink) -> None:
         socket = link.socket = bounded(self._sockets.context.socket(zmq.PUSH), AHEAD)
         socket.setsockopt(zmq.IPV6, int("[" in link.at))
-        socket.setsockopt(zmq.IMMEDIATE, 1)  # no connection: no queue, so it is known at once
+        socket.setsockopt(zmq.IMMEDIATE, 1)  # Nothing is queued without a connection, so sends fail at once.
         socket.setsockopt(zmq.RECONNECT_IVL, 500)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 30_000)
         socket.setsockopt(zmq.TCP_MAXRT, SILENT_MS)
-        socket.setsockopt(zmq.PLAIN_USERNAME, link.peer.encode())  # or whoever is there refuses us
+        socket.setsockopt(zmq.PLAIN_USERNAME, link.peer.encode())  # A different peer there will reject us.
         socket.setsockopt(zmq.PLAIN_PASSWORD, b"-")
         monitor = socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
         monitor.setsockopt(zmq.LINGER, 0)
@@ -394,25 +423,29 @@ class AesSender:
             socket.connect(link.at)
 
     def _waits(self, link: AesLink) -> None:
-        """Nothing can be sent now: there is no connection, or its queue is full."""
-        late = time.monotonic() > link.opened + TELL_AFTER_S
-        if late and not link.count and not link.why.startswith("no conn"):
+        """Handle a socket that is not connected or has a full queue. Logs once if it fails to connect."""
+        overdue = time.monotonic() > link.opened + TELL_AFTER_S
+        if overdue and not link.count and not link.why.startswith("no conn"):
             link.why = (
-                f"no connection to {link.at}: open that port there (`bulk_port` in its settings changes it)"
+                f"no connection to {link.at}; open that port on the other machine, or change `bulk_port` in "
+                "its settings"
             )
             self._tell(link, "")
 
     def _news(self, link: AesLink) -> bool:
-        """A connection has ended: what it carried may be lost. Before the first chunk, it was refused."""
+        """Fail the link if a connection has closed, because chunks in flight may be lost.
+
+        A connection that closes before the first chunk was sent has been rejected.
+        """
         assert link.monitor is not None
         if any(code == zmq.EVENT_DISCONNECTED for code, _ in monitored(link.monitor)):
-            refused = f"whoever is at {link.at} takes nothing from this machine"
-            self._fail(link, "the connection there broke" if link.count else refused)
+            refused = f"the listener at {link.at} rejected this machine"
+            self._fail(link, "the connection to its AES port was lost" if link.count else refused)
         return False
 
-    def _fail(self, link: AesLink, why: str) -> None:
+    def _fail(self, link: AesLink, reason: str) -> None:
         self._shut(link)
-        link.why = why
+        link.why = reason
         link.rest_until = time.monotonic() + link.rest_s
         self._tell(link, f" for {link.rest_s:.0f} s")
         link.rest_s = min(link.rest_s * 2, MAX_REST_S)
@@ -420,12 +453,19 @@ class AesSender:
             self.on_lost(link.peer)
 
     @staticmethod
-    def _tell(link: AesLink, how_long: str) -> None:
-        level = logging.WARNING if link.clear else logging.INFO  # who has not asked for it need not care
-        log.log(level, "large chunks to %s take the slower connections%s: %s", link.name, how_long, link.why)
+    def _tell(link: AesLink, duration_text: str) -> None:
+        # Warn only if the user explicitly chose plaintext chunks for speed.
+        level = logging.WARNING if link.clear else logging.INFO
+        log.log(
+            level,
+            "Large chunks for %s use the slower CURVE connections%s: %s.",
+            link.name,
+            duration_text,
+            link.why,
+        )
 
     def _shut(self, link: AesLink) -> None:
-        # What waits in the queue may point at arena bytes that will be reused: it goes with it.
+        # Queued chunks may reference arena memory that will be reused, so they are dropped with the socket.
         if link.socket is not None:
             link.socket.disable_monitor()
             if link.monitor is not None:
@@ -433,13 +473,17 @@ class AesSender:
                 link.monitor.close(0)
             link.socket.close(0)
         link.socket = link.monitor = None
-        link.sent.clear()  # its repeats say nothing about the next connection
+        link.sent.clear()  # Retransmitting these chunks must not count against the next connection.
 
     def row(self, endpoint: str) -> dict[str, str | bool]:
-        """For people: where that link's large chunks go, whether in the clear, and ``why`` not, if so."""
+        """Describe a link's use of the AES port for ``peek`` and ``doctor``.
+
+        ``at`` is the port's endpoint, ``clear`` is True for plaintext, ``why`` is the reason if the port is
+        not in use, and ``failed`` is True if that reason is anything other than a lack of traffic.
+        """
         link = self._links.get(endpoint)
         if link is None:
-            called = endpoint.startswith(RETURN)
-            why = "its own connection to this machine is used" if called else "there is no encrypted link"
-            return {"at": "", "clear": False, "why": why, "failed": False}
+            inbound = endpoint.startswith(RETURN)
+            reason = "the peer's inbound connection is used" if inbound else "there is no encrypted link"
+            return {"at": "", "clear": False, "why": reason, "failed": False}
         return {"at": link.at, "clear": link.clear, "why": link.why, "failed": link.why not in ("", UNTRIED)}

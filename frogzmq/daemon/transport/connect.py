@@ -1,7 +1,7 @@
-"""Before ZeroMQ is set on an address: what a host name leads to, and whether anybody listens there.
+"""Resolves host names and probes addresses before they are passed to ZeroMQ.
 
-ZeroMQ looks names up in the thread that moves all bytes, needs a link's sockets to try an address, goes on
-trying by itself, and does not say why it failed.
+ZeroMQ is poorly suited to both. It resolves names in the I/O thread that carries all traffic, needs a link's
+full set of sockets to try an address, retries on its own, and does not report why an attempt failed.
 """
 
 from __future__ import annotations
@@ -21,22 +21,26 @@ from frogzmq.core.connections.contact import address_of, host_of
 from frogzmq.daemon.driver import WorkerThreads
 from frogzmq.daemon.transport.sockets import Sockets
 
-MAX_DEAD = 16_384  # addresses remembered as dead; beyond it all are forgotten, which costs some more sockets
-STAGGER_S = 0.25  # head start of one address before the next is tried as well (RFC 8305, section 5)
-PATIENCE_S = 10.0  # longest wait for any of them; who dials gives up before
-DOUBT_S = 1.0  # head start of all others before one that did not lead to the machine the last time
-AT_ONCE = 128  # names that are looked up at a time, each in a thread: it may take half a minute
+MAX_DEAD = 16_384  # At this size the set of dead addresses is cleared, which only costs some extra sockets.
+STAGGER_S = 0.25  # delay before the next address is tried in parallel (Happy Eyeballs, RFC 8305, section 5)
+PATIENCE_S = 10.0  # Maximum wait for any address to answer. The dialer times out before this.
+DOUBT_S = 1.0  # head start for the other addresses over one that did not lead to the right peer last time
+AT_ONCE = 128  # Each lookup runs in its own thread and can take half a minute.
 
 
 def failure_text(code: int) -> str:
-    """What a connection attempt that ended with ``code`` is told as; 0: it is not known why."""
+    """Describe a connection attempt that failed with errno ``code``, or for an unknown reason if it is 0."""
     if code == errno.ECONNREFUSED:
-        return "cannot connect: connection refused, nobody listens there"
+        # ``cli.doctor`` and the core's peer table match on "connection refused" and "refused".
+        return "cannot connect: connection refused, nothing is listening on that port"
     return f"cannot connect: {os.strerror(code)}" if code else "cannot connect"
 
 
 def attempt(endpoint: str) -> tuple[socket.socket, int]:
-    """Begin to connect to ``tcp://address:port``; ``EINPROGRESS`` where that takes a while."""
+    """Start a non-blocking connect to ``tcp://address:port``.
+
+    Returns the socket and an errno, which is ``EINPROGRESS`` if the attempt has not finished yet.
+    """
     host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
     family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
@@ -48,14 +52,15 @@ def attempt(endpoint: str) -> tuple[socket.socket, int]:
 
 
 def outcome(sock: socket.socket) -> int:
-    """Error code; 0: connected."""
+    """Return the errno of a finished connection attempt, or 0 if it succeeded."""
     return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
 
 
 class ConnectProbe:
-    """Asks by one connection attempt, closed at once, whether anybody listens where nobody did the last time.
+    """Checks whether an address that was dead last time accepts TCP connections again.
 
-    Known machines that are away cost next to nothing so. At most one attempt for each endpoint is under way.
+    A probe is a single connection attempt that is closed immediately, so redialing known hosts that are
+    offline costs almost nothing. At most one probe per endpoint is in flight.
     """
 
     def __init__(self, sockets: Sockets) -> None:
@@ -64,7 +69,7 @@ class ConnectProbe:
         self._open: dict[str, socket.socket] = {}
 
     def note(self, endpoint: str, *, dead: bool) -> None:
-        """Whether anybody was there the last time."""
+        """Record whether the last attempt to connect to ``endpoint`` found no listener."""
         if not dead:
             self._dead.discard(endpoint)
         elif endpoint.startswith("tcp://"):
@@ -75,20 +80,21 @@ class ConnectProbe:
     def is_dead(self, endpoint: str) -> bool:
         return endpoint in self._dead
 
-    def ask(self, endpoint: str, at: str, done: Callable[[str], None]) -> None:
-        """Try ``at``, the address of ``endpoint``. ``done`` is told why not; empty: somebody listens there.
+    def ask(self, endpoint: str, address: str, callback: Callable[[str], None]) -> None:
+        """Try to connect to ``address``, the resolved address of ``endpoint``.
 
-        Silence is never told of: whoever has waited long enough calls ``cancel``.
+        ``callback`` receives the reason for the failure, or "" if something is listening. There is no
+        timeout: the caller must call ``cancel`` when it has waited long enough.
         """
         self.cancel(endpoint)
         try:
-            sock, code = attempt(at)
+            sock, code = attempt(address)
         except (OSError, ValueError) as error:
-            done(f"cannot connect: {error}")
+            callback(f"cannot connect: {error}")
             return
         if code != errno.EINPROGRESS:
             sock.close()
-            done(failure_text(code) if code else "")
+            callback(failure_text(code) if code else "")
             return
         self._open[endpoint] = sock
 
@@ -96,7 +102,7 @@ class ConnectProbe:
             if self._open.get(endpoint) is sock:
                 code = outcome(sock)
                 self.cancel(endpoint)
-                done(failure_text(code) if code else "")
+                callback(failure_text(code) if code else "")
             return False
 
         self._sockets.watch_fd(sock.fileno(), ready, select.EPOLLOUT)
@@ -113,7 +119,7 @@ class ConnectProbe:
 
 
 def host_name(endpoint: str) -> str:
-    """The host of ``tcp://name:port``; empty where that is an IP address, or no host at all."""
+    """Return the host name in ``tcp://name:port``, or "" for an IP address or a non-TCP endpoint."""
     host = host_of(endpoint) if endpoint.startswith("tcp://") else ""
     try:
         ipaddress.ip_address(host)
@@ -123,115 +129,126 @@ def host_name(endpoint: str) -> str:
 
 
 def look_up(endpoint: str) -> list[str]:
-    """``endpoint`` with each address of its host, both IP versions in turns; ``OSError``: it has none."""
+    """Resolve ``endpoint`` to one endpoint per address of its host, alternating between IPv4 and IPv6.
+
+    Raises ``OSError`` if the name cannot be resolved.
+    """
     name = host_name(endpoint)
     port = int(address_of(endpoint).rpartition(":")[2])
     try:
-        rows = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
+        infos = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
-        why = getattr(error, "strerror", None) or error
-        raise OSError(f"the name {name!r} leads nowhere: {why}") from None
-    found = list(dict.fromkeys(tcp_endpoint(str(row[4][0]), port) for row in rows))
-    first = [at for at in found if ("[" in at) == ("[" in found[0])]
-    others = [at for at in found if at not in first]
-    return [at for at in chain(*zip_longest(first, others)) if at]
+        reason = getattr(error, "strerror", None) or error
+        raise OSError(f"cannot resolve host name {name!r}: {reason}") from None
+    addresses = list(dict.fromkeys(tcp_endpoint(str(info[4][0]), port) for info in infos))
+    first_family = [address for address in addresses if ("[" in address) == ("[" in addresses[0])]
+    other_family = [address for address in addresses if address not in first_family]
+    return [address for address in chain(*zip_longest(first_family, other_family)) if address]
 
 
 def first_to_answer(
-    places: Sequence[str], patience_s: float = PATIENCE_S, wanted: Callable[[], bool] = lambda: True
+    addresses: Sequence[str], timeout_s: float = PATIENCE_S, wanted: Callable[[], bool] = lambda: True
 ) -> tuple[str, str]:
-    """Where somebody listens; or nowhere, and what happened at each place. Ends soon if not ``wanted``."""
-    said = dict.fromkeys(places, "no answer in time")
-    waiting = list(places)
-    tried = dict[int, tuple[str, socket.socket]]()
+    """Race staggered connection attempts to ``addresses``.
+
+    Returns (the first address that accepts, ""), or ("", the failure reason for each address). The race is
+    abandoned soon after ``still_needed`` returns False.
+    """
+    failures = dict.fromkeys(addresses, "timed out")
+    untried = list(addresses)
+    in_flight = dict[int, tuple[str, socket.socket]]()
     poll = select.poll()
-    began = next_at = time.monotonic()
+    started_at = next_attempt_at = time.monotonic()
     try:
-        while (waiting or tried) and time.monotonic() < began + patience_s and wanted():
-            if waiting and (time.monotonic() >= next_at or not tried):
-                place = waiting.pop(0)
-                next_at = time.monotonic() + STAGGER_S
+        while (untried or in_flight) and time.monotonic() < started_at + timeout_s and wanted():
+            if untried and (time.monotonic() >= next_attempt_at or not in_flight):
+                address = untried.pop(0)
+                next_attempt_at = time.monotonic() + STAGGER_S
                 try:
-                    sock, code = attempt(place)
+                    sock, code = attempt(address)
                 except (OSError, ValueError) as error:
-                    said[place] = f"cannot connect: {error}"
+                    failures[address] = f"cannot connect: {error}"
                     continue
                 if code in (0, errno.EINPROGRESS):
-                    tried[sock.fileno()] = place, sock
+                    in_flight[sock.fileno()] = address, sock
                     poll.register(sock, select.POLLOUT)
                 else:
-                    said[place] = failure_text(code)
+                    failures[address] = failure_text(code)
                     sock.close()
             for fd, _ in poll.poll(STAGGER_S * 100):
                 poll.unregister(fd)
-                place, sock = tried.pop(fd)
+                address, sock = in_flight.pop(fd)
                 with sock:
                     code = outcome(sock)
                 if not code:
-                    return place, ""
-                said[place] = failure_text(code)
+                    return address, ""
+                failures[address] = failure_text(code)
     finally:
-        for _, sock in tried.values():
+        for _, sock in in_flight.values():
             sock.close()
-    return "", "; ".join(f"{place}: {why}" for place, why in said.items())
+    return "", "; ".join(f"{address}: {reason}" for address, reason in failures.items())
 
 
 class Resolver:
-    """Finds where host names lead, in threads and anew each time.
+    """Resolves host names in background threads, without caching.
 
-    A name may have several addresses, of which some lead nowhere: an IPv6 address where there is no IPv6, a
-    router's instead of the machine's behind it. All are tried, each soon after the last, and the first at
-    which somebody listens is used; ``is_own`` tells those of this peer itself, which come last.
+    A name may have several addresses of which some are unusable, such as an IPv6 address on a network without
+    IPv6, or the address of a router instead of the machine behind it. All are tried with staggered starts,
+    and the first that accepts a connection is used. ``is_own`` identifies this peer's own addresses, which
+    are used only if there are no others.
     """
 
     def __init__(self, workers: WorkerThreads, is_own: Callable[[str], bool]) -> None:
         self._workers = workers
         self._is_own = is_own
-        self._wanted: dict[str, object] = {}  # endpoint -> mark of the latest question for its address
-        self._doubtful: dict[str, str] = {}  # endpoint -> address at which somebody else was, the last time
+        self._wanted: dict[str, object] = {}  # endpoint -> token that identifies its most recent lookup
+        self._doubtful: dict[str, str] = {}  # endpoint -> address that did not lead to the peer last time
         self._threads = 0
 
-    def find(self, endpoint: str, done: Callable[[str, str], None]) -> None:
-        """Tell ``done`` an address of ``endpoint``, or "" and why there is none; later, unless cancelled."""
+    def find(self, endpoint: str, callback: Callable[[str, str], None]) -> None:
+        """Resolve ``endpoint`` and call ``callback(address, failure)`` in the event loop, unless canceled.
+
+        Exactly one of the two arguments is empty.
+        """
         if self._threads >= AT_ONCE:
-            done("", f"{AT_ONCE} names are being looked up already")
+            callback("", f"too many host name lookups are in progress (limit: {AT_ONCE})")
             return
         self._threads += 1
-        mark = self._wanted[endpoint] = object()
+        token = self._wanted[endpoint] = object()
 
-        def look() -> None:
+        def resolve() -> None:
             try:
-                found = self._choose(endpoint, lambda: self._wanted.get(endpoint) is mark)
+                result = self._choose(endpoint, lambda: self._wanted.get(endpoint) is token)
             except OSError as error:
-                found = "", str(error)
-            self._workers.hand_in((tell, endpoint), found)
+                result = "", str(error)
+            self._workers.hand_in((deliver, endpoint), result)
 
-        def tell(_: str, found: tuple[str, str]) -> None:
+        def deliver(_: str, result: tuple[str, str]) -> None:
             self._threads -= 1
-            if self._wanted.get(endpoint) is mark:
-                done(*found)
+            if self._wanted.get(endpoint) is token:
+                callback(*result)
 
-        threading.Thread(target=look, name="frogzmq-name", daemon=True).start()
+        threading.Thread(target=resolve, name="frogzmq-name", daemon=True).start()
 
     def cancel(self, endpoint: str) -> None:
         self._wanted.pop(endpoint, None)
 
-    def note(self, endpoint: str, at: str, *, right: bool) -> None:
-        """Whether the address that was found led to the machine."""
+    def note(self, endpoint: str, address: str, *, right: bool) -> None:
+        """Record whether ``address``, to which ``endpoint`` resolved, led to the expected peer."""
         if right:
             self._doubtful.pop(address_of(endpoint), None)
         elif host_name(endpoint):
-            self._doubtful[address_of(endpoint)] = at
+            self._doubtful[address_of(endpoint)] = address
 
-    def _choose(self, endpoint: str, wanted: Callable[[], bool]) -> tuple[str, str]:
-        """In a thread."""
-        found = look_up(endpoint)
-        places = [at for at in found if not self._is_own(at)] or found[:1]
-        if len(places) == 1:
-            return places[0], ""  # to be dialled in any case
-        better = [at for at in places if at != self._doubtful.get(address_of(endpoint))]
-        if len(better) < len(places):
-            answer = first_to_answer(better, DOUBT_S, wanted)
+    def _choose(self, endpoint: str, still_needed: Callable[[], bool]) -> tuple[str, str]:
+        """Resolve ``endpoint`` and return (address, failure reason). Runs in a background thread."""
+        resolved = look_up(endpoint)
+        addresses = [address for address in resolved if not self._is_own(address)] or resolved[:1]
+        if len(addresses) == 1:
+            return addresses[0], ""  # The only candidate is dialed anyway, so there is no need to probe it.
+        preferred = [address for address in addresses if address != self._doubtful.get(address_of(endpoint))]
+        if len(preferred) < len(addresses):
+            answer = first_to_answer(preferred, DOUBT_S, still_needed)
             if answer[0]:
                 return answer
-        return first_to_answer(places, wanted=wanted)
+        return first_to_answer(addresses, wanted=still_needed)

@@ -1,4 +1,4 @@
-"""One link to another peer: dialled by us (``Link``), or opened by it (``ReturnLink``)."""
+"""A link to another peer, over outbound connections (``Link``) or its inbound ones (``ReturnLink``)."""
 
 from __future__ import annotations
 
@@ -36,31 +36,36 @@ _MONITORED = (
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 )
+# Other code matches on parts of these reasons: ``cli.doctor``, ``discovery.join`` and ``Transport``.
 NOT_ALLOWED = "this machine's key is not allowed there"
-INVITATION_OVER = "the invitation was used or has expired"
+INVITATION_OVER = "the invite token was already used or has expired"
 _FAILURES: dict[int, str] = {
     int(zmq.EVENT_DISCONNECTED): "connection lost",
     int(zmq.EVENT_CONNECT_RETRIED): failure_text(0),
     int(zmq.EVENT_HANDSHAKE_FAILED_AUTH): f"{AUTH_FAILED}: {NOT_ALLOWED}",
     int(zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL): (
-        f"{AUTH_FAILED}: no common encryption, it is on at one end and off at the other"
+        f"{AUTH_FAILED}: encryption is enabled on one machine and disabled on the other"
     ),
     int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL): (
-        f"{AUTH_FAILED}: whoever answers there has not got the key that is expected, or is no peer"
+        f"{AUTH_FAILED}: the process at that address has not got the key expected, or is not a frogzmq peer"
     ),
 }
-_STATUS_OVER = 500  # class of the status that an ``AllowList`` gives to keys of such invitations
-PROBE_S = 0.002  # long enough for a refusal from this machine or its LAN; the loop stands still meanwhile
+_STATUS_OVER = 500  # ZAP status with which ``AllowList`` rejects a used or expired invite token
+PROBE_S = 0.002  # Long enough for a refusal from this machine or its LAN. The wait blocks the event loop.
 CHUNKS_HWM = 4_096
-WIDER = 2  # so many times the usual number of connections over a long and lossy path
+WIDER = 2  # The number of lanes is multiplied by this on a lossy, high-latency path.
 
-Use: TypeAlias = Callable[[ZmqSocket], None]  # told of a socket before something is sent: ``Sockets.used``
+Use: TypeAlias = Callable[[ZmqSocket], None]  # for example ``Sockets.mark_dirty``, called before each send
 _numbers = itertools.count(1)
 
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Who we are on a connection: name of the route and, where it is encrypted, our key pair (Z85)."""
+    """This peer's identity on a connection.
+
+    ``peer`` and ``instance`` form the ZeroMQ routing id. ``public`` and ``secret`` are the Z85-encoded key
+    pair for encrypted connections.
+    """
 
     peer: str
     instance: str
@@ -69,7 +74,10 @@ class Caller:
 
 
 def _why(endpoint: str) -> str:
-    """Why a connection cannot be made, which libzmq does not tell; takes ``PROBE_S`` at most."""
+    """Find out why connecting to ``endpoint`` fails, which libzmq does not report.
+
+    Makes one TCP connection attempt, and blocks for at most ``PROBE_TIMEOUT_S``.
+    """
     if not endpoint.startswith("tcp://"):
         return failure_text(0)
     try:
@@ -84,18 +92,20 @@ def _why(endpoint: str) -> str:
 
 
 class Link:
-    """Our own connections to another peer's endpoint.
+    """The outbound connections to one endpoint of another peer.
 
-    A DEALER with a monitor takes control messages; others take chunks, if asked for, while that one is up.
+    A monitored DEALER socket carries control messages. After ``open_bulk``, additional DEALER sockets (lanes)
+    carry chunks while the control connection is up.
 
-    At the other end each is known by a name, ``peer:instance:number.connection``. The number is the link's,
-    as two links that are raced to one peer must not take each other's place there.
+    Each connection has the routing id ``peer:instance:number.connection``, with ``c`` for the control
+    connection and ``b0``, ``b1``, ... for the lanes. ``number`` is unique to the link, so that two links that
+    race to the same peer do not replace each other in its ROUTER socket.
     """
 
     def __init__(
         self,
         context: zmq.Context[ZmqSocket],
-        caller: Caller,
+        credentials: Caller,
         endpoint: str,
         key: str,
         connections: int,
@@ -103,27 +113,28 @@ class Link:
     ) -> None:
         self.endpoint = endpoint
         self.key = key
-        self.at = at or endpoint
+        self.at = at or endpoint  # the resolved address that ZeroMQ connects to
         self.encrypted = bool(key)
         self.host = host_of(self.at)
         self.bulk = ChunkConnections(self.host)
-        self.up: bool | None = None
-        self.reached = False  # whether anybody was there at the last attempt to connect, welcome or not
-        self.peer = self.instance = ""  # who has answered there
-        self.on_drop: Use = lambda sock: None  # told of every socket before it is closed
-        self.on_shared: Use = lambda sock: None  # told of connections by which the other side sends chunks
+        self.up: bool | None = None  # None until the first connection attempt has finished
+        # Whether the last attempt established a TCP connection, even if the handshake then failed.
+        self.reached = False
+        self.peer = self.instance = ""  # the remote peer and its instance, once it has answered
+        self.on_drop: Use = lambda sock: None  # called for each socket before it is closed
+        self.on_shared: Use = lambda sock: None  # called for each lane on which the remote peer sends chunks
         self.shared = self._wide = False
-        self.reason = ""  # why it is down
+        self.reason = ""  # why the link is down
         self.messages_out = self.bytes_out = 0
         self._context = context
-        self._caller = caller
+        self._caller = credentials
         self._connections = connections
-        self._name = f"{caller.peer}:{caller.instance}:{next(_numbers)}"
+        self._name = f"{credentials.peer}:{credentials.instance}:{next(_numbers)}"
         self._turn = 0
         self._carries = False
         self._sub: ZmqSocket | None = None
         self._sub_at = ""
-        # IMMEDIATE: nothing is queued for a connection that is down, so nothing stale arrives later.
+        # With IMMEDIATE, nothing is queued while the connection is down, so no stale messages arrive later.
         self.control = self._dealer("c", CONTROL_HWM)
         try:
             self.control.setsockopt(zmq.IMMEDIATE, 1)
@@ -134,9 +145,9 @@ class Link:
             self.control.close(0)
             raise
 
-    def _socket(self, kind: int, hwm: int, at: str) -> ZmqSocket:
+    def _socket(self, kind: int, hwm: int, address: str) -> ZmqSocket:
         sock = bounded(self._context.socket(kind), hwm)
-        sock.setsockopt(zmq.IPV6, int("[" in at))
+        sock.setsockopt(zmq.IPV6, int("[" in address))
         if self.key:
             sock.setsockopt(zmq.CURVE_SERVERKEY, self.key.encode())
             sock.setsockopt(zmq.CURVE_PUBLICKEY, self._caller.public)
@@ -151,7 +162,7 @@ class Link:
         return sock
 
     def news(self) -> list[tuple[bool, str]]:
-        """Changes of state since the last call: (up, reason)."""
+        """Return the state changes since the last call, as (is up, reason if down) pairs."""
         changes: list[tuple[bool, str]] = []
         for code, value in monitored(self.monitor):
             if code != zmq.EVENT_DISCONNECTED:
@@ -166,9 +177,9 @@ class Link:
             elif code in _FAILURES:
                 reason = _why(self.at) if code == zmq.EVENT_CONNECT_RETRIED else _FAILURES[code]
                 if code == zmq.EVENT_HANDSHAKE_FAILED_AUTH and value == _STATUS_OVER:
-                    reason = f"{AUTH_FAILED}: {INVITATION_OVER}; ask for a new one"
-                worse = code != zmq.EVENT_DISCONNECTED and reason != self.reason
-                if self.up is not False or worse:
+                    reason = f"{AUTH_FAILED}: {INVITATION_OVER}; create a new one with `frogzmq invite`"
+                reason_changed = code != zmq.EVENT_DISCONNECTED and reason != self.reason
+                if self.up is not False or reason_changed:
                     self._drop_bulk()
                     self.up = False
                     self.reason = reason
@@ -176,14 +187,15 @@ class Link:
         return changes
 
     def open_bulk(self) -> None:
+        """Open any missing lanes, now if the link is up and again after every reconnect."""
         self._carries = True
         for number in range(len(self.bulk.all), self._connections if self.up else 0):
             try:
                 sock = self._dealer(f"b{number}", CHUNKS_HWM)
-            except zmq.ZMQError:  # this process has too many open: fewer will do, or the control one
+            except zmq.ZMQError:  # Too many open sockets. Use fewer lanes, or only the control connection.
                 return
             connection = ChunkConnection(sock)
-            sock.setsockopt(zmq.TCP_KEEPALIVE, 1)  # else the time is not set either
+            sock.setsockopt(zmq.TCP_KEEPALIVE, 1)  # Without this, libzmq does not set the idle time.
             sock.setsockopt(zmq.TCP_KEEPALIVE_IDLE, connection.mark)
             sock.connect(self.at)
             self.bulk.all.append(connection)
@@ -191,7 +203,7 @@ class Link:
                 self.on_shared(sock)
 
     def widen(self) -> None:
-        """Spread chunks over more connections: on a long path, one that lost a packet lags for long."""
+        """Spread chunks over more lanes. On a high-latency path, a lane recovers slowly from packet loss."""
         if not self._wide:
             self._wide = True
             self._connections *= WIDER
@@ -199,32 +211,38 @@ class Link:
                 self.open_bulk()
 
     def share(self) -> None:
-        """The other side uses this link as its own, now and whenever its connections are opened anew."""
+        """Start receiving on all current and future lanes, because the remote peer sends on this link too."""
         if not self.shared:
             self.shared = True
             for connection in self.bulk.all:
                 self.on_shared(connection.socket)
 
     def subscribe(self, endpoint: str) -> ZmqSocket | None:
-        """Hear the other side's announcements at its ``endpoint`` for them; None: that is so already."""
+        """Subscribe to the remote peer's announcements at ``endpoint``.
+
+        Returns the new SUB socket, or None if the link is already subscribed to that endpoint.
+        """
         if endpoint == self._sub_at:
             return None
         self._drop(self._sub)
-        # The host has been found for the link already, whatever its name.
-        at = f"{self.at.rpartition(':')[0]}:{endpoint.rpartition(':')[2]}"
-        self._sub = self._socket(zmq.SUB, CONTROL_HWM, at)
+        # Reuse the link's resolved host and take only the port from ``endpoint``.
+        address = f"{self.at.rpartition(':')[0]}:{endpoint.rpartition(':')[2]}"
+        self._sub = self._socket(zmq.SUB, CONTROL_HWM, address)
         self._sub_at = endpoint
         self._sub.setsockopt(zmq.SUBSCRIBE, b"")
-        self._sub.connect(at)
+        self._sub.connect(address)
         return self._sub
 
-    def send(self, use: Use, head: bytes, payload: Any = None, *, bulk: bool = False) -> None:
-        """``bulk``: by one of the connections for chunks, in turn. ``zmq.Again``: the queue is full."""
+    def send(self, before_send: Use, head: bytes, payload: Any = None, *, bulk: bool = False) -> None:
+        """Send a message on the control connection, or on the next lane (round-robin) if ``bulk`` is true.
+
+        Raises ``zmq.Again`` if the send queue is full.
+        """
         sock = self.control
         if bulk and self.bulk.all:
             self._turn = (self._turn + 1) % len(self.bulk.all)
             sock = self.bulk.all[self._turn].socket
-        use(sock)
+        before_send(sock)
         first(sock, head, zmq.NOBLOCK if payload is None else AND_MORE)
         if payload is not None:
             sock.send(payload, zmq.NOBLOCK, copy=not bulk)
@@ -235,7 +253,7 @@ class Link:
             sock.close(0)
 
     def _drop_bulk(self) -> None:
-        # What waits in these queues may point at arena bytes that will be reused: it goes with them.
+        # Queued chunks may reference arena memory that will be reused, so they are dropped with the sockets.
         for connection in self.bulk.all:
             self._drop(connection.socket)
         self.bulk.clear()
@@ -250,10 +268,10 @@ class Link:
 
 @dataclass(slots=True)
 class ReturnLink:
-    """The way back to a machine that nobody can dial (behind a router, in a container, under a firewall).
+    """A link to a peer that cannot be dialed, for example behind NAT or a firewall, or in a container.
 
-    It dials out. Its connections end at our ROUTER, which can send on each of them by name; ``route`` is that
-    of the control one.
+    That peer dials this one. Its connections end at our ROUTER socket, which can send on each of them by
+    routing id. ``route`` is the routing id of the control connection.
     """
 
     endpoint: str
@@ -267,27 +285,27 @@ class ReturnLink:
     messages_out: int = 0
     bytes_out: int = 0
     bulk: ChunkConnections = field(default_factory=lambda: ChunkConnections(""))
-    """The caller's connections for chunks by which something has come."""
+    """The peer's lanes on which at least one message has been received."""
     _turn: int = 0
 
     def heard(self, route: bytes, frame: zmq.Frame) -> None:
-        """Something came on the caller's connection ``route``; one for chunks gets its mark."""
-        known = next((each for each in self.bulk.all if each.route == route), None)
-        if known is not None and known.rate:
-            return  # the kernel tells of it
+        """Record that ``frame`` arrived on ``route``. If that is a lane, tag it for the uplink meter."""
+        lane = next((candidate for candidate in self.bulk.all if candidate.route == route), None)
+        if lane is not None and lane.rate:
+            return  # The lane is already tagged, because the kernel reports statistics for it.
         name, _, kind = route.rpartition(b".")
         if kind[:1] != b"b" or name != self.route.rpartition(b".")[0]:
             return
-        if known is None:
-            known = ChunkConnection(self.router, route)
-            self.bulk.all.append(known)
+        if lane is None:
+            lane = ChunkConnection(self.router, route)
+            self.bulk.all.append(lane)
         with suppress(OSError, zmq.ZMQError), lent(int(frame.get(zmq.SRCFD))) as sock:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, known.mark)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, lane.mark)
             self.bulk.host = plain(sock.getpeername()[0])
 
-    def send(self, use: Use, head: bytes, payload: Any = None, *, bulk: bool = False) -> None:
-        """See ``Link.send``. Another ``ZMQError`` than ``zmq.Again``: the caller has gone."""
-        use(self.router)
+    def send(self, before_send: Use, head: bytes, payload: Any = None, *, bulk: bool = False) -> None:
+        """See ``Link.send``. A ``ZMQError`` other than ``zmq.Again`` means the peer has disconnected."""
+        before_send(self.router)
         if bulk:
             self._choose()
         else:
@@ -297,7 +315,7 @@ class ReturnLink:
             self.router.send(payload, zmq.NOBLOCK, copy=not bulk)
 
     def _choose(self) -> None:
-        """Begin a message on the connection whose turn it is; on the control one where there is no such."""
+        """Send the routing frame for the next lane, or for the control connection if that lane is missing."""
         self._turn = (self._turn + 1) % self.connections
         try:
             first(self.router, self.route.rpartition(b".")[0] + f".b{self._turn}".encode(), AND_MORE)

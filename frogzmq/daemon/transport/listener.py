@@ -1,4 +1,4 @@
-"""The way in from other peers: who is let in, who may say what, and their frames decoded."""
+"""Inbound connections from other peers: authentication, authorization and frame decoding."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ from frogzmq.wire.messages import ChunkHeader, Hello, Identity, Message, Pong, R
 
 log = logging.getLogger("frogzmq.auth")
 
-DOMAIN = b"frogzmq"  # ZAP domain of encrypted listeners; plain ones have none and are not asked about
-PATIENCE_S = 3.0  # a refused caller that is let in within this time is nothing to tell of
+DOMAIN = b"frogzmq"  # ZAP domain of encrypted listeners. Plaintext listeners have none and skip ZAP.
+PATIENCE_S = 3.0  # A rejected key is not logged if it becomes authorized within this time.
 _MAX_REMEMBERED = 256
 _MAX_PLACES = 4096
 
@@ -53,30 +53,34 @@ def key_owner(key: str) -> str:
 
 
 class AllowList:
-    """Which public keys (Z85 text) may connect: answers libzmq's questions about handshakes (ZAP, RFC 27).
+    """Decides which public keys (Z85 text) may connect, by acting as libzmq's ZAP handler (ZeroMQ RFC 27).
 
-    Until we answer, the caller's messages reach nobody. Callers that are let in get their public key as ZMQ
-    user id, which is how a message's claimed sender is checked later. Let in are the machines of this
-    machine's list, those that a local rank's job has named, and whoever holds an open invitation (who may
-    join and nothing else). A machine that was denied stays out in any case.
+    No message from a client is delivered until its handshake is approved here. An approved client gets its
+    public key as its ZeroMQ user id, against which the claimed sender of each message is checked later.
 
-    The AES port knows no keys. It lets in whoever calls from an address from which a machine that may talk to
-    us has shown its key: no proof, but it keeps strangers from filling our memory. A caller says whose port
-    it takes this for: behind a router or a container's host it may be another one.
+    The authorized keys are those of known hosts, those that a local rank's job has named, and those of open
+    invite tokens (which may only request to join). A denied machine is rejected in every case.
+
+    The AES port has no keys. It accepts connections from any address from which an authorized machine has
+    authenticated. This proves nothing about the client, but it stops unknown peers from filling our memory.
+    The client also names the peer that it expects, because behind NAT or on a container's host the port may
+    belong to a different peer.
     """
 
-    def __init__(self, sockets: Sockets, caller: Caller) -> None:
-        self._peer = caller.peer.encode()
+    def __init__(self, sockets: Sockets, credentials: Caller) -> None:
+        self._peer = credentials.peer.encode()
         self._stats = sockets.stats
-        self.allowed = {caller.public.decode()} if caller.public else set[str]()  # and what jobs have named
-        self.known: frozenset[str] = frozenset()  # machines of the list
-        self.barred: frozenset[str] = frozenset()  # machines that were denied
-        self.revoked: frozenset[str] = frozenset()  # those of them that were denied on all machines
-        self.invited: frozenset[str] = frozenset()  # keys of invitations that are open
-        self.spent: frozenset[str] = frozenset()  # keys of invitations that were used or have expired
+        # This peer's own key, and the keys that jobs have named.
+        self.allowed = {credentials.public.decode()} if credentials.public else set[str]()
+        self.known: frozenset[str] = frozenset()  # keys of the trusted known hosts
+        self.barred: frozenset[str] = frozenset()  # keys of denied machines
+        self.revoked: frozenset[str] = frozenset()  # the denied keys that are denied on all machines
+        self.invited: frozenset[str] = frozenset()  # keys of open invite tokens
+        self.spent: frozenset[str] = frozenset()  # keys of used or expired invite tokens
         self.denied = 0
-        self._places: dict[str, set[str]] = {}  # address of callers that were let in -> keys shown there
-        self._refused: dict[str, tuple[float, str]] = {}  # keys not told of yet: since when, and from where
+        self._places: dict[str, set[str]] = {}  # client address -> keys that authenticated from it (LRU)
+        # Rejected keys that have not been logged yet -> (time of the first rejection, client address).
+        self._refused: dict[str, tuple[float, str]] = {}
         self._logged: set[str] = set()
         self._socket = sockets.context.socket(zmq.REP)
         self._socket.linger = 0
@@ -84,7 +88,7 @@ class AllowList:
         sockets.watch(self._socket, self._drain)
 
     def allow(self, key: str) -> None:
-        """Let the holder of ``key`` in from now on (empty: a plain peer, nothing to do)."""
+        """Authorize ``key``. Does nothing for the empty key of a peer without encryption."""
         if key:
             self.allowed.add(key)
 
@@ -103,11 +107,11 @@ class AllowList:
         return False
 
     def _judge(self, frames: list[bytes]) -> tuple[bytes, bytes, bytes]:
-        """Status, text and user id. The caller learns the class of the status and nothing else."""
+        """Answer a ZAP request with (status, text, user id). The client sees only the status class."""
         if len(frames) == 8 and frames[2] == AES_DOMAIN and frames[5] == b"PLAIN":
-            shown = self._places.get(_address(frames[3]), ())
-            near = frames[6] == self._peer and any(map(self.lets_in, shown))
-            return b"200" if near else b"400", b"", b""
+            keys = self._places.get(_address(frames[3]), ())
+            accepted = frames[6] == self._peer and any(map(self.lets_in, keys))
+            return b"200" if accepted else b"400", b"", b""
         if len(frames) != 7 or frames[0] != b"1.0" or frames[5] != b"CURVE" or len(frames[6]) != 32:
             return b"400", b"only CURVE is accepted here", b""
         key = z85.encode(frames[6]).decode()
@@ -120,14 +124,18 @@ class AllowList:
             return b"200", b"OK", key.encode()
         if len(self._refused) < _MAX_REMEMBERED:
             self._refused.setdefault(key, (time.monotonic(), address))
-        status = b"500" if key in self.spent else b"400"  # 5: the invitation is over
+        status = b"500" if key in self.spent else b"400"  # 500 means a used or expired invite token
         return status, b"key is not allowed", b""
 
     def report(self) -> None:
-        """Say whom we refused. Not at once: of two machines of a new job, one is always the first to call."""
-        late = time.monotonic() - PATIENCE_S
+        """Log the keys that are still unauthorized ``AUTH_GRACE_S`` after they were rejected.
+
+        The delay avoids false alarms. When a job starts, one machine usually dials before the other has
+        learned its key.
+        """
+        cutoff = time.monotonic() - PATIENCE_S
         for key, (since, address) in list(self._refused.items()):
-            if since > late:
+            if since > cutoff:
                 continue
             del self._refused[key]
             if not self.lets_in(key) and key not in self._logged and len(self._logged) < _MAX_REMEMBERED:
@@ -136,18 +144,21 @@ class AllowList:
 
     def _why(self, key: str, address: str) -> str:
         if key in self.spent:
-            return f"a caller from {address} has an invitation that was used or has expired"
+            return f"a client at {address} presented an invite token that was already used or has expired."
         peer = peer_id_of(key)
         if key in self.revoked:
             return (
-                f"peer {peer} from {address} is denied on all known machines "
-                f"(`frogzmq allow --everywhere {peer}` undoes that)"
+                f"peer {peer} at {address} is denied on all known machines. "
+                f"Run `frogzmq allow --everywhere {peer}` to authorize it again."
             )
         if key in self.barred:
-            return f"peer {peer} from {address} is denied here (`frogzmq allow {peer}` lets it in again)"
+            return (
+                f"peer {peer} at {address} is denied on this machine. "
+                f"Run `frogzmq allow {peer}` to authorize it again."
+            )
         return (
-            f"a caller from {address} is refused: its key {show_key(key)} (peer {peer}) is not allowed here; "
-            f"if you know it: frogzmq allow {show_key(key)}"
+            f"a client at {address} was rejected because its key {show_key(key)} (peer {peer}) is not "
+            f"allowed here. If you trust that machine, run `frogzmq allow {show_key(key)}`."
         )
 
 
@@ -162,42 +173,42 @@ TakeChunk: TypeAlias = Callable[[PeerId, ChunkHeader, memoryview], None]
 
 
 class InboundFrames:
-    """Decodes what comes from peers that may speak, and hands it on. Garbage counts against its sender."""
+    """Decodes frames from authorized peers and dispatches them. Invalid frames are counted per sender."""
 
     def __init__(self, stats: Counters, aes_port: AesPort) -> None:
         self.stats = stats
         self._aes_port = aes_port
-        self.sink: Callable[[Event], None] = lambda event: None  # takes events for the core
-        self.on_chunk: TakeChunk = lambda peer, header, payload: None  # the digest is not checked yet
-        self.on_mismatch: Callable[[str, int], None] = lambda who, version: None
+        self.sink: Callable[[Event], None] = lambda event: None  # receives events for the core
+        self.on_chunk: TakeChunk = lambda peer, header, payload: None  # the digest is not verified yet
+        self.on_mismatch: Callable[[str, int], None] = lambda source, version: None
         self.on_piece: Callable[[str, bytes, bytes], None] = lambda peer, head, payload: None
         aes_port.deliver = self._deliver
 
     def _deliver(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
         self.on_chunk(peer, header, payload)
 
-    def take(self, peer: str, parts: list[zmq.Frame]) -> bool:
-        """Take a chunk, the announcement of one, or a piece of a relayed connection. False: it is none."""
-        kind = parts[0].bytes[3:4]
+    def take(self, peer: str, frames: list[zmq.Frame]) -> bool:
+        """Handle a chunk, a chunk announcement or a relay piece. Return False for any other message."""
+        kind = frames[0].bytes[3:4]
         if kind == _CHUNK:
-            self._take_chunk(peer, parts)
+            self._take_chunk(peer, frames)
             return True
-        announces = kind in _ANNOUNCEMENTS and len(parts) == 1 and self._aes_port.port
-        if not announces and not (kind == _PIECE and len(parts) == 2):
+        is_announcement = kind in _ANNOUNCEMENTS and len(frames) == 1 and self._aes_port.port
+        if not is_announcement and not (kind == _PIECE and len(frames) == 2):
             return False
         try:
-            if announces:
-                self._aes_port.announced(peer, parts[0].bytes)
+            if is_announcement:
+                self._aes_port.announced(peer, frames[0].bytes)
             else:
-                self.on_piece(peer, parts[0].bytes, parts[1].bytes)
+                self.on_piece(peer, frames[0].bytes, frames[1].bytes)
         except (VersionMismatch, WireError) as error:
             self.rejected(peer, error)
         return True
 
-    def _take_chunk(self, peer: str, parts: list[zmq.Frame]) -> None:
-        payload = [part.buffer for part in parts[1:]] if len(parts) > 1 else ()
+    def _take_chunk(self, peer: str, frames: list[zmq.Frame]) -> None:
+        payload = [part.buffer for part in frames[1:]] if len(frames) > 1 else ()
         try:
-            chunk = codec.decode([parts[0].bytes, *payload])
+            chunk = codec.decode([frames[0].bytes, *payload])
             assert isinstance(chunk, codec.ChunkFrame)
         except VersionMismatch as error:
             self.on_mismatch(peer, error.theirs)
@@ -207,36 +218,42 @@ class InboundFrames:
             self.on_chunk(PeerId(peer), chunk.header, memoryview(chunk.payload))
 
     def decode(
-        self, who: str, parts: list[zmq.Frame], refuse: Callable[[VersionMismatch], None] = lambda error: None
+        self,
+        source: str,
+        frames: list[zmq.Frame],
+        refuse: Callable[[VersionMismatch], None] = lambda error: None,
     ) -> Message | None:
-        """The control message in ``parts``; None where it is none. ``refuse`` answers another version."""
+        """Decode a control message, or return None if ``frames`` is not a valid one.
+
+        ``refuse`` is called to answer a sender that uses another protocol version.
+        """
         try:
-            message = codec.decode([part.bytes for part in parts])
+            message = codec.decode([part.bytes for part in frames])
         except VersionMismatch as error:
             refuse(error)
-            self.on_mismatch(who, error.theirs)
+            self.on_mismatch(source, error.theirs)
         except WireError as error:
-            self.rejected(who, error)
+            self.rejected(source, error)
         else:
             if not isinstance(message, codec.ChunkFrame):
                 return message
-            self.rejected(who, WireError("chunk on a connection that carries none"))
+            self.rejected(source, WireError("Received a chunk on a connection that does not carry chunks."))
         return None
 
     def rejected(self, peer: str, error: Exception) -> None:
         self.stats.rejected_frames += 1
         self.stats.blame(peer)
-        log.debug("dropped a frame from %s: %s", peer, error)
+        log.debug("Dropped a frame from %s: %s", peer, error)
 
 
 MAX_STRAYS = 256
-MAX_CALLS = 7  # connections of one caller that are remembered beside the latest
-ANSWERS = (Welcome, Refuse, Pong)  # what is said back on a connection, by whichever side did not begin
+MAX_CALLS = 7  # inbound control connections remembered per peer, in addition to the newest
+ANSWERS = (Welcome, Refuse, Pong)  # message types that reply to a request on the same connection
 
 
 @dataclass(slots=True)
 class _Router:
-    """A ROUTER of ours; ``mark`` begins the route names of its callers."""
+    """A listening ROUTER socket. The routes of its clients, as passed to the core, start with ``prefix``."""
 
     socket: ZmqSocket
     mark: bytes
@@ -244,32 +261,36 @@ class _Router:
 
 
 class Listener:
-    """Two ROUTERs, perhaps a PUB, and who may say what on them.
+    """Owns the listening sockets and checks which messages each client may send.
 
-    A plain ROUTER is on 127.0.0.1 for peers in the same network namespace, an outer one speaks CURVE (unless
-    secrecy is off). Whatever arrives is decoded here: garbage is counted and dropped, senders that have not
-    said Hello are strangers, and on encrypted connections the claimed sender must own the key.
+    The local ROUTER listens in plaintext on 127.0.0.1, for peers in the same network namespace. The external
+    ROUTER uses CURVE unless ``encryption`` is off. There is also a PUB socket if ``pub_port`` is set.
+
+    Invalid frames are counted and dropped. A sender counts as an unknown peer until its ``Hello`` has been
+    accepted. On encrypted connections, the claimed sender must own the key used in the handshake.
     """
 
     def __init__(
-        self, sockets: Sockets, caller: Caller, settings: TransportSettings, frames: InboundFrames
+        self, sockets: Sockets, credentials: Caller, settings: TransportSettings, frames: InboundFrames
     ) -> None:
         self._sockets = sockets
-        self._caller = caller
+        self._caller = credentials
         self._settings = settings
         self._frames = frames
-        self.allow_list = AllowList(sockets, caller)
+        self.allow_list = AllowList(sockets, credentials)
         self.on_join: Callable[[str, Identity], Message] = lambda key, who: Refuse(
-            code="ConfigError", text="nobody may join here"
+            code="ConfigError", text="this peer does not accept join requests"
         )
-        """Takes the key of an invitation and who came with it; returns the answer."""
-        self.on_subscribed: Callable[[bytes, int], None] = lambda prefix, change: None  # change: 1 or -1
+        """Called with an invite token's key and the identity of the joining machine. Returns the reply."""
+        # Called with the topic prefix, and 1 for a subscription or -1 for an unsubscription.
+        self.on_subscribed: Callable[[bytes, int], None] = lambda prefix, change: None
+        # (router prefix, peer, instance) of each client whose ``Hello`` has been accepted.
         self._greeted: set[tuple[bytes, str, str]] = set()
         self._callers: dict[str, list[tuple[_Router, str, bytes]]] = {}
-        """Connections of each peer that has called, the latest last: where, its instance, its route."""
-        self._returns: dict[str, ReturnLink] = {}  # callers whose connections are used to send to them
+        """Peer -> its inbound control connections as (router, instance, routing id), newest last."""
+        self._returns: dict[str, ReturnLink] = {}  # peers that are reached over their inbound connections
         self._latest = ""
-        self._strays: set[str] = set()  # addresses of callers whose handshake failed, which were told of
+        self._strays: set[str] = set()  # client addresses that were already logged for expecting another key
         self._inner, self.local_port = self._listen(b"i", "127.0.0.1", 0)
         self.pub: ZmqSocket | None = None
         self.pub_port = self.local_pub_port = 0
@@ -277,8 +298,8 @@ class Listener:
             self._publish_at(settings.pub_port)
         if not settings.encrypted:
             log.warning(
-                "secrecy is off: what this peer sends to other machines and takes from them is unencrypted "
-                "and unauthenticated; anyone who reaches %s can read and change it",
+                "Encryption is off, so traffic between this peer and other machines is unencrypted and "
+                "unauthenticated. Anyone who can reach %s can read and modify it.",
                 settings.bind,
             )
         ports = [DEFAULT_PORT, 0] if settings.port is None else [settings.port]
@@ -287,11 +308,11 @@ class Listener:
         monitor = self._outer.socket.get_monitor_socket(events)
         sockets.watch(monitor, lambda: self._drain_monitor(monitor))
 
-    def _listen(self, mark: bytes, address: str, *ports: int) -> tuple[_Router, int]:
+    def _listen(self, prefix: bytes, address: str, *ports: int) -> tuple[_Router, int]:
         sock = bounded(self._sockets.context.socket(zmq.ROUTER), CONTROL_HWM)
         sock.setsockopt(zmq.ROUTER_HANDOVER, 1)
-        sock.setsockopt(zmq.ROUTER_MANDATORY, 1)  # who has gone is told of, not passed over
-        router = _Router(sock, mark, mark == b"o" and self._settings.encrypted)
+        sock.setsockopt(zmq.ROUTER_MANDATORY, 1)  # Sending to a disconnected client raises an error.
+        router = _Router(sock, prefix, prefix == b"o" and self._settings.encrypted)
         if router.encrypted:
             self._encrypt(sock)
         port = bind(sock, address, "port", *ports)
@@ -299,7 +320,7 @@ class Listener:
         return router, port
 
     def _encrypt(self, socket: ZmqSocket) -> None:
-        """Have the binds that follow speak CURVE and ask the allow-list."""
+        """Make subsequent binds of ``socket`` use CURVE and consult the allow-list."""
         socket.setsockopt(zmq.CURVE_SERVER, 1)
         socket.setsockopt(zmq.CURVE_PUBLICKEY, self._caller.public)
         socket.setsockopt(zmq.CURVE_SECRETKEY, self._caller.secret)
@@ -308,32 +329,36 @@ class Listener:
     def _publish_at(self, port: int) -> None:
         pub = self.pub = bounded(self._sockets.context.socket(zmq.XPUB), CONTROL_HWM)
         pub.setsockopt(zmq.XPUB_MANUAL, 1)
-        self.local_pub_port = bind(pub, "127.0.0.1", "pub_port", 0)  # before it is encrypted
+        self.local_pub_port = bind(pub, "127.0.0.1", "pub_port", 0)  # bound before encryption is enabled
         if self._settings.encrypted:
             self._encrypt(pub)
         self.pub_port = bind(pub, self._settings.bind, "pub_port", port)
         self._sockets.watch(pub, lambda: self._drain_pub(pub))
 
     def _drain_pub(self, pub: ZmqSocket) -> bool:
-        """Peers subscribe to everything, and get what is meant for peers; others get what they name."""
+        """Process subscription changes.
+
+        Peers subscribe with an empty prefix, which is narrowed to the messages between peers. Other
+        subscribers receive the topics that they name.
+        """
         while readable(pub):
-            word = pub.recv(zmq.NOBLOCK)
-            begins = word[:1] == b"\1"
-            prefix = word[1:] or codec.MAGIC
-            pub.setsockopt(zmq.SUBSCRIBE if begins else zmq.UNSUBSCRIBE, prefix)
-            self.on_subscribed(prefix, 1 if begins else -1)
+            message = pub.recv(zmq.NOBLOCK)
+            subscribes = message[:1] == b"\1"
+            prefix = message[1:] or codec.MAGIC
+            pub.setsockopt(zmq.SUBSCRIBE if subscribes else zmq.UNSUBSCRIBE, prefix)
+            self.on_subscribed(prefix, 1 if subscribes else -1)
         return False
 
     def _drain_monitor(self, monitor: ZmqSocket) -> bool:
-        """Tell of callers that expect another key of us: for them it looks as if nobody were here."""
+        """Log clients that expect a different server key. To them, it looks as if no peer is listening."""
         for code, value in monitored(monitor):
             if code == zmq.EVENT_ACCEPTED:
                 self._latest = _caller_at(value)
             elif value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC and len(self._strays) < MAX_STRAYS:
                 if self._latest not in self._strays:
                     log.warning(
-                        "%s: a caller from %s expects another key than this machine's (%s); it may know an "
-                        "older one",
+                        "%s: a client at %s expects a key other than that of this machine (%s). It may have "
+                        "an outdated key for this machine.",
                         AUTH_FAILED,
                         self._latest,
                         self._caller.peer,
@@ -341,42 +366,46 @@ class Listener:
                 self._strays.add(self._latest)
         return False
 
-    # ----------------------------------------------------------------- arrivals
-    def _arrived(self, router: _Router, route: bytes, parts: list[zmq.Frame]) -> None:
-        peer, instance, ok = _parse_route(route)
-        if not ok or not parts:
+    # ----------------------------------------------------------------- receiving
+    def _arrived(self, router: _Router, route: bytes, frames: list[zmq.Frame]) -> None:
+        peer, instance, valid = _parse_route(route)
+        if not valid or not frames:
             self._sockets.stats.strangers += 1
             return
-        if router.encrypted and not self._admitted(peer, route, parts):
+        if router.encrypted and not self._admitted(peer, route, frames):
             return
         if peer in self._returns:
-            self._returns[peer].heard(route, parts[0])
-        head = parts[0].bytes
+            self._returns[peer].heard(route, frames[0])
+        head = frames[0].bytes
         greeted = (router.mark, peer, instance) in self._greeted
         if not greeted and head[:2] == codec.MAGIC and head[3:4] != bytes((Hello.KIND,)):
             self._sockets.stats.strangers += 1
-        elif not self._frames.take(peer, parts):
-            self._told(router, peer, instance, route, parts)
+        elif not self._frames.take(peer, frames):
+            self._told(router, peer, instance, route, frames)
 
-    def _admitted(self, peer: str, route: bytes, parts: list[zmq.Frame]) -> bool:
-        """Whether an encrypted caller is who it says and may talk; who may only join is served here."""
-        key = str(parts[0].get("User-Id"))
-        if key_owner(key) == peer and self.allow_list.lets_in(key):  # it may have been denied since it came
+    def _admitted(self, peer: str, route: bytes, frames: list[zmq.Frame]) -> bool:
+        """Return whether an encrypted client owns the peer id that it claims and is authorized.
+
+        A join request from the holder of an invite token is answered here, and the result is False.
+        """
+        key = str(frames[0].get("User-Id"))
+        # Check the key again, because it may have been denied since the handshake.
+        if key_owner(key) == peer and self.allow_list.lets_in(key):
             return True
-        if key in self.allow_list.barred:  # it was let in before: the handshake is behind it
+        if key in self.allow_list.barred:  # denied after its handshake had already succeeded
             self._answer(self._outer, route, Refuse(code="PeerUnreachable", text=DENIED_THERE))
-        elif key_owner(key) == peer and self._invited(route, key, parts):
+        elif key_owner(key) == peer and self._invited(route, key, frames):
             return False
         self._sockets.stats.strangers += 1
         return False
 
-    def _invited(self, route: bytes, key: str, parts: list[zmq.Frame]) -> bool:
-        """Who has an invitation may ask to join, and nothing else; False for anything but that."""
-        joins = len(parts) == 1 and parts[0].bytes[3:4] == bytes((TokenJoin.KIND,))
-        if key not in self.allow_list.invited or not joins:
+    def _invited(self, route: bytes, key: str, frames: list[zmq.Frame]) -> bool:
+        """Answer a join request from the holder of an open invite token. Return False for anything else."""
+        is_join_request = len(frames) == 1 and frames[0].bytes[3:4] == bytes((TokenJoin.KIND,))
+        if key not in self.allow_list.invited or not is_join_request:
             return False
         try:
-            message = codec.decode([parts[0].bytes])
+            message = codec.decode([frames[0].bytes])
         except (VersionMismatch, WireError) as error:
             answer: Message = Refuse(code=type(error).__name__, text=clip(str(error)))
         else:
@@ -385,20 +414,20 @@ class Listener:
         self._answer(self._outer, route, answer)
         return True
 
-    def _told(self, router: _Router, peer: str, instance: str, route: bytes, parts: list[zmq.Frame]) -> None:
+    def _told(self, router: _Router, peer: str, instance: str, route: bytes, frames: list[zmq.Frame]) -> None:
         def refuse(error: VersionMismatch) -> None:
             text = str(VersionMismatch(error.theirs, error.ours, f"peer {self._caller.peer}"))
             self._answer(router, route, Refuse(code="VersionMismatch", text=text))
 
-        message = self._frames.decode(peer, parts, refuse)
+        message = self._frames.decode(peer, frames, refuse)
         if isinstance(message, Hello) and message.who.peer != peer:
-            self._frames.rejected(peer, WireError(f"Hello claims to be {message.who.peer}"))
+            self._frames.rejected(peer, WireError(f"The Hello claims another peer id, {message.who.peer}."))
         elif isinstance(message, ANSWERS):
             self._frames.sink(LinkReceived(RETURN + peer, message))
         elif message is not None:
             self._frames.sink(Received(PeerId(peer), instance, router.mark + route, message))
 
-    # ------------------------------------------------------------------ answers
+    # ------------------------------------------------------------------ replying
     def _answer(self, router: _Router, route: bytes, message: Message) -> None:
         self._sockets.used(router.socket)
         try:
@@ -406,16 +435,17 @@ class Listener:
             router.socket.send(codec.encode(message), zmq.NOBLOCK)
         except zmq.Again:
             self._sockets.stats.drops += 1
-        except zmq.ZMQError:  # it has gone
+        except zmq.ZMQError:  # The client has disconnected.
             pass
 
     def reply(self, route: bytes, message: Message) -> None:
-        """Answer on the connection that a message came by; ``Welcome`` also opens it for everything else."""
+        """Reply on the connection ``route``. A ``Welcome`` also lets that client send other message types."""
         router = self._inner if route[:1] == self._inner.mark else self._outer
         if isinstance(message, Welcome):
-            peer, instance, ok = _parse_route(route[1:])
-            if ok:
-                # The process before may live still: it is to hear that it was replaced. More must not add up.
+            peer, instance, valid = _parse_route(route[1:])
+            if valid:
+                # The peer's previous instance may still be running and must learn that it was replaced, so it
+                # stays accepted. Older instances are removed, which keeps the set bounded.
                 others = {row[2] for row in self._greeted if row[1] == peer} - {instance}
                 kept = instance, max(others, default="")
                 self._greeted = {row for row in self._greeted if row[1] != peer or row[2] in kept}
@@ -429,7 +459,7 @@ class Listener:
         return self._outer.encrypted and route[:1] == self._outer.mark
 
     def return_link(self, peer: str) -> ReturnLink | None:
-        """A link to ``peer`` by the latest connection that it has made to us; None where there is none."""
+        """Create a link to ``peer`` over its newest inbound connection, or return None if it has none."""
         if peer not in self._callers:
             return None
         router, instance, route = self._callers[peer][-1]
@@ -439,12 +469,15 @@ class Listener:
         return link
 
     def takes_another(self, link: ReturnLink) -> bool:
-        """Its caller has closed that connection. If it tried several, the one that it kept may be older."""
-        left = [row for row in self._callers.pop(link.peer, ()) if row[2] != link.route]
-        if not left:
+        """Move ``link`` to another inbound connection after its current one closed. False if there is none.
+
+        A peer that raced several connections may have kept one that is not the newest.
+        """
+        remaining = [row for row in self._callers.pop(link.peer, ()) if row[2] != link.route]
+        if not remaining:
             return False
-        self._callers[link.peer] = left
-        router, link.instance, link.route = left[-1]
+        self._callers[link.peer] = remaining
+        router, link.instance, link.route = remaining[-1]
         link.router = router.socket
         link.encrypted = router.encrypted
         link.close()
@@ -456,19 +489,19 @@ class Listener:
 
 
 def _caller_at(fd: int) -> str:
-    """Address at the other end of a connection that libzmq has just accepted."""
+    """Return the remote address of a connection that libzmq has just accepted."""
     try:
         with socket.fromfd(fd, socket.AF_INET6, socket.SOCK_STREAM) as copy:
             name = copy.getpeername()
-    except OSError:  # it is closed already
+    except OSError:  # already closed
         name = ""
-    # Its number may belong to something else by now, such as a rank's connection, which has no address.
+    # The descriptor may already have been reused, for example for a rank's socket, which has no address.
     return plain(name[0]) if isinstance(name, tuple) else "an unknown address"
 
 
 @lru_cache(maxsize=4096)
 def _parse_route(route: bytes) -> tuple[str, str, bool]:
-    """Peer, instance, and whether the name has the form ``peer:instance:connection`` at all."""
+    """Parse a routing id of the form ``peer:instance:connection`` into (peer, instance, is valid)."""
     try:
         peer, instance, _ = route.decode("ascii").split(":")
     except ValueError:

@@ -1,21 +1,23 @@
-"""Links between two machines of which neither can be dialled, through a third that both can reach.
+"""Relays connections between two machines that cannot dial each other, through a third that both can reach.
 
-To libzmq such a link is a unix socket in the peer's folder. What its connections write is cut into pieces,
-sent to the third machine, passed on, and written to the other peer's own port. So the two have their usual
-encrypted connection from end to end, with its keys checked, and the third sees ciphertext.
+To libzmq, a relayed link is a Unix socket in the peer's runtime directory. The byte stream of each connection
+to that socket is split into pieces and sent to the relay, which forwards them. The receiving peer writes them
+to its own listening port. The two peers therefore have their usual end-to-end encrypted and authenticated
+connection, and the relay sees only ciphertext.
 
-A sender keeps at most ``PIECE_WINDOW`` bytes of a connection on the way, which bounds what the third holds.
+A sender keeps at most ``PIECE_WINDOW`` bytes in flight per connection, which bounds the relay's memory use.
 
-Any piece may be lost: links break, and each of the three machines may sleep or start anew. Nothing is sent
-again. A loss is noticed, and ends the connection at both ends, which libzmq then makes anew:
+Any piece can be lost, because links break and each of the three machines may be suspended or restarted.
+Pieces are never retransmitted. Instead, a loss closes the connection at both ends, and libzmq reconnects.
+Losses are detected as follows:
 
-* Every piece says how many bytes went before it, so whoever gets the next one sees a gap.
-* Each end says every ``PULSE_S`` how much it has sent and taken, so there is always a next one, and news of
-  what was taken is repeated.
-* Who hears of a connection that it does not have, or cannot pass a piece on, answers that it is closed. So
-  where the word for its beginning or its end was lost, the next pulse ends it.
-* Who hears nothing of the other end for ``MAX_SILENT`` pulses of its own gives it up. It counts pulses and
-  not seconds: an end that slept has not listened.
+* Every piece carries its offset in the stream, so the receiver sees a gap when the next piece arrives.
+* Each end sends a heartbeat with its sent and acknowledged byte counts every ``HEARTBEAT_INTERVAL_S``. There
+  is thus always a next piece, and lost acknowledgments are repeated.
+* A peer that receives a piece for an unknown connection, or cannot forward a piece, replies with ``CLOSE``.
+  If an ``OPEN`` or ``CLOSE`` is lost, the next heartbeat therefore closes the connection.
+* An end that receives nothing for ``MAX_MISSED_HEARTBEATS`` of its own heartbeats closes the connection. It
+  counts heartbeats instead of seconds, so that time during which it was suspended does not count.
 """
 
 from __future__ import annotations
@@ -48,34 +50,34 @@ MAX_SILENT = 10
 
 
 class Carrier(Protocol):
-    """The part of the transport that is used here."""
+    """The part of ``Transport`` that the relay uses."""
 
     attached: dict[str, Any]
 
     def send_piece(self, peer: str, head: bytes, payload: Any) -> bool:
-        """Send to an attached peer, in order; False: it is not attached, or its queue is full."""
+        """Send a piece in order. Return False if the peer is not attached or its queue is full."""
 
     def local_port(self) -> tuple[str, int]:
-        """Where our own encrypted listener can be reached from here."""
+        """Return the (host, port) at which this process can connect to its own encrypted listener."""
 
 
 @dataclass(slots=True, eq=False)
 class RelayedConnection:
-    """One connection that passes through ``relay`` to ``peer``; ``mine``: we have opened it."""
+    """One connection to ``peer`` through ``relay``. ``outbound`` is True if this peer opened it."""
 
     sock: socket.socket
     relay: str
     peer: str
     number: int
     mine: bool
-    sent: int = 0
-    acked: int = 0
-    got: int = 0
-    taken: int = 0
-    told: int = 0
-    waiting: bytearray = field(default_factory=bytearray)  # came in, and the local end has not taken it yet
-    over: bool = False  # the other end has closed it: what waits is the last
-    silent: int = 0  # pulses that we have sent since something came
+    sent: int = 0  # bytes sent to the remote end
+    acked: int = 0  # how many of those the remote end has acknowledged
+    got: int = 0  # bytes received from the remote end
+    taken: int = 0  # how many of those have been written to the local socket
+    told: int = 0  # how many of the written bytes have been acknowledged to the remote end
+    waiting: bytearray = field(default_factory=bytearray)  # received, but not yet written to the local socket
+    over: bool = False  # The remote end has closed the connection. Only the buffered data remains.
+    silent: int = 0  # heartbeats sent since the last piece was received
 
     @property
     def key(self) -> tuple[str, str, int, bool]:
@@ -83,25 +85,29 @@ class RelayedConnection:
 
 
 class Relay:
-    """Our ends of relayed connections, and what we pass on for others (unless ``helps`` is off)."""
+    """Manages this peer's ends of relayed connections.
 
-    def __init__(self, carrier: Carrier, sockets: Sockets, folder: Path, *, helps: bool) -> None:
+    If ``forwards`` is true, it also forwards pieces between other peers.
+    """
+
+    def __init__(self, carrier: Carrier, sockets: Sockets, directory: Path, *, helps: bool) -> None:
         self._carrier = carrier
         self._sockets = sockets
-        self.directory = folder
+        self.directory = directory
         self._helps = helps
-        self.deadline = math.inf  # when to call ``run``: this is a ``PeriodicTask``
-        self._names = count(1)
+        self.deadline = math.inf  # This class is a ``PeriodicTask``.
+        self._names = count(1)  # numbers the Unix socket files
         self._numbers = count(secrets.randbits(62))
-        """Of sockets in the folder; and of connections, none of which passes for one of an earlier start."""
+        """Numbers the connections. The random start avoids collisions with those from before a restart."""
         self._listeners: dict[str, tuple[socket.socket, Path]] = {}
         self._streams: dict[tuple[str, str, int, bool], RelayedConnection] = {}
-        self.passed = 0  # bytes that were passed on for others
-        self.on_use: Callable[[str], None] = lambda peer: None  # told where relayed pieces come from or go to
+        self.passed = 0  # bytes forwarded for other peers
+        # Called with each directly linked peer from which a piece is received or to which one is forwarded.
+        self.on_use: Callable[[str], None] = lambda peer: None
 
     # --------------------------------------------------------------------- links
     def open(self, endpoint: str) -> str:
-        """Make a place to connect to for ``via://RELAY/PEER``; returns it in ZeroMQ's words."""
+        """Create a local Unix socket for ``via://RELAY/PEER``, and return its ``ipc://`` address."""
         self.close(endpoint)
         path = self.directory / f"v{next(self._names)}"
         path.unlink(missing_ok=True)
@@ -113,7 +119,7 @@ class Relay:
         return f"ipc://{path}"
 
     def close(self, endpoint: str) -> None:
-        """The link is not wanted any more; libzmq closes its connections by itself."""
+        """Remove the Unix socket for ``endpoint``. libzmq closes the existing connections itself."""
         listener, path = self._listeners.pop(endpoint, (None, None))
         if listener is not None and path is not None:
             self._sockets.watch_fd(listener.fileno(), None)
@@ -121,28 +127,28 @@ class Relay:
             path.unlink(missing_ok=True)
 
     def _enter(self, endpoint: str, listener: socket.socket) -> bool:
-        """libzmq connects: open a connection to the other peer."""
+        """Accept a connection from libzmq and open a relayed connection to the other peer for it."""
         try:
             sock, _ = listener.accept()
         except OSError as error:
-            if error.errno in (errno.EMFILE, errno.ENFILE):  # it would be reported again and again
+            if error.errno in (errno.EMFILE, errno.ENFILE):  # Otherwise epoll would report it forever.
                 self.close(endpoint)
             return False
         relay, _, peer = address_of(endpoint).removeprefix(VIA).partition("/")
         self._begin(RelayedConnection(sock, relay, peer, next(self._numbers), mine=True), RelayAction.OPEN)
         return True
 
-    def _begin(self, stream: RelayedConnection, what: RelayAction | None = None) -> None:
+    def _begin(self, stream: RelayedConnection, action: RelayAction | None = None) -> None:
         stream.sock.setblocking(False)
         self._streams[stream.key] = stream
         self.deadline = min(self.deadline, time.monotonic() + PULSE_S)
         self._listen(stream)
-        if what is not None and not self._say(stream, what):
+        if action is not None and not self._say(stream, action):
             self._end(stream)
 
-    def _say(self, stream: RelayedConnection, what: RelayAction, data: bytes = b"") -> bool:
+    def _say(self, stream: RelayedConnection, action: RelayAction, data: bytes = b"") -> bool:
         stream.told = stream.taken
-        piece = RelayPiece(0, what, stream.mine, stream.peer, stream.number, stream.sent, stream.taken)
+        piece = RelayPiece(0, action, stream.mine, stream.peer, stream.number, stream.sent, stream.taken)
         return self._carrier.send_piece(stream.relay, encode_piece(piece), data)
 
     def _end(self, stream: RelayedConnection, *, tell: bool = False) -> None:
@@ -153,46 +159,48 @@ class Relay:
             stream.sock.close()
 
     def run(self, now: float) -> None:
-        """Tell the other ends how far we are, and give up those of which nothing is heard."""
+        """Send heartbeats, and close the connections that are silent or have lost their relay."""
         for stream in list(self._streams.values()):
             stream.silent += 1
             if stream.silent > MAX_SILENT or stream.relay not in self._carrier.attached:
                 self._end(stream, tell=True)
             elif not stream.over:
                 self._say(stream, RelayAction.DATA)
-                self._pump(stream)  # while its window is full nobody watches whether it is closed
+                # detects a closed local socket, which is not read while the window is full
+                self._pump(stream)
         self.deadline = now + PULSE_S if self._streams else math.inf
 
     # --------------------------------------------------------------- the local end
     def _pump(self, stream: RelayedConnection) -> bool:
+        """Move data in both directions between the local socket and the relay, within the window."""
         if stream.key not in self._streams:
             return False
         try:
             self._write(stream)
-            room = limits.PIECE_WINDOW - (stream.sent - stream.acked)
+            window_left = limits.PIECE_WINDOW - (stream.sent - stream.acked)
             if stream.over:
-                open_still = bool(stream.waiting)
-            elif room > 0:
-                data = stream.sock.recv(min(room, limits.PIECE_BYTES))
-                open_still = bool(data) and self._say(stream, RelayAction.DATA, data)
+                still_open = bool(stream.waiting)
+            elif window_left > 0:
+                data = stream.sock.recv(min(window_left, limits.PIECE_BYTES))
+                still_open = bool(data) and self._say(stream, RelayAction.DATA, data)
                 stream.sent += len(data)
             else:
-                open_still = bool(stream.sock.recv(1, socket.MSG_PEEK))
+                still_open = bool(stream.sock.recv(1, socket.MSG_PEEK))
         except BlockingIOError:
-            open_still = True
+            still_open = True
         except OSError:
-            open_still = False
-        if open_still:
+            still_open = False
+        if still_open:
             self._listen(stream)
         else:
             self._end(stream, tell=not stream.over)
         return False
 
     def _listen(self, stream: RelayedConnection) -> None:
-        """Wait for what can happen next: a full window is not read, an empty buffer not written."""
-        reads = stream.sent - stream.acked < limits.PIECE_WINDOW and not stream.over
-        events = (select.EPOLLIN if reads else 0) | (select.EPOLLOUT if stream.waiting else 0)
-        # With no events it would still be reported, again and again, once the local end is closed.
+        """Update the epoll registration: read if the window has space, and write if data is buffered."""
+        can_read = stream.sent - stream.acked < limits.PIECE_WINDOW and not stream.over
+        events = (select.EPOLLIN if can_read else 0) | (select.EPOLLOUT if stream.waiting else 0)
+        # Unregister if there are no events. Otherwise epoll would keep reporting a closed local socket.
         ready = (lambda: self._pump(stream)) if events else None
         self._sockets.watch_fd(stream.sock.fileno(), ready, events)
 
@@ -209,7 +217,7 @@ class Relay:
 
     # ------------------------------------------------------------------ the network
     def arrived(self, sender: str, head: bytes, payload: bytes) -> None:
-        """A piece came from an attached peer: pass it on, or take it. ``WireError`` where it is none."""
+        """Forward or consume a piece from an attached peer. Raises ``WireError`` if it is malformed."""
         piece = decode_piece(head, len(payload))
         self.on_use(sender)
         if not piece.passed:
@@ -224,31 +232,31 @@ class Relay:
             self._refuse(sender, piece)
 
     def _refuse(self, sender: str, piece: RelayPiece, *, passed: int = 0) -> None:
-        """Answer that there is no such connection, but for where the other end says that itself."""
+        """Reply with ``CLOSE`` to say that the connection does not exist, unless ``piece`` is a ``CLOSE``."""
         if piece.what != RelayAction.CLOSE:
-            back = piece._replace(
+            reply = piece._replace(
                 passed=passed, what=RelayAction.CLOSE, opener=1 - piece.opener, offset=0, taken=0
             )
-            self._carrier.send_piece(sender, encode_piece(back), b"")
+            self._carrier.send_piece(sender, encode_piece(reply), b"")
 
     def _pass_on(self, sender: str, piece: RelayPiece, payload: bytes) -> None:
         link = self._carrier.attached.get(piece.peer)
-        good = self._helps and link is not None and way_of(link.endpoint) != "relayed"
-        onward = encode_piece(piece._replace(passed=1, peer=sender))
-        if good and self._carrier.send_piece(piece.peer, onward, payload):
+        can_forward = self._helps and link is not None and way_of(link.endpoint) != "relayed"
+        head = encode_piece(piece._replace(passed=1, peer=sender))
+        if can_forward and self._carrier.send_piece(piece.peer, head, payload):
             self.passed += len(payload)
             self.on_use(piece.peer)
         else:
             self._refuse(sender, piece, passed=1)
 
     def _invite(self, relay: str, piece: RelayPiece) -> None:
-        """Another peer wants a connection to us: give it one to our own listener, which checks its key."""
+        """Handle an ``OPEN`` by connecting to this peer's own listener, which checks the client's key."""
         try:
             if len(self._streams) >= MAX_STREAMS:
                 raise OSError("too many relayed connections")
-            sock = socket.create_connection(self._carrier.local_port(), 1.0)  # the kernel answers at once
+            sock = socket.create_connection(self._carrier.local_port(), 1.0)  # local, so it does not block
         except OSError as error:
-            log.warning("a relayed connection from %s is refused: %s", piece.peer, error)
+            log.warning("Rejected a relayed connection from %s: %s", piece.peer, error)
             self._refuse(relay, piece)
         else:
             self._begin(RelayedConnection(sock, relay, piece.peer, piece.stream, mine=False))
@@ -258,7 +266,7 @@ class Relay:
         if piece.what == RelayAction.CLOSE:
             stream.over = True
         elif piece.offset != stream.got or len(stream.waiting) > limits.PIECE_WINDOW:
-            self._end(stream, tell=True)  # something was lost on the way: both ends begin anew
+            self._end(stream, tell=True)  # Data was lost or the window was exceeded. libzmq will reconnect.
             return
         stream.acked = min(max(stream.acked, piece.taken), stream.sent)
         stream.got += len(payload)
@@ -270,7 +278,7 @@ class Relay:
             self._end(stream)
 
     def callers(self) -> set[PeerId]:
-        """Peers whose connections to us are relayed."""
+        """Return the peers that have an inbound relayed connection to this one."""
         return {PeerId(stream.peer) for stream in self._streams.values() if not stream.mine}
 
     def stop(self) -> None:

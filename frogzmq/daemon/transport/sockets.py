@@ -1,4 +1,4 @@
-"""ZeroMQ in this process: its sockets in an epoll loop, their TCP connections, its heap and descriptors."""
+"""Low-level ZeroMQ support: epoll integration, access to its TCP connections, and heap and file limits."""
 
 from __future__ import annotations
 
@@ -23,36 +23,36 @@ from frogzmq.wire import limits
 log = logging.getLogger("frogzmq.peer")
 
 # ----------------------------------------------------------------------------------------------------
-# ZeroMQ's TCP connections as the kernel sees them: some things can only be asked of it, or told to it.
+# Direct access to ZeroMQ's TCP connections, for statistics and options that ZeroMQ does not expose.
 
 
 class TcpInfo(NamedTuple):
-    """``tcp_info`` of a connection (Linux 4.10), as far as it is used; packets are TCP's."""
+    """The fields of the kernel's ``struct tcp_info`` (Linux 4.10) that are used. Packets are TCP segments."""
 
-    repeats: int = 0  # how often its oldest packet was sent again
+    repeats: int = 0  # how often the oldest unacknowledged packet has been retransmitted
     mss: int = 0
-    unacked: int = 0  # packets
-    beyond: int = 0  # packets that came after a lost one
-    silent_ms: int = 0  # since anything came
+    unacked: int = 0
+    beyond: int = 0  # packets that were selectively acknowledged because they arrived after a lost one
+    silent_ms: int = 0  # time since the last acknowledgment was received
     rtt_us: int = 0
-    window: int = 0  # packets
-    repeated: int = 0  # packets that were sent again, in all
+    window: int = 0  # congestion window
+    repeated: int = 0  # packets retransmitted over the connection's lifetime
     pacing: int = 0  # bytes per second
-    acked: int = 0  # bytes
-    waiting: int = 0  # bytes that were not sent yet: packets are full while there are any
-    least_rtt_us: int = 0  # of the last minutes
-    packets: int = 0  # sent in all
-    busy_us: int = 0  # with bytes under way
-    limited_us: int = 0  # ... while the receiver's window was full
+    acked: int = 0
+    waiting: int = 0  # bytes in the send buffer that were not sent yet; while nonzero, packets are full-sized
+    least_rtt_us: int = 0  # minimum over the last few minutes
+    packets: int = 0  # over the connection's lifetime
+    busy_us: int = 0  # total time with data in flight
+    limited_us: int = 0  # the part of ``busy_us`` in which the receive window was full
 
 
 _INFO = struct.Struct("=2xB13xI4xII24xI8xI8xI16xIQ8xQ16xII4xI8xQQ")
 
 
 def tcp_info(fd: int) -> TcpInfo | None:
-    """None where the connection was closed, or the kernel does not say."""
+    """Return a connection's TCP statistics, or None if it is closed or the kernel does not provide them."""
     try:
-        # Asked hundreds of times in a second: the plain class costs a third of ``lent``.
+        # This runs hundreds of times per second, and the base class costs a third of ``borrow_socket``.
         sock = socket.SocketType(socket.AF_INET6, socket.SOCK_STREAM, 0, fd)
     except OSError:
         return None
@@ -67,8 +67,8 @@ def tcp_info(fd: int) -> TcpInfo | None:
 
 @contextmanager
 def lent(fd: int) -> Iterator[socket.socket]:
-    """One of ZeroMQ's connections, which stays open."""
-    # Said to be IPv6, as addresses of both kinds fit in there.
+    """Wrap the descriptor of one of ZeroMQ's connections in a socket object, without closing it on exit."""
+    # Declared as IPv6 so that the address buffer is large enough for both address families.
     sock = socket.socket(socket.AF_INET6, socket.SOCK_STREAM, fileno=fd)
     try:
         yield sock
@@ -77,9 +77,10 @@ def lent(fd: int) -> Iterator[socket.socket]:
 
 
 def tcp_sockets() -> Iterator[socket.socket]:
-    """This process's, each good until the next one; do not close them. None if descriptors have run out.
+    """Iterate over this process's TCP sockets. Yields nothing if the process is out of file descriptors.
 
-    ZeroMQ's thread may close one at any moment, so every call on it can raise ``OSError``.
+    Each socket is valid only until the next one is yielded, and must not be closed. ZeroMQ's I/O thread may
+    close it at any moment, so every call on it can raise ``OSError``.
     """
     try:
         entries = os.listdir("/proc/self/fd")
@@ -88,7 +89,7 @@ def tcp_sockets() -> Iterator[socket.socket]:
     for entry in entries:
         try:
             sock = socket.socket(fileno=int(entry))
-        except OSError:  # no socket, or closed since it was listed
+        except OSError:  # not a socket, or closed since it was listed
             continue
         try:
             if sock.family in (socket.AF_INET, socket.AF_INET6) and sock.type == socket.SOCK_STREAM:
@@ -98,27 +99,27 @@ def tcp_sockets() -> Iterator[socket.socket]:
 
 
 def connections() -> Iterator[tuple[socket.socket, tuple[Any, ...], bool]]:
-    """Those that are connected, with the name of the other end, and whether that is another machine."""
+    """Yield (socket, remote address, whether the remote end is another machine) for each TCP connection."""
     for sock in tcp_sockets():
         try:
-            here = sock.getsockname()
-            there = sock.getpeername()
+            local = sock.getsockname()
+            remote = sock.getpeername()
         except OSError:
             continue
-        yield sock, (plain(there[0]), *there[1:]), here[0] != there[0]
+        yield sock, (plain(remote[0]), *remote[1:]), local[0] != remote[0]
 
 
 def plain(address: str) -> str:
-    """An address, the same for both kinds of listeners."""
+    """Strip the IPv4-mapped prefix, so that IPv4 and dual-stack listeners report the same address."""
     return address.removeprefix("::ffff:")
 
 
 def limit_segments(size: int, ports: set[int]) -> None:
-    """Have what this process listens with on ``ports`` agree to ``size`` bytes in a packet at most.
+    """Limit the TCP MSS to ``size`` bytes on this process's listeners on ``ports``.
 
-    For paths that swallow large ones without a word. ``TCP_MAXSEG`` on a listening socket holds for all
-    connections that it accepts, in both directions (RFC 9293, 3.7.1). Those that this machine opens are the
-    other machine's to limit, so both need the setting.
+    This works around path MTU black holes, which silently drop large packets. ``TCP_MAXSEG`` on a listening
+    socket applies to all connections that it accepts, in both directions (RFC 9293, 3.7.1). Outbound
+    connections are limited by the other machine's listener, so both machines need the setting.
     """
     for sock in tcp_sockets():
         try:
@@ -134,18 +135,18 @@ def limit_segments(size: int, ports: set[int]) -> None:
 ZmqSocket = zmq.Socket[bytes]
 ZmqContext = zmq.Context[ZmqSocket]
 
-AND_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)  # joined here: for each frame it would cost as much as sending it
+AND_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)  # precomputed: combining the enums costs as much as sending a frame
 _EVENTS = int(zmq.EVENTS)
 _READABLE = int(zmq.POLLIN)
-BUDGET = 64  # messages taken from one socket before the others get their turn
-CONTROL_HWM = 20_000  # messages that wait at each end of a connection that is not for chunks
+BUDGET = 64  # maximum number of messages read from one socket before the other sockets are served
+CONTROL_HWM = 20_000  # high-water mark, in messages, at each end of a connection that does not carry chunks
 
 
 class Sockets:
-    """The ZeroMQ sockets of one context in the poll loop, each with what reads it.
+    """Integrates the sockets of one ZeroMQ context into the event loop, each with a read callback.
 
-    Queues are bounded by high-water marks; what does not fit is dropped and counted (``stats.drops``), which
-    only happens to a peer that takes nothing off its links: repair and probing deal with it.
+    Queues are bounded by high-water marks. A message that does not fit is dropped and counted in
+    ``stats.drops``. This happens only if a peer stops reading, and chunk repair and probing handle that case.
     """
 
     def __init__(self, stats: Counters, epoll: select.epoll) -> None:
@@ -155,12 +156,12 @@ class Sockets:
         self._fds: dict[ZmqSocket, int] = {}
         self._dirty: set[int] = set()
         self._read_later: set[int] = set()
-        self._reported = -1  # what the poll loop saw readable last: a hint for ``watch_messages``
+        self._reported = -1  # the descriptor that epoll last reported, or -1; a hint for ``watch_messages``
         self.context: ZmqContext = zmq.Context(io_threads=1)
         self.context.set(zmq.MAX_SOCKETS, 16_384)
 
     def watch(self, socket: ZmqSocket, drain: Callable[[], bool]) -> None:
-        """Have ``drain`` called when something may have come; it says whether it left anything unread."""
+        """Call ``drain`` whenever ``socket`` may have messages. It returns True if it left some unread."""
         fd = socket.getsockopt(zmq.FD)
         assert isinstance(fd, int)
         self._fds[socket] = fd
@@ -168,35 +169,39 @@ class Sockets:
         self._dirty.add(fd)
 
     def watch_messages(
-        self, socket: ZmqSocket, take: Callable[[Any, list[zmq.Frame]], None], *, routed: bool = False
+        self, socket: ZmqSocket, on_message: Callable[[Any, list[zmq.Frame]], None], *, routed: bool = False
     ) -> None:
-        """``take`` gets a message's first frame and the rest; ``routed``: the first is the caller's name."""
+        """Call ``on_message(first frame, remaining frames)`` for each message received on ``socket``.
+
+        If ``routed`` is true, the socket is a ROUTER and the first frame is the sender's routing id, as
+        bytes.
+        """
 
         def drain() -> bool:
             for _ in range(BUDGET):
-                if self._reported == fd:  # nearly always for a message: asking first would cost more
+                if self._reported == fd:  # A message is almost certainly there, so skip the costly check.
                     self._reported = -1
-                elif socket.closed or not readable(socket):  # what came last may have made the core hang up
+                elif socket.closed or not readable(socket):  # The previous message may have closed the link.
                     return False
                 try:
                     frame: Any = socket.recv(zmq.NOBLOCK, routed)
                 except zmq.Again:
                     return False
-                take(frame, rest(socket) if routed or frame.more else [])
+                on_message(frame, rest(socket) if routed or frame.more else [])
             return True
 
         self.watch(socket, drain)
         fd = self._fds[socket]
 
     def unwatch(self, socket: ZmqSocket) -> None:
-        """Call this before a socket is closed."""
+        """Stop watching ``socket``. Must be called before the socket is closed."""
         fd = self._fds.pop(socket, None)
         if fd is not None:
             self.watch_fd(fd, None)
             self._read_later.discard(fd)
 
     def watch_fd(self, fd: int, ready: Callable[[], bool] | None, events: int = select.EPOLLIN) -> None:
-        """Call ``ready`` when a descriptor that is no ZeroMQ socket's is; None: stop."""
+        """Call ``ready`` when a plain file descriptor has one of ``events``. Pass None to stop watching."""
         known = fd in self._by_fd
         if ready is None:
             if known:
@@ -211,7 +216,7 @@ class Sockets:
             self._epoll.register(fd, events)
 
     def touch(self, fd: int) -> bool:
-        """Note that the poll loop saw ``fd`` readable; whether it is one of ours."""
+        """Record that epoll reported ``fd``. Return False if the descriptor is not watched by this object."""
         if fd in self._by_fd:
             self._dirty.add(fd)
             self._reported = fd
@@ -220,14 +225,15 @@ class Sockets:
 
     @property
     def unread(self) -> bool:
-        """Whether something may have arrived of which no descriptor will tell: ``drain`` before polling."""
+        """Whether messages may be waiting that epoll will not report. If so, ``drain`` before blocking."""
         return bool(self._dirty)
 
     def drain(self) -> None:
-        """Read what has arrived. Not all of it, perhaps: see ``unread``.
+        """Read the messages that have arrived. Some may remain: see ``has_unread``.
 
-        A ZeroMQ descriptor tells of new commands, not of messages that are there, and sending may use a
-        command up. So every socket that was reported or used since the last call is read till it is empty.
+        A ZeroMQ descriptor signals new internal commands, not waiting messages, and a send may consume such a
+        command. Every socket that was reported or used since the last call must therefore be read until it is
+        empty.
         """
         dirty, self._dirty = self._dirty, set()
         fd = -1
@@ -237,35 +243,35 @@ class Sockets:
                 drain = self._by_fd.get(fd)
                 if drain is not None and drain():
                     self._dirty.add(fd)
-        except BaseException:  # nobody may tell again of what has come there, or to those that were not read
+        except BaseException:  # epoll may never report the current and remaining sockets again.
             self._dirty |= dirty | {fd}
             raise
 
     def read_late(self) -> None:
-        """Read the sockets of ``used_later``."""
+        """Read the sockets that were passed to ``mark_dirty_deferred``."""
         if self._read_later:
             self._dirty |= self._read_later
             self._read_later.clear()
             self.drain()
 
     def used(self, socket: ZmqSocket) -> None:
-        """Have a socket read soon: call it before whatever else is done with one, also where that fails."""
+        """Schedule ``socket`` to be read. Call this before any other use of it, even one that may fail."""
         fd = self._fds.get(socket)
         if fd is not None:
             self._dirty.add(fd)
 
     def publish(self, socket: ZmqSocket, *frames: bytes) -> None:
-        """Send on a PUB that is watched, missing no subscriber. A full queue drops, and never blocks."""
+        """Send on a watched PUB socket without missing new subscriptions. Drops if the queue is full."""
         self.used(socket)
         socket.send_multipart(frames, zmq.NOBLOCK)
 
     def used_later(self, socket: ZmqSocket) -> None:
-        """The same where hardly anything comes: that may be read in a lull."""
+        """Like ``mark_dirty``, for a socket that rarely receives. It is read when the event loop is idle."""
         self._read_later.add(self._fds[socket])
 
 
 def bounded(sock: ZmqSocket, hwm: int) -> ZmqSocket:
-    """Apply the bounds that every socket to other machines has."""
+    """Apply the size limits and timeouts shared by all sockets to other machines, and return the socket."""
     sock.setsockopt(zmq.LINGER, 0)
     sock.setsockopt(zmq.MAXMSGSIZE, limits.FRAME_BYTES)
     sock.setsockopt(zmq.SNDHWM, hwm)
@@ -275,11 +281,11 @@ def bounded(sock: ZmqSocket, hwm: int) -> ZmqSocket:
     return sock
 
 
-_EVENT = struct.Struct("=hi")  # first frame of what a socket's monitor says: code and value
+_EVENT = struct.Struct("=hi")  # first frame of a socket monitor event: (event code, value)
 
 
 def monitored(monitor: ZmqSocket) -> Iterator[tuple[int, int]]:
-    """Codes and values of what has happened on a socket that is monitored."""
+    """Yield (event code, value) for each pending event of a socket monitor."""
     while True:
         try:
             frames = monitor.recv_multipart(zmq.NOBLOCK)
@@ -289,65 +295,75 @@ def monitored(monitor: ZmqSocket) -> Iterator[tuple[int, int]]:
 
 
 def readable(socket: ZmqSocket) -> bool:
-    """True is no promise: a connection that ends takes messages along. ``zmq.Again`` is 4 times slower."""
+    """Return whether a message is waiting. This is 4 times faster than catching ``zmq.Again``.
+
+    A following ``recv`` can still fail, because messages are discarded when their connection closes.
+    """
     events = socket.get(_EVENTS)
     assert isinstance(events, int)
     return bool(events & _READABLE)
 
 
-def first(socket: ZmqSocket, part: bytes, flags: int) -> None:
-    """Send the first part of a message; ``zmq.Again`` when the queue is full."""
+def first(socket: ZmqSocket, frame: bytes, flags: int) -> None:
+    """Send the first frame of a message. Raises ``zmq.Again`` if the queue is full."""
     try:
-        socket.send(part, flags)
+        socket.send(frame, flags)
     except zmq.ZMQError:
-        socket.getsockopt(zmq.EVENTS)  # takes in a connection that was made since the last call
-        socket.send(part, flags)
+        socket.getsockopt(zmq.EVENTS)  # makes ZeroMQ register connections established since the last call
+        socket.send(frame, flags)
 
 
 def rest(socket: ZmqSocket) -> list[zmq.Frame]:
-    """The frames that follow, at most one more than is allowed; the rest of a longer message is dropped."""
-    parts: list[zmq.Frame] = []
+    """Receive the remaining frames of a message.
+
+    Keeps at most one frame more than the protocol allows, and discards the rest of a longer message.
+    """
+    frames: list[zmq.Frame] = []
     more = True
     while more:
         frame = socket.recv(zmq.NOBLOCK, copy=False)
         more = frame.more
-        if len(parts) <= limits.FRAMES:
-            parts.append(frame)
-    return parts
+        if len(frames) <= limits.FRAMES:
+            frames.append(frame)
+    return frames
 
 
 def bind(socket: ZmqSocket, address: str, setting: str, *ports: int) -> int:
-    """Bind to the first of ``ports`` that is free (0: any) and return it; ``ConfigError`` where none is."""
-    socket.setsockopt(zmq.IPV6, int(address == "*" or ":" in address))  # *: both, where there are both
+    """Bind to the first free port in ``ports`` (0 means any port) and return its number.
+
+    Raises ``ConfigError``, which names ``setting``, if none of the ports can be bound.
+    """
+    socket.setsockopt(zmq.IPV6, int(address == "*" or ":" in address))  # "*" is dual-stack if available
     host = f"[{address.strip('[]')}]" if ":" in address else address
     for port in ports:
         try:
             socket.bind(f"tcp://{host}:{port or '*'}")
         except zmq.ZMQError as error:
-            why = f"cannot listen on {address}:{port}: {error.strerror}"
+            failure = f"Cannot listen on {address}:{port}: {error.strerror}"
             continue
         endpoint = socket.getsockopt(zmq.LAST_ENDPOINT)
         assert isinstance(endpoint, bytes)
         return int(endpoint.rstrip(b"\0").rpartition(b":")[2])
     raise ConfigError(
-        f"{why}; stop whoever uses it, or choose another with the setting {setting!r} (0 picks a free port)"
+        f"{failure}. Stop the process that uses this port, or choose another port with the setting "
+        f"{setting!r} (0 picks a free port)."
     )
 
 
 @dataclass(frozen=True, slots=True)
 class TransportSettings:
-    """Where to listen and how: see ``frogzmq.config.PeerConfig`` for the meaning of each."""
+    """Listener and link settings. See ``frogzmq.config.PeerConfig`` for details."""
 
     bind: str = "*"
-    port: int | None = 0  # None: the usual one, or any free one where that is taken
-    pub_port: int = 0  # 0: announcements go by the links, like everything else
+    port: int | None = 0  # None means the default port, or any free port if that one is in use
+    pub_port: int = 0  # 0 means that announcements use the regular links
     encrypted: bool = True
     lanes: int = 2
-    relay: bool = True  # pass connections on between machines that cannot dial each other
-    sealed: bool = False  # large chunks may travel beside the encrypted connections, sealed: see ``AesPort``
-    clear: bool = False  # ... and in the clear
-    bulk_port: int | None = 0  # where they come in; None: as for ``port``
-    segment: int = 0  # most bytes in a TCP packet; 0: the system's choice
+    relay: bool = True  # relay connections between machines that cannot dial each other
+    sealed: bool = False  # large chunks may use the AES port, encrypted with AES-GCM (see ``AesPort``)
+    clear: bool = False  # large chunks may use the AES port in plaintext
+    bulk_port: int | None = 0  # port number of the AES port; None has the same meaning as for ``port``
+    segment: int = 0  # maximum payload bytes per TCP packet; 0 means the system default
 
 
 # ---------------------------------------------------------------------------------- memory and descriptors
@@ -355,7 +371,7 @@ class TransportSettings:
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
 M_ARENA_MAX = -8
-KEEP_BYTES = 256 << 20  # free heap above this is given back at once
+KEEP_BYTES = 256 << 20  # free heap beyond this is returned to the kernel immediately
 MMAP_BYTES = 32 << 20  # buffers up to this size (glibc's largest threshold) come from the heap
 
 
@@ -365,32 +381,33 @@ def _glibc() -> Any:
 
 
 def keep_freed_buffers() -> None:
-    """Keep what ZeroMQ frees for reuse; call this before threads start.
+    """Configure malloc to keep freed buffers for reuse. Must be called before any threads start.
 
-    Every received chunk is a buffer of its own. glibc maps and unmaps those one by one, and the kernel zeroes
-    each new page when it is first touched: at 64 MiB an op that cost as much as the copy itself.
+    ZeroMQ allocates a separate buffer for every received chunk. By default glibc maps and unmaps each one,
+    and the kernel zeroes every new page on first access. For a 64 MiB operation, that costs as much as the
+    copy.
     """
     libc = _glibc()
     if libc is not None:
-        libc.mallopt(M_ARENA_MAX, 1)  # else the threads that receive and that free work on different heaps
+        libc.mallopt(M_ARENA_MAX, 1)  # Otherwise the allocating and freeing threads use different heaps.
         libc.mallopt(M_MMAP_THRESHOLD, MMAP_BYTES)
         libc.mallopt(M_TRIM_THRESHOLD, KEEP_BYTES)
 
 
 def give_back() -> None:
-    """Return free heap to the kernel; for a peer that has become idle."""
+    """Return free heap memory to the kernel, for example when the peer has become idle."""
     libc = _glibc()
     if libc is not None:
         libc.malloc_trim(0)
 
 
 def raise_limit() -> int:
-    """Have as many descriptors as this process may give itself; how many that is."""
+    """Raise the soft limit on open files to the hard limit, and return the limit now in effect."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-        except (ValueError, OSError) as error:  # more than the system allows at all
-            log.info("the limit of open files stays at %d: %s", soft, error)
+        except (ValueError, OSError) as error:  # The hard limit exceeds the system-wide maximum.
+            log.info("Could not raise the limit on open files above %d: %s", soft, error)
             return soft
     return hard
