@@ -1,1 +1,1 @@
-"""What this machine's uplink takes, and which chunk leaves when."""
+"""Uplink measurement, chunk scheduling and pacing, and detection of path MTU black holes."""

@@ -1,7 +1,7 @@
-"""What ``frogzmq doctor PEER`` asks for: filler sent there and back on the connections that chunks take.
+"""The path check of ``frogzmq doctor PEER``: sends filler data in both directions over the chunk lanes.
 
-Small messages pass where large ones do not (a tunnel with a smaller MTU whose routers stay silent), so a path
-is only known to work once something large has arrived, in both directions.
+Some paths deliver small messages but not large ones, for example a tunnel with a smaller MTU whose routers
+send no ICMP errors. A path is only known to work once a large transfer has succeeded in both directions.
 """
 
 from __future__ import annotations
@@ -19,21 +19,23 @@ from frogzmq.types import PeerId
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages import Filled, Filler
 
-PATIENCE_S = 12.0  # what has not come after this long does not come
+PATIENCE_S = 12.0  # Filler that has not arrived after this long is considered lost.
 MAX_RUNS = 16
 _FILLER = "frog" * (limits.FILLER_CHARS // 4)
 
 
 @dataclass(slots=True)
 class FillerStream:
+    """Tracks the filler data received in one direction."""
+
     total: int
     got: int = 0
-    first: int = 0
+    first: int = 0  # size of the first piece, which arrives before the clock starts
     began: float = 0.0
     seconds: float = 0.0  # from the first piece to the last
 
     def add(self, size: int) -> bool:
-        """Take a piece; whether that was the last."""
+        """Record a piece of ``size`` bytes. Return whether the stream is complete."""
         now = time.monotonic()
         if not self.got:
             self.first = size
@@ -43,14 +45,18 @@ class FillerStream:
         return self.got >= self.total
 
     def row(self) -> dict[str, Any]:
-        """Bytes, and bytes per second where there was more than one piece."""
+        """Return the bytes received and the rate, which is None unless more than one piece has arrived."""
         rate = (self.got - self.first) / self.seconds if self.seconds > 0 else None
         return {"bytes": self.got, "bytes_per_s": rate}
 
 
 @dataclass(slots=True)
 class Measurement:
-    """One question of a command."""
+    """One path check that a command has requested.
+
+    ``inbound`` tracks the filler that the peer sends back. ``outbound_report`` is the peer's report on the
+    filler that it received, and is empty until that report arrives.
+    """
 
     conn: RankConnection
     peer: PeerId
@@ -60,7 +66,7 @@ class Measurement:
 
 
 class PathCheck:
-    """Measures the way to a peer for a command, and answers other peers' measurements."""
+    """Measures the path to a peer on behalf of a command, and responds to other peers' measurements."""
 
     def __init__(self, driver: Driver, transport: Transport, ranks: RankServer) -> None:
         self.driver = driver
@@ -77,9 +83,9 @@ class PathCheck:
             conn.send_json(local.Examined(report={}))
             return
         nonce = secrets.randbits(62)
-        until = self.driver.clock() + PATIENCE_S
-        self._runs[nonce] = Measurement(conn, peer, until, FillerStream(message.size))
-        self.deadline = min(self.deadline, until)
+        deadline = self.driver.clock() + PATIENCE_S
+        self._runs[nonce] = Measurement(conn, peer, deadline, FillerStream(message.size))
+        self.deadline = min(self.deadline, deadline)
         self._send(peer, nonce, message.size, back=False)
 
     def _send(self, peer: PeerId, nonce: int, size: int, *, back: bool) -> None:
@@ -104,10 +110,10 @@ class PathCheck:
         del self._streams[peer, probe.nonce]
         rows = self.driver.core.peers.snapshot(self.driver.clock())
         row = next((row for row in rows if row["peer"] == peer), {})
-        way = str(row.get("way", ""))
+        route_kind = str(row.get("way", ""))
         endpoint = str(row.get("endpoint", ""))
         rate = stream.row()["bytes_per_s"] or 0.0
-        answer = Filled(nonce=probe.nonce, size=stream.got, rate=rate, way=way, endpoint=endpoint)
+        answer = Filled(nonce=probe.nonce, size=stream.got, rate=rate, way=route_kind, endpoint=endpoint)
         self.transport.send(peer, answer)
         self._send(peer, probe.nonce, stream.got, back=True)
 
@@ -126,7 +132,7 @@ class PathCheck:
                 self._finish(answer.nonce)
 
     def run(self, now: float) -> None:
-        """Answer commands whose filler is lost."""
+        """Finish the checks that have timed out, and report their partial results."""
         for nonce in [nonce for nonce, run in self._runs.items() if now >= run.until]:
             self._finish(nonce)
         self.deadline = min((run.until for run in self._runs.values()), default=float("inf"))

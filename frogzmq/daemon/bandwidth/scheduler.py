@@ -1,4 +1,4 @@
-"""Which chunk leaves when, by which connection, and whether packed."""
+"""Schedules outgoing chunks: their order and pacing, the choice of lane, and lossless compression."""
 
 from __future__ import annotations
 
@@ -18,52 +18,54 @@ from frogzmq.types import DTYPES
 from frogzmq.wire.frames import WIDTHS, mark_of, pack
 from frogzmq.wire.messages import ChunkHeader
 
-# so many times the uplink's rate leaves while its queue is short, and long
+# The pacing rate as a multiple of the uplink's rate, at a short and at a long queueing delay.
 FASTER = 1.1
 SLOWER = 0.7
-# queues in time on the uplink: a change shows late, so changes are small
+# Queueing delays between which that multiple is interpolated. Feedback lags, so the range of rates is narrow.
 SHORT_S = 0.005
 LONG_S = 0.08
 EMPTY_S = 0.015
 GROWTH = 1.03
 MOST_MORE = 16.0
-"""After every reading with so short a queue, while chunks wait, so many times more leaves: the uplink may
-take more than is known. So many times more at most: connections may be the limit."""
-PATIENCE = 12  # after so many readings in which the queue stays long, it is somebody else's
-REST_S = 5.0  # for so long, connections are left to fight for their part
-NEARLY = 0.9  # what left at this part of the pace was held up by it, not by the uplink
+"""The uplink may be faster than measured. After each sample with a delay of at most ``EMPTY_QUEUE_S`` in
+which chunks are still queued, the rate is multiplied by ``GAIN_GROWTH``. The total gain is capped at
+``MAX_GAIN``, because the connections themselves may be the bottleneck."""
+PATIENCE = 12  # If the delay stays long for more samples than this, other traffic is causing it.
+REST_S = 5.0  # Pacing is then disabled for this long, so that our connections compete for their share.
+NEARLY = 0.9  # Throughput of at least this fraction of the pacing rate was limited by pacing, not the uplink.
 
 
 class Pacer:
-    """How fast chunks leave a machine: as fast as its uplink takes them, and hardly faster. Pure.
+    """Computes the sending rate for chunks: the uplink's bandwidth or slightly more. Performs no I/O.
 
-    What is known of the uplink may be wrong, and its queue tells: it shows in the round trips of what waits
-    there. The longer it is, the less leaves, as with TCP Vegas (Brakmo & Peterson 1995) and LEDBAT (RFC
-    6817). Where that does not help for long, somebody else fills the queue: who holds back would only get
-    less.
+    The bandwidth estimate may be wrong, so the pacer corrects it by the queueing delay, which shows in the
+    RTT of backlogged connections. The longer the delay, the lower the rate, as in TCP Vegas (Brakmo &
+    Peterson 1995) and LEDBAT (RFC 6817). If the delay stays long regardless, other traffic is filling the
+    queue. Slowing down would then only shrink our share, so pacing is paused.
     """
 
     def __init__(self) -> None:
-        self.rate = math.inf  # bytes per second; infinity: as fast as connections take them
-        self._long = 0  # readings in a row with a long queue
-        self._more = 1.0  # what readings with a short one have added
+        self.rate = math.inf  # bytes per second; infinity means no pacing
+        self._long = 0  # consecutive samples with a long queueing delay
+        self._more = 1.0  # rate multiplier accumulated from samples with an empty queue
         self._rest_until = -math.inf
-        self._least = math.inf  # the slowest pace since somebody asked
+        self._least = math.inf  # lowest rate since the last call of ``was_bottleneck``
 
-    def was_limit(self, left: float) -> bool:
-        """Whether no more than ``left`` bytes per second could leave, since the last call."""
-        least, self._least = self._least, self.rate
-        return left >= NEARLY * least
+    def was_limit(self, sent_rate: float) -> bool:
+        """Return whether pacing limited the throughput to ``sent_rate`` (bytes/s) since the last call."""
+        min_rate, self._least = self._least, self.rate
+        return sent_rate >= NEARLY * min_rate
 
     def step(self, now: float, queue_s: float, measured: float, *, waits: bool, largest: int = 0) -> None:
-        """Take in a reading of the uplink.
+        """Update the rate from one uplink sample.
 
-        ``queue_s``: how long its queue is; ``measured``: bytes per second that it is known to take, 0 where
-        nothing is; ``waits``: whether chunks still wait; ``largest``: bytes of the largest that left of late.
+        ``queue_s`` is the queueing delay. ``measured`` is the uplink's bandwidth in bytes per second, or 0 if
+        it is unknown. ``backlogged`` is True if chunks are still queued. ``largest_chunk`` is the size in
+        bytes of the largest chunk that was sent recently.
         """
-        if measured:  # a chunk leaves in one go, and on average half of it stands in the queue
+        if measured:  # A chunk is sent in one burst, so on average half of it sits in the queue.
             queue_s -= min(max(largest / 2 / measured - EMPTY_S, 0.0), queue_s)
-        # While nothing is held back our own chunks make the queue long.
+        # While pacing is paused, our own chunks cause the long delay, so those samples do not count.
         self._long = self._long + 1 if queue_s >= LONG_S and now >= self._rest_until else 0
         if self._long > PATIENCE:
             self._long = 0
@@ -75,24 +77,29 @@ class Pacer:
             self._more = max(self._more / GROWTH**2, 1.0)
         elif queue_s <= EMPTY_S and waits:
             self._more = min(self._more * GROWTH, MOST_MORE)
-        part = min(max((queue_s - SHORT_S) / (LONG_S - SHORT_S), 0.0), 1.0)
-        self.rate = measured * self._more * (FASTER + (SLOWER - FASTER) * part)
+        fraction = min(max((queue_s - SHORT_S) / (LONG_S - SHORT_S), 0.0), 1.0)
+        self.rate = measured * self._more * (FASTER + (SLOWER - FASTER) * fraction)
         self._least = min(self._least, self.rate)
 
 
-LOOK_S = 0.005  # how often the kernel is asked while chunks wait
-# may wait at a connection, the larger one: enough till the next look
+LOOK_S = 0.005  # how often the kernel's TCP statistics are polled while chunks are queued
+# A lane accepts a chunk if its backlog is within the larger of these limits, which last until the next poll.
 AHEAD_S = 0.01
 AHEAD_BYTES = 32 << 10
-ARRIVES_S = 0.003  # what was handed to ZeroMQ has reached the kernel after this long
-COPIED_BYTES = 256 << 10  # smaller ones are copied: to hear from ZeroMQ that one has left takes longer
-UNKNOWN = 1e9  # bytes per second that a connection is taken for where the kernel tells of none
-LateFrames: TypeAlias = Callable[[], tuple[bytes, Any]]  # called when a chunk leaves, for both of its frames
+ARRIVES_S = 0.003  # Data passed to ZeroMQ is assumed to have reached the kernel after this long.
+COPIED_BYTES = 256 << 10  # Payloads up to this size are copied, which is faster than zero-copy tracking.
+UNKNOWN = 1e9  # assumed rate in bytes per second of a lane for which the kernel reports none
+# Called when a queued chunk is sent. Returns its (header frame, payload).
+LateFrames: TypeAlias = Callable[[], tuple[bytes, Any]]
 _marks = cycle(range(FIRST_MARK, 1 << 15))
 
 
 class ChunkConnection:
-    """``route`` begins every message where the socket is a ROUTER. ``mark``: see ``meter.FIRST_MARK``."""
+    """One lane to a peer, with estimates of its backlog and throughput.
+
+    ``route`` is the routing id that precedes each message if the socket is a ROUTER. ``tag`` identifies the
+    lane's TCP connection (see ``meter.FIRST_TAG``).
+    """
 
     __slots__ = ("flying", "fresh", "given_at", "mark", "rate", "route", "socket", "waiting")
 
@@ -100,13 +107,14 @@ class ChunkConnection:
         self.socket = sock
         self.route = route
         self.mark = next(_marks)
-        self.waiting = self.fresh = 0  # bytes that the kernel has not sent; or may not have got
-        self.flying = 0  # bytes that the kernel has sent and nobody has acknowledged
+        # Bytes that the kernel has not sent yet, and bytes that ZeroMQ may not have passed to the kernel yet.
+        self.waiting = self.fresh = 0
+        self.flying = 0  # bytes sent but not yet acknowledged
         self.given_at = 0.0
-        self.rate = 0.0  # bytes per second; 0: not known
+        self.rate = 0.0  # bytes per second; 0 if unknown
 
     def look(self, fd: int | None, now: float) -> None:
-        """Ask the kernel how the connection does; ``fd``: None where that is not known yet."""
+        """Refresh the estimates from the kernel. ``fd`` is None if the descriptor is not known yet."""
         self.rate = 0.0
         info = None if fd is None else tcp_info(fd)
         if info is not None:
@@ -117,7 +125,7 @@ class ChunkConnection:
                 self.fresh = 0
 
     def send(self, head: bytes, payload: Any, now: float) -> None:
-        """``zmq.Again``: the queue is full; another ``ZMQError``: the connection has gone."""
+        """Send a chunk. Raises ``zmq.Again`` if the queue is full, or ``ZMQError`` if the lane closed."""
         if self.route:
             first(self.socket, self.route, AND_MORE)
             self.socket.send(head, AND_MORE)
@@ -128,6 +136,7 @@ class ChunkConnection:
         self.given_at = now
 
     def takes_s(self, size: int) -> float:
+        """Estimate how long this lane needs to send its backlog plus ``size`` bytes."""
         return (self.waiting + self.fresh + size) / (self.rate or UNKNOWN)
 
     @property
@@ -136,36 +145,40 @@ class ChunkConnection:
 
 
 def choose(connections: Sequence[ChunkConnection], size: int, queued: int) -> ChunkConnection | None:
-    """The connection for a chunk of ``size`` bytes, of ``queued`` that wait; None: it had better wait.
+    """Choose the lane for a chunk of ``size`` bytes, or return None if the chunk should wait.
 
-    The one that delivers it first; where that has no room, another one that delivers it before all together
-    would have delivered everything.
+    The first choice is the lane that would deliver the chunk soonest. If that lane is full, another one is
+    used only if it would deliver the chunk before all lanes together could deliver the whole backlog, which
+    includes the ``queued`` bytes in the scheduler.
     """
-    best = min(connections, key=lambda each: each.takes_s(size))
+    best = min(connections, key=lambda lane: lane.takes_s(size))
     if best.free:
         return best
-    ahead = queued + sum(each.waiting + each.fresh for each in connections)
-    all_s = ahead / sum(each.rate or UNKNOWN for each in connections)
-    others = [each for each in connections if each.free and each.takes_s(size) <= all_s]
-    return min(others, key=lambda each: each.takes_s(size), default=None)
+    backlog = queued + sum(lane.waiting + lane.fresh for lane in connections)
+    drain_time_s = backlog / sum(lane.rate or UNKNOWN for lane in connections)
+    others = [lane for lane in connections if lane.free and lane.takes_s(size) <= drain_time_s]
+    return min(others, key=lambda lane: lane.takes_s(size), default=None)
 
 
 class ChunkConnections:
-    """The connections for chunks to one peer, and the chunks that none of them has taken yet.
+    """The lanes to one peer, and the queue of chunks that have not been assigned to a lane yet.
 
-    Connections over one path differ: one has just lost a packet, and the congestion control of another thinks
-    little of the path and will for seconds. Dealt out in turn, chunks would wait on the slowest one while the
-    others have nothing to do. So they wait here, and leave as connections have room, by the one that delivers
-    them first: "earliest completion first", known from multipath TCP (Lim et al. 2017). ``host``: the peer's
-    address.
+    Lanes on the same path differ in speed. One may have just lost a packet, and the congestion control of
+    another may underestimate the path for seconds. With round-robin, chunks would wait on the slowest lane
+    while the others are idle. Chunks are therefore queued here, and each is assigned to the lane that will
+    deliver it first once there is capacity. This is Earliest Completion First scheduling from multipath TCP
+    (Lim et al. 2017).
+
+    ``host`` is the peer's IP address.
     """
 
     def __init__(self, host: str) -> None:
         self.host = host
         self.all: list[ChunkConnection] = []
-        self.size = 0  # bytes that wait
-        self.lost = 0  # what dropped chunks cost of the peer's window, since somebody took note
-        self.saved = 0  # bytes by which chunks were shorter when they left than when they came
+        self.size = 0  # total size of the queued chunks
+        self.lost = 0  # flow-control cost of dropped chunks that has not been reported to the core yet
+        self.saved = 0  # bytes saved by compressing chunks after they were queued
+        # Entries are (priority, insertion number, flow-control cost, header frame, payload, frame builder).
         self._heap: list[tuple[int, int, int, bytes, Any, LateFrames | None]] = []
         self._count = count()
         self._looked_at = -math.inf
@@ -176,53 +189,57 @@ class ChunkConnections:
 
     @property
     def order(self) -> tuple[int, int]:
-        """Whose turn it is: older ops first; of one op, who is owed most, so that all end together."""
+        """Sort key among peers: oldest operation first, then largest backlog, so that all finish together."""
         return self._heap[0][0], -self.size
 
     def put(
-        self, rank: int, head: bytes, payload: Any, cost: int = 0, late: LateFrames | None = None
+        self, priority: int, head: bytes, payload: Any, cost: int = 0, late: LateFrames | None = None
     ) -> None:
-        """Have a chunk wait; those of lower ``rank`` leave first. ``cost``: see ``lost``."""
-        heappush(self._heap, (rank, next(self._count), cost, head, payload, late))
+        """Queue a chunk. Lower ``priority`` values are sent first. ``cost`` is its flow-control cost."""
+        heappush(self._heap, (priority, next(self._count), cost, head, payload, late))
         self.size += len(payload)
 
     def look(self, fds: Mapping[int, int], now: float) -> None:
-        """Ask how the connections do; ``fds``: their descriptors by their marks."""
+        """Refresh the estimates of all lanes. ``fds`` maps lane tags to file descriptors."""
         if now - self._looked_at >= LOOK_S / 2:
             self._looked_at = now
-            for each in self.all:
-                each.look(fds.get(each.mark), now)
+            for lane in self.all:
+                lane.look(fds.get(lane.mark), now)
 
-    def leave(self, now: float, used: Callable[[ZmqSocket], None] = lambda socket: None) -> int:
-        """Hand one chunk over, if there is room, and return its size. ``used``: see ``Sockets.used``."""
-        connections = [each for each in self.all if each.rate] or self.all
+    def leave(self, now: float, mark_dirty: Callable[[ZmqSocket], None] = lambda socket: None) -> int:
+        """Send the next chunk if a lane has capacity. Return the number of bytes sent, or 0 if none.
+
+        ``mark_dirty`` is called with the socket before it is used (see ``Sockets.mark_dirty``).
+        """
+        connections = [lane for lane in self.all if lane.rate] or self.all
         size = len(self._heap[0][4])
-        taker = choose(connections, size, self.size) if connections else None
-        if taker is None:
+        chosen = choose(connections, size, self.size) if connections else None
+        if chosen is None:
             return 0
-        rank, number, cost, head, payload, late = heappop(self._heap)
+        priority, number, cost, head, payload, build_frames = heappop(self._heap)
         self.size -= size
-        if late is not None:
-            head, payload = late()
+        if build_frames is not None:
+            head, payload = build_frames()
             self.saved += size - len(payload)
-        used(taker.socket)
+        mark_dirty(chosen.socket)
         try:
-            taker.send(head, payload, now)
+            chosen.send(head, payload, now)
         except zmq.Again:
             self.lost += cost
             raise
         except zmq.ZMQError:
-            self.all.remove(taker)
+            self.all.remove(chosen)
             if self.all:
-                heappush(self._heap, (rank, number, cost, head, payload, None))
+                heappush(self._heap, (priority, number, cost, head, payload, None))
                 self.size += len(payload)
             else:
-                self.clear()  # the peer will ask for what it lacks
+                self.clear()  # The peer will request the missing chunks again.
             return 0
         return len(payload)
 
-    def forget(self, ranks: set[int]) -> None:
-        kept = [chunk for chunk in self._heap if chunk[0] not in ranks]
+    def forget(self, priorities: set[int]) -> None:
+        """Drop the queued chunks that have one of ``priorities``."""
+        kept = [chunk for chunk in self._heap if chunk[0] not in priorities]
         if len(kept) < len(self._heap):
             self.lost += sum(chunk[2] for chunk in self._heap) - sum(chunk[2] for chunk in kept)
             self.size = sum(len(chunk[4]) for chunk in kept)
@@ -232,20 +249,21 @@ class ChunkConnections:
     def clear(self) -> None:
         self.all.clear()
         self._heap.clear()
-        self.size = self.lost = 0  # a new connection has a window of its own
+        self.size = self.lost = 0  # A new connection starts with a fresh flow-control window.
 
 
-THIN_BPS = 600e6  # on faster uplinks a sixth of the time is worth less than the CPU of both sides
+THIN_BPS = 600e6  # On faster uplinks, saving a sixth of the bytes is not worth the CPU time on both sides.
 LEAST_BYTES = 4 << 10
-RECENT = 64  # packed chunks that are remembered: an outcome goes to all machines, one after the other
-REST = 32  # chunks of numbers as wide that go as they are after one that packing did not make shorter
+RECENT = 64  # Compressed chunks are cached because a result is sent to all machines, one after the other.
+REST = 32  # After an incompressible chunk, this many chunks of the same element width are not compressed.
 
 
 def is_thin(rate: float, rtt_s: float = 0.0, *, rough: bool = False) -> bool:
-    """Whether a path from an uplink of ``rate`` bits per second (0: not known) is worth packing for.
+    """Return whether compression is worthwhile on an uplink of ``rate`` bits per second (0 if unknown).
 
-    To measure an uplink takes seconds, and small tensors never tell: until then a path that leaves the LAN
-    counts as thin. So it does where long and lossy paths (``rough``) have kept the uplink from filling.
+    Measuring an uplink takes seconds, and small tensors never yield a measurement. Until there is one, any
+    path that leaves the LAN counts as slow, judging by ``rtt_s``. The same applies if lossy, high-latency
+    paths (``lossy``) have kept the uplink from being saturated.
     """
     if not rate or (rough and rate == PLENTY_BPS):
         return rtt_s >= CLOSE_S
@@ -253,6 +271,7 @@ def is_thin(rate: float, rtt_s: float = 0.0, *, rough: bool = False) -> bool:
 
 
 def _width(name: str) -> int:
+    """Return the size in bytes of one float of the named dtype, or 0 if the dtype is not compressed."""
     dtype = DTYPES[name]
     width = dtype.itemsize // 2 if dtype.kind == "complex" else dtype.itemsize
     return width if dtype.kind in ("float", "half", "complex") and width in WIDTHS else 0
@@ -263,74 +282,78 @@ _WIDTH_OF_MARK = {mark_of(name): width for name, width in _WIDTH.items()}
 
 
 class Compressor:
-    """Packs floats (``wire.frames``) for thin uplinks, while it pays; remembers what it has packed."""
+    """Losslessly compresses floating-point chunks (see ``wire.frames``), and caches recent results."""
 
     def __init__(self) -> None:
         self.allowed = True
         self._recent: dict[tuple[Any, ...], bytes] = {}
-        self._rest: dict[int, int] = {}
+        self._rest: dict[int, int] = {}  # element width -> number of chunks still to be sent uncompressed
 
     def pack(self, header: ChunkHeader, payload: Any, dtype: str | None) -> tuple[Any, int]:
-        """What to send, and its width. ``dtype``: None for messages between ranks, whose headers tell it."""
+        """Return (data to send, element width in bytes). The width is 0 if the data is not compressed.
+
+        ``dtype`` is None for point-to-point messages, whose header encodes the dtype.
+        """
         width = _WIDTH_OF_MARK.get(header.descriptor[4:], 0) if dtype is None else _WIDTH[dtype]
         if not width or header.size < LEAST_BYTES or not self.allowed:
             return payload, 0
-        packed = self._recent.get(header[:5])
-        if packed is None:
-            rest = self._rest.get(width, 0)
-            if rest:
-                self._rest[width] = rest - 1
+        compressed = self._recent.get(header[:5])
+        if compressed is None:
+            to_skip = self._rest.get(width, 0)
+            if to_skip:
+                self._rest[width] = to_skip - 1
                 return payload, 0
-            packed = pack(memoryview(payload), width)
-            if packed is None:
+            compressed = pack(memoryview(payload), width)
+            if compressed is None:
                 self._rest[width] = REST
                 return payload, 0
-            self._recent[header[:5]] = packed
+            self._recent[header[:5]] = compressed
             if len(self._recent) > RECENT:
                 del self._recent[next(iter(self._recent))]
-        return packed, width
+        return compressed, width
 
     def forget(self) -> None:
         self._recent.clear()
 
 
-OpKey: TypeAlias = tuple[bytes, int]  # group and number
-BURST_S = 0.02  # what may leave at once, in time on the uplink
-GAP_S = 0.001  # least time between two looks at what may leave: chunks come by the dozen
+OpKey: TypeAlias = tuple[bytes, int]  # (group id, operation number)
+BURST_S = 0.02  # maximum burst size, as transmission time at the pacing rate
+GAP_S = 0.001  # minimum time between two dispatch rounds, because chunks are queued by the dozen
 IDLE_S = 1.0
-"""With nothing under way for so long, a machine gets a chunk whatever is thought of the uplink: after an
-outage that may be far too little."""
-REMEMBERED = 1024  # ops; more are not under way at once
+"""If nothing was sent for this long, a machine with no data in flight is sent a chunk regardless of pacing.
+After an outage, the estimated rate may be far too low."""
+REMEMBERED = 1024  # No more operations than this are in flight at once.
 
 
 class SendScheduler:
-    """Chunks on their way out: they leave about as fast as this machine's uplink takes them.
+    """Queues outgoing chunks and paces them with a token bucket at about the uplink's bandwidth.
 
-    Faster, they would only fill its queue. There the connections of near machines get more than those of far
-    ones, which then end last; and one that carries much at once loses hundreds of packets. ``used`` is told
-    of every socket before something is done with it.
+    Sending faster would only fill the uplink's queue. In a full queue, low-latency connections get more
+    bandwidth than high-latency ones, which then finish last, and a connection that sends a large burst loses
+    hundreds of packets. ``mark_dirty`` is called with each socket before it is used.
     """
 
-    def __init__(self, stats: Counters, used: Callable[[ZmqSocket], None]) -> None:
-        self.due = math.inf  # when to call ``let_go`` next
-        self.uplink_rate: Callable[[], float] = lambda: 0.0  # bits per second; 0: not known
+    def __init__(self, stats: Counters, mark_dirty: Callable[[ZmqSocket], None]) -> None:
+        self.due = math.inf  # when to call ``dispatch`` next
+        self.uplink_rate: Callable[[], float] = lambda: 0.0  # bits per second; 0 if unknown
         self.uplink = UplinkMeter()
         self.uplink.waits = self.waits
         self.stats = stats
-        self.used = used
+        self.used = mark_dirty
         self.pacer = Pacer()
         self._waiting: set[ChunkConnections] = set()
-        self._ops: dict[OpKey, int] = {}  # by their first chunks: what is left of old ones goes first
-        self._dropped = False  # whether a connection's queue was full since the last ``forget``
+        # Operations are numbered in the order of their first chunk, so that older ones are sent first.
+        self._ops: dict[OpKey, int] = {}
+        self._dropped = False  # whether a full lane dropped a chunk since the last ``drop_chunks``
         self._count = count()
-        # bytes that may leave, and when that was right
+        # The token bucket: the bytes that may be sent, and when that number was last updated.
         self._room = 0.0
         self._at = 0.0
-        self._left_at = 0.0  # when a chunk last left
+        self._left_at = 0.0  # when the last chunk was sent
         self._largest = 0
-        self._counted = False
-        """Bytes of the largest chunk that left since the last reading, or of the last one before;
-        and whether a reading has taken note of it. It may be on the uplink for several."""
+        """Size of the largest chunk sent since the last sample. If none was sent, the previous value is kept,
+        because one chunk can occupy the uplink for several samples."""
+        self._counted = False  # whether a sample has already used that size
 
     def put(
         self,
@@ -342,16 +365,20 @@ class SendScheduler:
         cost: int = 0,
         late: LateFrames | None = None,
     ) -> bool:
-        """False: it need not wait, or nothing is known there yet. ``cost``, ``late``: see its ``put``."""
-        known = any(each.mark in self.uplink.marks for each in peer.all)
+        """Queue a chunk for paced sending. See ``ChunkConnections.put`` for the arguments.
+
+        Returns False if the caller must send the chunk directly, because the peer is on the LAN or the meter
+        has not found any of its lanes yet.
+        """
+        known = any(lane.mark in self.uplink.marks for lane in peer.all)
         if not known or self.uplink.apart(peer.host):
             return False
-        born = self._ops.get(op)
-        if born is None:
-            born = self._ops[op] = next(self._count)
+        priority = self._ops.get(op)
+        if priority is None:
+            priority = self._ops[op] = next(self._count)
             if len(self._ops) > REMEMBERED:
                 del self._ops[next(iter(self._ops))]
-        peer.put(born, head, payload, cost, late)
+        peer.put(priority, head, payload, cost, late)
         self._waiting.add(peer)
         if now - self._at >= GAP_S:
             self.let_go(now)
@@ -360,18 +387,18 @@ class SendScheduler:
         return True
 
     def let_go(self, now: float) -> None:
-        """Hand over the chunks for which there is room."""
+        """Send as many queued chunks as the pacing rate and the lanes' capacity allow."""
         rate = self.pacer.rate
-        room = self._room + rate * (now - self._at)
-        self._room = min(room, rate * BURST_S) if rate < math.inf else math.inf
+        tokens = self._room + rate * (now - self._at)
+        self._room = min(tokens, rate * BURST_S) if rate < math.inf else math.inf
         self._at = now
-        self._waiting = {peer for peer in self._waiting if peer.waits}  # some may have been closed
-        able = set(self._waiting)
+        self._waiting = {peer for peer in self._waiting if peer.waits}  # Some links may have been closed.
+        eligible = set(self._waiting)
         if self._room <= 0 and now - self._left_at >= IDLE_S:
-            able = {peer for peer in self._waiting if self._is_idle(peer, now)}
-            self._room = 1.0 if able else self._room
-        while able and self._room > 0:
-            peer = min(able, key=lambda peer: peer.order)
+            eligible = {peer for peer in self._waiting if self._is_idle(peer, now)}
+            self._room = 1.0 if eligible else self._room
+        while eligible and self._room > 0:
+            peer = min(eligible, key=lambda peer: peer.order)
             peer.look(self.uplink.marks, now)
             size = self._leave(peer, now)
             self._room -= size
@@ -380,7 +407,7 @@ class SendScheduler:
                 self._largest = size if self._counted else max(self._largest, size)
                 self._counted = False
             if not size or not peer.waits:
-                able.discard(peer)
+                eligible.discard(peer)
         self._waiting = {peer for peer in self._waiting if peer.waits}
         if self._waiting and self._room <= 0:
             self.due = now + min(max(-self._room / rate, GAP_S), IDLE_S)
@@ -389,30 +416,36 @@ class SendScheduler:
 
     def _is_idle(self, peer: ChunkConnections, now: float) -> bool:
         peer.look(self.uplink.marks, now)
-        return not any(each.waiting or each.flying for each in peer.all)
+        return not any(lane.waiting or lane.flying for lane in peer.all)
 
     def steer(self, now: float) -> None:
-        # what waits here is paced, also once its machine is apart
+        """Update the pacing rate from the latest uplink sample."""
+        # Chunks that are already queued stay paced, even if their machine has turned out to be on the LAN.
         uplink = self.uplink
         paced = self.waits()
-        took = {at: nbytes for at, nbytes in uplink.took.items() if at in paced or not uplink.apart(at)}
-        if max(took.values(), default=0) >= SOME:
-            queue_s = min((queue_s for m, queue_s in uplink.queues.items() if m in took), default=0.0)
+        acked = {
+            host: nbytes for host, nbytes in uplink.took.items() if host in paced or not uplink.apart(host)
+        }
+        if max(acked.values(), default=0) >= SOME:
+            queue_s = min((queue_s for host, queue_s in uplink.queues.items() if host in acked), default=0.0)
             rate = self.uplink_rate()
             measured = rate / 8 if rate < PLENTY_BPS else 0.0
             self.pacer.step(now, queue_s, measured, waits=bool(self._waiting), largest=self._largest)
             self._counted = True
             if self._waiting:
-                self.due = min(self.due, now + GAP_S)  # the pace may be another one now
+                self.due = min(self.due, now + GAP_S)  # The rate may have changed.
 
     def forget(self, gid: bytes, seq: int | None = None) -> bool:
-        """An op is over, or all of its group: drop what waits of it. False: nothing did at all."""
+        """Drop the queued chunks of an operation, or of the whole group if ``seq`` is None.
+
+        Returns False if it is certain that no chunk has been dropped since the last call.
+        """
         dropped, self._dropped = self._dropped, False
         if not self._waiting:
             return dropped
-        over = {born for op, born in self._ops.items() if op[0] == gid and seq in (None, op[1])}
+        priorities = {priority for op, priority in self._ops.items() if op[0] == gid and seq in (None, op[1])}
         for peer in self._waiting:
-            peer.forget(over)
+            peer.forget(priorities)
         return True
 
     def _leave(self, peer: ChunkConnections, now: float) -> int:
@@ -424,4 +457,5 @@ class SendScheduler:
             return 1
 
     def waits(self) -> set[str]:
+        """Return the addresses of the machines for which chunks are queued."""
         return {peer.host for peer in self._waiting}
