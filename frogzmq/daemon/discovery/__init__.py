@@ -1,1 +1,1 @@
-"""Which machines are known, and where they are."""
+"""Known hosts, pairing by invite token, machine names, and discovery on the LAN."""

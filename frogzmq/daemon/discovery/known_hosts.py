@@ -31,10 +31,13 @@ SAVE_RETRY_MAX_S = 60.0  # longest backoff while the file cannot be written
 
 
 class KnownHostsSync:
-    """A ``PeriodicTask``. ``fixed``: hosts that the configuration lists, which need no entry in the file."""
+    """A ``PeriodicTask`` that keeps the running peer and the known-hosts file in sync.
+
+    ``configured`` are the hosts listed in the configuration, which need no entry in the file.
+    """
 
     def __init__(
-        self, file: KnownHosts, transport: Transport, driver: Driver, fixed: Sequence[KnownHost] = ()
+        self, file: KnownHosts, transport: Transport, driver: Driver, configured: Sequence[KnownHost] = ()
     ) -> None:
         self.file = file
         self.transport = transport
@@ -43,13 +46,15 @@ class KnownHostsSync:
         self.deadline = 0.0
         self.hosts: dict[PeerId, KnownHost] = {}  # including denied, revoked and forgotten machines
         self.on_change: Callable[[], None] = lambda: None  # called when names may have changed
-        self._fixed = {host.key: host for host in fixed}
+        self._fixed = {host.key: host for host in configured}
         self._contents = Contents()  # as last read
-        self._mark: object = self  # equal to no mark, so the first poll reads even if there is no file
-        self._expires = math.inf  # Unix time at which the next invitation expires
-        self._met: dict[str, tuple[str, list[str]]] = {}
+        # The file's version when it was last read. The initial value equals no version, so the first poll
+        # reads even if there is no file.
+        self._mark: object = self
+        self._expires = math.inf  # Unix time at which the next invite token expires
+        self._met: dict[str, tuple[str, list[str]]] = {}  # key -> (name, addresses) to save at the next poll
         self._unsaved: dict[str, tuple[HostRecord, str]] = {}
-        """Received records that are not in the file, by key, with their origin. They apply all the same."""
+        """Key -> (record, its origin) for received records that are in effect but are not in the file."""
         self._save_at = math.inf
         self._save_backoff_s = POLL_INTERVAL_S
         driver.handlers[HostRows] = self._received
@@ -68,47 +73,53 @@ class KnownHostsSync:
 
     def _read(self) -> bool:
         """Read the file if it has changed, and return whether it was read."""
-        mark = self.file.mark()
-        if mark == self._mark:
+        version = self.file.mark()
+        if version == self._mark:
             return False
-        self._mark = mark
+        self._mark = version
         try:
             self._contents = self.file.read()
         except ConfigError as error:
-            log.error("the known machines stay as they were: %s", error)
+            log.error(
+                "The known hosts could not be reloaded, so the previous list stays in effect: %s", error
+            )
             return False
         return True
 
     def _apply(self) -> None:
-        """Make the allow-list, the peer table and the replicated table follow the known hosts."""
-        rows = {host.key: host.model_copy() for host in (*self._fixed.values(), *self._contents.machines)}
+        """Update the allow-list, the peer table and the replicated table from the known hosts."""
+        by_key = {host.key: host.model_copy() for host in (*self._fixed.values(), *self._contents.machines)}
         for key, host in self._fixed.items():
-            rows[key].addresses = clean([*rows[key].addresses, *host.addresses])
-        for key, (record, how) in self._unsaved.items():
-            rows.setdefault(key, KnownHost(key=key, how=how)).merge(record)
-        before, self.hosts = self.hosts, {host.peer: host for host in rows.values()}
-        self.gate.known = frozenset(key for key, host in rows.items() if host.trusted)
-        self.gate.barred = frozenset(key for key, host in rows.items() if host.barred)
-        self.gate.revoked = frozenset(key for key, host in rows.items() if host.revoked)
+            by_key[key].addresses = clean([*by_key[key].addresses, *host.addresses])
+        for key, (record, origin) in self._unsaved.items():
+            by_key.setdefault(key, KnownHost(key=key, how=origin)).merge(record)
+        previous, self.hosts = self.hosts, {host.peer: host for host in by_key.values()}
+        self.gate.known = frozenset(key for key, host in by_key.items() if host.trusted)
+        self.gate.barred = frozenset(key for key, host in by_key.items() if host.barred)
+        self.gate.revoked = frozenset(key for key, host in by_key.items() if host.revoked)
         self._apply_invites(self._contents.invites)
         for peer, host in self.hosts.items():
-            if host != before.get(peer):
-                self._changed(host, before.get(peer))
-        for peer in before.keys() - self.hosts.keys():  # removed from the file by hand
-            self._disconnect(before[peer])
+            if host != previous.get(peer):
+                self._changed(host, previous.get(peer))
+        for peer in previous.keys() - self.hosts.keys():  # removed from the file manually
+            self._disconnect(previous[peer])
         self.on_change()
-        records = [host.record() for host in rows.values()]
-        denied = {key for key, host in rows.items() if not host.allowed}
+        records = [host.record() for host in by_key.values()]
+        denied = {key for key, host in by_key.items() if not host.allowed}
         trusted = {peer: host.key for peer, host in self.hosts.items() if host.trusted}
         self.driver.core.hosts.load(records, denied, trusted, self.driver.clock())
         self.driver.stirred = True  # the table may have scheduled an announcement
 
     def _apply_invites(self, invites: list[Invite]) -> None:
-        gate = self.gate
-        wall = time.time()
-        gate.invited = frozenset(row.key for row in invites if row.until > wall and not row.used_by)
-        gate.spent = frozenset(row.key for row in invites) - gate.invited
-        self._expires = min((row.until for row in invites if row.key in gate.invited), default=math.inf)
+        allow_list = self.gate
+        now = time.time()
+        allow_list.invited = frozenset(
+            invite.key for invite in invites if invite.until > now and not invite.used_by
+        )
+        allow_list.spent = frozenset(invite.key for invite in invites) - allow_list.invited
+        self._expires = min(
+            (invite.until for invite in invites if invite.key in allow_list.invited), default=math.inf
+        )
 
     def _changed(self, host: KnownHost, old: KnownHost | None) -> None:
         if old is None or _standing(old) != _standing(host):
@@ -117,13 +128,15 @@ class KnownHostsSync:
             else:
                 self._deny(host.peer, denied=host.barred)
             if old is not None or host.barred:
-                log.info("%s is %s now", host.name or host.peer, _standing(host))
+                log.info("Machine %s is now %s.", host.name or host.peer, _standing(host))
         if host.trusted and (old is None or not old.trusted or old.addresses != host.addresses):
             self._know(host, host.addresses)
 
     def _know(self, host: KnownHost, addresses: list[str]) -> None:
-        who = Identity(peer=host.peer, instance="", name=host.name or host.peer, endpoints=[], key=host.key)
-        self.driver.carry_out(self.driver.core.know(who, addresses, self.driver.clock()))
+        identity = Identity(
+            peer=host.peer, instance="", name=host.name or host.peer, endpoints=[], key=host.key
+        )
+        self.driver.carry_out(self.driver.core.know(identity, addresses, self.driver.clock()))
 
     def _deny(self, peer: PeerId, *, denied: bool) -> None:
         self.driver.carry_out(self.driver.core.deny(peer, self.driver.clock(), denied=denied))
@@ -138,45 +151,45 @@ class KnownHostsSync:
         return [host for host in self.hosts.values() if host.trusted]
 
     def sighted(self, peer: PeerId, endpoints: list[str]) -> None:
-        """Somebody says that a peer is there now; if it is a known one, try."""
+        """Try to reach ``peer`` at ``endpoints``, where it has been reported, if it is a trusted host."""
         for host in self.allowed():
             if host.peer == peer:
-                log.info("%s may be at %s", host.name or peer, ", ".join(endpoints))
+                log.info("Trying to reach %s at %s.", host.name or peer, ", ".join(endpoints))
                 self._know(host, clean([*endpoints, *host.addresses]))
 
     def seek(self, endpoints: list[str]) -> None:
-        """A local process says that machines of its job are there."""
-        if not self.driver.core.me.key:  # without encryption, whoever answers is taken in
+        """Dial ``endpoints``, at which a local process expects the other machines of its job."""
+        if not self.driver.core.me.key:  # Without encryption, any peer that answers is accepted.
             for endpoint in clean(endpoints):
                 self.driver.carry_out(self.driver.core.seed(endpoint, self.driver.clock()))
             return
-        for host in self.allowed():  # only they can be there
+        for host in self.allowed():  # With encryption, only the keys of trusted hosts can be tried.
             if not self.driver.core.peers.is_up(host.peer):
                 self.sighted(host.peer, endpoints)
 
     # ------------------------------------------------------------ other machines
-    def met(self, who: Identity, endpoint: str) -> None:
-        """A link is up. The name and addresses of a known host are saved at the next poll."""
-        if who.key in self.gate.known:
-            link = [endpoint] if endpoint not in ("", who.local_endpoint) else []
-            self._met[who.key] = (who.name, clean([*link, *who.endpoints]))
+    def met(self, identity: Identity, endpoint: str) -> None:
+        """Handle a new link. The name and addresses of a known host are saved at the next poll."""
+        if identity.key in self.gate.known:
+            link = [endpoint] if endpoint not in ("", identity.local_endpoint) else []
+            self._met[identity.key] = (identity.name, clean([*link, *identity.endpoints]))
 
     def _note(self) -> None:
-        met, self._met = self._met, {}
-        news = {
+        seen, self._met = self._met, {}
+        updates = {
             key: (name, addresses)
-            for key, (name, addresses) in met.items()
+            for key, (name, addresses) in seen.items()
             if (host := self.hosts.get(peer_id_of(key)))
             and (name != host.name or set(addresses) - set(host.addresses))
         }
-        if not news:
+        if not updates:
             return
         try:
             with self.file.edit() as contents:
-                for key, (name, addresses) in news.items():
+                for key, (name, addresses) in updates.items():
                     contents.met(key, name, addresses)
         except ConfigError as error:
-            log.warning("The names and addresses of known machines could not be saved: %s", error)
+            log.warning("The names and addresses of known hosts could not be saved: %s", error)
 
     def _received(self, event: Received) -> None:
         if self.transport.has_shown_key(event.route):
@@ -187,9 +200,9 @@ class KnownHostsSync:
         for record in effect.records:
             peer = peer_id_of(record.key)
             if peer not in self.hosts:
-                log.info("%s introduces %s (%s)", sender, record.name or "a machine", peer)
-            earlier, how = self._unsaved.get(record.key, (record, f"introduced by {sender}"[:200]))
-            self._unsaved[record.key] = merge_records(earlier, record), how
+                log.info("%s introduced %s (%s).", sender, record.name or "a machine", peer)
+            earlier, origin = self._unsaved.get(record.key, (record, f"introduced by {sender}"[:200]))
+            self._unsaved[record.key] = merge_records(earlier, record), origin
         self._save()
         self._read()
         self._apply()
@@ -200,43 +213,47 @@ class KnownHostsSync:
         saved = []
         try:
             with self.file.edit() as contents:
-                for key, (record, how) in self._unsaved.items():
+                for key, (record, origin) in self._unsaved.items():
                     # An entry in the file would outlive the host's removal from the configuration.
                     only_configured = key in self._fixed and contents.find(key) is None
                     if record.revocations or record.removals or not only_configured:
-                        contents.entry(key, how).merge(record)
+                        contents.entry(key, origin).merge(record)
                         saved.append(key)
         except ConfigError as error:
             self._save_backoff_s = min(2 * self._save_backoff_s, SAVE_RETRY_MAX_S)
             self._save_at = self.driver.clock() + self._save_backoff_s
-            log.warning("Changes to the known machines are in effect, but could not be saved yet: %s", error)
+            log.warning("Changes to the known hosts are in effect, but could not be saved yet: %s", error)
             return
         self._contents = contents
         self._save_backoff_s = POLL_INTERVAL_S
         for key in saved:
             del self._unsaved[key]
 
-    def redeem(self, invitation: str, who: Identity) -> Message:
-        """Add the machine that presents an open invitation to the known hosts, and use the invitation up."""
+    def redeem(self, invite_key: str, identity: Identity) -> Message:
+        """Add a machine with an open invite token to the known hosts, and mark the token as used."""
         me = self.driver.core.me
-        if peer_id_of(who.key) != who.peer or who.key == me.key:
-            text = "that is this machine's own token" if who.key == me.key else "a key that is not its own"
+        if peer_id_of(identity.key) != identity.peer or identity.key == me.key:
+            text = (
+                "the invite token was created on this same machine"
+                if identity.key == me.key
+                else "the joining machine's key does not match its peer id"
+            )
             return Refuse(code="ConfigError", text=text)
         try:
             with self.file.edit() as contents:
-                row = next((row for row in contents.invites if row.key == invitation), None)
-                if row is None or row.used_by or row.until < time.time():
-                    return Refuse(code="ConfigError", text="the invitation was used or has expired")
-                known = contents.find(who.key) or KnownHost(key=who.key)
-                if who.key in self._unsaved:
-                    known.merge(self._unsaved[who.key][0])
+                invite = next((invite for invite in contents.invites if invite.key == invite_key), None)
+                if invite is None or invite.used_by or invite.until < time.time():
+                    return Refuse(code="ConfigError", text="the invite token was already used or has expired")
+                known = contents.find(identity.key) or KnownHost(key=identity.key)
+                if identity.key in self._unsaved:
+                    known.merge(self._unsaved[identity.key][0])
                 if known.barred:
-                    return Refuse(code="ConfigError", text=_denied_text(known, who, me))
-                row.used_by = who.key
-                contents.allow(who.key, who.name, clean(who.endpoints), "joined with a token")
+                    return Refuse(code="ConfigError", text=_denied_text(known, identity, me))
+                invite.used_by = identity.key
+                contents.allow(identity.key, identity.name, clean(identity.endpoints), "joined with a token")
         except ConfigError as error:
             return Refuse(code="ConfigError", text=limits.clip(str(error)))
-        log.info("%s (%s) has joined with an invitation", who.name, who.peer)
+        log.info("Machine %s (%s) joined with an invite token.", identity.name, identity.peer)
         self.run(self.driver.clock())
         return TokenJoined(who=self.driver.core.me)
 
@@ -247,9 +264,9 @@ def _standing(host: KnownHost) -> str:
     return "forgotten" if host.forgotten else "allowed"
 
 
-def _denied_text(host: KnownHost, who: Identity, me: Identity) -> str:
-    where = "all known machines" if host.revoked else me.name
+def _denied_text(host: KnownHost, joiner: Identity, me: Identity) -> str:
+    scope = "all known machines" if host.revoked else me.name
     return (
-        f"{who.name} ({who.peer}) is denied on {where}. Run `{host.allow_command}` on {me.name}, "
+        f"{joiner.name} ({joiner.peer}) is denied on {scope}. Run `{host.allow_command}` on {me.name}, "
         "then join again with the same token."
     )

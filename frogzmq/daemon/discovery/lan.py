@@ -1,9 +1,9 @@
-"""Where machines are: found by multicast DNS, and this machine's own addresses as they change.
+"""Finds other machines with multicast DNS, and tracks changes to this machine's own addresses.
 
-A peer announces its id and port on every usable interface (RFC 6762, 6763), with the address of that
-interface alone, and listens for others. What is announced is believed by nobody: it only says where to dial,
-and who answers there must have the key. ``zeroconf`` is imported, and its threads run, only where there is
-somebody to find.
+A peer announces its id and port on every usable interface (RFC 6762, 6763), using only that interface's
+address, and listens for other peers. Announcements are not trusted. They only suggest an address to dial, and
+the peer that answers there must have the expected key. ``zeroconf`` is imported, and its threads run, only if
+there is a known or invited machine to find.
 """
 
 from __future__ import annotations
@@ -29,34 +29,34 @@ log = logging.getLogger("frogzmq.lan")
 SERVICE = "_frogzmq._tcp.local."
 MAX_INTERFACES = 8
 ANSWER_MS = 1500
-SEARCH_S = 5.0  # how often it is seen to that the announcements are on the right interfaces
-QUIET_S = 15.0  # nobody heard for this long while a known machine is missing: a hint is due
-ADDRESSES_S = 10.0  # how often the interfaces are looked at (1 ms: most of what a peer that is alone does)
-Found = Callable[[PeerId, list[str]], None]  # told of a peer and its endpoints, in a thread of zeroconf's
+SEARCH_S = 5.0  # how often to check that announcements are made on the right interfaces
+QUIET_S = 15.0  # Log a hint if no peer is discovered for this long while a known host is unreachable.
+ADDRESSES_S = 10.0  # Polling the interfaces takes 1 ms, which is most of the work of a peer that is alone.
+Found = Callable[[PeerId, list[str]], None]  # called with a peer and its endpoints, in a zeroconf thread
 
 
 def usable_addresses() -> list[str]:
-    """One IPv4 address of each interface that leads to a network with other machines."""
-    rows: dict[str, str] = {}
-    for row in interface_addresses():
-        if ":" not in row.address and is_dialable(row.address) and not row.interface.startswith(INNER):
-            rows.setdefault(row.interface, row.address)
-    return list(rows.values())[:MAX_INTERFACES]
+    """Return one IPv4 address for each interface that is connected to a network with other machines."""
+    by_interface: dict[str, str] = {}
+    for entry in interface_addresses():
+        if ":" not in entry.address and is_dialable(entry.address) and not entry.interface.startswith(INNER):
+            by_interface.setdefault(entry.interface, entry.address)
+    return list(by_interface.values())[:MAX_INTERFACES]
 
 
 class Lan:
-    """Announces one peer (``port`` 0: none) and tells of all others, until closed."""
+    """Announces ``peer`` over mDNS and reports other peers until closed. With ``port`` 0, it only listens."""
 
-    def __init__(self, peer: str, port: int, found: Found, addresses: Iterable[str]) -> None:
+    def __init__(self, peer: str, port: int, on_found: Found, addresses: Iterable[str]) -> None:
         self.peer = peer
-        self._found = found
+        self._found = on_found
         self._cleanups: list[Callable[[], None]] = []  # run in reverse order
         self._closed = False
         for address in addresses:
             try:
                 self._begin(address, port)
-            except Exception as error:  # one interface without multicast must not cost us the others
-                log.info("no announcements on %s: %s", address, error)
+            except Exception as error:  # One interface without multicast must not disable the others.
+                log.info("Cannot use multicast DNS on %s: %s", address, error)
 
     def _begin(self, address: str, port: int) -> None:
         from zeroconf import IPVersion, ServiceBrowser, ServiceInfo, Zeroconf
@@ -72,7 +72,7 @@ class Lan:
                 properties={"peer": self.peer},
                 server=f"frogzmq-{self.peer}.local.",
             )
-            # The same name on two interfaces of one network is no conflict: both lead here.
+            # The same name on two interfaces in one network is not a conflict: both lead to this peer.
             zeroconf.register_service(info, cooperating_responders=True)
         # The browser has its own thread, which Zeroconf.close() does not stop.
         self._cleanups.append(ServiceBrowser(zeroconf, SERVICE, handlers=[self._changed]).cancel)
@@ -94,21 +94,21 @@ class Lan:
             try:
                 self._cleanups.pop()()
             except Exception as error:
-                log.debug("while closing: %s", error)
+                log.debug("An error occurred while stopping multicast DNS: %s", error)
 
 
 def find(peer: str, timeout_s: float) -> list[str]:
-    """Look for one peer on the local network; empty where it does not answer in time."""
+    """Search the LAN for ``peer`` and return its endpoints, or an empty list on timeout."""
     endpoints: list[str] = []
 
-    def found(other: PeerId, where: list[str]) -> None:
+    def on_found(other: PeerId, other_endpoints: list[str]) -> None:
         if other == peer:
-            endpoints.extend(where)
+            endpoints.extend(other_endpoints)
 
-    lan = Lan("", 0, found, usable_addresses())
+    lan = Lan("", 0, on_found, usable_addresses())
     try:
-        until = time.monotonic() + timeout_s
-        while not endpoints and time.monotonic() < until:
+        deadline = time.monotonic() + timeout_s
+        while not endpoints and time.monotonic() < deadline:
             time.sleep(0.05)
     finally:
         lan.close()
@@ -116,7 +116,10 @@ def find(peer: str, timeout_s: float) -> list[str]:
 
 
 class LanDiscovery:
-    """Announces this peer while it knows or invites somebody, and has known ones dialled that are seen."""
+    """A ``PeriodicTask`` that announces this peer over mDNS and dials the known hosts that it discovers.
+
+    It is active only while there is a known host or an open invite token.
+    """
 
     def __init__(self, known_hosts: KnownHostsSync, workers: WorkerThreads) -> None:
         self.known_hosts = known_hosts
@@ -126,32 +129,34 @@ class LanDiscovery:
         self._lan: Lan | None = None
         self._addresses: list[str] = []
         self._thread: threading.Thread | None = None
-        self._since = float("inf")  # when to say that nobody is heard; infinity: somebody was, or it was said
+        # When to log that no peer was discovered. Infinity once one was discovered or the hint was logged.
+        self._since = float("inf")
 
     def run(self, now: float) -> None:
         self.deadline = now + SEARCH_S
-        gate = self.known_hosts.gate
-        wanted = usable_addresses() if gate.known or gate.invited else []
+        allow_list = self.known_hosts.gate
+        addresses = usable_addresses() if allow_list.known or allow_list.invited else []
         busy = self._thread is not None and self._thread.is_alive()
-        if wanted != self._addresses and not busy:
-            self._addresses = wanted
+        if addresses != self._addresses and not busy:
+            self._addresses = addresses
             self._since = now + QUIET_S
             self._thread = threading.Thread(target=self._restart, name="frogzmq-lan", daemon=True)
             self._thread.start()
-        if now >= self._since and wanted:
+        if now >= self._since and addresses:
             self._since = float("inf")
             peers = self.driver.core.peers
             known = self.known_hosts.allowed()
             missing = [host.name or host.peer for host in known if not peers.is_up(host.peer)]
             if missing:
                 log.info(
-                    "no other machine is heard on this LAN; multicast may be blocked. %s: dialled at listed "
-                    "addresses only (`frogzmq allow NAME ADDRESS` adds one)",
+                    "No other machine was discovered on this LAN, so multicast may be blocked. These "
+                    "machines are dialed only at their saved addresses: %s. To add an address, run "
+                    "`frogzmq allow NAME ADDRESS`.",
                     ", ".join(missing[:10]),
                 )
 
     def _restart(self) -> None:
-        """In a thread: the library takes a second to see that a name is free."""
+        """Restart mDNS on the current addresses. Runs in a thread, as zeroconf blocks for a second."""
         lan, self._lan = self._lan, None
         if lan is not None:
             lan.close()
@@ -173,36 +178,39 @@ class LanDiscovery:
         self._addresses = []
         if self._thread is not None:
             self._thread.join(2.0)
-        last = threading.Thread(target=self._restart, daemon=True)
-        last.start()
-        last.join(2.0)
+        closer = threading.Thread(target=self._restart, daemon=True)
+        closer.start()
+        closer.join(2.0)
 
 
 class AddressWatcher:
-    """Tells the other peers and new jobs where this one is now: after a cable, another Wi-Fi, a tunnel."""
+    """A ``PeriodicTask`` that announces changes to this machine's addresses to other peers and new jobs.
 
-    def __init__(self, driver: Driver, transport: Transport, find: Callable[[], Identity]) -> None:
+    Addresses change, for example, when a cable is plugged in, the Wi-Fi network changes or a VPN connects.
+    """
+
+    def __init__(self, driver: Driver, transport: Transport, build_identity: Callable[[], Identity]) -> None:
         self.driver = driver
         self.transport = transport
-        self._find = find
+        self._find = build_identity
         self._routes = Routes()
         driver.core.peers.routes(self._route)
         self.run(driver.clock())
-        self.deadline = driver.clock() + 1.0  # an interface that was just set up shows its address late
+        self.deadline = driver.clock() + 1.0  # A newly configured interface may get its address late.
 
     def run(self, now: float) -> None:
         self.deadline = now + ADDRESSES_S
         port = self.transport.listener.port
         self.transport.own = frozenset(tcp_endpoint(row.address, port) for row in interface_addresses())
         me = self.driver.core.me
-        found = self._find()
+        current = self._find()
         changed = self._routes.refresh()
-        if found.endpoints != me.endpoints:
-            log.info("this machine is at %s now", ", ".join(found.endpoints) or "no address")
-        if found.endpoints != me.endpoints or changed:
-            self.driver.carry_out(self.driver.core.moved(found, now))
+        if current.endpoints != me.endpoints:
+            log.info("This machine's endpoints changed to: %s.", ", ".join(current.endpoints) or "none")
+        if current.endpoints != me.endpoints or changed:
+            self.driver.carry_out(self.driver.core.moved(current, now))
 
     def _route(self, endpoint: str) -> Route:
-        """The kernel's word on the way to an endpoint; a name counts as the address that it led to."""
+        """Return the kernel's route to ``endpoint``. For a host name, the link's resolved address is used."""
         link = self.transport.links.get(endpoint)
         return self._routes.to(host_of(address_of(endpoint)) if link is None else link.bulk.host)

@@ -38,15 +38,19 @@ class MachineNames:
             self._repeat_announcement()
             return
         if name == self._configured_name:
-            log.info("No other machine is called %s any more, so this machine uses that name again.", name)
+            log.info("No other machine is named %s anymore, so this machine uses that name again.", name)
         else:
-            log.info("Another machine is also called %s, so this one is %s.", self._configured_name, name)
+            log.info(
+                "Another machine is also named %s, so this machine is now named %s.",
+                self._configured_name,
+                name,
+            )
         self._driver.carry_out(self._core.moved(me.model_copy(update={"name": name}), now))
         self._renamed_at, self._unconfirmed = now, set(self._core.peers.contacts)
         self.on_rename(name)
 
     def _repeat_announcement(self) -> None:
-        """Greet each contact once more after it has answered.
+        """Send ``Hello`` again to each contact, once it has answered after a rename.
 
         A rename usually happens while links to a new machine are being opened. Handshakes with the previous
         name may then be in flight on either connection, and can arrive after the first announcement.
@@ -63,7 +67,7 @@ class MachineNames:
         return me.model_copy(update={"name": self._core.me.name})
 
     def _other_names(self) -> dict[PeerId, str]:
-        """A connected machine's name is the one it announces; the known-hosts entry is newer for the rest."""
+        """Return the other machines' names: as announced if connected, otherwise from the known hosts."""
         peers = self._core.peers
         names = {peer: contact.who.name for peer, contact in peers.contacts.items()}
         for peer, host in self._known_hosts.hosts.items():
@@ -76,13 +80,13 @@ class MachineNames:
         return names
 
     def annotate(self, snapshot: dict[str, Any]) -> dict[str, Any]:
-        """Give a snapshot's machines their current names and authorized keys, and omit forgotten ones."""
-        gate = self._known_hosts.gate
+        """Add current names and authorized keys to a snapshot's machines, and omit forgotten machines."""
+        allow_list = self._known_hosts.gate
         swarm = snapshot["swarm"]
         members = swarm.get("members", [])
         names = {row["peer"]: row["name"] for row in members if row["peer"] not in self._known_hosts.hosts}
         names = distinct_names(names | self._other_names() | {self._core.id: self._core.me.name})
-        keys = {key_owner(key): key for key in gate.allowed | gate.known}
+        keys = {key_owner(key): key for key in allow_list.allowed | allow_list.known}
         for rows in (snapshot["peers"], members):
             rows[:] = [row for row in rows if not row["peer"] or row["peer"] in names]
             for row in rows:

@@ -1,1 +1,1 @@
-"""What a peer tells whoever looks. Training needs none of it."""
+"""Monitoring: status snapshots, the event log and the event stream. Training does not depend on these."""

@@ -1,4 +1,4 @@
-"""The event log and its files: who came, who went and why, slow lines, failed operations."""
+"""The event log and its files: machines that join, leave or fail, slow links, and failed operations."""
 
 from __future__ import annotations
 
@@ -20,22 +20,27 @@ from frogzmq.wire import limits, local
 from frogzmq.wire.messages import TeamPhase
 from frogzmq.wire.reports import LogEntry, printable
 
-LINES_S = 2.0  # how often lines are looked at, while there is a group
-CHANGED = 2.0  # an uplink that takes so many times less, or more, is told of
-KEPT = 4096  # subjects whose last word is remembered
+LINES_S = 2.0  # how often links are checked while there is a group
+CHANGED = 2.0  # A change in uplink bandwidth is logged if it is at least this factor, up or down.
+KEPT = 4096  # maximum number of subjects whose last event is remembered
 
 
 class EventLog:
-    """A ``PeriodicTask``, which also sees rare effects before the driver carries them out."""
+    """Writes notable events to the event log.
+
+    It wraps the driver's handlers for a few infrequent effects, and polls the links as a ``PeriodicTask``.
+    Entry texts are displayed after their kind, as in "began: group ...". The kind ``line`` reports a link
+    that has recovered, or an uplink that was measured for the first time or has become faster.
+    """
 
     def __init__(self, driver: Driver, file: EventFile) -> None:
         self.deadline = math.inf
         self._core = driver.core
         self.file = file
-        self._last: dict[Hashable, tuple[str, str]] = {}
+        self._last: dict[Hashable, tuple[str, str]] = {}  # subject -> (kind, text) of its last event
         self._slow: set[str] = set()
         self._rate = 0.0
-        seers: dict[type, Callable[[Any], None]] = {
+        observers: dict[type, Callable[[Any], None]] = {
             events.PeerUp: self._peer_up,
             events.PeerDown: self._peer_down,
             effects.Fail: self._failed,
@@ -45,11 +50,11 @@ class EventLog:
             effects.Fault: self._fault,
             effects.Warn: lambda effect: self.file.write("warning", effect.text),
         }
-        for kind, see in seers.items():
-            driver.effects[kind] = partial(_both, see, driver.effects[kind])
+        for kind, observer in observers.items():
+            driver.effects[kind] = partial(_both, observer, driver.effects[kind])
 
     def _once(self, subject: Hashable, kind: str, text: str) -> None:
-        """Unless the same kind was the last word on that subject."""
+        """Write an event, unless the previous event about ``subject`` had the same kind."""
         last = self._last.pop(subject, ("", ""))
         if last[0] != kind:
             last = kind, text
@@ -59,13 +64,18 @@ class EventLog:
             del self._last[next(iter(self._last))]
 
     def departure(self, peer: str) -> dict[str, str]:
-        """How a machine went, if it has; the peer table only knows how the latest dialling failed."""
+        """Return the state and reason with which a machine left or was lost, or {} if it did neither.
+
+        The peer table cannot provide this, because it knows only why the latest connection attempt failed.
+        """
         kind, text = self._last.get(peer, ("joined", ""))
         return {} if kind == "joined" else {"state": "down" if kind == "lost" else kind, "reason": text}
 
     def _peer_up(self, effect: events.PeerUp) -> None:
-        who = self._core.peers.who(effect.peer)
-        self._once(effect.peer, "joined", f"machine {who.name if who else effect.peer} is reached")
+        identity = self._core.peers.who(effect.peer)
+        self._once(
+            effect.peer, "joined", f"machine {identity.name if identity else effect.peer} is connected"
+        )
 
     def _peer_down(self, effect: events.PeerDown) -> None:
         self._once(effect.peer, "left" if effect.said_bye else "lost", effect.reason)
@@ -87,80 +97,92 @@ class EventLog:
         group = self._core.groups.get(effect.gid)
         if group is None:
             self._once(effect.gid, "failed", f"{effect.code}: {effect.text}")
-        elif effect.code != "RankLost" or not self._core.jobs.teams.runs(group.job):  # else it goes on
-            text = f"group {group.name} from op {effect.seq} on: {effect.code}: {effect.text}"
+        # A team survives the loss of a rank, so that is not logged as a failure.
+        elif effect.code != "RankLost" or not self._core.jobs.teams.runs(group.job):
+            text = f"group {group.name}, starting at operation {effect.seq}: {effect.code}: {effect.text}"
             self._once(effect.gid, "failed", text)
 
     def process_lost(self, pid: int, reason: str) -> None:
         self._once(pid, "lost", reason if str(pid) in reason else f"process {pid}: {reason}")
 
     def _told(self, effect: effects.TellProcess) -> None:
-        heard = effect.message
-        one = self._core.jobs.participants.get(effect.conn)
-        if one is not None and isinstance(heard, local.TeamHeard):
-            beat = heard.beat
-            kind = "joined" if beat.phase == TeamPhase.TRAINING else str(beat.phase)
+        message = effect.message
+        participant = self._core.jobs.participants.get(effect.conn)
+        if participant is not None and isinstance(message, local.TeamHeard):
+            heartbeat = message.beat
+            kind = "joined" if heartbeat.phase == TeamPhase.TRAINING else str(heartbeat.phase)
             if kind in ("joined", "left", "lost"):
-                when = ", last heard" if kind == "lost" else ""
-                text = f"{heard.who.name} (pid {beat.pid}) in {one.join.job}{when} at step {beat.step}"
-                self._once(beat.id, kind, f"{text}: {beat.text}" if beat.text else text)
+                last_seen = ", last seen" if kind == "lost" else ""
+                text = (
+                    f"{message.who.name} (pid {heartbeat.pid}) in {participant.join.job}{last_seen} "
+                    f"at step {heartbeat.step}"
+                )
+                self._once(heartbeat.id, kind, f"{text}: {heartbeat.text}" if heartbeat.text else text)
 
     def _fault(self, effect: effects.Fault) -> None:
-        self._once(repr(effect.error), "failed", f"internal error about {effect.what}: {effect.error!r}")
+        self._once(repr(effect.error), "failed", f"internal error affecting {effect.what}: {effect.error!r}")
 
     def run(self, now: float) -> None:
         core = self._core
         write = self.file.write
         self.deadline = now + LINES_S if core.groups else math.inf
-        before, self._slow = self._slow, set()
+        previously_slow, self._slow = self._slow, set()
         for peer, contact in core.peers.contacts.items():
             if contact.state == State.SLOW:
                 self._slow.add(peer)
-                if peer not in before:
-                    write("slow", f"machine {contact.who.name} is silent for {now - contact.heard_at:.0f} s")
-            elif peer in before and contact.state == State.UP:
-                write("line", f"machine {contact.who.name} answers again")
+                if peer not in previously_slow:
+                    write(
+                        "slow",
+                        f"machine {contact.who.name} has not responded for {now - contact.heard_at:.0f} s",
+                    )
+            elif peer in previously_slow and contact.state == State.UP:
+                write("line", f"machine {contact.who.name} is responding again")
         rate = core.measured_uplink
-        old = self._rate
-        if 0 < rate < PLENTY_BPS and not old / CHANGED < rate < old * CHANGED:
+        old_rate = self._rate
+        if 0 < rate < PLENTY_BPS and not old_rate / CHANGED < rate < old_rate * CHANGED:
             self._rate = rate
-            took = f", and took {old / 1e6:,.1f}" if old else ""
-            write("slow" if rate < old else "line", f"the uplink takes {rate / 1e6:,.1f} Mbit/s{took}")
+            change = f"changed from {old_rate / 1e6:,.1f} to" if old_rate else "is"
+            write(
+                "slow" if rate < old_rate else "line", f"upload bandwidth {change} {rate / 1e6:,.1f} Mbit/s"
+            )
 
 
-def _both(see: Callable[[Any], None], do: Callable[[Any], None], effect: object) -> None:
+def _both(observer: Callable[[Any], None], handler: Callable[[Any], None], effect: object) -> None:
     try:
-        see(effect)
+        observer(effect)
     finally:
-        do(effect)
+        handler(effect)
 
 
 # ----------------------------------------------------------------------------------------------------
-# The event log on disk: JSON lines, in two files of which the older gives way.
+# The event log on disk: JSON Lines in two files. When the current file is full, it replaces the older one.
 
 FILE_BYTES = 1 << 20
 NEWER = "events.jsonl"
 OLDER = "events.1.jsonl"
 
 
-def read_log(folder: Path, most: int = 2 * FILE_BYTES) -> list[LogEntry]:
-    """The last entries, oldest first; lines that a power cut has torn are left out."""
+def read_log(directory: Path, max_entries: int = 2 * FILE_BYTES) -> list[LogEntry]:
+    """Return the most recent entries, oldest first. Lines that a power failure truncated are skipped."""
     lines = list[bytes]()
     entries = []
     for name in (OLDER, NEWER):
         with suppress(FileNotFoundError, NotADirectoryError):
-            lines += (folder / name).read_bytes().splitlines()
-    for line in lines[-most:]:
+            lines += (directory / name).read_bytes().splitlines()
+    for line in lines[-max_entries:]:
         with suppress(ValueError):
             entries.append(LogEntry.model_validate(json.loads(line)))
     return entries
 
 
 class EventFile:
-    """What a full disk does not take is still told to whoever looks."""
+    """Appends entries to the log on disk.
 
-    def __init__(self, folder: Path, machine: str) -> None:
-        self._folder = folder
+    Recent entries stay available to monitors even if the disk is full.
+    """
+
+    def __init__(self, directory: Path, machine: str) -> None:
+        self._folder = directory
         self._machine = machine
         self._at = 0.0
         self._recent: deque[LogEntry] | None = None
@@ -176,16 +198,19 @@ class EventFile:
         path = self._folder / NEWER
         with suppress(OSError), open(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "ab") as file:
             size = file.tell()
-            torn = size > 0 and os.pread(file.fileno(), 1, size - 1) != b"\n"
-            file.write(b"\n" * torn + entry.model_dump_json().encode() + b"\n")
+            truncated = size > 0 and os.pread(file.fileno(), 1, size - 1) != b"\n"
+            file.write(b"\n" * truncated + entry.model_dump_json().encode() + b"\n")
             if file.tell() >= FILE_BYTES:
                 path.replace(self._folder / OLDER)
 
     def after(self, at: float) -> list[LogEntry]:
-        """What follows the entry of that time, by place: clocks are set back. All recent, if it is none."""
+        """Return the recent entries after the one with timestamp ``at``, or all of them if none matches.
+
+        Entries are selected by position instead of by comparing times, because the clock can be set back.
+        """
         if self._recent is None:
             self._recent = deque(maxlen=limits.EVENTS_TOLD)
             with suppress(OSError):
                 self._recent.extend(read_log(self._folder, limits.EVENTS_TOLD))
         recent = list(self._recent)
-        return recent[next((place for place, each in enumerate(recent, 1) if each.at == at), 0) :]
+        return recent[next((position for position, entry in enumerate(recent, 1) if entry.at == at), 0) :]

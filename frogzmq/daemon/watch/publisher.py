@@ -1,8 +1,8 @@
-"""The socket on which a peer publishes what happens on its machine (``wire.published``).
+"""Publishes events about this machine on a PUB socket. ``wire.published`` defines the topics.
 
-The publisher hooks into nothing: while somebody subscribes, it looks at the core's state now and then and
-tells what has changed. So operations cost the same with and without subscribers, and where there are
-thousands a second, most are only counted.
+The publisher has no hooks in the core. While there are subscribers, it polls the core's state and publishes
+the changes. Operations therefore cost the same with and without subscribers. At thousands of operations per
+second, most of them are only counted and not published individually.
 """
 
 from __future__ import annotations
@@ -33,11 +33,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("frogzmq.peer")
 
-STATE_S = 0.5  # how often it is looked for changes. An idle loop is half a second late for it.
-OPS_S = 0.05  # ... and for operations: a group keeps its last eight.
-ASK_S = 1.0  # ... and machines are asked for their reports
-MAX_TOLD = 500  # operations and contributions told at one look; the rest is told by the next ones
-QUEUE = 2000  # messages that wait for one reader; it loses what comes after them
+STATE_S = 0.5  # how often the state is polled for changes; an idle event loop adds up to 0.5 s
+OPS_S = 0.05  # how often operations are polled; a group keeps only its last eight
+ASK_S = 1.0  # how often reports are requested from the machines
+MAX_TOLD = 500  # operation and contribution events per poll; the rest are published by later polls
+QUEUE = 2000  # messages queued per subscriber; further ones are dropped
+# Topic -> field values that are published when a row disappears from the snapshot.
 _GONE: dict[str, dict[str, Any]] = {
     "group": {"state": "over", "ops_in_flight": 0, "messages_waiting": 0},
     "peer": {"state": "forgotten"},
@@ -47,7 +48,7 @@ _GONE: dict[str, dict[str, Any]] = {
 
 
 class Publisher:
-    """A ``PeriodicTask``. ``read_state`` returns the snapshot that ``peek`` shows."""
+    """A ``PeriodicTask`` that publishes state changes. ``read_state`` returns the snapshot for ``peek``."""
 
     def __init__(
         self,
@@ -64,10 +65,11 @@ class Publisher:
         self._read_state = read_state
         self._state_at = self._ask_at = 0.0
         self._subscribers: Counter[str] = Counter()  # topic -> how many subscriptions it matches
-        self._numbers: Counter[str] = Counter()
-        self._rows: dict[str, dict[Hashable, dict[str, Any]]] = {}  # topic -> what was last told of each
+        self._numbers: Counter[str] = Counter()  # topic -> sequence number of its last event
+        self._rows: dict[str, dict[Hashable, dict[str, Any]]] = {}  # topic -> key -> last published row
         self._told: dict[tuple[GroupId, int], set[int]] | None = None
-        """Operations that can still be seen -> parts that were told; -1: that it is done. None: no reader."""
+        """(group, operation number) -> indices of the parts already published, plus -1 once completion has
+        been published. Covers the operations that the core still holds. None if there is no subscriber."""
         self._local = self._transport.sockets.context.socket(zmq.XPUB)
         self._local.setsockopt(zmq.SNDHWM, QUEUE)
         self._local.setsockopt(zmq.LINGER, 0)
@@ -86,7 +88,7 @@ class Publisher:
             path.chmod(0o600)
             self._socket_file = path.stat()
         except (OSError, zmq.ZMQError, TypeError) as error:  # pyzmq's TypeError: the directory is gone
-            log.warning("nothing is published at %s: %s", path, error)
+            log.warning("Cannot publish events at %s: %s", path, error)
 
     def close(self) -> None:
         with suppress(OSError):  # after the directory was deleted, the file may be another peer's
@@ -95,12 +97,12 @@ class Publisher:
 
     def _drain(self) -> bool:
         while readable(self._local):
-            word = self._local.recv(zmq.NOBLOCK)
-            self._subscribed(word[1:], 1 if word[:1] == b"\1" else -1)
+            message = self._local.recv(zmq.NOBLOCK)
+            self._subscribed(message[1:], 1 if message[:1] == b"\1" else -1)
         return False
 
     def _subscribed(self, prefix: bytes, change: int) -> None:
-        """Somebody subscribes, or no longer. Whoever comes is told of everything that there is."""
+        """Handle a subscription (``change`` is 1) or its end (-1). The full state is then published again."""
         from frogzmq.wire.published import TOPICS
 
         for topic in TOPICS:
@@ -111,25 +113,25 @@ class Publisher:
                     self._ask_at = 0.0
                     self._reporter.told_upto.clear()
         self.deadline = self._state_at = 0.0
-        self._driver.stirred = True  # the loop is to look at deadlines again
+        self._driver.stirred = True  # makes the event loop recompute its deadlines
 
     def run(self, now: float) -> None:
-        wanted = {topic for topic, count in self._subscribers.items() if count > 0}
-        ops = wanted & {"op", "contribution"}
-        if ops:
+        topics = {topic for topic, count in self._subscribers.items() if count > 0}
+        op_topics = topics & {"op", "contribution"}
+        if op_topics:
             self._tell_ops(now)
         else:
             self._told = None
-        reports = wanted & {"machine", "event"}
-        if reports and now >= self._ask_at - OPS_S:
+        report_topics = topics & {"machine", "event"}
+        if report_topics and now >= self._ask_at - OPS_S:
             self._ask_at = max(self._ask_at + ASK_S, now + STATE_S) if self._ask_at else now + ASK_S
             self._reporter.ask(now)
-        if wanted - ops - reports and now >= self._state_at:
+        if topics - op_topics - report_topics and now >= self._state_at:
             self._state_at = now + STATE_S
             self._tell_state(self._read_state())
-        busy = bool(ops and self._driver.core.groups)
-        self.deadline = now + OPS_S if busy else now + STATE_S if wanted else math.inf
-        if not wanted:
+        busy = bool(op_topics and self._driver.core.groups)
+        self.deadline = now + OPS_S if busy else now + STATE_S if topics else math.inf
+        if not topics:
             self._rows.clear()
 
     def _send(self, topic: str, at: float, fields: dict[str, Any]) -> None:
@@ -141,71 +143,79 @@ class Publisher:
             if socket is not None:
                 self._transport.sockets.publish(socket, topic.encode(), body)
 
-    def _tell_news(self, peer: str, name: str, news: MachineNews) -> None:
-        for entry in news.events:
+    def _tell_news(self, peer: str, name: str, update: MachineNews) -> None:
+        for entry in update.events:
             self._send("event", entry.at, entry.model_dump() | {"peer": peer, "machine": name})
-        who = {"peer": peer, "name": name, "local": peer == self._driver.core.id}
-        self._send("machine", time.time(), who | {"report": news.report.model_dump()})
+        source = {"peer": peer, "name": name, "local": peer == self._driver.core.id}
+        self._send("machine", time.time(), source | {"report": update.report.model_dump()})
 
     def _tell_ops(self, now: float) -> None:
-        before = self._told
-        fresh = {}
-        left = MAX_TOLD
-        wall = time.time() - now
+        previous = self._told
+        current = {}
+        budget = MAX_TOLD
+        wall_offset = time.time() - now
         for gid, group in self._driver.core.groups.items():
             for op in [*(op for _, op in group.recent), *group.ops.values()]:
-                told = fresh[gid, op.seq] = (before or {}).get((gid, op.seq), set())
-                for part, topic, after, fields in _news(group, op, told):
-                    if left > 0:
-                        left -= 1
-                        told.add(part)
-                        if before is not None:  # else it was before somebody asked
-                            about = {"group": group.hex, "op": op.seq, **fields}
-                            self._send(topic, wall + op.opened_at + after, about)
-        self._told = fresh
+                published = current[gid, op.seq] = (previous or {}).get((gid, op.seq), set())
+                for part, topic, offset_s, fields in _news(group, op, published):
+                    if budget > 0:
+                        budget -= 1
+                        published.add(part)
+                        if previous is not None:  # The first poll skips events from before the subscription.
+                            event = {"group": group.hex, "op": op.seq, **fields}
+                            self._send(topic, wall_offset + op.opened_at + offset_s, event)
+        self._told = current
 
     def _tell_state(self, state: dict[str, Any]) -> None:
         at = time.time()
         for topic, rows in _rows_of(state).items():
-            before = self._rows.get(topic, {})
+            previous = self._rows.get(topic, {})
             self._rows[topic] = rows
             for key, row in rows.items():
-                if before.get(key) != row:
+                if previous.get(key) != row:
                     self._send(topic, at, row)
-            for key in before.keys() - rows.keys():
-                gone = before[key] | _GONE[topic]
-                if gone != before[key]:
-                    self._send(topic, at, gone)
+            for key in previous.keys() - rows.keys():
+                final_row = previous[key] | _GONE[topic]
+                if final_row != previous[key]:
+                    self._send(topic, at, final_row)
         self._send("counters", at, _counters(state))
 
 
-def _news(group: Group, op: Op, told: set[int]) -> Iterator[tuple[int, str, float, dict[str, Any]]]:
-    """What is new of an operation: part (-1: it is done), topic, seconds after its beginning, fields."""
+def _news(group: Group, op: Op, published: set[int]) -> Iterator[tuple[int, str, float, dict[str, Any]]]:
+    """Yield the unpublished events of an operation.
+
+    Each is (part index or -1 for completion, topic, seconds since the operation began, fields).
+    """
     plan = op.plan
-    if plan is None or -1 in told:
+    if plan is None or -1 in published:
         return
-    seen = {rank: at for ranks, _, at in op.observed for rank in ranks}
+    observed_at = {rank: at for ranks, _, at in op.observed for rank in ranks}
     for part in plan.parts:
-        if part.index in told or not all(rank in seen for rank in part.ranks):
+        if part.index in published or not all(rank in observed_at for rank in part.ranks):
             continue
         chunks = [op.have.get((part.index, span)) for span in range(len(plan.cuts[part.index]))]
         digests = [digest for digest in chunks if digest is not None]
         if part.host == op.here and not digests and not op.complete:
-            continue  # it is being hashed
-        after = max(seen[rank] for rank in part.ranks)
+            continue  # The local part is still being hashed.
+        offset_s = max(observed_at[rank] for rank in part.ranks)
         fields: dict[str, Any] = {
             "ranks": list(part.ranks),
             "peer": group.hosts[part.host].peer,
             "local": part.host == op.here,
-            "after_s": after,
+            "after_s": offset_s,
             "chunks": len(digests),
             "digests": [digest.hex() for digest in digests[:64]],
         }
-        yield part.index, "contribution", after, fields
+        yield part.index, "contribution", offset_s, fields
     if op.done_at:
-        took = op.done_at - op.opened_at
+        duration_s = op.done_at - op.opened_at
         descriptor = plan.descriptor
-        yield -1, "op", took, {"what": descriptor.describe(), "bytes": descriptor.nbytes, "time_s": took}
+        yield (
+            -1,
+            "op",
+            duration_s,
+            {"what": descriptor.describe(), "bytes": descriptor.nbytes, "time_s": duration_s},
+        )
 
 
 def _pick(row: dict[str, Any], *names: str) -> dict[str, Any]:
@@ -224,7 +234,8 @@ def _rows_of(state: dict[str, Any]) -> dict[str, dict[Hashable, dict[str, Any]]]
                 "job": row["job"],
                 "machine": row["machine"],
                 "participants": [
-                    {name: one[name] for name in ("pid", "ranks", "state")} for one in row["parties"]
+                    {name: participant[name] for name in ("pid", "ranks", "state")}
+                    for participant in row["parties"]
                 ],
             }
             for row in state["jobs"]
@@ -233,7 +244,8 @@ def _rows_of(state: dict[str, Any]) -> dict[str, dict[Hashable, dict[str, Any]]]
 
 
 def _group(row: dict[str, Any]) -> dict[str, Any]:
-    messages = row.get("mail") or {"sent": 0, "received": 0, "waits": 0}  # what is kept of a past one is less
+    # Rows of past groups have no message counts.
+    messages = row.get("mail") or {"sent": 0, "received": 0, "waits": 0}
     return {
         "group": row["gid"],
         "size": row["size"],
@@ -249,10 +261,10 @@ def _group(row: dict[str, Any]) -> dict[str, Any]:
 
 def _counters(state: dict[str, Any]) -> dict[str, Any]:
     linked = [row for row in state["peers"] if row["state"] in ("up", "slow")]
-    shown = ("rtt_s", "heard_s_ago", "sent_bytes_per_s", "received_bytes_per_s")
+    fields = ("rtt_s", "heard_s_ago", "sent_bytes_per_s", "received_bytes_per_s")
     return {
         **{name: state[name] for name in ("uptime_s", "process", "counters", "arena", "traffic")},
-        "peers": {row["peer"]: {name: row[name] for name in shown} for row in linked},
+        "peers": {row["peer"]: {name: row[name] for name in fields} for row in linked},
         "processes": len(state["processes"]),
         "members": state["swarm"].get("living", 0),
     }

@@ -1,4 +1,7 @@
-"""This machine's report, and those of the others. Each is asked for: nothing is left to end when looks do."""
+"""Builds this machine's monitoring report and collects the reports of other machines.
+
+Reports are pulled and never pushed, so there is no subscription to cancel when monitoring stops.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +22,18 @@ from frogzmq.wire import limits
 from frogzmq.wire.messages import ReportAnswer, ReportAsk
 from frogzmq.wire.reports import MachineNews, MachineReport, printable
 
-# the last: of a group, done and not done each
 MOST_GROUPS = 16
 MOST_PROCESSES = 128
-MOST_OPS = 4
+MOST_OPS = 4  # per group, applied separately to completed and pending operations
 Row = dict[str, Any]
 
 
 class Reporter:
-    """``on_news(peer, name, news)`` gets what ``ask`` brings, this machine's at once."""
+    """Requests reports from the machines, and answers their requests.
+
+    ``on_report(peer, name, update)`` receives each result of ``request_reports``. It is called immediately
+    for this machine, and for other machines when their answers arrive.
+    """
 
     def __init__(
         self, network: PeerNetwork, ranks: RankServer, log: EventLog, read_state: Callable[[], Row]
@@ -39,7 +45,7 @@ class Reporter:
         self._log = log
         self._read_state = read_state
         self.on_news: Callable[[str, str, MachineNews], None]
-        self.told_upto: dict[PeerId, float] = {}  # of each machine that is asked, its last event that came
+        self.told_upto: dict[PeerId, float] = {}  # polled machine -> timestamp of its last received event
         self._load = ComputeLoad()
         self._made: MachineReport
         self._made_at = -math.inf
@@ -64,19 +70,20 @@ class Reporter:
 
     def _answered(self, event: Received) -> None:
         assert isinstance(event.message, ReportAnswer)
-        if self.told_upto.get(event.peer) == event.message.after:  # else events would come twice, or never
+        # Ignore answers to outdated requests, which would duplicate or skip events.
+        if self.told_upto.get(event.peer) == event.message.after:
             try:
                 self._take(event.peer, MachineNews.unpack(event.message.news))
             except WireError as error:
                 self._network.rejected(event.peer, error)
 
-    def _take(self, peer: PeerId, news: MachineNews) -> None:
-        who = self._core.peers.who(peer)
-        if news.events:
-            self.told_upto[peer] = news.events[-1].at
-        self.on_news(peer, printable(who.name) if who else peer, news)
+    def _take(self, peer: PeerId, update: MachineNews) -> None:
+        identity = self._core.peers.who(peer)
+        if update.events:
+            self.told_upto[peer] = update.events[-1].at
+        self.on_news(peer, printable(identity.name) if identity else peer, update)
 
-    # ------------------------------------------------------------------------- this machine's
+    # ------------------------------------------------------------------------- this machine's report
     def _news(self, after: float) -> MachineNews:
         now = self._driver.clock()
         if now >= self._made_at + FRESH_S:
@@ -100,25 +107,30 @@ class Reporter:
         }
 
     def _processes(self, state: Row, now: float) -> dict[int, Row]:
-        """A process belongs to the job of its first group; a job without a name is called by that."""
-        found: dict[int, Row] = {}
+        """Return the local processes by pid.
+
+        A process belongs to the job of its first group. An unnamed job is labeled with that group's id.
+        """
+        processes: dict[int, Row] = {}
         for group in state["groups"]:
             job = group["gid"][:6] if group["job"] in ("", "none") else group["job"]
             for pid in [rank["pid"] for rank in group["ranks"] if rank["alive"]]:
-                found.setdefault(pid, {"pid": pid, "job": job, "state": group["state"]})
-        for one in self._core.jobs.participants.values():
-            if one.state in ("waiting", "member"):
-                found.setdefault(one.pid, {"pid": one.pid, "job": one.join.job, "state": "waiting"})
+                processes.setdefault(pid, {"pid": pid, "job": job, "state": group["state"]})
+        for participant in self._core.jobs.participants.values():
+            if participant.state in ("waiting", "member"):
+                processes.setdefault(
+                    participant.pid, {"pid": participant.pid, "job": participant.join.job, "state": "waiting"}
+                )
         for row in state["teams"]:
-            if row["machine"] == state["me"]["name"] and row["pid"] in found:
-                found[row["pid"]]["state"] = row["phase"]
+            if row["machine"] == state["me"]["name"] and row["pid"] in processes:
+                processes[row["pid"]]["state"] = row["phase"]
         for conn in self._ranks.conns.values():
-            process = found.get(conn.said_pid)
+            process = processes.get(conn.said_pid)
             if process is not None and conn.stepped is not None:
                 process |= conn.stepped[0].model_dump() | {"told_s_ago": now - conn.stepped[1]}
             if process is not None and is_stopped(conn.pid):
                 process["state"] = "stopped"
-        return found
+        return processes
 
 
 def _links(state: Row) -> list[Row]:
@@ -128,7 +140,7 @@ def _links(state: Row) -> list[Row]:
     return [*links.values(), *others][: limits.WATCHED]
 
 
-def _group(group: Row, processes: dict[int, Row], of_team: bool, now: float) -> Row:
+def _group(group: Row, processes: dict[int, Row], is_team: bool, now: float) -> Row:
     waited = {rank: row["waited_s"] for row in group["waits"]["for"] for rank in row["ranks"]}
     jobs = (processes[rank["pid"]]["job"] for rank in group["ranks"] if rank["pid"] in processes)
     receives = [
@@ -140,14 +152,15 @@ def _group(group: Row, processes: dict[int, Row], of_team: bool, now: float) -> 
             "missing": [row["peer_rank"]],
         }
         for row in group["mail"]["waiting"]
-        if row["what"] == "recv" and row["peer_rank"] >= 0 and not of_team  # members always listen
+        # Team members always have a receive posted, so it does not indicate a wait.
+        if row["what"] == "recv" and row["peer_rank"] >= 0 and not is_team
     ]
-    called = [op for op in group["ops"] if op["mode"] and not op["complete"]]
+    pending = [op for op in group["ops"] if op["mode"] and not op["complete"]]
     done = {op["seq"]: op for op in [*group["recent"], *group["ops"]] if op.get("complete", True)}
     return group | {
         "job": next(jobs, group["job"] or group["gid"][:6]),
-        "error": group["error"] if group["state"] == "broken" and not of_team else "",
+        "error": group["error"] if group["state"] == "broken" and not is_team else "",
         "elapsed_s": now - (group["waits"]["began_at"] or now),
         "waited_for_s": waited,
-        "ops": [done[seq] for seq in sorted(done)[-MOST_OPS:]] + (called + receives)[:MOST_OPS],
+        "ops": [done[seq] for seq in sorted(done)[-MOST_OPS:]] + (pending + receives)[:MOST_OPS],
     }

@@ -1,4 +1,4 @@
-"""What a peer says about itself when asked: the core's state, and what only the process knows."""
+"""The peer's status snapshot: the core's state, plus process, transport and machine statistics."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def process_facts() -> dict[str, Any]:
         with open("/proc/self/statm") as statm:
             fields = statm.read().split()
         descriptors = len(os.listdir("/proc/self/fd"))
-    except OSError:  # no descriptor is left to look with
+    except OSError:  # The process is out of file descriptors.
         fields = ["0", str(usage.ru_maxrss * 1024 // _PAGE), "0"]
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return {
@@ -74,29 +74,32 @@ def transport_facts(transport: Transport) -> dict[str, Any]:
 
 
 PLANE = ("ops", "heap_bytes", "reserved_bytes", "early_bytes", "max_bytes")
-"""What ``DataPlane.usage`` tells; all zero before the first rank has come."""
-MAX_RECEIPT_BYTES = 8 << 20  # about how much JSON one answer has; the oldest receipts are left off
+"""The keys of ``DataPlane.usage``. All values are reported as zero until the first rank connects."""
+MAX_RECEIPT_BYTES = 8 << 20  # approximate limit on the JSON in one answer; the oldest receipts are omitted
 
 
 def receipts_snapshot(core: PeerCore, gid: str) -> dict[str, Any]:
-    """The receipts of one group (``gid`` in hex) or of all, oldest first; plain JSON values."""
-    found: list[dict[str, Any]] = []
-    left = MAX_RECEIPT_BYTES
-    left_off = 0
+    """Return the receipts of the group ``gid`` (in hex), or of all groups if it is empty, as JSON values.
+
+    Receipts are ordered oldest first. ``left_off`` is the number omitted because of the size limit.
+    """
+    receipts: list[dict[str, Any]] = []
+    budget = MAX_RECEIPT_BYTES
+    num_omitted = 0
     for group in reversed(core.groups_with_receipts()):
         if gid in ("", group.hex):
             rows = receipts_of(group)
-            while rows and left > 0:
-                found.append(rows.pop())
-                left -= 600 + 80 * (len(found[-1]["parts"]) + len(found[-1]["got"]))
-            left_off += len(rows)
-    return {"me": core.me.model_dump(), "receipts": found[::-1], "left_off": left_off}
+            while rows and budget > 0:
+                receipts.append(rows.pop())
+                budget -= 600 + 80 * (len(receipts[-1]["parts"]) + len(receipts[-1]["got"]))
+            num_omitted += len(rows)
+    return {"me": core.me.model_dump(), "receipts": receipts[::-1], "left_off": num_omitted}
 
 
 def snapshot(
     network: PeerNetwork, ranks: RankServer, traffic: UplinkTraffic, started_at: float
 ) -> dict[str, Any]:
-    """Plain JSON values; ``started_at`` on the driver's clock."""
+    """Return the snapshot that ``frogzmq peek`` shows. ``started_at`` is on the driver's clock."""
     driver = network.driver
     transport = network.transport
     workers = network.workers
@@ -105,7 +108,7 @@ def snapshot(
     core = driver.core.snapshot(now)
     core["counters"]["ops_done"] += sum(map(ranks.buffers.count, core["groups"]))
     for row in core["peers"]:
-        clock = row.pop("clock", None)  # what theirs said, and when it was heard
+        clock = row.pop("clock", None)  # (the peer's wall-clock time, our monotonic time when it arrived)
         row["skew_s"] = clock[0] - (time.time() - (now - clock[1])) if clock else None
         if row.get("way") == "called" and row["peer"] in transport.relay.callers():
             row["way"] = "relayed"
@@ -130,60 +133,71 @@ def snapshot(
 
 
 # ----------------------------------------------------------------------------------------------------
-# What this machine's line, processors and memory do. They are read only when somebody asks.
+# Network, CPU, GPU and memory usage of this machine. These are read only on request.
 
-RATE_S = 5.0  # rates are of so many seconds
-FRESH_S = 0.4  # a reading serves all who ask for so long
-HEADER_BYTES = 52  # of a packet: IPv4, and TCP with timestamps
-_COUNTS = struct.Struct("=120xQQII")  # of ``tcp_info``: bytes acknowledged and received, packets out and in
+RATE_S = 5.0  # rates are averaged over this many seconds
+FRESH_S = 0.4  # how long a reading is cached
+HEADER_BYTES = 52  # per packet: the IPv4 header plus the TCP header with timestamps
+# from ``tcp_info``: bytes acked, bytes received, packets out, packets in
+_COUNTS = struct.Struct("=120xQQII")
 
 
 class UplinkTraffic:
-    """By the kernel's count of the peer's connections: the peer's own knows neither packing nor queues."""
+    """Measures the peer's network traffic from the kernel's TCP counters.
+
+    The peer's own counters do not account for compression or for data that is still queued.
+    """
 
     def __init__(self) -> None:
         self._counts: dict[object, tuple[int, int]] = {}
-        self._totals = deque([(-math.inf, 0, 0)])
+        self._totals = deque([(-math.inf, 0, 0)])  # (time, total bytes sent, total bytes received)
 
     def read(self, now: float, links: list[dict[str, Any]]) -> dict[str, float]:
-        """Rates are those of ``links`` until there are two readings."""
+        """Return total bytes and rates. Without two recent readings, the rates come from ``links``."""
         totals = self._totals
         if now >= totals[-1][0] + FRESH_S:
             self._count(now)
         while len(totals) > 2 and totals[0][0] < now - RATE_S - FRESH_S:
             totals.popleft()
-        (then, *before), (at, *after) = totals[0], totals[-1]
-        found: dict[str, float] = {}
-        recent = at - then < 2 * RATE_S
+        (start_time, *before), (end_time, *after) = totals[0], totals[-1]
+        result: dict[str, float] = {}
+        recent = end_time - start_time < 2 * RATE_S
         for name, old, new in zip(("sent_bytes", "received_bytes"), before, after, strict=True):
-            own = sum(row.get(f"{name}_per_s", 0.0) for row in links)
-            found |= {name: new, f"{name}_per_s": (new - old) / (at - then) if recent else own}
-        return found
+            link_rate = sum(row.get(f"{name}_per_s", 0.0) for row in links)
+            result |= {
+                name: new,
+                f"{name}_per_s": (new - old) / (end_time - start_time) if recent else link_rate,
+            }
+        return result
 
     def _count(self, now: float) -> None:
-        found: dict[bool, dict[object, tuple[int, int]]] = {True: {}, False: {}}
-        for sock, name, leaves in connections():
+        by_is_remote: dict[bool, dict[object, tuple[int, int]]] = {True: {}, False: {}}
+        for sock, address, is_remote in connections():
             with suppress(OSError, struct.error):
                 info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _COUNTS.size)
-                acked, came, packets_out, packets_in = _COUNTS.unpack(info)
-                counts = acked + HEADER_BYTES * packets_out, came + HEADER_BYTES * packets_in
-                found[leaves][sock.getsockname()[1], name] = counts
+                acked, received_bytes, packets_out, packets_in = _COUNTS.unpack(info)
+                counts = acked + HEADER_BYTES * packets_out, received_bytes + HEADER_BYTES * packets_in
+                by_is_remote[is_remote][sock.getsockname()[1], address] = counts
         _, sent, received = self._totals[-1]
-        for key, (out, back) in (found[True] or found[False]).items():  # else its others are on this machine
-            before = self._counts.get(key, (0, 0))
-            sent = sent + max(out - before[0], 0)
-            received = received + max(back - before[1], 0)
-        self._counts = found[True] | found[False]
+        # If there are no remote connections, the other peers are on this machine, so count the local ones.
+        for key, (conn_sent, conn_received) in (by_is_remote[True] or by_is_remote[False]).items():
+            previous = self._counts.get(key, (0, 0))
+            sent = sent + max(conn_sent - previous[0], 0)
+            received = received + max(conn_received - previous[1], 0)
+        self._counts = by_is_remote[True] | by_is_remote[False]
         self._totals.append((now, sent, received))
 
 
 class ComputeLoad:
-    """NVIDIA's driver may take seconds to answer, so a thread asks it, and GPUs are one look behind."""
+    """Reads CPU, memory and GPU usage.
+
+    The NVIDIA driver may take seconds to answer, so a thread queries it and GPU values lag by one reading.
+    """
 
     def __init__(self) -> None:
         self._read_at = -math.inf
         self._gpus: list[dict[str, Any]] = []
-        self._asking = threading.Lock()  # held for good where there is no driver
+        self._asking = threading.Lock()  # never released if there is no driver, which disables the queries
         self._begun = False
 
     def read(self, now: float) -> dict[str, Any]:
@@ -192,11 +206,11 @@ class ComputeLoad:
         if self._asking.acquire(blocking=False):
             threading.Thread(target=self._ask_gpus, name="frogzmq-gpus", daemon=True).start()
         memory = psutil.virtual_memory()
-        since_last = psutil.cpu_percent() / 100
+        cpu_usage = psutil.cpu_percent() / 100
         recent = now - self._read_at < RATE_S
         self._read_at = now
         return {
-            "cpu": since_last if recent else None,
+            "cpu": cpu_usage if recent else None,
             "gpus": self._gpus if recent else [],
             "memory_bytes": memory.total - memory.available,
             "memory_total_bytes": memory.total,
@@ -205,25 +219,25 @@ class ComputeLoad:
     def _ask_gpus(self) -> None:
         import pynvml
 
-        found = []
+        gpus = []
         with suppress(pynvml.NVMLError):
             if not self._begun:
                 pynvml.nvmlInit()
                 self._begun = True
             for gpu in map(pynvml.nvmlDeviceGetHandleByIndex, range(pynvml.nvmlDeviceGetCount())):
-                with suppress(pynvml.NVMLError):  # not every one tells
+                with suppress(pynvml.NVMLError):  # Not every GPU supports these queries.
                     memory = pynvml.nvmlDeviceGetMemoryInfo(gpu)
                     name = pynvml.nvmlDeviceGetName(gpu)
                     sizes = {"memory_bytes": memory.used, "memory_total_bytes": memory.total}
                     busy = pynvml.nvmlDeviceGetUtilizationRates(gpu).gpu / 100
-                    found.append({"name": name, "busy": busy, **sizes})
-        self._gpus = found
+                    gpus.append({"name": name, "busy": busy, **sizes})
+        self._gpus = gpus
         if self._begun:
             self._asking.release()
 
 
 def is_stopped(pid: int) -> bool:
-    """By Ctrl-Z, SIGSTOP or a debugger."""
+    """Return whether a process is stopped by Ctrl-Z, SIGSTOP or a debugger."""
     import psutil
 
     with suppress(psutil.Error):

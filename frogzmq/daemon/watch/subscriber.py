@@ -1,4 +1,4 @@
-"""The reading end of the socket on which a peer publishes (``publisher.py``): light, for commands."""
+"""A subscriber for a peer's event stream (see ``publisher.py``). It has few imports, for use by the CLI."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from typing import Any
 
 import zmq
 
-PUB_SOCKET = "pub.sock"  # in the runtime folder; no longer than `SOCKET_NAME`, so that its path fits, too
+PUB_SOCKET = "pub.sock"  # In the runtime directory. No longer than ``SOCKET_NAME``, so its path fits too.
 
 
 def pub_address(directory: Path) -> Any:
-    return b"ipc://" + os.fsencode(directory / PUB_SOCKET)  # pyzmq takes bytes, whatever it says
+    return b"ipc://" + os.fsencode(directory / PUB_SOCKET)  # pyzmq accepts bytes despite its type hints
 
 
 class Subscriber:
-    """Hears what the peer of ``directory`` publishes: these topics, or all."""
+    """Receives the events that the peer in ``directory`` publishes on ``topics`` (by default, all topics)."""
 
     def __init__(self, directory: Path, topics: Sequence[str] = ("",)) -> None:
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -28,6 +28,7 @@ class Subscriber:
         self.socket.connect(pub_address(directory))
 
     def news(self) -> Iterator[tuple[str, dict[str, Any]]]:
+        """Yield (topic, event) for each event that has already arrived, without blocking."""
         while self.socket.poll(0):
             topic, body = self.socket.recv_multipart()
             yield topic.decode(), json.loads(body)
