@@ -1,1 +1,1 @@
-"""The peer process: sockets, threads and files around the core, which decides."""
+"""The peer daemon: the sockets, threads and files around the I/O-free state machine in ``frogzmq.core``."""

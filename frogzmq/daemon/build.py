@@ -1,4 +1,4 @@
-"""Puts a peer together from its configuration, and takes it apart again."""
+"""Builds a peer from its configuration and shuts it down."""
 
 from __future__ import annotations
 
@@ -52,14 +52,16 @@ from frogzmq.wire.messages import Bye, Identity
 log = logging.getLogger("frogzmq.peer")
 
 _LINGER_MS = 300
-_HOSTS_S = 2.0  # the loop stands still while it waits to change the known hosts: less than `slow_after_s`
+# Timeout for locking the known-hosts file. The wait blocks the event loop, so it must be shorter than the
+# time after which other machines consider this one slow (``CoreSettings.slow_after_s``).
+_HOSTS_S = 2.0
 
 
 class Peer:
-    """All parts of a running peer. The constructor undoes what it did where it fails."""
+    """Owns all components of a running peer. If construction fails, those already built are closed."""
 
     def __init__(self, config: PeerConfig, claim: PeerClaim, ephemeral: bool) -> None:
-        self.wants_restart = False  # it has stopped in order to be built again
+        self.wants_restart = False  # True if the peer stopped in order to be rebuilt
         self._claim = claim
         self._undo: list[Callable[[], object]] = []
         try:
@@ -68,35 +70,36 @@ class Peer:
             self.close()
             raise
 
-    def _build(self, config: PeerConfig, runtime: Path, home: Path, ephemeral: bool) -> None:
+    def _build(self, config: PeerConfig, runtime_dir: Path, state_dir: Path, ephemeral: bool) -> None:
         clock = time.monotonic
         self._started_at = clock()
-        keys = load_or_create(home)
+        keys = load_or_create(state_dir)
         epoll = select.epoll()
         self._undo.append(epoll.close)
-        # Begins with the time of the start, so that of two instances the older one can be told.
+        # The instance id begins with the start time, so that comparing two ids shows which is older.
         instance = f"{time.time_ns():020d}-{secrets.token_hex(4)}"
-        caller = Caller(peer_id_of(keys.public), instance, keys.public.encode(), keys.secret.encode())
+        credentials = Caller(peer_id_of(keys.public), instance, keys.public.encode(), keys.secret.encode())
         workers = WorkerThreads.on(os.cpu_count() or 1, config.workers)
         self._undo.append(workers.close)
         stats = Counters()
-        transport = Transport(caller, _transport_settings(config), stats, epoll, runtime, workers)
+        transport = Transport(credentials, _transport_settings(config), stats, epoll, runtime_dir, workers)
         self._undo += [partial(transport.close, _LINGER_MS), transport.relay.stop]
-        me = _identity(config, keys, caller, transport)
+        me = _identity(config, keys, credentials, transport)
         core = PeerCore(me, CoreSettings(), random.Random(instance), stats)
-        arena = _arena(config, runtime)
+        arena = _arena(config, runtime_dir)
         self._undo.append(arena.close)
 
         self.driver = driver = Driver(core, workers, clock, arena)
         self.network = driver.network = network = PeerNetwork(driver, transport, workers)
         network.uplink.steers = config.congestion == "auto"
-        # Others could change what travels in the clear: not to be opened before it has been checked.
+        # Plaintext chunks could be modified in transit, and would have to be decompressed before their digest
+        # can be verified. Compression is therefore off if only control messages are encrypted.
         network.compressor.allowed = config.packing and config.secrecy != "control"
-        ranks = self._rank_server(runtime, arena, epoll, ephemeral)
+        ranks = self._rank_server(runtime_dir, arena, epoll, ephemeral)
 
-        listed, seeds = _listed(config)
-        hosts = self._known_hosts(home, listed)
-        identity = partial(_identity, config, keys, caller, transport)
+        configured_hosts, seeds = _listed(config)
+        hosts = self._known_hosts(state_dir, configured_hosts)
+        identity = partial(_identity, config, keys, credentials, transport)
         addresses = AddressWatcher(driver, transport, lambda: self._names.with_current_name(identity()))
         tasks: list[PeriodicTask] = [
             hosts,
@@ -113,20 +116,28 @@ class Peer:
             self._undo.append(lan.close)
             tasks.append(lan)
         recovery = self._recovery()  # runs first, so that the other tasks find their files
-        tasks = [recovery, *tasks, *self._watchers(runtime, home)]
-        self.loop = Loop(network, ranks, epoll, tasks, home / KEY_FILE)
+        tasks = [recovery, *tasks, *self._watchers(runtime_dir, state_dir)]
+        self.loop = Loop(network, ranks, epoll, tasks, state_dir / KEY_FILE)
         self._undo.append(self.loop.close)
         for endpoint in seeds:
             driver.carry_out(core.seed(endpoint, clock()))
         recovery.run(clock())
         me = core.me
         log.info(
-            "peer %s (%s) ready: %s, local %s", me.name, me.peer, ", ".join(me.endpoints), me.local_endpoint
+            "Peer %s (%s) is ready. Endpoints: %s; local endpoint: %s",
+            me.name,
+            me.peer,
+            ", ".join(me.endpoints),
+            me.local_endpoint,
         )
 
-    def _rank_server(self, runtime: Path, arena: Arena, epoll: select.epoll, ephemeral: bool) -> RankServer:
+    def _rank_server(
+        self, runtime_dir: Path, arena: Arena, epoll: select.epoll, ephemeral: bool
+    ) -> RankServer:
         driver = self.driver
-        self.ranks = driver.ranks = ranks = RankServer(driver, runtime / SOCKET_NAME, arena, epoll, ephemeral)
+        self.ranks = driver.ranks = ranks = RankServer(
+            driver, runtime_dir / SOCKET_NAME, arena, epoll, ephemeral
+        )
         self._undo.append(ranks.close)
         MessageServer(driver, ranks)
         QueryServer(ranks)
@@ -137,9 +148,9 @@ class Peer:
         }
         return ranks
 
-    def _known_hosts(self, home: Path, listed: list[KnownHost]) -> KnownHostsSync:
+    def _known_hosts(self, state_dir: Path, configured_hosts: list[KnownHost]) -> KnownHostsSync:
         transport = self.network.transport
-        hosts = KnownHostsSync(KnownHosts(home, _HOSTS_S), transport, self.driver, listed)
+        hosts = KnownHostsSync(KnownHosts(state_dir, _HOSTS_S), transport, self.driver, configured_hosts)
         self.network.on_up = hosts.met
         self.ranks.on_places = hosts.seek
         transport.listener.on_join = hosts.redeem
@@ -155,35 +166,36 @@ class Peer:
         recovery.stop = lambda reason, failed: self.loop.stop(reason, failed=failed)
         return recovery
 
-    def _use_directory(self, runtime: Path) -> None:
-        self._publisher.bind(runtime)
-        self.network.transport.relay.directory = runtime
+    def _use_directory(self, runtime_dir: Path) -> None:
+        self._publisher.bind(runtime_dir)
+        self.network.transport.relay.directory = runtime_dir
 
     def _restart(self, reason: str) -> None:
         self.wants_restart = True
         self.loop.stop(f"restarting because {reason}")
 
-    def _watchers(self, runtime: Path, home: Path) -> list[PeriodicTask]:
-        self._traffic, self._events = UplinkTraffic(), EventFile(home, self.driver.core.me.name)
+    def _watchers(self, runtime_dir: Path, state_dir: Path) -> list[PeriodicTask]:
+        """Create the event log, reporter and publisher, and return those that are periodic tasks."""
+        self._traffic, self._events = UplinkTraffic(), EventFile(state_dir, self.driver.core.me.name)
         self._names.on_rename = self._events.rename
-        self._events.write("began", f"its peer, process {os.getpid()} of release {__version__}")
+        self._events.write("began", f"peer process {os.getpid()} (frogzmq {__version__})")
         event_log = EventLog(self.driver, self._events)
         self.ranks.on_lost = event_log.process_lost
         reporter = Reporter(self.network, self.ranks, event_log, self._snapshot)
-        self._publisher = publisher = Publisher(self.network, runtime, self._snapshot, reporter)
+        self._publisher = publisher = Publisher(self.network, runtime_dir, self._snapshot, reporter)
         self._undo.append(publisher.close)
         return [event_log, publisher]
 
     def _peek(self, conn: RankConnection, message: local.Peek) -> None:
         core = self.driver.core
-        shown = receipts_snapshot(core, message.gid) if message.receipts else self._snapshot()
-        conn.send_json(local.Peeked(snapshot=shown))
+        result = receipts_snapshot(core, message.gid) if message.receipts else self._snapshot()
+        conn.send_json(local.Peeked(snapshot=result))
 
     def _snapshot(self) -> dict[str, Any]:
         return self._names.annotate(snapshot(self.network, self.ranks, self._traffic, self._started_at))
 
     def _stop(self, conn: RankConnection, message: local.Stop) -> None:
-        self.loop.stop(f"process {conn.pid} asked for it")
+        self.loop.stop(f"requested by process {conn.pid}")
 
     def _stop_if_idle(self, conn: RankConnection, message: local.StopIfIdle) -> None:
         idle = self.ranks.is_idle
@@ -192,14 +204,15 @@ class Peer:
             self.loop.stop(f"process {conn.pid} is replacing it with a newer release")
 
     def run(self) -> None:
-        """Serve until stopped, then say goodbye. Raises what was our own bug."""
+        """Serve until stopped, then notify the ranks and other peers. Internal errors are re-raised."""
         try:
             self.loop.run()
         except BaseException as error:
             self.loop.stop(f"internal error: {error!r}", failed=True)
             raise
         finally:
-            if self.loop.failed:  # before the socket closes: commands then look for the record
+            # Record the failure before the socket closes, because that is when commands look for the record.
+            if self.loop.failed:
                 last_failure.record(self._claim.state, self.loop.why)
             self._say_goodbye(clip(self.loop.why))
             self.loop.flush()
@@ -207,11 +220,11 @@ class Peer:
     def _say_goodbye(self, reason: str) -> None:
         core = self.driver.core
         transport = self.network.transport
-        self._events.write("ended", f"its peer: {reason}")
-        for whom, size in core.transfer.owed().items():
-            log.warning("%d bytes were not delivered to %s", size, self.network.name_of(whom))
+        self._events.write("ended", f"peer process: {reason}")
+        for recipient, size in core.transfer.owed().items():
+            log.warning("Stopping with %d bytes not delivered to %s.", size, self.network.name_of(recipient))
         for member in list(self.ranks.members.values()):
-            text = f"the peer of machine {core.me.name} stops: {reason}"
+            text = f"The peer on machine {core.me.name} is stopping: {reason}"
             self.ranks.fail(member, 0, "PeerUnreachable", text)
         self.ranks.announce_stop(reason)
         for peer in list(transport.attached):
@@ -219,25 +232,25 @@ class Peer:
 
     def close(self) -> None:
         while self._undo:
-            undo = self._undo.pop()
+            cleanup = self._undo.pop()
             try:
-                undo()
+                cleanup()
             except Exception:
-                log.exception("while stopping")
+                log.exception("An error occurred while the peer was shutting down.")
 
 
 def _listed(config: PeerConfig) -> tuple[list[KnownHost], list[str]]:
-    """Machines that the configuration names with their keys, and addresses that it names without."""
-    rows: dict[str, KnownHost] = {}
+    """Split the ``peers`` setting into known hosts (entries with a key) and seed addresses (without one)."""
+    hosts: dict[str, KnownHost] = {}
     seeds = []
     for entry in config.peers:
         endpoint, slash, key = entry.removeprefix("tcp://").partition("/")
         if slash:
-            row = rows.setdefault(key, KnownHost(key=read_key(key), how="configuration"))
-            row.addresses.append(f"tcp://{endpoint}")
+            host = hosts.setdefault(key, KnownHost(key=read_key(key), how="configuration"))
+            host.addresses.append(f"tcp://{endpoint}")
         else:
             seeds.append(entry)
-    return list(rows.values()), seeds
+    return list(hosts.values()), seeds
 
 
 def _transport_settings(config: PeerConfig) -> TransportSettings:
@@ -255,20 +268,23 @@ def _transport_settings(config: PeerConfig) -> TransportSettings:
     )
 
 
-def _identity(config: PeerConfig, keys: KeyPair, caller: Caller, transport: Transport) -> Identity:
+def _identity(config: PeerConfig, keys: KeyPair, credentials: Caller, transport: Transport) -> Identity:
+    """Build the identity that this peer announces: its name, key, current endpoints and capabilities."""
     hosts = (config.advertise or _reachable(config.bind))[:MAX_ADDRESSES]
     endpoints = [as_endpoint(host, transport.listener.port) for host in hosts]
-    pubs = []
+    pub_endpoints = []
     if transport.listener.pub_port:
-        pubs = [f"{endpoint.rpartition(':')[0]}:{transport.listener.pub_port}" for endpoint in endpoints]
-        pubs.append(tcp_endpoint("127.0.0.1", transport.listener.local_pub_port))
+        pub_endpoints = [
+            f"{endpoint.rpartition(':')[0]}:{transport.listener.pub_port}" for endpoint in endpoints
+        ]
+        pub_endpoints.append(tcp_endpoint("127.0.0.1", transport.listener.local_pub_port))
     return Identity(
-        peer=PeerId(caller.peer),
-        instance=caller.instance,
+        peer=PeerId(credentials.peer),
+        instance=credentials.instance,
         name=config.name or socket.gethostname(),
         endpoints=endpoints,
         local_endpoint=tcp_endpoint("127.0.0.1", transport.listener.local_port),
-        pub_endpoints=pubs,
+        pub_endpoints=pub_endpoints,
         key=keys.public if config.secrecy != "off" else "",
         netns=netns_id(),
         python=platform.python_version(),
@@ -282,16 +298,19 @@ def _identity(config: PeerConfig, keys: KeyPair, caller: Caller, transport: Tran
 
 
 def _reachable(bind: str) -> list[str]:
-    """Where others can dial a listener on ``bind``, best first; nowhere for loopback."""
+    """Return the addresses at which other machines can reach a listener on ``bind``, best first.
+
+    The list is empty for a loopback address.
+    """
     if bind in ("0.0.0.0", "::", "[::]", "*"):
         return [host for host in candidate_addresses() if bind != "0.0.0.0" or ":" not in host]
     return [bind] if is_dialable(bind) else []
 
 
-def _arena(config: PeerConfig, runtime: Path) -> Arena:
-    """On /dev/shm under a name that belongs to the runtime directory; disk is the fallback."""
+def _arena(config: PeerConfig, runtime_dir: Path) -> Arena:
+    """Create the arena in /dev/shm, named after the runtime directory, with a fallback on disk."""
     base = Path(config.arena_dir or SHARED_MEMORY)
-    fallback = runtime / "arena"
-    chosen = config.arena_dir or base.is_dir()  # a folder of choice is made
-    directory = arena_directory(runtime, base) if chosen else fallback
+    fallback = runtime_dir / "arena"
+    use_base = config.arena_dir or base.is_dir()  # a configured directory is created if it is missing
+    directory = arena_directory(runtime_dir, base) if use_base else fallback
     return Arena(directory, max_bytes=config.arena_bytes, fallback=fallback, warn=log.warning)

@@ -18,10 +18,11 @@ RETRY_S = 1.0  # how long one attempt waits for the current holder
 
 
 class PeerClaim:
-    """This process's hold on its identity (the beacon) and its runtime directory (the lock file).
+    """This process's exclusive claim on its identity (the beacon) and its runtime directory (the lock file).
 
-    The kernel releases both when the process ends. ``beacon`` is None if another user, or a peer in another
-    container, holds the name.
+    The beacon is an abstract Unix socket named after the identity (see ``runtime.beacon``). The kernel
+    releases both when the process exits. ``beacon`` is None if another user, or a peer in another container,
+    holds the name.
     """
 
     def __init__(self, directory: Path, env: Mapping[str, str]) -> None:
@@ -33,7 +34,10 @@ class PeerClaim:
         self._lock_fd: int | None = None
 
     def acquire(self, timeout_s: float) -> None:
-        """Wait up to ``timeout_s`` for a stopping peer to exit. ``DuplicateIdentity``: one is running."""
+        """Acquire the claim, waiting up to ``timeout_s`` for a stopping peer to exit.
+
+        Raises ``DuplicateIdentity`` if another peer is running.
+        """
         deadline = time.monotonic() + timeout_s
         self._acquire_beacon(deadline)
         while not self.lock(self.directory, RETRY_S):
@@ -41,18 +45,20 @@ class PeerClaim:
                 raise _already_running(self.directory, directories.locking_pid(self.directory))
 
     def _acquire_beacon(self, deadline: float) -> None:
-        unexplained = 0  # the holder may have just exited, or may be about to listen
-        while unexplained < 3:
+        # Counts attempts in which the name was taken but the holder did not answer. The holder may have just
+        # exited, or may be about to listen.
+        unanswered = 0
+        while unanswered < 3:
             self.beacon = beacon.bind(self._beacon_name)
             if self.beacon is not None:
                 return
             holder = beacon.ask(self._beacon_name, RETRY_S)
             if holder is None:
-                unexplained += 1
+                unanswered += 1
             elif holder.directory is not None:
                 if directories.is_listening(holder.directory):
                     raise _already_running(holder.directory, holder.pid)
-                return  # its files are not visible from here, so it cannot serve our ranks
+                return  # The holder's files are not visible from here, so it cannot serve our ranks.
             elif time.monotonic() >= deadline:
                 raise _already_running(self.directory, holder.pid)
             time.sleep(0.01)
@@ -67,7 +73,7 @@ class PeerClaim:
         return self._lock_fd is not None and os.path.samestat(current, os.fstat(self._lock_fd))
 
     def lock(self, directory: Path, timeout_s: float = 0.0) -> bool:
-        """Lock ``directory`` and make it the runtime directory. False if another peer holds it."""
+        """Lock ``directory`` and make it the runtime directory. Return False if another peer holds it."""
         fd = os.open(directory / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         if not files.lock(fd, timeout_s):
             os.close(fd)

@@ -1,13 +1,13 @@
-"""Carries out what the core decides, on the spot or by workers: the same in a peer and in the simulator.
+"""Feeds events to the core and executes the effects that it returns, inline or on worker threads.
 
-It is one thread. What it talks to is handed in: a clock, workers for what takes long, the network and this
-machine's ranks. These two enter what they carry out by themselves in ``Driver.effects``, and tell ``feed``
-and ``on_chunk`` what happens.
+The daemon and the simulator use the same driver. It is single-threaded, and its dependencies are injected: a
+clock, workers for slow tasks, the network and this machine's ranks. The network and the ranks register
+handlers for their own effects in ``Driver.effects``, and report events through ``feed`` and ``on_chunk``.
 
-Effects may cause events at once (a small reduction is done on the spot); those wait their turn in a queue,
-so the core is never entered twice. What goes wrong with the bytes of one op or message (no room, a chunk that
-does not fit) fails its group. Any other exception is a bug of ours: it ends what it had to do with, and the
-rest goes on.
+An effect can produce an event immediately, for example if a small reduction runs inline. Such events are
+queued, so the core is never re-entered. A problem with the data of one operation or message (no buffer space,
+a chunk that does not fit) fails its group. Any other exception is an internal error. It terminates only the
+affected group, job or process, and the peer keeps running.
 """
 
 from __future__ import annotations
@@ -39,15 +39,18 @@ if TYPE_CHECKING:  # both need numpy
 
 log = logging.getLogger("frogzmq.peer")
 
-AT_ONCE = 16  # what follows from an outcome may take the loop milliseconds, and others wait meanwhile
+# Handling one outcome can take the event loop milliseconds, during which all other events wait.
+AT_ONCE = 16
 WORTH_BYTES = 1 << 20
-"""Reducing or hashing fewer operand bytes takes less time (0.2 ms) than handing them to a thread and back."""
-# the same where ranks and the loop fill these few cores already
+"""Work on at most this many operand bytes runs inline. Reducing or hashing them takes less time (0.2 ms) than
+the handoff to a worker thread and back."""
+# The threshold on machines with at most ``FEW_CORES`` cores, which the ranks and the event loop already fill.
 CROWDED_BYTES = 8 << 20
 CROWDED_CORES = 2
 MAX_THREADS = 8
-RECEIPT_LATER = 1 << 62  # receipts that nobody waits for: hashed when the workers have nothing else to do
-# What says that the bytes of an op or message are not here, or that there is no room for them.
+# Added to the priority of receipt hashing that is not awaited, so that it runs only when workers are idle.
+RECEIPT_LATER = 1 << 62
+# For each effect type, the exceptions that mean missing data or no buffer space, and not an internal error.
 _LACKS: dict[type, tuple[type[Exception], ...]] = {
     effects.OpenOp: (StoreFull,),
     effects.OpenMessage: (StoreFull,),
@@ -55,36 +58,40 @@ _LACKS: dict[type, tuple[type[Exception], ...]] = {
     effects.ReducePart: (LookupError, WireError),
     effects.ReducePiece: (LookupError, WireError),
 }
-# What small ops are made of: only their group's deadline may be another one afterwards.
+# The events that make up small operations. They can change only the deadline of their own group.
 _STEPS = (events.RankPosted, events.ChunkReceived, events.PartReduced, events.PieceReduced)
 
 
 class Outcome(NamedTuple):
-    tag: Any  # the submitter's own
+    """The result of a task that ran on a worker."""
+
+    tag: Any  # opaque value that was submitted with the task
     value: Any
-    error: BaseException | None  # that the task raised
+    error: BaseException | None  # the exception that the task raised, if any
 
 
 class Workers(Protocol):
-    """Do what takes long, while the driver goes on. It takes the outcomes when ``work_done`` is called."""
+    """Runs slow tasks in the background. The driver collects the outcomes in ``process_outcomes``."""
 
-    worth: int  # work on more than so many bytes is better done by them than on the spot
+    worth: int  # Work on more bytes than this is submitted to the workers. Smaller work runs inline.
 
     def submit(self, priority: int, tag: tuple[Any, Any], task: Callable[[], Any]) -> None: ...
     def finished(self) -> Iterable[Outcome]: ...
 
 
 class WorkerThreads:
-    """A pool of ``threads`` threads; ``fd`` becomes readable when ``finished`` has something.
+    """A thread pool with a priority queue. ``fd`` becomes readable when ``finished`` has outcomes to return.
 
-    Only numpy and BLAKE3 run in them (both release the GIL). Work of a lower op number goes first, so that
-    the op everybody waits for is not held up by the ones behind it. The queue needs no bound of its own:
-    local work is bounded by the ops in flight per group, received chunks by their senders' credits.
+    The threads run only numpy and BLAKE3, which both release the GIL. Work for a lower operation number runs
+    first, so that later operations do not delay the one that the ranks are waiting for. The queue needs no
+    size limit: local work is bounded by the number of operations in flight per group, and received chunks are
+    bounded by their senders' flow-control credits.
     """
 
-    def __init__(self, threads: int, worth: int = WORTH_BYTES) -> None:
-        self.worth = worth  # work on more bytes of operands is better done here than by the loop
+    def __init__(self, threads: int, offload_threshold_bytes: int = WORTH_BYTES) -> None:
+        self.worth = offload_threshold_bytes
         self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        # Heap of (priority, submission number, tag, task).
         self._queue: list[tuple[int, int, Any, Callable[[], Any]]] = []
         self._done: deque[Outcome] = deque()
         self._number = count()
@@ -100,10 +107,10 @@ class WorkerThreads:
             thread.start()
 
     @classmethod
-    def on(cls, cores: int, wanted: int) -> WorkerThreads:
-        """The pool for a machine of so many cores; ``wanted``: threads that its user asks for, 0: as fits."""
-        if wanted:
-            return cls(wanted)
+    def on(cls, cores: int, threads: int) -> WorkerThreads:
+        """Create a pool for a machine with ``cores`` cores. A nonzero ``threads`` sets the pool size."""
+        if threads:
+            return cls(threads)
         return cls(min(MAX_THREADS, cores), WORTH_BYTES if cores > CROWDED_CORES else CROWDED_BYTES)
 
     @property
@@ -111,19 +118,19 @@ class WorkerThreads:
         return len(self._queue)
 
     def submit(self, priority: int, tag: Any, task: Callable[[], Any]) -> None:
-        """Queue ``task``; lower ``priority`` first, equal ones in the order of submission."""
+        """Queue ``task``. Lower ``priority`` values run first, and equal ones run in submission order."""
         self.submitted += 1
         with self._changed:
             heapq.heappush(self._queue, (priority, next(self._number), tag, task))
             self._changed.notify()
 
     def hand_in(self, tag: Any, value: Any) -> None:
-        """Report what another thread has done; safe in any."""
+        """Deliver a result from a thread outside the pool to the event loop. Thread-safe."""
         self._done.append(Outcome(tag, value, None))
         os.eventfd_write(self.fd, 1)
 
     def finished(self) -> list[Outcome]:
-        """Outcomes since the last call; where there are more than ``AT_ONCE``, the others by the next."""
+        """Return up to ``MAX_OUTCOMES_PER_POLL`` new outcomes. ``fd`` stays readable if there are more."""
         try:
             os.eventfd_read(self.fd)
         except BlockingIOError:
@@ -134,18 +141,18 @@ class WorkerThreads:
         return [done.popleft() for _ in range(min(len(done), AT_ONCE))]
 
     def close(self, timeout: float = 2.0) -> bool:
-        """Drop queued tasks and wait for running ones; ``False`` if some thread did not end in time."""
+        """Drop queued tasks and wait for running ones. Return False if a thread did not exit in time."""
         with self._changed:
             self._closing = True
             self._queue.clear()
             self._changed.notify_all()
-        share = timeout / len(self._threads)
+        timeout_per_thread = timeout / len(self._threads)
         for thread in self._threads:
-            thread.join(share)
-        ended = not any(thread.is_alive() for thread in self._threads)
-        if ended:
+            thread.join(timeout_per_thread)
+        all_exited = not any(thread.is_alive() for thread in self._threads)
+        if all_exited:
             os.close(self.fd)
-        return ended
+        return all_exited
 
     def _run(self) -> None:
         while True:
@@ -157,32 +164,50 @@ class WorkerThreads:
                 _, _, tag, task = heapq.heappop(self._queue)
             try:
                 outcome = Outcome(tag, task(), None)
-            except BaseException as error:  # handed to the loop, which decides
+            except BaseException as error:  # passed to the event loop, which handles it
                 outcome = Outcome(tag, None, error)
             self._done.append(outcome)
             os.eventfd_write(self.fd, 1)
-            del task, outcome  # a chunk's bytes must not live until the next task
+            del task, outcome  # Do not keep a chunk's buffer alive until the next task arrives.
 
 
 class DriverNetwork(Protocol):
+    """The network interface that the driver uses. The daemon and the simulator each implement it."""
+
     def send_chunk(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
-        """Send bytes, which stay as they are until then. ``dtype``: None for messages between ranks."""
+        """Send a chunk. ``payload`` must not change until it has been sent.
+
+        ``dtype`` is None for point-to-point messages between ranks.
+        """
 
     def drop_chunks(self, gid: GroupId, seq: int | None) -> Iterable[tuple[PeerId, int]]:
-        """Drop what waits to leave of an op, or of a group: for whom, and what it took of their windows."""
+        """Drop the queued chunks of an operation, or of the whole group if ``seq`` is None.
+
+        Returns (peer, bytes of its flow-control window that the dropped chunks occupied) pairs.
+        """
 
     def rejected(self, peer: PeerId, error: Exception) -> None: ...
 
 
 class DriverRanks(Protocol):
-    def deliver(self, effect: effects.Deliver) -> None: ...  # its result is in ``Driver.plane``
-    def freed(self, gid: GroupId, seq: int, ranks: Iterable[int]) -> None: ...  # what they gave to an op
+    """The driver's interface to the ranks on this machine.
+
+    ``deliver`` announces a result that is stored in ``Driver.plane``. ``freed`` reports that the input
+    buffers of ``ranks`` for an operation are no longer needed.
+    """
+
+    def deliver(self, effect: effects.Deliver) -> None: ...
+    def freed(self, gid: GroupId, seq: int, ranks: Iterable[int]) -> None: ...
     def forget(self, gid: GroupId) -> None: ...
     def disconnect(self, fault: effects.Fault) -> None: ...
 
 
 class Driver:
-    """``clock`` gives the seconds that the core sees; ``arena``: None where ranks read from the heap."""
+    """Connects a ``PeerCore`` to the network, the local ranks, the workers and the data buffers.
+
+    ``clock`` returns the time in seconds that is passed to the core. ``arena`` is None if ranks read results
+    from the heap instead of shared memory.
+    """
 
     network: DriverNetwork
     ranks: DriverRanks
@@ -195,8 +220,9 @@ class Driver:
         self.clock = clock
         self.arena = arena
         self.ops: dict[tuple[GroupId, int], effects.OpenOp] = {}
-        self.handlers: dict[type[Control], Callable[[events.Received], None]] = {}  # not the core's affair
-        self.effects: dict[type, Callable[[Any], None]] = {  # who carries out each kind
+        # Handlers for the message types that the daemon processes itself instead of passing them to the core.
+        self.handlers: dict[type[Control], Callable[[events.Received], None]] = {}
+        self.effects: dict[type, Callable[[Any], None]] = {  # the handler for each effect type
             effects.OpenOp: self._open_op,
             effects.ReducePart: self._reduce_part,
             effects.ReducePiece: self._reduce_piece,
@@ -206,21 +232,25 @@ class Driver:
             effects.CloseOp: self._close_op,
             effects.CloseGroup: self._close_group,
             effects.HashMessage: self._hash_message,
-            effects.OpenMessage: lambda told: self.messages.open(told.key, told.size, told.chunk_bytes),
+            effects.OpenMessage: lambda effect: self.messages.open(
+                effect.key, effect.size, effect.chunk_bytes
+            ),
             effects.Warn: lambda effect: log.warning("%s", effect.text),
             effects.Fault: self._fault,
         }
-        self.stirred = True  # the core's deadline may have changed since the loop last set this to False
-        self.touched: dict[GroupId, Group] = {}  # where it is not: their deadlines may have come nearer
+        self.stirred = True  # The core's deadline may have changed. The event loop resets this flag.
+        # Groups whose deadline may have moved earlier through a hot-path event, which does not set that flag.
+        self.touched: dict[GroupId, Group] = {}
         self._pending: deque[events.Event] = deque()
         self._handling = False
-        self._faults: dict[str, int] = {}  # how often a bug was met at each line of ours
+        self._faults: dict[str, int] = {}  # source location -> number of internal errors raised there
         self._trace = log.isEnabledFor(logging.DEBUG)
 
     # ------------------------------------------------------------------- buffers
-    # Made for the first rank: a peer that only knows others does without numpy (13 MB, 0.05 s).
+    # Created when the first rank connects, so a peer without ranks never imports numpy (13 MB, 0.05 s).
     @cached_property
     def plane(self) -> DataPlane:
+        """The buffers of collective operations. Code checks ``vars()`` for this name to see if it exists."""
         from frogzmq.memory.op_buffers import DataPlane
 
         return DataPlane(self.arena)
@@ -232,16 +262,16 @@ class Driver:
         return MessageBuffers(self.arena)
 
     def expect(self) -> None:
-        """A rank has come: load what its ops need now, while it meets the others."""
+        """Import and create the buffers when a rank connects, so that this overlaps with its rendezvous."""
         if "plane" not in vars(self):
-            gc.disable()  # as at the start, see ``__main__``
+            gc.disable()  # speeds up the imports, as in ``__main__``
             _ = self.plane, self.messages
             gc.freeze()
             gc.enable()
 
     # -------------------------------------------------------------------- events
     def feed(self, event: events.Event) -> None:
-        """Give the core an event, now or after the one that is being handled."""
+        """Pass an event to the core. If another event is being handled, this one is queued behind it."""
         self._pending.append(event)
         if self._handling:
             return
@@ -267,128 +297,145 @@ class Driver:
             if isinstance(event, events.Received) and type(event.message) in self.handlers:
                 self.handlers[type(event.message)](event)
                 return
-        wanted = self.core.handle(event, self.clock())
+        to_execute = self.core.handle(event, self.clock())
         if self._trace:
-            log.debug("%r -> %r", event, wanted)
-        self._do_all(wanted)
+            log.debug("%r -> %r", event, to_execute)
+        self._do_all(to_execute)
 
-    def carry_out(self, wanted: list[effects.Effect]) -> None:
-        """Do what the core answered to a call that was no event."""
+    def carry_out(self, to_execute: list[effects.Effect]) -> None:
+        """Execute effects that the core returned from a direct method call instead of from ``feed``."""
         self.stirred = True
-        self._do_all(wanted)
+        self._do_all(to_execute)
 
-    def _do_all(self, wanted: list[effects.Effect]) -> None:
-        do = self.effects
-        left = iter(wanted)
+    def _do_all(self, to_execute: list[effects.Effect]) -> None:
+        """Execute ``to_execute`` in order. If one effect raises, handle the error and continue."""
+        handlers = self.effects
+        remaining = iter(to_execute)
         while True:
             try:
-                for effect in left:
-                    do[type(effect)](effect)
+                for effect in remaining:
+                    handlers[type(effect)](effect)
                 return
             except Exception as error:
                 if isinstance(effect, effects.Fault):
-                    log.exception("while an internal error was dealt with")
+                    log.exception("A second exception occurred while handling an internal error.")
                 else:
                     self._failed(effect, error)
 
     # -------------------------------------------------------------------- errors
-    def _failed(self, about: Any, error: Exception) -> None:
-        if not isinstance(error, _LACKS.get(type(about), ())):
-            self.fault(about, error)
+    def _failed(self, subject: Any, error: Exception) -> None:
+        """Fail the affected group if ``error`` is a data error. Otherwise treat it as an internal error."""
+        if not isinstance(error, _LACKS.get(type(subject), ())):
+            self.fault(subject, error)
             return
-        message = isinstance(about, (effects.OpenMessage, effects.DeliverMessage))
-        group = self.core.groups.get(about.key.gid if message else about.gid)
+        is_message = isinstance(subject, (effects.OpenMessage, effects.DeliverMessage))
+        group = self.core.groups.get(subject.key.gid if is_message else subject.gid)
         if group is not None:
             code = type(error).__name__ if isinstance(error, FrogError) else "IntegrityError"
-            seq = group.next_op if message else about.seq
-            what = f"message from rank {about.key.src}" if message else f"op {seq}"
-            wanted: list[effects.Effect] = []
-            text = f"machine {self.core.me.name}, {what}: {error}"
-            group.fail(seq, code, text, self.clock(), wanted)
-            self.carry_out(wanted)
+            seq = group.next_op if is_message else subject.seq
+            label = f"A message from rank {subject.key.src}" if is_message else f"Operation {seq}"
+            to_execute: list[effects.Effect] = []
+            text = f"{label} failed on machine {self.core.me.name}: {error}"
+            group.fail(seq, code, text, self.clock(), to_execute)
+            self.carry_out(to_execute)
 
-    def fault(self, about: object, error: Exception) -> None:
-        """A bug of ours was met while something was done about ``about``: end what it belongs to."""
-        self.carry_out(self.core.fault(about, error, self.clock()))
+    def fault(self, subject: object, error: Exception) -> None:
+        """Handle a bug that surfaced while processing ``subject``: end the affected group, job or process."""
+        self.carry_out(self.core.fault(subject, error, self.clock()))
 
     def _fault(self, effect: effects.Fault) -> None:
-        place = traceback.extract_tb(effect.error.__traceback__)[-1:]
-        times = self._faults[str(place)] = self._faults.get(str(place), 0) + 1
-        if times.bit_count() == 1:  # the 1st, 2nd, 4th ... of its kind
-            text = "internal error (%d times at that line), met about %s"
-            log.error(text, times, effect.what, exc_info=effect.error)
+        location = traceback.extract_tb(effect.error.__traceback__)[-1:]
+        occurrences = self._faults[str(location)] = self._faults.get(str(location), 0) + 1
+        if occurrences.bit_count() == 1:  # Log only the 1st, 2nd, 4th, 8th ... occurrence.
+            text = "An internal error occurred (occurrence %d at this source line). It affected %s."
+            log.error(text, occurrences, effect.what, exc_info=effect.error)
         self.ranks.disconnect(effect)
 
     # ---------------------------------------------------------------------- work
     def _work(
-        self, size: int, priority: int, task: Callable[[], Any], done: Callable[[Any, Any], None], about: Any
+        self,
+        size: int,
+        priority: int,
+        task: Callable[[], Any],
+        callback: Callable[[Any, Any], None],
+        subject: Any,
     ) -> None:
-        """Call ``done`` with ``about`` and what ``task`` returns: now, or when a worker has done it."""
+        """Run ``task``, then call ``callback(subject, result)``.
+
+        The task runs on a worker if ``size`` exceeds the offload threshold, and inline otherwise.
+        """
         if size > self.workers.worth:
-            self.workers.submit(priority, (done, about), task)
+            self.workers.submit(priority, (callback, subject), task)
         else:
-            done(about, task())
+            callback(subject, task())
 
     def work_done(self) -> None:
-        for (done, about), value, error in self.workers.finished():
+        """Run the callbacks of the tasks that the workers have finished."""
+        for (callback, subject), value, error in self.workers.finished():
             try:
                 if error is not None:
                     raise error
-                done(about, value)
-            except Exception as problem:
-                self._failed(about, problem)
+                callback(subject, value)
+            except Exception as failure:
+                self._failed(subject, failure)
 
     # -------------------------------------------------------------------- chunks
     def on_chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
+        """Verify a received chunk against its digest, store it and report it to the core."""
         try:
             if not self.core.accepts(peer, header):
                 self.feed(events.ChunkReceived(peer, header))
                 return
             if header.role != Role.MESSAGE and header.size <= self.workers.worth:
-                good = matches(payload, header.digest)
-                self._checked((peer, header, payload, False), good, accepted=not self._handling)
+                digest_ok = matches(payload, header.digest)
+                self._checked((peer, header, payload, False), digest_ok, accepted=not self._handling)
                 return
             target = self.messages.target(header) if header.role == Role.MESSAGE else None
 
             def check() -> bool:
-                good = matches(payload, header.digest)
-                if good and target is not None:  # while it is in the cache
+                digest_ok = matches(payload, header.digest)
+                if digest_ok and target is not None:  # Copy the payload while it is still in the CPU cache.
                     self.messages.write(target, payload)
-                return good
+                return digest_ok
 
-            about = peer, header, payload, target is not None
-            self._work(header.size, header.seq, check, self._checked, about)
+            subject = peer, header, payload, target is not None
+            self._work(header.size, header.seq, check, self._checked, subject)
         except Exception as error:
             self.fault(header, error)
 
     def _checked(
-        self, chunk: tuple[PeerId, ChunkHeader, memoryview, bool], good: bool, accepted: bool = False
+        self, chunk: tuple[PeerId, ChunkHeader, memoryview, bool], digest_ok: bool, accepted: bool = False
     ) -> None:
-        """``accepted``: the core has just agreed to the chunk; else a copy may have been faster."""
+        """Finish receiving a chunk after its digest has been checked.
+
+        ``chunk`` is (sender, header, payload, whether the check also wrote the payload to its destination).
+        ``accepted`` is True if the core has accepted the chunk and handled no event since. Otherwise the core
+        is asked again, because a duplicate may have arrived in the meantime.
+        """
         peer, header, payload, written = chunk
         if written:
             self.messages.settled(header)
-        if not good:
-            log.warning("a chunk from %s does not match its digest: dropped", peer)
+        if not digest_ok:
+            log.warning("Dropped a chunk from %s because it does not match its digest.", peer)
             self.feed(events.ChunkRejected(peer, header))
         elif written or not (accepted or self.core.accepts(peer, header)):
             self.feed(events.ChunkReceived(peer, header))
         elif self._keep(peer, header, payload):
             self.feed(events.ChunkReceived(peer, header, accepted))
-        else:  # never received, as far as ops go; but it has left the link
+        else:  # The operation treats the chunk as never received, but flow control must still count it.
             self.core.stats.drops += 1
-            wanted: list[effects.Effect] = []
-            self.core.transfer.took(peer, header, wanted)
-            self.carry_out(wanted)
+            to_execute: list[effects.Effect] = []
+            self.core.transfer.took(peer, header, to_execute)
+            self.carry_out(to_execute)
 
     def _keep(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> bool:
-        """Put a chunk where it belongs; False: there is no room, or no such place."""
+        """Store a chunk in its buffer. Return False if there is no space or its position is invalid."""
         if header.role == Role.MESSAGE:
             self.messages.place(header, payload)
             return True
         op = self.ops.get((header.gid, header.seq))
         if op is not None and op.tag != header.descriptor:
-            return True  # of another op than ours: only to be heard of
+            return True  # The descriptors differ. The core must see the mismatch, but the data is not needed.
         try:
             return self.plane.put_chunk(
                 header.gid, header.seq, header.role, header.part, header.index, payload
@@ -405,7 +452,7 @@ class Driver:
                 payload = self.messages.payload(header, self.core.settings.chunk_bytes)
             else:
                 payload = self.plane.payload(header)
-        except LookupError:  # the op failed a moment ago, in the same list of effects
+        except LookupError:  # The operation failed earlier in the same list of effects.
             self.core.stats.drops += 1
         else:
             dtype = None if op is None else op.local.plan.descriptor.dtype
@@ -413,7 +460,8 @@ class Driver:
 
     # ----------------------------------------------------------------------- ops
     def _open_op(self, effect: effects.OpenOp) -> None:
-        if effect.gid in self.core.groups:  # else a bug of ours has ended it, earlier in the same list
+        # The group is missing if an internal error ended it earlier in the same list of effects.
+        if effect.gid in self.core.groups:
             self.plane.open(effect.gid, effect.seq, effect.local)
             self.ops[effect.gid, effect.seq] = effect
 
@@ -428,13 +476,14 @@ class Driver:
     def _reduce_piece(self, effect: effects.ReducePiece) -> None:
         op = self.ops.get((effect.gid, effect.seq))
         if op is not None and effect.at_once:
-            del self.ops[effect.gid, effect.seq]  # where this fails, no rank is told of a result
+            del self.ops[effect.gid, effect.seq]  # If the reduction raises, no result is delivered.
             self.plane.reduce(effect.gid, effect.seq, effect.piece, effect.leaves)
             self.ops[effect.gid, effect.seq] = op
         elif op is not None:
             start, stop = op.local.plan.bounds(effect.piece)
-            ranks = len(op.local.plan.hosts[op.local.here].ranks)  # perhaps to be reduced first
-            size = (stop - start) * (op.local.plan.fan_in + ranks - 1)
+            # The inputs of the local ranks may have to be reduced first, which adds to the work.
+            num_local_ranks = len(op.local.plan.hosts[op.local.here].ranks)
+            size = (stop - start) * (op.local.plan.fan_in + num_local_ranks - 1)
             if not effect.leaves and self.plane.stands(effect.gid, effect.seq):
                 size = 0
             task = partial(self.plane.reduce, effect.gid, effect.seq, effect.piece, effect.leaves)
@@ -442,7 +491,7 @@ class Driver:
 
     def _reduced(self, effect: effects.ReducePart | effects.ReducePiece, digest: Digest | None) -> None:
         if (effect.gid, effect.seq) not in self.ops:
-            return  # closed meanwhile: nothing was done
+            return  # The operation was closed in the meantime, so the task did nothing.
         if isinstance(effect, effects.ReducePart):
             assert digest is not None
             self.feed(events.PartReduced(effect.gid, effect.seq, effect.part, effect.span, digest))
@@ -450,7 +499,8 @@ class Driver:
             self.feed(events.PieceReduced(effect.gid, effect.seq, effect.piece, digest))
 
     def _deliver(self, effect: effects.Deliver) -> None:
-        # Else it could not be opened, or broke, earlier in the same list.
+        # Skip operations that failed to open, or failed later, earlier in the same list of effects. A
+        # negative byte count means that the rank receives no output, so no buffer is needed.
         if effect.upto < 0 or (effect.gid, effect.seq) in self.ops:
             self.ranks.deliver(effect)
 
@@ -461,7 +511,7 @@ class Driver:
         self._work(size, priority, task, self._result_hashed, effect)
 
     def _result_hashed(self, effect: effects.HashResult, roots: list[Digest] | None) -> None:
-        if roots is not None:  # else it was closed meanwhile
+        if roots is not None:  # None if the operation was closed in the meantime
             self.feed(events.ResultHashed(effect.gid, effect.seq, roots))
 
     def _close_op(self, effect: effects.CloseOp) -> None:
@@ -475,10 +525,10 @@ class Driver:
             self.ranks.freed(effect.gid, seq, ranks)
         self.ranks.forget(effect.gid)
         self._forget_chunks(effect.gid)
-        log.info("group %s is over here", effect.gid.hex()[:8])
+        log.info("Closed group %s on this machine.", effect.gid.hex()[:8])
 
     def _forget_chunks(self, gid: GroupId, seq: int | None = None) -> None:
-        """Drop what waits to leave; what that took of the windows is free again."""
+        """Drop the queued chunks of an operation or group, and release their flow-control credit."""
         for peer, cost in self.network.drop_chunks(gid, seq):
             self.carry_out(self.core.unsent(peer, cost))
 
@@ -488,5 +538,5 @@ class Driver:
         self._work(effect.stop - effect.start, effect.key.n, task, self._message_hashed, effect)
 
     def _message_hashed(self, effect: effects.HashMessage, digest: Digest | None) -> None:
-        if digest is not None:  # else it was closed meanwhile
+        if digest is not None:  # None if the message was closed in the meantime
             self.feed(events.MessageHashed(effect.key, effect.index, digest))

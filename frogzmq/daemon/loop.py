@@ -1,7 +1,8 @@
-"""The poll loop: one thread, one epoll, everything that a peer waits for.
+"""The peer's event loop: one thread that waits on one epoll instance.
 
-ZeroMQ's own poller asks every socket about its state on every call (4 us each here); this loop watches
-their descriptors beside the local ranks' and asks only those that were reported or used.
+ZeroMQ's own poller queries the state of every socket on every call (about 4 us per socket). This loop instead
+watches their file descriptors together with those of the local ranks, and queries only the sockets that epoll
+reported or that were used.
 """
 
 from __future__ import annotations
@@ -21,23 +22,28 @@ from frogzmq.daemon.transport.transport import PeerNetwork
 
 log = logging.getLogger("frogzmq.peer")
 
-EPHEMERAL_GRACE_S = 1.0  # an ephemeral peer ends this long after its last rank has gone
-EPHEMERAL_FIRST_S = 10.0  # ... or this long after its start, if no rank ever came.
-REST_AFTER_S = 5.0  # a peer without groups gives memory that it kept for the next op back after this long
-TASK_REST_S = 5.0  # a task that has failed is tried again after this long
-# more bugs than that in so many s, of no group, job or process, end the peer
+EPHEMERAL_GRACE_S = 1.0  # An ephemeral peer exits this long after its last rank has disconnected.
+EPHEMERAL_FIRST_S = 10.0  # An ephemeral peer exits this long after startup if no rank has connected.
+REST_AFTER_S = 5.0  # After this long without groups, the peer frees the memory that it cached for reuse.
+TASK_REST_S = 5.0  # A periodic task that raised an exception is retried after this long.
+# The peer exits if more than this many internal errors within the window belong to no group, job or process.
 FAULTS = 20
 FAULTS_S = 1.0
-COUNT_S = 0.25  # how often it is counted what has left for each peer, while the loop is awake
-TASK_SLACK_S = 0.5  # tasks wait so long for something else to wake the loop: that costs more than most do
-FLUSH_S = 0.5  # how long a stopping peer tries to get its last words out
+COUNT_S = 0.25  # how often the bytes sent to each peer are counted; this never wakes the loop
+# Periodic tasks may run this late, so that they can share a wakeup with another event. A wakeup costs more
+# than most tasks do.
+TASK_SLACK_S = 0.5
+FLUSH_S = 0.5  # how long a stopping peer tries to send its final messages to the local ranks
 LULL_S = 0.004
-"""While ops run, what is not urgent waits until nothing has come for this long, or for twice as long in all:
-small ops are paid by the microsecond, and the next message is often near."""
+"""While operations are running, housekeeping is deferred until no event has arrived for this long, but for at
+most twice this time. Microseconds matter for small operations, and the next message often arrives soon."""
 
 
 class PeriodicTask(Protocol):
-    """Something small that ``run`` does between events; it sets the next ``deadline`` (loop's clock)."""
+    """A short task that the event loop runs between events once ``deadline`` (driver clock) has passed.
+
+    ``run`` must set the next ``deadline``.
+    """
 
     deadline: float
 
@@ -45,7 +51,10 @@ class PeriodicTask(Protocol):
 
 
 class Loop:
-    """Runs a driver until ``stop``. ``why`` is the reason, ``failed`` whether it is an error."""
+    """Runs a driver until ``stop`` is called.
+
+    ``stop_reason`` is empty until then. ``failed`` is True if the loop stopped because of an error.
+    """
 
     def __init__(
         self,
@@ -68,30 +77,32 @@ class Loop:
         epoll.register(network.workers.fd, select.EPOLLIN)
         self._end_at = self.clock() + EPHEMERAL_FIRST_S if ranks.ephemeral else math.inf
         self._ranks_seen = 0
-        # starting took memory, too
+        # Starts as True so that the memory used during startup is trimmed too.
         self._worked = True
         self._rest_at = math.inf
         self._faults: list[float] = []
         self._tasks = [*tasks, ranks]
         self._count_at = self._task_at = 0.0
 
-    def stop(self, why: str, *, failed: bool = False) -> None:
-        """End soon; safe in signal handlers and other threads."""
+    def stop(self, reason: str, *, failed: bool = False) -> None:
+        """Ask the loop to stop. Safe to call from signal handlers and other threads."""
         if not self.why:
-            self.why = why
+            self.why = reason
             self.failed = failed
             self.ranks.closing = True
-            self.ranks.failure = why if failed else ""
+            self.ranks.failure = reason if failed else ""
             os.eventfd_write(self._wake, 1)
 
     def run(self) -> None:
-        """Serve until stopped. A bug of ours leaves this method only where it comes again and again."""
+        """Serve until stopped. Only ``MemoryError`` and rapidly repeating internal errors propagate."""
         while not self.why:
             try:
                 self._run()
             except Exception as error:
                 now = self.clock()
-                self._faults = [at for at in self._faults if now - at < FAULTS_S] + [now]
+                self._faults = [error_time for error_time in self._faults if now - error_time < FAULTS_S] + [
+                    now
+                ]
                 if isinstance(error, MemoryError) or len(self._faults) > FAULTS:
                     raise
                 self.driver.fault(self, error)
@@ -104,60 +115,65 @@ class Loop:
         sockets = network.transport.sockets
         sockets.drain()
         now = busy_since = clock()
-        due = core.deadline
-        lull = True
+        core_deadline = core.deadline
+        idle = True
         while not self.why:
-            if lull:
+            if idle:
                 self._tend(now)
                 sockets.read_late()
-                while driver.touched:  # one at which a bug is met here ends at the next tick
-                    due = min(due, driver.touched.popitem()[1].deadline, core.peers.deadline)
-                if driver.stirred:  # asking everybody costs more than a small op may
+                # A group whose deadline raises an internal error here is ended at the next tick.
+                while driver.touched:
+                    core_deadline = min(
+                        core_deadline, driver.touched.popitem()[1].deadline, core.peers.deadline
+                    )
+                if driver.stirred:  # Recomputing all deadlines is too slow to do after every small operation.
                     driver.stirred = False
-                    due = core.deadline
+                    core_deadline = core.deadline
                     self._task_at = min(task.deadline for task in self._tasks)
-            deadline = min(due, network.due)
+            deadline = min(core_deadline, network.due)
             if sockets.unread:
                 timeout = 0.0
-            elif not lull:
+            elif not idle:
                 timeout = max(0.0, min(LULL_S, deadline - clock()))
             else:
                 deadline = min(deadline, self._end_at, self._rest_at, self._task_at + TASK_SLACK_S)
                 timeout = -1.0 if deadline == math.inf else max(0.0, deadline - clock())
-            came = self._serve(timeout)
+            had_events = self._serve(timeout)
             sockets.drain()
             now = clock()
             if now >= network.due:
                 network.measure(now)
-            if lull:
+            if idle:
                 busy_since = now
-            lull = (timeout and not came) or now - busy_since > 2 * LULL_S or not core.groups
-            if now >= due:  # one that came nearer meanwhile is met in the next round
+            idle = (timeout and not had_events) or now - busy_since > 2 * LULL_S or not core.groups
+            if now >= core_deadline:  # A deadline that has moved earlier is picked up in the next iteration.
                 driver.feed(Tick())
-                lull = True  # else it would be due until the next one
+                idle = True  # Recompute the deadline now. Otherwise it would stay expired and tick again.
 
     def _serve(self, timeout: float) -> bool:
-        """Wait for what comes and deal with it; False: nothing did."""
+        """Wait up to ``timeout`` for events and dispatch them. Return whether there were any."""
         ranks = self.ranks
         sockets = self.network.transport.sockets
         workers = self.network.workers
-        callers = False
-        came = self._epoll.poll(timeout)
-        for fd, mask in came:
+        accept_pending = False
+        ready = self._epoll.poll(timeout)
+        for fd, mask in ready:
             if ranks.ready(fd, mask) or sockets.touch(fd):
                 continue
             if fd == workers.fd:
                 self.driver.work_done()
             elif fd == ranks.fd:
-                callers = True
+                accept_pending = True
             elif fd == self._wake:
                 os.eventfd_read(fd)
-        if callers:  # last: a new connection may get the number of one that has just ended, with news to come
+        # Accept last. A new connection may reuse the descriptor of one that was just closed, and this batch
+        # may still contain events for the old one.
+        if accept_pending:
             ranks.accept(self.clock())
-        return bool(came)
+        return bool(ready)
 
     def _tend(self, now: float) -> None:
-        """What need not be done after each message."""
+        """Do the work that is not needed after every message."""
         core = self.driver.core
         if now >= self._count_at:
             self._count_at = now + COUNT_S
@@ -181,7 +197,7 @@ class Loop:
         self._task_at = min(task.deadline for task in self._tasks)
 
     def _rest(self, now: float, busy: bool) -> None:
-        """Where nothing lives any more, soon give back what was kept for reuse."""
+        """Free the memory cached for reuse once the peer has been idle for ``TRIM_AFTER_IDLE_S``."""
         if busy or not self._worked:
             self._worked = busy
             self._rest_at = math.inf
@@ -194,6 +210,7 @@ class Loop:
             give_back()
 
     def _watch_end(self, now: float) -> None:
+        """Stop an ephemeral peer once it has had no ranks for the grace period."""
         ranks = self.ranks
         if ranks.living:
             self._end_at = math.inf
@@ -201,15 +218,16 @@ class Loop:
             self._end_at = now + EPHEMERAL_GRACE_S
         elif now >= self._end_at:
             if ranks.ever and self.driver.core.busy:
-                self._end_at = now + EPHEMERAL_GRACE_S  # other machines may still ask for bytes
+                self._end_at = now + EPHEMERAL_GRACE_S  # Other machines may still request chunks.
             else:
-                self.stop("no rank is left" if ranks.ever else "no rank ever came")
+                self.stop("all ranks have disconnected" if ranks.ever else "no rank connected after startup")
         self._ranks_seen = ranks.ever
 
     def flush(self) -> None:
-        until = self.clock() + FLUSH_S
+        """Send the messages that are queued for local ranks, for at most ``FLUSH_TIMEOUT_S``."""
+        deadline = self.clock() + FLUSH_S
         conns = self.ranks.conns
-        while any(conn.outbox for conn in conns.values()) and self.clock() < until:
+        while any(conn.outbox for conn in conns.values()) and self.clock() < deadline:
             for fd, mask in self._epoll.poll(0.05):
                 if fd in conns and mask & select.EPOLLOUT:
                     conns[fd].flush()

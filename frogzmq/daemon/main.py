@@ -1,4 +1,4 @@
-"""The command line of the peer process: configuration, lock, limits, signals, exit status."""
+"""Entry point of the peer process: arguments, configuration, locking, resource limits and signals."""
 
 from __future__ import annotations
 
@@ -33,16 +33,21 @@ log = logging.getLogger("frogzmq.peer")
 
 CLAIM_TIMEOUT_S = 1.0  # how long to wait for another peer, which may be stopping
 HANDOVER_TIMEOUT_S = 20.0
-"""The same for a peer that a rank started: the last peer can take this long to exit on a busy machine. It is
-shorter than the rank's own timeout (``client.lifecycle``), so that the rank can quote the error."""
+"""Replaces ``CLAIM_TIMEOUT_S`` for a peer that a rank started. The previous peer can take this long to exit
+on a busy machine. It is shorter than the rank's own timeout (``client.lifecycle``), so that the rank can
+report this peer's error."""
 MIN_OPEN_FILES = 48  # an idle peer needs about 30, and ZeroMQ aborts the process if some cannot be opened
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run a peer; 0 after a clean stop, 1 where it could not start or failed, 2 for wrong arguments."""
+    """Run a peer from the command line.
+
+    The exit status is 0 after a clean stop, 1 if the peer failed or could not start, and 2 for invalid
+    arguments.
+    """
     parser = argparse.ArgumentParser(prog="frogzmq peer", description="Run this machine's peer.")
     parser.add_argument("--config", type=Path, help="TOML file with settings (default: FROGZMQ_CONFIG)")
-    parser.add_argument("--ephemeral", action="store_true", help="end when the last rank has gone")
+    parser.add_argument("--ephemeral", action="store_true", help="exit after the last rank has disconnected")
     args = parser.parse_args(argv)
     try:
         return run(args.config, ephemeral=args.ephemeral)
@@ -52,7 +57,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(config_path: Path | None = None, *, ephemeral: bool = False, directory: Path | None = None) -> int:
-    """Start a peer in this process's main thread and serve until it is stopped."""
+    """Run a peer in this process's main thread until it stops, and return the exit status."""
     directory = runtime_dir(explicit=directory)
     with _recording_failure(directory), files.naming_full_disks(directory):
         config = load_config(config_path)
@@ -120,7 +125,7 @@ def _stop_outdated_peer(directory: Path) -> None:
 
 
 def _serve(config: PeerConfig, claim: PeerClaim, ephemeral: bool) -> bool:
-    """Run the peer until it stops, building it again if it asks for that. Returns whether it failed."""
+    """Run the peer until it stops, rebuilding it if it requests a restart. Return whether it failed."""
     signals: list[str] = []
     while True:
         _stop_on_signals(signals.append)
@@ -133,27 +138,28 @@ def _serve(config: PeerConfig, claim: PeerClaim, ephemeral: bool) -> bool:
         try:
             _tune()
             _stop_on_signals(stop)
-            for name in signals:  # received while it was being built
+            for name in signals:  # received while the peer was being built
                 peer.loop.stop(name)
             peer.run()
         finally:
             peer.close()
-        log.log(logging.ERROR if peer.loop.failed else logging.INFO, "stopped: %s", peer.loop.why)
+        log.log(logging.ERROR if peer.loop.failed else logging.INFO, "Peer stopped: %s", peer.loop.why)
         if signals or not peer.wants_restart:
             return peer.loop.failed
 
 
 def _stop_on_signals(stop: Callable[[str], None]) -> None:
-    """SIGTERM and SIGINT stop the peer; a terminal that goes away does not."""
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda number, _: stop(signal.Signals(number).name))
+    """Call ``stop`` with the signal's name on SIGTERM and SIGINT. Ignore SIGHUP (a closed terminal)."""
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signum, lambda signum, _: stop(signal.Signals(signum).name))
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
 
 def _tune() -> None:
-    gc.freeze()  # what was made at the start lives for ever: the collector never looks at it
+    """Tune the garbage collector and the GIL switch interval for the event loop."""
+    gc.freeze()  # Objects created at startup live until exit, so the collector can skip them.
     gc.set_threshold(10_000, 50, 50)
-    # Worker threads give the interpreter lock away at every numpy call; the default has them wait up to 5 ms
-    # to get it back from the loop, which costs a pipeline of half-millisecond reductions more than they take.
+    # Worker threads release the GIL at every numpy call. By default they wait up to 5 ms to get it back from
+    # the event loop, which is far longer than the half-millisecond reductions that they run.
     sys.setswitchinterval(0.0005)
     gc.enable()

@@ -1,7 +1,7 @@
 """Restores the runtime directory if it is deleted while the peer is running.
 
-The last logout, a cleaner of ``/tmp`` or a user can delete it at any time. Running jobs do not notice,
-because their connections and mapped memory stay valid, but the next job could not find the peer.
+A logout, a ``/tmp`` cleanup job or the user can delete the directory at any time. Running jobs are not
+affected, because their connections and mapped memory stay valid, but the next job could not find the peer.
 """
 
 from __future__ import annotations
@@ -32,14 +32,16 @@ GIVE_UP_S = 10.0  # an idle peer stops if it could not restore its directory for
 
 
 class DirectoryRecovery:
-    """A ``PeriodicTask`` that also runs whenever a process asks the beacon, before the answer is sent.
+    """A ``PeriodicTask`` that checks the runtime directory and the arena, and restores missing files.
+
+    It also runs whenever a process queries the beacon, before the answer is sent.
 
     The owner sets the callbacks. ``on_restored`` receives the runtime directory, which may be a new one.
     ``stop`` and ``restart`` receive the reason, and are only called while no job is running.
     """
 
     on_restored: Callable[[Path], None]
-    stop: Callable[[str, bool], None]  # the second argument: whether it is a failure
+    stop: Callable[[str, bool], None]  # called with (reason, whether the stop is a failure)
     restart: Callable[[str], None]
 
     def __init__(self, claim: PeerClaim, ranks: RankServer, sockets: Sockets) -> None:
@@ -65,20 +67,21 @@ class DirectoryRecovery:
         self._check(now)
 
     def _answer_beacon(self) -> bool:
+        """Send the runtime directory to a process of the same user that has connected to the beacon."""
         listener = self._claim.beacon
         assert listener is not None
         try:
-            caller, _ = listener.accept()
+            client, _ = listener.accept()
         except BlockingIOError:
             return False
         except OSError:  # out of descriptors: stop watching until the next run, or the loop would spin
             self._sockets.watch_fd(listener.fileno(), None)
             return False
-        with caller, suppress(OSError):
-            if beacon.credentials(caller)[1] == os.getuid():
+        with client, suppress(OSError):
+            if beacon.credentials(client)[1] == os.getuid():
                 self._check(self._ranks.driver.clock())
                 if not self._ranks.closing:
-                    caller.send(os.fsencode(self._claim.directory), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+                    client.send(os.fsencode(self._claim.directory), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
         return False
 
     def _check(self, now: float) -> None:
@@ -88,7 +91,7 @@ class DirectoryRecovery:
         idle = ranks.is_idle
         if self._claim.holds_lock and ranks.is_reachable:
             self._copy_identity()
-        elif idle and ranks.ephemeral and ranks.ever:  # it is about to exit, so leave nothing behind
+        elif idle and ranks.ephemeral and ranks.ever:  # The peer is about to exit, so do not recreate files.
             self.stop("its runtime directory was deleted", False)
             return
         elif not self._try_restore(now, idle=idle):
@@ -97,11 +100,11 @@ class DirectoryRecovery:
             self.restart("its shared memory files were deleted")
 
     def _try_restore(self, now: float, *, idle: bool) -> bool:
-        before = self._claim.directory
+        old_directory = self._claim.directory
         try:
             self._restore()
         except (OSError, FrogError) as error:
-            text = f"The runtime directory {before} was deleted and cannot be restored: {error}"
+            text = f"The runtime directory {old_directory} was deleted and cannot be restored: {error}"
             if self._failing_since == math.inf:
                 self._failing_since = now
                 log.error("%s", text)
@@ -109,7 +112,9 @@ class DirectoryRecovery:
                 self.stop(text, True)
             return False
         self._failing_since = math.inf
-        log.warning("The runtime directory %s was deleted. Restored it at %s.", before, self._claim.directory)
+        log.warning(
+            "The runtime directory %s was deleted. Restored it at %s.", old_directory, self._claim.directory
+        )
         return True
 
     def _restore(self) -> None:
@@ -127,16 +132,17 @@ class DirectoryRecovery:
             os.dup2(fd, sys.stderr.fileno())
             os.close(fd)
         self.on_restored(claim.directory)
-        self._ranks.listen(claim.directory / directories.SOCKET_NAME)  # last: now processes can connect
+        # This comes last, because processes can connect as soon as the socket exists.
+        self._ranks.listen(claim.directory / directories.SOCKET_NAME)
 
     def _copy_identity(self) -> None:
         """Keep the key and the known hosts in memory if they would be deleted with the runtime directory."""
         claim = self._claim
         if claim.state not in (claim.directory, claim.directory.parent):
             return
-        mark = self._hosts.mark()
-        if mark != self._hosts_mark or not self._identity_files:
-            self._hosts_mark = mark
+        version = self._hosts.mark()
+        if version != self._hosts_mark or not self._identity_files:
+            self._hosts_mark = version
             for path in (self._hosts.path, claim.state / KEY_FILE):
                 with suppress(OSError, UnicodeError):
                     self._identity_files[path] = path.read_text("utf-8")
@@ -149,18 +155,21 @@ class DirectoryRecovery:
                 write_whole(path, text, "identity file", private=True)
 
     def _restore_arena(self) -> bool:
-        """Create missing arena directories again. False if that is not enough, as segments are missing."""
+        """Recreate missing arena directories. Return False if the arena is still incomplete.
+
+        Deleted segment files cannot be restored.
+        """
         missing = [Path(path) for path in self._ranks.arena.paths if not os.path.exists(path)]
         intact = True
         for path in missing:
             if path.name.startswith(PREFIX) or not path.parent.is_dir():
                 intact = False
                 continue
-            folder = ArenaFolder(path)  # its lock keeps exiting ranks from removing the directory
+            arena_dir = ArenaFolder(path)  # its lock keeps exiting ranks from removing the directory
             with suppress(DuplicateIdentity):
-                folder.open()
-            self._arena_locks.callback(folder.close)
-            intact &= folder.is_open
+                arena_dir.open()
+            self._arena_locks.callback(arena_dir.close)
+            intact &= arena_dir.is_open
         return intact
 
 
