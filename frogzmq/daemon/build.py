@@ -176,7 +176,8 @@ class Peer:
 
     def _watchers(self, runtime_dir: Path, state_dir: Path) -> list[PeriodicTask]:
         """Create the event log, reporter and publisher, and return those that are periodic tasks."""
-        self._traffic, self._events = UplinkTraffic(), EventFile(state_dir, self.driver.core.me.name)
+        self._traffic = UplinkTraffic()
+        self._events = EventFile(state_dir, self.driver.core.me.name)
         self._names.on_rename = self._events.rename
         self._events.write("began", f"peer process {os.getpid()} (frogzmq {__version__})")
         event_log = EventLog(self.driver, self._events)

@@ -164,7 +164,8 @@ class UplinkMeter:
         """Update the per-machine statistics. Return whether the uplink was the bottleneck in this sample."""
         # A connection that did not exist at the previous sample has sent all of its bytes since then.
         baseline = TcpInfo() if self._listed_at >= self.read_at else None
-        previous, self._infos, self.read_at = self._infos, self._read_all(now), now
+        previous, self._infos = self._infos, self._read_all(now)
+        self.read_at = now
         previously_backlogged, self._waits = self._waits, self.waits()
         backlogged = previously_backlogged & self._waits
         self.due = now + EVERY_S if self._waits else math.inf

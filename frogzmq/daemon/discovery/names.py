@@ -46,7 +46,8 @@ class MachineNames:
                 name,
             )
         self._driver.carry_out(self._core.moved(me.model_copy(update={"name": name}), now))
-        self._renamed_at, self._unconfirmed = now, set(self._core.peers.contacts)
+        self._renamed_at = now
+        self._unconfirmed = set(self._core.peers.contacts)
         self.on_rename(name)
 
     def _repeat_announcement(self) -> None:

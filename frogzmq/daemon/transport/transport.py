@@ -136,7 +136,8 @@ class Transport:
             return
         self.links[endpoint] = link
         self.allow_list.allow(key)
-        link.on_drop, link.on_shared = self.sockets.unwatch, lambda sock: self._read(link, sock)
+        link.on_drop = self.sockets.unwatch
+        link.on_shared = lambda sock: self._read(link, sock)
         self._read(link, link.control)
         self.sockets.watch(link.monitor, lambda: self._drain_monitor(link))
 

@@ -159,7 +159,8 @@ class UplinkTraffic:
             self._count(now)
         while len(totals) > 2 and totals[0][0] < now - RATE_S - FRESH_S:
             totals.popleft()
-        (start_time, *before), (end_time, *after) = totals[0], totals[-1]
+        start_time, *before = totals[0]
+        end_time, *after = totals[-1]
         result: dict[str, float] = {}
         recent = end_time - start_time < 2 * RATE_S
         for name, old, new in zip(("sent_bytes", "received_bytes"), before, after, strict=True):
