@@ -108,8 +108,8 @@ class ControlConnection:
         while process.is_alive(pid):
             if time.monotonic() > deadline:
                 raise DeadlineExceeded(
-                    f"peer {self.welcome.who.name} (pid {pid}) was asked to stop and still runs after "
-                    f"{timeout_s:.0f} s; end it with: kill -9 {pid}"
+                    f"Peer {self.welcome.who.name} (pid {pid}) is still running {timeout_s:.0f} s after it "
+                    f"was asked to stop. To force it to exit, run: kill -9 {pid}"
                 )
             time.sleep(0.02)
 
@@ -139,13 +139,13 @@ class ControlConnection:
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
             failure = last_failure.read(directories.state_dir(self.directory, self._env))
             advice = (
-                "start one with `frogzmq peer`, or name the directory of a running one with --runtime-dir or "
-                "FROGZMQ_RUNTIME_DIR"
+                "Start one with `frogzmq peer`, or select the directory of a running peer with --runtime-dir "
+                "or FROGZMQ_RUNTIME_DIR."
             )
-            detail = f"the last one {failure}" if failure else advice
-            raise NoPeerRunning(f"no peer runs for {self.directory}; {detail}") from None
+            detail = f"The last one {failure}" if failure else advice
+            raise NoPeerRunning(f"No peer is running in {self.directory}. {detail}") from None
         except OSError as error:
-            raise PeerUnreachable(f"cannot reach the peer at {path}: {error.strerror or error}") from None
+            raise PeerUnreachable(f"Cannot reach the peer at {path}: {error.strerror or error}.") from None
 
     def _send(self, message: local.Json) -> None:
         try:
@@ -154,7 +154,8 @@ class ControlConnection:
         except OSError as error:
             raise self._gone(local.stop_reason(unread_datagrams(self._link)) or error.strerror) from None
 
-    def _ask(self, message: local.Json, kind: type[ReplyT]) -> ReplyT:
+    def _ask(self, message: local.Json, reply_type: type[ReplyT]) -> ReplyT:
+        """Send a request and return the first reply of type ``reply_type``."""
         self._send(message)
         deadline = time.monotonic() + self._timeout_s
         while time.monotonic() < deadline:
@@ -169,15 +170,15 @@ class ControlConnection:
             if not datagram:
                 raise self._gone("it closed the connection")
             answer = self._decode(datagram)
-            if isinstance(answer, kind):
+            if isinstance(answer, reply_type):
                 return answer
             if isinstance(answer, local.Error):
                 raise from_code(answer.code, answer.text)
             if isinstance(answer, local.PeerStopping):
                 raise self._gone(answer.reason)
         raise DeadlineExceeded(
-            f"the peer of {self.directory} has not answered for {self._timeout_s:g} s: "
-            "it is stopped (SIGSTOP), or its machine is overloaded"
+            f"The peer in {self.directory} has not responded for {self._timeout_s:g} s. It may be suspended "
+            "(SIGSTOP), or the machine may be overloaded."
         )
 
     def _decode(self, datagram: bytes) -> local.Datagram | None:
@@ -185,35 +186,38 @@ class ControlConnection:
             return self._assembler.feed(datagram)
         try:  # only the fields that every release has
             fields = json.loads(datagram[2:])
-            who = {name: fields["who"][name] for name in ("peer", "instance", "name", "endpoints", "version")}
+            identity = {
+                name: fields["who"][name] for name in ("peer", "instance", "name", "endpoints", "version")
+            }
             return local.LocalWelcome.model_construct(
                 protocol=self.protocol,
-                who=Identity(**who),
+                who=Identity(**identity),
                 pid=int(fields["pid"]),
                 arena=[],
                 ephemeral=bool(fields["ephemeral"]),
             )
         except (ValueError, KeyError, TypeError) as error:
-            raise WireError(f"The peer of {self.directory} sent an unreadable greeting: {error}") from None
+            raise WireError(f"The peer in {self.directory} sent an unreadable greeting: {error}") from None
 
-    def _gone(self, why: str | None) -> PeerUnreachable:
+    def _gone(self, reason: str | None) -> PeerUnreachable:
+        """Return the error to raise after the peer has closed the connection."""
         if self._ends_with_its_job and not last_failure.read(
             directories.state_dir(self.directory, self._env)
         ):
-            why = "it ends with its last job"
-        return PeerUnreachable(f"the peer of {self.directory} has gone: {why}")
+            reason = "it was started by a job and exits when its last job ends"
+        return PeerUnreachable(f"The peer in {self.directory} has exited: {reason}")
 
 
 def unread_datagrams(sock: socket.socket) -> list[bytes]:
     """The datagrams that a peer sent before it closed the connection. Call it only after sending failed."""
-    found: list[bytes] = []
+    datagrams: list[bytes] = []
     for _ in range(2):
         try:
             while datagram := sock.recv(limits.DATAGRAM_BYTES + 1, socket.MSG_DONTWAIT):
-                found.append(datagram)
+                datagrams.append(datagram)
         except ConnectionResetError:
             continue  # reported once, before the datagrams
         except OSError:
             pass
         break
-    return found
+    return datagrams

@@ -38,31 +38,33 @@ _TEMPORARY = "temporary directory"
 
 # ------------------------------------------------------------------------------ runtime directory
 def locate(env: Mapping[str, str], explicit: Path | None = None) -> tuple[Path, str]:
-    """The runtime directory to use, and the setting that selects it. Creates nothing.
+    """Return the runtime directory to use, and the name of the setting that selects it. Creates nothing.
 
     If the peer of the selected identity is running in another directory, that directory is returned.
     """
-    path, where = _configured(env, explicit)
+    path, source = _configured(env, explicit)
     default = is_default(path, env)
     if is_listening(path) if default else os.path.exists(path / SOCKET_NAME):
-        return path, where
+        return path, source
     answer = beacon.ask_until_settled(beacon_name(path, env))
     if answer is not None and answer.directory is not None and is_listening(answer.directory):
-        return answer.directory, where
-    return (_peer_without_beacon(env) if default else None) or path, where
+        return answer.directory, source
+    return (_peer_without_beacon(env) if default else None) or path, source
 
 
-def create(path: Path, where: str) -> Path:
+def create(path: Path, source: str) -> Path:
     """Create a runtime directory with mode 0700 if it is missing, and return it.
+
+    ``source`` names the setting that selected the directory, for error messages.
 
     Raises:
         ConfigError: Other users could access it, or its path is too long for a Unix socket.
     """
-    longest = len(os.fsencode(path / SOCKET_NAME))
-    if longest > MAX_SOCKET_PATH:
+    path_bytes = len(os.fsencode(path / SOCKET_NAME))
+    if path_bytes > MAX_SOCKET_PATH:
         raise ConfigError(
-            f"{where}: the socket's path {path / SOCKET_NAME} has {longest} bytes, a unix socket allows "
-            f"{MAX_SOCKET_PATH}; set FROGZMQ_RUNTIME_DIR to a shorter directory"
+            f"{source}: The socket path {path / SOCKET_NAME} is {path_bytes} bytes long, but Unix sockets "
+            f"allow only {MAX_SOCKET_PATH}. Set FROGZMQ_RUNTIME_DIR to a shorter path."
         )
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -70,9 +72,10 @@ def create(path: Path, where: str) -> Path:
         info = path.lstat() if path == _temporary_default() or path.name == INNER else path.stat()
     except OSError as error:
         raise ConfigError(
-            f"{where}: cannot create the directory {path}: {reason(error, path)}; set FROGZMQ_RUNTIME_DIR"
+            f"{source}: Cannot create the directory {path}: {reason(error, path)}. "
+            "Set FROGZMQ_RUNTIME_DIR to a writable directory."
         ) from None
-    _check_private(path, info, where)
+    _check_private(path, info, source)
     return path
 
 
@@ -111,13 +114,13 @@ def locking_pid(directory: Path) -> int | None:
 def _configured(env: Mapping[str, str], explicit: Path | None) -> tuple[Path, str]:
     if explicit is not None:
         path = follow(explicit, env, "runtime dir").absolute()
-        where = "runtime dir"
+        source = "runtime dir"
     elif env.get("FROGZMQ_RUNTIME_DIR"):
-        where = "FROGZMQ_RUNTIME_DIR"
-        path = follow(env[where], env, where).absolute()
+        source = "FROGZMQ_RUNTIME_DIR"
+        path = follow(env[source], env, source).absolute()
     else:
         return _session_default(env)
-    return _private_part(path), where
+    return _private_part(path), source
 
 
 def _session_default(env: Mapping[str, str]) -> tuple[Path, str]:
@@ -144,14 +147,15 @@ def _peer_without_beacon(env: Mapping[str, str]) -> Path | None:
         except (OSError, ConfigError):
             continue
         pid = locking_pid(path)
-        theirs = process.environment_of(pid) if pid else {}
-        same_identity = theirs and _state_root(theirs) == _state_root(env) and is_default(path, env)
+        peer_env = process.environment_of(pid) if pid else {}
+        same_identity = peer_env and _state_root(peer_env) == _state_root(env) and is_default(path, env)
         if same_identity and is_listening(path):
             return path
     return None
 
 
 def _outer(path: Path) -> Path:
+    """The directory that was configured: the parent if ``path`` is the private subdirectory."""
     return path.parent if path.name == INNER else path
 
 
@@ -161,24 +165,24 @@ def _private_part(path: Path) -> Path:
         info = path.stat()
     except OSError:
         return path
-    ours = stat.S_ISDIR(info.st_mode) and info.st_uid == os.getuid()
-    return path / INNER if ours and (info.st_mode & 0o077 or (path / INNER).is_dir()) else path
+    owned = stat.S_ISDIR(info.st_mode) and info.st_uid == os.getuid()
+    return path / INNER if owned and (info.st_mode & 0o077 or (path / INNER).is_dir()) else path
 
 
-def _check_private(path: Path, info: os.stat_result, where: str) -> None:
+def _check_private(path: Path, info: os.stat_result, source: str) -> None:
     if not stat.S_ISDIR(info.st_mode):
-        raise ConfigError(f"{where}: {path} is not a directory; set FROGZMQ_RUNTIME_DIR to one")
+        raise ConfigError(f"{source}: {path} is not a directory. Set FROGZMQ_RUNTIME_DIR to a directory.")
     if info.st_uid != os.getuid():
         shared = info.st_mode & stat.S_ISVTX  # like /tmp
-        own = f", such as {path}/frogzmq-{os.getuid()}" if shared else ""
+        example = f", such as {path}/frogzmq-{os.getuid()}" if shared else ""
         raise ConfigError(
-            f"{where}: {path} belongs to user {info.st_uid}, not to {os.getuid()}; "
-            f"set FROGZMQ_RUNTIME_DIR to a directory of your own{own}"
+            f"{source}: {path} belongs to user {info.st_uid}, but you are user {os.getuid()}. "
+            f"Set FROGZMQ_RUNTIME_DIR to a directory that you own{example}."
         )
     if info.st_mode & 0o077:
         raise ConfigError(
-            f"{where}: {path} can be entered by others (mode {stat.S_IMODE(info.st_mode):04o}); "
-            f"run: chmod 700 {path}"
+            f"{source}: {path} is accessible to other users (mode {stat.S_IMODE(info.st_mode):04o}). "
+            f"To fix this, run: chmod 700 {path}"
         )
 
 
@@ -236,19 +240,19 @@ def is_paired(state: Path) -> bool:
         return False
 
 
-def xdg_dir(variable: str, usual: str, env: Mapping[str, str]) -> Path | None:
+def xdg_dir(variable: str, fallback: str, env: Mapping[str, str]) -> Path | None:
     """An XDG base directory: the value of ``variable``, else ``usual`` in the home directory.
 
     It may not exist yet. None if it could not be written.
     """
     configured = env.get(variable, "")
-    own = home(env)
+    home_dir = home(env)
     if os.path.isabs(configured):
         existing = Path(configured)
         while not os.path.exists(existing):  # also False inside a directory that this user may not enter
             existing = existing.parent
         return Path(configured) if existing.is_dir() and os.access(existing, os.W_OK) else None
-    return Path(own) / usual if os.path.isabs(own) and os.access(own, os.W_OK) else None
+    return Path(home_dir) / fallback if os.path.isabs(home_dir) and os.access(home_dir, os.W_OK) else None
 
 
 def _state_root(env: Mapping[str, str]) -> Path | None:
@@ -257,6 +261,7 @@ def _state_root(env: Mapping[str, str]) -> Path | None:
 
 
 def _own_state(runtime: Path) -> Path:
+    """The state directory of a runtime directory that has its own identity."""
     return runtime.parent if runtime.name == INNER and _has_keys(runtime.parent) else runtime
 
 
@@ -265,6 +270,7 @@ def _has_keys(state: Path) -> bool:
 
 
 def _machine() -> str:
+    """A stable identifier of this machine: a hash of its machine id, or of its host name if it has none."""
     try:
         machine_id = Path("/etc/machine-id").read_text("ascii").strip()
     except (OSError, UnicodeDecodeError):

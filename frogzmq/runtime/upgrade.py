@@ -21,8 +21,10 @@ POLL_INTERVAL_S = 0.2
 
 def is_older_release(version: str) -> bool:
     """Whether ``version`` is a release before this one. An unknown version is not."""
-    theirs, ours = ([int(n) for n in re.findall(r"\d+", text)[:3]] for text in (version, frogzmq.__version__))
-    return bool(theirs) and theirs < ours
+    other, current = (
+        [int(n) for n in re.findall(r"\d+", text)[:3]] for text in (version, frogzmq.__version__)
+    )
+    return bool(other) and other < current
 
 
 def should_replace(peer: ControlConnection, env: Mapping[str, str]) -> bool:
