@@ -1,1 +1,1 @@
-"""The ``frogzmq`` command. Commands load what they need when they run, so that each starts fast."""
+"""The ``frogzmq`` command line. Each command imports its dependencies when it runs, to keep startup fast."""

@@ -1,4 +1,4 @@
-"""``frogzmq doctor``: what is wrong on this machine, or on the way to another one, and how to mend it."""
+"""``frogzmq doctor``: diagnoses this machine or the connection to another one, and suggests fixes."""
 
 from __future__ import annotations
 
@@ -30,23 +30,28 @@ from frogzmq.runtime.control import NoPeerRunning
 from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL
 
-FEW_FILES = 4096
-SMALL_SHM = 1 << 30
-LITTLE_ROOM = 16 << 20
-FIRST_BYTES = 256 << 10  # enough to be cut into full packets; a thin uplink takes seconds for it
-QUICK_S = 0.5
-PATIENCE_S = 15.0
+FEW_FILES = 4096  # a lower open-file limit is reported
+SMALL_SHM = 1 << 30  # less free space in /dev/shm is reported
+LITTLE_ROOM = 16 << 20  # less free disk space is reported
+FIRST_BYTES = 256 << 10  # large enough to need full-size packets; takes seconds on a slow uplink
+QUICK_S = 0.5  # bounds the test connection to a bulk port; with a higher RTT, bandwidth is not measured
+PATIENCE_S = 15.0  # for each query to the local peer while testing a connection
 RECENT_FAILURE_S = 86400.0  # an older failure is not reported once a peer is running again
 
 
 class Finding(NamedTuple):
+    """The result of one check. ``fix`` is advice for the user, or empty if there is none."""
+
     state: Literal["ok", "note", "bad"]
     what: str
     fix: str = ""
 
 
 def doctor(runtime: Path | None, other: str) -> bool:
-    """Print findings as they are made; whether anything is bad."""
+    """Print each finding as soon as it is known, and return whether any was bad.
+
+    ``other`` names the machine to test the connection to. If it is empty, this machine is checked.
+    """
     bad = False
     for finding in between(runtime, other) if other else here(runtime):
         bad |= finding.state == "bad"
@@ -58,6 +63,7 @@ def doctor(runtime: Path | None, other: str) -> bool:
 
 # ---------------------------------------------------------------------- this machine
 def here(runtime: Path | None) -> Iterator[Finding]:
+    """Check this machine's software, limits, keys and disks, and its peer if one is running."""
     yield _software()
     for text in unknown_variables():
         yield Finding("note", text)
@@ -87,45 +93,58 @@ def _software() -> Finding:
     try:
         torch = f"torch {metadata.version('torch')}"
     except metadata.PackageNotFoundError:
-        torch = "no torch: this machine can run a peer, not ranks"
+        torch = "torch not installed (this machine can run a peer, but no ranks)"
     python = platform.python_version()
     return Finding("ok", f"frogzmq {frogzmq.__version__}, protocol {PROTOCOL}, Python {python}, {torch}")
 
 
 def _system() -> Iterator[Finding]:
+    """Check the open-file limit and the free space in /dev/shm, after removing arenas of dead peers."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < FEW_FILES:
-        text = f"{soft} open files are allowed: enough for about {max(soft // 12, 1)} other machines"
-        more = min(hard, 65536) if hard > 0 else 65536
-        yield Finding("note", text, f"ulimit -n {more}, or LimitNOFILE= in the systemd unit")
+        text = (
+            f"The open-file limit is {soft}, which is enough for about {max(soft // 12, 1)} other machines."
+        )
+        suggested_limit = min(hard, 65536) if hard > 0 else 65536
+        yield Finding(
+            "note", text, f"Raise it with `ulimit -n {suggested_limit}`, or LimitNOFILE= in the systemd unit."
+        )
     else:
-        yield Finding("ok", f"{soft if soft >= 0 else 'any number of'} open files are allowed")
+        yield Finding("ok", f"The open-file limit is {soft if soft >= 0 else 'unlimited'}.")
     clear_all(Path("/dev/shm"))
     try:
         total, _, free = shutil.disk_usage("/dev/shm")
     except OSError:
-        text = "there is no /dev/shm: tensors go through a file, which is slower"
-        yield Finding("note", text, "mount a tmpfs there")
+        text = "/dev/shm does not exist, so tensors are passed through a regular file, which is slower."
+        yield Finding("note", text, "Mount a tmpfs at /dev/shm.")
         return
-    text = f"/dev/shm has {size(free)} free of {size(total)}"
+    text = f"/dev/shm has {size(free)} free of {size(total)}."
     if free < SMALL_SHM:
-        fix = "docker run --shm-size=8g (or --ipc=host); elsewhere: mount -o remount,size=8G /dev/shm"
-        yield Finding("note", f"{text}: larger tensors go through a file, which is slower", fix)
+        fix = (
+            "In Docker, use `docker run --shm-size=8g` (or --ipc=host). Otherwise, run "
+            "`mount -o remount,size=8G /dev/shm`."
+        )
+        yield Finding(
+            "note", f"{text} Larger tensors are passed through a regular file, which is slower.", fix
+        )
     else:
         yield Finding("ok", text)
 
 
 def _private(runtime: Path | None) -> Iterator[Finding]:
+    """Check that the runtime directory, the key and the known hosts are readable and private to this user."""
     try:
         runtime_dir(explicit=runtime)
         path = places(runtime)[1].path
-        known = len(places(runtime)[1].read().machines)
+        known_count = len(places(runtime)[1].read().machines)
         if (path.parent.parent / KEY_FILE).exists():
             load(path.parent.parent / KEY_FILE)
     except ConfigError as error:
         yield Finding("bad", str(error))
     else:
-        yield Finding("ok", f"key and list in {path.parent} are private; known machines: {known}")
+        yield Finding(
+            "ok", f"The key and known hosts in {path.parent} are private. Known machines: {known_count}."
+        )
 
 
 def _two_keys(directory: Path) -> Iterator[Finding]:
@@ -157,7 +176,7 @@ def _describe_key(state: Path, *, in_use: bool) -> str:
 
 
 def _not_running(directory: Path, failure: last_failure.PeerFailure | None) -> Iterator[Finding]:
-    """Why no peer is running."""
+    """Report why no peer is running."""
     killed = directories.locking_pid(directory)
     if killed is not None and not process.is_alive(killed):
         text = f"A peer (pid {killed}) was killed or crashed."
@@ -166,135 +185,161 @@ def _not_running(directory: Path, failure: last_failure.PeerFailure | None) -> I
         )
     if failure is not None:
         fix = "Fix the cause, then run your job again or start a peer with `frogzmq peer`."
-        yield Finding("bad", f"no peer runs for {directory}; the last one {failure}", fix)
+        yield Finding("bad", f"No peer is running in {directory}. The last one {failure}", fix)
         return
-    fix = "nothing to do: a job starts one; `frogzmq peer` starts one that stays"
-    yield Finding("note", f"no peer runs for {directory}", fix)
+    fix = "Nothing to do: a job starts a peer automatically. To keep one running, use `frogzmq peer`."
+    yield Finding("note", f"No peer is running in {directory}.", fix)
 
 
 def _disks(runtime: Path | None) -> Iterator[Finding]:
-    """Where a peer writes: its socket, log and lock; its keys and list."""
+    """Check the disks with the runtime directory (socket, log, lock) and with the key and known hosts."""
     directory, hosts = places(runtime)
     for disk in {disk.mount: disk for disk in map(disk_of, (directory, hosts.path))}.values():
-        room = f"{size(disk.free)} free of {size(disk.total)}"
+        free_text = f"{size(disk.free)} free of {size(disk.total)}"
         if disk.full:
-            yield Finding("bad", f"{disk}: no peer can start", "make room there: df -h; df -i")
+            fix = "Free some space on it. `df -h` shows the bytes in use, and `df -i` the inodes."
+            yield Finding("bad", f"No peer can start: {disk}.", fix)
         elif disk.free < LITTLE_ROOM:
             yield Finding(
-                "note", f"the disk {disk.mount} has only {room}", "make room there before it is full"
+                "note", f"The disk {disk.mount} has only {free_text}.", "Free some space before it fills up."
             )
         else:
-            yield Finding("ok", f"the disk {disk.mount} has {room}")
+            yield Finding("ok", f"The disk {disk.mount} has {free_text}.")
 
 
 def _running(snapshot: dict[str, Any]) -> Iterator[Finding]:
+    """Report the running peer's addresses, port and encryption mode."""
     me = snapshot["me"]
     fabric = snapshot["fabric"]
-    yield Finding("ok", f"peer {me['name']} ({me['peer']}) runs, pid {snapshot['process']['pid']}")
+    yield Finding("ok", f"Peer {me['name']} ({me['peer']}) is running with pid {snapshot['process']['pid']}.")
     if me["endpoints"]:
-        yield Finding("ok", f"others may dial it at {', '.join(me['endpoints'])}")
+        yield Finding("ok", f"Other machines can connect to it at {', '.join(me['endpoints'])}.")
     else:
-        text = "it has no address that others could dial: it has to call them"
-        yield Finding("note", text, "set `bind` and `advertise` in its configuration if it should have one")
+        text = "The peer has no address that other machines can connect to. It can only connect to them."
+        yield Finding(
+            "note", text, "To accept inbound connections, set `bind` and `advertise` in its settings."
+        )
     if fabric["port"] != DEFAULT_PORT:
         yield Finding(
             "note",
-            f"it listens on port {fabric['port']}, not on the usual {DEFAULT_PORT}",
-            "if others are to dial it, set `port` in its configuration, and open that port in firewalls",
+            f"The peer listens on port {fabric['port']} instead of the default port {DEFAULT_PORT}.",
+            "If other machines need to connect to it, set `port` in its settings and open that port in your "
+            "firewalls.",
         )
     if not fabric["encrypted"]:
-        text = "secrecy is off: whoever reaches its port can read and change what it sends"
+        text = "Encryption is off. Anyone who can reach the peer's port can read and modify its traffic."
         yield Finding(
-            "bad", text, "remove `secrecy` from its configuration unless the network is yours alone"
+            "bad", text, "Remove `encryption` from its settings, unless you alone have access to the network."
         )
     if me["clear"]:
         yield Finding(
             "note",
-            "secrecy is 'control': between machines of the local network that all say so, tensors "
-            f"travel in the clear; here they come in by port {fabric['bulk_port']}",
-            "remove `secrecy` from its configuration if somebody there must not read them",
+            "`encryption` is 'control', so tensors are sent in plaintext between machines on the local "
+            f"network that have the same setting. This machine receives them on port {fabric['bulk_port']}.",
+            "Remove `encryption` from its settings if others on that network must not read the tensors.",
         )
 
 
 def _bugs(snapshot: dict[str, Any], directory: Path) -> Iterator[Finding]:
     count = snapshot.get("counters", {}).get(BUGS)
     if count:
-        text = f"the peer has met {count} bugs of its own; each has ended what it was about"
+        text = (
+            f"The peer has had {count} internal error(s). Each ended only the affected group, job or process."
+        )
         log = directory / "peer.log"
-        yield Finding("bad", text, f"report them with what the peer logged: grep -A30 'internal error' {log}")
+        yield Finding(
+            "bad", text, f"Please report this bug with the output of: grep -A30 'internal error' {log}"
+        )
 
 
 def _others(snapshot: dict[str, Any], rows: list[dict[str, Any]] | None = None) -> Iterator[Finding]:
+    """Report the connection to each machine in ``rows``, which defaults to all peers in the snapshot."""
     for row in rows or snapshot["peers"]:
         name = row.get("name") or row.get("endpoint")
         if row["state"] in ("up", "slow"):
-            how = way_to(row, peer_names(snapshot))
-            yield Finding("ok", f"{name} is {row['state']}, {seconds(row.get('rtt_s'))} away: {how}")
+            route = way_to(row, peer_names(snapshot))
+            yield Finding("ok", f"{name} is {row['state']} (RTT {seconds(row.get('rtt_s'))}): {route}")
             if row.get("bulk"):
                 yield from _bulk(str(name), **row["bulk"])
             if skew(row):
-                fix = "set the clock there or here: timedatectl set-ntp true"
-                yield Finding("note", f"{name}: {skew(row)}", fix)
+                fix = "Synchronize the clocks of both machines with `timedatectl set-ntp true`."
+                yield Finding("note", f"{name}: {skew(row)}.", fix)
         elif row["state"] not in ("self", "known"):
-            tried = "; ".join(f"{where}: {why}" for where, why in (row.get("tried") or {}).items())
-            why = row.get("reason") or tried or "not tried yet"
+            tried = "; ".join(
+                f"{endpoint}: {reason}" for endpoint, reason in (row.get("tried") or {}).items()
+            )
+            reason = row.get("reason") or tried or "no connection has been attempted yet"
             fixes = mend(tried), _reinstalled(row, snapshot)
-            yield Finding("bad", f"{name} is {row['state']}: {why}", "; ".join(filter(None, fixes)))
+            yield Finding("bad", f"{name} is {row['state']}: {reason}", " ".join(filter(None, fixes)))
 
 
 def _reinstalled(row: dict[str, Any], snapshot: dict[str, Any]) -> str:
-    """Advice for an unreachable machine that shares its name with a running one."""
+    """Return advice for an unreachable machine that shares its name with a running one, or an empty
+    string."""
     if not row.get("peer"):
         return ""
     name = base_name(row["name"], row["peer"])
     running = [other for other in snapshot["peers"] if other["state"] == "up"]
     for other in (*running, snapshot["me"]):
         if base_name(other["name"], other["peer"]) == name:
-            return f"if it was reinstalled and is now {other['name']}: frogzmq forget {row['name']}"
+            return f"If it was reinstalled and is now {other['name']}, run `frogzmq forget {row['name']}`."
     return ""
 
 
 def _bulk(name: str, at: str, clear: bool, why: str, failed: bool) -> Iterator[Finding]:
-    """How tensors travel to a machine of the same local network."""
+    """Check the bulk port, which carries large chunks to a machine on the same local network.
+
+    The parameters after ``name`` are the keys of the snapshot's ``bulk`` row. ``at`` is the port's endpoint
+    (empty if it is not used), ``clear`` means plaintext, ``why`` is the reason that chunks do not use the
+    port yet or any more, and ``failed`` is whether that reason is a failure.
+    """
     if not at:
         return
     host, _, port = at.removeprefix("tcp://").rpartition(":")
-    slow = f"tensors to {name} take more CPU than they must"
+    problem = f"Sending tensors to {name} uses more CPU than necessary"
     try:
         socket.create_connection((host.strip("[]"), int(port)), QUICK_S).close()
     except OSError as error:
-        fix = f"open that port on {name}; `bulk_port` in its configuration gives it another number"
-        yield Finding("note", f"{slow}: {at} is not reached ({error})", fix)
+        fix = f"Open that port on {name}, or choose another with `bulk_port` in its settings."
+        yield Finding("note", f"{problem}: its bulk port {at} is unreachable ({error}).", fix)
         return
     if failed:
-        fix = f"if that lasts, give {name} a port that no other peer at its address has: `bulk_port`"
-        yield Finding("note", f"{slow}: {why}", fix)
+        fix = f"If this persists, set `bulk_port` on {name} to a port that no other peer at its address uses."
+        yield Finding("note", f"{problem}: {why}", fix)
         return
-    how = "in the clear" if clear else "sealed"
-    yield Finding("ok", f"tensors to {name} travel {how}, to {at}" + (f" ({why})" if why else ""))
+    protection = "in plaintext" if clear else "encrypted"
+    yield Finding("ok", f"Tensors for {name} are sent {protection} to {at}" + (f" ({why})." if why else "."))
 
 
 def mend(text: str) -> str:
-    """What to do about the reasons why a machine was not reached; pure."""
+    """Return advice for the connection errors in ``text``, or an empty string if none is recognized.
+
+    This matches on messages from ``daemon.transport`` and ``core.connections.contact``.
+    """
     if "not allowed there" in text:
         return (
-            "this machine is unknown or denied there; on the other machine: frogzmq allow KEY, with the key "
-            "that `frogzmq keygen` prints here (add --everywhere if it was denied everywhere)"
+            "The other machine does not know this one or has denied it. Run `frogzmq allow KEY` there, with "
+            "the key that `frogzmq keygen` prints here. Add --everywhere if it was denied everywhere."
         )
     if "has not got the key" in text:
-        return "its key has changed, or another machine has its address now: join anew, or allow its new key"
+        return (
+            "Its key has changed, or another machine now has its address. Pair the machines again with "
+            "`frogzmq invite`, or authorize its new key with `frogzmq allow`."
+        )
     if "connection refused" in text:
-        return "no peer runs there (`frogzmq peer`), or it listens on another port"
+        return "Its peer is not running or listens on another port. Start it there with `frogzmq peer`."
     if "no connection in time" in text or "route" in text.lower() or "unreachable" in text.lower():
         return (
-            "a firewall or router drops packets on the way, or the address is an inner one: open or forward "
-            "the port there and set `advertise`; one direction is enough"
+            "A firewall or router is dropping packets, or the address is private (behind NAT). Open or "
+            "forward the port on that machine and set `advertise`. Only one of the two machines has to be "
+            "reachable."
         )
     return ""
 
 
 # ------------------------------------------------------------------------ two machines
 def between(runtime: Path | None, other: str) -> Iterator[Finding]:
+    """Test the connection to the machine named ``other``: versions, routes, large messages and bandwidth."""
     with PeerQuery(places(runtime)[0], PATIENCE_S) as peer:
         snapshot = peer.snapshot()
         machine = find_machine(list_machines(places(runtime)[1].read().machines, snapshot), other)
@@ -312,19 +357,20 @@ def between(runtime: Path | None, other: str) -> Iterator[Finding]:
         yield _releases(me, row)
         report = peer.examine(row["peer"], FIRST_BYTES)
         yield from _paths(me["name"], row, report)
-        arrived = int((report.get("back") or {}).get("bytes") or 0) >= FIRST_BYTES
-        if not (report.get("there") and arrived):
+        echo_complete = int((report.get("back") or {}).get("bytes") or 0) >= FIRST_BYTES
+        if not (report.get("there") and echo_complete):
             yield _swallowed(f"from {row['name']}" if report.get("there") else f"to {row['name']}")
             return
-        yield Finding("ok", f"large messages arrive both ways ({size(FIRST_BYTES)})")
+        yield Finding("ok", f"Large messages ({size(FIRST_BYTES)}) arrive in both directions.")
         if (row.get("rtt_s") or 0) < QUICK_S:
-            bulk = row.get("bulk", {"why": "there is none"})
-            where = "the connections that chunks take" if bulk["why"] else "connections for messages"
-            yield _rates(peer.examine(row["peer"], limits.FILLER_BYTES), where)
+            bulk = row.get("bulk", {"why": "there is no bulk port"})
+            connections = "the connections that carry tensors" if bulk["why"] else "the control connections"
+            yield _rates(peer.examine(row["peer"], limits.FILLER_BYTES), connections)
 
 
 def _link_to(peer: PeerQuery, machine: NamedMachine) -> dict[str, Any] | None:
-    if machine.status.get("state") == "alive":  # a member without an open link: watching it opens one
+    """Return the snapshot's row for the connection to ``machine``, or None if there is none."""
+    if machine.status.get("state") == "alive":  # a cluster member with no link: requesting reports opens one
         look_once(peer.directory)
     return next((row for row in peer.snapshot()["peers"] if row["peer"] == machine.peer), None)
 
@@ -333,40 +379,63 @@ def _no_link(machine: NamedMachine) -> Finding:
     host = machine.host
     if host is not None and not host.trusted:
         state = "denied" if host.barred else "forgotten"
-        return Finding("bad", f"{machine} is {state}", f"to accept it again: {host.allow_command}")
-    return Finding("bad", f"{machine} is not connected", "check that its peer runs: `frogzmq doctor` there")
+        return Finding("bad", f"{machine} is {state}.", f"To authorize it again, run `{host.allow_command}`.")
+    fix = "Run `frogzmq doctor` on that machine to check that its peer is running."
+    return Finding("bad", f"{machine} is not connected.", fix)
 
 
 def _releases(me: dict[str, Any], row: dict[str, Any]) -> Finding:
-    ours, theirs = (f"{one['version']} (Python {one['python']})" for one in (me, row))
+    local_version, remote_version = (
+        f"{identity['version']} (Python {identity['python']})" for identity in (me, row)
+    )
     if me["version"] != row["version"]:
-        fix = "install one release everywhere"
-        return Finding("note", f"releases differ: {ours} here, {theirs} there", fix)
-    both = f"both run frogzmq {ours}" if ours == theirs else f"frogzmq {ours} here, {theirs} there"
-    return Finding("ok", both)
+        fix = "Install the same version of frogzmq on all machines."
+        return Finding(
+            "note", f"The frogzmq versions differ: {local_version} here, {remote_version} there.", fix
+        )
+    text = (
+        f"Both machines run frogzmq {local_version}."
+        if local_version == remote_version
+        else f"This machine runs frogzmq {local_version}, and the other one runs {remote_version}."
+    )
+    return Finding("ok", text)
 
 
 def _paths(name: str, row: dict[str, Any], report: dict[str, Any]) -> Iterator[Finding]:
-    for start, end, said in ((name, row["name"], row), (row["name"], name, report.get("there") or {})):
-        if said.get("way") == "direct":
-            yield Finding("ok", f"{start} -> {end}: port open at {said.get('endpoint')}")
-        elif said.get("way") == "called":
-            text = f"{start} -> {end}: cannot dial; it uses the connection that {end} has opened"
-            yield Finding("note", text, f"works as it is; to have both ways, open or forward {end}'s port")
+    """Report for each direction whether the sender could connect directly. ``name`` is this machine."""
+    for source, destination, route in (
+        (name, row["name"], row),
+        (row["name"], name, report.get("there") or {}),
+    ):
+        if route.get("way") == "direct":
+            yield Finding("ok", f"{source} -> {destination}: direct connection to {route.get('endpoint')}")
+        elif route.get("way") == "called":
+            text = (
+                f"{source} -> {destination}: cannot connect directly, so it uses the inbound connection from "
+                f"{destination}."
+            )
+            yield Finding(
+                "note",
+                text,
+                f"This works. To connect in both directions, open or forward the port of {destination}.",
+            )
 
 
-def _swallowed(way: str) -> Finding:
+def _swallowed(direction: str) -> Finding:
     return Finding(
         "bad",
-        f"small messages arrive, large ones {way} do not: a part of the way has a smaller MTU",
-        "write `segment = 1180` into the peer's settings on both machines; or lower the MTU of the interface "
-        "that leads there, such as: ip link set dev eth0 mtu 1280; or clamp the MSS in the tunnel",
+        f"Small messages arrive, but large messages {direction} do not. Part of the route has a smaller MTU "
+        "(a path MTU black hole).",
+        "Set `tcp_mss = 1180` in the peer's settings on both machines. Alternatively, lower the MTU of the "
+        "outgoing interface (for example, `ip link set dev eth0 mtu 1280`), or clamp the MSS in the tunnel.",
     )
 
 
-def _rates(report: dict[str, Any], where: str) -> Finding:
-    found = [(report.get(way) or {}).get("bytes_per_s") for way in ("there", "back")]
-    rates = [f"{rate * 8 / 1e6:,.0f} Mbit/s" for rate in found if rate]
+def _rates(report: dict[str, Any], connections: str) -> Finding:
+    bytes_per_s = [(report.get(direction) or {}).get("bytes_per_s") for direction in ("there", "back")]
+    rates = [f"{rate * 8 / 1e6:,.0f} Mbit/s" for rate in bytes_per_s if rate]
     if len(rates) < 2:
-        return Finding("note", "the rates could not be measured: the uplink is thin, or busy with a job")
-    return Finding("ok", f"{rates[0]} there, {rates[1]} back, on {where}")
+        return Finding("note", "Could not measure the bandwidth. The uplink is slow, or a job is using it.")
+    return Finding(
+        "ok", f"Bandwidth is {rates[0]} to that machine and {rates[1]} from it, over {connections}."
+    )

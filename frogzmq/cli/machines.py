@@ -17,12 +17,12 @@ from frogzmq.types import PeerId
 from frogzmq.wire.reports import printable
 
 MAX_LISTED = 20  # machines named in one error message
-CONNECTED = ("up", "slow", "alive")  # states of a link or of a member
+CONNECTED = ("up", "slow", "alive")  # link states, and the membership state, of a reachable machine
 
 
 @dataclass
 class NamedMachine:
-    """A machine that a command may print."""
+    """A machine with the names that commands print and accept for it."""
 
     peer: PeerId
     name: str
@@ -45,19 +45,19 @@ class NamedMachine:
 
 
 def read_machines(directory: Path) -> tuple[list[NamedMachine], str]:
-    """Return the machines known to the peer of ``directory``, and why it could not be asked, if so."""
+    """Return the machines known to the peer of ``directory``, and the error if it could not be queried."""
     try:
         with PeerQuery(directory) as peer:
             snapshot = peer.snapshot()
-            note = ""
+            query_error = ""
     except FrogError as error:
         snapshot = {}
-        note = str(error)
-    return list_machines(KnownHosts(state_dir(directory)).read().machines, snapshot), note
+        query_error = str(error)
+    return list_machines(KnownHosts(state_dir(directory)).read().machines, snapshot), query_error
 
 
 def list_machines(hosts: Iterable[KnownHost], snapshot: Mapping[str, Any]) -> list[NamedMachine]:
-    """Combine the known hosts with a peer's snapshot, which is empty if no peer runs."""
+    """Combine the known hosts with a peer's snapshot, which is empty if no peer is running."""
     machines = {
         host.peer: NamedMachine(host.peer, host.name, host.key, host, other_names=list(host.other_names))
         for host in hosts
@@ -74,7 +74,7 @@ def list_machines(hosts: Iterable[KnownHost], snapshot: Mapping[str, Any]) -> li
             machine.status = row
             machine.is_local = row is me
         machines[me["peer"]].other_names += snapshot.get("former_names", ())
-    names = distinct_names({peer: each.name for peer, each in machines.items() if not each.forgotten})
+    names = distinct_names({peer: entry.name for peer, entry in machines.items() if not entry.forgotten})
     for peer, machine in machines.items():
         machine.name = names.get(peer, machine.name or peer)
     return list(machines.values())
@@ -83,7 +83,7 @@ def list_machines(hosts: Iterable[KnownHost], snapshot: Mapping[str, Any]) -> li
 def find_machine(machines: Sequence[NamedMachine], text: str, hint: str = "") -> NamedMachine:
     """Return the one machine that ``text`` refers to.
 
-    A name that is printed today takes precedence over an alias, a former name and the start of an id.
+    A current name takes precedence over an alias, a former name, and a prefix of a peer id or key.
 
     Raises:
         ConfigError: No machine matches (``hint`` is appended to that message), or several do.
@@ -91,14 +91,17 @@ def find_machine(machines: Sequence[NamedMachine], text: str, hint: str = "") ->
     listed = [machine for machine in machines if not machine.forgotten]
     lower = text.lower()
     attempts: list[tuple[Sequence[NamedMachine], Callable[[NamedMachine], bool]]] = [
-        (machines, lambda each: text in (each.peer, each.key)),
-        (listed, lambda each: text in (each.name, printable(each.name))),
-        (listed, lambda each: each.host is not None and text == each.host.alias),
-        (listed, lambda each: lower == each.name.lower()),
-        (listed, lambda each: lower in _all_names(each)),
-        (listed, lambda each: _matches_table_cell(text, each)),
-        (machines, lambda each: lower in _all_names(each)),
-        (machines, lambda each: each.peer.startswith(lower) or show_key(each.key).startswith(lower)),
+        (machines, lambda candidate: text in (candidate.peer, candidate.key)),
+        (listed, lambda candidate: text in (candidate.name, printable(candidate.name))),
+        (listed, lambda candidate: candidate.host is not None and text == candidate.host.alias),
+        (listed, lambda candidate: lower == candidate.name.lower()),
+        (listed, lambda candidate: lower in _all_names(candidate)),
+        (listed, lambda candidate: _matches_table_cell(text, candidate)),
+        (machines, lambda candidate: lower in _all_names(candidate)),
+        (
+            machines,
+            lambda candidate: candidate.peer.startswith(lower) or show_key(candidate.key).startswith(lower),
+        ),
     ]
     for candidates, matches in attempts if text else ():
         found = list(filter(matches, candidates))
@@ -106,20 +109,20 @@ def find_machine(machines: Sequence[NamedMachine], text: str, hint: str = "") ->
             return found[0]
         if found:
             raise ConfigError(f"{text!r} matches several machines: {_list(found)}. Use one of these instead.")
-    known = f"Known machines: {_list(listed)}." if listed else "No machine is known here."
+    known = f"Known machines: {_list(listed)}." if listed else "No machines are known yet."
     raise ConfigError(f"{text!r} is not a known machine. {known} {hint}".rstrip())
 
 
 def machine_with_key(machines: Sequence[NamedMachine], key: str) -> NamedMachine:
     """Return the machine that has ``key``, which need not be known yet."""
     peer = peer_id_of(key)
-    machine = next((each for each in machines if each.peer == peer), NamedMachine(peer, peer))
+    machine = next((candidate for candidate in machines if candidate.peer == peer), NamedMachine(peer, peer))
     machine.key = key
     return machine
 
 
 def _all_names(machine: NamedMachine) -> set[str]:
-    """Every name under which the machine may have been printed, in lowercase."""
+    """Return every name under which the machine may have been printed, in lowercase."""
     names = [machine.name, *machine.other_names, machine.host.alias if machine.host else ""]
     return {
         printable(variant).lower()
@@ -129,7 +132,10 @@ def _all_names(machine: NamedMachine) -> set[str]:
 
 
 def _matches_table_cell(text: str, machine: NamedMachine) -> bool:
-    """``frogzmq peek`` marks the local machine with ``*`` and shortens long names with an ellipsis."""
+    """Whether ``text`` is the machine's name as ``frogzmq peek`` shows it.
+
+    That command marks the local machine with ``*`` and shortens long names with an ellipsis.
+    """
     name = printable(machine.name)
     start, ellipsis, end = (text.removesuffix("*") if machine.is_local else text).partition("…")
     return name.startswith(start) and name.endswith(end) if ellipsis else name == start

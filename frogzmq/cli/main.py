@@ -1,4 +1,9 @@
-"""The commands: each parses its arguments, calls one function, and turns an error into one line."""
+"""Argument parsing for the ``frogzmq`` commands.
+
+Each command checks its options and calls one function in another module. ``frogzmq.commands`` turns a
+``FrogError`` into a one-line message. The docstrings and ``help`` texts here are the ``--help`` output and
+the CLI reference, so they are plain text without backticks.
+"""
 
 from __future__ import annotations
 
@@ -13,19 +18,33 @@ from frogzmq.config import as_range, locate_runtime_dir, unknown_variables
 from frogzmq.errors import ConfigError
 
 app = new_app("A torch.distributed backend over a ZeroMQ gossip fabric.")
-REST = {"allow_interspersed_args": False}  # options behind the first argument belong to what it names
+REST = {"allow_interspersed_args": False}  # options after the first argument are passed on, not parsed
 OTHERS = {**REST, "allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
-"""For commands that have their own options and commands, and are loaded only when they are called."""
+"""Context settings for commands that pass all their arguments to a separate, lazily imported Typer app."""
 
 ConfigFile = Annotated[
-    Path | None, typer.Option("--config", metavar="FILE", help="Settings (TOML). Default: FROGZMQ_CONFIG.")
+    Path | None,
+    typer.Option(
+        "--config",
+        metavar="FILE",
+        help="TOML file with the peer's settings. Default: FROGZMQ_CONFIG if set, else the default settings.",
+    ),
 ]
 RuntimeDir = Annotated[
     Path | None,
-    typer.Option("--runtime-dir", metavar="DIR", help="The peer's folder. Default: FROGZMQ_RUNTIME_DIR."),
+    typer.Option(
+        "--runtime-dir",
+        metavar="DIR",
+        help="Runtime directory of the peer to use. Default: FROGZMQ_RUNTIME_DIR if set, else the directory "
+        "of this user's default peer.",
+    ),
 ]
 OtherMachine = Annotated[
-    str, typer.Argument(metavar="PEER", help="Name, peer id or key, as any frogzmq command prints it.")
+    str,
+    typer.Argument(
+        metavar="PEER",
+        help="The other machine's name, peer id or public key, as any frogzmq command prints it.",
+    ),
 ]
 
 
@@ -33,26 +52,39 @@ OtherMachine = Annotated[
 def peer(
     config: ConfigFile = None,
     runtime: RuntimeDir = None,
-    ephemeral: Annotated[bool, typer.Option("--ephemeral", help="End with the last job.")] = False,
-    stop: Annotated[bool, typer.Option("--stop", help="Stop the running peer instead.")] = False,
+    ephemeral: Annotated[
+        bool, typer.Option("--ephemeral", help="Exit when the last job on this machine has ended.")
+    ] = False,
+    stop: Annotated[
+        bool, typer.Option("--stop", help="Stop the running peer. This ends the jobs that use it.")
+    ] = False,
     restart: Annotated[
-        bool, typer.Option("--restart", help="Restart the running peer with this release instead.")
+        bool,
+        typer.Option(
+            "--restart",
+            help="Restart the running peer with the installed version of frogzmq and the same settings file. "
+            "This ends the jobs that use it.",
+        ),
     ] = False,
 ) -> None:
-    """Run this machine's peer in the foreground, or stop the one that runs."""
+    """Run this machine's peer in the foreground, or stop or restart the running peer.
+
+    The peer is the daemon that handles all network traffic for the ranks on this machine. A job starts a
+    temporary peer if none is running. Start one yourself to keep it running between jobs.
+    """
     if restart:
         if config is not None or ephemeral or stop:
             raise ConfigError(
-                "--restart keeps the peer's settings file and goes with --runtime-dir only. To use another "
-                "file, run `frogzmq peer --stop`, then `frogzmq peer --config FILE`."
+                "--restart keeps the peer's settings file and can only be combined with --runtime-dir. To "
+                "use another file, run `frogzmq peer --stop`, then `frogzmq peer --config FILE`."
             )
         from frogzmq.client import lifecycle
 
-        print(f"restarted the peer (pid {lifecycle.restart(locate_runtime_dir(explicit=runtime)[0])})")
+        print(f"Restarted the peer (pid {lifecycle.restart(locate_runtime_dir(explicit=runtime)[0])}).")
         return
     if stop:
         if config is not None or ephemeral:
-            raise ConfigError("--stop goes with --runtime-dir only")
+            raise ConfigError("--stop can only be combined with --runtime-dir.")
         _tell_unknown_variables()
         _stop(locate_runtime_dir(explicit=runtime)[0])
         return
@@ -63,82 +95,154 @@ def peer(
 
 @app.command(context_settings=REST)
 def run(
-    script: Annotated[str, typer.Argument(metavar="SCRIPT", help="What each rank runs.")],
-    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="What it is given.")] = None,
+    script: Annotated[
+        str,
+        typer.Argument(metavar="SCRIPT", help="The Python script that each rank runs, or a module with -m."),
+    ],
+    arguments: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="ARGS", help="Arguments for the script. Everything after SCRIPT is passed to it."
+        ),
+    ] = None,
     nnodes: Annotated[
-        str, typer.Option(metavar="N", help="Machines that take part; LEAST:MOST for a script with a Team.")
+        str,
+        typer.Option(
+            metavar="N",
+            help="Number of machines in the job. For an elastic script that uses frogzmq.Team, give a range "
+            "MIN:MAX, such as 2:8.",
+        ),
     ] = "1",
-    nproc_per_node: Annotated[int, typer.Option(min=1, max=4096, help="Ranks on this machine.")] = 1,
-    job: Annotated[str, typer.Option(help="Name under which they meet. Default: the script's.")] = "",
+    nproc_per_node: Annotated[
+        int, typer.Option(min=1, max=4096, help="Number of ranks to start on this machine.")
+    ] = 1,
+    job: Annotated[
+        str,
+        typer.Option(
+            help="Job name. Machines that use the same name join the same job. Default: the script's "
+            "file name."
+        ),
+    ] = "",
     node_rank: Annotated[
-        int, typer.Option(min=-1, max=4095, help="This machine's place in the order of ranks. Default: any.")
+        int,
+        typer.Option(
+            min=-1,
+            max=4095,
+            help="This machine's position in the job, which determines its ranks. With -1, a position is "
+            "assigned automatically. Not allowed with --nnodes MIN:MAX.",
+        ),
     ] = -1,
-    module: Annotated[bool, typer.Option("-m", "--module", help="SCRIPT is a module's name.")] = False,
+    module: Annotated[
+        bool, typer.Option("-m", "--module", help="Run SCRIPT as a module, like 'python -m'.")
+    ] = False,
     timeout: Annotated[
-        float, typer.Option(min=1, help="Seconds to wait for a fixed number of machines.")
+        float,
+        typer.Option(min=1, help="Seconds to wait for all machines to join. Not used with --nnodes MIN:MAX."),
     ] = 1800,
     runtime: RuntimeDir = None,
 ) -> None:
-    """Run a training script on several machines: start this on each, in any order.
+    """Run a training script on one or more machines, like torchrun but without a master address.
 
-    The machines' peers must know each other. Ends with code 0 where every rank did.
+    Run the same command on every machine, in any order. The machines must be paired first: see 'frogzmq
+    invite'. Each line of output is prefixed with its rank.
+
+    With a fixed --nnodes, the job starts when all machines have joined, and it is stopped on all machines if
+    one rank fails. The exit code is 0 if every rank succeeded. With --nnodes MIN:MAX, the processes start
+    immediately and exit independently, their output is prefixed with the local rank, and the exit code covers
+    only this machine's processes.
     """
     from frogzmq.cli.run import Launcher, LaunchOrder, run_members
 
     _tell_unknown_variables()
     command = [sys.executable, *(["-m"] if module else []), script, *(arguments or [])]
     name = job or Path(script).name
-    low, high = as_range(nnodes, "--nnodes")
-    order = LaunchOrder(command, name[:64], low, nproc_per_node, node_rank, timeout)
+    min_nodes, max_nodes = as_range(nnodes, "--nnodes")
+    spec = LaunchOrder(command, name[:64], min_nodes, nproc_per_node, node_rank, timeout)
     if ":" in nnodes:
         if node_rank >= 0:
-            raise ConfigError(f"--node-rank does not go with --nnodes {nnodes}: a team has no fixed ranks")
-        raise typer.Exit(run_members(order, high, runtime))
-    raise typer.Exit(Launcher(order, runtime).run())
+            raise ConfigError(
+                f"--node-rank cannot be combined with --nnodes {nnodes}, because a Team has no fixed ranks."
+            )
+        raise typer.Exit(run_members(spec, max_nodes, runtime))
+    raise typer.Exit(Launcher(spec, runtime).run())
 
 
 @app.command()
-def peek(  # noqa: PLR0913  what can be chosen
+def peek(  # noqa: PLR0913  one parameter per option
     *,
-    once: Annotated[bool, typer.Option("--once", help="Look once and end.")] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="JSON: indented, or a line per look.")] = False,
-    interval: Annotated[float, typer.Option(min=0.05, max=3600, help="Seconds between two looks.")] = 0.5,
+    once: Annotated[
+        bool,
+        typer.Option("--once", help="Print the current state once, including the peer's details, and exit."),
+    ] = False,
+    as_json: Annotated[
+        bool,
+        typer.Option(
+            "--json",
+            help="Print JSON: one line per update, or one indented document with --once or --receipts.",
+        ),
+    ] = False,
+    interval: Annotated[float, typer.Option(min=0.05, max=3600, help="Seconds between updates.")] = 0.5,
     runtime: RuntimeDir = None,
-    receipts: Annotated[bool, typer.Option("--receipts", help="Show the receipts that peers keep.")] = False,
-    web: Annotated[bool, typer.Option("--web", help="Serve a page, and /metrics for Prometheus.")] = False,
+    receipts: Annotated[
+        bool, typer.Option("--receipts", help="Show the receipts of recent operations and compare them.")
+    ] = False,
+    web: Annotated[
+        bool, typer.Option("--web", help="Serve a web dashboard, and Prometheus metrics at /metrics.")
+    ] = False,
     port: Annotated[
-        int | None, typer.Option(min=0, max=65535, help="Of the page. Default: 29660; 0: any free one.")
+        int | None,
+        typer.Option(
+            min=0,
+            max=65535,
+            help="With --web: the port to listen on, or 0 for any free port. Default: 29660.",
+        ),
     ] = None,
     host: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="Also answer others that call this machine so; may be repeated."),
+        typer.Option(
+            metavar="NAME",
+            help="With --web: a host name or address that browsers on other machines use to reach this one. "
+            "Can be repeated. The dashboard has no password.",
+        ),
     ] = None,
     bind: Annotated[
-        str, typer.Option(metavar="ADDRESS", help="Where it listens. Default: loopback; with --host, all.")
+        str,
+        typer.Option(
+            metavar="ADDRESS",
+            help="With --web: the address to listen on. Default: loopback, or all addresses with --host.",
+        ),
     ] = "",
-    folders: Annotated[
+    directories: Annotated[
         list[Path] | None,
-        typer.Argument(metavar="DIR", help="With --receipts: folders of peers, which are compared."),
+        typer.Argument(
+            metavar="DIR",
+            help="With --receipts: runtime directories of the peers to compare. "
+            "Default: this machine's peer.",
+        ),
     ] = None,
 ) -> None:
-    """Show all machines live: jobs, who waits for whom, lines, and whose contributions have arrived.
+    """Monitor all machines live: jobs, stragglers, bandwidth and operations in flight.
 
-    With --receipts: what was reduced into what, op by op; ends with code 1 where machines or ranks differ.
+    This machine's peer must be running. In a terminal, press ? for an explanation of the keys and columns,
+    and q to quit. If the output is not a terminal, the state is printed once.
+
+    With --receipts, show digests of the inputs and the result of each operation instead. The job must run
+    with FROGZMQ_RECEIPTS=1. The exit code is 1 if the receipts differ between machines or ranks.
     """
     from frogzmq.cli.peek import peek as show
 
     _tell_unknown_variables()
     if web and (once or as_json or receipts):
-        raise ConfigError("--web does not go with --once, --json or --receipts")
+        raise ConfigError("--web cannot be combined with --once, --json or --receipts.")
     if not web and (host or bind or port is not None):
-        raise ConfigError("--port, --host and --bind go with --web only")
+        raise ConfigError("--port, --host and --bind require --web.")
     if receipts:
         from frogzmq.cli.peek import show_receipts
 
-        found = show_receipts(folders or [locate_runtime_dir(explicit=runtime)[0]], as_json=as_json)
-        raise typer.Exit(DIFFERENT if found else 0)
-    if folders:
-        raise ConfigError("folders of several peers go with --receipts only; use --runtime-dir DIR")
+        difference = show_receipts(directories or [locate_runtime_dir(explicit=runtime)[0]], as_json=as_json)
+        raise typer.Exit(DIFFERENT if difference else 0)
+    if directories:
+        raise ConfigError("Directory arguments require --receipts. To select a peer, use --runtime-dir DIR.")
     directory = locate_runtime_dir(explicit=runtime)[0]
     if web:
         from frogzmq.cli.monitor.web import serve
@@ -150,13 +254,24 @@ def peek(  # noqa: PLR0913  what can be chosen
 
 @app.command()
 def events(
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on with new ones.")] = False,
-    everywhere: Annotated[bool, typer.Option("--all", help="Of all machines that answer.")] = False,
-    machine: Annotated[str, typer.Option(metavar="NAME", help="Of that machine.")] = "",
-    as_json: Annotated[bool, typer.Option("--json", help="A line of JSON for each.")] = False,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Keep running and print new events as they occur.")
+    ] = False,
+    everywhere: Annotated[
+        bool, typer.Option("--all", help="Show the events of all reachable machines.")
+    ] = False,
+    machine: Annotated[
+        str,
+        typer.Option(metavar="NAME", help="Show only the events of the machine with this name or peer id."),
+    ] = "",
+    as_json: Annotated[bool, typer.Option("--json", help="Print each event as one line of JSON.")] = False,
     runtime: RuntimeDir = None,
 ) -> None:
-    """Print this machine's event log: who came, who went and why, slow lines, failed operations."""
+    """Print the event log: machines that joined, left or failed, slow links, and failed operations.
+
+    By default, this reads this machine's log from disk, so it also works after a crash. --all and --machine
+    need a running peer, and show the last 200 events of each remote machine.
+    """
     from frogzmq.cli.monitor.events import show_events
 
     directory = locate_runtime_dir(explicit=runtime)[0]
@@ -166,19 +281,35 @@ def events(
 @app.command()
 def plan(
     model: Annotated[
-        str, typer.Argument(metavar="MODEL-SIZE", help="Bytes in float32 (100MB), or parameters (25M, 1.3B).")
+        str,
+        typer.Argument(
+            metavar="MODEL-SIZE",
+            help="The model's number of parameters (25M, 1.3B), or its size in float32 (100MB).",
+        ),
     ],
     machines: Annotated[
         str,
         typer.Option(
-            metavar="LINES",
-            help="UP or UP:DOWN of each (20Mbit:100Mbit,50Mbit), or a lab's layout. Default: as measured.",
+            metavar="LINKS",
+            help="Comma-separated bandwidth of each machine, as UP or UP:DOWN (20Mbit:100Mbit,50Mbit), or "
+            "the name or file of a 'frogzmq lab' layout. Default: the bandwidth that the running peers have "
+            "measured.",
         ),
     ] = "",
-    step: Annotated[str, typer.Option(metavar="TIME", help="How long a machine computes one step.")] = "1s",
+    step: Annotated[
+        str,
+        typer.Option(
+            metavar="TIME",
+            help="Compute time of one training step, without communication, such as 300ms or 2s.",
+        ),
+    ] = "1s",
     runtime: RuntimeDir = None,
 ) -> None:
-    """Say what each way of exchanging gradients costs over your lines, and which one fits."""
+    """Estimate the step time of DDP, quantized DDP and DiLoCo on your network, and recommend one.
+
+    The estimate is calculated from the model size and the bandwidth. It runs no benchmark, and it ignores
+    latency and CPU overhead.
+    """
     from frogzmq.cli.plan import show_plan
 
     show_plan(model, machines, step, locate_runtime_dir(explicit=runtime)[0])
@@ -186,7 +317,10 @@ def plan(
 
 @app.command()
 def keygen(runtime: RuntimeDir = None) -> None:
-    """Print this machine's public key; make its pair of keys where it has none."""
+    """Print this machine's public key, creating a key pair first if there is none.
+
+    Pass the key to 'frogzmq allow' on another machine to pair the two without an invite token.
+    """
     from frogzmq.cli.hosts import own_key
 
     own_key(runtime)
@@ -194,65 +328,85 @@ def keygen(runtime: RuntimeDir = None) -> None:
 
 @app.command()
 def allow(
-    who: Annotated[
+    target: Annotated[
         str,
         typer.Argument(
-            metavar="KEY", help="What 'frogzmq keygen' prints on that machine, or its name if it is known."
+            metavar="KEY",
+            help="The public key that 'frogzmq keygen' prints on the other machine, or that machine's name "
+            "if it is already known.",
         ),
     ],
     addresses: Annotated[
-        list[str] | None, typer.Argument(metavar="ADDRESS", help="Where to dial it: 192.168.1.7[:29650]")
+        list[str] | None,
+        typer.Argument(
+            metavar="ADDRESS",
+            help="Addresses of the other machine, as HOST or HOST:PORT. The default port is 29650. If no "
+            "address is known, the other machine must connect to this one.",
+        ),
     ] = None,
-    name: Annotated[str, typer.Option("--name", help="An alias for it on this machine.")] = "",
+    name: Annotated[
+        str, typer.Option("--name", help="An alias for the other machine, valid only on this machine.")
+    ] = "",
     everywhere: Annotated[
         bool, typer.Option("--everywhere", help="Undo 'frogzmq deny --everywhere' on all known machines.")
     ] = False,
     runtime: RuntimeDir = None,
 ) -> None:
-    """Authorize a machine permanently, and dial it at these addresses. It must allow this one as well."""
+    """Authorize another machine permanently, by its public key.
+
+    The other machine must authorize this one as well. 'frogzmq invite' and 'frogzmq join' set up both
+    directions at once. This command also undoes 'frogzmq deny'.
+    """
     from frogzmq.cli.hosts import allow as authorize
 
-    authorize(runtime, who, addresses or [], name, everywhere=everywhere)
+    authorize(runtime, target, addresses or [], name, everywhere=everywhere)
 
 
 @app.command()
 def deny(
-    who: OtherMachine,
+    target: OtherMachine,
     everywhere: Annotated[
         bool,
         typer.Option("--everywhere", help="Revoke its key on all known machines, including offline ones."),
     ] = False,
     runtime: RuntimeDir = None,
 ) -> None:
-    """Refuse a machine on this machine only, or with --everywhere on all known machines.
+    """Refuse connections from a machine, on this machine only or with --everywhere on all known machines.
 
-    It is refused even if another machine introduces it or a job names it. 'frogzmq allow' undoes this.
+    The machine is refused even if another machine introduces it or it is part of a job. 'frogzmq allow'
+    undoes this.
     """
     from frogzmq.cli.hosts import deny as refuse
 
-    refuse(runtime, who, everywhere=everywhere)
+    refuse(runtime, target, everywhere=everywhere)
 
 
 @app.command()
-def forget(who: OtherMachine, runtime: RuntimeDir = None) -> None:
-    """Remove the entry of a reinstalled or retired machine from all known machines.
+def forget(target: OtherMachine, runtime: RuntimeDir = None) -> None:
+    """Remove a reinstalled or retired machine from the known hosts of all machines.
 
-    Unlike a denied machine, it can join again with a new invitation.
+    Stop its peer first. Unlike a denied machine, it can join again with a new invite token.
     """
     from frogzmq.cli.hosts import forget as remove
 
-    remove(runtime, who)
+    remove(runtime, target)
 
 
 @app.command()
 def invite(
-    lasts: Annotated[str, typer.Option("--for", metavar="TIME", help="How long: '30m', '2h', '7d'.")] = "1d",
+    valid_for: Annotated[
+        str, typer.Option("--for", metavar="TIME", help="How long the token is valid, such as 30m, 2h or 7d.")
+    ] = "1d",
     runtime: RuntimeDir = None,
 ) -> None:
-    """Print a token with which one other machine can join, once, by 'frogzmq join TOKEN'."""
-    from frogzmq.cli.hosts import invite as ask_in
+    """Print a single-use invite token that pairs another machine with this one.
 
-    ask_in(runtime, lasts)
+    Run 'frogzmq join TOKEN' on the other machine. Anyone who has the token can join, so share it privately.
+    If no peer is running on this machine, one is started and keeps running in the background.
+    """
+    from frogzmq.cli.hosts import invite as create_invite
+
+    create_invite(runtime, valid_for)
 
 
 @app.command()
@@ -261,38 +415,54 @@ def join(
         str,
         typer.Argument(
             metavar="TOKEN",
-            help="What 'frogzmq invite' printed there, or a file that has it; -: standard input.",
+            help="The token that 'frogzmq invite' printed on the other machine, a file that contains it, "
+            "or - to read it from standard input.",
         ),
     ],
     runtime: RuntimeDir = None,
 ) -> None:
-    """Join the machine that gave the token, and all that it knows, for good."""
-    from frogzmq.cli.hosts import join as enter
+    """Pair this machine permanently with the machine that created an invite token, and with its cluster.
 
-    enter(runtime, token)
+    If no peer is running on this machine, one is started and keeps running in the background.
+    """
+    from frogzmq.cli.hosts import join as join_cluster
+
+    join_cluster(runtime, token)
 
 
 @app.command()
 def doctor(
     other: Annotated[
-        str, typer.Argument(metavar="PEER", help="Another machine: look at the way there.")
+        str,
+        typer.Argument(
+            metavar="PEER",
+            help="Name, peer id or public key of another machine. If given, test the connection to it.",
+        ),
     ] = "",
     runtime: RuntimeDir = None,
 ) -> None:
-    """Look for what is wrong on this machine, or between it and another one, and say how to mend it.
+    """Diagnose problems on this machine or on the connection to another one, and suggest fixes.
 
-    Ends with code 1 where something is bad.
+    Without PEER, check the open-file limit, shared memory, keys, disk space, the running peer and its
+    connections. With PEER, check the versions, the route in each direction, the delivery of large messages
+    (MTU problems) and the bandwidth.
+
+    Each result is marked ok, note or BAD. The exit code is 1 if any result is BAD.
     """
-    from frogzmq.cli.doctor import doctor as look
+    from frogzmq.cli.doctor import doctor as diagnose
 
-    raise typer.Exit(DIFFERENT if look(runtime, other) else 0)
+    raise typer.Exit(DIFFERENT if diagnose(runtime, other) else 0)
 
 
 @app.command()
 def peers(
-    as_json: Annotated[bool, typer.Option("--json", help="For scripts.")] = False, runtime: RuntimeDir = None
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
+    runtime: RuntimeDir = None,
 ) -> None:
-    """List the known machines, and whether there is a link to each now."""
+    """List the known machines, with the state and address of the connection to each.
+
+    If no peer is running on this machine, the machines are listed with the state 'unknown'.
+    """
     from frogzmq.cli.hosts import show
 
     show(runtime, as_json=as_json)
@@ -308,7 +478,7 @@ def service(ctx: typer.Context) -> None:
 
 @app.command(context_settings=OTHERS)
 def bench(ctx: typer.Context) -> None:
-    """Compare frogzmq with Gloo on this machine."""
+    """Benchmark frogzmq against Gloo on this machine."""
     from frogzmq.workbench.bench.main import app as command
 
     command(args=ctx.args, prog_name="frogzmq bench")
@@ -316,7 +486,7 @@ def bench(ctx: typer.Context) -> None:
 
 @app.command(context_settings=OTHERS)
 def lab(ctx: typer.Context) -> None:
-    """Run things on machines that stand apart, on this one: namespaces joined by emulated links."""
+    """Emulate several machines on this one, using network namespaces connected by emulated links."""
     from frogzmq.workbench.bench.lab.main import bench as measure
     from frogzmq.workbench.drills.main import team
     from frogzmq.workbench.lab.main import app as command
@@ -328,7 +498,7 @@ def lab(ctx: typer.Context) -> None:
 
 @app.command(context_settings=OTHERS)
 def campaign(ctx: typer.Context) -> None:
-    """Train by Gloo and by frogzmq in turns over the links of a lab, and report."""
+    """Compare training runs with Gloo and with frogzmq on an emulated network, and write a report."""
     from frogzmq.workbench.campaign.main import app as command
 
     command(args=ctx.args, prog_name="frogzmq campaign")
@@ -337,18 +507,30 @@ def campaign(ctx: typer.Context) -> None:
 @app.command()
 def sim(
     scenarios: Annotated[
-        list[str] | None, typer.Argument(metavar="SCENARIO", help="A name, or a file; none: list them.")
+        list[str] | None,
+        typer.Argument(
+            metavar="SCENARIO",
+            help="Names of built-in scenarios, or TOML files. If omitted, list the built-in scenarios.",
+        ),
     ] = None,
     peers: Annotated[
         list[int] | None,
-        typer.Option(min=2, max=20_000, help="How many instead; given again, the cost is compared."),
+        typer.Option(
+            min=2,
+            max=20_000,
+            help="Number of peers, instead of the scenario's own. Repeat the option to compare the traffic "
+            "per peer at several cluster sizes.",
+        ),
     ] = None,
-    seed: Annotated[str | None, typer.Option(help="Another course of events; one seed, one course.")] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="A line of JSON for each run.")] = False,
+    seed: Annotated[
+        str | None,
+        typer.Option(help="Random seed, instead of the scenario's own. The same seed gives the same run."),
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one line of JSON per run.")] = False,
 ) -> None:
-    """Simulate the membership of thousands of peers.
+    """Simulate the membership protocol with thousands of peers.
 
-    Ends with code 1 where bounds are broken.
+    The exit code is 1 if a run does not meet the expectations in its scenario.
     """
     from frogzmq.workbench.simulator.main import play, show_scenarios
 
@@ -370,4 +552,4 @@ def _stop(directory: Path) -> None:
 
     with PeerQuery(directory) as running:
         running.stop()
-        print(f"stopped peer {running.welcome.who.name} (pid {running.welcome.pid})")
+        print(f"Stopped peer {running.welcome.who.name} (pid {running.welcome.pid}).")

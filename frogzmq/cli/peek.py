@@ -1,4 +1,4 @@
-"""``frogzmq peek``: the live state of a peer, and receipts of its operations, for people or as JSON."""
+"""``frogzmq peek``: shows the live state of the cluster, or the receipts of operations, as text or JSON."""
 
 from __future__ import annotations
 
@@ -21,79 +21,91 @@ from frogzmq.commands import console
 from frogzmq.core.collectives.receipts import Difference, first_difference
 
 # ----------------------------------------------------------------------------------------------------
-# ``frogzmq peek --receipts``: what peers have reduced into what, and the first op at which they differ.
+# ``frogzmq peek --receipts``: digests of each operation's inputs and result, and the first mismatch.
 
-MAX_ROWS = 20  # latest ops of a peer that are shown to people; JSON has all
+MAX_ROWS = 20  # most recent operations per peer in the table; the JSON output is not cut
 
 
 def _parts(row: Row) -> str:
+    """Return ``known/total``: how many of the operation's contributions have a digest on this machine."""
     return f"{sum(part['root'] is not None for part in row['parts'])}/{len(row['parts'])}"
 
 
 def _got(row: Row) -> Text:
-    odd = {rank for rank, _ in (row["said"] or {"odd": []})["odd"]}
-    got = Text(",".join(rank for rank in row["got"] if int(rank) not in odd) or "-")
-    return got.append(f" not {','.join(map(str, sorted(odd)))}" if odd else "", "red")
+    """List the ranks that received the result and, in red, those whose output differs from it."""
+    differing = {rank for rank, _ in (row["said"] or {"odd": []})["odd"]}
+    cell = Text(",".join(rank for rank in row["got"] if int(rank) not in differing) or "-")
+    return cell.append(f" (differs: {','.join(map(str, sorted(differing)))})" if differing else "", "red")
 
 
 COLUMNS: Columns = {
     "group": lambda row: str(row["group"]),
     "op": lambda row: str(row["seq"]),
-    "what": lambda row: str(row["what"]),
+    "operation": lambda row: str(row["what"]),
     "state": lambda row: str(row["state"]),
-    "parts": _parts,
-    "result": lambda row: (row["result"] or "-")[:12],
+    "inputs seen": _parts,
+    "result digest": lambda row: (row["result"] or "-")[:12],
     "receipt": lambda row: (row["receipt"] or "-")[:12],
-    "ranks that got it": _got,
+    "received by ranks": _got,
 }
 
 
 def show_receipts(directories: Sequence[Path], *, as_json: bool) -> Difference | None:
-    """Print the receipts of the peers of these folders; the first difference between or within them."""
+    """Print the receipts of the peers in these runtime directories.
+
+    Returns the first difference between the peers or between the ranks of one peer, or None.
+    """
     answers = []
     for directory in directories:
         with PeerQuery(directory) as peer:
             answers.append(peer.receipts())
-    found = first_difference([answer["receipts"] for answer in answers])
+    difference = first_difference([answer["receipts"] for answer in answers])
     if as_json:
-        print(json.dumps({"peers": answers, "difference": asdict(found) if found else None}, indent=2))
-        return found
+        print(
+            json.dumps({"peers": answers, "difference": asdict(difference) if difference else None}, indent=2)
+        )
+        return difference
     out = console()
     for answer in answers:
         rows = answer["receipts"]
         skipped = answer["left_off"] + max(0, len(rows) - MAX_ROWS)
-        title = f"receipts of peer {answer['me']['name']}"
+        title = f"Receipts of peer {answer['me']['name']}"
         title += f" (the latest {MAX_ROWS}; {skipped} earlier ones not shown)" if skipped else ""
         out.print(table(COLUMNS, rows[-MAX_ROWS:], MAX_ROWS, title=title))
-    if found is not None:
-        out.print(Text(f"receipts differ: {found.text}", style="red"))
+    if difference is not None:
+        out.print(Text(f"Receipts differ: {difference.text}", style="red"))
     elif any(answer["receipts"] for answer in answers):
-        out.print(Text("no difference", style="green"))
+        out.print(Text("No differences found.", style="green"))
     else:
-        out.print("no receipts: start the job with FROGZMQ_RECEIPTS=1 or frogzmq.Options(receipts=True)")
-    return found
+        out.print("No receipts. Start the job with FROGZMQ_RECEIPTS=1 or frogzmq.Options(receipts=True).")
+    return difference
 
 
 # ----------------------------------------------------------------------------------------------------
-# ``frogzmq peek``: the live state of a peer, for people or as JSON.
+# ``frogzmq peek``: the live state, as text or JSON.
 
-OF_SNAPSHOT = ("group", "peer", "member", "job", "counters")
-SILENT_S = 3.0  # a peer that publishes says something every second
+OF_SNAPSHOT = ("group", "peer", "member", "job", "counters")  # topics that announce a change to the snapshot
+SILENT_S = 3.0  # a healthy peer publishes every second; after this much silence it is queried directly
 
 
 class LiveSnapshot:
-    """A peer's state. It is asked only where it has published that something happened, or is under way."""
+    """A cached snapshot of the local peer, in ``state``.
+
+    To keep the load on the peer low, a new snapshot is requested only if the peer has published a change,
+    has operations or messages in flight, or has stopped publishing.
+    """
 
     def __init__(self, peer: PeerQuery) -> None:
         from frogzmq.daemon.watch.subscriber import PUB_SOCKET, Subscriber
 
         self._peer = peer
         self._heard_at = time.monotonic()
-        there = (peer.directory / PUB_SOCKET).exists()  # not with a peer of an older release
-        self._subscriber = Subscriber(peer.directory, OF_SNAPSHOT) if there else None
+        publishes = (peer.directory / PUB_SOCKET).exists()  # peers of older releases do not publish
+        self._subscriber = Subscriber(peer.directory, OF_SNAPSHOT) if publishes else None
         self.state = peer.snapshot()
 
     def pause(self, seconds: float) -> None:
+        """Sleep, then refresh ``state`` if it is stale. Raises if the peer has exited."""
         if self._peer.pause(seconds) or self._is_stale():
             self.state = self._peer.snapshot()
 
@@ -107,14 +119,17 @@ class LiveSnapshot:
         return stale or time.monotonic() - self._heard_at > SILENT_S
 
     def _differs(self, counters: dict[str, Any]) -> bool:
-        """Take over what changes all the time; whether something else has changed, too."""
+        """Copy a ``counters`` message into ``state``, and return whether a full snapshot is needed too.
+
+        It is needed if the number of local processes or of live cluster members has changed.
+        """
         state = self.state
         peers = counters["peers"]
         state |= {name: counters[name] for name in ("uptime_s", "process", "counters", "arena", "traffic")}
         for row in state["peers"]:
             row.update(peers.get(row["peer"], {}))
-        here = (len(state["processes"]), state["swarm"].get("living", 0))
-        return here != (counters["processes"], counters["members"])
+        cached_counts = (len(state["processes"]), state["swarm"].get("living", 0))
+        return cached_counts != (counters["processes"], counters["members"])
 
     def close(self) -> None:
         if self._subscriber is not None:
@@ -122,7 +137,10 @@ class LiveSnapshot:
 
 
 def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> None:
-    """Show all machines until the peer of ``directory`` stops or the user does; without a terminal, once."""
+    """Show all machines until the user quits or the peer of ``directory`` exits.
+
+    The state is printed only once if ``once`` is set, or if text is requested and there is no terminal.
+    """
     from frogzmq.cli.monitor.feed import FabricFeed
 
     with PeerQuery(directory) as peer, closing(FabricFeed(directory)) as feed:
@@ -133,7 +151,7 @@ def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> No
                 if error := PeekApp(peer, feed, interval_s).run(mouse=False):
                     raise error
             return
-        # a short job may end meanwhile
+        # Take the snapshot first: a short job may end while the other machines' reports are awaited.
         snapshot = peer.snapshot()
         overview = feed.read_whole().overview()
         if not as_json:
@@ -145,8 +163,9 @@ def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> No
             with closing(LiveSnapshot(peer)) as live:
                 while True:
                     print(json.dumps(live.state | {"overview": feed.read().overview()}), flush=True)
-                    for _ in range(parts := math.ceil(interval_s)):  # reports age from when they are read
-                        live.pause(interval_s / parts)
+                    # Read the feed at least once a second, because a report is timestamped when it is read.
+                    for _ in range(slices := math.ceil(interval_s)):
+                        live.pause(interval_s / slices)
                         feed.read()
 
 

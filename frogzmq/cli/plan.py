@@ -1,4 +1,4 @@
-"""``frogzmq plan``: what each way of exchanging costs over some lines, by arithmetic alone."""
+"""``frogzmq plan``: estimates the cost of each gradient exchange method from model size and bandwidth."""
 
 from __future__ import annotations
 
@@ -14,18 +14,17 @@ from frogzmq.config import as_bytes, as_rate, as_seconds
 from frogzmq.daemon.bandwidth.scheduler import is_thin
 from frogzmq.errors import ConfigError, PeerUnreachable
 
-HEADERS = 1.05  # TCP's, IP's and ours
-PACKED = 0.84  # what is left of float32 (``wire.frames``) on thin lines
-ROUNDED = {8: 260 / 1024, 4: 132 / 1024}  # a block's bytes, of those in float32
-FITS = 0.8  # the part of the time that machines compute
-# inner steps of a round, unless its exchanges need more; with so much to spare
-EVERY = 30
-HEADROOM = 1.5
+HEADERS = 1.05  # overhead factor for TCP, IP and frogzmq headers
+PACKED = 0.84  # relative size of float32 data after the lossless compression on slow links (``wire.frames``)
+ROUNDED = {8: 260 / 1024, 4: 132 / 1024}  # size of a quantized block relative to float32, by bit width
+FITS = 0.8  # a method is recommended only if machines compute for at least this fraction of the time
+EVERY = 30  # DiLoCo's inner steps per outer step; raised for streaming DiLoCo if the exchange needs longer
+HEADROOM = 1.5  # the inner steps of streaming DiLoCo must take this many times as long as the exchange
 _PARAMETERS = re.compile(r"(\d+(?:\.\d+)?) ?([kmbg])", re.IGNORECASE)
 
 
 class MachineLine(NamedTuple):
-    """Bits per second."""
+    """A machine's upload and download bandwidth, in bits per second."""
 
     name: str
     up: float
@@ -33,123 +32,163 @@ class MachineLine(NamedTuple):
 
 
 class ExchangeCost(NamedTuple):
+    """The estimated cost of one method per training step. ``show_plan`` uses the field names as row keys."""
+
     name: str
-    sent: float  # bytes of a machine in a step, on average
-    line_s: float  # of a step
-    step_s: float
+    sent: float  # bytes sent, averaged over the machines
+    line_s: float  # transfer time on the network
+    step_s: float  # total duration of the step
 
 
-def ways(nbytes: int, lines: Sequence[MachineLine], compute_s: float) -> list[ExchangeCost]:
-    """The nearest to DDP first. Only streaming is taken to run beside the computing."""
-    size = len(lines)
-    rates = [min(line.up, line.down) / 8 for line in lines]
-    each = 2 * (size - 1) / size * nbytes * HEADERS
-    equal_s = each / min(rates)  # all reduce equal shares
-    packed = PACKED if is_thin(8 * min(rates)) else 1.0
-    shared_s = packed * max(nbytes * HEADERS / min(rates), size * each / sum(rates))
-    found = [
-        ("DDP over Gloo", each, equal_s),
-        ("DDP", each * packed, shared_s),
-        *((f"QuantizedState(bits={bits})", each * part, equal_s * part) for bits, part in ROUNDED.items()),
-        (f"DiLoCo(every={EVERY})", each * packed / EVERY, shared_s / EVERY),
+def ways(nbytes: int, links: Sequence[MachineLine], compute_s: float) -> list[ExchangeCost]:
+    """Estimate the cost of each method, ordered from the most to the least similar to DDP.
+
+    Only streaming DiLoCo is assumed to overlap communication with computation.
+    """
+    machine_count = len(links)
+    rates = [min(link.up, link.down) / 8 for link in links]
+    bytes_per_machine = 2 * (machine_count - 1) / machine_count * nbytes * HEADERS
+    equal_shards_s = bytes_per_machine / min(rates)  # with equal shards, the slowest link determines the time
+    compression_ratio = PACKED if is_thin(8 * min(rates)) else 1.0
+    weighted_shards_s = compression_ratio * max(
+        nbytes * HEADERS / min(rates), machine_count * bytes_per_machine / sum(rates)
+    )
+    blocking = [
+        ("DDP over Gloo", bytes_per_machine, equal_shards_s),
+        ("DDP", bytes_per_machine * compression_ratio, weighted_shards_s),
+        *(
+            (f"QuantizedState(bits={bits})", bytes_per_machine * ratio, equal_shards_s * ratio)
+            for bits, ratio in ROUNDED.items()
+        ),
+        (f"DiLoCo(every={EVERY})", bytes_per_machine * compression_ratio / EVERY, weighted_shards_s / EVERY),
     ]
-    every = max(EVERY, 10 * math.ceil(HEADROOM * equal_s * ROUNDED[4] / compute_s / 10))
-    part = ROUNDED[4] / every
+    every = max(EVERY, 10 * math.ceil(HEADROOM * equal_shards_s * ROUNDED[4] / compute_s / 10))
+    ratio = ROUNDED[4] / every
     streaming = ExchangeCost(
-        f"DiLoCo(every={every}, fragments=4, bits=4)", each * part, equal_s * part, compute_s
+        f"DiLoCo(every={every}, fragments=4, bits=4)",
+        bytes_per_machine * ratio,
+        equal_shards_s * ratio,
+        compute_s,
     )
     return [
-        *(ExchangeCost(name, sent, line_s, compute_s + line_s) for name, sent, line_s in found),
+        *(ExchangeCost(name, sent, line_s, compute_s + line_s) for name, sent, line_s in blocking),
         streaming,
     ]
 
 
 def show_plan(model: str, machines: str, step: str, directory: Path) -> None:
+    """Print the cost table and a recommendation. The string arguments are the raw command-line values."""
     nbytes = _bytes_of(model)
     compute_s = _seconds_of(step)
-    lines = _given(machines) if machines else _measured(directory)
-    if len(lines) < 2:
-        raise ConfigError("one machine exchanges nothing; name two lines or more: --machines 20Mbit,50Mbit")
-    rows = [way._asdict() | {"busy": compute_s / way.step_s} for way in ways(nbytes, lines, compute_s)]
+    links = _given(machines) if machines else _measured(directory)
+    if len(links) < 2:
+        raise ConfigError(
+            "At least two machines are needed. List the bandwidth of each, as in --machines 20Mbit,50Mbit."
+        )
+    rows = [cost._asdict() | {"busy": compute_s / cost.step_s} for cost in ways(nbytes, links, compute_s)]
     best = next(row for row in rows[1:] if row["busy"] >= FITS)
     columns: Columns = {
-        "way": lambda row: row["name"],
+        "method": lambda row: row["name"],
         "MB sent": lambda row: f"{row['sent'] / 1e6:,.2f}",
-        "line": lambda row: seconds(row["line_s"]),
-        "step": lambda row: seconds(row["step_s"]),
+        "transfer": lambda row: seconds(row["line_s"]),
+        "step time": lambda row: seconds(row["step_s"]),
         "computing": lambda row: f"{row['busy']:.0%}",
     }
-    thinnest = min(lines, key=lambda line: min(line.up, line.down))
-    print(f"{nbytes // 4:,} parameters, {nbytes / 1e6:,g} MB; a step computes {seconds(compute_s)} (--step).")
-    print(f"{len(lines)} machines; the thinnest line: {thinnest.name}, {min(thinnest[1:]) / 1e6:.4g} Mbit/s.")
+    slowest = min(links, key=lambda link: min(link.up, link.down))
+    print(
+        f"Model: {nbytes // 4:,} parameters ({nbytes / 1e6:,g} MB). Compute time per step: "
+        f"{seconds(compute_s)} (--step)."
+    )
+    print(f"Machines: {len(links)}. Slowest link: {slowest.name}, {min(slowest[1:]) / 1e6:.4g} Mbit/s.")
     console().print(table(columns, rows, len(rows)))
-    print(f"Fits: {best['name']}, the nearest to DDP that computes {FITS:.0%} of the time or more.")
-    print("Per step, without round trips and CPU; MB are the machines' mean.")
-    print(f"docs/VARIANTS.md has the cost in loss up to every={EVERY}; longer rounds may cost more.")
+    print(
+        f"Recommended: {best['name']}, the method closest to DDP that spends at least {FITS:.0%} of the time "
+        "computing."
+    )
+    print(
+        "All figures are per step and ignore latency and CPU overhead. 'MB sent' is the mean per machine,\n"
+        "'transfer' is the time on the network, and 'computing' is the share of the step spent computing."
+    )
+    print(
+        f"See docs/guides/low-bandwidth.md for the effect on the loss up to every={EVERY}. Larger values may "
+        "hurt more."
+    )
 
 
 def _bytes_of(text: str) -> int:
-    count = _PARAMETERS.fullmatch(text.strip())
+    """Parse MODEL-SIZE into bytes. A parameter count such as ``25M`` is converted at 4 bytes each."""
+    match = _PARAMETERS.fullmatch(text.strip())
     try:
-        many = {"k": 1e3, "m": 1e6}.get(count[2].lower(), 1e9) * float(count[1]) if count else 0
-        nbytes = round(4 * many) if count else as_bytes(text)
+        parameters = {"k": 1e3, "m": 1e6}.get(match[2].lower(), 1e9) * float(match[1]) if match else 0
+        nbytes = round(4 * parameters) if match else as_bytes(text)
     except (ValueError, OverflowError):
         nbytes = 0
     if not isinstance(nbytes, int) or not 0 < nbytes < 1e18 or not text.strip()[-1].isalpha():
         raise ConfigError(
-            f"MODEL-SIZE: {text!r} is not allowed; write its bytes as 100MB, or its parameters as 25M or 1.3B"
+            f"Invalid MODEL-SIZE {text!r}. Use a size such as 100MB, or a parameter count such as "
+            "25M or 1.3B."
         )
     return nbytes
 
 
 def _seconds_of(text: str) -> float:
     try:
-        found = as_seconds(text if text[-1:].isalpha() else f"{text}s")
+        duration = as_seconds(text if text[-1:].isalpha() else f"{text}s")
     except ValueError:
-        found = 0.0
-    if not isinstance(found, float) or not 1e-6 <= found < 1e9:
-        raise ConfigError(f"--step: {text!r} is not allowed; write a time above 0, such as 300ms or 2s")
-    return found
+        duration = 0.0
+    if not isinstance(duration, float) or not 1e-6 <= duration < 1e9:
+        raise ConfigError(f"Invalid --step value {text!r}. Use a positive duration such as 300ms or 2s.")
+    return duration
 
 
 def _given(text: str) -> list[MachineLine]:
+    """Parse ``--machines``, which is either a lab layout or a comma-separated list of ``UP[:DOWN]`` rates."""
     if not text.strip()[:1].isdigit() or text.lower().endswith(".toml"):
         from frogzmq.workbench.lab.layout import load_layout
 
         return [MachineLine(host.name, host.up, host.down) for host in load_layout(text).hosts]
-    lines = []
-    for number, word in enumerate(text.split(","), 1):
-        up, _, down = word.strip().partition(":")
+    links = []
+    for number, entry in enumerate(text.split(","), 1):
+        up, _, down = entry.strip().partition(":")
         try:
-            rates = [float(str(as_rate(each))) for each in (up, down or up)]
+            rates = [float(str(as_rate(rate_text))) for rate_text in (up, down or up)]
         except ValueError:
             rates = [0.0]
         if not all(1 <= rate < 1e15 for rate in rates):
             raise ConfigError(
-                f"--machines: {word!r} is not allowed; write UP or UP:DOWN of each, as 20Mbit:100Mbit,50Mbit"
-                " (rates above 0, with a unit)"
+                f"Invalid --machines entry {entry!r}. Give UP or UP:DOWN for each machine as positive rates "
+                "with a unit, such as 20Mbit:100Mbit,50Mbit."
             )
-        lines.append(MachineLine(f"machine {number}", *rates))
-    return lines
+        links.append(MachineLine(f"machine {number}", *rates))
+    return links
 
 
 def _measured(directory: Path) -> list[MachineLine]:
+    """Return the bandwidth that the responding machines report, with measured machines first.
+
+    An unknown uplink is assumed to equal the slowest known one, and an unknown downlink to be unlimited.
+    """
     from frogzmq.cli.monitor.feed import look_once
     from frogzmq.cli.query import PeerQuery
 
-    instead = "or give the lines: --machines 20Mbit,50Mbit"
+    alternative = "Alternatively, specify the bandwidth of each machine, as in --machines 20Mbit,50Mbit."
     try:
         with PeerQuery(directory):
-            machines = [each for each in look_once(directory).overview()["machines"] if each["answers"]]
+            machines = [
+                machine for machine in look_once(directory).overview()["machines"] if machine["answers"]
+            ]
     except PeerUnreachable as error:
-        raise ConfigError(f"{error}; {instead}") from None
-    known = [each["uplink"] for each in machines if each["uplink"]]
-    unknown = ", ".join(each["name"] for each in machines if not each["uplink"])
+        raise ConfigError(f"{error} {alternative}") from None
+    known = [machine["uplink"] for machine in machines if machine["uplink"]]
+    unknown = ", ".join(machine["name"] for machine in machines if not machine["uplink"])
     if not known:
-        raise ConfigError(f"no uplink is measured yet ({unknown}): ask while a job fills them, {instead}")
+        raise ConfigError(
+            f"No upload bandwidth has been measured yet ({unknown}). Run this command while a job is "
+            f"saturating the uplinks. {alternative}"
+        )
     if unknown:
-        print(f"Not measured, and taken to be as the thinnest: {unknown}.")
+        print(f"Not measured yet, and assumed to match the slowest uplink: {unknown}.")
     return [
-        MachineLine(each["name"], each["uplink"] or min(known), each["downlink"] or math.inf)
-        for each in sorted(machines, key=lambda each: not each["uplink"])
+        MachineLine(machine["name"], machine["uplink"] or min(known), machine["downlink"] or math.inf)
+        for machine in sorted(machines, key=lambda machine: not machine["uplink"])
     ]

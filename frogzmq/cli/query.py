@@ -27,21 +27,28 @@ class PeerQuery(ControlConnection):
         super().__init__(directory, environment(), timeout_s)
 
     def snapshot(self) -> dict[str, Any]:
+        """Return the peer's full state as JSON values (see ``daemon.watch.status``)."""
         self._require_same_protocol()
         return dict(self._ask(local.Peek(), local.Peeked).snapshot)
 
     def receipts(self) -> dict[str, Any]:
-        """The receipts that the peer keeps: ``me``, ``receipts`` (oldest first) and ``left_off``."""
+        """Return the peer's stored receipts.
+
+        The keys are ``me`` (the peer's identity), ``receipts`` (oldest first) and ``left_off`` (the number of
+        older receipts that did not fit into the reply).
+        """
         self._require_same_protocol()
         return dict(self._ask(local.Peek(receipts=True), local.Peeked).snapshot)
 
     def examine(self, peer: str, size: int) -> dict[str, Any]:
-        """The result of sending ``size`` bytes to another peer and back; empty if there is no link."""
+        """Send ``size`` bytes to another peer and back, and return the report. It is empty if there is no
+        link."""
         self._require_same_protocol()
         return dict(self._ask(local.Examine(peer=PeerId(peer), size=size), local.Examined).report)
 
     def pause(self, seconds: float) -> bool:
-        """Sleep. Returns True early if the peer has gone; the next query then raises the reason."""
+        """Sleep, but return True immediately if the peer has exited. The next query then raises the
+        reason."""
         return bool(select.select([self._link], [], [], seconds)[0])
 
     def stop(self, timeout_s: float | None = None) -> None:

@@ -1,4 +1,7 @@
-"""``frogzmq run``: the same command on each machine, in any order, and a job begins when all are there."""
+"""``frogzmq run``: a launcher that needs no master address.
+
+The same command is run on every machine, in any order. The job starts when all machines have joined.
+"""
 
 from __future__ import annotations
 
@@ -35,17 +38,17 @@ from frogzmq.wire.local import JobFormed, JobJoin, JobNews
 from frogzmq.wire.messages import StoreCall, StoreOp
 
 # ----------------------------------------------------------------------------------------------------
-# Who slowed a job down, in a line at its end: from what each machine's peer says of its own ranks.
-# Only a rank's own machine knows when it called; elsewhere its uplink looks like the rank
-# (``core.collectives.stragglers``).
+# Straggler report: one line at the end of a job that names the ranks that slowed it down.
+# Each rank's figure comes from its own machine's peer. Only that peer knows when the rank called an
+# operation; other machines cannot tell a slow rank from a slow uplink (``core.collectives.stragglers``).
 
-NOTABLE = 0.2  # a rank is named if it was waited for during so much more of the time than the median rank
-LEAST_S = 1.0  # less than this in all is not worth a word
-NAMED = 4
+NOTABLE = 0.2  # a rank is a straggler if its wait share exceeds the median by at least this much
+LEAST_S = 1.0  # a rank that delayed the others by less than this in total is ignored
+NAMED = 4  # further stragglers are only counted
 
 
 class Straggler(NamedTuple):
-    """For which part of the time a rank, on ``machine``, was waited for."""
+    """A rank on ``machine``. ``share`` is the fraction of the time that the other ranks waited for it."""
 
     rank: int
     machine: str
@@ -53,17 +56,20 @@ class Straggler(NamedTuple):
 
 
 def own_shares(
-    snapshot: Mapping[str, Any], job: str, ranks: Collection[int], world: int, since: float
+    snapshot: Mapping[str, Any], job: str, ranks: Collection[int], world_size: int, since: float
 ) -> dict[int, float]:
-    """For which part of the time each of ``ranks`` was waited for, by its own peer's snapshot.
+    """Return the fraction of the time that the others waited for each of the local ``ranks``.
 
-    Of the job's groups that began after ``since`` (monotonic clock) and have all ``world`` ranks, so that
-    numbers mean the same, the one with the most operations speaks for it.
+    The figures come from the job's process group with the most completed operations. Only groups that
+    started after ``since`` (monotonic clock) and contain all ``world_size`` ranks are considered, so that
+    their rank numbers are the global ones.
     """
     groups = [
         group
         for group in [*snapshot["past_groups"], *snapshot["groups"]]
-        if group["job"] == job and group["size"] == world and (group["waits"]["began_at"] or 0.0) >= since
+        if group["job"] == job
+        and group["size"] == world_size
+        and (group["waits"]["began_at"] or 0.0) >= since
     ]
     return {
         rank: round(row["share"], 3)
@@ -75,31 +81,34 @@ def own_shares(
 
 
 def slowest(rows: Sequence[Straggler]) -> str:
-    """``the others waited for rank 1 on b during 71 % of the time``; empty where no rank stands out."""
+    """Describe the stragglers in one sentence, or return an empty string if no rank stands out.
+
+    For example: ``The other ranks waited for rank 1 on b during 71 % of the time.``
+    """
     ordered = sorted(rows, key=lambda row: (-row.share, row.rank))
-    late = [row for row in ordered if row.share >= ordered[len(ordered) // 2].share + NOTABLE]
-    if not late:
+    stragglers = [row for row in ordered if row.share >= ordered[len(ordered) // 2].share + NOTABLE]
+    if not stragglers:
         return ""
-    named = [f"rank {row.rank} on {row.machine} during {100 * row.share:.0f} %" for row in late[:NAMED]]
-    more = f" and for {len(late) - NAMED} more ranks" if len(late) > NAMED else ""
-    return f"the others waited for {', '.join([f'{named[0]} of the time', *named[1:]])}{more}"
+    named = [f"rank {row.rank} on {row.machine} during {100 * row.share:.0f} %" for row in stragglers[:NAMED]]
+    remainder = f", and for {len(stragglers) - NAMED} more ranks" if len(stragglers) > NAMED else ""
+    return f"The other ranks waited for {', '.join([f'{named[0]} of the time', *named[1:]])}{remainder}."
 
 
 # ----------------------------------------------------------------------------------------------------
-# The ranks that a launcher has started on this machine: their output, line by line, and how they end.
+# The local rank processes: starting them, prefixing their output, and stopping them.
 
 PR_SET_PDEATHSIG = 1
-MAX_LINE = 64 << 10  # a longer piece of output without an end of line is printed in parts
+MAX_LINE = 64 << 10  # bytes; longer output without a newline is split into several lines
 _libc = ctypes.CDLL(None)
 
 
 def _die_with_launcher() -> None:
-    """In the child: the kernel ends it if the launcher dies, however that happens."""
+    """Ask the kernel to send SIGTERM to this child process if the launcher dies for any reason."""
     _libc.prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
 
 
 class RankProcess:
-    """One rank, in a process group of its own: a signal reaches what it has started, too."""
+    """A rank's process. It has its own Unix process group, so that signals also reach its children."""
 
     def __init__(self, rank: int, command: Sequence[str], env: Mapping[str, str]) -> None:
         self.rank = rank
@@ -110,40 +119,41 @@ class RankProcess:
             stderr=subprocess.PIPE,
             env=dict(env),
             process_group=0,
-            preexec_fn=_die_with_launcher,  # noqa: PLW1509  # no threads run yet
+            preexec_fn=_die_with_launcher,  # noqa: PLW1509  # no threads are running yet
         )
         self.ended_by_us = self._cleared = False
 
     def code(self) -> int | None:
-        """Its exit code, minus the signal's number where one ended it; None while it runs.
+        """Return the exit code, the negated signal number if it was killed, or None if it is still running.
 
-        A rank that failed takes what it had started with it.
+        The first call that sees a failure also kills the processes that the rank had started.
         """
         code = self.process.poll()
         if code and not self._cleared:
-            self.send(signal.SIGKILL)  # at once: later its number may be somebody else's
+            self.send(signal.SIGKILL)  # immediately, before the process group id can be reused
         self._cleared = code is not None
         return code
 
-    def send(self, number: int) -> None:
+    def send(self, signum: int) -> None:
         with suppress(ProcessLookupError):
-            os.killpg(self.process.pid, number)
+            os.killpg(self.process.pid, signum)
 
     def describe(self) -> str:
+        """Describe how the process ended, as a fragment such as ``exited with code 1``."""
         code = self.process.returncode
         if not code:
-            return "still runs" if code is None else "done"
+            return "still running" if code is None else "done"
         text = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
-        return f"{text} (ended by the launcher)" if self.ended_by_us else text
+        return f"{text} (stopped by the launcher)" if self.ended_by_us else text
 
 
 class RankProcesses:
-    """All ranks of this machine; ``step`` prints what they say and waits for news of them."""
+    """All rank processes on this machine. Their output is forwarded with the rank as a prefix."""
 
     def __init__(self, prefix_width: int) -> None:
         self.all: list[RankProcess] = []
         self._selector = selectors.DefaultSelector()
-        self._rest: dict[int, bytes] = {}
+        self._rest: dict[int, bytes] = {}  # output after the last newline, by file descriptor
         self._width = prefix_width
 
     def start(self, rank: int, command: Sequence[str], env: Mapping[str, str]) -> None:
@@ -157,9 +167,10 @@ class RankProcesses:
 
     @property
     def running(self) -> list[RankProcess]:
-        return [one for one in self.all if one.code() is None]
+        return [rank_process for rank_process in self.all if rank_process.code() is None]
 
     def step(self, timeout_s: float) -> None:
+        """Wait up to ``timeout_s`` for output from any rank, and print it."""
         if not self._selector.get_map():
             time.sleep(timeout_s)
             return
@@ -178,55 +189,66 @@ class RankProcesses:
             self._selector.unregister(pipe)
             pipe.close()
             text += b"\n" if text else b""
-        *lines, rest = text.replace(b"\r\n", b"\n").replace(b"\r", b"\n").split(b"\n")
-        if len(rest) >= MAX_LINE:
-            lines = [*lines, rest]
-            rest = b""
-        if rest:
-            self._rest[fd] = rest
+        *lines, partial_line = text.replace(b"\r\n", b"\n").replace(b"\r", b"\n").split(b"\n")
+        if len(partial_line) >= MAX_LINE:
+            lines = [*lines, partial_line]
+            partial_line = b""
+        if partial_line:
+            self._rest[fd] = partial_line
         target.write(b"".join(prefix + line + b"\n" for line in lines))
         target.flush()
 
     def drain(self, timeout_s: float) -> None:
-        """Print what ended ranks have left; a process that they left behind may hold a pipe open."""
-        until = time.monotonic() + timeout_s
-        while self._selector.get_map() and time.monotonic() < until:
+        """Print the remaining output of the exited ranks.
+
+        The timeout is needed because a rank's child process may keep a pipe open.
+        """
+        deadline = time.monotonic() + timeout_s
+        while self._selector.get_map() and time.monotonic() < deadline:
             self.step(0.05)
 
-    def signal(self, number: int, *, by_us: bool = False) -> None:
-        for one in self.running:
-            one.ended_by_us |= by_us
-            one.send(number)
+    def signal(self, signum: int, *, by_us: bool = False) -> None:
+        """Signal all running ranks. ``by_launcher`` marks a signal that is not just being forwarded."""
+        for rank_process in self.running:
+            rank_process.ended_by_us |= by_us
+            rank_process.send(signum)
 
     def close(self) -> None:
         self.signal(signal.SIGKILL, by_us=True)
-        for one in self.all:
-            one.process.wait()
+        for rank_process in self.all:
+            rank_process.process.wait()
         self._selector.close()
 
 
 # ----------------------------------------------------------------------------------------------------
-# ``frogzmq run``: the same command on each machine, in any order, and a job begins when all are there.
-# The launchers meet by their machines' peers and speak to each other by the job's own store: ``failed`` has
-# the first thing that went wrong anywhere, ``end/N/...`` what became of the ranks of launcher N.
+# The launcher. The launchers of a job rendezvous through their peers and communicate through the job's
+# key-value store. The key ``failed`` holds the first failure on any machine, and ``end/N/...`` holds the
+# outcomes of the ranks of launcher N.
 
-OWN_WORDS_S = 2.0  # when a rank fails, the others notice by themselves and say so; then they are ended
-TERM_S = 2.0  # between an interrupt, SIGTERM and SIGKILL
+# after a failure or interrupt, ranks get this long to report their own error before SIGTERM
+OWN_WORDS_S = 2.0
+TERM_S = 2.0  # between SIGTERM and SIGKILL
 STEP_S = 0.1
-REPORT_S = 30.0
-OUTCOMES_S = 10.0  # how long to say what became of the ranks here may take
-GIVE_UP_S = 15.0  # how long after a failure to wait for what became of the others' ranks: they are ended in 5
+REPORT_S = 30.0  # between messages that another machine is still running
+OUTCOMES_S = 10.0  # timeout for storing the local outcomes; also the delay before the first such message
+# After a failure, how long to wait for the other machines' outcomes (their ranks are stopped within 5 s).
+# Also how long Team members get to exit after a signal.
+GIVE_UP_S = 15.0
 SCRIPT_TIMEOUT_S = 10.0  # for the other launchers' script digests; then the job starts without the check
-INTERRUPTED = 130
+INTERRUPTED = 130  # exit code
 FAILED = "failed"
-RankOutcome = tuple[int, str, float]  # a rank, what became of it, the part of the time it was waited for
+RankOutcome = tuple[int, str, float]  # rank, how it ended, fraction of the time that the others waited for it
 _ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _SIGNALS = (*_ENDING, signal.SIGUSR1, signal.SIGUSR2)
 
 
 @dataclass(frozen=True, slots=True)
 class LaunchOrder:
-    """What to start: ``command`` on ``nproc`` ranks of each of ``nnodes`` machines."""
+    """The job to launch: ``command`` on ``nproc`` ranks on each of ``nnodes`` machines.
+
+    ``node_rank`` is -1 if the machine's position is assigned automatically. ``timeout_s`` bounds the
+    rendezvous.
+    """
 
     command: Sequence[str]
     job: str
@@ -240,10 +262,10 @@ def say(text: str) -> None:
     print(f"frogzmq run: {text}", file=sys.stderr, flush=True)
 
 
-def _rank_environment(order: LaunchOrder, runtime: Path | None) -> dict[str, str]:
-    threads = max(1, (os.cpu_count() or 1) // order.nproc)
+def _rank_environment(spec: LaunchOrder, runtime: Path | None) -> dict[str, str]:
+    threads = max(1, (os.cpu_count() or 1) // spec.nproc)
     env = {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": str(threads)} | dict(environment())
-    env |= {"LOCAL_WORLD_SIZE": str(order.nproc), "TORCHELASTIC_RUN_ID": order.job}
+    env |= {"LOCAL_WORLD_SIZE": str(spec.nproc), "TORCHELASTIC_RUN_ID": spec.job}
     if runtime is not None:
         env["FROGZMQ_RUNTIME_DIR"] = os.fspath(runtime.absolute())
     return env
@@ -251,24 +273,28 @@ def _rank_environment(order: LaunchOrder, runtime: Path | None) -> dict[str, str
 
 @contextmanager
 def _heeding(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
-    heeded = [number for number in _SIGNALS if signal.getsignal(number) != signal.SIG_IGN]  # as by nohup
-    before = {number: signal.signal(number, handler) for number in heeded}
+    """Install ``handler`` for the forwarded signals, except ignored ones such as SIGHUP under nohup."""
+    handled = [signum for signum in _SIGNALS if signal.getsignal(signum) != signal.SIG_IGN]
+    previous_handlers = {signum: signal.signal(signum, handler) for signum in handled}
     try:
         yield
     finally:
-        for number, former in before.items():
-            signal.signal(number, former)
+        for signum, previous in previous_handlers.items():
+            signal.signal(signum, previous)
 
 
-def run_members(order: LaunchOrder, most: int, runtime: Path | None) -> int:
-    """Run this machine's members of a team. They meet the others by themselves, and each ends alone."""
-    env = _rank_environment(order, runtime) | {"FROGZMQ_NNODES": f"{order.nnodes}:{most}"}
-    ranks = RankProcesses(prefix_width=len(str(order.nproc - 1)))
+def run_members(spec: LaunchOrder, max_nodes: int, runtime: Path | None) -> int:
+    """Run this machine's members of a Team, and return the exit code.
+
+    The members rendezvous on their own. If one fails, the others keep running.
+    """
+    env = _rank_environment(spec, runtime) | {"FROGZMQ_NNODES": f"{spec.nnodes}:{max_nodes}"}
+    ranks = RankProcesses(prefix_width=len(str(spec.nproc - 1)))
     kill_at = math.inf
     signals: deque[int] = deque()
-    with _heeding(lambda number, _: signals.append(number)), closing(ranks):
-        for local in range(order.nproc):
-            ranks.start(local, order.command, env | {"LOCAL_RANK": str(local)})
+    with _heeding(lambda signum, _: signals.append(signum)), closing(ranks):
+        for local_rank in range(spec.nproc):
+            ranks.start(local_rank, spec.command, env | {"LOCAL_RANK": str(local_rank)})
         while ranks.running and time.monotonic() < kill_at:
             ranks.step(STEP_S)
             if signals:
@@ -276,39 +302,48 @@ def run_members(order: LaunchOrder, most: int, runtime: Path | None) -> int:
                 if signals.popleft() in _ENDING:
                     kill_at = min(kill_at, time.monotonic() + GIVE_UP_S)
         ranks.drain(1.0)
-    for one in ranks.all:
-        say(f"process {one.process.pid} of team {order.job!r}: {one.describe()}")
-    code = next((one.process.returncode for one in ranks.all if one.process.returncode), 0)
+    for rank_process in ranks.all:
+        say(f"Process {rank_process.process.pid} of team {spec.job!r}: {rank_process.describe()}.")
+    code = next(
+        (rank_process.process.returncode for rank_process in ranks.all if rank_process.process.returncode), 0
+    )
     return INTERRUPTED if kill_at < math.inf else code if code >= 0 else 128 - code
 
 
 class Interrupted(BaseException):
-    """A signal came while the launcher waited for others."""
+    """A terminating signal arrived before the ranks were started."""
 
 
 class Launcher:
-    def __init__(self, order: LaunchOrder, runtime: Path | None = None) -> None:
-        self.order = order
+    """Runs this machine's ranks of a job with a fixed number of machines.
+
+    It joins the rendezvous, starts the ranks with torchrun's environment variables, stops them if a rank
+    fails on any machine, and finally prints the outcome of every rank in the job.
+    """
+
+    def __init__(self, spec: LaunchOrder, runtime: Path | None = None) -> None:
+        self.order = spec
         self.runtime = runtime
         self.client = Client(runtime)
         self.client.jobs.on_note = say
-        self._gone: dict[int, JobNews] = {}  # launchers that have left, by their place in the job
-        self.client.jobs.on_news = lambda news: self._gone.update({news.seat: news})
+        self._gone: dict[int, JobNews] = {}  # launchers that have left, by their node rank
+        self.client.jobs.on_news = lambda notice: self._gone.update({notice.seat: notice})
         self._signals: deque[int] = deque()
-        self._waiting = True
+        self._waiting = True  # until the ranks start, a terminating signal raises Interrupted
         self._formed: JobFormed
-        self._heard: Callable[[], bytes | None]  # the first thing that went wrong anywhere, if any
-        self._cause = ""
+        self._heard: Callable[[], bytes | None]  # returns the first failure on any machine, or None
+        self._cause = ""  # why the job failed; empty if it has not
         self._code = 0
         self._give_up_at = math.inf
 
-    # ------------------------------------------------------------------------- whole
+    # ---------------------------------------------------------------------- lifecycle
     def run(self) -> int:
+        """Run the job and return the exit code for the command."""
         with _heeding(self._on_signal):
             return self._run()
 
     def _run(self) -> int:
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             self._join()
             self._compare_scripts()
@@ -318,31 +353,32 @@ class Launcher:
                 self._watch(ranks)
             finally:
                 ranks.close()
-            self._report(ranks, began)
+            self._report(ranks, started_at)
         except Interrupted:
-            say("interrupted while it waited")
+            say("Interrupted while waiting for the job to start.")
             self._code = INTERRUPTED
         finally:
-            for end in (self.client.jobs.leave, self.client.close):
-                end(not self._cause, self._cause or "done")
+            for cleanup in (self.client.jobs.leave, self.client.close):
+                cleanup(not self._cause, self._cause or "done")
         return self._code
 
-    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+    def _on_signal(self, signum: int, frame: FrameType | None) -> None:
         if not self._waiting:
-            self._signals.append(number)
-        elif number in _ENDING:
+            self._signals.append(signum)
+        elif signum in _ENDING:
             raise Interrupted
 
     def _join(self) -> None:
-        order = self.order
+        """Wait until all machines have joined, and determine this machine's ranks."""
+        spec = self.order
         join = JobJoin(
-            job=job_name(order.job),
-            slots=order.nproc,
-            place=order.node_rank,
-            low=order.nnodes,
-            high=order.nnodes,
+            job=job_name(spec.job),
+            slots=spec.nproc,
+            place=spec.node_rank,
+            low=spec.nnodes,
+            high=spec.nnodes,
             last_call_s=0.0,
-            timeout_s=order.timeout_s,
+            timeout_s=spec.timeout_s,
         )
         self._formed = self.client.jobs.join(join)
         machines = self._formed.seats
@@ -351,9 +387,9 @@ class Launcher:
         self._here = machines[self._formed.here].name
         if len(machines) > 1:
             names = ", ".join(machine.name for machine in machines)
-            last = self._first + order.nproc - 1
-            many = f"ranks {self._first} to {last} are" if order.nproc > 1 else f"rank {self._first} is"
-            say(f"job {order.job!r} begins on {names}; {many} here")
+            last = self._first + spec.nproc - 1
+            ranks_text = f"ranks {self._first} to {last}" if spec.nproc > 1 else f"rank {self._first}"
+            say(f"Starting job {spec.job!r} on {names}. This machine runs {ranks_text}.")
 
     def _compare_scripts(self) -> None:
         """Exchange script digests through the job's store, and warn if they differ."""
@@ -378,6 +414,7 @@ class Launcher:
 
     # ------------------------------------------------------------------------- ranks
     def _start(self, ranks: RankProcesses) -> None:
+        """Agree on MASTER_PORT through the store, and start the local ranks."""
         formed = self._formed
         nproc = self.order.nproc
         address = host_of(formed.seats[0].address) or "127.0.0.1"
@@ -401,28 +438,29 @@ class Launcher:
         }
         env = _rank_environment(self.order, self.runtime)
         env |= {name: str(value) for name, value in shared.items()}
-        for local in range(nproc):
-            rank = self._first + local
-            own = {"RANK": str(rank), "ROLE_RANK": str(rank), "LOCAL_RANK": str(local)}
-            ranks.start(rank, self.order.command, env | own)
+        for local_rank in range(nproc):
+            rank = self._first + local_rank
+            per_rank = {"RANK": str(rank), "ROLE_RANK": str(rank), "LOCAL_RANK": str(local_rank)}
+            ranks.start(rank, self.order.command, env | per_rank)
         self._waiting = False
-        self.client.connection.add_demand()  # news arrive while this thread minds the ranks
+        # keep receiving notifications while this thread watches the ranks
+        self.client.connection.add_demand()
 
     def _watch(self, ranks: RankProcesses) -> None:
-        """Until no rank runs here: forward signals, and end all where one fails, here or elsewhere."""
-        end_at = kill_at = math.inf
+        """Forward signals until all local ranks have exited. Stop them if a rank fails on any machine."""
+        terminate_at = kill_at = math.inf
         wait = StoreCall(op=StoreOp.GET, key=FAILED, wait_s=1e9)
         self._heard = self.client.jobs.start(self._formed.round, wait)
         while ranks.running:
             ranks.step(STEP_S)
             now = time.monotonic()
             if self._forward(ranks) or (not self._cause and self._failed_here(ranks)):
-                end_at = min(end_at, now + OWN_WORDS_S)
+                terminate_at = min(terminate_at, now + OWN_WORDS_S)
             elif not self._cause and self._failed_elsewhere():
-                end_at = now + OWN_WORDS_S
-            if now >= end_at:
+                terminate_at = now + OWN_WORDS_S
+            if now >= terminate_at:
                 ranks.signal(signal.SIGTERM, by_us=True)
-                end_at = math.inf
+                terminate_at = math.inf
                 kill_at = now + TERM_S
             if now >= kill_at:
                 ranks.signal(signal.SIGKILL, by_us=True)
@@ -431,127 +469,144 @@ class Launcher:
             self._failed_here(ranks)
 
     def _forward(self, ranks: RankProcesses) -> bool:
-        ends = False
+        """Forward the pending signals to the ranks, and return whether any was a terminating signal."""
+        terminating = False
         while self._signals:
-            number = self._signals.popleft()
-            ranks.signal(number)
-            if number in _ENDING:
-                ends = True
-                self._interrupted(number)
-        return ends
+            signum = self._signals.popleft()
+            ranks.signal(signum)
+            if signum in _ENDING:
+                terminating = True
+                self._interrupted(signum)
+        return terminating
 
-    def _interrupted(self, number: int) -> None:
+    def _interrupted(self, signum: int) -> None:
         self._code = INTERRUPTED
-        self._fail(f"{signal.Signals(number).name} on {self._here}")
+        self._fail(f"the launcher on {self._here} received {signal.Signals(signum).name}")
 
     def _failed_here(self, ranks: RankProcesses) -> bool:
-        for one in ranks.all:
-            code = one.code()
+        """Return whether a local rank has failed. If so, report the failure to the other launchers."""
+        for rank_process in ranks.all:
+            code = rank_process.code()
             if code:
                 self._code = code if code > 0 else 128 - code
-                self._fail(f"rank {one.rank} on {self._here} {one.describe()}")
+                self._fail(f"rank {rank_process.rank} on {self._here} {rank_process.describe()}")
                 return True
         return False
 
     def _fail(self, cause: str) -> None:
+        """Publish a local failure. If another machine published one first, adopt that as the cause."""
         self._blame(self._cause or cause, self._code)
-        with suppress(FrogError):  # they hear of it when this launcher leaves
+        with suppress(FrogError):  # the other launchers then learn of the failure when this one leaves
             first = self._call(StoreOp.COMPARE_SET, FAILED, value=cause.encode()[:4096], wait_s=2.0)
             self._cause = first.decode("utf-8", "replace")
-        say(f"{self._cause}: the job ends")
+        say(f"Stopping the job: {self._cause}")
 
     def _blame(self, cause: str, code: int) -> None:
-        """The job has failed; others get a while to say what became of their ranks."""
+        """Record that the job has failed, and set the deadline for the other machines' outcomes."""
         self._cause = cause
         self._code = code
         self._give_up_at = min(self._give_up_at, time.monotonic() + GIVE_UP_S)
 
     def _failed_elsewhere(self) -> bool:
-        told = (self._heard() or b"").decode("utf-8", "replace")
-        bad = next((news for news in list(self._gone.values()) if not news.clean), None)
-        mine = f"{self._here} is gone: "
-        if told.startswith(mine):  # it has slept, or was cut off
-            told = f"the others went on without this machine: {told.removeprefix(mine)}"
-        elif not told and bad is not None:
-            told = f"{self._formed.seats[bad.seat].name} is gone: {bad.text}"
-        if told:
-            self._blame(told, 1)
-            say(f"{told}: the job ends")
-        return bool(told)
+        """Return whether another launcher has published a failure or left uncleanly. If so, record it."""
+        cause = (self._heard() or b"").decode("utf-8", "replace")
+        unclean_exit = next((notice for notice in list(self._gone.values()) if not notice.clean), None)
+        own_prefix = f"{self._here} is gone: "
+        if cause.startswith(own_prefix):  # this machine was suspended or disconnected
+            cause = f"the other machines lost contact with this one: {cause.removeprefix(own_prefix)}"
+        elif not cause and unclean_exit is not None:
+            cause = f"{self._formed.seats[unclean_exit.seat].name} is gone: {unclean_exit.text}"
+        if cause:
+            self._blame(cause, 1)
+            say(f"Stopping the job: {cause}")
+        return bool(cause)
 
-    # --------------------------------------------------------------------------- end
-    def _report(self, ranks: RankProcesses, began: float) -> None:
-        took = time.monotonic() - began
-        shares = self._shares(began)
-        rows = [(one.rank, one.describe(), shares.get(one.rank, 0.0)) for one in ranks.all]
+    # ------------------------------------------------------------------- final report
+    def _report(self, ranks: RankProcesses, started_at: float) -> None:
+        """Exchange outcomes with the other launchers, and print them together with any stragglers."""
+        elapsed_s = time.monotonic() - started_at
+        shares = self._shares(started_at)
+        rows = [
+            (rank_process.rank, rank_process.describe(), shares.get(rank_process.rank, 0.0))
+            for rank_process in ranks.all
+        ]
         with suppress(FrogError):
             value = json.dumps(rows).encode()[:VALUE_BYTES]
             self._call(StoreOp.SET, self._end_key(self._formed.here), value=value, wait_s=OUTCOMES_S)
         machines = self._formed.seats
         here = self._formed.here
-        found = [rows if place == here else self._outcome(place) for place in range(len(machines))]
+        all_outcomes = [
+            rows if node_rank == here else self._outcome(node_rank) for node_rank in range(len(machines))
+        ]
         if not self._cause:
             self._failed_elsewhere()
-        how = f"failed ({self._cause})" if self._cause else "done"
-        say(f"job {self.order.job!r} {how} after {took:.0f} s")
-        late = []
-        for machine, outcomes in zip(machines, found, strict=True):
+        status = f"failed ({self._cause})" if self._cause else "finished"
+        say(f"Job {self.order.job!r} {status} after {elapsed_s:.0f} s.")
+        wait_shares = []
+        for machine, outcomes in zip(machines, all_outcomes, strict=True):
             for rank, text, share in outcomes:
                 print(f"  rank {rank} on {machine.name}: {text}", file=sys.stderr)
-                late.append(Straggler(rank, machine.name, share))
+                wait_shares.append(Straggler(rank, machine.name, share))
         sys.stderr.flush()
-        if named := slowest(late):
-            say(named)
+        if summary := slowest(wait_shares):
+            say(summary)
 
     def _shares(self, since: float) -> dict[int, float]:
-        """For which part of the time each rank here was waited for, as far as this machine's peer knows."""
+        """Ask the local peer for the fraction of the time that the others waited for each local rank."""
         ranks = range(self._first, self._first + self.order.nproc)
         try:
             with PeerQuery(locate_runtime_dir(explicit=self.runtime)[0]) as peer:
                 return own_shares(peer.snapshot(), self.order.job, ranks, self._world, since)
-        except (FrogError, KeyError):  # a peer of another release may not keep the account
+        except (FrogError, KeyError):  # a peer of another release may not track waiting times
             return {}
 
-    def _outcome(self, place: int) -> list[RankOutcome]:
-        """What became of another launcher's ranks; waits for it as long as that launcher lives."""
-        machine = self._formed.seats[place]
+    def _outcome(self, node_rank: int) -> list[RankOutcome]:
+        """Return the outcomes of another launcher's ranks.
+
+        This waits as long as that launcher is running, but only ``OUTCOME_WAIT_TIMEOUT_S`` after a failure.
+        If the outcomes are not available, each rank gets the reason instead, and the job counts as failed.
+        """
+        machine = self._formed.seats[node_rank]
         report_at = time.monotonic() + OUTCOMES_S
-        unknown = ""
-        while not unknown:
+        missing_reason = ""
+        while not missing_reason:
             self._heed_signals()
             try:
-                rows = json.loads(self._call(StoreOp.GET, self._end_key(place), wait_s=1.0))
+                rows = json.loads(self._call(StoreOp.GET, self._end_key(node_rank), wait_s=1.0))
                 return [(int(rank), str(text), float(share)) for rank, text, share in rows]
             except (FrogError, ValueError, TypeError) as error:
-                if place in self._gone:
-                    unknown = self._gone[place].text
+                if node_rank in self._gone:
+                    missing_reason = self._gone[node_rank].text
                 elif "timeout" not in str(error):
-                    unknown = str(error)
+                    missing_reason = str(error)
             now = time.monotonic()
             if now >= self._give_up_at:
-                unknown = "nothing was heard of it in time"
+                missing_reason = "its launcher did not report an outcome in time"
             elif now >= report_at:
                 report_at = now + REPORT_S
-                say(f"the ranks here are done; {machine.name} still works")
+                say(f"The ranks on this machine have exited. Waiting for {machine.name} to finish.")
         if not self._cause:
-            self._blame(f"{machine.name}: {unknown}", 1)
-        first = sum(other.slots for other in self._formed.seats[:place])
-        return [(rank, unknown, 0.0) for rank in range(first, first + machine.slots)]
+            self._blame(f"{machine.name}: {missing_reason}", 1)
+        first = sum(other.slots for other in self._formed.seats[:node_rank])
+        return [(rank, missing_reason, 0.0) for rank in range(first, first + machine.slots)]
 
     def _heed_signals(self) -> None:
-        """While others still work: the first interrupt ends the job, the second the waiting."""
-        while self._signals:
-            number = self._signals.popleft()
-            if number in _ENDING and self._cause:
-                self._give_up_at = 0.0
-            elif number in _ENDING:
-                self._interrupted(number)
+        """Handle signals while waiting for other machines.
 
-    def _end_key(self, place: int) -> str:
-        """Where a launcher says what became of its ranks: a key that its own machine has."""
+        A terminating signal fails the job. If the job has already failed, it ends the wait.
+        """
+        while self._signals:
+            signum = self._signals.popleft()
+            if signum in _ENDING and self._cause:
+                self._give_up_at = 0.0
+            elif signum in _ENDING:
+                self._interrupted(signum)
+
+    def _end_key(self, node_rank: int) -> str:
+        """Return the store key for a launcher's outcomes, chosen so that its own machine owns the key."""
         peers = list(dict.fromkeys(PeerId(machine.peer) for machine in self._formed.seats))
-        names = (f"end/{place}/{number}" for number in itertools.count())
-        return next(key for key in names if owner_of(key, peers) == self._formed.seats[place].peer)
+        names = (f"end/{node_rank}/{number}" for number in itertools.count())
+        return next(key for key in names if owner_of(key, peers) == self._formed.seats[node_rank].peer)
 
     def _call(self, op: StoreOp, key: str, value: bytes = b"", wait_s: float = 60.0) -> bytes:
         call = StoreCall(op=op, key=key, value=value, wait_s=wait_s)
@@ -559,7 +614,7 @@ class Launcher:
 
 
 def _free_port() -> int:
-    """A port that nobody listens on here. Nothing of ours will either: scripts may want to."""
+    """Return an unused TCP port for MASTER_PORT. frogzmq does not listen on it, but the script may."""
     with socket.socket() as sock:
         sock.bind(("", 0))
         return int(sock.getsockname()[1])

@@ -36,19 +36,25 @@ def install(
         typer.Option(
             "--config",
             metavar="FILE",
-            help="Settings (TOML). Default: FROGZMQ_CONFIG, else ~/.config/frogzmq/peer.toml if it exists.",
+            help="TOML file with the peer's settings. Default: FROGZMQ_CONFIG if set, else "
+            "~/.config/frogzmq/peer.toml if it exists.",
         ),
     ] = None,
     runtime: Annotated[
         Path | None,
         typer.Option(
-            "--runtime-dir", metavar="DIR", help="The peer's directory. Default: FROGZMQ_RUNTIME_DIR."
+            "--runtime-dir",
+            metavar="DIR",
+            help="Runtime directory for the peer. Default: FROGZMQ_RUNTIME_DIR if set, else the directory of "
+            "this user's default peer.",
         ),
     ] = None,
     linger: Annotated[
         bool, typer.Option(help="Enable lingering, so that the peer starts at boot and survives logout.")
     ] = True,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the unit and change nothing.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Print the systemd unit file and change nothing.")
+    ] = False,
 ) -> None:
     """Install, enable and start the service. Running jobs are not interrupted."""
     settings = _settings_file(config)
@@ -139,7 +145,7 @@ def _unit_path() -> Path:
 def _settings_file(explicit: Path | None) -> Path | None:
     env = environment()
     if chosen := explicit or env.get("FROGZMQ_CONFIG"):
-        return follow(chosen, env, "path of the settings").absolute()
+        return follow(chosen, env, "settings file").absolute()
     default = _config_home() / "frogzmq" / "peer.toml"
     return default if default.exists() else None
 
@@ -205,7 +211,7 @@ def _start(runtime: Path | None) -> None:
         return
     systemctl("stop", UNIT_NAME)
     directory = _directory(runtime)
-    other = _peer_pid(directory)  # started by `frogzmq join`, by hand, or by a job
+    other = _peer_pid(directory)  # started by `frogzmq join`, manually, or by a job
     if other is not None and _is_idle(directory):
         with PeerQuery(directory) as peer:
             if peer.stop_if_idle():

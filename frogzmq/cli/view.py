@@ -1,7 +1,7 @@
-"""A peer's snapshot as text, in every detail; and the words for sizes, times and ranks.
+"""Renders a peer's snapshot in full detail, and formats sizes, durations and rank lists.
 
-Pure: a dict in, rich renderables out. A snapshot may come from another release, so a key that is missing
-shows as ``-`` and is never an error (``Lenient``).
+The functions here do no I/O: they turn a dict into Rich renderables. A snapshot may come from another
+release, so a missing key is shown as ``-`` and never raises (see ``Lenient``).
 """
 
 from __future__ import annotations
@@ -19,17 +19,18 @@ from rich.text import Text
 from frogzmq.wire.reports import printable
 
 Row = Mapping[str, Any]
-Names = Mapping[str, str]  # names for people by peer id
-Columns = Mapping[str, Callable[[Row], object]]  # title of each column, and what stands there in a row
+Names = Mapping[str, str]  # display names by peer id
+Columns = Mapping[str, Callable[[Row], object]]  # column heading -> function that returns a row's cell
 
-MAX_PEERS = 40  # rows of each that a view shows; what is left out is counted
+# Limits on the number of rows shown.
+MAX_PEERS = 40
 MAX_GROUPS = 12
 MAX_OPS = 8
 MAX_RECENT = 3
 MAX_STRAGGLERS = 3
-LEAST_SHARE = 0.05  # ranks that were waited for during less of the time are not worth a word
-MAX_SKEW_S = 5.0  # clocks that are further apart than this are told of: logs and certificates go wrong by it
-BUGS = "internal_errors"  # counts the peer's own bugs: each has ended something, and is in its log
+LEAST_SHARE = 0.05  # a rank that the others waited for during a smaller fraction of the time is not listed
+MAX_SKEW_S = 5.0  # a larger clock difference is reported, because it distorts logs and breaks certificates
+BUGS = "internal_errors"  # counter of bugs in the peer; each one ended a group, job or process and is logged
 _STYLES = {
     "up": "green",
     "running": "green",
@@ -52,14 +53,14 @@ _STYLES = {
 
 
 class _Nothing:
-    """Stands where a snapshot has no value: false, empty, and written as ``-``."""
+    """Placeholder for a missing snapshot value. It is falsy, has no items, and prints as ``-``."""
 
     def __len__(self) -> int:
         return 0
 
     def __getitem__(self, key: object) -> _Nothing:
         if isinstance(key, int):
-            raise IndexError  # it is an empty list, too
+            raise IndexError  # makes iteration behave like an empty list
         return self
 
     def __str__(self) -> str:
@@ -67,24 +68,27 @@ class _Nothing:
 
 
 class Lenient(dict[str, Any]):
-    """An object of a snapshot, in which every key can be asked for."""
+    """A dict from a snapshot that returns a placeholder for missing keys instead of raising."""
 
     def __missing__(self, key: str) -> _Nothing:
         return _Nothing()
 
     @staticmethod
     def of(value: Any) -> Any:
+        """Convert a JSON value recursively. Strings are made printable; None and "" become the
+        placeholder."""
         if isinstance(value, Mapping):
-            return Lenient({key: Lenient.of(one) for key, one in value.items()})
+            return Lenient({key: Lenient.of(item) for key, item in value.items()})
         if isinstance(value, list):
-            return [Lenient.of(one) for one in value]
+            return [Lenient.of(item) for item in value]
         if isinstance(value, str):
             value = printable(value)
         return _Nothing() if value is None or value == "" else value
 
 
-# ------------------------------------------------------------------------ whole
+# --------------------------------------------------------------------- snapshot
 def render(snapshot: Row) -> RenderableType:
+    """Render the details view of ``frogzmq peek``: the peer, its groups, jobs, connections and counters."""
     snapshot = Lenient.of(snapshot)
     names = peer_names(snapshot)
     groups = snapshot["groups"]
@@ -97,48 +101,58 @@ def render(snapshot: Row) -> RenderableType:
     for group in list(snapshot["past_groups"])[-MAX_RECENT:]:
         waited = stragglers(group, names)
         if waited:
-            blocks.append(Text(f"over: group {group['name']}{_job_of(group)}, waited for {waited}", "dim"))
+            blocks.append(Text(f"Finished group {group['name']}{_job_of(group)}: waited for {waited}", "dim"))
     blocks += [*_jobs(snapshot), _peers_table(snapshot, names), _members_table(snapshot)]
     return Group(*blocks, _arena(snapshot), _counters(snapshot))
 
 
 def _idle(snapshot: Row) -> Iterator[Text]:
     if not snapshot["groups"]:
-        yield Text("its ranks form no group yet" if snapshot["jobs"] else "no job on this machine", "dim")
+        yield Text(
+            "The local ranks have not formed a process group yet."
+            if snapshot["jobs"]
+            else "No job is running on this machine.",
+            "dim",
+        )
 
 
 def _jobs(snapshot: Row) -> list[Text]:
-    """Who takes part in which job: ``job digits: alpha running (2 ranks), beta waiting``."""
+    """List each job's participants, as in ``job digits: alpha running (2 ranks), beta waiting``."""
     jobs: dict[str, list[str]] = {}
     for row in snapshot["jobs"]:
-        for one in row["parties"]:
-            many = f" ({one['ranks']} ranks)" if one["ranks"] != 1 else ""
-            jobs.setdefault(str(row["job"]), []).append(f"{row['machine']} {one['state']}{many}")
+        for participant in row["parties"]:
+            rank_count = f" ({participant['ranks']} ranks)" if participant["ranks"] != 1 else ""
+            jobs.setdefault(str(row["job"]), []).append(
+                f"{row['machine']} {participant['state']}{rank_count}"
+            )
     lines: list[Text] = []
-    for job, who in list(jobs.items())[:MAX_GROUPS]:
+    for job, participants in list(jobs.items())[:MAX_GROUPS]:
         members = [row for row in snapshot["teams"] if row["job"] == job]
-        plain = Text.assemble((f"job {job}", "bold"), f": {', '.join(who[:20])}")
+        plain = Text.assemble((f"job {job}", "bold"), f": {', '.join(participants[:20])}")
         lines += _team(job, members) if members else [plain]
     return lines
 
 
 def _team(job: str, members: list[Row]) -> Iterator[Text]:
-    """Who does how much, and the last who went."""
+    """List a Team's members with their batch sizes and speeds, followed by the last three that left."""
     yield Text.assemble((job, "bold"), f": step {max(row['step'] for row in members)}")
-    gone = [row for row in members if row["phase"] in ("left", "lost")]
-    here = sorted((row for row in members if row not in gone), key=lambda row: (row["machine"], row["pid"]))
-    for row in [*here[:20], *gone[-3:]]:
-        does = f"{row['phase']} at step {row['step']}"
-        if row in gone:
-            does += f": {row['text']}"
+    departed = [row for row in members if row["phase"] in ("left", "lost")]
+    active = sorted(
+        (row for row in members if row not in departed), key=lambda row: (row["machine"], row["pid"])
+    )
+    for row in [*active[:20], *departed[-3:]]:
+        status = f"{row['phase']} at step {row['step']}"
+        if row in departed:
+            status += f": {row['text']}"
         elif row["heard_s_ago"] > 3:
-            does = f"silent for {row['heard_s_ago']:.0f} s"
+            status = f"no heartbeat for {row['heard_s_ago']:.0f} s"
         elif row["phase"] == "training":
-            does = f"{row['share']} samples of each step, {row['speed']:.0f} a second"
-        yield Text(f"  {row['machine']} (pid {row['pid']}) {does}", "dim" if row in gone else "")
+            status = f"{row['share']} samples per step, {row['speed']:.0f} samples/s"
+        yield Text(f"  {row['machine']} (pid {row['pid']}) {status}", "dim" if row in departed else "")
 
 
 def peer_names(snapshot: Row) -> dict[str, str]:
+    """Return the display name of every peer in the snapshot, by peer id."""
     snapshot = Lenient.of(snapshot)
     rows = [snapshot["me"], *snapshot["peers"]]
     for group in [*snapshot["past_groups"], *snapshot["groups"]]:
@@ -147,20 +161,21 @@ def peer_names(snapshot: Row) -> dict[str, str]:
 
 
 def _cost(snapshot: Row) -> tuple[str, str, str]:
+    """Return the peer's uptime, resident memory and CPU time as text."""
     process = snapshot["process"]
-    up = seconds(snapshot["uptime_s"])
+    uptime = seconds(snapshot["uptime_s"])
     cpu = seconds(process["cpu_s"])
-    return f"up {up}", size(process["rss_bytes"]), f"cpu {cpu}"
+    return f"uptime {uptime}", size(process["rss_bytes"]), f"CPU time {cpu}"
 
 
 def _peer_panel(snapshot: Row) -> RenderableType:
     me = snapshot["me"]
-    (up, memory, cpu) = _cost(snapshot)
+    (uptime, memory, cpu) = _cost(snapshot)
     lines = [
-        f"pid {snapshot['process']['pid']} · release {me['version']} · protocol {snapshot['protocol']} · "
-        f"{up} · {memory} resident · {cpu} · python {me['python']}",
-        f"listens at {', '.join(me['endpoints']) or '-'}",
-        f"publishes at {snapshot['publishes']}",
+        f"pid {snapshot['process']['pid']} · frogzmq {me['version']} · protocol {snapshot['protocol']} · "
+        f"{uptime} · {memory} resident · {cpu} · python {me['python']}",
+        f"listening on {', '.join(me['endpoints']) or '-'}",
+        f"publishing events on {snapshot['publishes']}",
         *rank_lines(snapshot["processes"]),
     ]
     title = Text.assemble((f"peer {me['name']}", "bold"), f" {me['peer']}")
@@ -168,71 +183,78 @@ def _peer_panel(snapshot: Row) -> RenderableType:
 
 
 def rank_lines(processes: Iterable[Row]) -> list[str]:
-    """Local ranks by the releases that they run: ``2 rank processes: torch 2.13.0 · python 3.11.7 · ...``.
+    """Count the local rank processes by version, as in ``2 rank processes: torch 2.13.0 · python 3.11.7``.
 
-    A process may have several connections, one of them for its job's store; launchers have neither torch nor
-    groups.
+    Rows are deduplicated by pid, because a process may have several connections, such as one for its job's
+    store. Launchers are skipped: they have neither torch nor process groups.
     """
-    alike: dict[str, set[object]] = {}
+    pids_by_version: dict[str, set[object]] = {}
     for row in processes:
         if row["rank"] and (row["torch"] or row["groups"]):
-            said = f"torch {row['torch']} · python {row['python']} · release {row['version']}"
-            alike.setdefault(said, set()).add(row["pid"])
-    return [f"{len(pids)} rank process{'es' * (len(pids) > 1)}: {said}" for said, pids in alike.items()]
+            versions = f"torch {row['torch']} · python {row['python']} · frogzmq {row['version']}"
+            pids_by_version.setdefault(versions, set()).add(row["pid"])
+    return [
+        f"{len(pids)} rank process{'es' * (len(pids) > 1)}: {versions}"
+        for versions, pids in pids_by_version.items()
+    ]
 
 
 def _peers_table(snapshot: Row, names: Names) -> RenderableType:
-    def way(row: Row) -> Text:
-        wrong = trouble(row)
-        return Text(way_to(row, names)).append(f"\n{wrong}" if wrong else "", "yellow")
+    def route_cell(row: Row) -> Text:
+        problem = trouble(row)
+        return Text(way_to(row, names)).append(f"\n{problem}" if problem else "", "yellow")
 
     columns: Columns = {
-        "peers": _name,
+        "machine": _name,
         "state": state_text,
-        "way": way,
+        "route": route_cell,
         "RTT": lambda row: seconds(row["rtt_s"]),
-        "heard": lambda row: f"{seconds(row['heard_s_ago'])} ago".replace("- ago", "-"),
+        "last seen": lambda row: f"{seconds(row['heard_s_ago'])} ago".replace("- ago", "-"),
         "sent/s": lambda row: size(row["sent_bytes_per_s"]),
         "received/s": lambda row: size(row["received_bytes_per_s"]),
-        "release": lambda row: f"{row['version']} (python {row['python']})",
+        "version": lambda row: f"{row['version']} (python {row['python']})",
     }
     rows = snapshot["peers"]
-    return table(columns, rows, MAX_PEERS, title="peers") if rows else Text("no other peer known", "dim")
+    return (
+        table(columns, rows, MAX_PEERS, title="Connections")
+        if rows
+        else Text("No other peer is known.", "dim")
+    )
 
 
 def _members_table(snapshot: Row) -> RenderableType:
-    """Who is in the swarm, those that are gone first; round trips with ~ are estimated, not measured."""
+    """List the cluster's members, starting with those that are not alive. ``~`` marks an estimated RTT."""
 
     def rtt(row: Row) -> str:
         measured = seconds(row["rtt_s"])
-        guess = seconds(row["estimated_rtt_s"])
-        return f"~{guess}" if measured == "-" != guess else measured
+        estimate = seconds(row["estimated_rtt_s"])
+        return f"~{estimate}" if measured == "-" != estimate else measured
 
     def started(row: Row) -> str:
-        at = row["started_s"] or 0
-        return datetime.fromtimestamp(at).strftime("%d %b %H:%M") if at > 1e9 else "-"
+        started_at = row["started_s"] or 0
+        return datetime.fromtimestamp(started_at).strftime("%d %b %H:%M") if started_at > 1e9 else "-"
 
     columns: Columns = {
-        "member": _name,
+        "machine": _name,
         "state": state_text,
-        "watched": lambda row: "yes" if row["watched"] else "",
+        "monitored": lambda row: "yes" if row["watched"] else "",
         "RTT": rtt,
         "started": started,
-        "refuted": lambda row: row["refuted"],
-        "why": lambda row: row["reason"] or "",
+        "false alarms": lambda row: row["refuted"],
+        "reason": lambda row: row["reason"] or "",
     }
     rows = [row for row in snapshot["swarm"]["members"] if row["state"] != "self"]
     if not rows:
-        return Text("no other machine in the swarm", "dim")
+        return Text("No other machine is in the cluster.", "dim")
     rows.sort(key=lambda row: (row["state"] == "alive", _name(row)))
-    return table(columns, rows, MAX_PEERS, title=f"members: {snapshot['swarm']['living']} living")
+    return table(columns, rows, MAX_PEERS, title=f"Cluster members ({snapshot['swarm']['living']} alive)")
 
 
 def _group_block(group: Row, names: Names) -> Iterator[RenderableType]:
     yield Text("")
     facts = f": {group['size']} ranks · mode {group['mode']} · order {group['order']}"
-    head = f"{_job_of(group)}{facts} · {group['ops_done']} ops done · "
-    yield Text.assemble((f"group {group['name']}", "bold"), head, state_text(group))
+    summary = f"{_job_of(group)}{facts} · {group['ops_done']} ops done · "
+    yield Text.assemble((f"group {group['name']}", "bold"), summary, state_text(group))
     machines = " · ".join(f"{_name(host)} {ranks_text(host['ranks'])}" for host in group["hosts"])
     yield Text(f"  ranks: {machines or '-'}", "dim")
     yield from _group_trouble(group, names)
@@ -240,7 +262,7 @@ def _group_block(group: Row, names: Names) -> Iterator[RenderableType]:
     if group["mail"]["waiting"]:
         yield _messages_table(group["mail"])
     for op in list(group["recent"])[: -MAX_RECENT - 1 : -1]:
-        yield Text(f"  done {op['seq']} {op['what']}: {arrivals(op, names)}", "dim")
+        yield Text(f"  completed op {op['seq']} {op['what']}: {arrivals(op, names)}", "dim")
 
 
 def _group_trouble(group: Row, names: Names) -> Iterator[Text]:
@@ -256,17 +278,21 @@ def _job_of(group: Row) -> str:
 
 
 def stragglers(group: Row, names: Names) -> str:
-    """``1 here 12.3s (71 %) > 2-3 beta 3.1s (18 %, with its uplink)``: who was waited for, longest first."""
-    words = []
+    """List the ranks that the group waited for, longest wait first.
+
+    For example: ``1 here 12.3s (71 %) > 2-3 beta 3.1s (18 %, including transfer)``. The wait for a remote
+    rank includes the time that its contribution took to arrive.
+    """
+    entries = []
     for row in list(Lenient.of(group)["waits"]["for"])[:MAX_STRAGGLERS]:
         if (row["share"] or 0) >= LEAST_SHARE:
-            share = f"{100 * row['share']:.0f} %{'' if row['local'] else ', with its uplink'}"
-            words.append(f"{_whose(row, names)} {seconds(row['waited_s'])} ({share})")
-    return " > ".join(words)
+            share = f"{100 * row['share']:.0f} %{'' if row['local'] else ', including transfer'}"
+            entries.append(f"{_whose(row, names)} {seconds(row['waited_s'])} ({share})")
+    return " > ".join(entries)
 
 
 def arrivals(op: Row, names: Names) -> str:
-    """``0-1 here +0.2ms > 2-3 home-b +31ms``: whose contribution was observed when, earliest first."""
+    """List an operation's contributions in order of arrival: ``0-1 here +0.2ms > 2-3 home-b +31ms``."""
     seen = sorted(op["observed"], key=lambda row: row["at_s"] or 0.0)
     return " > ".join(f"{_whose(row, names)} +{seconds(row['at_s'])}" for row in seen) or "nothing yet"
 
@@ -282,58 +308,63 @@ def _ops_table(group: Row, names: Names) -> RenderableType:
 
     columns: Columns = {
         "op": lambda op: op["seq"],
-        "what": lambda op: op["what"],
+        "operation": lambda op: op["what"],
         "mode": lambda op: op["mode"],
         "age": lambda op: seconds(op["age_s"]),
-        "pieces": lambda op: f"{op['pieces_done']}/{op['pieces']}",
-        "observed, in order of arrival": lambda op: arrivals(op, names),
-        "missing": missing,
+        "pieces done": lambda op: f"{op['pieces_done']}/{op['pieces']}",
+        "arrivals (ranks, machine, time)": lambda op: arrivals(op, names),
+        "missing ranks": missing,
     }
     if not group["ops"]:
-        return Text("  no op in flight", "dim")
+        return Text("  no operations in flight", "dim")
     return table(columns, group["ops"], MAX_OPS, total=group["ops_in_flight"], of=" in flight")
 
 
 def _messages_table(messages: Row) -> RenderableType:
-    def waits(row: Row) -> str:
+    """List the pending point-to-point sends and receives."""
+
+    def pending_cell(row: Row) -> str:
         if row["peer_rank"] == -1:
             return f"{row['what']} from any rank"
-        return f"{row['what']} {'from' if row['what'] == 'recv' else 'to'} {row['peer_rank']}"
+        return f"{row['what']} {'from' if row['what'] == 'recv' else 'to'} rank {row['peer_rank']}"
 
     columns: Columns = {
         "rank": lambda row: row["rank"],
-        "waits": waits,
+        "pending": pending_cell,
         "tag": lambda row: row["tag"],
         "size": lambda row: size(row["bytes"]),
         "dtype": lambda row: row["dtype"],
-        "since": lambda row: seconds(row["age_s"]),
+        "age": lambda row: seconds(row["age_s"]),
     }
     return table(columns, messages["waiting"], MAX_OPS, total=messages["waits"], of=" messages")
 
 
 def _arena(snapshot: Row) -> Text:
     arena = snapshot["arena"]
-    used = sum(place["used_bytes"] or 0 for place in arena["places"])
-    where = ", ".join(str(place["directory"]) for place in arena["places"])
-    line = Text(f"arena: {size(arena['leased_bytes'])} leased, {size(used)} used of at most ")
-    line.append(size(arena["max_bytes"]) + (f" in {where}" if where else ""))
-    return line.append(" (fallback: shared memory was too small)" if arena["fallback"] else "", "yellow")
+    used = sum(location["used_bytes"] or 0 for location in arena["places"])
+    directories = ", ".join(str(location["directory"]) for location in arena["places"])
+    line = Text(f"Shared memory (arena): {size(arena['leased_bytes'])} leased, {size(used)} used of at most ")
+    line.append(size(arena["max_bytes"]) + (f" in {directories}" if directories else ""))
+    return line.append(
+        " (using a file, because shared memory was too small)" if arena["fallback"] else "", "yellow"
+    )
 
 
 def _counters(snapshot: Row) -> Text:
-    told = []
+    entries = []
     for name, value in dict(snapshot["counters"] or {}).items():
         shown = size(value) if "bytes" in name else str(value)
         if isinstance(value, Mapping):
             shown = ", ".join(f"{key} {n}" for key, n in value.items())
         if value:
-            told.append(Text(f"{name.replace('_', ' ')} {shown}", "red" if name == BUGS else ""))
-    return Text("counters: ").append_text(Text(" · ").join(told) if told else Text("all zero"))
+            entries.append(Text(f"{name.replace('_', ' ')} {shown}", "red" if name == BUGS else ""))
+    return Text("Counters: ").append_text(Text(" · ").join(entries) if entries else Text("all zero"))
 
 
-# ------------------------------------------------------- the way to another machine
+# ------------------------------------------------------- routes to other machines
 def skew(row: Row) -> str:
-    """``its clock is 26h 00m behind``; empty where it is right enough."""
+    """Describe the clock skew, as in ``its clock is 26h 00m behind``. Empty if it is within
+    ``MAX_SKEW_S``."""
     value = row.get("skew_s") or 0
     if abs(value) <= MAX_SKEW_S:
         return ""
@@ -341,47 +372,55 @@ def skew(row: Row) -> str:
 
 
 def path(row: Row, names: Names) -> str:
-    """How a machine is reached: its address, ``it called`` or ``relayed by NAME``."""
+    """Describe how a machine is reached: its address, ``inbound connection`` or ``relayed through NAME``."""
     endpoint = str(row.get("endpoint") or "-")
     bulk = row.get("bulk") or {}
     if endpoint.startswith("via://"):
         relay = endpoint.removeprefix("via://").partition("/")[0]
-        return f"relayed by {names.get(relay, relay)}"
+        return f"relayed through {names.get(relay, relay)}"
     if endpoint.startswith("from://"):
-        return "it called, relayed" if row.get("way") == "relayed" else "it called"
-    return f"{endpoint} (encrypted: control only)" if bulk.get("clear") and not bulk.get("why") else endpoint
+        return "inbound connection, relayed" if row.get("way") == "relayed" else "inbound connection"
+    return f"{endpoint} (tensors in plaintext)" if bulk.get("clear") and not bulk.get("why") else endpoint
 
 
 def way_to(row: Row, names: Names) -> str:
+    """Describe the route, followed by the reason that it was chosen if the peer gives one."""
     return path(row, names) + (f" ({row['why']})" if row.get("why") else "")
 
 
 def trouble(row: Row) -> str:
-    """What is wrong with a machine's clock, or went wrong with the path to it; mostly empty."""
+    """Describe the clock skew of a machine that is up, or else its connection errors. Usually empty."""
     if row.get("state") in ("up", "self"):
         return skew(row)
-    words = [str(row["reason"])] if row.get("reason") else []
-    return "; ".join(words + [f"{at}: {why}" for at, why in (row.get("tried") or {}).items() if why])
+    reasons = [str(row["reason"])] if row.get("reason") else []
+    return "; ".join(
+        reasons + [f"{endpoint}: {error}" for endpoint, error in (row.get("tried") or {}).items() if error]
+    )
 
 
-# ------------------------------------------------------------------------ words
+# ------------------------------------------------------------------- formatting
 def table(
-    columns: Columns, rows: Sequence[Row], most: int, *, title: str = "", total: int = 0, of: str = ""
+    columns: Columns, rows: Sequence[Row], max_rows: int, *, title: str = "", total: int = 0, of: str = ""
 ) -> Table:
-    head = Text(title) if title else None
-    found = Table(box=box.SIMPLE_HEAD, title=head, title_justify="left", pad_edge=False)
+    """Build a table of at most ``max_rows`` rows, with a caption that counts the omitted rows.
+
+    ``total`` is the real number of rows if ``rows`` has already been cut, and ``caption_suffix`` is appended
+    to the caption.
+    """
+    heading = Text(title) if title else None
+    result = Table(box=box.SIMPLE_HEAD, title=heading, title_justify="left", pad_edge=False)
     for column in columns:
-        found.add_column(column, overflow="fold")
-    for row in rows[:most]:
+        result.add_column(column, overflow="fold")
+    for row in rows[:max_rows]:
         cells = [cell(row) for cell in columns.values()]
-        found.add_row(*(cell if isinstance(cell, Text) else Text(str(cell)) for cell in cells))
-    left = (total or len(rows)) - most
-    found.caption = f"... and {left} more{of}" if left > 0 else None
-    return found
+        result.add_row(*(cell if isinstance(cell, Text) else Text(str(cell)) for cell in cells))
+    omitted = (total or len(rows)) - max_rows
+    result.caption = f"... and {omitted} more{of}" if omitted > 0 else None
+    return result
 
 
 def seconds(value: object) -> str:
-    """A duration: ``0.35ms``, ``31ms``, ``2.4s``, ``3m 12s``, ``5h 03m``."""
+    """Format a duration in seconds: ``0.35ms``, ``31ms``, ``2.4s``, ``3m 12s`` or ``5h 03m``."""
     if not isinstance(value, (int, float)):
         return "-"
     if value < 1:
@@ -393,6 +432,7 @@ def seconds(value: object) -> str:
 
 
 def size(value: object) -> str:
+    """Format a number of bytes in binary units, as in ``1.5 MiB``."""
     if not isinstance(value, (int, float)):
         return "-"
     if abs(value) < 1024:
@@ -411,7 +451,7 @@ def state_text(row: Row) -> Text:
 
 
 def ranks_text(ranks: object) -> str:
-    """``0-3,7``: ranks ascending, runs joined."""
+    """Format ranks in ascending order with consecutive ranks as ranges, as in ``0-3,7``."""
     if not isinstance(ranks, Iterable) or isinstance(ranks, str):
         return "-"
     runs: list[list[int]] = []

@@ -1,1 +1,1 @@
-"""All machines at a glance: in a terminal, in a browser, as metrics."""
+"""Cluster-wide monitoring: the terminal view, the web dashboard, Prometheus metrics and the event log."""

@@ -1,4 +1,4 @@
-"""``frogzmq events``: the event log of this machine, or of all that answer."""
+"""``frogzmq events``: prints the event log of this machine or of all reachable machines."""
 
 from __future__ import annotations
 
@@ -25,12 +25,13 @@ FOLLOW_S = 0.3
 
 
 def show_events(directory: Path, *, follow: bool, everywhere: bool, machine: str, as_json: bool) -> None:
+    """Print events in time order. With ``follow``, keep printing new ones until interrupted."""
     out = console()
     shown = set[LogEntry]()
-    looks = (
+    batches = (
         _of_fabric(directory, machine) if everywhere or machine else _of_file(state_dir(directory), follow)
     )
-    for entries in looks:
+    for entries in batches:
         for entry in sorted(entries - shown, key=lambda entry: entry.at):
             if as_json:
                 print(entry.model_dump_json(), flush=True)
@@ -41,59 +42,73 @@ def show_events(directory: Path, *, follow: bool, everywhere: bool, machine: str
         shown = entries
 
 
-def _read(folder: Path) -> set[LogEntry]:
+def _read(directory: Path) -> set[LogEntry]:
     try:
-        return set(read_log(folder))
+        return set(read_log(directory))
     except OSError as error:
-        raise ConfigError(f"{folder / NEWER}: cannot read the event log: {reason(error, folder)}") from None
-
-
-def _of_file(folder: Path, follow: bool) -> Iterator[set[LogEntry]]:
-    """Needs no peer: it is read after a crash."""
-    entries = _read(folder)
-    size = -1
-    if not entries and not follow and not any((folder / name).exists() for name in (NEWER, OLDER)):
         raise ConfigError(
-            f"no peer has written an event log in {folder}; name its folder with --runtime-dir or "
-            "FROGZMQ_RUNTIME_DIR"
+            f"Cannot read the event log {directory / NEWER}: {reason(error, directory)}."
+        ) from None
+
+
+def _of_file(directory: Path, follow: bool) -> Iterator[set[LogEntry]]:
+    """Yield all entries of the local log, and again whenever the file's size changes.
+
+    This needs no running peer, so it also works after a crash.
+    """
+    entries = _read(directory)
+    size = -1  # differs from every real size, so the first poll reads the log again
+    if not entries and not follow and not any((directory / name).exists() for name in (NEWER, OLDER)):
+        raise ConfigError(
+            f"There is no event log in {directory}. If the peer uses another runtime directory, select it "
+            "with --runtime-dir or FROGZMQ_RUNTIME_DIR."
         )
     yield entries
     while True:
         time.sleep(FOLLOW_S)
-        before, size = size, 0
+        previous_size, size = size, 0
         with suppress(OSError):
-            size = (folder / NEWER).stat().st_size
-        if size != before:
-            yield _read(folder)
+            size = (directory / NEWER).stat().st_size
+        if size != previous_size:
+            yield _read(directory)
 
 
 def _of_fabric(directory: Path, name: str) -> Iterator[set[LogEntry]]:
-    """Events of all machines, or of the one called ``name``, under the machines' current names."""
+    """Repeatedly yield the known events of all machines, or of the machine ``name`` if it is not empty.
+
+    Each event is labeled with its machine's current name, even if it was logged before a rename.
+    """
     with PeerQuery(directory) as peer, closing(FabricFeed(directory)) as feed:
         rows = {row["peer"]: row for row in feed.read_whole().overview()["machines"]}
-        own = _read(state_dir(directory))
+        local_entries = _read(state_dir(directory))
         machines = list_machines(KnownHosts(state_dir(directory)).read().machines, peer.snapshot())
         local = next(machine for machine in machines if machine.is_local)
-        local.other_names += {entry.machine for entry in own}
+        local.other_names += {entry.machine for entry in local_entries}
         chosen = find_machine(machines, name) if name else None
         if chosen is not None:
             _check_answers(chosen, rows.get(chosen.peer, {}))
         for row in rows.values() if chosen is None else ():
             if not row["answers"]:
-                print(f"frogzmq: no events of {row['name']}, which is {row['state']}", file=sys.stderr)
+                print(
+                    f"frogzmq: Cannot get the events of {row['name']}, because it is {row['state']}.",
+                    file=sys.stderr,
+                )
         names = {str(machine.peer): printable(machine.name) for machine in machines}
         while True:
             yield {
                 entry.model_copy(update={"machine": names.setdefault(source, entry.machine)})
-                for entry, source in (dict.fromkeys(own, str(local.peer)) | feed.state.events).items()
+                for entry, source in (
+                    dict.fromkeys(local_entries, str(local.peer)) | feed.state.events
+                ).items()
                 if chosen is None or source == chosen.peer
             }
             feed.read(FOLLOW_S)
             if peer.pause(0):
-                peer.snapshot()  # it has gone, and this says so
+                peer.snapshot()  # the peer has exited, so this raises an error with the reason
 
 
 def _check_answers(machine: NamedMachine, row: dict[str, Any]) -> None:
+    """Raise ``ConfigError`` if the machine's overview row shows that it is not sending reports."""
     if not row.get("answers"):
         state = "denied" if machine.host and machine.host.barred else row.get("state", "not connected")
         raise ConfigError(

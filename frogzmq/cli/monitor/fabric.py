@@ -1,4 +1,4 @@
-"""The machines' reports as one picture, which terminal, page, metrics and JSON all show. No I/O."""
+"""Merges the machines' reports into one overview for the terminal, web page, metrics and JSON. No I/O."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from frogzmq.wire.reports import GroupReport, LinkReport, LogEntry, MachineRepor
 
 Row = dict[str, Any]
 
-SILENT_S = 4.0  # a report that is older says nothing of the present
-WAITING_S = 1.0  # an operation that is open for less is not worth a word
-HISTORY = 60  # reports of each machine whose rates are kept
+SILENT_S = 4.0  # a machine whose latest report is older than this counts as not responding
+WAITING_S = 1.0  # an operation is reported as blocked once it has been in flight this long
+HISTORY = 60  # number of reports per machine whose transfer rates are kept
 SHOWN_EVENTS = 50
 KEPT_EVENTS = limits.EVENTS_TOLD * (limits.WATCHED + 1)
 GONE = ("lost", "down", "dead", "left")
@@ -23,6 +23,11 @@ GONE = ("lost", "down", "dead", "left")
 
 @dataclass
 class HeardMachine:
+    """A machine's latest report.
+
+    ``rates`` holds ``(sent, received)`` in bytes per second for its recent reports, oldest first.
+    """
+
     name: str
     report: MachineReport
     at: float
@@ -30,16 +35,19 @@ class HeardMachine:
 
 
 class FabricState:
-    """Takes what a peer publishes. Times are seconds of any monotonic clock."""
+    """The state of the cluster, built from the messages that the local peer publishes.
+
+    The caller sets ``now``, in seconds on any monotonic clock, before it calls ``apply`` or ``overview``.
+    """
 
     def __init__(self) -> None:
-        self.here = ""
+        self.here = ""  # id of the local peer; empty until its first report
         self.now = 0.0
-        self.events: dict[LogEntry, str] = {}  # in order of arrival, each with the peer that logged it
+        self.events: dict[LogEntry, str] = {}  # entry -> id of the peer that logged it, in order of arrival
         self._machines: dict[str, HeardMachine] = {}
 
     def take(self, topic: str, message: Row) -> None:
-        """What has come by ``now``."""
+        """Apply an ``event`` or ``machine`` message, using ``now`` as its time of arrival."""
         if topic == "event":
             self.events[LogEntry.model_validate(message)] = message["peer"]
             if len(self.events) > KEPT_EVENTS:
@@ -55,58 +63,73 @@ class FabricState:
         if message["local"]:
             self.here = peer
             known = {peer, *self._links, *self._answering}
-            self._machines = {peer: each for peer, each in self._machines.items() if peer in known}
+            self._machines = {peer: state for peer, state in self._machines.items() if peer in known}
 
     @property
     def _links(self) -> dict[str, LinkReport]:
+        """The local peer's view of the other machines, by peer id."""
         return {link.peer: link for link in self._machines[self.here].report.links} if self.here else {}
 
     @property
     def _answering(self) -> dict[str, HeardMachine]:
+        """The machines that have reported recently and that the local peer does not consider gone."""
         gone = {peer for peer, link in self._links.items() if link.state in GONE}
-        fresh = ((peer, each) for peer, each in self._machines.items() if self.now - each.at < SILENT_S)
-        return {peer: each for peer, each in fresh if peer not in gone}
+        fresh = (
+            (peer, machine) for peer, machine in self._machines.items() if self.now - machine.at < SILENT_S
+        )
+        return {peer: machine for peer, machine in fresh if peer not in gone}
 
     @property
     def whole(self) -> bool:
-        """Whether all have answered that are thought to live; twice where they work, as rates need."""
-        living = [peer for peer, link in self._links.items() if link.state in ("up", "alive")]
-        heard = [self._machines.get(peer) for peer in (self.here, *living)]
-        return all(each and (each.report.load.cpu is not None or not each.report.groups) for each in heard)
+        """Whether every machine that is believed to be alive has reported.
+
+        A machine with process groups must have reported twice, because rates need two samples.
+        """
+        alive = [peer for peer, link in self._links.items() if link.state in ("up", "alive")]
+        reported = [self._machines.get(peer) for peer in (self.here, *alive)]
+        return all(
+            machine and (machine.report.load.cpu is not None or not machine.report.groups)
+            for machine in reported
+        )
 
     def overview(self) -> Row:
-        """Plain values; docs/LOOKING_INSIDE.md has the keys."""
-        answering = self._answering
+        """Return the overview as JSON values. docs/guides/monitoring.md describes the keys."""
+        responding_machines = self._answering
         links = self._links
-        machines = [self._machine(peer, answering, links.get(peer)) for peer in {**self._machines, **links}]
+        machines = [
+            self._machine(peer, responding_machines, links.get(peer)) for peer in {**self._machines, **links}
+        ]
         groups = defaultdict[str, dict[str, GroupReport]](dict)
-        for peer, machine in answering.items():
+        for peer, machine in responding_machines.items():
             for group in machine.report.groups:
                 groups[group.gid][peer] = group
         waiting = [row for views in groups.values() for row in self._waiting(views)]
-        latest = sorted(self.events, key=lambda each: each.at)[-SHOWN_EVENTS:]
+        latest = sorted(self.events, key=lambda event: event.at)[-SHOWN_EVENTS:]
         return {
-            "jobs": self._jobs(answering, groups),
+            "jobs": self._jobs(responding_machines, groups),
             "waiting": sorted(waiting, key=lambda row: -row["for_s"]),
             "machines": sorted(machines, key=lambda row: (row["name"], row["peer"])),
             "ops": [row for views in groups.values() for row in self._ops(views)],
-            "events": [each.model_dump() | {"peer": self.events[each]} for each in latest],
+            "events": [event.model_dump() | {"peer": self.events[event]} for event in latest],
         }
 
-    def _machine(self, peer: str, answering: dict[str, HeardMachine], link: LinkReport | None) -> Row:
+    def _machine(
+        self, peer: str, responding_machines: dict[str, HeardMachine], link: LinkReport | None
+    ) -> Row:
+        """Return a machine's overview row. It has load figures only if the machine is responding."""
         known = self._machines.get(peer)
-        answers = peer in answering
+        responding = peer in responding_machines
         row: Row = {
             "peer": peer,
             "name": known.name if known else (link and link.name) or peer,
             "state": "up",
             "here": peer == self.here,
-            "answers": answers,
+            "answers": responding,
             "reason": "",
             "links": [],
             "history": [],
         }
-        if known is not None and answers:
+        if known is not None and responding:
             report = known.report
             return (
                 row
@@ -115,41 +138,52 @@ class FabricState:
                     "rtt_s": link and link.rtt_s,
                     "counters": report.counters,
                     "history": list(known.rates),
-                    "links": [each.model_dump() for each in report.links if each.way],
+                    "links": [peer_link.model_dump() for peer_link in report.links if peer_link.way],
                 }
             )
         if link is not None and link.state not in ("up", "alive", "slow"):
             return row | {"state": link.state, "reason": link.reason}
-        why = f"no report for {self.now - known.at:.0f} s" if known else "no report yet"
-        return row | {"state": "silent", "reason": why}
+        reason = f"no report for {self.now - known.at:.0f} s" if known else "no report yet"
+        return row | {"state": "silent", "reason": reason}
 
     def _jobs(
-        self, answering: dict[str, HeardMachine], groups: dict[str, dict[str, GroupReport]]
+        self, responding_machines: dict[str, HeardMachine], groups: dict[str, dict[str, GroupReport]]
     ) -> list[Row]:
+        """Return one overview row per job. ``groups`` maps group id, then peer id, to that peer's report."""
         processes = defaultdict[str, list[Row]](list)
-        for peer, machine in answering.items():
+        for peer, machine in responding_machines.items():
             for process in machine.report.processes:
                 processes[process.job].append(_process(peer, machine, process, groups))
         jobs = []
         for name, rows in sorted(processes.items()):
-            own = [group for views in groups.values() for group in views.values() if group.job == name]
+            job_groups = [group for views in groups.values() for group in views.values() if group.job == name]
             rates = [row["steps_per_s"] for row in rows if row["steps"]]
             job = {
                 "name": name,
                 "steps": max(row["steps"] for row in rows),
                 "steps_per_s": median(rates or [0.0]),
-                "elapsed_s": max([row["elapsed_s"] for row in rows] + [group.elapsed_s for group in own]),
+                "elapsed_s": max(
+                    [row["elapsed_s"] for row in rows] + [group.elapsed_s for group in job_groups]
+                ),
                 "left_s": median([row["left_s"] for row in rows if row["left_s"]] or [0.0]),
-                "ops_done": sum({group.gid: group.ops_done for group in own}.values()),
-                "error": next((group.error for group in own if group.error), ""),
-                "peers": sorted({row["peer"] for row in rows} | {h.peer for each in own for h in each.hosts}),
+                "ops_done": sum({group.gid: group.ops_done for group in job_groups}.values()),
+                "error": next((group.error for group in job_groups if group.error), ""),
+                "peers": sorted(
+                    {row["peer"] for row in rows}
+                    | {host.peer for report in job_groups for host in report.hosts}
+                ),
                 "processes": sorted(rows, key=lambda row: (row["rank"] or 0, row["machine"], row["pid"])),
             }
             jobs.append(job)
         return jobs
 
     def _waiting(self, views: dict[str, GroupReport]) -> Iterator[Row]:
-        """Who is missing in a group's first open operation. A rank's own machine knows why."""
+        """Yield a row for each rank that blocks the group's earliest incomplete operation.
+
+        ``views`` holds each machine's report of the group, by peer id. The reason comes from the rank's own
+        machine. If no rank has one, the ranks whose data is still in flight are yielded instead.
+        """
+        # Each entry is the operation, its start time, and the peer that is waiting in it.
         waits = [
             (op, self._machines[peer].at - op.age_s, peer)
             for peer, group in views.items()
@@ -158,18 +192,19 @@ class FabricState:
         ]
         if not waits:
             return
-        op, began, peer = min(waits, key=lambda wait: (not wait[0].seq, wait[0].seq, wait[1]))
-        same = [wait for wait in waits if (wait[0].seq, wait[0].what) == (op.seq, op.what)]
+        # Collectives take precedence over receives, whose sequence number is 0.
+        op, started_at, peer = min(waits, key=lambda wait: (not wait[0].seq, wait[0].seq, wait[1]))
+        same_op = [wait for wait in waits if (wait[0].seq, wait[0].what) == (op.seq, op.what)]
         group = views[peer]
-        lacked = {rank for wait in same for rank in wait[0].missing}
-        whys = [
-            (rank, host, self._why(views, host.peer, rank, op, began))
+        missing_ranks = {rank for wait in same_op for rank in wait[0].missing}
+        reasons = [
+            (rank, host, self._why(views, host.peer, rank, op, started_at))
             for host in group.hosts
             for rank in host.ranks
-            if op.seq or rank in lacked
+            if op.seq or rank in missing_ranks
         ]
-        absent = [each for each in whys if each[2]]
-        for rank, host, why in absent or [each for each in whys if each[0] in lacked]:
+        absent = [entry for entry in reasons if entry[2]]
+        for rank, host, reason in absent or [entry for entry in reasons if entry[0] in missing_ranks]:
             yield {
                 "job": group.job,
                 "group": group.name,
@@ -178,57 +213,68 @@ class FabricState:
                 "rank": rank,
                 "machine": host.name,
                 "peer": host.peer,
-                "why": why or "its bytes are under way",
-                "absent": bool(why),
-                "for_s": self.now - began,
-                "waiters": sorted(self._machines[wait[2]].name for wait in same),
+                "why": reason or "data is in flight",
+                "absent": bool(reason),
+                "for_s": self.now - started_at,
+                "waiters": sorted(self._machines[wait[2]].name for wait in same_op),
             }
 
-    def _why(self, views: dict[str, GroupReport], peer: str, rank: int, op: OpReport, began: float) -> str:
+    def _why(
+        self, views: dict[str, GroupReport], peer: str, rank: int, op: OpReport, started_at: float
+    ) -> str:
+        """Return why ``rank`` on ``peer`` has not contributed to ``op``. Empty if it has, or if unknown."""
         if peer not in views:
-            return "" if peer in self._answering else "its machine does not answer"
+            return "" if peer in self._answering else "machine is not responding"
         machine = self._machines[peer]
-        own = next((each for each in views[peer].ranks if each.rank == rank), None)
-        if own is None or machine.at < began:
+        rank_report = next((item for item in views[peer].ranks if item.rank == rank), None)
+        if rank_report is None or machine.at < started_at:
             return ""
-        in_part = any(each.seq == op.seq and rank in each.missing for each in views[peer].ops)
-        if op.seq and own.called >= op.seq and not in_part:
+        partly_submitted = any(item.seq == op.seq and rank in item.missing for item in views[peer].ops)
+        if op.seq and rank_report.called >= op.seq and not partly_submitted:
             return ""
-        if any(each.pid == own.pid and each.state == "stopped" for each in machine.report.processes):
-            return f"process {own.pid} is stopped"
-        return "it has not called it" if op.seq else "it has not sent it"
+        if any(item.pid == rank_report.pid and item.state == "stopped" for item in machine.report.processes):
+            return f"process {rank_report.pid} is stopped"
+        return "operation not called yet" if op.seq else "message not sent yet"
 
     def _ops(self, views: dict[str, GroupReport]) -> Iterator[Row]:
+        """Yield each machine's view of the group's recent operations, latest first."""
         for peer, group in views.items():
             names = {host.peer: host.name for host in group.hosts}
             for op in reversed(group.ops):
-                arrivals = sorted(op.observed, key=lambda each: each.at_s)
+                arrivals = sorted(op.observed, key=lambda arrival: arrival.at_s)
                 yield op.model_dump() | {
                     "job": group.job,
                     "group": group.name,
                     "seen_by": peer,
-                    "observed": [x.model_dump() | {"machine": names.get(x.peer, "?")} for x in arrivals],
+                    "observed": [
+                        part.model_dump() | {"machine": names.get(part.peer, "?")} for part in arrivals
+                    ],
                 }
 
 
 def _process(
     peer: str, machine: HeardMachine, process: ProcessReport, groups: dict[str, dict[str, GroupReport]]
 ) -> Row:
-    seats = [(g, rank) for g in machine.report.groups for rank in g.ranks if rank.pid == process.pid]
-    widest = max(seats, key=lambda seat: sum(len(host.ranks) for host in seat[0].hosts), default=None)
-    waited = [  # its own machine does not see what its line adds
-        max(view.waited_for_s.get(own.rank, 0.0) for view in groups[group.gid].values())
-        for group, own in seats
+    """Return a process's overview row. Its rank is the one in the largest group that it belongs to."""
+    memberships = [
+        (report, rank) for report in machine.report.groups for rank in report.ranks if rank.pid == process.pid
     ]
-    stands = process.steps_per_s * (process.told_s_ago - 2) > 3  # three steps are overdue
+    largest = max(
+        memberships, key=lambda membership: sum(len(host.ranks) for host in membership[0].hosts), default=None
+    )
+    waited = [  # the maximum over all machines, because the rank's own does not see the transfer time
+        max(view.waited_for_s.get(rank_report.rank, 0.0) for view in groups[group.gid].values())
+        for group, rank_report in memberships
+    ]
+    stalled = process.steps_per_s * (process.told_s_ago - 2) > 3  # more than three steps are overdue
     return process.model_dump(exclude={"job", "told_s_ago"}) | {
         "peer": peer,
         "machine": machine.name,
-        "rank": widest[1].rank if widest else None,
-        "steps_per_s": 0.0 if stands else process.steps_per_s,
-        "left_s": 0.0 if stands else process.left_s,
+        "rank": largest[1].rank if largest else None,
+        "steps_per_s": 0.0 if stalled else process.steps_per_s,
+        "left_s": 0.0 if stalled else process.left_s,
         "elapsed_s": process.elapsed_s + process.told_s_ago,
-        "waiting_share": process.waiting_share if process.steps_per_s and not stands else None,
+        "waiting_share": process.waiting_share if process.steps_per_s and not stalled else None,
         "waited_for_s": sum(waited),
-        "grouped_s": widest[0].elapsed_s if widest else 0.0,
+        "grouped_s": largest[0].elapsed_s if largest else 0.0,
     }

@@ -1,4 +1,4 @@
-"""Keeps a ``FabricState`` current from what the local peer publishes, also when that is started anew."""
+"""Keeps a ``FabricState`` up to date from the local peer's published messages, even across peer restarts."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ from pathlib import Path
 from frogzmq.cli.monitor.fabric import FabricState
 from frogzmq.daemon.watch.subscriber import PUB_SOCKET, Subscriber
 
-WHOLE_S = 3.0  # how long machines have for their first answers
+WHOLE_S = 3.0  # how long to wait for every machine's first reports
 
 
 class FabricFeed:
-    """The peer asks the other machines for as long as this is open."""
+    """A subscription to machine reports and events.
+
+    The local peer polls the other machines only while a subscription is open.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.state = FabricState()
@@ -21,19 +24,23 @@ class FabricFeed:
         self._subscriber = Subscriber(directory, ("event", "machine"))
 
     def read(self, seconds: float = 0.0) -> FabricState:
-        """Take what has come, and what comes in so many seconds."""
-        until = time.monotonic() + seconds
+        """Apply all pending messages, and those that arrive within ``seconds``."""
+        deadline = time.monotonic() + seconds
         while True:
             self.state.now = time.monotonic()
             for topic, message in self._subscriber.news():
                 self.state.take(topic, message)
-            if self.state.now >= until:
+            if self.state.now >= deadline:
                 return self.state
-            self._subscriber.socket.poll(1 + round(1000 * (until - self.state.now)))
+            self._subscriber.socket.poll(1 + round(1000 * (deadline - self.state.now)))
 
     def read_whole(self) -> FabricState:
-        until = time.monotonic() + WHOLE_S * (self._directory / PUB_SOCKET).exists()
-        while not self.read().whole and time.monotonic() < until:
+        """Read until every live machine has reported or the timeout expires.
+
+        There is no wait if the peer has no publishing socket.
+        """
+        deadline = time.monotonic() + WHOLE_S * (self._directory / PUB_SOCKET).exists()
+        while not self.read().whole and time.monotonic() < deadline:
             self._subscriber.socket.poll(100)
         return self.state
 
@@ -42,5 +49,6 @@ class FabricFeed:
 
 
 def look_once(directory: Path) -> FabricState:
+    """Subscribe, wait for one complete set of reports, and unsubscribe."""
     with closing(FabricFeed(directory)) as feed:
         return feed.read_whole()

@@ -1,4 +1,4 @@
-"""``frogzmq peek`` on a terminal: the full screen, and its keys."""
+"""The full-screen terminal interface of ``frogzmq peek``, and its key bindings."""
 
 from __future__ import annotations
 
@@ -18,29 +18,31 @@ from frogzmq.cli.view import render
 from frogzmq.errors import FrogError
 
 HELP = """\
-keys
-  arrows, PgUp, PgDn, Home, End   scroll
-  s     sort machines by the next column
-  j     the next job alone; then all again
-  m     the next machine: its links, GPUs and events, and what it observed
-  d     details of this machine's peer: addresses, members, memory, counters
-  Esc   back to everything
-  q     quit
+Keys
+  arrows, PgUp, PgDn, Home, End   Scroll
+  s     Sort the machines by the next column
+  j     Show only the next job; after the last one, show all jobs
+  m     Select the next machine: its links, GPUs, events and operations
+  d     Show details of the local peer: addresses, cluster, memory, counters
+  Esc   Return to the overview of all jobs and machines
+  q     Quit
 
-columns
-  *                this machine
-  CPU, mem, GPU    of the whole machine; the busiest GPU
-  sent, received   by its peer in the last 5 s, headers included
-  uplink           what its line takes, once a job has filled it
-  RTT              round trip from this machine
-  history          what it sent, a bar a second
-  waits            the part of its time that a process waits for others
-  was waited for   how much later than the others' its contributions came
+Machine columns
+  *                This machine
+  CPU, mem, GPU    Utilization of the whole machine, and of its busiest GPU
+  sent, received   The peer's traffic over the last 5 s, including headers
+  uplink           Upload bandwidth, measured once a job has saturated it
+  RTT              Round-trip time from this machine
+  history          Send rate, one bar per second
+
+Process columns
+  time waiting     Share of its time that the process waits for other ranks
+  delayed others   Total time that other ranks waited for its contributions
 """
 
 
 class PeekApp(App[FrogError]):
-    """Ends with the error where the peer has gone."""
+    """The Textual app. If the peer exits, ``run`` returns the resulting error."""
 
     ENABLE_COMMAND_PALETTE = False
     CSS = "VerticalScroll { scrollbar-size-vertical: 1; }"
@@ -50,7 +52,7 @@ class PeekApp(App[FrogError]):
         Binding("m", "machine", "machine"),
         Binding("d", "page('details')", "details"),
         Binding("question_mark,h,f1", "page('help')", "help"),
-        Binding("escape", "everything", show=False),
+        Binding("escape", "overview", show=False),
         Binding("q", "quit", "quit"),
         Binding("ctrl+c", "quit", show=False, priority=True),
     ]
@@ -61,7 +63,7 @@ class PeekApp(App[FrogError]):
         self._feed = feed
         self._interval_s = interval_s
         self._choice = ViewChoice()
-        self._page = ""
+        self._page = ""  # "details", "help", or empty for the overview
         self.animation_level = "none"
 
     def compose(self) -> ComposeResult:
@@ -69,7 +71,7 @@ class PeekApp(App[FrogError]):
         yield Footer()
 
     def on_mount(self) -> None:
-        self.set_interval(0.2, self._feed.read)  # a report's age counts from when it is read
+        self.set_interval(0.2, self._feed.read)  # often, because a report is timestamped when it is read
         self.set_interval(self._interval_s, self._show)
         self._show()
 
@@ -80,7 +82,7 @@ class PeekApp(App[FrogError]):
             self.exit(error)
 
     def _content(self) -> RenderableType:
-        if self._page == "details" or self._peer.pause(0):  # a peer that has gone: asking it says so
+        if self._page == "details" or self._peer.pause(0):  # if the peer has exited, the query raises
             return render(self._peer.snapshot())
         if self._page == "help":
             return Text(HELP)
@@ -105,10 +107,11 @@ class PeekApp(App[FrogError]):
         self._choice.peer = _after(self._choice.peer, ["", *(row["peer"] for row in machines)])
         self.action_page()
 
-    def action_everything(self) -> None:
+    def action_overview(self) -> None:
         self._choice = ViewChoice(self._choice.sort)
         self.action_page()
 
 
-def _after(present: str, choices: list[str]) -> str:
-    return choices[(choices.index(present) + 1) % len(choices) if present in choices else 0]
+def _after(current: str, choices: list[str]) -> str:
+    """Return the choice after ``current``, wrapping around. Return the first if ``current`` is not listed."""
+    return choices[(choices.index(current) + 1) % len(choices) if current in choices else 0]

@@ -1,4 +1,7 @@
-"""An overview as text, what matters most first. Pure; it fits 80 columns, and uses more where there are."""
+"""Renders the overview as text, most important information first.
+
+The functions here do no I/O. The layout fits 80 columns and uses more if they are available.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,8 @@ EVENT_STYLES = {"lost": "red", "failed": "red", "slow": "yellow", "joined": "gre
 
 @dataclass
 class ViewChoice:
-    """Empty: all jobs; this machine."""
+    """The user's selection. An empty ``job`` means all jobs, and an empty ``peer`` means the default
+    machine."""
 
     sort: str = "name"
     job: str = ""
@@ -38,29 +42,37 @@ class ViewChoice:
 
 
 def draw(overview: Row, choice: ViewChoice, width: int) -> RenderableType:
+    """Render jobs, machines, operations, processes and events for a terminal of ``width`` columns.
+
+    Operations are shown as one machine observed them. That is the selected machine, or else one that has
+    observed any, preferably this machine.
+    """
     if not overview["machines"]:
-        return Text("no report from this machine's peer yet", "dim")
+        return Text("Waiting for the first report from this machine's peer.", "dim")
     jobs = [job for job in overview["jobs"] if job["name"] == choice.job] or overview["jobs"]
     machines = sorted(overview["machines"], key=SORTS[choice.sort])
     ops = [op for op in overview["ops"] if any(op["job"] == job["name"] for job in jobs)]
-    seers = {op["seen_by"] for op in ops}
-    chosen = max(machines, key=lambda row: (row["peer"] == choice.peer, row["peer"] in seers, row["here"]))
+    observers = {op["seen_by"] for op in ops}
+    chosen = max(
+        machines, key=lambda row: (row["peer"] == choice.peer, row["peer"] in observers, row["here"])
+    )
     if jobs and jobs[0]["name"] == choice.job:
         machines = [row for row in machines if row["peer"] in jobs[0]["peers"]]
     blocks: list[RenderableType] = [line for job in jobs for line in _job(job, overview["waiting"])]
-    blocks = blocks or [Text("no job on any machine that answers", "dim")]
-    blocks += [_title(f"machines, by {choice.sort}; rates in Mbit/s"), *_machines(machines, width)]
+    blocks = blocks or [Text("No job is running on any reachable machine.", "dim")]
+    blocks += [
+        _title(f"Machines (sorted by {choice.sort}, rates in Mbit/s, * = this machine)"),
+        *_machines(machines, width),
+    ]
     if choice.peer == chosen["peer"]:
-        blocks += [_title(f"links of {chosen['name']}"), *_links(chosen)]
+        blocks += [_title(f"Links of {chosen['name']}"), *_links(chosen)]
     if jobs:
-        blocks.append(_title(f"operations, with contributions as {chosen['name']} observed them"))
+        blocks.append(_title(f"Operations (ranks in order of arrival at {chosen['name']})"))
         blocks += _ops([op for op in ops if op["seen_by"] == chosen["peer"]])
     for job in jobs:
-        blocks += [_title(f"processes of {job['name']}"), _table(PROCESSES, job["processes"])]
-    events = [each for each in overview["events"] if not choice.peer or each["peer"] == chosen["peer"]]
-    return Group(
-        *blocks, _title("events, the latest first"), *map(event_line, events[: -MOST_EVENTS - 1 : -1])
-    )
+        blocks += [_title(f"Processes of {job['name']}"), _table(PROCESSES, job["processes"])]
+    events = [event for event in overview["events"] if not choice.peer or event["peer"] == chosen["peer"]]
+    return Group(*blocks, _title("Events (latest first)"), *map(event_line, events[: -MOST_EVENTS - 1 : -1]))
 
 
 def _title(text: str) -> Text:
@@ -68,42 +80,50 @@ def _title(text: str) -> Text:
 
 
 def _job(job: Row, waiting: list[Row]) -> Iterator[Text]:
+    """Yield a job's summary line, then its error and the ranks that block or delay it."""
     rate = job["steps_per_s"]
-    many = len(job["peers"])
-    pace = f"{seconds(1 / rate)} a step" if 0 < rate < 0.1 else f"{rate:.2f} steps/s"
+    machine_count = len(job["peers"])
+    pace = f"{seconds(1 / rate)} per step" if 0 < rate < 0.1 else f"{rate:.2f} steps/s"
     facts = [f"step {job['steps']}", pace] if job["steps"] else [f"{job['ops_done']} ops done"]
-    facts += [f"{many} machine{'s' * (many != 1)}", f"for {seconds(job['elapsed_s'])}"]
+    facts += [f"{machine_count} machine{'s' * (machine_count != 1)}", f"{seconds(job['elapsed_s'])} elapsed"]
     if all(row["state"] == "waiting" for row in job["processes"]):
-        facts = [f"waits for others; it is on {facts[-2]}"]
-    left = f" · {seconds(job['left_s'])} left" if job["left_s"] else ""
-    yield Text.assemble((f"job {job['name']}", "bold"), f": {' · '.join(facts)}{left}")
+        facts = [f"waiting for more machines ({facts[-2]} so far)"]
+    remaining = f" · {seconds(job['left_s'])} left" if job["left_s"] else ""
+    yield Text.assemble((f"job {job['name']}", "bold"), f": {' · '.join(facts)}{remaining}")
     if job["error"]:
         yield Text(f"  {job['error']}", "red")
-    own = [row for row in waiting if row["job"] == job["name"]]
-    for _, alike in groupby(own, key=lambda row: (row["group"], row["why"])):
-        rows = list(alike)
+    blockers = [row for row in waiting if row["job"] == job["name"]]
+    for _, same_reason in groupby(blockers, key=lambda row: (row["group"], row["why"])):
+        rows = list(same_reason)
         row, names = rows[0], ", ".join(dict.fromkeys(row["machine"] for row in rows))
-        whom = f"rank{'s' * (len(rows) > 1)} {ranks_text(row['rank'] for row in rows)} on {names}"
-        yield Text(f"  waiting {seconds(row['for_s'])} for {whom}: {row['why']}", "yellow" * row["absent"])
-        yield Text(f"    in {_op_name(row['op'], row['what'])}, on {', '.join(row['waiters'])}")
+        blocking_ranks = f"rank{'s' * (len(rows) > 1)} {ranks_text(row['rank'] for row in rows)} on {names}"
+        yield Text(
+            f"  waiting {seconds(row['for_s'])} for {blocking_ranks}: {row['why']}", "yellow" * row["absent"]
+        )
+        yield Text(f"    blocking {_op_name(row['op'], row['what'])} on {', '.join(row['waiters'])}")
     slowest = max(job["processes"], key=lambda row: row["waited_for_s"])
-    if not own and slowest["waited_for_s"] > 0.05 * slowest["grouped_s"]:
-        who = f"rank {slowest['rank']} on {slowest['machine']}"
-        yield Text(f"  most waited for: {who}, {seconds(slowest['waited_for_s'])} in all")
+    if not blockers and slowest["waited_for_s"] > 0.05 * slowest["grouped_s"]:
+        straggler = f"rank {slowest['rank']} on {slowest['machine']}"
+        yield Text(
+            f"  slowest: {straggler} delayed the others by {seconds(slowest['waited_for_s'])} in total"
+        )
 
 
 def _op_name(seq: int, what: str) -> str:
+    """Name an operation. ``seq`` is 0 for a point-to-point receive, which has no sequence number."""
     return f"op {seq} {what}" if seq else what
 
 
 def _machines(machines: list[Row], width: int) -> Iterator[RenderableType]:
-    def of_living(cell: Callable[[Row], str]) -> Callable[[Row], str]:
+    """Yield the table of machines, then a line for each machine that has a problem."""
+
+    def if_responding(cell: Callable[[Row], str]) -> Callable[[Row], str]:
         return lambda row: cell(row) if row["answers"] else "-"
 
-    gpus = any(row.get("gpus") for row in machines)
-    names = min(max((len(row["name"]) for row in machines), default=0) + 1, max(width - 66, 8))
-    room = min(max(width - max(names, 7) - 60 - 6 * gpus, 0), 30)
-    figures: dict[str, Callable[[Row], str]] = {
+    has_gpus = any(row.get("gpus") for row in machines)
+    name_width = min(max((len(row["name"]) for row in machines), default=0) + 1, max(width - 66, 8))
+    history_width = min(max(width - max(name_width, 7) - 60 - 6 * has_gpus, 0), 30)
+    load_columns: dict[str, Callable[[Row], str]] = {
         "CPU": lambda row: "-" if row["cpu"] is None else f"{row['cpu']:.0%}",
         "mem": lambda row: f"{row['memory_bytes'] / max(row['memory_total_bytes'], 1):.0%}",
         "GPU": lambda row: f"{max(gpu['busy'] for gpu in row['gpus']):.0%}" if row["gpus"] else "-",
@@ -111,13 +131,13 @@ def _machines(machines: list[Row], width: int) -> Iterator[RenderableType]:
         "received": lambda row: _mbit(row["received_bytes_per_s"]),
         "uplink": lambda row: _mbit(row["uplink"] / 8) if row["uplink"] else "-",
         "RTT": lambda row: seconds(row["rtt_s"]),
-        "history": lambda row: _sparkline([sent for sent, _ in row["history"][-room:]]),
+        "history": lambda row: _sparkline([sent for sent, _ in row["history"][-history_width:]]),
     }
-    shown = {"GPU": gpus, "history": room >= len("history")}
+    shown = {"GPU": has_gpus, "history": history_width >= len("history")}
     columns: Columns = {
-        "machine": lambda row: _short(row["name"], names - 1) + "*" * row["here"],
+        "machine": lambda row: _short(row["name"], name_width - 1) + "*" * row["here"],
         "state": state_text,
-        **{title: of_living(cell) for title, cell in figures.items() if shown.get(title, True)},
+        **{title: if_responding(cell) for title, cell in load_columns.items() if shown.get(title, True)},
     }
     yield _table(columns, machines)
     for row in machines:
@@ -126,14 +146,15 @@ def _machines(machines: list[Row], width: int) -> Iterator[RenderableType]:
                 row["reason"] if row["name"] in row["reason"] else f"{row['name']}: {row['reason']}", "yellow"
             )
         if row.get("counters", {}).get(BUGS):
-            yield Text(f"{row['name']}: internal errors: {row['counters'][BUGS]}, see its log", "red")
+            yield Text(f"{row['name']}: {row['counters'][BUGS]} internal error(s). See its peer.log.", "red")
 
 
 def _links(machine: Row) -> Iterator[RenderableType]:
+    """Yield the table of a machine's links, then a line for each of its GPUs."""
     columns: Columns = {
         "machine": lambda row: row["name"],
         "state": state_text,
-        "way": lambda row: row["way"],
+        "route": lambda row: row["way"],
         "sent": lambda row: _mbit(row["sent_bytes_per_s"]),
         "RTT": lambda row: seconds(row["rtt_s"]),
     }
@@ -145,13 +166,16 @@ def _links(machine: Row) -> Iterator[RenderableType]:
 
 def _ops(ops: list[Row]) -> Iterator[Text]:
     for op in sorted(ops, key=lambda op: op["complete"])[:MOST_OPS]:
-        state = "done" if op["complete"] else f"open for {seconds(op['age_s'])}"
-        misses = f", misses {ranks_text(op['missing'])}" if op["missing"] else ""
-        yield Text.assemble(f"{_op_name(op['seq'], op['what'])}: {state}", (misses, "yellow"))
-        seen = (f"{ranks_text(x['ranks'])} {x['machine']} +{seconds(x['at_s'])}" for x in op["observed"])
-        yield Text(f"  {' > '.join(seen) or 'nothing yet'}", "dim")
+        state = "done" if op["complete"] else f"in flight for {seconds(op['age_s'])}"
+        missing = f", missing rank {ranks_text(op['missing'])}" if op["missing"] else ""
+        yield Text.assemble(f"{_op_name(op['seq'], op['what'])}: {state}", (missing, "yellow"))
+        arrivals = (
+            f"{ranks_text(part['ranks'])} {part['machine']} +{seconds(part['at_s'])}"
+            for part in op["observed"]
+        )
+        yield Text(f"  {' > '.join(arrivals) or 'nothing yet'}", "dim")
     if not ops:
-        yield Text("none has passed through its peer since its groups formed", "dim")
+        yield Text("No operation of the current process groups has gone through its peer.", "dim")
 
 
 PROCESSES: Columns = {
@@ -159,13 +183,13 @@ PROCESSES: Columns = {
     "state": state_text,
     "rank": lambda row: "-" if row["rank"] is None else row["rank"],
     "pid": lambda row: row["pid"],
-    "waits": lambda row: f"{row['waiting_share']:.0%}" if row["steps_per_s"] else "-",
-    "was waited for": lambda row: seconds(row["waited_for_s"] or None),
+    "time waiting": lambda row: f"{row['waiting_share']:.0%}" if row["steps_per_s"] else "-",
+    "delayed others": lambda row: seconds(row["waited_for_s"] or None),
 }
 
 
-def event_line(event: Row, clock: str = "%H:%M:%S") -> Text:
-    when = datetime.fromtimestamp(event["at"]).strftime(clock)
+def event_line(event: Row, time_format: str = "%H:%M:%S") -> Text:
+    when = datetime.fromtimestamp(event["at"]).strftime(time_format)
     kind = event["kind"]
     return Text.assemble(
         (f"{when} {event['machine']} | ", "dim"), (kind, EVENT_STYLES.get(kind, "")), f": {event['text']}"
@@ -184,9 +208,9 @@ def _table(columns: Columns, rows: list[Row]) -> Table:
     return table
 
 
-def _short(name: str, most: int) -> str:
-    """Names of one place mostly differ at an end."""
-    return name if len(name) <= most else f"{name[: (most - 1) // 2]}…{name[-(most // 2) :]}"
+def _short(name: str, max_chars: int) -> str:
+    """Shorten a name by cutting out the middle, because related machine names usually differ at one end."""
+    return name if len(name) <= max_chars else f"{name[: (max_chars - 1) // 2]}…{name[-(max_chars // 2) :]}"
 
 
 def _mbit(bytes_per_s: float) -> str:
@@ -195,5 +219,5 @@ def _mbit(bytes_per_s: float) -> str:
 
 
 def _sparkline(rates: list[float]) -> str:
-    top = max([*rates, 1e5])  # talk alone stays flat
+    top = max([*rates, 1e5])  # a minimum scale, so that control traffic alone looks flat
     return "".join(BARS[round((len(BARS) - 1) * rate / top)] for rate in rates)

@@ -1,4 +1,4 @@
-"""``frogzmq peek --web``: the page, its stream of overviews, and ``/metrics``. All of it only reads."""
+"""``frogzmq peek --web``: a read-only HTTP server for the dashboard, its live updates and ``/metrics``."""
 
 from __future__ import annotations
 
@@ -28,11 +28,10 @@ from frogzmq.errors import ConfigError, PeerUnreachable
 
 PORT = 29660
 LOCAL = ("localhost", "127.0.0.1", "::1")
-EVERY_S = 1.0  # machines report no more often
-LINGER_S = 30.0  # so long after the last look, peers are left alone again
-# connections at a time; how long one may take to ask, or to read
-CALLERS = 32
-CALLER_S = 10.0
+EVERY_S = 1.0  # machines report once a second
+LINGER_S = 30.0  # polling of the peers stops this long after the last request
+CALLERS = 32  # concurrent HTTP connections
+CALLER_S = 10.0  # socket timeout for reading a request or writing a response
 PAGE = {
     "/": ("index.html", "text/html"),
     "/page.css": ("page.css", "text/css"),
@@ -46,7 +45,7 @@ HEADERS = {
 
 
 class LatestOverview:
-    """Made by one thread, for all who ask."""
+    """The most recent overview. One thread produces it in ``follow``, and all request threads share it."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -54,6 +53,10 @@ class LatestOverview:
         self._wanted_until = -math.inf
 
     def after(self, last: Row | None) -> Row:
+        """Wait for an overview other than ``last``, and keep the subscription open for another ``LINGER_S``.
+
+        On timeout, return the current overview, or an empty one if there is none.
+        """
         with self._changed:
             self._wanted_until = time.monotonic() + LINGER_S
             self._changed.notify_all()
@@ -61,6 +64,7 @@ class LatestOverview:
             return self._overview or FabricState().overview()
 
     def follow(self, directory: Path) -> None:
+        """Update the overview forever. The subscription is open only while there are recent requests."""
         while True:
             with self._changed:
                 self._overview = None
@@ -75,6 +79,8 @@ class LatestOverview:
 
 
 class PageServer(ThreadingTCPServer):
+    """An HTTP server with a connection limit. ``hosts`` are additional names allowed in the Host header."""
+
     allow_reuse_address = daemon_threads = True
     request_queue_size = CALLERS
 
@@ -90,25 +96,27 @@ class PageServer(ThreadingTCPServer):
 
     def finish_request(self, request: Any, client_address: Any) -> None:
         try:
-            with suppress(OSError):  # the page was closed
+            with suppress(OSError):  # the client disconnected
                 super().finish_request(request, client_address)
         finally:
             self._places.release()
 
 
 class PageRequest(BaseHTTPRequestHandler):
+    """Serves the page's static files, ``/metrics``, and ``/live`` (overviews as server-sent events)."""
+
     server: PageServer
     timeout = CALLER_S
 
     def do_GET(self) -> None:
         path = self.path.partition("?")[0]
-        # Another site's script can have its own name lead here, but cannot choose this header.
+        # Prevents DNS rebinding: another site can point its name at this server, but cannot forge Host.
         if _host_of(self.headers.get("Host", "")) not in self.server.hosts:
-            text = b"this name is not allowed; allow it with: frogzmq peek --web --host NAME\n"
+            text = b"This host name is not allowed. To allow it, run: frogzmq peek --web --host NAME\n"
             self._answer("text/plain", text, HTTPStatus.FORBIDDEN)
         elif path in PAGE:
-            name, kind = PAGE[path]
-            self._answer(f"{kind}; charset=utf-8", (files(__package__) / "page" / name).read_bytes())
+            name, content_type = PAGE[path]
+            self._answer(f"{content_type}; charset=utf-8", (files(__package__) / "page" / name).read_bytes())
         elif path == "/metrics":
             self._answer(
                 CONTENT_TYPE_PLAIN_0_0_4, generate_latest(FabricMetrics(self.server.latest.after(None)))
@@ -119,21 +127,21 @@ class PageRequest(BaseHTTPRequestHandler):
             while overview := self.server.latest.after(overview):
                 self.wfile.write(f"data: {json.dumps(overview)}\n\n".encode())
         else:
-            self._answer("text/plain", b"there are /, /live and /metrics\n", HTTPStatus.NOT_FOUND)
+            self._answer("text/plain", b"Not found. Use /, /live or /metrics.\n", HTTPStatus.NOT_FOUND)
 
-    def _answer(self, kind: str, body: bytes, status: HTTPStatus = HTTPStatus.OK) -> None:
+    def _answer(self, content_type: str, body: bytes, status: HTTPStatus = HTTPStatus.OK) -> None:
         self.send_response(status)
-        for name, value in (HEADERS | {"Content-Type": kind}).items():
+        for name, value in (HEADERS | {"Content-Type": content_type}).items():
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Requests are no news."""
+        """Disable request logging."""
 
 
 def _host_of(text: str) -> str:
-    """Of ``name``, ``name:port`` or an IPv6 address; empty where it is none."""
+    """Return the host in ``name``, ``name:port`` or an IPv6 address, or an empty string if it is invalid."""
     text = f"[{text}]" if text.count(":") > 1 and "[" not in text else text
     with suppress(ValueError):
         parts = urlsplit(f"//{text}")
@@ -143,33 +151,41 @@ def _host_of(text: str) -> str:
 
 
 def serve(directory: Path, bind: str, port: int | None, hosts: Sequence[str]) -> None:
-    """Until Ctrl-C. It outlives peers, which come and go with their jobs."""
+    """Serve until Ctrl-C. The server keeps running while peers start and exit with their jobs."""
     for host in hosts:
         if not _host_of(host):
-            raise ConfigError(f"--host: {host!r} is not allowed; give a name or an address, as 192.168.1.7")
+            raise ConfigError(
+                f"Invalid --host value {host!r}. Use a host name or an address, such as 192.168.1.7."
+            )
     names = list(map(_host_of, hosts))
     port = PORT if port is None else port
-    everywhere = "::" if any(":" in name for name in names) else "0.0.0.0"
-    bind = bind.strip("[]") or (everywhere if set(names) - set(LOCAL) else "127.0.0.1")
+    wildcard = "::" if any(":" in name for name in names) else "0.0.0.0"
+    bind = bind.strip("[]") or (wildcard if set(names) - set(LOCAL) else "127.0.0.1")
     names = ["127.0.0.1" if bind in ("0.0.0.0", "::") else bind.lower(), *names]
     try:
         server = PageServer(bind, port, names)
     except OSError as error:
         raise ConfigError(
-            f"cannot listen on {bind} port {port}: {error.strerror}; choose another with --port or --bind"
+            f"Cannot listen on {bind} port {port}: {error.strerror}. Choose another port with --port or "
+            "another address with --bind."
         ) from None
     for name in dict.fromkeys(names):
         address = f"http://{f'[{name}]' if ':' in name else name}:{server.server_address[1]}/"
         print(f"{address} (metrics: {address}metrics)", flush=True)
     if bind not in LOCAL:
         print(
-            f"It listens on {bind}: whoever reaches that can read all of it, without a password.", flush=True
+            f"Listening on {bind}. Anyone who can reach this address can read the dashboard without a "
+            "password.",
+            flush=True,
         )
     with server:
         try:
             PeerQuery(directory).close()
         except PeerUnreachable:
-            print(f"No peer runs for {directory} yet; it is shown when one does.", flush=True)
+            print(
+                f"No peer is running in {directory} yet. The dashboard will update when one starts.",
+                flush=True,
+            )
         threading.Thread(target=server.serve_forever, daemon=True).start()
         with suppress(KeyboardInterrupt):
             server.latest.follow(directory)
@@ -177,43 +193,45 @@ def serve(directory: Path, bind: str, port: int | None, hosts: Sequence[str]) ->
 
 
 # ----------------------------------------------------------------------------------------------------
-# An overview as Prometheus' metrics. ``job`` is a label of Prometheus itself, so ours is ``training``.
+# Prometheus metrics. Prometheus reserves the label ``job``, so the job name is in the label ``training``.
 
-Table = dict[str, tuple[str, str]]  # name without `frogzmq_` -> key in a row, help
+Table = dict[str, tuple[str, str]]  # metric name without `frogzmq_` -> (key in an overview row, help text)
 
 MACHINES: Table = {
-    "machine_up": ("answers", "Whether the machine's peer answers."),
-    "machine_cpu_ratio": ("cpu", "Busy part of all cores."),
-    "machine_memory_used_bytes": ("memory_bytes", "Memory that is not available."),
-    "machine_memory_size_bytes": ("memory_total_bytes", "All memory."),
-    "machine_uplink_bytes_per_second": ("uplink_bytes", "What the uplink takes, where that is known."),
-    "sent_bytes_total": ("sent_bytes", "Sent by the peer, headers included."),
-    "received_bytes_total": ("received_bytes", "Received by the peer, headers included."),
-    "operations_total": ("ops_done", "Collective operations that are done."),
-    "operations_failed_total": ("ops_failed", "Times that a rank was told that its group cannot go on."),
-    "repairs_total": ("repairs_asked", "Times that missing chunks were asked for."),
+    "machine_up": ("answers", "1 if the machine's peer is responding, else 0."),
+    "machine_cpu_ratio": ("cpu", "CPU utilization across all cores, from 0 to 1."),
+    "machine_memory_used_bytes": ("memory_bytes", "Memory in use (total minus available)."),
+    "machine_memory_size_bytes": ("memory_total_bytes", "Total memory."),
+    "machine_uplink_bytes_per_second": ("uplink_bytes", "Measured or configured upload bandwidth, if known."),
+    "sent_bytes_total": ("sent_bytes", "Bytes sent by the peer, including headers."),
+    "received_bytes_total": ("received_bytes", "Bytes received by the peer, including headers."),
+    "operations_total": ("ops_done", "Completed collective operations."),
+    "operations_failed_total": ("ops_failed", "Process group failures reported to local ranks."),
+    "repairs_total": ("repairs_asked", "Requests to resend missing chunks."),
     "rejected_chunks_total": ("rejected_chunks", "Chunks that did not match their digest."),
-    "internal_errors_total": ("internal_errors", "Bugs that the peer has met and outlived."),
+    "internal_errors_total": ("internal_errors", "Internal errors (bugs) that the peer recovered from."),
 }
 GPUS: Table = {
-    "gpu_busy_ratio": ("busy", "Busy part of the GPU's time."),
-    "gpu_memory_used_bytes": ("memory_bytes", "The GPU's memory in use."),
+    "gpu_busy_ratio": ("busy", "GPU utilization, from 0 to 1."),
+    "gpu_memory_used_bytes": ("memory_bytes", "GPU memory in use."),
 }
-LINKS: Table = {"link_round_trip_seconds": ("rtt_s", "Smoothed round trip to another machine.")}
+LINKS: Table = {"link_round_trip_seconds": ("rtt_s", "Smoothed round-trip time to another machine.")}
 JOBS: Table = {
-    "training_steps_total": ("steps", "Steps made."),
-    "training_steps_per_second": ("steps_per_s", "Of the last steps."),
-    "training_elapsed_seconds": ("elapsed_s", "Since the first operation."),
-    "training_remaining_seconds": ("left_s", "Of a Team, at its present pace."),
-    "training_blocked_seconds": ("blocked_s", "For how long an operation has lacked a rank."),
+    "training_steps_total": ("steps", "Completed training steps."),
+    "training_steps_per_second": ("steps_per_s", "Training speed over the most recent steps."),
+    "training_elapsed_seconds": ("elapsed_s", "Time since the job's first operation."),
+    "training_remaining_seconds": ("left_s", "Estimated time remaining at the current speed (Team only)."),
+    "training_blocked_seconds": ("blocked_s", "How long an operation has been blocked by a missing rank."),
 }
 PROCESSES: Table = {
-    "rank_waiting_ratio": ("waiting_share", "Part of its time that the rank waits for others."),
-    "rank_waited_for_seconds_total": ("waited_for_s", "How much later than the others the rank came."),
+    "rank_waiting_ratio": ("waiting_share", "Fraction of its time that the rank waits for other ranks."),
+    "rank_waited_for_seconds_total": ("waited_for_s", "Total time that other ranks waited for this rank."),
 }
 
 
 class FabricMetrics(Collector):
+    """Exposes one overview as Prometheus metrics."""
+
     def __init__(self, overview: Row) -> None:
         self._overview = overview
 
@@ -224,20 +242,22 @@ class FabricMetrics(Collector):
         jobs = []
         ranks = []
         for row in self._overview["machines"]:
-            who = {"machine": row["name"], "peer": row["peer"]}
+            labels = {"machine": row["name"], "peer": row["peer"]}
             machines.append(
-                row.get("counters", {}) | row | who | {"uplink_bytes": row.get("uplink", 0) / 8 or None}
+                row.get("counters", {}) | row | labels | {"uplink_bytes": row.get("uplink", 0) / 8 or None}
             )
-            gpus += [gpu | who | {"gpu": number} for number, gpu in enumerate(row.get("gpus", ()))]
-            links += [link | who | {"to": link["name"], "to_peer": link["peer"]} for link in row["links"]]
+            gpus += [gpu | labels | {"gpu": number} for number, gpu in enumerate(row.get("gpus", ()))]
+            links += [link | labels | {"to": link["name"], "to_peer": link["peer"]} for link in row["links"]]
         for job in self._overview["jobs"]:
-            own = [
+            blocked_times = [
                 row["for_s"]
                 for row in self._overview["waiting"]
                 if row["job"] == job["name"] and row["absent"]
             ]
             name = {"training": job["name"]}
-            jobs.append(job | name | {"blocked_s": max(own, default=0), "left_s": job["left_s"] or None})
+            jobs.append(
+                job | name | {"blocked_s": max(blocked_times, default=0), "left_s": job["left_s"] or None}
+            )
             ranks += [row | name for row in job["processes"] if row["rank"] is not None]
         yield from _families(MACHINES, machines, "machine", "peer")
         yield from _families(GPUS, gpus, "machine", "peer", "gpu")
@@ -247,10 +267,11 @@ class FabricMetrics(Collector):
 
 
 def _families(table: Table, rows: Iterable[Row], *labels: str) -> Iterator[Metric]:
+    """Yield one metric family per entry of ``table``, with a sample for each row that has a value."""
     series = {tuple(str(row[label]) for label in labels): row for row in rows}
-    for name, (key, text) in table.items():
-        kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-        family = kind(f"frogzmq_{name}", text, labels=labels)
+    for name, (key, help_text) in table.items():
+        family_type = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+        family = family_type(f"frogzmq_{name}", help_text, labels=labels)
         for values, row in series.items():
             if row.get(key) is not None:
                 family.add_metric(values, float(row[key]))

@@ -1,15 +1,17 @@
-// Draws the overviews that /live sends (fabric.py). Whatever machines say becomes text nodes, never markup.
-const MOST_OPS = 3;
-const LABELLED_MACHINES = 6; // with more, only the chosen machine's lines are on the map
-const HISTORY = 60;
+// Renders the overviews that /live streams (see fabric.py).
+// Text from other machines is untrusted, so it is always inserted as text nodes and never as markup.
+const MAX_OPS = 3;
+const MAX_FULL_MAP_MACHINES = 6; // with more machines, the map shows only the selected machine's links
+const HISTORY = 60; // samples in the throughput chart, one per second
 const SVG = new Set(["svg", "g", "line", "circle", "text", "rect", "polyline"]);
 const TONES = new Map([["up", "good"], ["joined", "good"], ["slow", "warn"], ["silent", "warn"],
   ["lost", "bad"], ["down", "bad"], ["dead", "bad"], ["failed", "bad"]]);
 
 const find = (selector) => document.querySelector(selector);
+// Creates a virtual DOM element for patch().
 const h = (tag, attributes, ...children) => ({ tag, attributes, children: children.flat() });
 
-// Changes only what differs, so that focus, selection and scrolling stay.
+// Updates only the DOM nodes that differ, which preserves focus, selection and scroll position.
 function patch(parent, children) {
   children.forEach((child, index) => {
     const old = parent.childNodes[index];
@@ -34,12 +36,12 @@ function create(tag) {
   return SVG.has(tag) ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
 }
 
-// ------------------------------------------------------------------------------------------ words
-const figure = (value) => value.toFixed(value >= 100 ? 0 : value >= 1 ? 1 : 2);
-const mbit = (bytes) => figure(bytes * 8e-6);
-const percent = (part) => `${Math.round(100 * part)} %`;
+// ------------------------------------------------------------------------------------- formatting
+const formatNumber = (value) => value.toFixed(value >= 100 ? 0 : value >= 1 ? 1 : 2);
+const mbit = (bytes) => formatNumber(bytes * 8e-6);
+const percent = (fraction) => `${Math.round(100 * fraction)} %`;
 const note = (text) => h("p", { class: "note" }, text);
-const toned = (word) => h("span", { class: TONES.get(word) ?? "" }, word);
+const coloredLabel = (word) => h("span", { class: TONES.get(word) ?? "" }, word);
 const opName = (seq, what) => (seq ? `op ${seq} ${what}` : what);
 const short = (name) => (name.length > 14 ? `${name.slice(0, 6)}…${name.slice(-7)}` : name);
 
@@ -50,16 +52,17 @@ function duration(seconds) {
   return minutes < 60 ? `${minutes} min` : `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
 }
 
-// ------------------------------------------------------------------------------------------ parts
+// ------------------------------------------------------------------------------------- components
 let overview = { jobs: [], waiting: [], machines: [], ops: [], events: [] };
-const choice = { job: "", seer: "", column: 0, ascending: true, paused: false };
-const colour = (peer) => `c${overview.machines.findIndex((machine) => machine.peer === peer) % 6}`;
+const choice = { job: "", observer: "", column: 0, ascending: true, paused: false };
+const color = (peer) => `c${overview.machines.findIndex((machine) => machine.peer === peer) % 6}`;
+// Each column is [heading, function that returns the sort value, function that formats that value].
 const COLUMNS = [
-  ["Machine", (m) => m.name, (name, m) => h("b", { class: colour(m.peer) }, name)],
-  ["State", (m) => m.state, toned],
-  ["Sent Mbit/s", (m) => m.sent_bytes_per_s, mbit],
-  ["Received", (m) => m.received_bytes_per_s, mbit],
-  ["Uplink", (m) => m.uplink / 8 || null, mbit],
+  ["Machine", (m) => m.name, (name, m) => h("b", { class: color(m.peer) }, name)],
+  ["State", (m) => m.state, coloredLabel],
+  ["Sent (Mbit/s)", (m) => m.sent_bytes_per_s, mbit],
+  ["Received (Mbit/s)", (m) => m.received_bytes_per_s, mbit],
+  ["Uplink (Mbit/s)", (m) => m.uplink / 8 || null, mbit],
   ["Round trip", (m) => m.rtt_s, duration],
   ["CPU", (m) => m.cpu, percent],
   ["Memory", (m) => m.memory_bytes / m.memory_total_bytes || null, percent],
@@ -68,13 +71,13 @@ const COLUMNS = [
 
 function jobCard(job) {
   const rate = job.steps_per_s;
-  const pace = rate > 0 && rate < 0.1 ? ["a step takes", duration(1 / rate)] : ["steps/s", figure(rate)];
+  const pace = rate > 0 && rate < 0.1 ? ["time per step", duration(1 / rate)] : ["steps/s", formatNumber(rate)];
   const facts = [...(job.steps ? [["step", job.steps], pace] : []), ["operations", job.ops_done],
     ["machines", job.peers.length], ["elapsed", duration(job.elapsed_s)],
-    ...(job.left_s ? [["left", duration(job.left_s)]] : [])];
+    ...(job.left_s ? [["remaining", duration(job.left_s)]] : [])];
   const waits = overview.waiting.filter((row) => row.job === job.name && row.absent);
-  const unformed = job.processes.every((process) => process.state === "waiting");
-  return h("div", {}, h("h2", {}, `Job ${job.name}${unformed ? " waits for other machines" : ""}`),
+  const notStarted = job.processes.every((process) => process.state === "waiting");
+  return h("div", {}, h("h2", {}, `Job ${job.name}${notStarted ? " is waiting for more machines" : ""}`),
     h("dl", {}, facts.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
     job.error ? h("p", { class: "bad" }, job.error) : [],
     waits.map((row) => h("p", { class: "warn" },
@@ -91,58 +94,58 @@ function table(machines) {
     h("td", {}, value(machine) == null ? "–" : show(value(machine), machine))))));
 }
 
-function map(machines, seer) {
-  const places = new Map(machines.map((machine, index) => {
+function networkMap(machines, observer) {
+  const positions = new Map(machines.map((machine, index) => {
     const angle = Math.PI * ((2 * index) / machines.length - 0.75);
     return [machine.peer, { x: 210 + 160 * Math.cos(angle), y: 150 + 115 * Math.sin(angle) }];
   }));
   const pairs = new Map();
-  for (const machine of machines.length > LABELLED_MACHINES ? machines.filter((m) => m.peer === seer) : machines) {
-    for (const link of machine.links.filter((each) => places.has(each.peer))) {
+  for (const machine of machines.length > MAX_FULL_MAP_MACHINES ? machines.filter((m) => m.peer === observer) : machines) {
+    for (const link of machine.links.filter(({ peer }) => positions.has(peer))) {
       const key = [machine.peer, link.peer].sort().join();
-      if (!pairs.has(key)) pairs.set(key, { a: places.get(machine.peer), b: places.get(link.peer), link, rate: 0 });
+      if (!pairs.has(key)) pairs.set(key, { a: positions.get(machine.peer), b: positions.get(link.peer), link, rate: 0 });
       pairs.get(key).rate += link.sent_bytes_per_s;
     }
   }
-  const lines = [...pairs.values()];
-  const top = Math.max(1e5, ...lines.map((line) => line.rate));
+  const edges = [...pairs.values()];
+  const top = Math.max(1e5, ...edges.map((edge) => edge.rate));
   return [
-    ...lines.map(({ a, b, link, rate }) => h("line", { x1: a.x, y1: a.y, x2: b.x, y2: b.y,
+    ...edges.map(({ a, b, link, rate }) => h("line", { x1: a.x, y1: a.y, x2: b.x, y2: b.y,
       "stroke-width": 1 + Math.round((6 * rate) / top), "stroke-dasharray": link.way === "relayed" ? 6 : 0 })),
-    ...lines.map(({ a, b, link }) =>
+    ...edges.map(({ a, b, link }) =>
       h("text", { x: 0.65 * a.x + 0.35 * b.x, y: 0.65 * a.y + 0.35 * b.y + 4 }, link.rtt_s ? duration(link.rtt_s) : "")),
     ...machines.map((machine) => {
-      const { x, y } = places.get(machine.peer);
-      return h("g", { class: machine.answers ? colour(machine.peer) : "bad" },
+      const { x, y } = positions.get(machine.peer);
+      return h("g", { class: machine.answers ? color(machine.peer) : "bad" },
         h("circle", { cx: x, cy: y, r: machine.answers ? 12 : 5 }),
         h("text", { x, y: y + (y < 150 ? -19 : 28) }, short(machine.name), machine.answers ? "" : ` (${machine.state})`));
     }),
   ];
 }
 
-const bar = (label, peer, part, text) => h("div", { class: "bar" }, h("span", {}, label),
-  h("svg", { class: colour(peer), "aria-hidden": true }, h("rect", { height: "100%", width: `${Math.round(1 + 99 * part)}%` })),
+const bar = (label, peer, fraction, text) => h("div", { class: "bar" }, h("span", {}, label),
+  h("svg", { class: color(peer), "aria-hidden": true }, h("rect", { height: "100%", width: `${Math.round(1 + 99 * fraction)}%` })),
   h("span", {}, text));
 
 function timeline(ops) {
-  const shown = ops.toSorted((a, b) => a.complete - b.complete).slice(0, MOST_OPS);
+  const shown = ops.toSorted((a, b) => a.complete - b.complete).slice(0, MAX_OPS);
   const longest = Math.max(1e-3, ...shown.flatMap((op) => op.observed.map((part) => part.at_s)));
   return shown.map((op) => h("div", { class: "op" },
     h("p", {}, opName(op.seq, op.what), " ", h("span", { class: op.complete ? "note" : "warn" },
-      op.complete ? "done" : op.missing.length ? `misses rank ${op.missing.join(", ")}` : "under way")),
-    op.observed.map((part) => bar(`${part.ranks} ${short(part.machine)}`, part.peer, part.at_s / longest, duration(part.at_s)))));
+      op.complete ? "done" : op.missing.length ? `missing rank ${op.missing.join(", ")}` : "in flight")),
+    op.observed.map((part) => bar(`rank ${part.ranks} ${short(part.machine)}`, part.peer, part.at_s / longest, duration(part.at_s)))));
 }
 
 function throughput(machines) {
-  const most = Math.max(1, ...machines.flatMap((machine) => machine.history.map(([sent]) => sent * 8e-6)));
-  const unit = 10 ** Math.floor(Math.log10(most));
-  const top = Math.ceil(most / unit) * unit;
+  const peak = Math.max(1, ...machines.flatMap((machine) => machine.history.map(([sent]) => sent * 8e-6)));
+  const unit = 10 ** Math.floor(Math.log10(peak));
+  const top = Math.ceil(peak / unit) * unit;
   const y = (rate) => Math.round(145 - (135 * rate) / top);
   return [
     ...[0, top / 2, top].map((rate) => h("g", {}, h("line", { x1: 45, x2: 415, y1: y(rate), y2: y(rate) }),
       h("text", { x: 40, y: y(rate) + 4, "text-anchor": "end" }, rate))),
-    h("text", { x: 45, y: 164 }, "a minute ago"), h("text", { x: 415, y: 164, "text-anchor": "end" }, "now"),
-    ...machines.map(({ peer, history }) => h("polyline", { class: colour(peer), points: history.map(([sent], index) =>
+    h("text", { x: 45, y: 164 }, "1 min ago"), h("text", { x: 415, y: 164, "text-anchor": "end" }, "now"),
+    ...machines.map(({ peer, history }) => h("polyline", { class: color(peer), points: history.map(([sent], index) =>
       [415 - (370 * (history.length - 1 - index)) / HISTORY, y(sent * 8e-6)]).join(" ") })),
   ];
 }
@@ -150,53 +153,54 @@ function throughput(machines) {
 function waitBars({ processes }) {
   const longest = Math.max(1, ...processes.map((row) => row.waited_for_s));
   return processes.map((row) => h("div", {},
-    bar(`${row.rank ?? ""} ${short(row.machine)}`, row.peer, row.waited_for_s / longest, duration(row.waited_for_s)),
-    note(`process ${row.pid}, ${row.state}${row.steps_per_s ? `; waits ${percent(row.waiting_share)} of its own time` : ""}`)));
+    bar(`rank ${row.rank ?? "–"} ${short(row.machine)}`, row.peer, row.waited_for_s / longest, duration(row.waited_for_s)),
+    note(`process ${row.pid}, ${row.state}${row.steps_per_s ? `, spends ${percent(row.waiting_share)} of its time waiting` : ""}`)));
 }
 
 const clock = new Intl.DateTimeFormat(undefined, { dateStyle: "short", timeStyle: "medium" });
 const eventLine = (event) => h("li", {},
-  h("span", { class: "note" }, `${clock.format(event.at * 1000)} ${event.machine} | `), toned(event.kind), `: ${event.text}`);
+  h("span", { class: "note" }, `${clock.format(event.at * 1000)} ${event.machine} | `), coloredLabel(event.kind), `: ${event.text}`);
 
-function offer(selector, options, value) {
+function setOptions(selector, options, value) {
   patch(find(selector), options.map(([key, name]) => h("option", { value: key }, name)));
   if (find(selector).value !== value) find(selector).value = value;
 }
 
 function draw() {
-  const job = overview.jobs.find((each) => each.name === choice.job);
+  const job = overview.jobs.find(({ name }) => name === choice.job);
   const jobs = job ? [job] : overview.jobs;
   const machines = overview.machines.filter((machine) => !job || job.peers.includes(machine.peer));
   const ops = overview.ops.filter((op) => !job || op.job === job.name);
-  const fit = (m) => 4 * (m.peer === choice.seer) + 2 * ops.some((op) => op.seen_by === m.peer) + m.here;
-  const seer = machines.toSorted((a, b) => fit(b) - fit(a))[0]?.peer ?? "";
+  // Prefer the selected machine, then one that has observed operations, then this machine.
+  const priority = (m) => 4 * (m.peer === choice.observer) + 2 * ops.some((op) => op.seen_by === m.peer) + m.here;
+  const observer = machines.toSorted((a, b) => priority(b) - priority(a))[0]?.peer ?? "";
   const fill = (selector, parts, empty) => patch(find(selector), parts.length || !empty ? parts : [note(empty)]);
-  offer("#job", [["", "all"], ...overview.jobs.map((each) => [each.name, each.name])], job?.name ?? "");
-  offer("#seer", machines.map((machine) => [machine.peer, machine.name]), seer);
+  setOptions("#job", [["", "all"], ...overview.jobs.map(({ name }) => [name, name])], job?.name ?? "");
+  setOptions("#observer", machines.map((machine) => [machine.peer, machine.name]), observer);
   table(machines);
-  fill("#jobs", jobs.map(jobCard), "No job on any machine that answers.");
-  fill("#reasons", machines.filter((m) => m.reason).map((m) => h("p", {}, `${m.name} is `, toned(m.state), `: ${m.reason}`)));
-  fill("#map", map(machines, seer));
-  fill("#timeline", timeline(ops.filter((op) => op.seen_by === seer)), "No operation has passed through its peer.");
+  fill("#jobs", jobs.map(jobCard), "No job is running on any reachable machine.");
+  fill("#reasons", machines.filter((m) => m.reason).map((m) => h("p", {}, `${m.name} is `, coloredLabel(m.state), `: ${m.reason}`)));
+  fill("#map", networkMap(machines, observer));
+  fill("#timeline", timeline(ops.filter((op) => op.seen_by === observer)), "No operation has gone through this machine's peer.");
   fill("#throughput", throughput(machines));
   fill("#waits", jobs.flatMap(waitBars), "No ranks.");
   fill("#events", overview.events.toReversed().map(eventLine));
 }
 
-// ---------------------------------------------------------------------------------------- listening
+// ------------------------------------------------------------------------------------- live updates
 const status = (tone, text) => patch(find("#status"), [h("span", { class: tone }, text)]);
 let source = null;
 
-// Peers are asked only while somebody looks.
+// Disconnects while the page is paused or hidden, so that the server stops polling the peers.
 function listen() {
   source?.close();
-  if (choice.paused || document.hidden) return status("warn", "paused");
+  if (choice.paused || document.hidden) return status("warn", "Paused");
   source = new EventSource("live");
-  source.onerror = () => status("bad", "frogzmq peek --web has ended; this is what it said last");
+  source.onerror = () => status("bad", "Disconnected from frogzmq peek --web. Showing the last data received.");
   source.onmessage = (message) => {
     overview = JSON.parse(message.data);
     const here = overview.machines.find((machine) => machine.here && machine.answers);
-    status(here ? "note" : "bad", here ? `live from ${here.name}` : "no peer answers on this machine");
+    status(here ? "note" : "bad", here ? `Live from ${here.name}` : "No peer is responding on this machine.");
     draw();
   };
 }
@@ -211,7 +215,7 @@ find("thead").onclick = ({ target }) => {
   if (target.value) choose({ column, ascending: column === choice.column ? !choice.ascending : column < 2 });
 };
 find("#job").onchange = ({ target }) => choose({ job: target.value });
-find("#seer").onchange = ({ target }) => choose({ seer: target.value });
+find("#observer").onchange = ({ target }) => choose({ observer: target.value });
 find("#pause").onclick = ({ target }) => {
   choice.paused = !choice.paused;
   target.setAttribute("aria-pressed", choice.paused);
