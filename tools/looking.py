@@ -1,7 +1,7 @@
-"""What the open page of `frogzmq peek --web` costs a job. It needs chromium and the extra `dev`.
+"""Measure how much an open `frogzmq peek --web` dashboard slows down a job.
 
-Four ranks on two peers add up 256 KiB again and again. Turns in which nobody looks alternate with turns in
-which the page is live, in a browser on the same cores.
+Four ranks on two peers repeatedly all-reduce 256 KiB. Intervals without monitoring alternate with intervals
+in which the dashboard is live in a browser on the same cores. Requires chromium and the `dev` extra.
 """
 
 from __future__ import annotations
@@ -32,17 +32,18 @@ import sys, time, torch, torch.distributed as dist
 dist.init_process_group("frogzmq")
 numbers, pause = torch.randn(1 << 16), float(sys.argv[1])
 while True:
-    given, began = numbers.clone(), time.perf_counter()
-    dist.all_reduce(given)
+    tensor, started_at = numbers.clone(), time.perf_counter()
+    dist.all_reduce(tensor)
     if dist.get_rank() == 0:
-        print(f"took {time.perf_counter() - began}")
+        print(f"took {time.perf_counter() - started_at}")
     time.sleep(pause)
 """
-Turn = dict[str, float]
+Turn = dict[str, float]  # the measurements of one interval, by label
 
 
 def family(pid: int) -> list[int]:
-    return [pid, *(each for child in children_of(pid) for each in family(child))]
+    """Return ``pid`` and all its descendants."""
+    return [pid, *(descendant for child in children_of(pid) for descendant in family(child))]
 
 
 def serve_quietly(directory: Path, port: int) -> None:
@@ -52,7 +53,10 @@ def serve_quietly(directory: Path, port: int) -> None:
 
 @contextmanager
 def looking(page: Page, directory: Path, port: int) -> Iterator[list[int]]:
-    """The server's pid. It is ended after each turn, because it asks the peers for 30 s after a look."""
+    """Run the server with the dashboard live, and yield a list with the server's pid.
+
+    The server is killed after each interval, because it would keep polling the peers for 30 s.
+    """
     server = multiprocessing.Process(target=serve_quietly, args=(directory, port))
     server.start()
     try:
@@ -62,7 +66,7 @@ def looking(page: Page, directory: Path, port: int) -> Iterator[list[int]]:
         else:
             time.sleep(SETTLE_S)
             page.dispatch_event("#pause", "click")
-        page.get_by_text("live from").wait_for()
+        page.get_by_text("Live from").wait_for()
         yield [server.pid or 0]
         page.dispatch_event("#pause", "click")
     finally:
@@ -70,62 +74,73 @@ def looking(page: Page, directory: Path, port: int) -> Iterator[list[int]]:
         server.join()
 
 
-def measure(took: list[float], pids: dict[str, list[int]]) -> Turn:
+def measure(latencies: list[float], pids: dict[str, list[int]]) -> Turn:
+    """Measure one interval: the latency of the operations, and the CPU usage of each named set of pids."""
     time.sleep(SETTLE_S)
-    took.clear()
-    before = {pid: cpu_seconds(pid) for each in pids.values() for pid in each}
+    latencies.clear()
+    before = {pid: cpu_seconds(pid) for group in pids.values() for pid in group}
     time.sleep(TURN_S)
-    used = {pid: max(cpu_seconds(pid) - then, 0.0) * 100 / TURN_S for pid, then in before.items()}
-    times = {"operation, median ms": 1e3 * median(took), "operation, mean ms": 1e3 * mean(took)}
-    return times | {f"{name}, % of a core": sum(used[pid] for pid in each) for name, each in pids.items()}
+    cpu_percent = {
+        pid: max(cpu_seconds(pid) - start_cpu_s, 0.0) * 100 / TURN_S for pid, start_cpu_s in before.items()
+    }
+    times = {"operation, median ms": 1e3 * median(latencies), "operation, mean ms": 1e3 * mean(latencies)}
+    return times | {
+        f"{name}, % of a core": sum(cpu_percent[pid] for pid in group) for name, group in pids.items()
+    }
 
 
 def take_turns(page: Page, pairs: int, pause: float) -> dict[bool, list[Turn]]:
+    """Run the job and return the measured intervals, keyed by whether the dashboard was live."""
     browser = family(os.getpid())[1:]
     port = free_port()
-    took = list[float]()
-    turns: dict[bool, list[Turn]] = {False: [], True: []}
+    latencies = list[float]()
+    intervals: dict[bool, list[Turn]] = {False: [], True: []}
 
-    def hear(_: int, line: str) -> None:
+    def on_line(_: int, line: str) -> None:
         if line.startswith("took "):
-            took.append(float(line.split()[1]))
+            latencies.append(float(line.split()[1]))
         else:
             print(line, file=sys.stderr)
 
-    with Ranks(RankLayout(4, 2), [sys.executable, "-c", JOB, str(pause)], on_line=hear) as ranks:
-        until = time.monotonic() + START_S
-        while not took:
-            if time.monotonic() > until:
-                sys.exit(f"looking: the job has not begun after {START_S:g} s")
+    with Ranks(RankLayout(4, 2), [sys.executable, "-c", JOB, str(pause)], on_line=on_line) as ranks:
+        deadline = time.monotonic() + START_S
+        while not latencies:
+            if time.monotonic() > deadline:
+                sys.exit(f"looking: The job did not start within {START_S:g} s.")
             time.sleep(SETTLE_S)
         peers = [view.pid for _, view in ranks.peers()]
         for live in [True, False] * (1 + pairs):
             with looking(page, ranks.runtime_dirs[0], port) if live else nullcontext([]) as server:
                 pids = {"both peers": peers, "peek --web": server, "browser": family(browser[0])}
-                turns[live].append(measure(took, pids))
-    return {live: each[1:] for live, each in turns.items()}  # the first pair loads the page
+                intervals[live].append(measure(latencies, pids))
+    # discard the first pair, which loads the page
+    return {live: measured[1:] for live, measured in intervals.items()}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--pairs", type=int, default=40, help="of turns; 8 s each")
-    parser.add_argument("--pause", type=float, default=0.0, help="seconds between operations")
-    asked = parser.parse_args()
-    if asked.pairs < 2 or not 0 <= asked.pause <= 1:
-        parser.error("--pairs must be 2 or more, and --pause from 0 to 1")
-    chromium = shutil.which("chromium") or parser.error("no chromium here; on Debian: apt install chromium")
+    parser.add_argument(
+        "--pairs", type=int, default=40, help="Number of interval pairs, about 8 s each (default: 40)."
+    )
+    parser.add_argument("--pause", type=float, default=0.0, help="Seconds between operations (default: 0).")
+    args = parser.parse_args()
+    if args.pairs < 2 or not 0 <= args.pause <= 1:
+        parser.error("--pairs must be at least 2, and --pause must be between 0 and 1.")
+    chromium = shutil.which("chromium") or parser.error(
+        "chromium was not found. On Debian, install it with: apt install chromium"
+    )
     multiprocessing.set_start_method("forkserver")
     multiprocessing.set_forkserver_preload([serve.__module__, "playwright.sync_api"])
     with sync_playwright() as playwright:
-        only_here = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
-        browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu", only_here])
-        turns = take_turns(browser.new_page(), asked.pairs, asked.pause)
-    print(f"{'':26}{'nobody':>8}{'page':>8}  more by, with its standard error")
-    for name in turns[True][0]:
-        dark, live = ([turn[name] for turn in turns[each]] for each in (False, True))
-        more = [b - a for a, b in zip(dark, live, strict=True)]
-        error = stdev(more) / len(more) ** 0.5
-        print(f"{name:26}{mean(dark):8.2f}{mean(live):8.2f}  {mean(more):.3f} +- {error:.3f}")
+        loopback_only = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
+        browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu", loopback_only])
+        intervals = take_turns(browser.new_page(), args.pairs, args.pause)
+    print(f"{'dashboard':26}{'closed':>8}{'open':>8}  difference +- standard error")
+    for name in intervals[True][0]:
+        baseline, live = ([interval[name] for interval in intervals[is_live]] for is_live in (False, True))
+        differences = [b - a for a, b in zip(baseline, live, strict=True)]
+        error = stdev(differences) / len(differences) ** 0.5
+        print(f"{name:26}{mean(baseline):8.2f}{mean(live):8.2f}  {mean(differences):.3f} +- {error:.3f}")
 
 
 if __name__ == "__main__":

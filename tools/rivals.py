@@ -1,11 +1,14 @@
-"""What `frogzmq lab team kill` measures, for torchft and hivemind. As root, in an environment of its own:
+"""Measure failure recovery in torchft and hivemind, as `frogzmq lab team kill` does for frogzmq.
+
+Run it as root, in a separate virtual environment:
 
     pip install . torchft==0.2.0 hivemind==1.1.12 opentelemetry-exporter-otlp-proto-http==1.39.0  # 1.46 fails
     python tools/rivals.py torchft|hivemind
 
-Four machines on `gigabit` train with Adam, 32 samples at a time each. One is killed in a backward pass, and
-started again when the others have finished a step. The first has the lighthouse or the first DHT node, and is
-never killed. The rivals' settings are in `torchft_steps` and `hivemind_steps`; all others are their defaults.
+Four machines in the `gigabit` lab layout train with Adam and a local batch size of 32. One is killed during a
+backward pass, and is restarted when the others have finished a step. The first machine runs the lighthouse or
+the first DHT node, and is never killed. The settings of the two libraries are in `torchft_steps` and
+`hivemind_steps`. All other settings have their default values.
 """
 
 from __future__ import annotations
@@ -50,13 +53,17 @@ SIZE = 4
 SHARE = 32
 STORE_PORT = 29500
 LIGHTHOUSE_PORT = 29510
-PATIENCE_S = {"torchft": 5.0, "hivemind": 3.0}  # its default for heartbeats; the least that its guide advises
+# torchft: its default heartbeat timeout. hivemind: the shortest matchmaking time that its guide recommends.
+PATIENCE_S = {"torchft": 5.0, "hivemind": 3.0}
 Backward = Callable[["Module"], None]
-Steps = Iterator[tuple[int, int]]  # the step's number; machines in its mean, 0: own samples did not count
+# Yields (step number, number of machines averaged). The count is 0 if this machine's samples were not used.
+Steps = Iterator[tuple[int, int]]
 
 
 @dataclass(frozen=True)
 class Plan:
+    """The settings shared by all workers. They signal each other through files in ``directory``."""
+
     rival: str
     training: TrainingName
     patience: float
@@ -65,19 +72,22 @@ class Plan:
 
 
 class Told(NamedTuple):
+    """An event that a worker reports to the main process. The fields after ``kind`` are set for steps."""
+
     host: int
     at: float
-    kind: str  # begins, backward or step
+    kind: str  # "begins", "backward" or "step"
     step: int = 0
-    members: int = 0
-    samples: int = 0
-    parameters: str = ""
+    members: int = 0  # machines averaged; 0 if this machine's samples were not used
+    samples: int = 0  # processed since the previous step event
+    parameters: str = ""  # hash of the model's parameters
 
 
 def torchft_steps(plan: Plan, host: int, model: Module, adam: Optimizer, backward: Backward) -> Steps:
-    """Over Gloo, with the lighthouse's timing as in its README. Three machines do 96 samples.
+    """Train with torchft over Gloo, using the lighthouse timing from its README.
 
-    Not by its DistributedDataParallel: in 0.2.0 the kill ends the survivors there, at ``assert fut._fut``.
+    With three machines, a step has 96 samples. torchft's DistributedDataParallel is not used, because in
+    0.2.0 the kill crashes the survivors there, at ``assert fut._fut``.
     """
     import torchft
     from torch.distributed import TCPStore
@@ -109,7 +119,7 @@ def torchft_steps(plan: Plan, host: int, model: Module, adam: Optimizer, backwar
         replica_id=f"host{host}",
         hostname=plan.addresses[host],
         lighthouse_addr=f"http://{plan.addresses[0]}:{LIGHTHOUSE_PORT}",
-        init_sync=False,  # all have the same seed
+        init_sync=False,  # all workers use the same seed
     )
     optimizer = torchft.Optimizer(manager, adam)
     while True:
@@ -124,10 +134,13 @@ def torchft_steps(plan: Plan, host: int, model: Module, adam: Optimizer, backwar
 
 
 def hivemind_steps(plan: Plan, host: int, model: Module, adam: Optimizer, backward: Backward) -> Steps:
-    """Its synchronous Optimizer, set for short steps: a group of four waits for nobody else, progress is
-    asked for often, and parameters are seldom averaged. It gathers 128 samples or more."""
+    """Train with hivemind's synchronous Optimizer, tuned for short steps.
+
+    A group of four starts averaging without waiting for more peers, progress is polled often, and parameters
+    are rarely averaged. A step accumulates at least 128 samples.
+    """
     from hivemind.dht import DHT
-    from hivemind.optim import Optimizer as Together
+    from hivemind.optim import Optimizer as HivemindOptimizer
     from hivemind.optim.grad_averager import GradientAverager
     from hivemind.p2p import P2P
 
@@ -138,7 +151,7 @@ def hivemind_steps(plan: Plan, host: int, model: Module, adam: Optimizer, backwa
         return True
 
     logging.getLogger("hivemind.optim.optimizer").addFilter(note_group)
-    P2P._UNIX_SOCKET_PREFIX = f"/unix{plan.folder}/"  # the killed leave their sockets behind
+    P2P._UNIX_SOCKET_PREFIX = f"/unix{plan.folder}/"  # killed workers leave their sockets behind
     first = plan.folder / "first"
     dht = DHT(
         [first.read_text()] if host else None,
@@ -151,7 +164,7 @@ def hivemind_steps(plan: Plan, host: int, model: Module, adam: Optimizer, backwa
     if host == 0:
         first.write_text(str(dht.get_visible_maddrs()[0]))
     group = {"target_group_size": SIZE, "request_timeout": plan.patience / 2}
-    optimizer = Together(
+    optimizer = HivemindOptimizer(
         dht=dht,
         run_id="rivals",
         optimizer=adam,
@@ -167,7 +180,7 @@ def hivemind_steps(plan: Plan, host: int, model: Module, adam: Optimizer, backwa
         tracker_opts={"min_refresh_period": 0.1, "default_refresh_period": 0.2, "max_refresh_period": 0.5},
     )
     (plan.folder / f"ready-{host}").touch()
-    while len(list(plan.folder.glob("ready-*"))) < SIZE:  # at the first start, nobody is to run ahead
+    while len(list(plan.folder.glob("ready-*"))) < SIZE:  # barrier, so that no worker starts ahead
         time.sleep(0.02)
     while True:
         before = optimizer.local_epoch
@@ -179,22 +192,25 @@ def hivemind_steps(plan: Plan, host: int, model: Module, adam: Optimizer, backwa
             yield optimizer.local_epoch, members
 
 
-def member(plan: Plan, host: int, beside: int, pipe: Connection, armed: Any) -> None:
-    """Train on the machine where the process ``beside`` is."""
+def member(plan: Plan, host: int, namespace_pid: int, pipe: Connection, armed: Any) -> None:
+    """Run one worker in the namespaces of the process ``namespace_pid``, reporting events through ``pipe``.
+
+    ``armed`` is a shared integer: the host that must pause in its next backward pass to be killed, or -1.
+    """
     import torch
 
     from frogzmq.workbench.campaign import trainings
 
     os.setsid()
     for kind in ("net", "uts", "mnt"):
-        with open(f"/proc/{beside}/ns/{kind}") as namespace:
+        with open(f"/proc/{namespace_pid}/ns/{kind}") as namespace:
             if ctypes.CDLL(None).setns(namespace.fileno(), 0):
-                raise LabError(f"cannot enter the {kind} namespace of machine {host + 1}")
+                raise LabError(f"Cannot enter the {kind} namespace of machine {host + 1}.")
     multiprocessing.set_start_method("fork", force=True)  # as in a plain script; hivemind needs it
     importlib.import_module(plan.rival)
-    made = trainings.make(plan.training, seed=0)
+    workload = trainings.make(plan.training, seed=0)
     samples = 0
-    adam = torch.optim.Adam(made.model.parameters(), lr=1e-4)
+    adam = torch.optim.Adam(workload.model.parameters(), lr=1e-4)
     torch.manual_seed(host)
 
     def in_backward(_: torch.Tensor) -> None:
@@ -206,25 +222,29 @@ def member(plan: Plan, host: int, beside: int, pipe: Connection, armed: Any) -> 
     def backward(model: Module) -> None:
         nonlocal samples
         samples += SHARE
-        rows = torch.randint(len(made.train_y), (SHARE,))
+        rows = torch.randint(len(workload.train_y), (SHARE,))
         time.sleep(SHARE * SAMPLE_S)
-        loss: Any = torch.nn.functional.cross_entropy(model(made.train_x[rows]), made.train_y[rows])
+        loss: Any = torch.nn.functional.cross_entropy(model(workload.train_x[rows]), workload.train_y[rows])
         loss.backward()
 
-    next(made.model.parameters()).register_hook(in_backward)  # type: ignore[no-untyped-call]
+    next(workload.model.parameters()).register_hook(in_backward)  # type: ignore[no-untyped-call]
     while host and not (plan.folder / "first").exists():
         time.sleep(0.05)
     pipe.send(Told(host, time.monotonic(), "begins"))
     steps = torchft_steps if plan.rival == "torchft" else hivemind_steps
-    for step, members in steps(plan, host, made.model, adam, backward):
+    for step, members in steps(plan, host, workload.model, adam, backward):
         at = time.monotonic()
-        parameters = trainings.example().parameter_hash(made.model)
+        parameters = trainings.example().parameter_hash(workload.model)
         pipe.send(Told(host, at, "step", step, members, samples, parameters[:16]))
         samples = 0
 
 
 class Drill:
-    """Members are forked from a process that has torch loaded, as in frogzmq's own drills."""
+    """Starts, kills and observes the workers.
+
+    Workers are forked from a process that has already imported torch, as in frogzmq's own fault-injection
+    tests.
+    """
 
     def __init__(self, lab: Lab, plan: Plan, seconds: float) -> None:
         self.lab = lab
@@ -239,13 +259,15 @@ class Drill:
         self.told: list[Told] = []
 
     def start(self, host: int) -> None:
-        door = subprocess.Popen(self.lab.command(host, ["sleep", "600"]))
-        self.until("a machine", lambda: Path(f"/proc/{door.pid}/comm").read_text() == "sleep\n")
-        ours, theirs = self.context.Pipe(duplex=False)
-        process = self.context.Process(target=member, args=(self.plan, host, door.pid, theirs, self.armed))
+        placeholder = subprocess.Popen(self.lab.command(host, ["sleep", "600"]))
+        self.until("a machine", lambda: Path(f"/proc/{placeholder.pid}/comm").read_text() == "sleep\n")
+        receiver, sender = self.context.Pipe(duplex=False)
+        process = self.context.Process(
+            target=member, args=(self.plan, host, placeholder.pid, sender, self.armed)
+        )
         process.start()
-        theirs.close()
-        self.running[host] = process, ours
+        sender.close()
+        self.running[host] = process, receiver
 
     def kill(self, host: int) -> None:
         process, pipe = self.running.pop(host)
@@ -263,96 +285,127 @@ class Drill:
         for host in sorted(self.running, reverse=True):
             self.kill(host)
 
-    def until(self, what: str, condition: Callable[[], object]) -> None:
+    def until(self, description: str, condition: Callable[[], object]) -> None:
+        """Collect the workers' events until ``condition`` holds. Raises if a worker exits or time runs
+        out."""
         while not condition():
             if time.monotonic() > self.deadline:
-                raise LabError(f"the deadline passed while waiting for {what}")
+                raise LabError(f"Timed out waiting for {description}. Use --deadline to allow more time.")
             ready = wait([pipe for _, pipe in self.running.values()], 0.05)
             for host, (process, pipe) in self.running.items():
                 if process.exitcode is not None:
-                    raise LabError(f"machine {host + 1} ended with code {process.exitcode}")
+                    raise LabError(f"Machine {host + 1} exited with code {process.exitcode}.")
                 if pipe in ready:
                     with suppress(EOFError):
                         self.told.append(pipe.recv())
                         print(self.told[-1], file=sys.stderr)
 
     def hear(self, host: int, kind: str, after: float = 0.0, members: int = 0) -> Told:
-        """The first that a machine tells ``after`` a time, with at least so many members."""
+        """Wait for a machine's first ``kind`` event after the time ``after`` with at least ``members``."""
 
-        def found() -> list[Told]:
-            own = [t for t in self.told if (t.host, t.kind) == (host, kind) and t.at > after]
-            return [t for t in own if t.members >= members]
+        def matching() -> list[Told]:
+            candidates = [
+                event for event in self.told if (event.host, event.kind) == (host, kind) and event.at > after
+            ]
+            return [event for event in candidates if event.members >= members]
 
-        self.until(f"'{kind}' of machine {host + 1}", found)
-        return found()[0]
+        self.until(f"the '{kind}' event of machine {host + 1}", matching)
+        return matching()[0]
 
     def beside(self, step: Told) -> list[Told]:
-        """That step on all that run, found by its time: hivemind's machines may number it differently."""
+        """Return each running machine's event for the same step.
+
+        Steps are matched by time, because hivemind's machines may number them differently.
+        """
         for host in self.running:
             self.hear(host, "step", step.at, members=1)
-        nearest = sorted((t for t in self.told if t.members), key=lambda t: abs(t.at - step.at))
-        return [next(t for t in nearest if t.host == host) for host in self.running]
+        nearest = sorted(
+            (event for event in self.told if event.members), key=lambda event: abs(event.at - step.at)
+        )
+        return [next(event for event in nearest if event.host == host) for host in self.running]
 
     def strike(self, victim: int) -> None:
-        whole = [self.hear(victim, "step", time.monotonic(), members=SIZE)]
+        """Kill ``victim`` during a backward pass, restart it, and print how long both recoveries took."""
+        full_steps = [self.hear(victim, "step", time.monotonic(), members=SIZE)]
         for _ in range(3):
-            whole.append(self.hear(victim, "step", whole[-1].at, members=SIZE))
-        usual = median((b.at - a.at) / (b.step - a.step) for a, b in pairwise(whole))
+            full_steps.append(self.hear(victim, "step", full_steps[-1].at, members=SIZE))
+        normal_step_s = median((b.at - a.at) / (b.step - a.step) for a, b in pairwise(full_steps))
         self.armed.value = victim
-        killed = self.hear(victim, "backward", whole[-1].at).at
+        killed_at = self.hear(victim, "backward", full_steps[-1].at).at
         self.kill(victim)
-        before = self.beside([t for t in self.told if t.host == victim and t.members][-1])
-        after = [self.hear(t.host, "step", t.at, members=1) for t in before]
-        took = max(b.at - a.at for a, b in zip(before, after, strict=True))
-        lost = max(
-            sum(t.host == a.host and killed < t.at < a.at and not t.members for t in self.told) for a in after
+        before = self.beside([event for event in self.told if event.host == victim and event.members][-1])
+        after = [self.hear(event.host, "step", event.at, members=1) for event in before]
+        recovery_step_s = max(b.at - a.at for a, b in zip(before, after, strict=True))
+        discarded = max(
+            sum(
+                event.host == a.host and killed_at < event.at < a.at and not event.members
+                for event in self.told
+            )
+            for a in after
         )
-        samples = median(sum(t.samples for t in self.told if t.step == w.step and t.members) for w in whole)
+        samples = median(
+            sum(event.samples for event in self.told if event.step == full_step.step and event.members)
+            for full_step in full_steps
+        )
         print(
-            f"machine {victim + 1} killed: a step takes {usual:.2f} s ({samples:.0f} samples); the next ends "
-            f"{took - usual:.2f} s later, as a mean over {[t.members for t in after]} machines, after {lost} "
-            f"thrown away; survivors' parameters {_alike(before)} before, {_alike(after)} after",
+            f"Killed machine {victim + 1}. A step takes {normal_step_s:.2f} s ({samples:.0f} samples). "
+            f"The next step was delayed by {recovery_step_s - normal_step_s:.2f} s and averaged over "
+            f"{[event.members for event in after]} machines, after {discarded} discarded step(s). "
+            f"The survivors' parameters were {_alike(before)} before and {_alike(after)} after.",
             flush=True,
         )
         self.start(victim)
-        began = self.hear(victim, "begins", killed).at
-        back = self.hear(victim, "step", began, members=2)
-        everyone = self.beside(back)
+        restarted_at = self.hear(victim, "begins", killed_at).at
+        rejoined = self.hear(victim, "step", restarted_at, members=2)
+        everyone = self.beside(rejoined)
         print(
-            f"  it counts again {back.at - began:.2f} s after its first word, as one of {back.members}; "
-            f"parameters {_alike(everyone)}; load average {os.getloadavg()[0]:.1f}",
+            f"  It contributed again {rejoined.at - restarted_at:.2f} s after it started, as one of "
+            f"{rejoined.members} machines. The parameters were {_alike(everyone)}. "
+            f"Load average: {os.getloadavg()[0]:.1f}.",
             flush=True,
         )
 
 
 def _alike(steps: list[Told]) -> str:
-    return "equal" if len({t.parameters for t in steps}) == 1 else "not equal to the bit"
+    return "equal" if len({event.parameters for event in steps}) == 1 else "not bitwise equal"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("rival", choices=list(PATIENCE_S))
-    parser.add_argument("--training", choices=["text", "digits"], default="text")
-    parser.add_argument("--times", type=int, default=2, help="kills")
-    parser.add_argument("--patience", type=float, help="seconds: heartbeat and Gloo timeout, or matchmaking")
-    parser.add_argument("--deadline", type=float, default=600.0, help="seconds for the whole run")
-    asked = parser.parse_args()
-    if find_spec(asked.rival) is None:
-        parser.error(f"{asked.rival} is not installed; see --help")
-    patience = asked.patience or PATIENCE_S[asked.rival]
-    print(f"{asked.rival} {version(asked.rival)}, torch {version('torch')}, patience {patience:g} s")
+    parser.add_argument("rival", choices=list(PATIENCE_S), help="The library to measure.")
+    parser.add_argument(
+        "--training", choices=["text", "digits"], default="text", help="The workload (default: text)."
+    )
+    parser.add_argument("--times", type=int, default=2, help="Number of kills (default: 2).")
+    parser.add_argument(
+        "--patience",
+        type=float,
+        help="Seconds: torchft's heartbeat and Gloo timeout (default: 5),\n"
+        "or hivemind's matchmaking time (default: 3).",
+    )
+    parser.add_argument(
+        "--deadline",
+        type=float,
+        default=600.0,
+        help="Time limit for the whole run in seconds (default: 600).",
+    )
+    args = parser.parse_args()
+    if find_spec(args.rival) is None:
+        parser.error(f"{args.rival} is not installed. See --help for the install command.")
+    timeout_s = args.patience or PATIENCE_S[args.rival]
+    print(f"{args.rival} {version(args.rival)}, torch {version('torch')}, timeout {timeout_s:g} s")
     os.environ.update(OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME=DEVICE, no_proxy="*")
     end_on_signals()
     with (
-        tempfile.TemporaryDirectory(prefix="rivals-") as folder,
+        tempfile.TemporaryDirectory(prefix="rivals-") as directory,
         Lab(load_layout("gigabit"), f"rivals-{os.getpid()}") as lab,
     ):
-        plan = Plan(asked.rival, asked.training, patience, [*map(lab.address, range(SIZE))], Path(folder))
-        with closing(Drill(lab, plan, asked.deadline)) as drill:
+        plan = Plan(args.rival, args.training, timeout_s, [*map(lab.address, range(SIZE))], Path(directory))
+        with closing(Drill(lab, plan, args.deadline)) as test:
             for host in range(SIZE):
-                drill.start(host)
-            for number in range(asked.times):
-                drill.strike(1 + number % (SIZE - 1))
+                test.start(host)
+            for number in range(args.times):
+                test.strike(1 + number % (SIZE - 1))
 
 
 if __name__ == "__main__":

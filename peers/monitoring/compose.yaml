@@ -1,5 +1,5 @@
-# Prometheus and Grafana for `frogzmq peek --web` on this machine: docker compose up -d
-# Then open http://127.0.0.1:3000. Both use the machine's own network, and listen on loopback only.
+# Prometheus and Grafana for `frogzmq peek --web` on this machine. Run `docker compose up -d`, then open
+# http://127.0.0.1:3000. Both containers use the host network and listen on loopback only.
 name: frogzmq
 services:
   prometheus:

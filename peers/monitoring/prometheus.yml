@@ -1,4 +1,4 @@
-# One target tells of all machines.
+# One target is enough, because `frogzmq peek --web` exports the metrics of all machines.
 scrape_configs:
   - job_name: frogzmq
     scrape_interval: 5s
