@@ -18,7 +18,7 @@ from frogzmq.cli.hosts import places
 from frogzmq.cli.machines import NamedMachine, find_machine, list_machines
 from frogzmq.cli.monitor.feed import look_once
 from frogzmq.cli.query import PeerQuery
-from frogzmq.cli.view import BUGS, peer_names, seconds, size, skew, way_to
+from frogzmq.cli.view import BUGS, peer_names, seconds, size, skew, spell_out_routes, way_to
 from frogzmq.config import environment, runtime_dir, state_dir, unknown_variables
 from frogzmq.core.names import base_name
 from frogzmq.errors import ConfigError, FrogError
@@ -269,6 +269,7 @@ def _others(snapshot: dict[str, Any], rows: list[dict[str, Any]] | None = None) 
                 f"{endpoint}: {reason}" for endpoint, reason in (row.get("tried") or {}).items()
             )
             reason = row.get("reason") or tried or "no connection has been attempted yet"
+            reason = spell_out_routes(reason, peer_names(snapshot))
             fixes = mend(tried), _reinstalled(row, snapshot)
             yield Finding("bad", f"{name} is {row['state']}: {reason}", " ".join(filter(None, fixes)))
 

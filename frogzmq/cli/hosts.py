@@ -18,7 +18,7 @@ from rich.text import Text
 from frogzmq.addresses import DEFAULT_PORT, as_endpoint
 from frogzmq.cli.machines import NamedMachine, find_machine, machine_with_key, read_machines
 from frogzmq.cli.query import PeerQuery
-from frogzmq.cli.view import Columns, Row, path, table
+from frogzmq.cli.view import Columns, Row, path, spell_out_routes, table
 from frogzmq.client.lifecycle import connect
 from frogzmq.commands import console
 from frogzmq.config import environment, locate_runtime_dir, runtime_dir, state_dir
@@ -187,7 +187,8 @@ def show(runtime: Path | None, *, as_json: bool) -> None:
 
     def address_cell(row: Row) -> Text:
         address = path(row, names) if row["endpoint"] else ", ".join(row["addresses"]) or "-"
-        return Text(address).append(f"\n{row['reason']}" if row["reason"] else "", "yellow")
+        reason = spell_out_routes(row["reason"], names)
+        return Text(address).append(f"\n{reason}" if reason else "", "yellow")
 
     columns: Columns = {
         "name": lambda row: row["name"] + (f" ({row['alias']})" * (row["alias"] not in ("", row["name"]))),

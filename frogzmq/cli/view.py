@@ -6,6 +6,7 @@ release, so a missing key is shown as ``-`` and never raises (see ``Lenient``).
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
@@ -31,6 +32,8 @@ MAX_STRAGGLERS = 3
 LEAST_SHARE = 0.05  # a rank that the others waited for during a smaller fraction of the time is not listed
 MAX_SKEW_S = 5.0  # a larger clock difference is reported, because it distorts logs and breaks certificates
 BUGS = "internal_errors"  # counter of bugs in the peer; each one ended a group, job or process and is logged
+_INBOUND_ADDRESS = re.compile(r"from://\w+(?:#\d+)?")
+_RELAYED_ADDRESS = re.compile(r"via://(\w+)/\w+(?:#\d+)?")
 _STYLES = {
     "up": "green",
     "running": "green",
@@ -201,7 +204,7 @@ def rank_lines(processes: Iterable[Row]) -> list[str]:
 
 def _peers_table(snapshot: Row, names: Names) -> RenderableType:
     def route_cell(row: Row) -> Text:
-        problem = trouble(row)
+        problem = spell_out_routes(trouble(row), names)
         return Text(way_to(row, names)).append(f"\n{problem}" if problem else "", "yellow")
 
     columns: Columns = {
@@ -371,6 +374,12 @@ def skew(row: Row) -> str:
     return f"its clock is {seconds(round(abs(value)))} {'ahead' if value > 0 else 'behind'}"
 
 
+def spell_out_routes(text: str, names: Names) -> str:
+    """Replace the internal ``from://PEER`` and ``via://RELAY/PEER`` addresses in a message with words."""
+    text = _INBOUND_ADDRESS.sub("inbound connection", text)
+    return _RELAYED_ADDRESS.sub(lambda match: f"relayed through {names.get(match[1], match[1])}", text)
+
+
 def path(row: Row, names: Names) -> str:
     """Describe how a machine is reached: its address, ``inbound connection`` or ``relayed through NAME``."""
     endpoint = str(row.get("endpoint") or "-")
@@ -385,7 +394,7 @@ def path(row: Row, names: Names) -> str:
 
 def way_to(row: Row, names: Names) -> str:
     """Describe the route, followed by the reason that it was chosen if the peer gives one."""
-    return path(row, names) + (f" ({row['why']})" if row.get("why") else "")
+    return path(row, names) + (f" ({spell_out_routes(row['why'], names)})" if row.get("why") else "")
 
 
 def trouble(row: Row) -> str:

@@ -154,7 +154,7 @@ def _links(machine: Row) -> Iterator[RenderableType]:
     columns: Columns = {
         "machine": lambda row: row["name"],
         "state": state_text,
-        "route": lambda row: row["way"],
+        "route": lambda row: "inbound" if row["way"] == "called" else row["way"],
         "sent": lambda row: _mbit(row["sent_bytes_per_s"]),
         "RTT": lambda row: seconds(row["rtt_s"]),
     }
