@@ -91,7 +91,7 @@ def show_plan(model: str, machines: str, step: str, directory: Path) -> None:
         "method": lambda row: row["name"],
         "MB sent": lambda row: f"{row['sent'] / 1e6:,.2f}",
         "transfer": lambda row: seconds(row["line_s"]),
-        "step time": lambda row: seconds(row["step_s"]),
+        "step": lambda row: seconds(row["step_s"]),
         "computing": lambda row: f"{row['busy']:.0%}",
     }
     slowest = min(links, key=lambda link: min(link.up, link.down))
