@@ -133,7 +133,7 @@ function timeline(ops) {
   return shown.map((op) => h("div", { class: "op" },
     h("p", {}, opName(op.seq, op.what), " ", h("span", { class: op.complete ? "note" : "warn" },
       op.complete ? "done" : op.missing.length ? `missing rank ${op.missing.join(", ")}` : "in flight")),
-    op.observed.map((part) => bar(`rank ${part.ranks} ${short(part.machine)}`, part.peer, part.at_s / longest, duration(part.at_s)))));
+    op.observed.map((part) => bar(`rank ${part.ranks} on ${short(part.machine)}`, part.peer, part.at_s / longest, duration(part.at_s)))));
 }
 
 function throughput(machines) {
@@ -153,7 +153,7 @@ function throughput(machines) {
 function waitBars({ processes }) {
   const longest = Math.max(1, ...processes.map((row) => row.waited_for_s));
   return processes.map((row) => h("div", {},
-    bar(`rank ${row.rank ?? "–"} ${short(row.machine)}`, row.peer, row.waited_for_s / longest, duration(row.waited_for_s)),
+    bar(`rank ${row.rank ?? "–"} on ${short(row.machine)}`, row.peer, row.waited_for_s / longest, duration(row.waited_for_s)),
     note(`process ${row.pid}, ${row.state}${row.steps_per_s ? `, spends ${percent(row.waiting_share)} of its time waiting` : ""}`)));
 }
 
