@@ -1,22 +1,26 @@
-/* Link emulator: one TUN device per host, joined by links with rate, queue, delay, jitter and loss.
+/* Link emulator: one TUN device per host, connected by links with bandwidth, queueing, delay, jitter and loss.
  *
  *   host A --> uplink of A --> path A->B --> downlink of B --> host B
  *
- * An uplink or downlink is a server of fixed rate with a queue bounded in bytes (a full queue drops what comes);
- * a path adds delay and jitter, never reorders, and loses packets at random. All times are computed from the
- * packet's own virtual times, not from when this process woke up, so being late once does not add up. Segments
- * of one TCP stream that follow each other closely travel as one unit (segments.h); rates, queues and loss are
- * about each of them all the same. (tc alone has no delay for each pair of hosts, and netem is missing from many kernels.)
+ * An uplink or downlink transmits at a fixed rate from a drop-tail queue whose size is limited in bytes. A path adds
+ * delay and jitter and loses packets at random, but never reorders them. All times are computed from each packet's
+ * virtual timestamps rather than from when this process woke up, so scheduling delays do not accumulate.
+ *
+ * Consecutive segments of a TCP stream that arrive close together are carried as one unit (see segments.h).
+ * Bandwidth, queueing and loss still apply to each segment.
+ *
+ * This program exists because tc alone cannot set a delay per pair of hosts, and many kernels lack netem.
  *
  * Usage: emulator CONTROL SEED NETWORK NAMESPACE...
- * Host i is 10.77.NETWORK.(i+1) and has the device "frogNETWORK" in namespace i; one whose namespace is "-" is not on
- * this network. CONTROL is the path of a unix stream socket that takes one command a line and answers one line,
- * "ok ..." or "error ...":
+ *
+ * Host i has the address 10.77.NETWORK.(i+1) and the device "frogNETWORK" in the i-th namespace. A namespace of "-"
+ * marks a host that is not on this network. CONTROL is the path of a Unix stream socket. It accepts one command per
+ * line and replies with one line, "ok ..." or "error ...":
  *
  *   host I up BITS_PER_S down BITS_PER_S upq BYTES downq BYTES
  *   path I J delay NS jitter NS loss PARTS_PER_BILLION
- *   stats          counters of all hosts and paths as JSON
- *   reset          all counters to zero
+ *   stats          return the counters of all hosts and paths as JSON
+ *   reset          set all counters to zero
  *   quit
  */
 #define _GNU_SOURCE
@@ -44,41 +48,43 @@
 #define MAX_HOSTS 32
 #define MAX_BYTES (512 << 20)
 #define MAX_CLIENTS 8
-#define LINE 512
-#define BURST 64
-#define SPAN 500000 /* ns from the first to the last segment of a unit; the last is on time, the first waits for it */
+#define MAX_COMMAND_BYTES 512
+#define MAX_READS_PER_WAKEUP 64
+/* The longest time between the first and last segment of a unit. A unit is delivered when its last segment is due,
+ * so earlier segments are late by at most this much. */
+#define MAX_UNIT_SPAN_NS 500000
 #define NEVER INT64_MAX
 
 typedef struct {
     uint64_t packets, bytes, dropped, lost;
-} counter;
+} counters;
 
 typedef struct {
-    double rate;      /* bits per second */
-    int64_t queue;    /* bytes */
-    int64_t free_at;  /* when the last packet taken has been sent */
-    counter count;
-} server;
+    double rate; /* bits per second */
+    int64_t queue_limit; /* bytes */
+    int64_t free_at; /* when the last queued packet finishes transmitting */
+    counters count;
+} access_link;
 
 typedef struct {
-    int64_t delay, jitter, last;
-    uint32_t loss;  /* of 1e9 */
-    counter count;
+    int64_t delay, jitter, last_arrival; /* nanoseconds */
+    uint32_t loss; /* parts per billion */
+    counters count;
 } path;
 
-static int hosts, network, epoll_fd, timer_fd;
-static int tun[MAX_HOSTS]; /* -1: not on this network */
-static server up[MAX_HOSTS], down[MAX_HOSTS];
+static int num_hosts, network, epoll_fd, timer_fd;
+static int tun[MAX_HOSTS]; /* TUN file descriptors; -1 if the host is not on this network */
+static access_link up[MAX_HOSTS], down[MAX_HOSTS];
 static path paths[MAX_HOSTS][MAX_HOSTS];
-static unit *heads[MAX_HOSTS], *tails[MAX_HOSTS]; /* leaving downlinks, in order */
-static int live;
+static unit *heads[MAX_HOSTS], *tails[MAX_HOSTS]; /* per-host FIFO of units queued on the downlink */
+static int live_units;
 static int64_t live_bytes;
-static uint64_t next_order, overflow;
+static uint64_t next_sequence, overflow;
 static uint64_t seed;
 static volatile sig_atomic_t stop;
 
-static void fail(const char *what) {
-    fprintf(stderr, "emulator: %s: %s\n", what, strerror(errno));
+static void fail(const char *context) {
+    fprintf(stderr, "emulator: %s: %s\n", context, strerror(errno));
     exit(1);
 }
 
@@ -88,7 +94,7 @@ static int64_t now_ns(void) {
     return t.tv_sec * 1000000000LL + t.tv_nsec;
 }
 
-static uint64_t draw(void) { /* splitmix64 (Steele, Lea, Flood 2014) */
+static uint64_t next_random(void) { /* splitmix64 (Steele, Lea, Flood 2014) */
     uint64_t z = (seed += 0x9e3779b97f4a7c15ULL);
     z = (z ^ (z >> 30)) * 0xbf58476d1ce4e5b9ULL;
     z = (z ^ (z >> 27)) * 0x94d049bb133111ebULL;
@@ -96,31 +102,32 @@ static uint64_t draw(void) { /* splitmix64 (Steele, Lea, Flood 2014) */
 }
 
 /* -------------------------------------------------------------------- units */
-static unit *take(const burst *b, int first, int count) {
-    int room = unit_room(b, first, count);
-    unit *u = live < MAX_UNITS && live_bytes + room <= MAX_BYTES ? malloc(room) : NULL;
+/* Copy `count` segments of a burst into a new unit. If memory is exhausted, count an overflow and return NULL. */
+static unit *unit_alloc(const burst *b, int first, int count) {
+    int alloc_bytes = unit_alloc_bytes(b, first, count);
+    unit *u = live_units < MAX_UNITS && live_bytes + alloc_bytes <= MAX_BYTES ? malloc(alloc_bytes) : NULL;
     if (!u) {
         overflow += count;
         return NULL;
     }
     unit_fill(u, b, first, count);
-    u->room = room;
-    live++;
-    live_bytes += room;
+    u->alloc_bytes = alloc_bytes;
+    live_units++;
+    live_bytes += alloc_bytes;
     return u;
 }
 
-static void give(unit *u) {
-    live--;
-    live_bytes -= u->room;
+static void unit_free(unit *u) {
+    live_units--;
+    live_bytes -= u->alloc_bytes;
     free(u);
 }
 
 /* -------------------------------------------------------------------- links */
-/* Whether a packet that comes at ``at`` has room in the queue; counts it either way. */
-static int admit(server *s, int64_t at, int size) {
-    double waiting = s->free_at > at ? (s->free_at - at) * s->rate / 8e9 : 0;
-    if (waiting > 0 && waiting + size > s->queue) {
+/* Return whether a packet arriving at time `at` fits in the queue, and count it as accepted or dropped. */
+static int admit(access_link *s, int64_t at, int size) {
+    double queued_bytes = s->free_at > at ? (s->free_at - at) * s->rate / 8e9 : 0;
+    if (queued_bytes > 0 && queued_bytes + size > s->queue_limit) {
         s->count.dropped++;
         return 0;
     }
@@ -129,80 +136,83 @@ static int admit(server *s, int64_t at, int size) {
     return 1;
 }
 
-/* When it has been sent, if its transmission could begin at ``at``. */
-static int64_t serve(server *s, int64_t at, int size) {
+/* Queue `size` bytes that are ready at time `at`, and return the time at which their transmission ends. */
+static int64_t transmit(access_link *s, int64_t at, int size) {
     int64_t start = at > s->free_at ? at : s->free_at;
     return s->free_at = start + (int64_t)(size * 8e9 / s->rate);
 }
 
-static void set_off(burst *b, int from, int to, int first, int count, int64_t at) {
-    unit *u = count ? take(b, first, count) : NULL;
+/* Make a unit from `count` segments of a burst, if there are any, and schedule it to reach the downlink at `at`. */
+static void schedule_unit(burst *b, int from, int to, int first, int count, int64_t at) {
+    unit *u = count ? unit_alloc(b, first, count) : NULL;
     if (!u) return;
     u->from = from;
     u->to = to;
     u->at = at;
-    u->order = next_order++;
-    push(u);
+    u->sequence = next_sequence++;
+    heap_push(u);
 }
 
-/* From a host into its uplink and onto the path, segment by segment; those that stay together go together. */
-static void enter(burst *b, int from, int to, int64_t now) {
-    path *way = &paths[from][to];
-    server *line = &up[from];
+/* Pass each segment of a burst through the sender's uplink and the path. Consecutive surviving segments that arrive
+ * within MAX_UNIT_SPAN_NS form one unit. */
+static void send_burst(burst *b, int from, int to, int64_t now) {
+    path *route = &paths[from][to];
+    access_link *link = &up[from];
     int first = 0, count = 0;
-    int64_t began = 0, at = 0;
+    int64_t first_arrival = 0, at = 0;
     for (int i = 0; i < b->segments; i++) {
-        int size = segment_size(b, i), gone = !admit(line, now, size);
-        if (!gone) {
-            int64_t then = serve(line, now, size) + way->delay;
-            if (way->loss && draw() % 1000000000ULL < way->loss) {
-                way->count.lost++;
-                gone = 1;
+        int size = segment_size(b, i), discarded = !admit(link, now, size);
+        if (!discarded) {
+            int64_t arrival = transmit(link, now, size) + route->delay;
+            if (route->loss && next_random() % 1000000000ULL < route->loss) {
+                route->count.lost++;
+                discarded = 1;
             } else {
-                if (way->jitter) then += (int64_t)(draw() % (uint64_t)way->jitter);
-                if (then < way->last) then = way->last;
-                way->last = then;
-                way->count.packets++;
-                way->count.bytes += size;
-                if (count && then - began > SPAN) {
-                    set_off(b, from, to, first, count, at);
+                if (route->jitter) arrival += (int64_t)(next_random() % (uint64_t)route->jitter);
+                if (arrival < route->last_arrival) arrival = route->last_arrival;
+                route->last_arrival = arrival;
+                route->count.packets++;
+                route->count.bytes += size;
+                if (count && arrival - first_arrival > MAX_UNIT_SPAN_NS) {
+                    schedule_unit(b, from, to, first, count, at);
                     count = 0;
                 }
                 if (!count++) {
                     first = i;
-                    began = then;
+                    first_arrival = arrival;
                 }
-                at = then;
+                at = arrival;
             }
         }
-        if (gone) {
-            set_off(b, from, to, first, count, at);
+        if (discarded) {
+            schedule_unit(b, from, to, first, count, at);
             count = 0;
         }
     }
-    set_off(b, from, to, first, count, at);
+    schedule_unit(b, from, to, first, count, at);
 }
 
-static void arrive(unit *u) { /* at the downlink, with its last segment */
-    server *line = &down[u->to];
+/* Queue a unit on the receiver's downlink once its last segment has arrived. Segments that do not fit are dropped. */
+static void enter_downlink(unit *u) {
+    access_link *link = &down[u->to];
     int kept = 0, bytes = 0;
-    for (int whole = u->segments; kept < whole; kept++) {
+    for (int total = u->segments; kept < total; kept++) {
         int size = unit_segment_size(u, kept);
-        double waiting = line->free_at > u->at ? (line->free_at - u->at) * line->rate / 8e9 : 0;
-        if (waiting > 0 && waiting + bytes + size > line->queue) break;
+        double queued_bytes = link->free_at > u->at ? (link->free_at - u->at) * link->rate / 8e9 : 0;
+        if (queued_bytes > 0 && queued_bytes + bytes + size > link->queue_limit) break;
         bytes += size;
     }
-    line->count.dropped += u->segments - kept;
+    link->count.dropped += u->segments - kept;
     if (!kept) {
-        give(u);
+        unit_free(u);
         return;
     }
-    line->count.packets += kept;
-    line->count.bytes += bytes;
-    int last = unit_segment_size(u, kept - 1);
-    unit_keep(u, kept);
-    /* The first segments came before the last one, and were sent meanwhile where the line was free. */
-    u->at = serve(line, u->at - (int64_t)((bytes - last) * 8e9 / line->rate), bytes);
+    link->count.packets += kept;
+    link->count.bytes += bytes;
+    int last_size = unit_segment_size(u, kept - 1);
+    unit_truncate(u, kept);
+    /* The earlier segments arrived before the last one, so an idle link would already have transmitted them. */
+    u->at = transmit(link, u->at - (int64_t)((bytes - last_size) * 8e9 / link->rate), bytes);
     u->next = NULL;
     if (tails[u->to]) tails[u->to]->next = u;
     else heads[u->to] = u;
@@ -211,31 +221,31 @@ static void arrive(unit *u) { /* at the downlink, with its last segment */
 
 static void read_host(int host) {
     static burst b;
-    for (int n = 0; n < BURST; n++) {
+    for (int n = 0; n < MAX_READS_PER_WAKEUP; n++) {
         if (!burst_read(&b, tun[host])) return;
-        /* IPv4 to a host of this network, everything else is not ours to carry */
-        int to = burst_to(&b, network);
-        if (to >= 0 && to < hosts && to != host && tun[to] >= 0) enter(&b, host, to, now_ns());
+        /* Forward only IPv4 packets addressed to another host on this network. */
+        int to = burst_destination(&b, network);
+        if (to >= 0 && to < num_hosts && to != host && tun[to] >= 0) send_burst(&b, host, to, now_ns());
     }
 }
 
-/* Move everything that is due; when the next thing is. */
+/* Process all units that are due. Return the time at which the next one is due, or NEVER. */
 static int64_t advance(void) {
     for (;;) {
         int64_t now = now_ns(), next = NEVER;
         int moved = 0;
         while (heap_size && heap[0]->at <= now) {
-            arrive(pop());
+            enter_downlink(heap_pop());
             moved = 1;
         }
-        for (int host = 0; host < hosts; host++) {
+        for (int host = 0; host < num_hosts; host++) {
             unit *u;
             while ((u = heads[host]) && u->at <= now) {
                 heads[host] = u->next;
                 if (!heads[host]) tails[host] = NULL;
                 if (unit_write(u, tun[host]) < 0 && errno != EAGAIN && errno != EIO)
-                    fprintf(stderr, "emulator: host %d does not take a packet: %s\n", host, strerror(errno));
-                give(u);
+                    fprintf(stderr, "emulator: Cannot deliver a packet to host %d: %s.\n", host, strerror(errno));
+                unit_free(u);
                 moved = 1;
             }
             if (heads[host] && heads[host]->at < next) next = heads[host]->at;
@@ -248,21 +258,21 @@ static int64_t advance(void) {
 /* ------------------------------------------------------------------ control */
 typedef struct {
     int fd, used;
-    char line[LINE];
+    char line[MAX_COMMAND_BYTES];
 } client;
 static client clients[MAX_CLIENTS];
 
-static void answer(int fd, const char *format, ...) {
+static void reply(int fd, const char *format, ...) {
     char text[1024];
     va_list list;
     va_start(list, format);
     int size = vsnprintf(text, sizeof text, format, list);
     va_end(list);
-    if (write(fd, text, size) < 0) { /* the client has gone */
+    if (write(fd, text, size) < 0) { /* The client has disconnected. */
     }
 }
 
-static void print_count(FILE *out, const char *name, const counter *c) {
+static void print_counters(FILE *out, const char *name, const counters *c) {
     fprintf(out, "\"%s\":{\"packets\":%llu,\"bytes\":%llu,\"dropped\":%llu,\"lost\":%llu}", name,
             (unsigned long long)c->packets, (unsigned long long)c->bytes, (unsigned long long)c->dropped,
             (unsigned long long)c->lost);
@@ -273,68 +283,69 @@ static void stats(int fd) {
     size_t size = 0;
     FILE *out = open_memstream(&text, &size);
     if (!out) {
-        answer(fd, "error no memory\n");
+        reply(fd, "error no memory\n");
         return;
     }
-    fprintf(out, "ok {\"overflow\":%llu,\"in_flight\":%d,\"hosts\":[", (unsigned long long)overflow, live);
-    for (int i = 0; i < hosts; i++) {
+    fprintf(out, "ok {\"overflow\":%llu,\"in_flight\":%d,\"hosts\":[", (unsigned long long)overflow, live_units);
+    for (int i = 0; i < num_hosts; i++) {
         fprintf(out, "%s{", i ? "," : "");
-        print_count(out, "up", &up[i].count);
+        print_counters(out, "up", &up[i].count);
         fputc(',', out);
-        print_count(out, "down", &down[i].count);
+        print_counters(out, "down", &down[i].count);
         fputs(",\"paths\":{", out);
-        for (int j = 0, first = 1; j < hosts; j++) {
+        for (int j = 0, first = 1; j < num_hosts; j++) {
             char name[16];
             if (j == i) continue;
             snprintf(name, sizeof name, "%d", j);
             if (!first) fputc(',', out);
             first = 0;
-            print_count(out, name, &paths[i][j].count);
+            print_counters(out, name, &paths[i][j].count);
         }
         fputs("}}", out);
     }
     fputs("]}\n", out);
     fclose(out);
     for (size_t at = 0; at < size;) {
-        ssize_t wrote = write(fd, text + at, size - at);
-        if (wrote <= 0) break;
-        at += wrote;
+        ssize_t written = write(fd, text + at, size - at);
+        if (written <= 0) break;
+        at += written;
     }
     free(text);
 }
 
 static void reset(void) {
     memset(&overflow, 0, sizeof overflow);
-    for (int i = 0; i < hosts; i++) {
-        memset(&up[i].count, 0, sizeof(counter));
-        memset(&down[i].count, 0, sizeof(counter));
-        for (int j = 0; j < hosts; j++) memset(&paths[i][j].count, 0, sizeof(counter));
+    for (int i = 0; i < num_hosts; i++) {
+        memset(&up[i].count, 0, sizeof(counters));
+        memset(&down[i].count, 0, sizeof(counters));
+        for (int j = 0; j < num_hosts; j++) memset(&paths[i][j].count, 0, sizeof(counters));
     }
 }
 
-static void set_rate(server *s, double rate) {
+static void set_rate(access_link *s, double rate) {
     int64_t now = now_ns();
-    if (s->free_at > now) /* what waits goes at the new rate, as far as it has not been scheduled on */
+    /* The backlog drains at the new rate. Units that are already scheduled keep their times. */
+    if (s->free_at > now)
         s->free_at = now + (int64_t)((s->free_at - now) * s->rate / rate);
     s->rate = rate;
 }
 
-static void obey(int fd, const char *line) {
+static void run_command(int fd, const char *line) {
     int i, j;
     double up_rate, down_rate;
     long long a, b, c;
     if (sscanf(line, "host %d up %lf down %lf upq %lld downq %lld", &i, &up_rate, &down_rate, &a, &b) == 5) {
-        if (i < 0 || i >= hosts || !(up_rate >= 1) || !(down_rate >= 1) || a < 1 || b < 1) {
-            answer(fd, "error no such host, or a rate or queue below 1\n");
+        if (i < 0 || i >= num_hosts || !(up_rate >= 1) || !(down_rate >= 1) || a < 1 || b < 1) {
+            reply(fd, "error no such host, or a rate or queue below 1\n");
             return;
         }
         set_rate(&up[i], up_rate);
         set_rate(&down[i], down_rate);
-        up[i].queue = a;
-        down[i].queue = b;
+        up[i].queue_limit = a;
+        down[i].queue_limit = b;
     } else if (sscanf(line, "path %d %d delay %lld jitter %lld loss %lld", &i, &j, &a, &b, &c) == 5) {
-        if (i < 0 || i >= hosts || j < 0 || j >= hosts || i == j || a < 0 || b < 0 || c < 0 || c > 1000000000) {
-            answer(fd, "error no such path, or a number out of range\n");
+        if (i < 0 || i >= num_hosts || j < 0 || j >= num_hosts || i == j || a < 0 || b < 0 || c < 0 || c > 1000000000) {
+            reply(fd, "error no such path, or a number out of range\n");
             return;
         }
         paths[i][j].delay = a;
@@ -348,31 +359,31 @@ static void obey(int fd, const char *line) {
     } else if (!strcmp(line, "quit")) {
         stop = 1;
     } else {
-        answer(fd, "error unknown command\n");
+        reply(fd, "error unknown command\n");
         return;
     }
-    answer(fd, "ok\n");
+    reply(fd, "ok\n");
 }
 
-static void hear(client *c) {
-    ssize_t got = read(c->fd, c->line + c->used, sizeof c->line - 1 - c->used);
-    if (got <= 0) {
-        if (got < 0 && errno == EAGAIN) return;
+static void read_client(client *c) {
+    ssize_t nread = read(c->fd, c->line + c->used, sizeof c->line - 1 - c->used);
+    if (nread <= 0) {
+        if (nread < 0 && errno == EAGAIN) return;
         close(c->fd);
         c->fd = -1;
         return;
     }
-    c->used += got;
+    c->used += nread;
     for (;;) {
         char *end = memchr(c->line, '\n', c->used);
         if (!end) break;
         *end = 0;
-        obey(c->fd, c->line);
+        run_command(c->fd, c->line);
         int rest = c->used - (int)(end + 1 - c->line);
         memmove(c->line, end + 1, rest);
         c->used = rest;
     }
-    if (c->used == sizeof c->line - 1) { /* no command is that long */
+    if (c->used == sizeof c->line - 1) { /* No valid command is this long. */
         close(c->fd);
         c->fd = -1;
     }
@@ -384,10 +395,10 @@ static void watch(int fd, uint32_t tag) {
 }
 
 /* -------------------------------------------------------------------- start */
-static int open_tun(const char *space) {
-    if (!strcmp(space, "-")) return -1;
+static int open_tun(const char *netns_name) {
+    if (!strcmp(netns_name, "-")) return -1;
     char name[256];
-    snprintf(name, sizeof name, "/run/netns/%s", space);
+    snprintf(name, sizeof name, "/run/netns/%s", netns_name);
     int ns = open(name, O_RDONLY | O_CLOEXEC);
     if (ns < 0 || setns(ns, CLONE_NEWNET)) fail(name);
     close(ns);
@@ -405,6 +416,7 @@ static void on_signal(int number) {
     stop = 1;
 }
 
+/* epoll tags. A tag below TIMER is a host index, and CLIENT + n is client slot n. */
 enum { TIMER = 1000, LISTEN, CLIENT };
 
 int main(int argc, char **argv) {
@@ -414,14 +426,14 @@ int main(int argc, char **argv) {
     }
     seed = strtoull(argv[2], NULL, 10);
     network = atoi(argv[3]);
-    hosts = argc - 4;
-    int home = open("/proc/self/ns/net", O_RDONLY | O_CLOEXEC);
-    for (int i = 0; i < hosts; i++) tun[i] = open_tun(argv[4 + i]);
-    if (setns(home, CLONE_NEWNET)) fail("own namespace");
-    close(home);
-    for (int i = 0; i < hosts; i++) {
+    num_hosts = argc - 4;
+    int original_netns = open("/proc/self/ns/net", O_RDONLY | O_CLOEXEC);
+    for (int i = 0; i < num_hosts; i++) tun[i] = open_tun(argv[4 + i]);
+    if (setns(original_netns, CLONE_NEWNET)) fail("own namespace");
+    close(original_netns);
+    for (int i = 0; i < num_hosts; i++) {
         up[i].rate = down[i].rate = 1e9;
-        up[i].queue = down[i].queue = 1 << 18;
+        up[i].queue_limit = down[i].queue_limit = 1 << 18;
     }
     for (int i = 0; i < MAX_CLIENTS; i++) clients[i].fd = -1;
 
@@ -429,14 +441,15 @@ int main(int argc, char **argv) {
     sigaction(SIGTERM, &act, NULL);
     sigaction(SIGINT, &act, NULL);
     signal(SIGPIPE, SIG_IGN);
-    /* Late by a time slice would be late by more than many links' delay. Not permitted: go on without. */
-    struct sched_param first = {.sched_priority = 10};
-    sched_setscheduler(0, SCHED_RR, &first);
+    /* Use real-time scheduling, because one time slice is longer than the delay of many links. If it is not
+     * permitted, continue without it. */
+    struct sched_param priority = {.sched_priority = 10};
+    sched_setscheduler(0, SCHED_RR, &priority);
 
     int listener = socket(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
     struct sockaddr_un address = {.sun_family = AF_UNIX};
     if (strlen(argv[1]) >= sizeof address.sun_path) {
-        fprintf(stderr, "emulator: %s is too long for a socket\n", argv[1]);
+        fprintf(stderr, "emulator: The path %s is too long for a Unix socket.\n", argv[1]);
         return 2;
     }
     strcpy(address.sun_path, argv[1]);
@@ -447,7 +460,7 @@ int main(int argc, char **argv) {
     timer_fd = timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC);
     watch(timer_fd, TIMER);
     watch(listener, LISTEN);
-    for (int i = 0; i < hosts; i++)
+    for (int i = 0; i < num_hosts; i++)
         if (tun[i] >= 0) watch(tun[i], i);
     puts("ready");
     fflush(stdout);
@@ -484,7 +497,7 @@ int main(int argc, char **argv) {
                     watch(fd, CLIENT + slot);
                 }
             } else if (clients[tag - CLIENT].fd >= 0) {
-                hear(&clients[tag - CLIENT]);
+                read_client(&clients[tag - CLIENT]);
             }
         }
     }
