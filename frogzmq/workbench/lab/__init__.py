@@ -1,12 +1,15 @@
-"""Machines that stand apart, on one kernel: namespaces joined by links of chosen rate, delay and loss.
+"""The lab: an emulated network testbed on one Linux machine.
 
-``layout``      what a layout file says, and the least time that an all_reduce can take in it
-``emulator``    the links: a small C program on TUN devices, built when first used
-``lab``         a layout brought up, changed while traffic runs, and taken down whatever happens
-``run``         one command on every machine or rank of a lab
-``main``        ``frogzmq lab``
+Each emulated machine is a network namespace. The links between them have configurable bandwidth, delay and
+packet loss.
 
-Linux only, and root: nothing but the lab's own namespaces is ever touched.
+``layout``      the layout file format, and lower bounds on the time of an all_reduce in a layout
+``emulator``    the link emulator, a small C program that uses TUN devices and is compiled on first use
+``lab``         creates a lab from a layout, changes its links while it runs, and removes it
+``run``         runs a command once per rank on the machines of a lab
+``main``        the ``frogzmq lab`` commands
+
+A lab requires Linux and root. It does not touch any network namespace other than its own.
 """
 
 from __future__ import annotations

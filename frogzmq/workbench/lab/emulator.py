@@ -1,6 +1,6 @@
-"""The links of a lab: builds and starts the C program beside this file, and talks to it.
+"""Builds, starts and controls the link emulator (``emulator.c``).
 
-It is compiled once for every version of its source, into the user's cache folder.
+The program is compiled once per version of its source and kept in the user's cache directory.
 """
 
 from __future__ import annotations
@@ -24,19 +24,22 @@ from frogzmq.workbench.lab.layout import Host, Layout, Way
 SOURCE = Path(__file__).with_name("emulator.c")
 INCLUDED = Path(__file__).with_name("segments.h")
 ROOTS_OWN = Path("/run")
-"""Where nobody else can put a program that root will run, if there is no home folder to write in."""
+"""The cache directory if there is no writable home directory. Only root can place a program here."""
 START_S = 10.0
 ANSWER_S = 5.0
 COMPILE_S = 120.0
 
 
 class LabError(FrogError):
-    """The lab could not be brought up, or broke."""
+    """A lab could not be started, or failed while running."""
 
 
 @dataclass(frozen=True)
 class LinkCount:
-    """What passed one direction of a line or a path; ``dropped``: by a full queue; ``lost``: at random."""
+    """Traffic counters for an uplink, a downlink or one direction of a path.
+
+    ``dropped`` counts packets dropped by a full queue, and ``lost`` counts packets removed by random loss.
+    """
 
     packets: int
     bytes: int
@@ -46,17 +49,24 @@ class LinkCount:
 
 @dataclass(frozen=True)
 class LinkStats:
-    """Counters since the start or ``reset``, by host number; ``paths[i][j]``: from i to j."""
+    """Traffic counters since the emulator started or was last reset, indexed by machine.
+
+    ``paths[i][j]`` counts the traffic from machine i to machine j.
+    """
 
     up: list[LinkCount]
     down: list[LinkCount]
     paths: list[dict[int, LinkCount]]
     overflow: int
-    """Packets that the emulator itself had no memory for: such a run measures nothing."""
+    """Packets dropped because the emulator ran out of memory. If this is not 0, measurements are invalid."""
 
 
 def build() -> Path:
-    """The compiled emulator. ``ConfigError`` where there is no C compiler, or it fails."""
+    """Compile the emulator unless it is already cached, and return the path of the executable.
+
+    Raises:
+        ConfigError: If there is no C compiler or compilation fails.
+    """
     source = SOURCE.read_bytes() + INCLUDED.read_bytes()
     cache = (xdg_dir("XDG_CACHE_HOME", ".cache") or ROOTS_OWN) / "frogzmq"
     program = cache / f"emulator-{hashlib.sha256(source).hexdigest()[:16]}"
@@ -64,79 +74,95 @@ def build() -> Path:
         return program
     compiler = next((found for name in ("cc", "gcc", "clang") if (found := shutil.which(name))), None)
     if compiler is None:
-        raise ConfigError("the lab needs a C compiler once, to build its link emulator; install gcc or clang")
+        raise ConfigError("The lab needs a C compiler to build its link emulator. Install gcc or clang.")
     cache.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=cache) as folder:
-        made = Path(folder) / "emulator"
-        command = [compiler, "-O2", "-o", os.fspath(made), os.fspath(SOURCE)]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=COMPILE_S, check=False)
-        if done.returncode:
-            raise ConfigError(f"{' '.join(command)} failed:\n{done.stderr.strip()}")
-        made.replace(program)  # two labs that start at once build it twice, and either is good
+    with tempfile.TemporaryDirectory(dir=cache) as build_dir:
+        output = Path(build_dir) / "emulator"
+        command = [compiler, "-O2", "-o", os.fspath(output), os.fspath(SOURCE)]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=COMPILE_S, check=False)
+        if result.returncode:
+            raise ConfigError(
+                f"Compiling the link emulator with `{' '.join(command)}` failed:\n{result.stderr.strip()}"
+            )
+        output.replace(program)  # Labs that start at the same time may each build it. Either copy works.
     return program
 
 
 class Emulator:
-    """A running emulator, reached over its control socket."""
+    """A client for the control socket of a running emulator."""
 
-    def __init__(self, control: Path) -> None:
-        self.control = control
+    def __init__(self, control_path: Path) -> None:
+        self.control = control_path
 
     @classmethod
     def start(
-        cls, control: Path, namespaces: Sequence[str], seed: int, log: Path, network: int = 0
+        cls, control_path: Path, namespaces: Sequence[str], seed: int, log: Path, network: int = 0
     ) -> tuple[Emulator, subprocess.Popen[bytes]]:
-        """Start one for hosts in these namespaces, whose devices it makes; it and its process.
+        """Start an emulator, which creates a TUN device in each namespace. Return its client and process.
 
-        ``network``: its number in addresses and names of devices; a host with namespace "-" is not on it.
+        ``network`` is the network's index, which appears in its IP addresses and device names. A namespace
+        of ``"-"`` marks a machine that is not on this network.
         """
         program = build()
-        command = [os.fspath(program), os.fspath(control), str(seed), str(network), *namespaces]
-        with open(log, "wb") as out:
+        command = [os.fspath(program), os.fspath(control_path), str(seed), str(network), *namespaces]
+        with open(log, "wb") as log_file:
             process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=out, start_new_session=True
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=log_file,
+                start_new_session=True,
             )
         assert process.stdout is not None
-        line = process.stdout.readline()  # ends, at the latest, with the process
+        line = process.stdout.readline()  # Returns at end of file if the process exits instead.
         process.stdout.close()
         if line != b"ready\n":
             process.wait(START_S)
-            raise LabError(f"the link emulator did not start: {log.read_text().strip()}")
-        return cls(control), process
+            raise LabError(f"The link emulator did not start: {log.read_text().strip()}")
+        return cls(control_path), process
 
-    def say(self, line: str) -> str:
-        """Send one command; what stands behind "ok". ``LabError`` where it is refused or nobody answers."""
+    def say(self, command: str) -> str:
+        """Send one command and return the text that follows "ok" in the reply.
+
+        Raises:
+            LabError: If the emulator rejects the command or does not respond.
+        """
         try:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as link:
-                link.settimeout(ANSWER_S)
-                link.connect(os.fspath(self.control))
-                link.sendall(line.encode() + b"\n")
-                text = b""
-                while not text.endswith(b"\n"):
-                    more = link.recv(1 << 16)
-                    if not more:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
+                connection.settimeout(ANSWER_S)
+                connection.connect(os.fspath(self.control))
+                connection.sendall(command.encode() + b"\n")
+                buffer = b""
+                while not buffer.endswith(b"\n"):
+                    received = connection.recv(1 << 16)
+                    if not received:
                         break
-                    text += more
+                    buffer += received
         except OSError as error:
-            raise LabError(f"the link emulator at {self.control} does not answer: {error}") from None
-        answer = text.decode().strip()
-        if not answer.startswith("ok"):
-            raise LabError(f"the link emulator refuses {line!r}: {answer or 'no answer'}")
-        return answer.removeprefix("ok").strip()
+            raise LabError(f"The link emulator at {self.control} is not responding: {error}.") from None
+        reply = buffer.decode().strip()
+        if not reply.startswith("ok"):
+            raise LabError(f"The link emulator rejected the command {command!r}: {reply or 'no reply'}.")
+        return reply.removeprefix("ok").strip()
 
-    def set_host(self, number: int, host: Host) -> None:
-        """Rates and queues of one host's line, from now on."""
-        up = host.queue_bytes(host.up)
-        down = host.queue_bytes(host.down)
-        self.say(f"host {number} up {host.up:.0f} down {host.down:.0f} upq {up} downq {down}")
+    def set_host(self, index: int, host: Host) -> None:
+        """Set the bandwidth and queue size of one machine's uplink and downlink."""
+        up_queue_bytes = host.queue_bytes(host.up)
+        down_queue_bytes = host.queue_bytes(host.down)
+        self.say(
+            f"host {index} up {host.up:.0f} down {host.down:.0f} "
+            f"upq {up_queue_bytes} downq {down_queue_bytes}"
+        )
 
-    def set_path(self, source: int, to: int, way: Way) -> None:
-        """Delay, jitter and loss of one direction between two hosts, from now on."""
-        delay, jitter, loss = (round(value * 1e9) for value in (way.delay, way.jitter, way.loss))
-        self.say(f"path {source} {to} delay {delay} jitter {jitter} loss {loss}")
+    def set_path(self, source: int, target: int, conditions: Way) -> None:
+        """Set the delay, jitter and loss of the path from one machine to another."""
+        delay, jitter, loss = (
+            round(value * 1e9) for value in (conditions.delay, conditions.jitter, conditions.loss)
+        )
+        self.say(f"path {source} {target} delay {delay} jitter {jitter} loss {loss}")
 
     def apply(self, layout: Layout) -> None:
-        """Set every link as the layout says, from now on."""
+        """Configure all links and paths according to ``layout``."""
         for i, host in enumerate(layout.hosts):
             self.set_host(i, host)
             for j in range(len(layout.hosts)):
@@ -144,18 +170,23 @@ class Emulator:
                     self.set_path(i, j, layout.path(i, j))
 
     def stats(self) -> LinkStats:
-        told: dict[str, Any] = json.loads(self.say("stats"))
-        hosts = told["hosts"]
+        """Read the traffic counters."""
+        reply: dict[str, Any] = json.loads(self.say("stats"))
+        hosts = reply["hosts"]
         return LinkStats(
             [LinkCount(**host["up"]) for host in hosts],
             [LinkCount(**host["down"]) for host in hosts],
-            [{int(to): LinkCount(**count) for to, count in host["paths"].items()} for host in hosts],
-            told["overflow"],
+            [
+                {int(target): LinkCount(**counters) for target, counters in host["paths"].items()}
+                for host in hosts
+            ],
+            reply["overflow"],
         )
 
     def reset(self) -> None:
+        """Reset all traffic counters to zero."""
         self.say("reset")
 
     def quit(self) -> None:
-        """Have it end; its devices go with it."""
+        """Stop the emulator, which also removes its TUN devices."""
         self.say("quit")

@@ -1,7 +1,7 @@
-"""A layout brought up: a namespace for each host, the links between them, and a note of what was made.
+"""Creates and removes labs: one network namespace per machine, connected by emulated links.
 
-The note (a JSON file in ``STATE``) is written before anything is made, so that ``take_down`` can remove
-what a killed command left behind.
+A manifest (a JSON file under ``STATE_DIR``) is written before anything else is created, so that ``take_down``
+can clean up after a command that was killed.
 """
 
 from __future__ import annotations
@@ -30,26 +30,27 @@ STATE = Path("/run/frogzmq-lab")
 TOOL_S = 20.0
 END_S = 3.0
 DEVICE = "frog0"
-"""Every machine's device on the first network, as the emulator calls it; "frog1" is that on the next one."""
+"""Each machine's device on the primary network. The emulator names those of further networks "frog1", ..."""
 HOSTS = Path("/etc/netns")
-"""Below it, in a folder for each namespace, `ip netns exec` finds the files that replace those in /etc."""
+"""Holds one directory per namespace, whose files ``ip netns exec`` mounts over those in /etc."""
 AS = ("unshare", "--uts", "sh", "-c", 'echo "$0" > /proc/sys/kernel/hostname && exec "$@"')
-"""With a name behind it: run the rest on a machine of that name."""
+"""A command prefix. Followed by a hostname and a command, it runs the command under that hostname."""
 _ALLOWED = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")
 _NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")
 
 
 @dataclass
 class LabNote:
-    """What a lab consists of."""
+    """The resources that belong to a lab. The field names are the keys of its ``note.json``."""
 
     name: str
     layout: str
+    """The layout's one-line description."""
     namespaces: list[str] = field(default_factory=list)
     emulator: int = 0
-    """Pid of the first network's emulator, 0 while there is none."""
+    """The pid of the primary network's emulator, or 0 if it has not been recorded yet."""
     networks: dict[str, int] = field(default_factory=dict)
-    """The other networks, with their emulators' pids."""
+    """The emulator pid of each additional network, by network name."""
 
     @property
     def folder(self) -> Path:
@@ -61,7 +62,7 @@ class LabNote:
 
     @property
     def emulators(self) -> list[tuple[Path, int]]:
-        """Every emulator: its socket, and its pid if that is known."""
+        """The control socket and pid of every emulator. The pid is 0 if it is unknown."""
         others = [(self.control_of(name), pid) for name, pid in self.networks.items()]
         return [(self.control, self.emulator), *others]
 
@@ -70,19 +71,23 @@ class LabNote:
 
     @property
     def now(self) -> Layout:
+        """The layout currently in effect, including changes made since the lab started."""
         path = self.folder / "layout.json"
         return as_settings(str(path), read_json(path, "layout"), Layout)
 
     def become(self, layout: Layout) -> None:
-        """Give the links of the running lab other values, and note them."""
+        """Apply ``layout`` to the links of the running lab and save it as the current layout."""
         if len(layout.hosts) != len(self.namespaces):
-            hosts = len(layout.hosts)
+            num_hosts = len(layout.hosts)
             raise ConfigError(
-                f"{hosts} hosts are too many or few: lab {self.name} has {len(self.namespaces)}"
+                f"The layout has {num_hosts} machines, but lab {self.name} has {len(self.namespaces)}. "
+                "The number of machines cannot change while a lab is running."
             )
         if [network.name for network in layout.networks] != list(self.networks):
-            names = ", ".join(self.networks) or "one only"
-            raise ConfigError(f"lab {self.name} has other networks: {names}")
+            names = ", ".join(self.networks) or "no additional networks"
+            raise ConfigError(
+                f"The layout must have the same networks as lab {self.name}, which has {names}."
+            )
         Emulator(self.control).apply(layout)
         for name in self.networks:
             Emulator(self.control_of(name)).apply(layout.links(name))
@@ -90,42 +95,48 @@ class LabNote:
 
     def write(self) -> None:
         self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        write_whole(self.folder / "note.json", json.dumps(asdict(self)), "note of the lab")
+        write_whole(self.folder / "note.json", json.dumps(asdict(self)), "lab manifest")
 
 
 def refusal() -> str:
-    """Why no lab can be made here; empty where one can."""
+    """Return why a lab cannot be created on this machine, as a sentence fragment, or "" if it can."""
     if os.geteuid() != 0:
-        return "network namespaces and TUN devices need root; run it with sudo"
+        return "network namespaces and TUN devices need root, so run the command with sudo"
     if not Path("/dev/net/tun").exists():
         return "this kernel has no /dev/net/tun"
     if shutil.which("ip") is None:
-        return "the `ip` command is missing; install iproute2"
+        return "the `ip` command is missing, so install iproute2"
     return ""
 
 
 def notes() -> list[LabNote]:
-    """Every lab that is up, or was left behind."""
-    found = []
+    """Return the manifests of all labs that are running or were left behind."""
+    manifests = []
     for path in sorted(STATE.glob("*/note.json")):
         try:
-            found.append(LabNote(**json.loads(path.read_text())))
+            manifests.append(LabNote(**json.loads(path.read_text())))
         except (OSError, ValueError, TypeError):
-            continue  # half-written by a command that was killed: it had made nothing yet
-    return found
+            continue  # The command was killed while writing the manifest, before it had created anything.
+    return manifests
 
 
 class Lab:
-    """A lab of one layout; a context manager that removes it whatever happens.
+    """A context manager that creates a lab from a layout and removes it on exit, even after an error.
 
-    ``name``: what ``frogzmq lab down`` and ``set`` call it. ``seed`` decides which packets are lost.
+    Args:
+        layout: The machines and links to emulate.
+        name: Identifies the lab to commands such as ``frogzmq lab down`` and ``frogzmq lab set``.
+        congestion: The TCP congestion control algorithm. Defaults to the layout's.
+        seed: The random seed for packet loss and jitter.
     """
 
     def __init__(
         self, layout: Layout, name: str, *, congestion: Congestion | None = None, seed: int = 1
     ) -> None:
         if not _NAME.fullmatch(name):
-            raise ConfigError(f"{name!r} cannot name a lab; use small letters, digits and dashes, at most 40")
+            raise ConfigError(
+                f"{name!r} is not a valid lab name. Use at most 40 lowercase letters, digits and dashes."
+            )
         self.layout = layout
         self.seed = seed
         self.congestion = congestion or layout.congestion
@@ -134,12 +145,14 @@ class Lab:
         self._processes: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> Lab:
-        refused = refusal()
-        if refused:
-            raise ConfigError(f"no lab can be made here: {refused}")
-        if any(note.name == self.note.name for note in notes()):
+        reason = refusal()
+        if reason:
+            raise ConfigError(f"Cannot create a lab on this machine: {reason}.")
+        if any(manifest.name == self.note.name for manifest in notes()):
             name = self.note.name
-            raise ConfigError(f"a lab called {name!r} is up already; end it with `frogzmq lab down {name}`")
+            raise ConfigError(
+                f"A lab named {name!r} is already running. Stop it with `frogzmq lab down {name}`."
+            )
         try:
             self._build()
         except BaseException:
@@ -148,7 +161,10 @@ class Lab:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
         self.close()
 
@@ -159,140 +175,156 @@ class Lab:
             process.wait(END_S)
 
     def _build(self) -> None:
-        stem = f"fl{secrets.token_hex(3)}"
-        self.note.namespaces = [f"{stem}-{host.name}" for host in self.layout.hosts]
+        prefix = f"fl{secrets.token_hex(3)}"
+        self.note.namespaces = [f"{prefix}-{host.name}" for host in self.layout.hosts]
         self.note.networks = {network.name: 0 for network in self.layout.networks}
         self.note.write()
         allow(self.congestion)
-        for space in self.note.namespaces:
-            _tool("ip", "netns", "add", space)
-            _tool("ip", "-n", space, "link", "set", "lo", "up")
+        for namespace in self.note.namespaces:
+            _tool("ip", "netns", "add", namespace)
+            _tool("ip", "-n", namespace, "link", "set", "lo", "up")
             setting = f"net.ipv4.tcp_congestion_control={self.congestion}"
-            _tool("ip", "netns", "exec", space, "sysctl", "-q", "-w", setting)
+            _tool("ip", "netns", "exec", namespace, "sysctl", "-q", "-w", setting)
         self.emulator, self.note.emulator = self._join(0, self.note.control, MTU, self.note.namespaces)
-        for number, network in enumerate(self.layout.networks, 1):
-            on = zip(self.note.namespaces, self.layout.on(network.name), strict=True)
-            spaces = [space if there else "-" for space, there in on]
-            control = self.note.control_of(network.name)
-            _, self.note.networks[network.name] = self._join(number, control, network.mtu, spaces)
+        for index, network in enumerate(self.layout.networks, 1):
+            membership = zip(self.note.namespaces, self.layout.on(network.name), strict=True)
+            namespaces = [namespace if attached else "-" for namespace, attached in membership]
+            control_path = self.note.control_of(network.name)
+            _, self.note.networks[network.name] = self._join(index, control_path, network.mtu, namespaces)
         self.note.write()
         self._name()
         self.note.become(self.layout)
 
-    def _join(self, number: int, control: Path, mtu: int, spaces: Sequence[str]) -> tuple[Emulator, int]:
-        """Join hosts to network ``number``; its emulator, and the pid of that."""
-        log = self.note.folder / f"{control.name.replace('control', 'emulator')}.log"
-        emulator, process = Emulator.start(control, spaces, self.seed, log, number)
+    def _join(
+        self, network_index: int, control_path: Path, mtu: int, namespaces: Sequence[str]
+    ) -> tuple[Emulator, int]:
+        """Start a network's emulator and configure the devices. Return the emulator and its pid."""
+        log = self.note.folder / f"{control_path.name.replace('control', 'emulator')}.log"
+        emulator, process = Emulator.start(control_path, namespaces, self.seed, log, network_index)
         self._processes.append(process)
-        for host, space in enumerate(spaces):
-            if space != "-":
-                device = f"frog{number}"
-                _tool("ip", "-n", space, "link", "set", device, "mtu", str(mtu), "txqueuelen", "10000", "up")
-                _tool("ip", "-n", space, "address", "add", f"10.77.{number}.{host + 1}/24", "dev", device)
+        for host, namespace in enumerate(namespaces):
+            if namespace != "-":
+                device = f"frog{network_index}"
+                _tool(
+                    "ip", "-n", namespace, "link", "set", device, "mtu", str(mtu), "txqueuelen", "10000", "up"
+                )
+                _tool(
+                    "ip",
+                    "-n",
+                    namespace,
+                    "address",
+                    "add",
+                    f"10.77.{network_index}.{host + 1}/24",
+                    "dev",
+                    device,
+                )
         return emulator, process.pid
 
     def _name(self) -> None:
-        """Let machines know each other by name: ``seattle-1``, or ``seattle-1.vpn`` on another network."""
-        rows = ["127.0.0.1 localhost"]
-        for number, host in enumerate(self.layout.hosts):
-            names = {self.address(number): host.name}
+        """Write each machine's /etc/hosts, with names such as ``seattle-1`` and ``seattle-1.vpn``."""
+        entries = ["127.0.0.1 localhost"]
+        for index, host in enumerate(self.layout.hosts):
+            names = {self.address(index): host.name}
             names |= {
-                self.address(number, network): f"{host.name}.{network}"
+                self.address(index, network): f"{host.name}.{network}"
                 for network in self.note.networks
-                if self.layout.on(network)[number]
+                if self.layout.on(network)[index]
             }
-            rows += [f"{address} {name}" for address, name in names.items()]
-            rows += [
-                f"::ffff:{address} {name}.lab" for address, name in names.items()
-            ]  # as torch's store asks
-        for space in self.note.namespaces:
-            (HOSTS / space).mkdir(parents=True)
-            (HOSTS / space / "hosts").write_text("\n".join([*rows, ""]))
+            entries += [f"{address} {name}" for address, name in names.items()]
+            # torch's store also looks up the IPv4-mapped IPv6 addresses.
+            entries += [f"::ffff:{address} {name}.lab" for address, name in names.items()]
+        for namespace in self.note.namespaces:
+            (HOSTS / namespace).mkdir(parents=True)
+            (HOSTS / namespace / "hosts").write_text("\n".join([*entries, ""]))
 
-    def address(self, number: int, network: str | None = None) -> str:
-        """Address of a host on the first network, or on another one."""
-        place = list(self.note.networks).index(network) + 1 if network else 0
-        return f"10.77.{place}.{number + 1}"
+    def address(self, host_index: int, network: str | None = None) -> str:
+        """Return a machine's IP address on ``network``, or on the primary network by default."""
+        network_index = list(self.note.networks).index(network) + 1 if network else 0
+        return f"10.77.{network_index}.{host_index + 1}"
 
-    def pids(self, number: int) -> list[int]:
-        """The processes on a host."""
-        return _pids(self.note.namespaces[number])
+    def pids(self, host_index: int) -> list[int]:
+        """Return the pids of all processes on a machine."""
+        return _pids(self.note.namespaces[host_index])
 
-    def command(self, number: int, command: Sequence[str]) -> list[str]:
-        """``command`` on a host, in the process that is started."""
-        name = self.layout.hosts[number].name
-        return ["ip", "netns", "exec", self.note.namespaces[number], *AS, name, *command]
+    def command(self, host_index: int, command: Sequence[str]) -> list[str]:
+        """Wrap ``command`` so that it runs on a machine. The wrapper execs it, so the pid stays the same."""
+        name = self.layout.hosts[host_index].name
+        return ["ip", "netns", "exec", self.note.namespaces[host_index], *AS, name, *command]
 
 
 def end_on_signals() -> None:
-    """Have SIGTERM and SIGHUP end a command as Ctrl-C does, so that its lab is removed.
+    """Make SIGTERM and SIGHUP raise ``KeyboardInterrupt``, so that the lab is cleaned up.
 
-    Ctrl-C works from then on where a shell's ``&`` had it ignored; a hang-up that ``nohup`` ignores stays so.
+    This also re-enables SIGINT, which a shell ignores for commands started with ``&``. A SIGTERM or SIGHUP
+    that is already ignored, for example by ``nohup``, stays ignored.
     """
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    minded = [n for n in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(n) != signal.SIG_IGN]
+    handled = [n for n in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(n) != signal.SIG_IGN]
 
-    def end(number: int, frame: FrameType | None) -> None:
-        for other in minded:  # a closed terminal tells twice, and the second time must not stop the clean-up
-            signal.signal(other, lambda number, frame: None)
+    def interrupt(signum: int, frame: FrameType | None) -> None:
+        # Closing a terminal sends SIGHUP twice. The second signal must not interrupt the cleanup.
+        for other in handled:
+            signal.signal(other, lambda signum, frame: None)
         raise KeyboardInterrupt
 
-    for number in minded:
-        signal.signal(number, end)
+    for signum in handled:
+        signal.signal(signum, interrupt)
 
 
 def allow(congestion: str) -> None:
-    """Let namespaces choose a congestion control: the kernel keeps one list for all."""
+    """Allow namespaces to select a congestion control algorithm. The kernel's allowlist is system-wide."""
     allowed = _ALLOWED.read_text().split()
     if congestion not in allowed:
         try:
             _ALLOWED.write_text(" ".join([*allowed, congestion]))
         except OSError as error:
-            raise ConfigError(f"this kernel does not offer {congestion}: {error.strerror}") from None
+            raise ConfigError(
+                f"This kernel does not support the congestion control {congestion}: {error.strerror}."
+            ) from None
 
 
-def take_down(note: LabNote) -> None:
-    """End what runs in a lab, and remove it. Idempotent; what is gone already is no error."""
-    for space in note.namespaces:
-        _end(_pids(space))
-    for control, pid in note.emulators:
-        if pid and _is_ours(control, pid):
+def take_down(manifest: LabNote) -> None:
+    """Terminate all processes in a lab and remove it. Resources that are already gone are skipped."""
+    for namespace in manifest.namespaces:
+        _end(_pids(namespace))
+    for control_path, pid in manifest.emulators:
+        if pid and _is_ours(control_path, pid):
             _end([pid])
-        elif control.exists():  # the command was killed before it had noted the pid
+        elif control_path.exists():  # The command was killed before it recorded the pid.
             with suppress(LabError):
-                Emulator(control).quit()
-    for space in note.namespaces:
-        subprocess.run(["ip", "netns", "delete", space], capture_output=True, timeout=TOOL_S, check=False)
-        shutil.rmtree(HOSTS / space, ignore_errors=True)
-    shutil.rmtree(note.folder, ignore_errors=True)
+                Emulator(control_path).quit()
+    for namespace in manifest.namespaces:
+        subprocess.run(["ip", "netns", "delete", namespace], capture_output=True, timeout=TOOL_S, check=False)
+        shutil.rmtree(HOSTS / namespace, ignore_errors=True)
+    shutil.rmtree(manifest.folder, ignore_errors=True)
 
 
-def _is_ours(control: Path, pid: int) -> bool:
-    """Whether an emulator's pid is still the emulator's."""
+def _is_ours(control_path: Path, pid: int) -> bool:
+    """Return whether ``pid`` still belongs to the emulator with this control socket. Pids can be reused."""
     try:
-        words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+        argv = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
     except OSError:
         return False
-    return os.fsencode(control) in words
+    return os.fsencode(control_path) in argv
 
 
-def _pids(space: str) -> list[int]:
-    done = subprocess.run(
-        ["ip", "netns", "pids", space], capture_output=True, text=True, timeout=TOOL_S, check=False
+def _pids(namespace: str) -> list[int]:
+    result = subprocess.run(
+        ["ip", "netns", "pids", namespace], capture_output=True, text=True, timeout=TOOL_S, check=False
     )
-    return [int(word) for word in done.stdout.split()]
+    return [int(word) for word in result.stdout.split()]
 
 
 def _end(pids: Sequence[int]) -> None:
-    """SIGTERM, and SIGKILL for what is still there ``END_S`` later."""
-    for number in (signal.SIGTERM, signal.SIGKILL):
+    """Send SIGTERM, then SIGKILL to any process that is still running after ``TERMINATE_GRACE_S``."""
+    for signum in (signal.SIGTERM, signal.SIGKILL):
         for pid in pids:
             try:
-                os.kill(pid, number)
+                os.kill(pid, signum)
             except ProcessLookupError:
                 pass
-        until = time.monotonic() + END_S
-        while time.monotonic() < until:
+        deadline = time.monotonic() + END_S
+        while time.monotonic() < deadline:
             pids = [pid for pid in pids if _runs(pid)]
             if not pids:
                 return
@@ -300,13 +332,13 @@ def _end(pids: Sequence[int]) -> None:
 
 
 def _runs(pid: int) -> bool:
-    try:  # a zombie has ended; its parent just has not looked
+    try:  # A zombie has already exited and only waits for its parent to reap it.
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
     except OSError:
         return False
 
 
 def _tool(*command: str) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, timeout=TOOL_S, check=False)
-    if done.returncode:
-        raise LabError(f"{' '.join(command)}: {done.stderr.strip()}")
+    result = subprocess.run(command, capture_output=True, text=True, timeout=TOOL_S, check=False)
+    if result.returncode:
+        raise LabError(f"The command `{' '.join(command)}` failed: {result.stderr.strip()}")

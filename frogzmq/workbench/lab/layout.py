@@ -1,6 +1,7 @@
-"""Layout files: hosts with their lines, the paths between them, and the least time that bytes take there.
+"""The layout file format, and lower bounds on the time of an all_reduce in a layout.
 
-Its keys are the fields of the models below; ``peers/labs`` has examples.
+A layout describes machines, their links, and the paths between them. The keys of a layout file are the fields
+of the models below. See ``peers/labs`` for examples.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ from frogzmq.files import find
 
 MTU = 1500
 MAX_HOSTS = 32
-"""As many as the emulator takes."""
+"""Must match ``MAX_HOSTS`` in ``emulator.c``."""
 MAX_NETWORKS = 4
-"""Beside the one that all hosts are on; each takes an emulator of its own."""
+"""The limit on networks in addition to the primary one. Each network runs a separate emulator."""
 
 
 def _as_queue(value: object) -> object:
-    """A time as seconds (a float), else bytes (an integer)."""
+    """Parse a queue size as a duration (a float, in seconds) or else as a size (an int, in bytes)."""
     try:
         return as_seconds(value)
     except ValueError:
@@ -52,58 +53,61 @@ Queue = Annotated[int | float, BeforeValidator(_as_queue), Field(gt=0, le=1 << 3
 
 
 class _Part(BaseModel):
-    """The texts below keys are what docs/SETTINGS.md says of them."""
+    """Base class of the layout models. Field docstrings are rendered into docs/reference/configuration.md."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
 
 class Host(_Part):
-    """One machine and its line."""
+    """One machine and its link to the network."""
 
     name: Name
-    """By which paths, networks and commands call it."""
+    """The machine's name, as used in ``paths``, ``networks`` and commands."""
     site: Name | None = None
-    """Machines of one site may be named together in paths; left out, a host is its own site."""
+    """A name for a group of machines, so that one path can apply to all of them. Defaults to no group."""
     up: Rate
-    """What its line takes."""
+    """Upload bandwidth."""
     down: Rate
-    """What its line brings."""
+    """Download bandwidth."""
     queue: Queue = 0.1
-    """Most that waits in front of each direction of the line: bytes, or their time at its rate."""
+    """The queue size for each direction of the link, in bytes or as the time to drain it at full bandwidth.
+    Packets that do not fit are dropped."""
 
     def queue_bytes(self, rate: float) -> int:
-        """The bound in bytes for a direction of ``rate`` bits per second; at least two packets."""
-        bound = self.queue if isinstance(self.queue, int) else int(self.queue * rate / 8)
-        return max(bound, 2 * MTU)
+        """Return the queue size in bytes at ``rate`` bits per second. It holds at least two packets."""
+        size = self.queue if isinstance(self.queue, int) else int(self.queue * rate / 8)
+        return max(size, 2 * MTU)
 
 
 class PathRule(_Part):
-    """What holds between two hosts or sites. Later rules overrule earlier ones."""
+    """The delay, jitter and loss between two machines or sites. Later rules override earlier ones."""
 
     between: tuple[Name, Name] | None = None
-    """Two hosts or sites; the rule holds in both directions."""
+    """The names of two machines or sites. The rule applies in both directions."""
     source: Annotated[Name | None, Field(alias="from")] = None
-    """Instead of ``between``, with ``to``: the rule holds in this direction only."""
+    """The sending machine or site of a one-way rule. Use it with ``to``, instead of ``between``."""
     to: Name | None = None
-    """See ``from``."""
+    """The receiving machine or site of a one-way rule. Use it with ``from``."""
     delay: Seconds | None = None
-    """One way; left out, here and below: what holds without the rule."""
+    """One-way delay. If omitted, the value from an earlier rule or from the layout applies."""
     jitter: Seconds | None = None
-    """Up to this much more, never out of order."""
+    """The maximum random extra delay per packet. Packets are never reordered. If omitted, the value from an
+    earlier rule or from the layout applies."""
     loss: Proportion | None = None
-    """Of packets."""
+    """The fraction of packets lost at random. If omitted, the value from an earlier rule or from the layout
+    applies."""
 
     @model_validator(mode="after")
     def _one_way_of_naming(self) -> PathRule:
         if (self.between is None) == (self.source is None and self.to is None):
-            raise ValueError("a path needs either 'between' (both directions), or 'from' and 'to'")
+            raise ValueError("A path needs either 'between' (both directions) or 'from' and 'to' (one way).")
         if (self.source is None) != (self.to is None):
-            raise ValueError("'from' and 'to' go together")
+            raise ValueError("'from' and 'to' must be used together.")
         return self
 
     @property
     def ends(self) -> list[tuple[str, str]]:
-        """(from, to) of each direction that the rule is about."""
+        """The (source, target) names of each direction that the rule applies to."""
         if self.between is not None:
             return [self.between, self.between[::-1]]
         assert self.source is not None
@@ -113,7 +117,7 @@ class PathRule(_Part):
 
 @dataclass(frozen=True)
 class Way:
-    """One direction between two hosts: seconds, seconds, share of packets."""
+    """One direction of a path. ``delay`` and ``jitter`` are in seconds, and ``loss`` is a fraction."""
 
     delay: float
     jitter: float = 0.0
@@ -121,61 +125,66 @@ class Way:
 
 
 class Network(_Part):
-    """One more network that some or all hosts are on, such as a VPN beside their LAN."""
+    """An additional network that connects some or all machines, such as a VPN next to their LAN."""
 
     name: Name
-    """No host has the same."""
+    """The network's name. It must differ from the names of all machines and other networks."""
     hosts: list[Name] | None = None
-    """Who is on it; left out: all."""
+    """The names of the machines on this network. Defaults to all machines."""
     up: Rate
-    """What the line of each host takes there."""
+    """Each machine's upload bandwidth on this network."""
     down: Rate
-    """What it brings."""
+    """Each machine's download bandwidth on this network."""
     queue: Queue = 0.1
-    """As that of a host."""
+    """The queue size for each direction of each machine's link, in bytes or as the time to drain it."""
     delay: Seconds = 1e-3
-    """One way, between any two."""
+    """One-way delay between any two machines."""
     jitter: Seconds = 0.0
-    """Up to this much more, never out of order."""
+    """The maximum random extra delay per packet. Packets are never reordered."""
     loss: Proportion = 0.0
-    """Of packets."""
+    """The fraction of packets lost at random."""
     mtu: Annotated[int, Field(ge=576, le=MTU)] = MTU
-    """Most bytes in a packet."""
+    """The maximum packet size in bytes."""
 
 
 class Layout(_Part):
-    """A layout file."""
+    """The contents of a layout file."""
 
     about: str = ""
-    """One line for ``frogzmq lab``."""
+    """A one-line description, shown by ``frogzmq lab list``."""
     hosts: Annotated[list[Host], Field(min_length=2, max_length=MAX_HOSTS)]
-    """The machines."""
+    """The machines. All of them are on the primary network."""
     paths: list[PathRule] = []
-    """What lies between them, where it is not as below."""
+    """Rules that override ``delay``, ``jitter`` and ``loss`` between particular machines or sites. Later
+    rules take precedence."""
     delay: Seconds = 1e-3
-    """One way, between hosts that no path names."""
+    """The default one-way delay between two machines."""
     jitter: Seconds = 0.0
-    """The same: up to this much more, never out of order."""
+    """The default for the maximum random extra delay per packet. Packets are never reordered."""
     loss: Proportion = 0.0
-    """The same: of packets."""
+    """The default fraction of packets lost at random."""
     networks: Annotated[list[Network], Field(max_length=MAX_NETWORKS)] = []
-    """More networks beside the one that all hosts are on."""
+    """Networks in addition to the primary network, such as a VPN."""
     master: Name | None = None
-    """The network at whose addresses jobs meet; left out: the one that all hosts are on."""
+    """The network that jobs use for rendezvous: ``MASTER_ADDR`` is the first machine's address on it.
+    Defaults to the primary network."""
     congestion: Congestion = "bbr"
-    """How TCP of all hosts finds its rate."""
+    """The TCP congestion control algorithm on all machines."""
 
     @model_validator(mode="after")
     def _names_fit(self) -> Layout:
         names = [host.name for host in self.hosts]
-        twice = {name for name in names if names.count(name) > 1}
-        if twice:
-            raise ValueError(f"two hosts are called {min(twice)!r}")
+        duplicates = {name for name in names if names.count(name) > 1}
+        if duplicates:
+            raise ValueError(f"More than one machine is named {min(duplicates)!r}.")
         known = {*names, *(host.site for host in self.hosts if host.site)}
         for rule in self.paths:
             for end in rule.ends[0]:
                 if end not in known:
-                    raise ValueError(f"a path names {end!r}; known: {', '.join(sorted(known))}")
+                    raise ValueError(
+                        f"A path refers to the unknown machine or site {end!r}. "
+                        f"Known names: {', '.join(sorted(known))}."
+                    )
         return self
 
     @model_validator(mode="after")
@@ -184,135 +193,149 @@ class Layout(_Part):
         names: set[str] = set()
         for network in self.networks:
             if network.name in known | names:
-                raise ValueError(f"two hosts or networks are called {network.name!r}")
+                raise ValueError(f"More than one machine or network is named {network.name!r}.")
             names.add(network.name)
             members = set(network.hosts or known)
             if members - known:
                 missing = min(members - known)
                 raise ValueError(
-                    f"network {network.name!r} names {missing!r}; known: {', '.join(sorted(known))}"
+                    f"Network {network.name!r} refers to the unknown machine {missing!r}. "
+                    f"Known machines: {', '.join(sorted(known))}."
                 )
             if len(members) < 2:
-                raise ValueError(f"network {network.name!r} needs two hosts at least")
+                raise ValueError(f"Network {network.name!r} needs at least two machines.")
         if self.master is not None and self.master not in names:
-            raise ValueError(f"master names {self.master!r}; networks: {', '.join(sorted(names)) or 'none'}")
+            raise ValueError(
+                f"'master' refers to the unknown network {self.master!r}. "
+                f"Known networks: {', '.join(sorted(names)) or 'none'}."
+            )
         if self.master is not None and not self.on(self.master)[0]:
-            raise ValueError(f"master: {self.hosts[0].name} hosts jobs and is not on {self.master!r}")
+            raise ValueError(
+                f"The first machine, {self.hosts[0].name}, hosts the rendezvous, so it must be on the "
+                f"'master' network {self.master!r}."
+            )
         return self
 
     def on(self, network: str) -> list[bool]:
-        """Which hosts are on a network of that name."""
-        members = next(each.hosts for each in self.networks if each.name == network)
+        """Return, for each machine, whether it is on the named additional network."""
+        members = next(candidate.hosts for candidate in self.networks if candidate.name == network)
         return [members is None or host.name in members for host in self.hosts]
 
     def links(self, network: str) -> Layout:
-        """The lines and paths of one of the other networks, as a layout of the same hosts."""
-        its = next(each for each in self.networks if each.name == network)
-        line = {"up": its.up, "down": its.down, "queue": its.queue}
+        """Return a layout with the same machines and the link settings of the named additional network."""
+        spec = next(candidate for candidate in self.networks if candidate.name == network)
+        link = {"up": spec.up, "down": spec.down, "queue": spec.queue}
         return Layout.model_construct(
-            hosts=[host.model_copy(update=line) for host in self.hosts],
-            delay=its.delay,
-            jitter=its.jitter,
-            loss=its.loss,
+            hosts=[host.model_copy(update=link) for host in self.hosts],
+            delay=spec.delay,
+            jitter=spec.jitter,
+            loss=spec.loss,
         )
 
-    def changed(self, what: str, changes: Mapping[str, str]) -> Layout:
-        """The same with other values for a host, a network, or what ``"a:b"`` (both ways) or ``"a>b"`` joins.
+    def changed(self, target: str, changes: Mapping[str, str]) -> Layout:
+        """Return a copy of the layout with new settings for one machine, network or path.
 
-        Values are written as in a file. ``ConfigError`` says which is wrong.
+        Args:
+            what: The name of a machine or network, ``"a:b"`` for both directions of a path, or ``"a>b"`` for
+                one direction.
+            changes: Keys and values, written as in a layout file.
+
+        Raises:
+            ConfigError: If a name, key or value is invalid.
         """
         data = self.written()
-        if ":" in what or ">" in what:
-            first, _, second = what.partition(">" if ">" in what else ":")
-            ends = {"from": first, "to": second} if ">" in what else {"between": [first, second]}
+        if ":" in target or ">" in target:
+            first, _, second = target.partition(">" if ">" in target else ":")
+            ends = {"from": first, "to": second} if ">" in target else {"between": [first, second]}
             data["paths"].append({**ends, **changes})
-        elif what.lower() in (names := [network.name for network in self.networks]):
-            data["networks"][names.index(what.lower())].update(changes)
+        elif target.lower() in (names := [network.name for network in self.networks]):
+            data["networks"][names.index(target.lower())].update(changes)
         else:
-            data["hosts"][self.number(what)].update(changes)
-        return as_settings(what, data, Layout)
+            data["hosts"][self.number(target)].update(changes)
+        return as_settings(target, data, Layout)
 
     def written(self) -> dict[str, Any]:
-        """As a file would say it."""
+        """Return the layout as the data of a layout file, with units on the values."""
         data = self.model_dump(by_alias=True, exclude_none=True)
-        for line in (*data["hosts"], *data["networks"]):
-            line |= {key: f"{line[key]:.6f}bit" for key in ("up", "down")}
-            line["queue"] = line["queue"] if isinstance(line["queue"], int) else _seconds(line["queue"])
-        for way in (data, *data["paths"], *data["networks"]):
-            way |= {key: _seconds(way[key]) for key in ("delay", "jitter") if key in way}
-            way |= {key: f"{way[key] * 100:.9f}%" for key in ("loss",) if key in way}
+        for link in (*data["hosts"], *data["networks"]):
+            link |= {key: f"{link[key]:.6f}bit" for key in ("up", "down")}
+            link["queue"] = link["queue"] if isinstance(link["queue"], int) else _seconds(link["queue"])
+        for path in (data, *data["paths"], *data["networks"]):
+            path |= {key: _seconds(path[key]) for key in ("delay", "jitter") if key in path}
+            path |= {key: f"{path[key] * 100:.9f}%" for key in ("loss",) if key in path}
         return data
 
-    def path(self, source: int, to: int) -> Way:
-        """What holds from one host (by number) to another."""
+    def path(self, source: int, target: int) -> Way:
+        """Return the effective delay, jitter and loss from one machine to another, both given by index."""
         delay = self.delay
         jitter = self.jitter
         loss = self.loss
-        here, there = ({self.hosts[i].name, self.hosts[i].site} for i in (source, to))
+        source_names, target_names = ({self.hosts[i].name, self.hosts[i].site} for i in (source, target))
         for rule in self.paths:
-            if any(first in here and second in there for first, second in rule.ends):
+            if any(first in source_names and second in target_names for first, second in rule.ends):
                 delay = delay if rule.delay is None else rule.delay
                 jitter = jitter if rule.jitter is None else rule.jitter
                 loss = loss if rule.loss is None else rule.loss
         return Way(delay, jitter, loss)
 
     def number(self, name: str) -> int:
-        """Which host has that name. ``ConfigError`` where none has."""
+        """Return the index of the named machine. Raises ``ConfigError`` if there is no such machine."""
         names = [host.name for host in self.hosts]
         if name.lower() not in names:
-            raise ConfigError(f"no host is called {name!r}; the layout has {', '.join(names)}")
+            raise ConfigError(f"The layout has no machine named {name!r}. Its machines: {', '.join(names)}.")
         return names.index(name.lower())
 
     def rtt_s(self) -> float:
-        """The longest round trip between two hosts, without queues."""
+        """Return the largest RTT between any two machines, excluding queueing delay."""
         hosts = range(len(self.hosts))
         return max(self.path(i, j).delay + self.path(j, i).delay for i in hosts for j in hosts if i != j)
 
     def floor_s(self, nbytes: int) -> float:
-        """The least time of an all_reduce of ``nbytes``: see ``floors``."""
+        """Return a lower bound on the time of an all_reduce: the largest of ``host_lower_bounds_s``."""
         return max(self.floors(nbytes))
 
     def together_s(self, nbytes: int) -> float:
-        """The least time that all lines together need for an all_reduce.
+        """Return a lower bound on the time of an all_reduce, based on the total bandwidth of all links.
 
-        Each byte of the result takes 2 (N - 1) hand-overs between N hosts: as many as for everyone to hear
-        everyone's news by one-way messages (Hajnal, Milner and Szemerédi 1972; for all_reduce, Patarasuk and
-        Yuan 2009). Where lines are alike this is above ``floor_s``, which one thin line decides.
+        With N machines, each byte of the result requires 2 (N - 1) transfers, which is the number of one-way
+        messages needed in the gossip problem (Hajnal, Milner and Szemerédi 1972; for all_reduce, Patarasuk
+        and Yuan 2009). If all links are similar, this bound exceeds ``slowest_link_bound_s``, which depends
+        only on the slowest link.
         """
-        moves = 2 * (len(self.hosts) - 1) * nbytes * 8
-        lines = (sum(host.up for host in self.hosts), sum(host.down for host in self.hosts))
-        return moves / min(lines)
+        total_bits = 2 * (len(self.hosts) - 1) * nbytes * 8
+        total_rates = (sum(host.up for host in self.hosts), sum(host.down for host in self.hosts))
+        return total_bits / min(total_rates)
 
     def floors(self, nbytes: int) -> list[float]:
-        """For each host, seconds that no system can beat that sends the bytes as they are.
+        """Return each machine's lower bound, in seconds, on an uncompressed all_reduce of ``nbytes``.
 
-        A host hands its contribution over once and takes the result once, in both directions at the same
-        time: ``nbytes`` at the slower of its two rates. The last byte of either is on its way for as long as
-        the nearest other host is away.
+        A machine must send its contribution once and receive the result once. Both can happen at the same
+        time, so this takes ``nbytes`` at the lower of its upload and download bandwidths. The last byte also
+        needs the one-way delay to or from the nearest other machine.
         """
         hosts = range(len(self.hosts))
-        out = []
+        bounds = []
         for i, host in enumerate(self.hosts):
-            nearest = min(min(self.path(i, j).delay, self.path(j, i).delay) for j in hosts if j != i)
-            out.append(nbytes * 8 / min(host.up, host.down) + nearest)
-        return out
+            min_delay = min(min(self.path(i, j).delay, self.path(j, i).delay) for j in hosts if j != i)
+            bounds.append(nbytes * 8 / min(host.up, host.down) + min_delay)
+        return bounds
 
 
-def load_layout(where: str | Path) -> Layout:
-    """A layout by its file, or by its name in ``peers/labs``; ``ConfigError`` says what is wrong where."""
-    return read_settings(find(where, folders(), "layout", environment()), Layout)
+def load_layout(name_or_path: str | Path) -> Layout:
+    """Load a layout by file path or built-in name. Raises ``ConfigError`` if it is missing or invalid."""
+    return read_settings(find(name_or_path, folders(), "layout", environment()), Layout)
 
 
 def folders() -> list[Path]:
-    """Where layouts are looked for: below the working directory, in the source tree, in the package."""
+    """Return the directories to search for layouts: in the working directory, source tree and package."""
     here = Path(__file__).resolve()
     return [Path("peers/labs"), here.parents[3] / "peers" / "labs", here.with_name("layouts")]
 
 
 def known_layouts() -> dict[str, Path]:
-    """Name -> file of every layout that can be called by its name."""
-    found: dict[str, Path] = {}
-    for folder in folders():
-        for path in sorted(folder.glob("*.toml")):
-            found.setdefault(path.stem, path)
-    return found
+    """Return the path of every layout that can be loaded by name, keyed by that name."""
+    layouts: dict[str, Path] = {}
+    for directory in folders():
+        for path in sorted(directory.glob("*.toml")):
+            layouts.setdefault(path.stem, path)
+    return layouts

@@ -1,4 +1,4 @@
-"""``frogzmq lab``: machines that stand apart, on this one."""
+"""The ``frogzmq lab`` commands, which manage emulated network testbeds."""
 
 from __future__ import annotations
 
@@ -18,23 +18,31 @@ from frogzmq.workbench.lab.emulator import Emulator
 from frogzmq.workbench.lab.lab import Lab, LabNote, end_on_signals, notes, take_down
 from frogzmq.workbench.lab.layout import Congestion, Layout, known_layouts, load_layout
 
-app = new_app("Machines that stand apart, on this one: namespaces joined by emulated links (Linux, root).")
+app = new_app(
+    "Emulate a network of machines on this one, using network namespaces and links with configurable "
+    "bandwidth, delay and loss. Requires Linux and root."
+)
 LayoutName = Annotated[
-    str, typer.Argument(metavar="LAYOUT", help="A name from 'frogzmq lab list', or a file.")
+    str,
+    typer.Argument(
+        metavar="LAYOUT", help="A layout name from 'frogzmq lab list', or the path of a layout file."
+    ),
 ]
 ControlOption = Annotated[
     str,
-    typer.Option("--cc", metavar="NAME", help="TCP congestion control: bbr or cubic. Default: the layout's."),
+    typer.Option(
+        "--cc", metavar="NAME", help="TCP congestion control: bbr or cubic. Defaults to the layout's setting."
+    ),
 ]
-SeedOption = Annotated[int, typer.Option(help="Another course of losses and jitter; one seed, one course.")]
-Called = Annotated[str, typer.Option("--name", help="What to call the lab. Default: the layout's name.")]
+SeedOption = Annotated[int, typer.Option(help="Random seed for packet loss and jitter.")]
+Called = Annotated[str, typer.Option("--name", help="Name of the lab. Defaults to the name of the layout.")]
 
 
 def congestion_of(name: str, layout: Layout) -> Congestion:
-    """What ``--cc`` says, else the layout's."""
+    """Return the congestion control selected by ``--cc``, or the layout's if the option is empty."""
     if name.lower() in ("", "bbr", "cubic"):
         return name.lower() or layout.congestion  # type: ignore[return-value]
-    raise ConfigError(f"--cc: {name!r} is not known; allowed: bbr, cubic")
+    raise ConfigError(f"Unknown congestion control {name!r} for --cc. Use bbr or cubic.")
 
 
 def _default_name(layout: str) -> str:
@@ -43,11 +51,14 @@ def _default_name(layout: str) -> str:
 
 @app.command("list")
 def list_() -> None:
-    """Show the layouts that can be called by name, and the labs that are up."""
+    """List the available layouts and the running labs."""
     for name in sorted(known_layouts()):
         print(f"{name:20} {load_layout(name).about}")
-    for note in notes():
-        print(f"up: {note.name} ({len(note.namespaces)} hosts): end it with `frogzmq lab down {note.name}`")
+    for manifest in notes():
+        print(
+            f"Running: {manifest.name} ({len(manifest.namespaces)} machines). "
+            f"Stop it with `frogzmq lab down {manifest.name}`."
+        )
 
 
 @app.command()
@@ -57,25 +68,36 @@ def up(
     name: Called = "",
     seed: SeedOption = 1,
     detach: Annotated[
-        bool, typer.Option("--detach", help="Leave it up; 'frogzmq lab down' ends it.")
+        bool,
+        typer.Option("--detach", help="Exit and leave the lab running. Stop it with 'frogzmq lab down'."),
     ] = False,
 ) -> None:
-    """Bring a lab up, say how to enter its hosts, and keep it until Ctrl-C."""
-    read = load_layout(layout)
+    """Start a lab and keep it running until Ctrl-C.
+
+    Prints each machine's addresses and a command that opens a shell on it.
+    """
+    loaded_layout = load_layout(layout)
     end_on_signals()
     with ExitStack() as stack:
         lab = stack.enter_context(
-            Lab(read, name or _default_name(layout), congestion=congestion_of(cc, read), seed=seed)
+            Lab(
+                loaded_layout,
+                name or _default_name(layout),
+                congestion=congestion_of(cc, loaded_layout),
+                seed=seed,
+            )
         )
-        for number, host in enumerate(read.hosts):
-            others = [lab.address(number, name) for name in lab.note.networks if read.on(name)[number]]
-            addresses = " ".join([lab.address(number), *others])
-            print(f"{host.name:16} {addresses:12} {shlex.join(lab.command(number, ['bash']))}")
+        for index, host in enumerate(loaded_layout.hosts):
+            extra_addresses = [
+                lab.address(index, name) for name in lab.note.networks if loaded_layout.on(name)[index]
+            ]
+            addresses = " ".join([lab.address(index), *extra_addresses])
+            print(f"{host.name:16} {addresses:12} {shlex.join(lab.command(index, ['bash']))}")
         if detach:
             stack.pop_all()
-            print(f"up; `frogzmq lab down {lab.note.name}` takes it down")
+            print(f"The lab is up. Stop it with `frogzmq lab down {lab.note.name}`.")
             return
-        print("up; Ctrl-C takes it down", flush=True)
+        print("The lab is up. Press Ctrl-C to stop it.", flush=True)
         signal.pause()
 
 
@@ -83,71 +105,89 @@ def up(
 def run(
     layout: LayoutName,
     command: Annotated[
-        list[str] | None, typer.Argument(metavar="COMMAND", help="What each rank runs; put it behind --.")
+        list[str] | None,
+        typer.Argument(metavar="COMMAND", help="The command for each rank. Put it after --."),
     ] = None,
     cc: ControlOption = "",
-    ranks_per_host: Annotated[int, typer.Option(min=1, max=64, help="Ranks on each machine.")] = 1,
+    ranks_per_host: Annotated[int, typer.Option(min=1, max=64, help="Number of ranks per machine.")] = 1,
     name: Called = "",
     seed: SeedOption = 1,
     timeout: Annotated[
-        float, typer.Option(metavar="SECONDS", help="End it after that long; 0: never.")
+        float, typer.Option(metavar="SECONDS", help="Stop the command after this long. 0 means no timeout.")
     ] = 0.0,
 ) -> None:
-    """Run a command once for every rank of a lab, as in: frogzmq lab run homes -- python train.py"""
+    """Start a lab, run a command once per rank, and remove the lab.
+
+    Example: frogzmq lab run homes -- python train.py
+    """
     if not command:
         raise ConfigError(
-            "no command to run; put it behind --, as in: frogzmq lab run homes -- python train.py"
+            "No command was given. Put it after --, for example: frogzmq lab run homes -- python train.py"
         )
     from frogzmq.workbench.lab.run import run as run_ranks
 
-    read = load_layout(layout)
+    loaded_layout = load_layout(layout)
     end_on_signals()
-    with Lab(read, name or _default_name(layout), congestion=congestion_of(cc, read), seed=seed) as lab:
+    with Lab(
+        loaded_layout, name or _default_name(layout), congestion=congestion_of(cc, loaded_layout), seed=seed
+    ) as lab:
         code = run_ranks(lab, command, ranks_per_host, timeout_s=timeout)
     raise typer.Exit(code if 0 <= code < 128 else 1)
 
 
 @app.command("set")
 def set_(
-    lab: Annotated[str, typer.Argument(help="A lab that is up.")],
+    lab: Annotated[str, typer.Argument(help="Name of a running lab.")],
     what: Annotated[
         str,
         typer.Argument(
-            help="A host or network; hosts or sites as a:b (both ways) or 'a>b'; or a whole layout."
+            help="What to change: a machine, a network, or the path between two machines or sites (a:b for "
+            "both directions, 'a>b' for one). Without KEY=VALUE arguments, this is a layout "
+            "to apply to the whole lab."
         ),
     ],
     changes: Annotated[
         list[str] | None,
-        typer.Argument(metavar="KEY=VALUE", help="As in a layout: up=4Mbit, delay=80ms, loss=1%"),
+        typer.Argument(
+            metavar="KEY=VALUE", help="New values, as in a layout file: up=4Mbit, delay=80ms or loss=1%."
+        ),
     ] = None,
 ) -> None:
-    """Change links of a running lab, as in: frogzmq lab set homes home-1 up=2Mbit"""
-    note = _note(lab)
+    """Change the links of a running lab.
+
+    Example: frogzmq lab set homes home-1 up=2Mbit
+    """
+    manifest = _note(lab)
     if not changes:
-        note.become(load_layout(what))
+        manifest.become(load_layout(what))
         return
     pairs = dict(change.split("=", 1) for change in changes if "=" in change)
     if len(pairs) != len(changes):
-        raise ConfigError(f"{' '.join(changes)!r}: each change is KEY=VALUE, and no key comes twice")
-    note.become(note.now.changed(what, pairs))
+        raise ConfigError(
+            f"Invalid changes {' '.join(changes)!r}. "
+            "Write each change as KEY=VALUE, and use each key only once."
+        )
+    manifest.become(manifest.now.changed(what, pairs))
 
 
 @app.command()
-def stats(lab: Annotated[str, typer.Argument(help="A lab that is up.")]) -> None:
-    """Print the counters of a running lab's links as JSON."""
-    note = _note(lab)
-    told = asdict(Emulator(note.control).stats())
-    if note.networks:
-        told["networks"] = {name: asdict(Emulator(note.control_of(name)).stats()) for name in note.networks}
-    print(json.dumps(told, indent=1))
+def stats(lab: Annotated[str, typer.Argument(help="Name of a running lab.")]) -> None:
+    """Print the traffic counters of a running lab's links as JSON."""
+    manifest = _note(lab)
+    counters = asdict(Emulator(manifest.control).stats())
+    if manifest.networks:
+        counters["networks"] = {
+            name: asdict(Emulator(manifest.control_of(name)).stats()) for name in manifest.networks
+        }
+    print(json.dumps(counters, indent=1))
 
 
 @app.command()
-def down(lab: Annotated[str, typer.Argument(help="Which one; all of them unless given.")] = "") -> None:
-    """Take labs down that are up or were left behind."""
-    for note in [_note(lab)] if lab else notes():
-        take_down(note)
-        print(f"{note.name} is down")
+def down(lab: Annotated[str, typer.Argument(help="Name of the lab. Defaults to all labs.")] = "") -> None:
+    """Stop and remove labs, including any left behind by a killed command."""
+    for manifest in [_note(lab)] if lab else notes():
+        take_down(manifest)
+        print(f"Lab {manifest.name} is down.")
 
 
 @app.command()
@@ -155,21 +195,26 @@ def floor(
     layout: LayoutName,
     size: Annotated[str, typer.Option(help="Size of the tensor, such as 8MB or 64MiB.")] = "8MB",
 ) -> None:
-    """Print the least time that an all_reduce can take, host by host."""
+    """Print lower bounds on the time of an all_reduce in a layout, per machine and overall."""
     try:
         nbytes = as_bytes(size)
     except ValueError as error:
-        raise ConfigError(f"--size: {size!r} is not allowed; it must be {error}") from None
+        raise ConfigError(f"Invalid value {size!r} for --size. It must be {error}.") from None
     assert isinstance(nbytes, int)
-    read = load_layout(layout)
-    for host, seconds in zip(read.hosts, read.floors(nbytes), strict=True):
+    loaded_layout = load_layout(layout)
+    for host, seconds in zip(loaded_layout.hosts, loaded_layout.floors(nbytes), strict=True):
         print(f"{host.name:16} up {host.up / 1e6:g} down {host.down / 1e6:g} Mbit/s: {seconds:.3f} s")
-    print(f"no all_reduce of {size} is faster than {read.floor_s(nbytes):.3f} s")
-    print(f"what all hosts have to send takes their lines together {read.together_s(nbytes):.3f} s")
+    print(
+        f"Lower bound for an all_reduce of {size}, from the slowest link: "
+        f"{loaded_layout.floor_s(nbytes):.3f} s"
+    )
+    print(f"Lower bound from the total bandwidth of all links: {loaded_layout.together_s(nbytes):.3f} s")
 
 
 def _note(name: str) -> LabNote:
-    found = {note.name: note for note in notes()}
-    if name not in found:
-        raise ConfigError(f"no lab called {name!r} is up; up: {', '.join(found) or 'none'}")
-    return found[name]
+    manifests = {manifest.name: manifest for manifest in notes()}
+    if name not in manifests:
+        raise ConfigError(
+            f"No lab named {name!r} is running. Running labs: {', '.join(manifests) or 'none'}."
+        )
+    return manifests[name]

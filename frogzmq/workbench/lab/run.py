@@ -1,4 +1,4 @@
-"""One command on every host or rank of a lab, with what a launcher tells ranks in their environment."""
+"""Runs a command once per rank on the machines of a lab, with the environment variables of a launcher."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ END_S = 5.0
 POLL_S = 0.05
 
 
-def show(place: str, line: str) -> None:
-    """Print a line with where it comes from."""
-    sys.stdout.write(f"{place} | {line}\n")  # print() writes the end of a line by itself: others get between
+def show(origin: str, line: str) -> None:
+    """Print a line of output, prefixed with its origin."""
+    # print() writes the newline separately, so output from other threads could be interleaved.
+    sys.stdout.write(f"{origin} | {line}\n")
     sys.stdout.flush()
 
 
@@ -35,24 +36,34 @@ def run(
     on_line: Callable[[int, str], None] | None = None,
     declare: bool = False,
 ) -> int:
-    """Run ``command`` as rank 0, 1, ... (hosts in order); the first exit code that is not 0, else 0.
+    """Run ``command`` once per rank, assigning ranks to the machines in order.
 
-    When one rank fails, the others have ``END_S`` to notice before they are ended. ``timeout_s``: 0 is none;
-    code 124 says that it was over. ``on_line(rank, line)`` is called from threads. ``declare``:
-    peers are told the rates of their lines.
+    If a rank fails, the others get ``TERMINATE_GRACE_S`` to exit before they are terminated.
+
+    Args:
+        lab: The running lab.
+        command: The command that each rank runs.
+        ranks_per_host: The number of ranks per machine.
+        timeout_s: The time limit, or 0 for no limit.
+        on_line: Called from reader threads with the rank and each line of its output. By default, the output
+            is printed.
+        declare: Whether to configure each peer with its link's bandwidth instead of letting it measure it.
+
+    Returns:
+        The first nonzero exit code in rank order, 124 on timeout, or 0 if all ranks succeeded.
     """
-    size = len(lab.layout.hosts) * ranks_per_host
-    # Peers may still be writing here at the end. The lab removes what is left, after it has ended them.
-    with tempfile.TemporaryDirectory(dir=lab.note.folder, ignore_cleanup_errors=True) as folder:
+    world_size = len(lab.layout.hosts) * ranks_per_host
+    # Peers may still be writing here during cleanup. The lab removes any leftovers after terminating them.
+    with tempfile.TemporaryDirectory(dir=lab.note.folder, ignore_cleanup_errors=True) as run_dir:
         processes = []
         readers = []
         try:
-            for rank in range(size):
-                process = _start(lab, command, rank, ranks_per_host, size, Path(folder), declare)
+            for rank in range(world_size):
+                process = _start(lab, command, rank, ranks_per_host, world_size, Path(run_dir), declare)
                 processes.append(process)
-                place = f"{lab.layout.hosts[rank // ranks_per_host].name}.{rank}"
-                tell = partial(show, place) if on_line is None else partial(on_line, rank)
-                reader = threading.Thread(target=_read, args=(process, tell), daemon=True)
+                origin = f"{lab.layout.hosts[rank // ranks_per_host].name}.{rank}"
+                handle_line = partial(show, origin) if on_line is None else partial(on_line, rank)
+                reader = threading.Thread(target=_read, args=(process, handle_line), daemon=True)
                 reader.start()
                 readers.append(reader)
             return _wait(processes, timeout_s)
@@ -63,7 +74,7 @@ def run(
 
 
 def end(processes: Sequence[subprocess.Popen[str]]) -> None:
-    """End those that still run, by force after ``END_S``."""
+    """Terminate the processes that are still running, and kill any that outlast ``TERMINATE_GRACE_S``."""
     for process in processes:
         if process.poll() is None:
             process.terminate()
@@ -76,7 +87,7 @@ def end(processes: Sequence[subprocess.Popen[str]]) -> None:
 
 
 def common_environment(lab: Lab) -> dict[str, str]:
-    """What ranks are told on every machine of a lab."""
+    """Return the environment variables shared by all ranks in a lab."""
     return dict(environment()) | {
         "MASTER_ADDR": lab.address(0, lab.layout.master),
         "MASTER_PORT": str(PORT),
@@ -88,23 +99,29 @@ def common_environment(lab: Lab) -> dict[str, str]:
 
 
 def _start(
-    lab: Lab, command: Sequence[str], rank: int, per_host: int, size: int, folder: Path, declare: bool
+    lab: Lab,
+    command: Sequence[str],
+    rank: int,
+    ranks_per_host: int,
+    world_size: int,
+    run_dir: Path,
+    declare: bool,
 ) -> subprocess.Popen[str]:
-    host = rank // per_host
-    runtime = folder / str(host)
-    runtime.mkdir(mode=0o700, exist_ok=True)
+    host = rank // ranks_per_host
+    runtime_dir = run_dir / str(host)
+    runtime_dir.mkdir(mode=0o700, exist_ok=True)
     env = common_environment(lab) | {
         "RANK": str(rank),
-        "WORLD_SIZE": str(size),
-        "LOCAL_RANK": str(rank % per_host),
-        "LOCAL_WORLD_SIZE": str(per_host),
+        "WORLD_SIZE": str(world_size),
+        "LOCAL_RANK": str(rank % ranks_per_host),
+        "LOCAL_WORLD_SIZE": str(ranks_per_host),
         "GROUP_RANK": str(host),
-        "FROGZMQ_RUNTIME_DIR": os.fspath(runtime),
+        "FROGZMQ_RUNTIME_DIR": os.fspath(runtime_dir),
     }
     if declare:
-        line = lab.layout.hosts[host]
-        config = folder / f"{host}.toml"
-        config.write_text(f'uplink = "{line.up:.0f}bit"\ndownlink = "{line.down:.0f}bit"\n')
+        link = lab.layout.hosts[host]
+        config = run_dir / f"{host}.toml"
+        config.write_text(f'uplink = "{link.up:.0f}bit"\ndownlink = "{link.down:.0f}bit"\n')
         env["FROGZMQ_CONFIG"] = os.fspath(config)
     return subprocess.Popen(
         lab.command(host, command),
@@ -118,24 +135,24 @@ def _start(
     )
 
 
-def _read(process: subprocess.Popen[str], tell: Callable[[str], None]) -> None:
+def _read(process: subprocess.Popen[str], handle_line: Callable[[str], None]) -> None:
     assert process.stdout is not None
     with process.stdout:
         for line in process.stdout:
-            tell(line.rstrip("\n"))
+            handle_line(line.rstrip("\n"))
 
 
 def _wait(processes: Sequence[subprocess.Popen[str]], timeout_s: float) -> int:
-    until = time.monotonic() + timeout_s if timeout_s else float("inf")
+    deadline = time.monotonic() + timeout_s if timeout_s else float("inf")
     while True:
         codes = [process.poll() for process in processes]
-        bad = next((code for code in codes if code), 0)
+        failure_code = next((code for code in codes if code), 0)
         if None not in codes:
-            return bad
-        if bad:
-            until = min(until, time.monotonic() + END_S)
-        if time.monotonic() > until:
-            if not bad:
-                print(f"frogzmq lab: not done after {timeout_s:g} s", file=sys.stderr)
-            return bad or 124
+            return failure_code
+        if failure_code:
+            deadline = min(deadline, time.monotonic() + END_S)
+        if time.monotonic() > deadline:
+            if not failure_code:
+                print(f"frogzmq lab: The command timed out after {timeout_s:g} s.", file=sys.stderr)
+            return failure_code or 124
         time.sleep(POLL_S)
