@@ -1,1 +1,1 @@
-"""``frogzmq bench``: frogzmq and another backend, alternating in one run on this machine."""
+"""``frogzmq bench``: compares frogzmq with other backends on this machine, alternating between them."""

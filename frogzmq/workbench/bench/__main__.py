@@ -1,4 +1,4 @@
-"""``python -m frogzmq.workbench.bench``."""
+"""Entry point for ``python -m frogzmq.workbench.bench``."""
 
 from __future__ import annotations
 

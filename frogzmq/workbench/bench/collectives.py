@@ -1,8 +1,8 @@
-"""One collective at one size on one rank: its tensors, the call, and what must come out.
+"""Benchmark cases: one rank's tensors, call and expected output for one collective at one size.
 
-The size is that of the whole tensor: what every rank gives to all_reduce, broadcast, reduce, reduce_scatter
-and all_to_all, what comes together in all_gather and gather, what the root deals out in scatter. Where ranks
-give or get a part, it is the size divided by their number. The root is rank 0.
+The size always refers to the full tensor. That is each rank's input for all_reduce, broadcast, reduce,
+reduce_scatter and all_to_all, the gathered output for all_gather and gather, and the root's input for
+scatter. A per-rank shard is the size divided by the number of ranks. The root is rank 0.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ import torch.distributed as dist
 from frogzmq.workbench.bench.spec import DDP, GIVES, Held
 
 _CHECK = 1 << 18
-"""Elements that are compared at a time, so that checking needs no memory to speak of."""
+"""Outputs are compared this many elements at a time, so that checking uses almost no extra memory."""
 
 
 class Call(NamedTuple):
-    """``got`` must be ``base * factor``."""
+    """An output tensor and its expected value: ``actual`` must equal ``base * factor``."""
 
     got: torch.Tensor
     base: torch.Tensor
@@ -28,15 +28,16 @@ class Call(NamedTuple):
 
 
 def pattern(numel: int) -> torch.Tensor:
-    """Whole numbers 1..7, scaled down so that they stay finite through a block."""
+    """Return the integers 1 to 7, repeated and scaled down so that sums stay finite during a block."""
     base = torch.arange(numel, dtype=torch.float32)
     return base.remainder_(7).add_(1).mul_(2.0**-20)
 
 
 class CollectiveCase:
-    """The tensors of one rank for ``collective`` on ``nbytes`` of float32, used again and again.
+    """One rank's reusable tensors for running ``collective`` on ``nbytes`` of float32.
 
-    Rank r gives the pattern times r + 1. ``give`` and ``get`` are one tensor where torch works in place.
+    The input of rank r is the test pattern multiplied by r + 1. For in-place collectives, ``input`` and
+    ``output`` are the same tensor.
     """
 
     def __init__(self, collective: str, nbytes: int, rank: int, ranks: int) -> None:
@@ -47,18 +48,18 @@ class CollectiveCase:
         numel = nbytes // 4
         self.part = numel // ranks
         self.base = pattern(numel)
-        gives, gets = GIVES[collective]
-        self.give = torch.empty(self._count(gives, numel))
-        self.get = self.give if gets is Held.SAME else torch.empty(self._count(gets, numel))
+        input_extent, output_extent = GIVES[collective]
+        self.give = torch.empty(self._count(input_extent, numel))
+        self.get = self.give if output_extent is Held.SAME else torch.empty(self._count(output_extent, numel))
         self._call: Callable[[Any], object] = getattr(self, f"_{collective}")
 
-    def _count(self, held: Held, numel: int) -> int:
-        if held is Held.PART:
+    def _count(self, extent: Held, numel: int) -> int:
+        if extent is Held.PART:
             return self.part
-        return numel if held is not Held.ROOT or self.rank == 0 else 0
+        return numel if extent is not Held.ROOT or self.rank == 0 else 0
 
     def fill(self) -> None:
-        """Set the inputs; outputs hold what no collective gives."""
+        """Reset the input, and fill a separate output with a value that no collective produces."""
         if self.get is not self.give:
             self.get.fill_(-1.0)
         torch.mul(self.base[: self.give.numel()], self.rank + 1, out=self.give)
@@ -69,15 +70,18 @@ class CollectiveCase:
 
     @property
     def spoils(self) -> bool:
-        """Whether a second run on what the first one left has no defined result (Gloo's reduce works in
-        the other ranks' tensors): the inputs must be set again before what comes out is compared."""
+        """Whether the inputs must be reset before a run whose output is checked.
+
+        Gloo's reduce uses the tensors of non-root ranks as scratch space, so a second run on the same
+        tensors has no defined result.
+        """
         return self.collective == "reduce"
 
     def pieces(self, runs: int) -> list[Call]:
-        """What must be in the outputs after ``runs`` runs (all_reduce sums sums) since ``fill``."""
+        """Return the expected outputs after ``runs`` runs since ``fill``. Repeated all_reduces compound."""
         total = self.ranks * (self.ranks + 1) / 2
-        mine = self.base[self.rank * self.part : (self.rank + 1) * self.part]
-        each = list(self.get.chunk(self.ranks)) if self.get.numel() > self.part else []
+        own_shard = self.base[self.rank * self.part : (self.rank + 1) * self.part]
+        output_shards = list(self.get.chunk(self.ranks)) if self.get.numel() > self.part else []
         match self.collective:
             case "all_reduce":
                 return [Call(self.get, self.base, total * float(self.ranks) ** (runs - 1))]
@@ -86,33 +90,37 @@ class CollectiveCase:
             case "reduce":
                 return [Call(self.get, self.base, total)] if self.rank == 0 else []
             case "scatter":
-                return [Call(self.get, mine, 1.0)]
+                return [Call(self.get, own_shard, 1.0)]
             case "reduce_scatter":
-                return [Call(self.get, mine, total)]
+                return [Call(self.get, own_shard, total)]
             case "all_to_all":
-                return [Call(got, mine, rank + 1.0) for rank, got in enumerate(each or [self.get])]
-            case _:  # all_gather, and gather where this rank is the root
-                first = self.base[: self.part]
-                whole = each or ([self.get] if self.get.numel() else [])
-                return [Call(got, first, rank + 1.0) for rank, got in enumerate(whole)]
+                return [
+                    Call(actual, own_shard, rank + 1.0)
+                    for rank, actual in enumerate(output_shards or [self.get])
+                ]
+            case _:  # all_gather and gather. In gather, only the root has an output.
+                first_shard = self.base[: self.part]
+                gathered = output_shards or ([self.get] if self.get.numel() else [])
+                return [Call(actual, first_shard, rank + 1.0) for rank, actual in enumerate(gathered)]
 
     def check(self, label: str, runs: int) -> None:
-        """Compare every element of the outputs; ``RuntimeError`` names the first that differs.
+        """Check every output element, and raise ``RuntimeError`` for the first wrong one.
 
-        Small whole numbers times powers of the rank count: exact for 2, 4 and 8 ranks.
+        The values are small integers times powers of the world size, so the comparison is exact if the world
+        size is a power of two.
         """
         tolerance = 0.0 if self.ranks & (self.ranks - 1) == 0 else 1e-6 * runs
-        for index, piece in enumerate(self.pieces(runs)):
-            for start in range(0, piece.got.numel(), _CHECK):
-                got = piece.got[start : start + _CHECK]
-                expected = piece.base[start : start + _CHECK] * piece.factor
-                if not torch.allclose(got, expected, rtol=tolerance, atol=0.0):
-                    wrong = (got - expected).abs() > tolerance * expected
-                    at = int((wrong | got.isnan()).nonzero()[0])
+        for index, output in enumerate(self.pieces(runs)):
+            for start in range(0, output.got.numel(), _CHECK):
+                actual = output.got[start : start + _CHECK]
+                expected = output.base[start : start + _CHECK] * output.factor
+                if not torch.allclose(actual, expected, rtol=tolerance, atol=0.0):
+                    wrong = (actual - expected).abs() > tolerance * expected
+                    offset = int((wrong | actual.isnan()).nonzero()[0])
                     raise RuntimeError(
-                        f"{label}: {self.collective} of {self.nbytes} bytes is wrong on rank {self.rank}: "
-                        f"element {index * self.part + start + at} is {got[at].item()}, "
-                        f"expected {expected[at].item()}"
+                        f"{label} returned a wrong result for {self.collective} of {self.nbytes} bytes on "
+                        f"rank {self.rank}: element {index * self.part + start + offset} is "
+                        f"{actual[offset].item()}, expected {expected[offset].item()}."
                     )
 
     def _all_reduce(self, group: Any) -> None:
@@ -143,7 +151,10 @@ class CollectiveCase:
 
 
 class Layers(torch.nn.Module):
-    """Parameters of 4 MiB, or one for less, and next to no computing: each gradient is the input."""
+    """A model with almost no computation, in which every gradient element equals the scalar input.
+
+    Its ``numel`` elements are split into parameters of at most 4 MiB.
+    """
 
     def __init__(self, numel: int) -> None:
         super().__init__()
@@ -151,12 +162,12 @@ class Layers(torch.nn.Module):
         self.layers = torch.nn.ParameterList([torch.ones(size) for size in sizes])
 
     def forward(self, factor: torch.Tensor) -> torch.Tensor:
-        """Sum all parameters, times ``factor``."""
+        """Return the sum of all parameters, multiplied by ``factor``."""
         return torch.stack([layer.sum() for layer in self.layers]).sum() * factor
 
 
 class DdpCase:
-    """A step of DistributedDataParallel, forward and backward, with ``nbytes`` of gradients."""
+    """One DistributedDataParallel step (forward and backward) with ``nbytes`` of gradients."""
 
     collective = DDP
     spoils = False
@@ -169,10 +180,10 @@ class DdpCase:
         self._last: Any = None
 
     def fill(self) -> None:
-        """Every step makes its own gradients."""
+        """Do nothing, because every step computes new gradients."""
 
     def run(self, group: Any) -> None:
-        """One step."""
+        """Run one forward and backward pass."""
         if group not in self._models:
             layers = Layers(self.nbytes // 4)
             self._models[group] = torch.nn.parallel.DistributedDataParallel(layers, process_group=group)
@@ -181,14 +192,16 @@ class DdpCase:
         model(torch.tensor(self._rank + 1.0)).backward()
 
     def check(self, label: str, runs: int) -> None:
-        """Compare every gradient; ``RuntimeError`` where one is not the ranks' mean."""
+        """Raise ``RuntimeError`` if any gradient differs from the mean over all ranks."""
         for index, layer in enumerate(self._last.parameters()):
             if not torch.allclose(layer.grad, torch.tensor(self._mean), rtol=1e-6, atol=0.0):
-                raise RuntimeError(f"{label}: gradients of layer {index} are wrong on rank {self._rank}")
+                raise RuntimeError(
+                    f"{label} produced wrong gradients for layer {index} on rank {self._rank}."
+                )
 
 
 def make_case(collective: str, nbytes: int, rank: int, ranks: int) -> CollectiveCase | DdpCase:
-    """What one rank does in a cell."""
+    """Create one rank's benchmark case for a collective, or for a DDP step."""
     if collective == DDP:
         return DdpCase(nbytes, rank, ranks)
     return CollectiveCase(collective, nbytes, rank, ranks)

@@ -1,8 +1,8 @@
-"""Runs a layout's ranks on this machine, gathers what they print, and cleans up.
+"""Launches the ranks of a benchmark on this machine, collects their output, and cleans up.
 
-A runtime directory makes a machine: ranks that share one share a peer. Peers are started by the ranks
-themselves and end with them; what is still there when a run ends, however it ends, is asked to stop, then
-terminated, then killed, by pid.
+Each runtime directory represents one machine, so ranks that share a directory share a peer. The ranks start
+their peers, which normally exit with them. However a run ends, any remaining peer is asked to stop, then
+terminated, and finally killed, by pid.
 """
 
 from __future__ import annotations
@@ -42,25 +42,28 @@ from frogzmq.workbench.bench.spec import DDP, MARK, RankLayout, Spec, labels_of,
 
 _GRACE_S = 3.0
 _TAIL = 40
-"""Lines of each rank's output that are kept for an error."""
+"""How many of each rank's last output lines are kept for error messages."""
 
 
 class RankFailed(FrogError):
-    """A rank ended with an error; the text holds the end of what it printed."""
+    """A rank failed or timed out. The message includes the last lines that the ranks printed."""
 
 
 def free_port() -> int:
-    """A TCP port on loopback that was free a moment ago."""
+    """Return a loopback TCP port that is currently free. The port is not reserved."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return int(probe.getsockname()[1])
 
 
 class Ranks:
-    """The rank processes of one run; a context manager that leaves nothing behind.
+    """A context manager that starts the rank processes of one run and cleans up after them.
 
-    ``command``: what every rank runs. ``on_line(rank, line)`` is called, from a thread, for every line that
-    a rank prints to stdout or stderr.
+    Args:
+        layout: The number of ranks and peers.
+        command: The command that each rank runs.
+        on_line: Called from a reader thread with the rank and each line of its stdout or stderr.
+        env: Additional environment variables for the ranks.
     """
 
     def __init__(
@@ -73,7 +76,7 @@ class Ranks:
     ) -> None:
         self.layout = layout
         self.command = list(command)
-        # Short: the path of a unix socket holds 107 bytes.
+        # Keep the path short, because a Unix socket path is limited to 107 bytes.
         self.folder = Path(tempfile.mkdtemp(prefix="frogzmq-"))
         self.runtime_dirs = [self.folder / f"machine-{host}" for host in range(layout.peers)]
         self.processes: list[subprocess.Popen[str]] = []
@@ -96,13 +99,16 @@ class Ranks:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
         self.close()
 
     def _start(self, rank: int, port: str) -> None:
         host = self.layout.host_of(rank)
-        local = self.layout.ranks_of(host)
+        local_ranks = self.layout.ranks_of(host)
         env = dict(environment())
         for name in [n for n in env if n.startswith(("TORCHELASTIC_", "PMI_"))]:
             del env[name]
@@ -111,14 +117,14 @@ class Ranks:
             "WORLD_SIZE": str(self.layout.ranks),
             "MASTER_ADDR": "127.0.0.1",
             "MASTER_PORT": port,
-            "LOCAL_RANK": str(local.index(rank)),
-            "LOCAL_WORLD_SIZE": str(len(local)),
+            "LOCAL_RANK": str(local_ranks.index(rank)),
+            "LOCAL_WORLD_SIZE": str(len(local_ranks)),
             "FROGZMQ_RUNTIME_DIR": str(self.runtime_dirs[host]),
             "OMP_NUM_THREADS": "1",
             "GLOO_SOCKET_IFNAME": "lo",
             "PYTHONUNBUFFERED": "1",
         } | self._env
-        # A session of its own: Ctrl-C reaches this process, which then ends the ranks in order.
+        # Use a new session so that Ctrl-C reaches only this process, which then shuts the ranks down.
         process = subprocess.Popen(
             self.command,
             env=env,
@@ -144,26 +150,30 @@ class Ranks:
                 self._on_line(rank, line.rstrip("\n"))
 
     def peers(self) -> list[tuple[int, PeerView]]:
-        """The peers that answer now, with the machines that they serve."""
+        """Return the machine index and a snapshot of each peer that currently responds."""
         views = [(host, ask_peer(path)) for host, path in enumerate(self.runtime_dirs)]
         found = [(host, view) for host, view in views if view is not None]
         self._peer_pids.update(view.pid for _, view in found)
         return found
 
-    def wait(self, deadline_s: float, poll: Callable[[], None] | None = None, every_s: float = 0.1) -> None:
-        """Wait until every rank has ended well, calling ``poll`` meanwhile; ``RankFailed`` otherwise."""
-        until = time.monotonic() + deadline_s
+    def wait(self, timeout_s: float, poll: Callable[[], None] | None = None, every_s: float = 0.1) -> None:
+        """Wait for all ranks to exit successfully, calling ``poll`` periodically.
+
+        Raises:
+            RankFailed: If a rank fails or the timeout expires.
+        """
+        deadline = time.monotonic() + timeout_s
         while True:
             codes = [process.poll() for process in self.processes]
             for rank, code in enumerate(codes):
                 if code not in (None, 0):
-                    raise RankFailed(self._describe(rank, f"ended with {_exit_text(code)}"))
+                    raise RankFailed(self._describe(rank, f"exited with {_exit_text(code)}"))
             if all(code == 0 for code in codes):
                 self._join_readers()
                 return
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 rank = codes.index(None)
-                raise RankFailed(self._describe(rank, f"has not ended after {deadline_s:.0f} s"))
+                raise RankFailed(self._describe(rank, f"did not exit within {timeout_s:.0f} s"))
             if poll is not None:
                 poll()
             time.sleep(every_s)
@@ -172,20 +182,20 @@ class Ranks:
         for reader in self._readers:
             reader.join(1.0)
 
-    def _describe(self, rank: int, what: str) -> str:
-        time.sleep(0.3)  # let the others print why
-        lines = [f"rank {rank} of {self.layout.describe()} {what}"]
+    def _describe(self, rank: int, problem: str) -> str:
+        time.sleep(0.3)  # Give the other ranks time to print their errors.
+        lines = [f"Rank {rank} ({self.layout.describe()}) {problem}."]
         for index, tail in enumerate(self._tails):
             if tail:
-                lines += [f"--- rank {index} printed last:", *tail]
+                lines += [f"--- Last output of rank {index}:", *tail]
         return "\n".join(lines)
 
     def close(self) -> None:
-        """End every process of the run and remove its files."""
+        """Terminate all processes of the run and remove its files."""
         with _undisturbed():
             self.peers()
             running = [process.pid for process in self.processes if process.poll() is None]
-            # A peer that is still starting answers nobody, but it is somebody's child.
+            # A peer that is still starting does not respond yet, but it can be found as a child of a rank.
             self._peer_pids.update(child for pid in running for child in children_of(pid))
             _end(running, self.processes)
             self._stop_peers()
@@ -198,45 +208,47 @@ class Ranks:
     def _stop_peers(self) -> None:
         for path in self.runtime_dirs:
             ask_peer(path, stop=True)
-        until = time.monotonic() + _GRACE_S
-        while any(_alive(pid) for pid in self._peer_pids) and time.monotonic() < until:
+        deadline = time.monotonic() + _GRACE_S
+        while any(_alive(pid) for pid in self._peer_pids) and time.monotonic() < deadline:
             time.sleep(0.05)
         _end([pid for pid in self._peer_pids if _alive(pid)], [])
 
 
 @contextlib.contextmanager
 def _undisturbed() -> Iterator[None]:
-    """Put off Ctrl-C and SIGTERM: cleaning up takes seconds and must be finished."""
+    """Ignore SIGINT and SIGTERM, because cleanup takes several seconds and must not be interrupted."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGTERM)}
+    previous_handlers = {
+        signum: signal.signal(signum, signal.SIG_IGN) for signum in (signal.SIGINT, signal.SIGTERM)
+    }
     try:
         yield
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, handler)
 
 
 def _alive(pid: int) -> bool:
-    """Whether the process runs (one that has ended and waits for its parent does not)."""
+    """Return whether the process is running. A zombie counts as exited."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
     except (OSError, IndexError):
         return False
 
 
-def _end(pids: Sequence[int], owned: Sequence[subprocess.Popen[str]]) -> None:
-    """Ask with SIGTERM, insist with SIGKILL after a while."""
-    for number in (signal.SIGTERM, signal.SIGKILL):
+def _end(pids: Sequence[int], children: Sequence[subprocess.Popen[str]]) -> None:
+    """Send SIGTERM, then SIGKILL after a grace period, and reap the child processes in ``children``."""
+    for signum in (signal.SIGTERM, signal.SIGKILL):
         for pid in pids:
             if _alive(pid):
                 with contextlib.suppress(ProcessLookupError, PermissionError):
-                    os.kill(pid, number)
-        until = time.monotonic() + _GRACE_S
-        while any(_alive(pid) for pid in pids) and time.monotonic() < until:
+                    os.kill(pid, signum)
+        deadline = time.monotonic() + _GRACE_S
+        while any(_alive(pid) for pid in pids) and time.monotonic() < deadline:
             time.sleep(0.02)
-    for process in owned:
+    for process in children:
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(1.0)
 
@@ -251,29 +263,29 @@ def _exit_text(code: int | None) -> str:
 
 
 # ----------------------------------------------------------------------------------------------------
-# Runs one layout's ranks and gathers what they print, with memory sampled beside.
+# Running the benchmark for one layout: collecting the ranks' results and sampling memory.
 
 Progress = Callable[[str, int, float, int], None]
-"""Called with the collective, the size, the share of its time that has passed, and the turns taken."""
+"""Called with the collective, its size in bytes, the fraction of its time used, and the rounds completed."""
 
 SAMPLE_S = 0.05
-"""Between two looks at memory."""
+"""The interval between memory samples."""
 
 
 @dataclass
 class LayoutOutcome:
-    """What one layout gave."""
+    """The benchmark results for one layout."""
 
     layout: RankLayout
     cells: dict[tuple[str, int], list[Figures]] = field(default_factory=dict)
-    """Collective and size in bytes -> figures of every contender, in the order given."""
+    """The statistics of each backend, in the order requested, keyed by (collective, size in bytes)."""
     blocks: list[SampleBlock] = field(default_factory=list)
     peer_idle_bytes: int = 0
-    """Private memory of a peer before any tensor, the largest of the peers."""
+    """The mean private memory per peer before any tensor was allocated."""
 
 
 class Collector:
-    """Takes the ranks' lines (from threads) and samples memory (from the waiting thread)."""
+    """Collects the ranks' results (on the reader threads) and memory samples (on the waiting thread)."""
 
     def __init__(self, layout: RankLayout, on_progress: Progress | None = None) -> None:
         self.layout = layout
@@ -285,38 +297,40 @@ class Collector:
         self._lock = threading.Lock()
 
     def line(self, rank: int, line: str) -> None:
-        """A rank printed a line; those without the mark are its own affair."""
+        """Handle a line of a rank's output. Lines that do not start with ``RESULT_PREFIX`` are ignored."""
         if not line.startswith(MARK):
             return
         try:
-            told = json.loads(line[len(MARK) :])
+            message = json.loads(line[len(MARK) :])
         except ValueError:
             return
-        kind = told.pop("kind", "")
+        kind = message.pop("kind", "")
         with self._lock:
             if kind == "block":
-                self.rows[rank].append(told)
+                self.rows[rank].append(message)
             elif kind == "ready":
-                self.ready[rank] = told
+                self.ready[rank] = message
         if kind == "progress" and self._on_progress is not None:
-            self._on_progress(told["collective"], told["nbytes"], told["share"], told["turns"])
+            self._on_progress(message["collective"], message["nbytes"], message["share"], message["turns"])
 
     def sample(self) -> None:
-        """Look at the memory of all processes; the first look after all are ready is the base."""
+        """Sample the memory of all processes. The first sample after all ranks are ready is the baseline."""
         with self._lock:
             if len(self.ready) < self.layout.ranks:
                 return
-            told = list(self.ready.values())
-        when = time.monotonic()
-        ranks = sum(probes.private_bytes(row["pid"]) for row in told)
-        peers = sum(probes.private_bytes(row["peer"]) for row in told if row["peer"])
-        arena = sum(probes.allocated_bytes(probes.arena_files(row["arena"])) for row in told)
+            ready_reports = list(self.ready.values())
+        now = time.monotonic()
+        rank_bytes = sum(probes.private_bytes(row["pid"]) for row in ready_reports)
+        peer_bytes = sum(probes.private_bytes(row["peer"]) for row in ready_reports if row["peer"])
+        arena_bytes = sum(probes.allocated_bytes(probes.arena_files(row["arena"])) for row in ready_reports)
         if self.base is None:
-            self.base = Sample(when, ranks, peers, 0)
-        self.samples.append(Sample(when, ranks - self.base.ranks, peers - self.base.peers, arena))
+            self.base = Sample(now, rank_bytes, peer_bytes, 0)
+        self.samples.append(
+            Sample(now, rank_bytes - self.base.ranks, peer_bytes - self.base.peers, arena_bytes)
+        )
 
     def blocks(self) -> list[SampleBlock]:
-        """Everything measured so far, rank by rank put together."""
+        """Return all blocks measured so far, each merged across ranks."""
         with self._lock:
             columns = [self.rows[rank] for rank in range(self.layout.ranks)]
         return [join_ranks(rows, self.layout.peers) for rows in zip(*columns, strict=True)]
@@ -325,14 +339,14 @@ class Collector:
 def run_layout(
     layout: RankLayout,
     spec: Spec,
-    deadline_s: float,
+    timeout_s: float,
     on_progress: Progress | None = None,
 ) -> LayoutOutcome:
-    """Measure one layout. ``RankFailed`` where a rank fails or the deadline passes; leaves nothing behind."""
+    """Benchmark one layout and clean up. Raises ``RankFailed`` if a rank fails or the timeout expires."""
     collector = Collector(layout, on_progress)
     command = [sys.executable, "-m", "frogzmq.workbench.bench.worker", spec.to_text()]
     with Ranks(layout, command, on_line=collector.line) as ranks:
-        ranks.wait(deadline_s, poll=collector.sample, every_s=SAMPLE_S)
+        ranks.wait(timeout_s, poll=collector.sample, every_s=SAMPLE_S)
     outcome = LayoutOutcome(layout, blocks=collector.blocks())
     if collector.base is not None and collector.base.peers:
         outcome.peer_idle_bytes = collector.base.peers // layout.peers
@@ -350,11 +364,13 @@ def _figures(
     blocks: list[SampleBlock],
     samples: list[Sample],
     layout: RankLayout,
-    own_peers: bool,
+    uses_peers: bool,
 ) -> Figures:
     collective, nbytes = cell
-    mine = select(blocks, label, collective, nbytes)
+    backend_blocks = select(blocks, label, collective, nbytes)
     memory = None
-    if collective != DDP:  # which keeps gradients and buckets of all contenders
-        memory = peak_memory(mine, samples, tensor_bytes(collective, nbytes, layout.ranks), own_peers)
-    return summarise(label, nbytes, mine, memory, collective)
+    if collective != DDP:  # The DDP case keeps the gradients and buckets of all backends in memory.
+        memory = peak_memory(
+            backend_blocks, samples, tensor_bytes(collective, nbytes, layout.ranks), uses_peers
+        )
+    return summarise(label, nbytes, backend_blocks, memory, collective)

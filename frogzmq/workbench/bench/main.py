@@ -1,4 +1,4 @@
-"""``frogzmq bench``, ``make bench``, ``python -m frogzmq.workbench.bench``: the command."""
+"""The ``frogzmq bench`` command, also run by ``make bench`` and ``python -m frogzmq.workbench.bench``."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from frogzmq.workbench.bench.spec import (
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
 
 _STARTING_S = 60.0
-"""Allowed for processes to start and to end."""
+"""The part of a run's timeout that allows for processes to start and exit."""
 
 
 def _numbers(text: str, option: str) -> list[int]:
@@ -43,32 +43,34 @@ def _numbers(text: str, option: str) -> list[int]:
         return [int(item) for item in text.split(",")]
     except ValueError:
         raise typer.BadParameter(
-            f"{text!r}: write numbers separated by commas, such as 2,4", param_hint=option
+            f"{text!r} is not a comma-separated list of numbers, such as 2,4.", param_hint=option
         ) from None
 
 
 def make_spec(
     sizes: str, seconds: float, backends: str, collectives: bool = False, ddp: bool = False
 ) -> Spec:
-    """Read the options that all layouts share; ``typer.BadParameter`` says which one is wrong and why."""
-    usual = (DDP_SIZE,) if ddp else (COLLECTIVES_SIZE,) if collectives else SIZES
+    """Parse the options shared by all layouts. Raises ``typer.BadParameter`` if one is invalid."""
+    default_sizes = (DDP_SIZE,) if ddp else (COLLECTIVES_SIZE,) if collectives else SIZES
     try:
-        wanted = tuple(parse_size(item) for item in sizes.split(",")) if sizes else usual
+        parsed_sizes = tuple(parse_size(item) for item in sizes.split(",")) if sizes else default_sizes
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--sizes") from None
     names = tuple(name.strip() for name in backends.split(","))
     if len(names) < 2 or not all(names):
         raise typer.BadParameter(
-            f"{backends!r}: name two backends, such as gloo,frogzmq", param_hint="--backends"
+            f"{backends!r} must name at least two backends, such as gloo,frogzmq.", param_hint="--backends"
         )
     if not 0 < seconds <= 3600:
-        raise typer.BadParameter(f"{seconds}: must be above 0 and at most 3600", param_hint="--seconds")
-    which = (DDP,) if ddp else COLLECTIVES if collectives else ("all_reduce",)
-    return Spec(0, 0, names, wanted, seconds, block_s=min(0.4, seconds / 8), collectives=which)
+        raise typer.BadParameter(
+            f"{seconds} is out of range. It must be greater than 0 and at most 3600.", param_hint="--seconds"
+        )
+    selected = (DDP,) if ddp else COLLECTIVES if collectives else ("all_reduce",)
+    return Spec(0, 0, names, parsed_sizes, seconds, block_s=min(0.4, seconds / 8), collectives=selected)
 
 
 def make_layouts(ranks: str, peers: str) -> list[RankLayout]:
-    """Every number of ranks on every number of peers that it can be spread over."""
+    """Return every combination of rank count and peer count that has at least one rank per peer."""
     try:
         pairs = [(r, p) for p in _numbers(peers, "--peers") for r in _numbers(ranks, "--ranks")]
         layouts = [RankLayout(r, p) for r, p in pairs if r >= p or min(r, p) < 1]
@@ -76,82 +78,100 @@ def make_layouts(ranks: str, peers: str) -> list[RankLayout]:
         raise typer.BadParameter(str(error), param_hint="--ranks/--peers") from None
     if not layouts:
         raise typer.BadParameter(
-            f"{ranks} rank(s) cannot be spread over {peers} peer(s)", param_hint="--ranks/--peers"
+            f"Cannot distribute {ranks} rank(s) over {peers} peer(s). Each peer needs at least one rank.",
+            param_hint="--ranks/--peers",
         )
     return layouts
 
 
 def check_parts(spec: Spec, layouts: list[RankLayout]) -> None:
-    """Where ranks give or get parts, a size must divide into them; ``typer.BadParameter`` if not."""
+    """With --collectives, raise ``typer.BadParameter`` unless each size splits evenly across the ranks."""
     if spec.collectives != COLLECTIVES:
         return
     for nbytes in spec.sizes:
         for layout in layouts:
             if nbytes % (4 * layout.ranks):
                 raise typer.BadParameter(
-                    f"{nbytes} bytes of float32 cannot be dealt out evenly to {layout.ranks} ranks: "
-                    f"with --collectives write a multiple of {4 * layout.ranks}",
+                    f"{nbytes} bytes of float32 cannot be split evenly across {layout.ranks} ranks. "
+                    f"With --collectives, use a multiple of {4 * layout.ranks}.",
                     param_hint="--sizes",
                 )
 
 
 @app.command(context_settings=HELP)
 def bench(
-    sizes: Annotated[str, typer.Option(help="Tensor sizes; 4,4k,256k,4M,64M unless given.")] = "",
-    ranks: Annotated[str, typer.Option(help="Numbers of ranks; 2,4 unless given.")] = "",
+    sizes: Annotated[
+        str, typer.Option(help="Comma-separated tensor sizes in bytes. Defaults to 4,4k,256k,4M,64M.")
+    ] = "",
+    ranks: Annotated[str, typer.Option(help="Comma-separated numbers of ranks. Defaults to 2,4.")] = "",
     peers: Annotated[
-        str, typer.Option(help="Numbers of peers, each standing for a machine; 1,2 unless given.")
+        str,
+        typer.Option(help="Comma-separated numbers of peers. Each represents one machine. Defaults to 1,2."),
     ] = "",
     collectives: Annotated[
         bool,
         typer.Option(
             "--collectives",
-            help="all_reduce, broadcast, reduce, all_gather, gather, scatter, reduce_scatter and "
-            "all_to_all side by side; 64M, 4 ranks, 1 peer unless given.",
+            help="Measure all_reduce, broadcast, reduce, all_gather, gather, scatter, reduce_scatter and "
+            "all_to_all. Changes the defaults to 64M, 4 ranks and 1 peer.",
         ),
     ] = False,
     ddp: Annotated[
         bool,
         typer.Option(
             "--ddp",
-            help="Steps of DistributedDataParallel with hardly any computing, by bytes of gradients; 40M, "
-            "4 ranks, 1 peer unless given.",
+            help="Measure DistributedDataParallel steps with almost no computation. --sizes then sets the "
+            "total gradient size. Changes the defaults to 40M, 4 ranks and 1 peer.",
         ),
     ] = False,
-    seconds: Annotated[float, typer.Option(help="Time per size and layout, all backends together.")] = 8.0,
-    quick: Annotated[bool, typer.Option("--quick", help="One second per size, for a first look.")] = False,
-    backends: Annotated[str, typer.Option(help="Who takes turns; ratios are to the first.")] = "gloo,frogzmq",
-    json_file: Annotated[Path | None, typer.Option("--json", help="Write every figure to this file.")] = None,
+    seconds: Annotated[
+        float, typer.Option(help="Measurement time per size and layout, shared by all backends.")
+    ] = 8.0,
+    quick: Annotated[
+        bool, typer.Option("--quick", help="Measure for one second per size, for a rough estimate.")
+    ] = False,
+    backends: Annotated[
+        str, typer.Option(help="Comma-separated backends to compare. Speedups are relative to the first.")
+    ] = "gloo,frogzmq",
+    json_file: Annotated[
+        Path | None, typer.Option("--json", help="Also write all results to this file as JSON.")
+    ] = None,
 ) -> None:
-    """Measure all_reduce (or all collectives) of frogzmq and Gloo, alternating in one run on this machine."""
+    """Benchmark frogzmq against Gloo on this machine.
+
+    Measures all_reduce by default. The backends alternate within one run, so that changes in machine load
+    affect them equally.
+    """
     if collectives and ddp:
-        raise typer.BadParameter("not together with --collectives", param_hint="--ddp")
+        raise typer.BadParameter("It cannot be combined with --collectives.", param_hint="--ddp")
     spec = make_spec(sizes, 1.0 if quick else seconds, backends, collectives, ddp)
-    alone = collectives or ddp
-    layouts = make_layouts(ranks or ("4" if alone else "2,4"), peers or ("1" if alone else "1,2"))
+    single_layout = collectives or ddp
+    layouts = make_layouts(
+        ranks or ("4" if single_layout else "2,4"), peers or ("1" if single_layout else "1,2")
+    )
     check_parts(spec, layouts)
-    for number in (signal.SIGINT, signal.SIGTERM):  # also where the caller started us with SIGINT ignored
-        signal.signal(number, signal.default_int_handler)
+    for signum in (signal.SIGINT, signal.SIGTERM):  # The parent process may have set SIGINT to be ignored.
+        signal.signal(signum, signal.default_int_handler)
     if json_file is not None:
         json_file = follow(json_file, environment(), "--json")
         check_folder(json_file, "--json")
     console = new_console()
-    began = time.monotonic()
+    start = time.monotonic()
     try:
         micro = _micro(quick)
-        outcomes = _run_all(console, spec, layouts)
+        results = _run_all(console, spec, layouts)
     except FrogError as error:
-        console.print(f"bench failed: {error}", style="red", markup=False, highlight=False)
+        console.print(f"The benchmark failed. {error}", style="red", markup=False, highlight=False)
         raise typer.Exit(2) from None
     except KeyboardInterrupt:
-        console.print("interrupted; all processes of the run have ended")
+        console.print("Interrupted. All benchmark processes have exited.")
         raise typer.Exit(130) from None
-    elapsed = time.monotonic() - began
-    report.show(console, outcomes, micro, elapsed)
+    elapsed = time.monotonic() - start
+    report.show(console, results, micro, elapsed)
     if json_file is not None:
-        text = json.dumps(report.as_json(spec, outcomes, micro, elapsed), indent=1)
-        write_whole(json_file, f"{text}\n", "figures")
-        console.print(f"wrote {json_file}")
+        text = json.dumps(report.as_json(spec, results, micro, elapsed), indent=1)
+        write_whole(json_file, f"{text}\n", "benchmark results")
+        console.print(f"Wrote the results to {json_file}.")
 
 
 def _micro(quick: bool) -> dict[str, float]:
@@ -161,20 +181,20 @@ def _micro(quick: bool) -> dict[str, float]:
 
 
 def _run_all(console: Console, spec: Spec, layouts: list[RankLayout]) -> list[LayoutOutcome]:
-    outcomes: list[LayoutOutcome] = []
-    # Besides its turns every cell has warm-up, checks and set-up of the tensors.
-    deadline = _STARTING_S + len(spec.cells()) * (2 * spec.seconds + 30)
+    results: list[LayoutOutcome] = []
+    # In addition to its measurement time, each cell needs time for tensor setup, warmup and checks.
+    timeout_s = _STARTING_S + len(spec.cells()) * (2 * spec.seconds + 30)
     with console.status("") as status:
         for number, layout in enumerate(layouts, 1):
-            title = f"layout {number}/{len(layouts)}, {layout.describe()}"
+            title = f"Layout {number}/{len(layouts)}, {layout.describe()}"
             status.update(f"{title}: starting")
-            mine = replace(spec, ranks=layout.ranks, peers=layout.peers)
-            outcomes.append(run_layout(layout, mine, deadline, _teller(console, status, title)))
-    return outcomes
+            layout_spec = replace(spec, ranks=layout.ranks, peers=layout.peers)
+            results.append(run_layout(layout, layout_spec, timeout_s, _teller(console, status, title)))
+    return results
 
 
 class _teller:
-    """Shows how far a layout is: a live line in a terminal, a line per cell elsewhere."""
+    """Shows a layout's progress: a live status line in a terminal, and otherwise one line per cell."""
 
     def __init__(self, console: Console, status: Status, title: str) -> None:
         self.console = console
@@ -182,9 +202,9 @@ class _teller:
         self.title = title
         self.said = ("", 0)
 
-    def __call__(self, collective: str, nbytes: int, share: float, turns: int) -> None:
-        text = f"{self.title}: {collective} of {format_size(nbytes)} {share:.0%}, {turns} turns each"
+    def __call__(self, collective: str, nbytes: int, fraction: float, rounds: int) -> None:
+        text = f"{self.title}: {collective} of {format_size(nbytes)}, {fraction:.0%} done, {rounds} rounds"
         self.status.update(text)
-        if not self.console.is_terminal and share >= 1 and (collective, nbytes) != self.said:
+        if not self.console.is_terminal and fraction >= 1 and (collective, nbytes) != self.said:
             self.said = (collective, nbytes)
             self.console.print(text)

@@ -1,8 +1,9 @@
-"""How samples become figures. No I/O.
+"""Turns raw benchmark samples into summary statistics. Performs no I/O.
 
-A *cell* is one collective in one layout (ranks, peers) at one size. In a cell the backends take turns in
-*blocks* of iterations, so that drift of a shared machine hits all of them alike. One iteration's time is
-that of the slowest rank; a cell's figure is the median over all iterations of all blocks.
+A *cell* is one collective at one size in one layout (a number of ranks and peers). Within a cell, the
+backends alternate in *blocks* of iterations, so that performance drift on a shared machine affects them
+equally. An iteration's time is that of the slowest rank, and a cell's result is the median over all
+iterations of all blocks.
 """
 
 from __future__ import annotations
@@ -14,51 +15,51 @@ from typing import Any
 
 @dataclass(frozen=True)
 class SampleBlock:
-    """One backend's turn at one size. Times are CLOCK_MONOTONIC seconds."""
+    """One block of iterations by one backend at one size. Timestamps are CLOCK_MONOTONIC seconds."""
 
     label: str
     nbytes: int
     began: float
     ended: float
     iterations: list[float]
-    """Seconds of the slowest rank, iteration by iteration."""
+    """The time of each iteration on its slowest rank, in seconds."""
     cpu_s: float
-    """CPU seconds of all ranks, and of the peers where the backend has some."""
+    """CPU seconds of all ranks, plus those of the peers if the backend uses peers."""
     sent: list[int]
-    """Bytes that each machine sent to others."""
+    """Bytes that each machine sent to other machines."""
     collective: str = "all_reduce"
 
     @property
     def ops(self) -> int:
-        """Operations in it: one more than is timed, which starts all ranks together."""
+        """The number of operations in the block, including the untimed one that synchronizes the ranks."""
         return len(self.iterations) + 1
 
 
 @dataclass(frozen=True)
 class Figures:
-    """One backend in one cell."""
+    """Summary statistics for one backend in one cell. The field names are keys in the JSON output."""
 
     label: str
     nbytes: int
     count: int
-    """Iterations measured."""
+    """The number of timed iterations."""
     median_s: float
     p10_s: float
     p90_s: float
     cpu_s_per_op: float
-    """CPU seconds of ranks and peers together for one op."""
+    """CPU seconds per operation, summed over ranks and peers."""
     cpu_s_per_gb: float | None
-    """The same per 1e9 bytes of tensor; None under 64 KiB, where it says nothing."""
+    """CPU seconds per 1e9 bytes of tensor. None for tensors under 64 KiB, for which it is not meaningful."""
     sent_per_op: list[float]
-    """Bytes that each machine sends to others for one op."""
+    """Bytes that each machine sends to other machines per operation."""
     memory_bytes: int | None
-    """Peak beyond the ranks' tensors: private memory of ranks and peers, and the arena; None: not sampled."""
+    """Peak private memory of ranks and peers plus the arena, excluding the tensors. None if not sampled."""
     collective: str = "all_reduce"
 
 
 @dataclass(frozen=True)
 class Sample:
-    """Memory at one moment (CLOCK_MONOTONIC seconds), in bytes."""
+    """Memory usage in bytes at one time, given in CLOCK_MONOTONIC seconds."""
 
     when: float
     ranks: int
@@ -66,33 +67,37 @@ class Sample:
     arena: int
 
 
-def percentile(values: Sequence[float], share: float) -> float:
-    """Linear interpolation between closest ranks; ``share`` in 0..1; ``ValueError`` when there are none."""
+def percentile(values: Sequence[float], fraction: float) -> float:
+    """Return the quantile at ``fraction`` (0 to 1), interpolating linearly between the nearest values.
+
+    Raises:
+        ValueError: If ``values`` is empty.
+    """
     if not values:
-        raise ValueError("no samples")
+        raise ValueError("Cannot compute a percentile of no samples.")
     ordered = sorted(values)
-    position = share * (len(ordered) - 1)
+    position = fraction * (len(ordered) - 1)
     low = int(position)
     high = min(low + 1, len(ordered) - 1)
     return ordered[low] + (ordered[high] - ordered[low]) * (position - low)
 
 
 def slowest(per_rank: Sequence[Sequence[float]]) -> list[float]:
-    """Per iteration the time of the slowest rank; every rank must have measured the same iterations."""
+    """Return the slowest rank's time for each iteration. All ranks must have the same iteration count."""
     if len({len(times) for times in per_rank}) != 1:
-        raise ValueError(f"ranks measured different numbers of iterations: {[len(t) for t in per_rank]}")
+        raise ValueError(f"The ranks measured different numbers of iterations: {[len(t) for t in per_rank]}.")
     return [max(times) for times in zip(*per_rank, strict=True)]
 
 
 def join_ranks(rows: Sequence[dict[str, Any]], hosts: int) -> SampleBlock:
-    """One block out of what every rank said about it."""
-    same = {(row["label"], row["collective"], row["nbytes"]) for row in rows}
-    if len(same) != 1:
-        raise ValueError(f"ranks measured different things in one block: {sorted(same)}")
+    """Merge the reports of all ranks about one block."""
+    identities = {(row["label"], row["collective"], row["nbytes"]) for row in rows}
+    if len(identities) != 1:
+        raise ValueError(f"The ranks measured different things in the same block: {sorted(identities)}.")
     sent = [0] * hosts
     for row in rows:
         sent[row["host"]] += row["sent"]
-    label, collective, nbytes = same.pop()
+    label, collective, nbytes = identities.pop()
     return SampleBlock(
         label=label,
         nbytes=nbytes,
@@ -108,22 +113,22 @@ def join_ranks(rows: Sequence[dict[str, Any]], hosts: int) -> SampleBlock:
 def peak_memory(
     blocks: Iterable[SampleBlock], samples: Iterable[Sample], tensors: int, own_peers: bool
 ) -> int | None:
-    """Largest memory beyond ``tensors`` bytes of the ranks sampled during the blocks.
+    """Return the peak memory sampled during ``blocks``, excluding the ranks' ``tensor_bytes``.
 
-    ``own_peers``: the backend has peers and an arena, which then count. Samples are differences to a time
-    before any tensor was made.
+    Samples are relative to a baseline taken before any tensor was allocated. The memory of the peers and the
+    arena is included if ``uses_peers`` is true. Returns None if no sample was taken during the blocks.
     """
     spans = [(block.began, block.ended) for block in blocks]
     sizes = [
         sample.ranks - tensors + (sample.peers + sample.arena if own_peers else 0)
         for sample in samples
-        if any(began <= sample.when <= ended for began, ended in spans)
+        if any(start <= sample.when <= end for start, end in spans)
     ]
     return max(0, *sizes) if sizes else None
 
 
 def select(blocks: Iterable[SampleBlock], label: str, collective: str, nbytes: int) -> list[SampleBlock]:
-    """One backend's blocks in a cell."""
+    """Return one backend's blocks in one cell."""
     wanted = (label, collective, nbytes)
     return [block for block in blocks if (block.label, block.collective, block.nbytes) == wanted]
 
@@ -135,14 +140,14 @@ def summarise(
     memory: int | None = None,
     collective: str = "all_reduce",
 ) -> Figures:
-    """One backend's figures from its blocks in a cell; ``ValueError`` when there are none."""
-    mine = select(blocks, label, collective, nbytes)
-    times = [seconds for block in mine for seconds in block.iterations]
+    """Compute one backend's statistics for a cell. Raises ``ValueError`` if it has no iterations."""
+    backend_blocks = select(blocks, label, collective, nbytes)
+    times = [seconds for block in backend_blocks for seconds in block.iterations]
     if not times:
-        raise ValueError(f"no iterations of {collective} by {label} at {nbytes} bytes")
-    ops = sum(block.ops for block in mine)
-    cpu = sum(block.cpu_s for block in mine) / ops
-    sent = [sum(column) / ops for column in zip(*(block.sent for block in mine), strict=True)]
+        raise ValueError(f"There are no iterations of {collective} with {label} at {nbytes} bytes.")
+    ops = sum(block.ops for block in backend_blocks)
+    cpu = sum(block.cpu_s for block in backend_blocks) / ops
+    sent = [sum(column) / ops for column in zip(*(block.sent for block in backend_blocks), strict=True)]
     return Figures(
         label=label,
         nbytes=nbytes,
@@ -159,5 +164,5 @@ def summarise(
 
 
 def ratio(base: Figures, other: Figures) -> float:
-    """How many times faster ``other`` is than ``base``."""
+    """Return the speedup of ``other`` over ``base``."""
     return base.median_s / other.median_s

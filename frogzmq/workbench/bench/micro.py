@@ -1,4 +1,4 @@
-"""Hashing and reducing alone, on one thread: what the pipeline is made of, in GB/s of input."""
+"""Single-threaded microbenchmarks of the pipeline's building blocks: copying, hashing and reducing."""
 
 from __future__ import annotations
 
@@ -12,55 +12,57 @@ from frogzmq.reduce.kernels import reduce_into
 from frogzmq.types import ReduceOp, dtype_of
 
 _TOTAL = 32 << 20
-"""Bytes that one pass goes over: more than caches hold."""
+"""Bytes processed per pass, chosen to exceed the CPU caches."""
 
 
 def micro(seconds: float = 0.3) -> dict[str, float]:
-    """Name -> GB/s (1e9 bytes of input per second), best of the passes that fit into ``seconds`` each.
+    """Return each microbenchmark's throughput in GB/s (1e9 input bytes per second), keyed by name.
 
-    ``copy`` is a plain memcpy, to compare with. A reduction's input is what it adds to what is there.
+    Each one is repeated for ``seconds``, and its fastest pass counts. ``copy`` is a plain memcpy for
+    comparison. The ``fold`` entries are sum reductions, for which only the added operand counts as input.
+    The names are keys in the JSON output.
     """
     rng = np.random.default_rng(0)
     left = rng.random(_TOTAL // 4, dtype=np.float32).view(np.uint8)
     right = rng.random(_TOTAL // 4, dtype=np.float32).view(np.uint8)
-    out = np.ones_like(left)  # touched, so that no pass pays for page faults
+    out = np.ones_like(left)  # Writing every page now keeps page faults out of the measurements.
 
-    def over_chunks(act: Callable[[int, int], object]) -> Callable[[], None]:
-        def go() -> None:
+    def over_chunks(process: Callable[[int, int], object]) -> Callable[[], None]:
+        def run_pass() -> None:
             for start in range(0, _TOTAL, CHUNK_BYTES):
-                act(start, min(start + CHUNK_BYTES, _TOTAL))
+                process(start, min(start + CHUNK_BYTES, _TOTAL))
 
-        return go
+        return run_pass
 
     def copy(start: int, stop: int) -> None:
         out[start:stop] = left[start:stop]
 
     def reduce(dtype: str) -> Callable[[int, int], object]:
-        kind = dtype_of(dtype)
-        return lambda a, b: reduce_into(out[a:b], [left[a:b], right[a:b]], kind, ReduceOp.SUM)
+        element_type = dtype_of(dtype)
+        return lambda a, b: reduce_into(out[a:b], [left[a:b], right[a:b]], element_type, ReduceOp.SUM)
 
     jobs: dict[str, Callable[[], None]] = {
         "copy": over_chunks(copy),
         "hash": over_chunks(lambda a, b: digest_chunk(left[a:b])),
         "fold float32": over_chunks(reduce("float32")),
     }
-    figures = {name: _rate(job, seconds) for name, job in jobs.items()}
-    # Random float32 bytes read as halves would hold NaNs and infinities: ones of float16 instead.
-    halves = np.full(_TOTAL // 2, 0x3C00, dtype=np.uint16).view(np.uint8)
-    left[:] = halves
-    right[:] = halves
+    rates = {name: _rate(job, seconds) for name, job in jobs.items()}
+    # Random float32 bytes contain NaNs and infinities when read as 16-bit floats, so use float16 ones.
+    float16_ones = np.full(_TOTAL // 2, 0x3C00, dtype=np.uint16).view(np.uint8)
+    left[:] = float16_ones
+    right[:] = float16_ones
     for dtype in ("bfloat16", "float16"):
-        figures[f"fold {dtype}"] = _rate(over_chunks(reduce(dtype)), seconds)
-    return figures
+        rates[f"fold {dtype}"] = _rate(over_chunks(reduce(dtype)), seconds)
+    return rates
 
 
 def _rate(job: Callable[[], None], seconds: float) -> float:
     best = float("inf")
-    until = time.perf_counter() + seconds
+    deadline = time.perf_counter() + seconds
     while True:
-        began = time.perf_counter()
+        start = time.perf_counter()
         job()
-        ended = time.perf_counter()
-        best = min(best, ended - began)
-        if ended > until:
+        end = time.perf_counter()
+        best = min(best, end - start)
+        if end > deadline:
             return _TOTAL / best / 1e9

@@ -1,4 +1,4 @@
-"""What Linux and a peer say of a running benchmark: CPU time, memory, bytes sent."""
+"""Reads the CPU time, memory usage and bytes sent of a running benchmark from Linux and from its peers."""
 
 from __future__ import annotations
 
@@ -17,20 +17,21 @@ from frogzmq.errors import WireError
 from frogzmq.wire import limits, local, messages
 
 # ----------------------------------------------------------------------------------------------------
-# What Linux says about processes and sockets: CPU time, private memory, bytes sent over TCP.
+# Process and socket statistics from Linux: CPU time, private memory and bytes sent over TCP.
 
 _SENT = 200
 _RESENT = 208
 _INFO_BYTES = 216
-"""Byte offsets of tcpi_bytes_sent and tcpi_bytes_retrans in struct tcp_info (Linux 4.19), and of the next."""
+"""The offsets of tcpi_bytes_sent and tcpi_bytes_retrans in struct tcp_info (Linux 4.19), and the minimum size
+of a struct that includes both."""
 
 
 def cpu_seconds(pid: int) -> float:
-    """CPU time of a process, all its threads, also those that have ended; 0.0 when it is gone.
+    """Return the CPU time of a process, including its finished threads, or 0.0 if it no longer exists.
 
-    Uses the process's own CPU clock: nanoseconds, where /proc/PID/stat counts ticks of 10 ms.
+    This reads the process's CPU clock, which has nanosecond resolution. /proc/PID/stat counts 10 ms ticks.
     """
-    clock = (~pid << 3) | 2  # what clock_getcpuclockid(3) computes: CPUCLOCK_SCHED of a process
+    clock = (~pid << 3) | 2  # The process's CPUCLOCK_SCHED clock id, as computed by clock_getcpuclockid(3).
     try:
         return time.clock_gettime(clock)
     except OSError:
@@ -38,7 +39,10 @@ def cpu_seconds(pid: int) -> float:
 
 
 def private_bytes(pid: int) -> int:
-    """Resident anonymous memory of a process: no mapped files, no arena; 0 when it is gone."""
+    """Return the resident anonymous memory of a process, or 0 if it no longer exists.
+
+    This excludes mapped files, and therefore the arena.
+    """
     try:
         for line in Path(f"/proc/{pid}/status").read_text().splitlines():
             if line.startswith("RssAnon:"):
@@ -49,7 +53,7 @@ def private_bytes(pid: int) -> int:
 
 
 def allocated_bytes(files: Iterable[str | Path]) -> int:
-    """Memory or disk that files really occupy (an arena is sparse); files that are gone count nothing."""
+    """Return the space actually allocated to possibly sparse files. Missing files count as 0."""
     total = 0
     for path in files:
         try:
@@ -60,7 +64,7 @@ def allocated_bytes(files: Iterable[str | Path]) -> int:
 
 
 def children_of(pid: int) -> list[int]:
-    """Pids of the direct children of a process."""
+    """Return the pids of the direct children of a process."""
     found: list[int] = []
     try:
         for task in Path(f"/proc/{pid}/task").iterdir():
@@ -71,7 +75,10 @@ def children_of(pid: int) -> list[int]:
 
 
 def tcp_sockets() -> list[tuple[int, int, int]]:
-    """This process's connected TCP sockets: (local port, remote port, bytes sent once)."""
+    """Return (local port, remote port, bytes sent) for each connected TCP socket of this process.
+
+    Retransmitted bytes are not counted.
+    """
     rows: list[tuple[int, int, int]] = []
     for name in os.listdir("/proc/self/fd"):
         try:
@@ -84,54 +91,57 @@ def tcp_sockets() -> list[tuple[int, int, int]]:
             try:
                 if probe.family not in (socket.AF_INET, socket.AF_INET6) or probe.type != socket.SOCK_STREAM:
                     continue
-                local = probe.getsockname()[1]
-                remote = probe.getpeername()[1]
+                local_port = probe.getsockname()[1]
+                remote_port = probe.getpeername()[1]
                 info = probe.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
             except OSError:
                 continue
         if len(info) >= _INFO_BYTES:
-            sent, again = struct.unpack_from("=QQ", info, _SENT)
-            rows.append((local, remote, sent - again))
+            sent, retransmitted = struct.unpack_from("=QQ", info, _SENT)
+            rows.append((local_port, remote_port, sent - retransmitted))
     return rows
 
 
 def sent_to(ports: Mapping[int, int], host: int) -> int:
-    """Bytes that this process has sent over TCP to processes of other machines than ``host``.
+    """Return the bytes that this process has sent over TCP to ranks on machines other than ``host``.
 
-    ``ports``: local port of every socket of every rank -> the machine that it belongs to.
+    ``ports`` maps the local port of every socket of every rank to that rank's machine.
     """
-    return sum(sent for _, remote, sent in tcp_sockets() if ports.get(remote, host) != host)
+    return sum(sent for _, remote_port, sent in tcp_sockets() if ports.get(remote_port, host) != host)
 
 
 def arena_files(directories: Iterable[str]) -> list[Path]:
-    """All segments that an arena now has in its directories."""
+    """Return the segment files that currently exist in an arena's directories."""
     return sorted(path for directory in directories for path in Path(directory).glob("arena.*"))
 
 
 # ----------------------------------------------------------------------------------------------------
-# Asking a peer on this machine for its snapshot, through its local socket, as a command line tool does.
+# Querying a local peer for its status snapshot over its Unix socket, as the command-line tools do.
 
 SOCKET = "peer.sock"
 
 
 @dataclass(frozen=True)
 class PeerView:
-    """One peer at one moment."""
+    """A peer's identity and its status snapshot at one point in time."""
 
     pid: int
     name: str
     arena: tuple[str, ...]
-    """Directories of its arena."""
+    """The directories of the peer's arena."""
     snapshot: dict[str, Any]
 
 
 def ask_peer(runtime_dir: Path, *, stop: bool = False, deadline_s: float = 2.0) -> PeerView | None:
-    """The snapshot of the peer that serves a folder (or ask it to stop); None where none answers in time."""
-    until = time.monotonic() + deadline_s
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as link:
-        link.settimeout(deadline_s)
+    """Return a snapshot of the peer that serves ``runtime_dir``, or None if it does not respond in time.
+
+    If ``stop`` is true, ask the peer to stop instead and return None.
+    """
+    deadline = time.monotonic() + deadline_s
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
+        connection.settimeout(deadline_s)
         try:
-            link.connect(os.fspath(runtime_dir / SOCKET))
+            connection.connect(os.fspath(runtime_dir / SOCKET))
             hello = local.LocalHello(
                 protocol=messages.PROTOCOL,
                 pid=os.getpid(),
@@ -141,17 +151,17 @@ def ask_peer(runtime_dir: Path, *, stop: bool = False, deadline_s: float = 2.0) 
             )
             for message in (hello, local.Stop() if stop else local.Peek()):
                 for datagram in local.encode_json(message):
-                    link.send(datagram)
-            return None if stop else _read(link, until)
+                    connection.send(datagram)
+            return None if stop else _read(connection, deadline)
         except (OSError, WireError):
             return None
 
 
-def _read(link: socket.socket, until: float) -> PeerView | None:
+def _read(connection: socket.socket, deadline: float) -> PeerView | None:
     assembler = local.Assembler(local.FROM_PEER)
     welcome: local.LocalWelcome | None = None
-    while time.monotonic() < until:
-        datagram = link.recv(limits.DATAGRAM_BYTES)
+    while time.monotonic() < deadline:
+        datagram = connection.recv(limits.DATAGRAM_BYTES)
         if not datagram:
             return None
         message = assembler.feed(datagram)
@@ -165,7 +175,7 @@ def _read(link: socket.socket, until: float) -> PeerView | None:
 
 
 def bytes_sent(view: PeerView) -> int:
-    """Bytes that the peer has handed to its links to other machines so far, from its own counters."""
+    """Return the total bytes that the peer has sent to other machines, according to its link counters."""
     fabric = view.snapshot.get("fabric")
     links = fabric.get("links") if isinstance(fabric, dict) else None
     if not isinstance(links, list):

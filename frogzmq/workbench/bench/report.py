@@ -1,4 +1,4 @@
-"""The table that people read, and the JSON that scripts read."""
+"""Formats benchmark results as terminal tables and as JSON."""
 
 from __future__ import annotations
 
@@ -18,51 +18,52 @@ from frogzmq.workbench.bench.measure import ratio
 from frogzmq.workbench.bench.spec import Spec, format_size
 
 NOTES = (
-    "time: median over iterations of the slowest rank (10th to 90th percentile); "
-    "ratio: the first backend's time by this one's, above 1 this one is faster",
-    "sent/host: bytes to the other machine per op, largest host; frogzmq: peers' counters; "
-    "others: TCP sockets of the ranks (the kernel's count)",
-    "CPU: seconds of all ranks, and of frogzmq's peers, per 1e9 bytes of tensor",
-    "memory: peak beyond the tensors and what was there before any; for frogzmq with peers and arena. "
-    "Backends share the ranks' processes, so what one keeps there counts for the other too; what a peer "
-    "keeps in the arena for the next op counts in the rows below",
+    "ms: The median over iterations of the slowest rank's time. p10-p90: Its 10th to 90th percentile. "
+    "speedup: The first backend's time divided by this backend's. Above 1, this backend is faster.",
+    "sent/host: Bytes sent to other machines per operation, by the machine that sent the most. This comes "
+    "from the peers' counters for frogzmq, and from the ranks' TCP sockets for other backends.",
+    "CPU s/GB: CPU seconds of all ranks and of frogzmq's peers, per 1e9 bytes of tensor.",
+    "memory: Peak usage above the idle baseline, excluding the tensors. For frogzmq, it includes the peers "
+    "and the arena. The backends share the rank processes, so memory retained by one also counts for the "
+    "others. Arena memory that a peer retains for reuse also counts in later rows.",
 )
 
 SEVERAL = (
-    "several peers: each stands for a machine, yet all share these cores and no line lies between them, so "
-    "these rows show what the way to another machine costs in CPU; over lines: frogzmq lab bench"
+    "With several peers, each represents a machine, but all share this machine's cores and no network link "
+    "is emulated. Those rows show the CPU cost of communicating between machines. To measure over emulated "
+    "links, use `frogzmq lab bench`."
 )
 
 
-def layout_table(outcome: LayoutOutcome) -> Table:
-    """One layout: a row per collective, size and backend."""
-    collectives = {collective for collective, _ in outcome.cells}
-    sizes = {nbytes for _, nbytes in outcome.cells}
-    # A column where rows differ, and for sizes always where there is one collective; else in the title.
-    named = len(collectives) > 1
-    sized = len(collectives) == 1 or len(sizes) > 1
-    what = "collectives" if named else "".join(collectives)
-    at = "" if sized else f" of {''.join(map(format_size, sizes))}"
-    table = _table(f"{what}{at}, {outcome.layout.describe()}")
-    if named:
+def layout_table(result: LayoutOutcome) -> Table:
+    """Return the table for one layout, with one row per collective, size and backend."""
+    collectives = {collective for collective, _ in result.cells}
+    sizes = {nbytes for _, nbytes in result.cells}
+    # A value shared by all rows goes in the title, except that a single collective always has a size column.
+    show_collective = len(collectives) > 1
+    show_size = len(collectives) == 1 or len(sizes) > 1
+    subject = "collectives" if show_collective else "".join(collectives)
+    size_suffix = "" if show_size else f" of {''.join(map(format_size, sizes))}"
+    table = _table(f"{subject}{size_suffix}, {result.layout.describe()}")
+    if show_collective:
         table.add_column("collective", no_wrap=True)
-    if sized:
+    if show_size:
         table.add_column("size", no_wrap=True)
     table.add_column("backend", no_wrap=True)
-    for name in ("ms", "p10-p90", "ratio", "sent/host", "CPU s/GB", "memory"):
+    for name in ("ms", "p10-p90", "speedup", "sent/host", "CPU s/GB", "memory"):
         table.add_column(name, justify="right", no_wrap=True)
-    for (collective, nbytes), cell in outcome.cells.items():
-        names = [collective] * named + [format_size(nbytes)] * sized
-        for index, figures in enumerate(cell):
+    for (collective, nbytes), cell in result.cells.items():
+        names = [collective] * show_collective + [format_size(nbytes)] * show_size
+        for index, stats in enumerate(cell):
             table.add_row(
                 *(names if index == 0 else [""] * len(names)),
-                figures.label,
-                _ms(figures.median_s),
-                f"{_ms(figures.p10_s)}-{_ms(figures.p90_s)}",
-                "" if index == 0 else _ratio_text(ratio(cell[0], figures)),
-                format_size(max(figures.sent_per_op)) if outcome.layout.peers > 1 else "-",
-                "-" if figures.cpu_s_per_gb is None else f"{figures.cpu_s_per_gb:.2f}",
-                "-" if figures.memory_bytes is None else format_size(figures.memory_bytes),
+                stats.label,
+                _ms(stats.median_s),
+                f"{_ms(stats.p10_s)}-{_ms(stats.p90_s)}",
+                "" if index == 0 else _ratio_text(ratio(cell[0], stats)),
+                format_size(max(stats.sent_per_op)) if result.layout.peers > 1 else "-",
+                "-" if stats.cpu_s_per_gb is None else f"{stats.cpu_s_per_gb:.2f}",
+                "-" if stats.memory_bytes is None else format_size(stats.memory_bytes),
                 end_section=index == len(cell) - 1,
             )
     return table
@@ -87,35 +88,35 @@ def _ratio_text(value: float) -> Text:
     return Text(f"{value:.2f}", style="green" if value >= 1 else "red")
 
 
-def micro_table(figures: dict[str, float]) -> Table:
-    """Hashing and reducing alone."""
-    table = _table("one thread, by MiB")
-    table.add_column("what")
+def micro_table(rates: dict[str, float]) -> Table:
+    """Return the table of microbenchmark results."""
+    table = _table("Single thread, per chunk")
+    table.add_column("operation")
     table.add_column("GB/s of input", justify="right")
-    for name, rate in figures.items():
+    for name, rate in rates.items():
         table.add_row(name, f"{rate:.2f}")
     return table
 
 
-def show(console: Console, outcomes: list[LayoutOutcome], micro: dict[str, float], elapsed_s: float) -> None:
-    """Print everything."""
-    parts: list[Any] = [layout_table(outcome) for outcome in outcomes]
+def show(console: Console, results: list[LayoutOutcome], micro: dict[str, float], elapsed_s: float) -> None:
+    """Print all result tables, followed by notes that explain the columns."""
+    parts: list[Any] = [layout_table(result) for result in results]
     if micro:
         parts.append(micro_table(micro))
-    idle = max((outcome.peer_idle_bytes for outcome in outcomes), default=0)
+    idle_bytes = max((result.peer_idle_bytes for result in results), default=0)
     notes = list(NOTES)
-    if idle:
-        notes.append(f"a peer's private memory before any tensor: {format_size(idle)}")
-    if any(outcome.layout.peers > 1 for outcome in outcomes):
+    if idle_bytes:
+        notes.append(f"Private memory of an idle peer: {format_size(idle_bytes)}.")
+    if any(result.layout.peers > 1 for result in results):
         notes.append(SEVERAL)
-    parts += [Text(note, style="dim") for note in (*notes, f"took {elapsed_s:.0f} s")]
+    parts += [Text(note, style="dim") for note in (*notes, f"Finished in {elapsed_s:.0f} s.")]
     console.print(Group(*parts))
 
 
 def as_json(
-    spec: Spec, outcomes: list[LayoutOutcome], micro: dict[str, float], elapsed_s: float
+    spec: Spec, results: list[LayoutOutcome], micro: dict[str, float], elapsed_s: float
 ) -> dict[str, Any]:
-    """Everything as plain values: seconds, bytes, GB/s."""
+    """Return all results as JSON-serializable values, in seconds, bytes and GB/s."""
     return {
         "frogzmq": __version__,
         "python": platform.python_version(),
@@ -125,19 +126,19 @@ def as_json(
         "micro_gb_per_s": micro,
         "layouts": [
             {
-                "ranks": outcome.layout.ranks,
-                "peers": outcome.layout.peers,
-                "peer_idle_bytes": outcome.peer_idle_bytes,
+                "ranks": result.layout.ranks,
+                "peers": result.layout.peers,
+                "peer_idle_bytes": result.peer_idle_bytes,
                 "cells": [
                     {
                         "collective": collective,
                         "nbytes": nbytes,
                         "ratio": ratio(cell[0], cell[-1]),
-                        "figures": [asdict(figures) for figures in cell],
+                        "figures": [asdict(stats) for stats in cell],
                     }
-                    for (collective, nbytes), cell in outcome.cells.items()
+                    for (collective, nbytes), cell in result.cells.items()
                 ],
             }
-            for outcome in outcomes
+            for result in results
         ],
     }

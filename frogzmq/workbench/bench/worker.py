@@ -1,7 +1,8 @@
-"""One rank of the benchmark: ``python -m frogzmq.workbench.bench.worker SPEC`` with the env:// variables set.
+"""One benchmark rank. Run it as ``python -m frogzmq.workbench.bench.worker SPEC`` with the env:// variables.
 
-All contenders live in the same processes, as groups beside a Gloo group that carries the benchmark's own
-control. Every rank prints what it measured as lines of JSON behind a mark; ``collect`` puts them together.
+All backends run in the same processes, each in a separate process group. The default Gloo group carries the
+benchmark's control traffic. Each rank prints its measurements as JSON lines that start with
+``RESULT_PREFIX``, and ``launch.Collector`` merges them.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ TIMEOUT = timedelta(seconds=120)
 
 @dataclass(frozen=True)
 class Contender:
-    """One backend's group. ``label`` differs even where two contenders are of one backend."""
+    """A backend under test and its process group. ``label`` is unique even if a backend is listed twice."""
 
     label: str
     backend: str
@@ -38,13 +39,13 @@ class Contender:
 
 
 def say(kind: str, **values: object) -> None:
-    """Tell the command."""
+    """Send a message to the launcher through stdout."""
     sys.stdout.write(f"{MARK}{json.dumps({'kind': kind, **values})}\n")
     sys.stdout.flush()
 
 
 class BenchRank:
-    """This rank's side of the benchmark."""
+    """Runs the benchmark on one rank."""
 
     def __init__(self, spec: Spec) -> None:
         self.spec = spec
@@ -67,38 +68,40 @@ class BenchRank:
         dist.barrier()
 
     def _exchange_ports(self) -> dict[int, int]:
-        """Which machine every TCP port of every rank belongs to."""
-        mine = [local for local, _, _ in probes.tcp_sockets()]
-        everyone: list[Any] = [None] * self.layout.ranks
-        dist.all_gather_object(everyone, mine)
-        return {port: self.layout.host_of(rank) for rank, ports in enumerate(everyone) for port in ports}
+        """Return a map from each local TCP port of each rank to that rank's machine."""
+        local_ports = [local_port for local_port, _, _ in probes.tcp_sockets()]
+        ports_by_rank: list[Any] = [None] * self.layout.ranks
+        dist.all_gather_object(ports_by_rank, local_ports)
+        return {port: self.layout.host_of(rank) for rank, ports in enumerate(ports_by_rank) for port in ports}
 
     def agree(self, value: float) -> float:
-        """Rank 0's value, on every rank; also a barrier."""
-        cell = torch.tensor([value], dtype=torch.float64)
-        dist.broadcast(cell, 0)
+        """Return rank 0's value on every rank. This also acts as a barrier."""
+        tensor = torch.tensor([value], dtype=torch.float64)
+        dist.broadcast(tensor, 0)
         dist.barrier()
-        return float(cell.item())
+        return float(tensor.item())
 
     def cpu(self, contender: Contender) -> float:
-        """CPU seconds so far of this rank and, on one rank per machine, of the contender's peer."""
-        ours = contender.backend == "frogzmq" and self.peer_pid
-        return time.process_time() + (probes.cpu_seconds(self.peer_pid) if ours else 0.0)
+        """Return this rank's CPU seconds. For frogzmq, each machine's first rank adds those of the peer."""
+        include_peer = contender.backend == "frogzmq" and self.peer_pid
+        return time.process_time() + (probes.cpu_seconds(self.peer_pid) if include_peer else 0.0)
 
     def _sent_by_rank(self, contender: Contender) -> int:
-        """Bytes so far that this process itself has sent to other machines: none for frogzmq's ranks.
+        """Return the bytes that this process has sent to other machines, or 0 for frogzmq, which uses a peer.
 
-        Read without a barrier after the ops: the barrier's own bytes leave through the same sockets.
+        Read this before any barrier that follows the operations, because the barrier's traffic would be
+        counted too.
         """
         if self.layout.peers == 1 or contender.backend == "frogzmq":
             return 0
         return probes.sent_to(self.ports, self.host)
 
     def _sent_at_rest(self, contender: Contender) -> int:
-        """Bytes so far that this machine's peer has sent, once every rank is done; 0 for Gloo.
+        """Wait for all ranks, then return the bytes sent by this machine's peer, or 0 for other backends.
 
-        A rank that only gives (a broadcast's source) returns before its bytes have left, and a rank that
-        starts early sends before another one has looked: so all ranks stop here, on the bench's own Gloo.
+        The barrier on the control group is needed for two reasons. A rank that only sends, such as the
+        source of a broadcast, returns before its data has left. And a rank that starts early could send
+        before another rank has read the counter.
         """
         dist.barrier()
         if self.layout.peers == 1 or contender.backend != "frogzmq":
@@ -107,7 +110,7 @@ class BenchRank:
         return bytes_sent(view) if view else 0
 
     def block(self, contender: Contender, case: CollectiveCase | DdpCase, count: int) -> dict[str, Any]:
-        """One turn: ``count`` timed iterations back to back, after one that starts all ranks together."""
+        """Run one untimed iteration to synchronize the ranks, then ``count`` timed ones back to back."""
         group = contender.group
         clock = time.perf_counter
         case.fill()
@@ -115,13 +118,13 @@ class BenchRank:
         dist.barrier()
         sent = self._sent_by_rank(contender)
         cpu = self.cpu(contender)
-        began = time.monotonic()
+        start = time.monotonic()
         case.run(group)
-        stamps = [clock()]
+        timestamps = [clock()]
         for _ in range(count):
             case.run(group)
-            stamps.append(clock())
-        ended = time.monotonic()
+            timestamps.append(clock())
+        end = time.monotonic()
         cpu = self.cpu(contender) - cpu
         sent = self._sent_by_rank(contender) - sent
         sent += self._sent_at_rest(contender) - before
@@ -135,38 +138,39 @@ class BenchRank:
             "nbytes": case.nbytes,
             "host": self.host,
             "rank": self.rank,
-            "began": began,
-            "ended": ended,
+            "began": start,
+            "ended": end,
             "cpu_s": cpu,
             "sent": sent,
-            "iterations": [after - before for before, after in pairwise(stamps)],
+            "iterations": [after - before for before, after in pairwise(timestamps)],
         }
 
     def cell(self, collective: str, nbytes: int) -> None:
-        """All turns of a cell: warm up, agree on the length of turns, alternate until the time is over."""
+        """Measure one cell: warm up, agree on block lengths, and alternate backends until time runs out."""
         case = make_case(collective, nbytes, self.rank, self.layout.ranks)
         lengths: dict[str, int] = {}
         for contender in self.contenders:
-            warm = [min(self.block(contender, case, 2)["iterations"]) for _ in range(2)]
-            length = block_length(min(warm), self.spec.block_s, self.layout.ranks)
+            warmup_times = [min(self.block(contender, case, 2)["iterations"]) for _ in range(2)]
+            length = block_length(min(warmup_times), self.spec.block_s, self.layout.ranks)
             lengths[contender.label] = int(self.agree(length))
-        began = time.monotonic()
-        turn = 0
-        over = False
-        while not over:
-            # Who goes first changes every round: a block inherits caches and clock from the one before it.
-            for contender in self.contenders[:: 1 if turn % 2 == 0 else -1]:
+        start = time.monotonic()
+        rounds = 0
+        done = False
+        while not done:
+            # Reverse the order every round, because a block inherits the caches and CPU frequency that the
+            # previous block left behind.
+            for contender in self.contenders[:: 1 if rounds % 2 == 0 else -1]:
                 say("block", **self.block(contender, case, lengths[contender.label]))
-            turn += 1
-            elapsed = time.monotonic() - began
+            rounds += 1
+            elapsed = time.monotonic() - start
             if self.rank == 0:
-                share = min(1.0, elapsed / self.spec.seconds)
-                say("progress", collective=collective, nbytes=nbytes, share=share, turns=turn)
-            over = bool(self.agree(float(elapsed >= self.spec.seconds and turn >= 2)))
+                fraction = min(1.0, elapsed / self.spec.seconds)
+                say("progress", collective=collective, nbytes=nbytes, share=fraction, turns=rounds)
+            done = bool(self.agree(float(elapsed >= self.spec.seconds and rounds >= 2)))
 
 
 def run(spec: Spec) -> None:
-    """Set up, measure every size, tear down."""
+    """Initialize the process groups, measure every cell, and shut down."""
     torch.set_num_threads(1)
     if "frogzmq" in spec.backends:
         frogzmq._register_backend()

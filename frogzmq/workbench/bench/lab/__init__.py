@@ -1,1 +1,1 @@
-"""``frogzmq lab bench``: the benchmark over a lab's lines."""
+"""``frogzmq lab bench``: benchmarks all_reduce over the emulated links of a lab."""

@@ -1,6 +1,6 @@
-"""One rank of ``frogzmq lab bench``; arguments: SYSTEMS CONTROL SIZES ROUNDS OPS.
+"""One rank of ``frogzmq lab bench``. Arguments: SYSTEMS CONTROL_SOCKET SIZES ROUNDS OPS.
 
-Ranks that Open MPI's launcher has started are told by it which they are.
+A process started by mpirun reads its rank and world size from Open MPI's environment variables.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from frogzmq.workbench.lab.emulator import Emulator
 TIMEOUT = timedelta(seconds=600)
 SMALL_BYTES = 64 << 10
 SETTLE_S = 4.0
-"""Peers are still opening connections when their first job begins: no operation is to run beside that."""
+"""Peers are still opening connections when their first job starts. Measurements wait this long for them."""
 
 
 class PathRank:
-    """What one rank can all_reduce by, and what it has measured."""
+    """Runs the lab benchmark on one rank, with one all_reduce function per system."""
 
-    def __init__(self, control: Path, systems: list[str]) -> None:
+    def __init__(self, control_path: Path, systems: list[str]) -> None:
         dist.init_process_group("gloo", timeout=TIMEOUT)
         self.rank = dist.get_rank()
         self.size = dist.get_world_size()
-        self.emulator = Emulator(control)
+        self.emulator = Emulator(control_path)
         self.systems = {name: self._joined(name) for name in systems}
         for reduce in self.systems.values():
             reduce(torch.ones(1))
@@ -45,75 +45,80 @@ class PathRank:
         return joined(name, self.rank, self.size, dist.barrier)
 
     def close(self) -> None:
-        """Leave what has to be left."""
+        """Close the systems that need an explicit shutdown."""
         for reduce in self.systems.values():
             if isinstance(reduce, Pccl):
                 reduce.close()
 
     def sent(self) -> list[int]:
-        """Bytes that each host has sent so far; of interest on rank 0 only."""
+        """Return the bytes that each machine has sent so far. Ranks other than 0 get an empty list."""
         return [count.bytes for count in self.emulator.stats().up] if self.rank == 0 else []
 
     def turn(self, label: str, nbytes: int, ops: int) -> tuple[list[float], list[float]]:
-        """Seconds of the slowest rank for each op, after one that is not timed; bytes of each host per op.
+        """Run one untimed all_reduce, followed by ``ops`` timed ones.
 
-        Small ops are timed in a row. Ranks do not begin them at one moment: the one that is ahead waits
-        longer in each, and the others less.
+        Returns each operation's time on its slowest rank, and each machine's bytes sent per operation.
+
+        Small operations are timed together and reported as a single mean. The ranks do not start them at
+        the same moment, so individual times would be too long on a rank that is ahead and too short on the
+        others.
         """
         reduce = self.systems[label]
-        # Noise, the same everywhere: constants would travel packed in next to nothing.
-        given = torch.randn(nbytes // 4, generator=torch.Generator().manual_seed(1))
-        tensor = given.clone()
+        # Use the same random data on every rank. Constant data would compress to almost nothing.
+        original = torch.randn(nbytes // 4, generator=torch.Generator().manual_seed(1))
+        tensor = original.clone()
         dist.barrier()
-        before = self.sent()
+        sent_before = self.sent()
         dist.barrier()
-        each = []
-        began = time.perf_counter()
+        durations = []
+        timed_start = time.perf_counter()
         for _ in range(ops + 1):
             start = time.perf_counter()
             reduce(tensor)
-            each.append(time.perf_counter() - start)
-            if len(each) == 1:
-                began = time.perf_counter()
-            tensor /= self.size  # sums of sums would be infinite after some sixty ops
-        row = time.perf_counter() - began
-        if not torch.allclose(tensor, given, rtol=1e-4):
-            raise RuntimeError(f"{label}: all_reduce of {nbytes} bytes is wrong on rank {self.rank}")
+            durations.append(time.perf_counter() - start)
+            if len(durations) == 1:
+                timed_start = time.perf_counter()
+            tensor /= self.size  # Otherwise, the repeated sums would overflow after about 60 operations.
+        total_s = time.perf_counter() - timed_start
+        if not torch.allclose(tensor, original, rtol=1e-4):
+            raise RuntimeError(
+                f"{label} returned a wrong result for all_reduce of {nbytes} bytes on rank {self.rank}."
+            )
         dist.barrier()
-        sent = [(b - a) / (ops + 1) for a, b in zip(before, self.sent(), strict=True)]
-        each = [row / ops] if nbytes <= SMALL_BYTES else each[1:]
-        took = torch.tensor(each, dtype=torch.float64)
-        dist.all_reduce(took, dist.ReduceOp.MAX)
-        return took.tolist(), sent
+        sent = [(b - a) / (ops + 1) for a, b in zip(sent_before, self.sent(), strict=True)]
+        durations = [total_s / ops] if nbytes <= SMALL_BYTES else durations[1:]
+        slowest = torch.tensor(durations, dtype=torch.float64)
+        dist.all_reduce(slowest, dist.ReduceOp.MAX)
+        return slowest.tolist(), sent
 
     def measure(self, nbytes: int, rounds: int, ops: int) -> None:
-        """All turns of one size; rank 0 prints a line for each backend."""
+        """Run all rounds for one size. Rank 0 prints one result line per system."""
         times: dict[str, list[float]] = {name: [] for name in self.systems}
         sent: dict[str, list[float]] = {}
-        for number in range(rounds):
-            for label in list(self.systems)[:: 1 if number % 2 == 0 else -1]:
-                took, bytes_ = self.turn(label, nbytes, ops)
-                times[label] += took
-                sent[label] = bytes_
+        for round_index in range(rounds):
+            for label in list(self.systems)[:: 1 if round_index % 2 == 0 else -1]:
+                durations, sent_per_op = self.turn(label, nbytes, ops)
+                times[label] += durations
+                sent[label] = sent_per_op
         if self.rank == 0:
             for label in self.systems:
                 print(MARK + json.dumps(summary(label, nbytes, times[label], sent[label])), flush=True)
 
 
-def main(systems: str, control: str, sizes: str, rounds: str, ops: str) -> None:
+def main(systems: str, control_path: str, sizes: str, rounds: str, ops: str) -> None:
     """Measure every size."""
     torch.set_num_threads(1)
     frogzmq._register_backend()
     if systems == "mpi":
         os.environ["RANK"] = os.environ["OMPI_COMM_WORLD_RANK"]
         os.environ["WORLD_SIZE"] = os.environ["OMPI_COMM_WORLD_SIZE"]
-    rank = PathRank(Path(control), systems.split(","))
+    rank = PathRank(Path(control_path), systems.split(","))
     try:
         for nbytes in sizes.split(","):
             rank.measure(int(nbytes), int(rounds), int(ops))
         if rank.rank:
             rank.close()
-        dist.barrier()  # rank 0 leaves last
+        dist.barrier()  # Rank 0 must close last, because it runs PCCL's master node.
     finally:
         rank.close()
     dist.destroy_process_group()
