@@ -1,11 +1,15 @@
-"""The same training by Gloo and by frogzmq, in turns, over the lines of a lab; a record, and a report of it.
+"""Campaigns: repeated runs of the same training workload with Gloo and frogzmq over a lab's emulated links.
 
-``systems``    who takes turns, in which order, and how long the rest will take
-``record``     the JSON file: settings, versions, and every run, failed ones too
-``trainings``  what is trained
+The results are saved in a JSON record, from which a report can be generated.
+
+``systems``    the systems to compare, the campaign settings, and the order of the runs
+``record``     the JSON record of settings, versions and all runs, including failed ones
+``trainings``  the workloads (models and datasets)
 ``worker``     one rank of one run
-``play``       runs in a lab, one after the other
-``figures``    medians, ratios and who ended with the same bits
-``report``     Markdown of one or more records; ``plots``: its pictures
-``main``       ``frogzmq campaign``
+``rival``      an adapter for torchft's streaming DiLoCo
+``play``       executes the runs one after another, each in a new lab
+``figures``    medians, speedups and bitwise comparisons of the final parameters
+``report``     a Markdown report of one or more records
+``plots``      the plots in a report
+``main``       the ``frogzmq campaign`` commands
 """

@@ -1,4 +1,4 @@
-"""What a record says: medians, ratios to Gloo, and who ended with the same bits. Pure."""
+"""Summarizes a campaign record: medians, speedups over Gloo, and bitwise comparisons. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -11,49 +11,54 @@ from frogzmq.workbench.campaign.record import Record, Run
 from frogzmq.workbench.campaign.systems import GLOO, VARIANTS
 
 DIGITS = 6
-"""Significant digits to which losses are printed, and compared: about what a float32 holds."""
+"""Losses are printed and compared to this many significant digits, roughly the precision of float32."""
 
 
 class FigureRow(BaseModel):
-    """The runs of one system in one cell. None where no run of it, or of Gloo, was finished."""
+    """Statistics over the runs of one system in one cell. The field names are keys in the JSON output.
+
+    A field is None if it needs a successful run of this system, or of Gloo, and there is none.
+    """
 
     system: str
     done: int
+    """The number of successful runs."""
     failed: int
     times_s: list[float]
-    """Seconds of the slowest rank of each run."""
+    """The time of each successful run on its slowest rank, in seconds."""
     median_s: float | None
     steps_per_s: float | None
-    """Median over the runs, of their slowest ranks, without what follows the last step."""
+    """The median step rate of the slowest rank, excluding the synchronization after the last step."""
     band: float | None
-    """(highest - lowest) / median."""
+    """The relative spread of the times: (max - min) / median."""
     ratio: float | None
-    """Gloo's median by this one: above 1, this one is faster. None for variants."""
+    """The speedup over Gloo: Gloo's median time divided by this system's. None for variants."""
     of_floor: float | None
-    """Median by the floor of all steps. None for variants: they do not exchange everything."""
+    """The median time divided by the lower bound for all steps. None for variants, which send less data."""
     ranks_apart_s: float | None
-    """The most that the ranks of one run were apart."""
+    """The largest time difference between the fastest and slowest rank of any run."""
     losses: list[str]
-    """Different held-out losses, as printed, the lowest first."""
+    """The distinct held-out losses, formatted for printing, in ascending order."""
     same_loss: bool | None
-    """Whether every run printed the one loss that Gloo printed."""
+    """Whether all runs of this system and of Gloo have the same formatted loss."""
     ranks_equal: bool | None
-    """Whether the ranks of each run ended with the same parameters, bit for bit."""
+    """Whether, in each run, all ranks ended with bitwise identical parameters."""
     repeats_equal: bool | None
-    """Whether all runs did."""
+    """Whether all ranks of all runs ended with bitwise identical parameters."""
     as_gloo: bool | None
-    """Whether their parameters are those of Gloo's runs."""
+    """Whether the final parameters are bitwise identical to those of Gloo's runs."""
     hashes: list[str]
-    """Of parameters: all that any rank ended with."""
+    """The distinct hashes of the final parameters, over all ranks and runs."""
     sent: list[float]
-    """Median bytes that each host sent."""
+    """The bytes sent by each machine, as a median over the runs."""
     received: list[float]
     used: int
+    """For variants, the total number of contributions that were used. ``skipped`` counts the others."""
     skipped: int
 
 
 class Cell(BaseModel):
-    """What can be compared: one number of ranks per machine, one way of holding gradients."""
+    """A set of comparable runs: the same number of ranks per machine and the same bucket view setting."""
 
     ranks_per_host: int
     bucket_view: bool
@@ -67,74 +72,88 @@ class Cell(BaseModel):
 
 
 def cells(record: Record) -> list[Cell]:
-    """All cells of a campaign, systems in the order in which they were asked for."""
+    """Return all cells of a campaign, with the systems in the order in which they were requested."""
     settings = record.settings
-    out = []
-    for per_host in settings.ranks_per_host:
-        for view in settings.bucket_view:
-            runs = [r for r in record.runs if (r.turn.ranks_per_host, r.turn.bucket_view) == (per_host, view)]
+    result = []
+    for ranks_per_host in settings.ranks_per_host:
+        for bucket_view in settings.bucket_view:
+            runs = [
+                r
+                for r in record.runs
+                if (r.turn.ranks_per_host, r.turn.bucket_view) == (ranks_per_host, bucket_view)
+            ]
             by_name = {name: [r for r in runs if r.turn.system == name] for name in settings.systems}
-            gloo = [run for run in by_name.get(GLOO, []) if not run.error]
-            rows = [_row(name, mine, gloo, record) for name, mine in by_name.items() if mine]
-            out.append(
+            gloo_runs = [run for run in by_name.get(GLOO, []) if not run.error]
+            rows = [
+                _row(name, system_runs, gloo_runs, record)
+                for name, system_runs in by_name.items()
+                if system_runs
+            ]
+            result.append(
                 Cell(
-                    ranks_per_host=per_host,
-                    bucket_view=view,
+                    ranks_per_host=ranks_per_host,
+                    bucket_view=bucket_view,
                     rows=[row for row in rows if row.system not in VARIANTS],
                     variants=[row for row in rows if row.system in VARIANTS],
                 )
             )
-    return out
+    return result
 
 
-def _row(name: str, runs: Sequence[Run], gloo: Sequence[Run], record: Record) -> FigureRow:
-    good = [run for run in runs if not run.error]
-    times = [run.elapsed_s for run in good]
+def _row(name: str, runs: Sequence[Run], gloo_runs: Sequence[Run], record: Record) -> FigureRow:
+    successful = [run for run in runs if not run.error]
+    times = [run.elapsed_s for run in successful]
     median = statistics.median(times) if times else None
-    compared = name not in VARIANTS
-    base = statistics.median(run.elapsed_s for run in gloo) if gloo and compared else None
-    hashes = [{shard.parameter_hash for shard in run.shards} for run in good]
+    comparable = name not in VARIANTS
+    gloo_median = statistics.median(run.elapsed_s for run in gloo_runs) if gloo_runs and comparable else None
+    hashes = [{rank_result.parameter_hash for rank_result in run.shards} for run in successful]
     all_hashes = set().union(*hashes)
-    losses = _losses(good)
+    losses = _losses(successful)
     return FigureRow(
         system=name,
-        done=len(good),
-        failed=len(runs) - len(good),
+        done=len(successful),
+        failed=len(runs) - len(successful),
         times_s=times,
         median_s=median,
-        steps_per_s=record.settings.steps / statistics.median(map(_stepping, good)) if good else None,
+        steps_per_s=record.settings.steps / statistics.median(map(_stepping, successful))
+        if successful
+        else None,
         band=(max(times) - min(times)) / median if median else None,
-        ratio=base / median if base and median else None,
-        of_floor=median / (record.settings.steps * record.floor_s) if median and compared else None,
-        ranks_apart_s=max((_apart(run) for run in good), default=None),
+        ratio=gloo_median / median if gloo_median and median else None,
+        of_floor=median / (record.settings.steps * record.floor_s) if median and comparable else None,
+        ranks_apart_s=max((_apart(run) for run in successful), default=None),
         losses=losses,
-        same_loss=len(losses) == 1 and losses == _losses(gloo) if good and gloo else None,
-        ranks_equal=all(len(each) == 1 for each in hashes) if good else None,
-        repeats_equal=len(all_hashes) == 1 if good else None,
-        as_gloo=all_hashes == _hashes(gloo) if good and gloo else None,
+        same_loss=len(losses) == 1 and losses == _losses(gloo_runs) if successful and gloo_runs else None,
+        ranks_equal=all(len(run_hashes) == 1 for run_hashes in hashes) if successful else None,
+        repeats_equal=len(all_hashes) == 1 if successful else None,
+        as_gloo=all_hashes == _hashes(gloo_runs) if successful and gloo_runs else None,
         hashes=sorted(all_hashes),
-        sent=_medians([run.sent for run in good]),
-        received=_medians([run.received for run in good]),
-        used=sum(shard.used for run in good for shard in run.shards),
-        skipped=sum(shard.skipped for run in good for shard in run.shards),
+        sent=_medians([run.sent for run in successful]),
+        received=_medians([run.received for run in successful]),
+        used=sum(rank_result.used for run in successful for rank_result in run.shards),
+        skipped=sum(rank_result.skipped for run in successful for rank_result in run.shards),
     )
 
 
 def _stepping(run: Run) -> float:
-    return max(shard.elapsed_s - shard.finish_s for shard in run.shards)
+    """Return the slowest rank's time for the steps, excluding the synchronization after the last one."""
+    return max(rank_result.elapsed_s - rank_result.finish_s for rank_result in run.shards)
 
 
 def _apart(run: Run) -> float:
-    times = [shard.elapsed_s for shard in run.shards]
+    """Return the time difference between the slowest and the fastest rank."""
+    times = [rank_result.elapsed_s for rank_result in run.shards]
     return max(times) - min(times)
 
 
 def _losses(runs: Sequence[Run]) -> list[str]:
-    return sorted({f"{shard.held_out_loss:#.{DIGITS}g}" for run in runs for shard in run.shards}, key=float)
+    return sorted(
+        {f"{rank_result.held_out_loss:#.{DIGITS}g}" for run in runs for rank_result in run.shards}, key=float
+    )
 
 
 def _hashes(runs: Sequence[Run]) -> set[str]:
-    return {shard.parameter_hash for run in runs for shard in run.shards}
+    return {rank_result.parameter_hash for run in runs for rank_result in run.shards}
 
 
 def _medians(rows: Sequence[Sequence[int]]) -> list[float]:

@@ -1,4 +1,4 @@
-"""``frogzmq campaign``: the commands."""
+"""The ``frogzmq campaign`` commands."""
 
 from __future__ import annotations
 
@@ -30,36 +30,54 @@ from frogzmq.workbench.lab.lab import end_on_signals, refusal
 from frogzmq.workbench.lab.layout import Layout, load_layout
 from frogzmq.workbench.lab.main import LayoutName, congestion_of
 
-app = new_app("The same training by Gloo and by frogzmq, in turns, over the lines of a lab (Linux, root).")
+app = new_app(
+    "Compare Gloo and frogzmq by running the same training workload with each over emulated links. "
+    "Running a campaign requires Linux and root."
+)
 FAILED = 1
 MOST_RANKS = 16
 SYSTEMS = "gloo,auto,shard,faithful,auto:gloo"
 
-TrainingOption = Annotated[str, typer.Option(help="digits: 0.2 MB of gradients; text: 44 MB.")]
+TrainingOption = Annotated[
+    str, typer.Option(help="The workload: digits (0.2 MB of gradients per step) or text (44 MB).")
+]
 Systems = Annotated[
     str,
     typer.Option(
-        help=f"Who takes turns: gloo; modes of frogzmq ({', '.join(MODES)}), with an order if you like "
-        f"({', '.join(ORDERS)}), such as auto:gloo, which adds as Gloo does; {', '.join(VARIANTS)}."
+        help=f"Comma-separated systems to compare. Each is gloo, a frogzmq mode ({', '.join(MODES)}), or a "
+        f"variant that changes the training algorithm ({', '.join(VARIANTS)}). A mode can be followed by a "
+        f"reduction order ({', '.join(ORDERS)}). For example, auto:gloo sums in the same order as Gloo."
     ),
 ]
-Repeats = Annotated[int, typer.Option(min=1, help="Turns of each.")]
-PerHost = Annotated[str, typer.Option(metavar="NUMBERS", help="Such as 1 or 1,2.")]
-Views = Annotated[str, typer.Option(help="DDP's gradient_as_bucket_view: on, off, or on,off.")]
-Steps = Annotated[int, typer.Option(min=0, help="Of each run. 0: what is usual for the training.")]
-ControlOption = Annotated[str, typer.Option(help="Congestion control: bbr or cubic. Default: the layout's.")]
-Declare = Annotated[bool, typer.Option("--declare", help="Tell peers the rates of their lines.")]
+Repeats = Annotated[int, typer.Option(min=1, help="Number of runs per system and configuration.")]
+PerHost = Annotated[
+    str, typer.Option(metavar="NUMBERS", help="Comma-separated numbers of ranks per machine, such as 1,2.")
+]
+Views = Annotated[str, typer.Option(help="DDP's gradient_as_bucket_view: on, off, or on,off to run both.")]
+Steps = Annotated[int, typer.Option(min=0, help="Training steps per run. 0 uses the workload's default.")]
+ControlOption = Annotated[
+    str, typer.Option(help="TCP congestion control: bbr or cubic. Defaults to the layout's setting.")
+]
+Declare = Annotated[
+    bool, typer.Option("--declare", help="Set each peer's uplink and downlink settings from the layout.")
+]
 Timeout = Annotated[
-    float, typer.Option(min=0, metavar="SECONDS", help="Of each run. 0: by what the lines take.")
+    float,
+    typer.Option(min=0, metavar="SECONDS", help="Timeout per run. 0 derives it from the layout's bandwidth."),
 ]
 RecordFile = Annotated[
-    Path | None, typer.Option(metavar="FILE", help="The record; one that is there is gone on with.")
+    Path | None,
+    typer.Option(
+        metavar="FILE",
+        help="The JSON record to write. If it exists, the campaign resumes from it. "
+        "Defaults to LAYOUT-TRAINING-CC.json.",
+    ),
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="Print the figures as JSON.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print the results as JSON.")]
 
 
 @app.command()
-def run(  # noqa: PLR0913  what can be chosen
+def run(  # noqa: PLR0913  There is one parameter per command-line option.
     layout: LayoutName,
     *,
     training: TrainingOption = "digits",
@@ -68,13 +86,26 @@ def run(  # noqa: PLR0913  what can be chosen
     ranks_per_host: PerHost = "1",
     bucket_view: Views = "on",
     steps: Steps = 0,
-    batch: Annotated[int, typer.Option(min=0, help="Rows per rank and step. 0: what is usual.")] = 0,
-    lr: Annotated[float, typer.Option(min=0, max=100, help="Of SGD with momentum. 0: what is usual.")] = 0.0,
-    every: Annotated[int, typer.Option(min=4, help="Inner steps of a round of DiLoCo.")] = 30,
+    batch: Annotated[
+        int, typer.Option(min=0, help="Batch size per rank. 0 uses the workload's default.")
+    ] = 0,
+    lr: Annotated[
+        float,
+        typer.Option(
+            min=0, max=100, help="Learning rate of SGD with momentum. 0 uses the workload's default."
+        ),
+    ] = 0.0,
+    every: Annotated[
+        int, typer.Option(min=4, help="Inner steps per outer step for the DiLoCo variants.")
+    ] = 30,
     pace: Annotated[
         float,
         typer.Option(
-            min=0, max=3600, metavar="SECONDS", help="A step computes so long at least, asleep for the rest."
+            min=0,
+            max=3600,
+            metavar="SECONDS",
+            help="Minimum duration of a step. A faster step sleeps for the remainder, "
+            "to emulate computation on a GPU.",
         ),
     ] = 0.0,
     cc: ControlOption = "",
@@ -83,23 +114,25 @@ def run(  # noqa: PLR0913  what can be chosen
     out: RecordFile = None,
     as_json: AsJson = False,
 ) -> None:
-    """Run a campaign, as in: frogzmq campaign run homes
+    """Run a campaign and save its results in a JSON record.
 
-    Its record is complete after each run: Ctrl-C loses the run under way and no other, and the same command
-    goes on. Ends with code 1 where runs failed.
+    The record is saved after every run, so Ctrl-C loses only the run in progress. Repeat the command to
+    resume. Exits with code 1 if any run failed.
+
+    Example: frogzmq campaign run homes
     """
-    read = load_layout(layout)
+    loaded_layout = load_layout(layout)
     name = _training(training)
-    usual = USUAL[name]
+    defaults = USUAL[name]
     settings = Settings(
         layout=Path(layout).stem,
         training=name,
-        congestion=congestion_of(cc, read),
-        steps=steps or usual.steps,
-        batch=batch or usual.batch,
-        lr=lr or usual.lr,
+        congestion=congestion_of(cc, loaded_layout),
+        steps=steps or defaults.steps,
+        batch=batch or defaults.batch,
+        lr=lr or defaults.lr,
         every=every,
-        systems=[system(word).name for word in _words(systems)],
+        systems=[system(system_name).name for system_name in _words(systems)],
         ranks_per_host=_numbers(ranks_per_host),
         bucket_view=_switches(bucket_view),
         repeats=repeats,
@@ -107,12 +140,12 @@ def run(  # noqa: PLR0913  what can be chosen
         pace=pace,
     )
     _check_systems(settings)
-    refused = refusal()
-    if refused:
-        raise ConfigError(f"a campaign needs a lab, and none can be made here: {refused}")
+    reason = refusal()
+    if reason:
+        raise ConfigError(f"A campaign needs a lab, which cannot be created on this machine: {reason}.")
     path = follow(out or f"{settings.layout}-{name}-{settings.congestion}.json", environment(), "--out")
     check_folder(path, "--out")
-    record = go_on(path, new_record(settings, read))
+    record = go_on(path, new_record(settings, loaded_layout))
     _play(record, path, timeout)
     _show([record], as_json)
     raise typer.Exit(FAILED if any(run.error for run in record.runs) else 0)
@@ -120,32 +153,36 @@ def run(  # noqa: PLR0913  what can be chosen
 
 @app.command()
 def report(
-    records: Annotated[list[Path], typer.Argument(metavar="RECORD", help="What campaigns wrote.")],
-    out: Annotated[Path, typer.Option(metavar="DIR", help="Where report.md and its pictures go.")] = Path(
+    records: Annotated[
+        list[Path], typer.Argument(metavar="RECORD", help="Records written by 'frogzmq campaign run'.")
+    ],
+    out: Annotated[Path, typer.Option(metavar="DIR", help="Directory for report.md and its plots.")] = Path(
         "campaign-report"
     ),
-    plots: Annotated[bool, typer.Option("--plots/--no-plots", help="Pictures need matplotlib.")] = True,
+    plots: Annotated[
+        bool, typer.Option("--plots/--no-plots", help="Whether to include plots, which need matplotlib.")
+    ] = True,
     as_json: AsJson = False,
 ) -> None:
-    """Make a report of records: Markdown with tables and pictures."""
+    """Generate a Markdown report with tables and plots from campaign records."""
     env = environment()
-    read = [read_record(follow(path, env)) for path in records]
+    loaded_records = [read_record(follow(path, env)) for path in records]
     if as_json:
-        _show(read, as_json)
+        _show(loaded_records, as_json)
         return
     from frogzmq.workbench.campaign.report import write_report
 
-    print(write_report(read, follow(out, env, "--out"), plots=plots))
+    print(write_report(loaded_records, follow(out, env, "--out"), plots=plots))
 
 
 def _check_systems(settings: Settings) -> None:
     if "every_k" in settings.systems and settings.steps % settings.k:
         raise ConfigError(
-            f"--steps: {settings.steps} is not allowed; every_k needs a multiple of {settings.k}"
+            f"Invalid value {settings.steps} for --steps. every_k needs a multiple of {settings.k}."
         )
     if TORCHFT in settings.systems and find_spec(TORCHFT) is None:
         raise ConfigError(
-            "--systems: torchft is not installed: "
+            "--systems includes torchft, which is not installed. Install it with: "
             "pip install torchft==0.2.0 opentelemetry-exporter-otlp-proto-http==1.39.0"
         )
 
@@ -154,37 +191,40 @@ def _training(name: str) -> TrainingName:
     for known in USUAL:
         if name.lower() == known:
             return known
-    raise ConfigError(f"--training: {name!r} is not known; allowed: {', '.join(USUAL)}")
+    raise ConfigError(f"Unknown workload {name!r} for --training. Choose from: {', '.join(USUAL)}.")
 
 
 def _numbers(text: str) -> list[int]:
-    numbers = [int(word) if word.isdecimal() else 0 for word in _words(text)]
+    numbers = [int(item) if item.isdecimal() else 0 for item in _words(text)]
     if not all(1 <= number <= MOST_RANKS for number in numbers):
-        raise ConfigError(f"--ranks-per-host: {text!r} is not allowed; write 1 to {MOST_RANKS}, such as 1,2")
+        raise ConfigError(
+            f"Invalid value {text!r} for --ranks-per-host. Use numbers from 1 to {MOST_RANKS}, such as 1,2."
+        )
     return numbers
 
 
 def _switches(text: str) -> list[bool]:
     known = {"on": True, "off": False}
     if not set(_words(text)) <= set(known):
-        raise ConfigError(f"--bucket-view: {text!r} is not allowed; write on, off or on,off")
-    return [known[word] for word in _words(text)]
+        raise ConfigError(f"Invalid value {text!r} for --bucket-view. Use on, off or on,off.")
+    return [known[item] for item in _words(text)]
 
 
 def _words(text: str) -> list[str]:
-    return list(dict.fromkeys(word.strip() for word in text.lower().split(",")))
+    """Split a comma-separated list into lowercase items, without duplicates."""
+    return list(dict.fromkeys(item.strip() for item in text.lower().split(",")))
 
 
 def new_record(settings: Settings, layout: Layout) -> Record:
-    """A record without runs."""
-    found = versions()
+    """Create a record that has no runs yet."""
+    current_versions = versions()
     from frogzmq.workbench.campaign.trainings import size_of
 
     parameters, nbytes = size_of(settings.training)
     return Record(
         settings=settings,
         layout=Layout.model_validate(layout.written()),
-        versions=found,
+        versions=current_versions,
         parameters=parameters,
         gradient_bytes=nbytes,
         floor_s=max(layout.floor_s(nbytes), layout.together_s(nbytes)),
@@ -195,16 +235,16 @@ def _play(record: Record, path: Path, timeout_s: float) -> None:
     from frogzmq.workbench.campaign.play import patience_s, play
 
     end_on_signals()
-    build()  # here, so that a missing compiler is no failed run
+    build()  # Build the emulator first, so that a missing compiler is not recorded as a failed run.
     record.write(path)
     try:
         play(record, path, timeout_s or patience_s(record), _say)
     except KeyboardInterrupt:
         done = len(record.runs)
-        left = len(record.waiting())
-        _say(f"interrupted; {path} has {done} of {done + left} runs, and the same command goes on with it")
+        remaining = len(record.waiting())
+        _say(f"Interrupted. {path} contains {done} of {done + remaining} runs. Repeat the command to resume.")
         raise
-    _say(f"{path} has all runs; `frogzmq campaign report {path}` makes a report of it")
+    _say(f"All runs are saved in {path}. Generate a report with `frogzmq campaign report {path}`.")
 
 
 def _say(text: str) -> None:
@@ -212,23 +252,23 @@ def _say(text: str) -> None:
 
 
 def _show(records: list[Record], as_json: bool) -> None:
-    """The figures on stdout."""
+    """Print the results to stdout, as tables or as JSON."""
     from frogzmq.workbench.campaign.figures import cells
 
     if as_json:
-        told: list[dict[str, Any]] = [
+        results: list[dict[str, Any]] = [
             {"settings": record.settings.model_dump(), "cells": [cell.model_dump() for cell in cells(record)]}
             for record in records
         ]
-        print(json.dumps(told, indent=1))
+        print(json.dumps(results, indent=1))
         return
     from rich import box
     from rich.table import Table
 
     from frogzmq.workbench.campaign.report import tables
 
-    for title, (head, *body) in tables(records):
-        table = Table(*head, title=title, title_justify="left", box=box.SIMPLE_HEAD)
-        for line in body:
-            table.add_row(*line)
+    for title, (header, *body) in tables(records):
+        table = Table(*header, title=title, title_justify="left", box=box.SIMPLE_HEAD)
+        for row in body:
+            table.add_row(*row)
         console().print(table)

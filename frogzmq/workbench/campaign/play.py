@@ -1,4 +1,4 @@
-"""Runs of a campaign, one after the other, each in a lab of its own: nothing is left of the one before."""
+"""Executes the runs of a campaign in sequence. Each gets a new lab, so no state carries over between runs."""
 
 from __future__ import annotations
 
@@ -19,35 +19,38 @@ from frogzmq.workbench.lab.lab import Lab
 from frogzmq.workbench.lab.run import run
 
 MARK = "frogzmq-campaign "
-"""What a rank's line of results begins with."""
+"""Marks the line of a rank's output that carries its results."""
 KEPT_LINES = 12
 LINE = 300
 ROOM = 40.0
-"""How many times the floor a run may take, unless the caller says otherwise."""
+"""The default timeout allows each step this multiple of the lower bound on its communication time."""
 START_S = 180.0
 
 
 def patience_s(record: Record) -> float:
-    """After how long a run is taken for stuck."""
+    """Return the default timeout, after which a run is considered stuck."""
     return START_S + record.settings.steps * (ROOM * record.floor_s + record.settings.pace)
 
 
-def play(record: Record, path: Path, timeout_s: float, say: Callable[[str], None]) -> None:
-    """Take all turns that are still waiting; the file is complete after each. A failed run is one, too."""
-    waiting = record.waiting()
-    total = len(waiting) + len(record.runs)
-    for number, turn in enumerate(waiting):
-        left = record.left_s(waiting[number:])
-        ahead = "" if left is None else f"; about {_duration(left)} left"
-        say(f"[{len(record.runs) + 1}/{total}] {turn}{ahead}")
-        done = take(turn, record, timeout_s)
-        record.runs.append(done)
+def play(record: Record, path: Path, timeout_s: float, log: Callable[[str], None]) -> None:
+    """Execute all pending runs, and save the record after each one. Failed runs are recorded too."""
+    pending = record.waiting()
+    total = len(pending) + len(record.runs)
+    for index, spec in enumerate(pending):
+        remaining_s = record.left_s(pending[index:])
+        eta = "" if remaining_s is None else f" (about {_duration(remaining_s)} remaining)"
+        log(f"[{len(record.runs) + 1}/{total}] {spec}{eta}")
+        result = take(spec, record, timeout_s)
+        record.runs.append(result)
         record.write(path)
-        if done.error:
-            say(f"  FAILED after {done.wall_s:.0f} s: {done.error}")
+        if result.error:
+            log(f"  FAILED after {result.wall_s:.0f} s: {result.error}")
         else:
-            loss = done.shards[0].held_out_loss
-            say(f"  {done.elapsed_s:.2f} s, held-out loss {loss:#.6g} ({done.wall_s:.0f} s in all)")
+            loss = result.shards[0].held_out_loss
+            log(
+                f"  {result.elapsed_s:.2f} s, held-out loss {loss:#.6g} "
+                f"({result.wall_s:.0f} s including setup)"
+            )
 
 
 def _duration(seconds: float) -> str:
@@ -55,72 +58,80 @@ def _duration(seconds: float) -> str:
 
 
 class Heard:
-    """What the ranks of a run print: results, and for errors the last lines of each."""
+    """Collects the output of a run: each rank's result, and its last lines for error messages."""
 
     def __init__(self) -> None:
         self.results: dict[int, dict[str, Any]] = {}
         self.tails: dict[int, deque[str]] = {}
 
     def line(self, rank: int, text: str) -> None:
-        """Take in a line; called from the threads that read."""
+        """Handle one line of a rank's output. This is called from the reader threads."""
         if text.startswith(MARK):
             self.results[rank] = json.loads(text.removeprefix(MARK))
         elif text.strip():
             self.tails.setdefault(rank, deque(maxlen=KEPT_LINES)).append(text.strip())
 
-    def why(self, code: int, size: int, timeout_s: float) -> str:
-        """What went wrong; empty where nothing did."""
-        if code == 0 and len(self.results) == size:
+    def why(self, exit_code: int, world_size: int, timeout_s: float) -> str:
+        """Return a description of the failure, or "" if the run succeeded."""
+        if exit_code == 0 and len(self.results) == world_size:
             return ""
-        first = f"not done after {timeout_s:.0f} s" if code == 124 else f"a rank ended with code {code}"
-        last = [f"rank {rank}: {tail[-1][:LINE]}" for rank, tail in sorted(self.tails.items())]
-        return "; ".join([first, *last])
+        summary = (
+            f"Timed out after {timeout_s:.0f} s"
+            if exit_code == 124
+            else f"A rank exited with code {exit_code}"
+        )
+        last_lines = [f"rank {rank}: {tail[-1][:LINE]}" for rank, tail in sorted(self.tails.items())]
+        return "; ".join([summary, *last_lines])
 
 
-def take(turn: Turn, record: Record, timeout_s: float) -> Run:
-    """One run. What goes wrong in it, or with its lab, is its outcome; what forbids any lab is raised."""
-    heard = Heard()
-    done = Run(turn=turn, began=datetime.now(UTC).isoformat(timespec="seconds"), wall_s=0)
-    began = time.monotonic()
+def take(spec: Turn, record: Record, timeout_s: float) -> Run:
+    """Execute one run.
+
+    A failure of the run or its lab is recorded in the result's ``error``. A problem that would prevent any
+    lab from starting raises ``ConfigError``.
+    """
+    output = Heard()
+    outcome = Run(turn=spec, began=datetime.now(UTC).isoformat(timespec="seconds"), wall_s=0)
+    start = time.monotonic()
     try:
-        done.error = _run(turn, record, timeout_s, heard)
+        outcome.error = _run(spec, record, timeout_s, output)
     except LabError as error:
-        done.error = str(error)
-    done.wall_s = round(time.monotonic() - began, 3)
-    if done.error:
-        return done
-    results = [heard.results[rank] for rank in sorted(heard.results)]
-    told = {
+        outcome.error = str(error)
+    outcome.wall_s = round(time.monotonic() - start, 3)
+    if outcome.error:
+        return outcome
+    results = [output.results[rank] for rank in sorted(output.results)]
+    measurements = {
         "shards": [result["shard"] for result in results],
         "sent": results[0]["sent"],
         "received": results[0]["received"],
         "arrivals": [arrival for result in results for arrival in result["arrivals"]],
     }
     try:
-        return Run.model_validate(done.model_dump() | told)
-    except ValueError as error:  # a loss that is no number, for one
-        done.error = f"a rank's result is wrong: {error}"
-        return done
+        return Run.model_validate(outcome.model_dump() | measurements)
+    except ValueError as error:  # For example, the loss is NaN.
+        outcome.error = f"A rank reported an invalid result: {error}"
+        return outcome
 
 
-def _run(turn: Turn, record: Record, timeout_s: float, heard: Heard) -> str:
-    """Why it failed; empty where it did not."""
+def _run(spec: Turn, record: Record, timeout_s: float, output: Heard) -> str:
+    """Run the ranks in a new lab. Return a description of the failure, or "" on success."""
     settings = record.settings
-    size = turn.ranks_per_host * len(record.layout.hosts)
+    world_size = spec.ranks_per_host * len(record.layout.hosts)
     name = f"campaign-{os.getpid()}"
-    # Packets are lost by the same dice for every system of a repeat, and by others in the next one.
-    with Lab(record.layout, name, congestion=settings.congestion, seed=turn.repeat + 1) as lab:
-        words = [str(lab.note.control), settings.model_dump_json(), turn.model_dump_json()]
-        command = [sys.executable, "-P", "-m", "frogzmq.workbench.campaign.worker", *words]
-        code = run(
+    # All systems use the same packet loss seed within a repeat, and each repeat uses a different seed.
+    with Lab(record.layout, name, congestion=settings.congestion, seed=spec.repeat + 1) as lab:
+        worker_args = [str(lab.note.control), settings.model_dump_json(), spec.model_dump_json()]
+        command = [sys.executable, "-P", "-m", "frogzmq.workbench.campaign.worker", *worker_args]
+        exit_code = run(
             lab,
             command,
-            turn.ranks_per_host,
+            spec.ranks_per_host,
             timeout_s=timeout_s,
-            on_line=heard.line,
+            on_line=output.line,
             declare=settings.declare,
         )
         overflow = lab.emulator.stats().overflow
     if overflow:
-        return f"the link emulator had no memory for {overflow} packets, so this run measured nothing"
-    return heard.why(code, size, timeout_s)
+        return f"The link emulator ran out of memory and dropped {overflow} packets, so this run is invalid."
+    return output.why(exit_code, world_size, timeout_s)

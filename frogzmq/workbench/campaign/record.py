@@ -1,4 +1,7 @@
-"""The record of a campaign: one JSON file, complete after every run, with which the campaign can go on."""
+"""The campaign record: a JSON file that is saved after every run and from which a campaign can resume.
+
+The field names of the models below are the keys of the stored file.
+"""
 
 from __future__ import annotations
 
@@ -25,17 +28,18 @@ GIT_S = 10.0
 
 
 class RecordPart(BaseModel):
-    """A part of a record; unknown keys are errors."""
+    """Base class of the record models. Unknown keys are rejected."""
 
     model_config = ConfigDict(extra="forbid")
 
 
 class Versions(RecordPart):
-    """What ran."""
+    """The software versions and hardware that a campaign ran on."""
 
     frogzmq: str
     commit: str
-    """Of the source tree that ran, with ``+`` where it had changes; empty for an installed package."""
+    """The git commit, with ``+`` appended if there were uncommitted changes. Empty for an installed
+    package."""
     torch: str
     python: str
     kernel: str
@@ -44,58 +48,59 @@ class Versions(RecordPart):
 
 
 class DataShard(RecordPart):
-    """How a run ended on one rank."""
+    """The result of a run on one rank."""
 
     rank: int
     host: int
     setup_s: FiniteFloat
-    """From the start of the process group to the first step."""
+    """The time from initializing the process group to the first step."""
     elapsed_s: FiniteFloat
-    """All steps."""
+    """The time for all steps, including ``finish_s``."""
     finish_s: FiniteFloat = 0.0
-    """Of that, after the last one: variants make their ranks equal."""
+    """The time after the last step, in which variants synchronize the parameters across ranks."""
     held_out_loss: FiniteFloat
     accuracy: FiniteFloat
     parameter_hash: str
     used: int = 0
-    """Of variants: contributions that steps used, and those that they left out."""
+    """For variants, the number of contributions that were used. ``skipped`` counts the others."""
     skipped: int = 0
 
 
 class Arrival(RecordPart):
-    """A contribution that a machine observed in one of the last operations of a run."""
+    """The arrival of a contribution at a machine, during one of the last operations of a run."""
 
     op: int
     seen_by: int
-    """The machine, by number."""
+    """The index of the receiving machine."""
     ranks: list[int]
-    """Whose contribution."""
+    """The ranks that the contribution came from."""
     at_s: FiniteFloat
-    """Since the operation began on that machine."""
+    """Seconds since the operation started on the receiving machine."""
 
 
 class Run(RecordPart):
-    """One run. ``error`` is empty where it is done; a failed one stays on record."""
+    """The result of one run. ``error`` is empty if it succeeded. Failed runs stay in the record."""
 
     turn: Turn
+    """The system, configuration and repeat of this run."""
     began: str
     wall_s: float
-    """With everything around the training: processes, imports, rendezvous."""
+    """The total wall time, including process startup, imports and rendezvous."""
     error: str = ""
     shards: list[DataShard] = []
-    """By rank."""
+    """The result of each rank, in rank order."""
     sent: list[int] = []
-    """Bytes that left each host during the steps, headers and repeats included, as its line counted them."""
+    """Bytes that each machine's uplink carried during the steps, including headers and retransmissions."""
     received: list[int] = []
     arrivals: list[Arrival] = []
 
     @property
     def elapsed_s(self) -> float:
-        return max(shard.elapsed_s for shard in self.shards)
+        return max(rank_result.elapsed_s for rank_result in self.shards)
 
 
 class Record(RecordPart):
-    """A campaign as far as it has come."""
+    """A campaign's settings and the runs completed so far."""
 
     format: Literal[1] = 1
     settings: Settings
@@ -103,9 +108,9 @@ class Record(RecordPart):
     versions: Versions
     parameters: int
     gradient_bytes: int
-    """What every rank contributes in a step."""
+    """The size of each rank's gradients in one step."""
     floor_s: float
-    """The least time in which these lines can add the gradients of one step."""
+    """A lower bound on the time to all-reduce one step's gradients over the layout's links."""
     runs: list[Run] = []
 
     @field_serializer("layout")
@@ -114,48 +119,53 @@ class Record(RecordPart):
 
     @property
     def title(self) -> str:
-        """What was trained, and where."""
+        """The workload, layout and congestion control, for use as a heading."""
         return f"{self.settings.training} over {self.settings.layout}, {self.settings.congestion}"
 
     def waiting(self) -> list[Turn]:
-        """Runs that are still to come, in their order."""
+        """Return the runs that have not been executed yet, in schedule order."""
         done = {run.turn for run in self.runs}
-        return [turn for turn in schedule(self.settings) if turn not in done]
+        return [spec for spec in schedule(self.settings) if spec not in done]
 
-    def left_s(self, waiting: Sequence[Turn]) -> float | None:
-        """How long these will take, judged by runs of the same system, else by all; None before the first."""
-        known = [run for run in self.runs if not run.error]
-        if not known:
+    def left_s(self, pending: Sequence[Turn]) -> float | None:
+        """Estimate the seconds needed for the pending runs, or return None if no run has succeeded yet.
+
+        Each estimate is the median over earlier runs with the same system and ranks per machine, or over
+        all runs if there are none.
+        """
+        successful = [run for run in self.runs if not run.error]
+        if not successful:
             return None
-        usual = statistics.median(run.wall_s for run in known)
+        overall_median = statistics.median(run.wall_s for run in successful)
         total = 0.0
-        for turn in waiting:
-            alike = [run.wall_s for run in known if _kind(run.turn) == _kind(turn)]
-            total += statistics.median(alike) if alike else usual
+        for spec in pending:
+            similar = [run.wall_s for run in successful if _kind(run.turn) == _kind(spec)]
+            total += statistics.median(similar) if similar else overall_median
         return total
 
     def write(self, path: Path) -> None:
-        """Replace the file at once, so that a reader, or an interrupt, finds the old or the new one whole."""
+        """Replace the file atomically, so that a reader or an interrupt never sees a partial record."""
         data = self.model_dump(mode="json")
         runs = ",\n  ".join(json.dumps(run) for run in data.pop("runs"))
         head = json.dumps(data, indent=1).removesuffix("\n}")
-        write_whole(path, f'{head},\n "runs": [\n  {runs}\n ]\n}}\n', "record of a campaign")
+        write_whole(path, f'{head},\n "runs": [\n  {runs}\n ]\n}}\n', "campaign record")
 
 
-def _kind(turn: Turn) -> tuple[str, int]:
-    return turn.system, turn.ranks_per_host
+def _kind(spec: Turn) -> tuple[str, int]:
+    return spec.system, spec.ranks_per_host
 
 
 def read_record(path: Path) -> Record:
-    """Read a record; ``ConfigError`` says what is wrong with the file."""
-    return as_settings(str(path), read_json(path, "record of a campaign"), Record)
+    """Read a record. Raises ``ConfigError`` if the file is unreadable or invalid."""
+    return as_settings(str(path), read_json(path, "campaign record"), Record)
 
 
 def go_on(path: Path, fresh: Record) -> Record:
-    """The record at ``path`` to go on with, or ``fresh`` where there is none, or none with runs.
+    """Return the record at ``path`` for resuming, or ``fresh`` if that file is missing or has no runs.
 
-    A campaign is one experiment: ``ConfigError`` where the one on file had other settings, lines or versions.
-    Only the number of repeats may grow.
+    Raises:
+        ConfigError: If the stored record has different settings, layout or versions, because a campaign is
+            a single experiment. Only the number of repeats may differ, and the larger one is used.
     """
     if not path.exists():
         return fresh
@@ -168,27 +178,30 @@ def go_on(path: Path, fresh: Record) -> Record:
     )
     before = _decisive(old)
     after = _decisive(new)
-    other = [f"{key} was {before[key]!r} and is {after[key]!r}" for key in after if before[key] != after[key]]
-    if other:
+    differences = [
+        f"{key} was {before[key]!r} and is now {after[key]!r}" for key in after if before[key] != after[key]
+    ]
+    if differences:
         raise ConfigError(
-            f"{path} has a campaign of another kind: {'; '.join(other)}; "
-            "name another file with --out, or move this one away"
+            f"{path} contains a different campaign: {'; '.join(differences)}. "
+            "Choose another file with --out, or move this one."
         )
     return new
 
 
 def _decisive(record: Record) -> dict[str, Any]:
+    """Return the values that must match for a campaign to resume. The keys appear in error messages."""
     settings = record.settings.model_dump(exclude={"repeats"})
-    rest = {"lines": record.layout.written(), "parameters": record.parameters}
+    rest = {"layout contents": record.layout.written(), "parameters": record.parameters}
     return settings | record.versions.model_dump() | rest
 
 
 def versions() -> Versions:
-    """Of this process and machine."""
+    """Return the software versions and hardware of the current process."""
     try:
         torch = version("torch")
     except PackageNotFoundError:
-        raise ConfigError("a campaign needs torch: pip install 'frogzmq[torch]'") from None
+        raise ConfigError("A campaign needs torch. Install it with: pip install 'frogzmq[torch]'") from None
     return Versions(
         frogzmq=frogzmq.__version__,
         commit=_commit(),
@@ -202,13 +215,13 @@ def versions() -> Versions:
 
 def _commit() -> str:
     root = Path(frogzmq.__file__).resolve().parents[1]
-    if not (root / ".git").exists():  # also what is installed in an environment inside somebody's repository
+    if not (root / ".git").exists():  # Otherwise, git could find a repository that contains the virtualenv.
         return ""
     try:
         command = ["git", "-C", os.fspath(root), "describe", "--always", "--abbrev=12", "--exclude=*"]
-        done = subprocess.run(
+        result = subprocess.run(
             [*command, "--dirty=+"], capture_output=True, text=True, timeout=GIT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    return done.stdout.strip()
+    return result.stdout.strip()

@@ -1,4 +1,4 @@
-"""A report of one or more records: Markdown with tables, and pictures where they are wanted."""
+"""Generates a Markdown report, with tables and optional plots, from one or more campaign records."""
 
 from __future__ import annotations
 
@@ -12,110 +12,118 @@ from frogzmq.workbench.campaign.record import Record
 from frogzmq.workbench.campaign.systems import GLOO
 
 NOTES = f"""\
-How to read it:
+How to read the tables:
 
-- *median*, *range*: seconds of the slowest rank for all steps; *band*: (highest - lowest) / median.
-- *Gloo by it*: Gloo's median by this one. Above 1, this system is faster than Gloo; below 1, it is slower.
-- *of floor*: the median by the least time in which these lines can add the gradients of all steps.
-- *loss as Gloo's*: whether every run printed the loss that Gloo printed, to {DIGITS} digits.
-- *ranks*, *repeats*: whether their parameters are equal, bit for bit; *parameters*: their hash.
-- *bits as Gloo's*: whether the hash is Gloo's. Only order `gloo` promises that.
-- Bytes are medians over the runs, counted by the lines themselves, headers and repeats included.
+- *median*, *range*: The time for all steps on the slowest rank. *spread*: (max - min) / median.
+- *speedup vs Gloo*: Gloo's median time divided by this system's. Above 1, this system is faster than Gloo.
+- *time / bound*: The median time divided by the lower bound for all-reducing all gradients over these links.
+- *rank skew*: The largest time difference between the fastest and slowest rank of a run.
+- *loss matches Gloo*: Whether every run has the same loss as Gloo, to {DIGITS} significant digits.
+- *across ranks*, *across repeats*: Whether the final parameters are bitwise identical.
+- *hash matches Gloo*: Whether the parameter hash equals Gloo's. Only the order `gloo` guarantees this.
+- Traffic is the median over the runs. The emulated links count it, including headers and retransmissions.
 """
 VARIANTS = (
-    "Another algorithm than DDP, on purpose, and not to be compared with the tables above: `fresh_only` "
-    "steps with the gradients that have arrived, `every_k` exchanges once in {k} steps, `quantized` "
-    "sends 8 or 4 bits. `diloco` exchanges once in {every} steps; `streaming` does so beside the steps, in "
-    "four fragments of 4 bits; `quorum` is that without waiting for the last rank. `torchft` is that "
-    "library's streaming DiLoCo, in 32 bits. `alone` exchanges nothing."
+    "These variants deliberately use a different algorithm than DDP, so they are not comparable with the "
+    "tables above. `fresh_only` steps with the gradients that have arrived. `every_k` synchronizes once "
+    "every {k} steps. `quantized` sends 8-bit or 4-bit gradients. `diloco` synchronizes once every {every} "
+    "steps. `streaming` does so in the background, in four fragments quantized to 4 bits. `quorum` is "
+    "`streaming` without waiting for the slowest rank. `torchft` is torchft's streaming DiLoCo, in float32. "
+    "`alone` does not communicate."
 )
 CAPTIONS = {
     "elapsed": (
-        "Time of all steps",
-        "A bar is a system's median and a point one run; lower is faster. The dotted line is the floor.",
+        "Total training time",
+        "Bars show each system's median, and points show single runs. Lower is faster. "
+        "The dotted line is the lower bound.",
     ),
     "spread": (
-        "How much repeats differ",
-        "A point is one run beside its system's median. Systems that differ by less cannot be told apart.",
+        "Variation between repeats",
+        "Each point shows a run's deviation from its system's median. "
+        "Differences between systems that are smaller than this variation are not meaningful.",
     ),
     "arrivals": (
-        "When contributions arrived",
-        "A row is who gave, a colour who observed, a point one of the last operations. "
-        "The row that reaches furthest to the right is waited for.",
+        "Arrival times of contributions",
+        "Each row is a source, each color is a receiving machine, and each point is one of the last "
+        "operations. The row that extends furthest to the right is the straggler.",
     ),
 }
 Table = list[list[str]]
 
 
-def write_report(records: Sequence[Record], folder: Path, *, plots: bool = True) -> Path:
-    """Write ``report.md`` and its pictures into a folder; the path of the former.
+def write_report(records: Sequence[Record], directory: Path, *, plots: bool = True) -> Path:
+    """Write ``report.md`` and its plots to a directory, and return the path of ``report.md``.
 
-    ``ConfigError`` where pictures are wanted and matplotlib is missing.
+    Raises:
+        ConfigError: If plots are requested but matplotlib is missing, or the report cannot be written.
     """
-    pictures = [list[str]() for _ in records]
+    plot_files = [list[str]() for _ in records]
     if plots:
-        from frogzmq.workbench.campaign.plots import draw  # first of all: it may be missing
+        # Import this before creating anything, because it fails if matplotlib is missing.
+        from frogzmq.workbench.campaign.plots import draw
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise ConfigError(f"{folder}: cannot make the folder: {reason(error, folder)}") from None
+        raise ConfigError(f"Cannot create the directory {directory}: {reason(error, directory)}") from None
     if plots:
-        pictures = [draw(record, folder, f"{number}-") for number, record in enumerate(records, 1)]
-    path = folder / "report.md"
-    write_whole(path, markdown(records, pictures), "report")
+        plot_files = [draw(record, directory, f"{number}-") for number, record in enumerate(records, 1)]
+    path = directory / "report.md"
+    write_whole(path, markdown(records, plot_files), "report")
     return path
 
 
-def markdown(records: Sequence[Record], pictures: Sequence[Sequence[str]]) -> str:
-    """The report. ``pictures``: for each record, names of files that lie beside it."""
-    parts = ["# Training by Gloo and by frogzmq"]
+def markdown(records: Sequence[Record], plot_files: Sequence[Sequence[str]]) -> str:
+    """Return the report as Markdown. ``plot_files`` lists each record's plots, relative to the report."""
+    parts = ["# Training with Gloo and frogzmq"]
     if len(records) > 1:
         parts.append(_table(_overview(records)))
-    for record, names in zip(records, pictures, strict=True):
+    for record, names in zip(records, plot_files, strict=True):
         parts += _section(record, names)
     return "\n\n".join([*parts, NOTES])
 
 
 def tables(records: Sequence[Record]) -> list[tuple[str, Table]]:
-    """Titles and tables for a terminal."""
-    found = []
+    """Return (title, table) pairs for printing in a terminal."""
+    titled_tables = []
     for record in records:
         for cell in cells(record):
             if cell.rows:
-                found += [(f"{record.title}: {cell.title}", times(cell)), ("", results(cell))]
+                titled_tables += [(f"{record.title}: {cell.title}", times(cell)), ("", results(cell))]
         if len(variants(record)) > 1:
-            found.append((f"{record.title}: another algorithm than DDP, on purpose", variants(record)))
-    return found
+            titled_tables.append((f"{record.title}: variants (not equivalent to DDP)", variants(record)))
+    return titled_tables
 
 
 def _overview(records: Sequence[Record]) -> Table:
-    """One line for each cell: Gloo's median, and the ratio of every other system."""
-    found = [(record, cell) for record in records for cell in cells(record)]
-    names = list(dict.fromkeys(row.system for _, cell in found for row in cell.rows if row.system != GLOO))
-    table = [["campaign", "cell", "Gloo, s", *(f"Gloo by {name}" for name in names)]]
-    for record, cell in found:
+    """Return a table with one row per cell: Gloo's median time and every other system's speedup."""
+    record_cells = [(record, cell) for record in records for cell in cells(record)]
+    names = list(
+        dict.fromkeys(row.system for _, cell in record_cells for row in cell.rows if row.system != GLOO)
+    )
+    table = [["campaign", "configuration", "Gloo (s)", *(f"{name} speedup" for name in names)]]
+    for record, cell in record_cells:
         rows = {row.system: row for row in cell.rows}
-        ratios = [_number(rows[name].ratio) if name in rows else "-" for name in names]
+        speedups = [_number(rows[name].ratio) if name in rows else "-" for name in names]
         gloo = rows[GLOO].median_s if GLOO in rows else None
-        table.append([record.title, cell.title, _number(gloo), *ratios])
+        table.append([record.title, cell.title, _number(gloo), *speedups])
     return table
 
 
-def _section(record: Record, pictures: Sequence[str]) -> list[str]:
+def _section(record: Record, plot_files: Sequence[str]) -> list[str]:
     parts = [f"## {record.title}", _setting(record)]
     for cell in cells(record):
         if cell.rows:
             parts += [f"### {cell.title}", _table(times(cell)), _table(results(cell))]
             parts.append(_table(_traffic(cell, record)))
-    for name in pictures:
+    for name in plot_files:
         title, caption = CAPTIONS[Path(name).stem.rpartition("-")[2]]
         parts += [f"![{title}]({name})", f"*{title}. {caption}*"]
-    apart = variants(record)
-    if len(apart) > 1:
+    variant_rows = variants(record)
+    if len(variant_rows) > 1:
         parts += [
             "### Variants",
             VARIANTS.format(k=record.settings.k, every=record.settings.every),
-            _table(apart),
+            _table(variant_rows),
         ]
     failed = [run for run in record.runs if run.error]
     if failed:
@@ -125,29 +133,40 @@ def _section(record: Record, pictures: Sequence[str]) -> list[str]:
 
 
 def _setting(record: Record) -> str:
+    """Return a paragraph that describes the workload, layout and software versions."""
     settings = record.settings
-    ran = record.versions
+    versions = record.versions
     planned = len(record.waiting()) + len(record.runs)
     parts = [
-        f"{record.layout.about or settings.layout}. {record.parameters:,} parameters, "
-        f"{record.gradient_bytes / 1e6:.3g} MB of gradients in each of {settings.steps} steps, "
-        f"{settings.batch} rows per rank. No system adds them faster than in "
+        f"{record.layout.about or settings.layout}. The model has {record.parameters:,} parameters and "
+        f"{record.gradient_bytes / 1e6:.3g} MB of gradients. Each run takes {settings.steps} steps with a "
+        f"batch size of {settings.batch} per rank. The lower bound for the all-reduce is "
         f"{record.floor_s:.3g} s per step.",
-        f"frogzmq {ran.frogzmq}{f' ({ran.commit})' if ran.commit else ''}, torch {ran.torch}, Python "
-        f"{ran.python}, Linux {ran.kernel}; all machines on {ran.cores} cores ({ran.processor}).",
+        f"frogzmq {versions.frogzmq}{f' ({versions.commit})' if versions.commit else ''}, "
+        f"torch {versions.torch}, Python {versions.python}, Linux {versions.kernel}. "
+        f"All machines shared {versions.cores} cores ({versions.processor}).",
     ]
     if settings.pace:
-        parts.append(f"A step computed for {settings.pace:g} s at least, asleep for the rest.")
+        parts.append(f"Each step was padded with sleep to last at least {settings.pace:g} s.")
     if settings.declare:
-        parts.append("The peers were told the rates of their lines.")
+        parts.append("Each peer was configured with the bandwidth of its link.")
     if len(record.runs) < planned:
-        parts.append(f"**Not finished: {len(record.runs)} of {planned} runs.**")
+        parts.append(f"**Incomplete: {len(record.runs)} of {planned} runs have finished.**")
     return "\n".join(parts)
 
 
 def times(cell: Cell) -> Table:
-    """How long it took."""
-    head = ["system", "runs", "median, s", "range, s", "band", "Gloo by it", "of floor", "ranks apart, s"]
+    """Return the table of training times."""
+    header = [
+        "system",
+        "runs",
+        "median (s)",
+        "range (s)",
+        "spread",
+        "speedup vs Gloo",
+        "time / bound",
+        "rank skew (s)",
+    ]
     rows = [
         [
             row.system,
@@ -161,12 +180,20 @@ def times(cell: Cell) -> Table:
         ]
         for row in cell.rows
     ]
-    return [head, *rows]
+    return [header, *rows]
 
 
 def results(cell: Cell) -> Table:
-    """What came out."""
-    head = ["system", "held-out loss", "loss as Gloo's", "ranks", "repeats", "parameters", "bits as Gloo's"]
+    """Return the table of final losses and parameter comparisons."""
+    header = [
+        "system",
+        "held-out loss",
+        "loss matches Gloo",
+        "across ranks",
+        "across repeats",
+        "parameter hash",
+        "hash matches Gloo",
+    ]
     rows = [
         [
             row.system,
@@ -179,43 +206,45 @@ def results(cell: Cell) -> Table:
         ]
         for row in cell.rows
     ]
-    return [head, *rows]
+    return [header, *rows]
 
 
 def _traffic(cell: Cell, record: Record) -> Table:
-    """MB per step and host, and the most that a host sent by what it had to give."""
+    """Return the table of MB per step and machine, and the largest upload relative to the gradient size."""
     steps = record.settings.steps
     size = record.gradient_bytes
     hosts = [f"{host.name}, sent / received" for host in record.layout.hosts]
-    table = [["MB per step", *hosts, "most sent by gradients"]]
+    table = [["MB per step", *hosts, "max sent / gradient size"]]
     for row in cell.rows:
         pairs = zip(row.sent, row.received, strict=True)
-        moved = [f"{sent / steps / 1e6:.3g} / {received / steps / 1e6:.3g}" for sent, received in pairs]
-        most = f"{max(row.sent) / steps / size:.2f}" if row.sent else "-"
-        table.append([row.system, *(moved or ["-"] * len(hosts)), most])
+        traffic = [f"{sent / steps / 1e6:.3g} / {received / steps / 1e6:.3g}" for sent, received in pairs]
+        max_sent_ratio = f"{max(row.sent) / steps / size:.2f}" if row.sent else "-"
+        table.append([row.system, *(traffic or ["-"] * len(hosts)), max_sent_ratio])
     return table
 
 
 def variants(record: Record) -> Table:
-    """Apart from all others, and with no ratio to them: their steps compute something else."""
-    table = [["variant", "cell", "runs", "median, s", "range, s", "held-out loss", "contributions used"]]
-    table[0] += ["steps/s", "MB sent per step, by all", "ranks"]
+    """Return the table of variants. It has no speedups, because their steps compute different results."""
+    table = [
+        ["variant", "configuration", "runs", "median (s)", "range (s)", "held-out loss", "contributions used"]
+    ]
+    table[0] += ["steps/s", "total MB sent per step", "across ranks"]
     for cell in cells(record):
         for row in cell.variants:
             total = row.used + row.skipped
             used = f"{row.used / total:.1%}" if total else "-"
-            where = [row.system, cell.title, _runs(row)]
-            table.append([*where, _number(row.median_s), _range(row), _losses(row), used])
+            labels = [row.system, cell.title, _runs(row)]
+            table.append([*labels, _number(row.median_s), _range(row), _losses(row), used])
             sent = f"{sum(row.sent) / record.settings.steps / 1e6:.3g}" if row.sent else "-"
             table[-1] += [_number(row.steps_per_s), sent, _equal(row.ranks_equal)]
     return table
 
 
-# ------------------------------------------------------------------------------- words
+# -------------------------------------------------------------------------- formatting
 def _table(rows: Table) -> str:
-    head, *body = rows
-    lines = [head, ["---", *("---:" for _ in head[1:])], *body]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    header, *body = rows
+    lines = [header, ["---", *("---:" for _ in header[1:])], *body]
+    return "\n".join(f"| {' | '.join(row)} |" for row in lines)
 
 
 def _runs(row: FigureRow) -> str:
@@ -247,5 +276,5 @@ def _equal(value: bool | None) -> str:
 
 
 def _plain(text: str) -> str:
-    """Of a failed rank, whatever it printed: one line that Markdown leaves as it is."""
+    """Format a failed rank's arbitrary output as a single line of inline code."""
     return f"`{' '.join(text.split()).replace('`', chr(39))}`"

@@ -1,4 +1,4 @@
-"""torchft's streaming DiLoCo as a system of a campaign."""
+"""An adapter that runs torchft's streaming DiLoCo as a system in a campaign."""
 
 from __future__ import annotations
 
@@ -16,53 +16,59 @@ from frogzmq.addresses import source_addresses
 from frogzmq.config import environment
 
 LIGHTHOUSE_PORT = 29510
-PATIENCE = timedelta(minutes=10)  # its own messages queue behind the tensors on a thin line
+# On a slow link, torchft's control messages queue behind the tensors.
+PATIENCE = timedelta(minutes=10)
 
 
 class TorchftDiLoCo:
-    """With the outer optimizer and mixing of ``streaming``, and the longest delay that it allows.
+    """torchft's DiLoCo with the outer optimizer and mixing factor of the ``streaming`` variant.
 
-    It sends float32 by Gloo: its quantization needs a GPU.
+    It uses the longest synchronization delay that torchft allows. It sends float32 over Gloo, because
+    torchft's quantization needs a GPU.
     """
 
     def __init__(self, model: nn.Module, every: int) -> None:
         rank = dist.get_rank()
-        size = dist.get_world_size()
+        world_size = dist.get_world_size()
         master = environment()["MASTER_ADDR"]
-        here = source_addresses(master)[0]
+        local_address = source_addresses(master)[0]
         lighthouse = f"{master}:{LIGHTHOUSE_PORT}"
         if rank == 0:
-            self._lighthouse = LighthouseServer(lighthouse, min_replicas=size, heartbeat_timeout_ms=60_000)
+            self._lighthouse = LighthouseServer(
+                lighthouse, min_replicas=world_size, heartbeat_timeout_ms=60_000
+            )
         dist.barrier()
         self._model = model
-        self._store = TCPStore(here, 0, is_master=True, wait_for_workers=False)
+        self._store = TCPStore(local_address, 0, is_master=True, wait_for_workers=False)
         self._manager = torchft.Manager(
             torchft.ProcessGroupGloo(timeout=PATIENCE),
             model.load_state_dict,
             model.state_dict,
-            min_replica_size=size,
+            min_replica_size=world_size,
             use_async_quorum=False,
             timeout=PATIENCE,
             quorum_timeout=PATIENCE,
             rank=0,
             world_size=1,
-            store_addr=here,
+            store_addr=local_address,
             store_port=self._store.port,
             replica_id=f"rank{rank}",
-            hostname=here,
+            hostname=local_address,
             lighthouse_addr=f"http://{lighthouse}",
-            init_sync=False,  # all have the same seed
+            init_sync=False,  # All ranks initialize the model with the same seed.
         )
         fragments = _fragments(model, next(count for count in (4, 3, 2, 1) if every % count == 0))
         self._steps = 0
         self._period = every // len(fragments)
-        self._clock = SGD([nn.Parameter()])  # it counts the steps of an optimizer
-        outer = [SGD(each.parameters(), lr=0.4, momentum=0.9, nesterov=True) for each in fragments]
+        self._clock = SGD([nn.Parameter()])  # torchft counts inner steps by hooking an optimizer.
+        outer_optimizers = [
+            SGD(fragment.parameters(), lr=0.4, momentum=0.9, nesterov=True) for fragment in fragments
+        ]
         DiLoCo(
             self._manager,
             fragments,
             self._clock,
-            outer,
+            outer_optimizers,
             every,
             fragment_sync_delay=self._period - 1,
             fragment_update_alpha=0.5,
@@ -73,19 +79,19 @@ class TorchftDiLoCo:
         self._clock.step()
 
     def finish(self) -> None:
-        """End at the ranks' mean, as ``streaming`` does."""
-        while self._steps % self._period:  # a fragment is on its way
+        """Finish the pending synchronization, then average the parameters, as ``streaming`` does."""
+        while self._steps % self._period:  # A fragment is in flight.
             self.step()
         if lost := self._steps // self._period - self._manager.current_step():
-            raise RuntimeError(f"torchft threw {lost} exchanges away")
+            raise RuntimeError(f"torchft discarded {lost} fragment synchronizations.")
         for parameter in self._model.parameters():
             dist.all_reduce(parameter.detach().div_(dist.get_world_size()))
         self._manager.shutdown()
 
 
 def _fragments(model: nn.Module, count: int) -> list[nn.ParameterList]:
-    """As equal as whole tensors allow."""
+    """Split the parameters into ``count`` fragments of similar size, without splitting any tensor."""
     fragments = [nn.ParameterList() for _ in range(count)]
-    for parameter in sorted(model.parameters(), key=lambda each: -each.numel()):
-        min(fragments, key=lambda fragment: sum(each.numel() for each in fragment)).append(parameter)
+    for parameter in sorted(model.parameters(), key=lambda tensor: -tensor.numel()):
+        min(fragments, key=lambda fragment: sum(tensor.numel() for tensor in fragment)).append(parameter)
     return fragments

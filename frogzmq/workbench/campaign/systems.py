@@ -1,4 +1,4 @@
-"""Who takes turns in a campaign, and in which order."""
+"""The systems that a campaign compares, its settings, and the order of its runs."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from frogzmq.workbench.lab.layout import Congestion
 
 GLOO = "gloo"
 TORCHFT = "torchft"
-APART = ("diloco", "streaming", "quorum", "alone")  # without DistributedDataParallel
+APART = ("diloco", "streaming", "quorum", "alone")  # These train without DistributedDataParallel.
 VARIANTS = ("fresh_only", "every_k", "quantized", "quantized:4", *APART, TORCHFT)
-"""Training that changes what a step computes: never compared with what keeps DDP's meaning."""
+"""Systems that change what a step computes. They are never compared with systems that keep DDP semantics."""
 MODES = tuple(str(mode) for mode in Mode)
 ORDERS = tuple(str(order) for order in Order)
 TrainingName = Literal["digits", "text"]
 
 
 class Usual(BaseModel):
-    """What a training is run with unless the caller says otherwise."""
+    """The default hyperparameters of a workload."""
 
     model_config = ConfigDict(frozen=True)
 
     steps: int
     batch: int
-    """Rows per rank and step."""
+    """The batch size per rank."""
     lr: float
 
 
@@ -39,24 +39,24 @@ USUAL: dict[TrainingName, Usual] = {
 
 
 class System(BaseModel):
-    """One way of exchanging gradients: ``gloo``, ``MODE`` or ``MODE:ORDER`` of frogzmq, or a variant."""
+    """A method of exchanging gradients: ``gloo``, a frogzmq ``MODE`` or ``MODE:ORDER``, or a variant."""
 
     model_config = ConfigDict(frozen=True)
 
     name: str
     mode: str = ""
-    """Of frogzmq; empty for Gloo."""
+    """The frogzmq mode, or "" if the system uses Gloo."""
     order: str = ""
     variant: str = ""
 
     @property
     def backend(self) -> str:
-        """What ``init_process_group`` is told."""
+        """The backend name to pass to ``init_process_group``."""
         return "frogzmq" if self.mode else GLOO
 
 
 def system(name: str) -> System:
-    """Read a system's name; ``ConfigError`` says what is allowed."""
+    """Parse a system name. Raises ``ConfigError`` if it is unknown."""
     if name == GLOO:
         return System(name=name)
     if name == TORCHFT:
@@ -67,16 +67,16 @@ def system(name: str) -> System:
     if mode in MODES and (order or "machine") in ORDERS and not name.endswith(":"):
         return System(name=name, mode=mode, order=order or "machine")
     known = [GLOO, *MODES, *VARIANTS]
-    close = difflib.get_close_matches(name, known, n=1, cutoff=0.5)
-    nearest = f" (did you mean {close[0]!r}?)" if close else ""
+    matches = difflib.get_close_matches(name, known, n=1, cutoff=0.5)
+    suggestion = f" Did you mean {matches[0]!r}?" if matches else ""
     raise ConfigError(
-        f"--systems: {name!r} is not known{nearest}; allowed: {', '.join(known)}, "
-        f"and a mode with an order, such as auto:gloo (orders: {', '.join(ORDERS)})"
+        f"Unknown system {name!r} for --systems.{suggestion} Choose from: {', '.join(known)}. "
+        f"A mode can be followed by an order ({', '.join(ORDERS)}), as in auto:gloo."
     )
 
 
 class Settings(BaseModel):
-    """What a campaign is: with the layout's lines, all that decides what its runs compute and send."""
+    """A campaign's settings. Together with the layout, they determine what its runs compute and send."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
@@ -88,22 +88,22 @@ class Settings(BaseModel):
     lr: float
     seed: int = 0
     k: int = Field(default=4, ge=1)
-    """Steps per exchange of ``every_k``."""
+    """The number of steps between synchronizations for ``every_k``."""
     every: int = Field(default=30, ge=4)
-    """Inner steps of a round of DiLoCo."""
+    """The number of inner steps per outer step for the DiLoCo variants."""
     pace: float = Field(default=0.0, ge=0)
-    """Seconds for which a step computes at least: it sleeps for the rest, and leaves the cores to the lab."""
+    """The minimum duration of a step in seconds. A faster step sleeps, leaving the cores to the lab."""
     systems: list[str]
     ranks_per_host: list[int] = [1]
     bucket_view: list[bool] = [True]
-    """``gradient_as_bucket_view`` of DistributedDataParallel."""
+    """The values of DistributedDataParallel's ``gradient_as_bucket_view`` to test."""
     repeats: int = Field(default=3, ge=1)
     declare: bool = False
-    """Whether peers are told the rates of their lines."""
+    """Whether each peer is configured with the bandwidth of its link."""
 
 
 class Turn(BaseModel):
-    """One run: a system's turn in one repeat of one cell."""
+    """Identifies one run by its system, cell and repeat."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
@@ -118,15 +118,15 @@ class Turn(BaseModel):
 
 
 def schedule(settings: Settings) -> list[Turn]:
-    """All runs in their order.
+    """Return all runs in execution order.
 
-    Systems alternate within each cell, and every second repeat goes through them backwards: what a machine
-    does to all of them in the course of time (heat, other work) then weighs on none more than on another.
+    The systems alternate within each cell, and every second repeat reverses their order. Drift over time,
+    for example from heat or background load, then affects all systems equally.
     """
     return [
-        Turn(system=name, ranks_per_host=per_host, bucket_view=view, repeat=repeat)
+        Turn(system=name, ranks_per_host=ranks_per_host, bucket_view=bucket_view, repeat=repeat)
         for repeat in range(settings.repeats)
-        for per_host in settings.ranks_per_host
-        for view in settings.bucket_view
+        for ranks_per_host in settings.ranks_per_host
+        for bucket_view in settings.bucket_view
         for name in settings.systems[:: 1 if repeat % 2 == 0 else -1]
     ]

@@ -1,7 +1,7 @@
-"""What campaigns train: a small and a large model, on data that comes with packages that are there anyway.
+"""The campaign workloads: a small and a large model, with datasets that need no download.
 
-Both are classifiers with smooth activations in float32, so that one loop and one evaluation do for both and
-backends that add in different orders end with nearly equal losses (see ``examples/train_ddp.py``).
+Both are float32 classifiers, so they share one training loop and one evaluation. Their activations are
+smooth, so backends that sum in different orders reach nearly the same loss (see ``examples/train_ddp.py``).
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from frogzmq.errors import ConfigError
 from frogzmq.workbench.campaign.systems import TrainingName
 
 CONTEXT = 32
-"""Bytes from which the next one is guessed."""
+"""The number of preceding bytes from which the text model predicts the next byte."""
 WIDTH = 64
-"""Of what stands for a byte."""
+"""The size of each byte's embedding."""
 HIDDEN = (2560, 2048)
 HELD_OUT = 1024
-"""Places of the held-out text at which the next byte is guessed."""
+"""The number of positions in the held-out text that are evaluated."""
 DIGITS_HIDDEN = 256
 
 
 @dataclass(frozen=True)
 class Training:
-    """A model and its data, the same on every rank: inputs and classes to train with, and those held out."""
+    """A model with its training and held-out data. These are identical on every rank."""
 
     model: nn.Module
     train_x: Tensor
@@ -41,10 +41,10 @@ class Training:
 
 @cache
 def example() -> ModuleType:
-    """``examples/train_ddp.py``: from the package where it was installed, else from the source tree."""
+    """Import ``examples/train_ddp.py`` from the installed package, or else from the source tree."""
     here = Path(__file__).resolve()
-    places = [here.with_name("train_ddp.py"), here.parents[3] / "examples" / "train_ddp.py"]
-    path = next((place for place in places if place.exists()), places[0])
+    candidates = [here.with_name("train_ddp.py"), here.parents[3] / "examples" / "train_ddp.py"]
+    path = next((candidate for candidate in candidates if candidate.exists()), candidates[0])
     spec = importlib.util.spec_from_file_location("frogzmq_train_ddp", path)
     assert spec is not None
     assert spec.loader is not None
@@ -70,15 +70,15 @@ def make_model(name: TrainingName, seed: int) -> nn.Module:
 
 
 class _Bytes(nn.Module):
-    """Bytes (rows, CONTEXT) to floats (rows, CONTEXT * WIDTH)."""
+    """Embeds bytes, mapping shape (batch, CONTEXT_BYTES) to (batch, CONTEXT_BYTES * EMBEDDING_DIM)."""
 
     def __init__(self) -> None:
         super().__init__()
         self.known = nn.Embedding(256, WIDTH)
 
     def forward(self, text: Tensor) -> Tensor:
-        floats: Tensor = self.known(text.long())
-        return floats.flatten(1)
+        embedded: Tensor = self.known(text.long())
+        return embedded.flatten(1)
 
 
 def make(name: TrainingName, seed: int) -> Training:
@@ -87,28 +87,36 @@ def make(name: TrainingName, seed: int) -> Training:
 
 
 def load_text() -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Python's own language reference, as ``help("lambda")`` shows it; every tenth topic is held out.
+    """Build a next-byte prediction dataset from Python's language reference (``pydoc_data.topics``).
 
-    Bytes (places, CONTEXT) and the byte that follows each, to train with; then the same of what is held out.
+    Every tenth topic is held out. Returns the training inputs and targets, then the held-out inputs and
+    targets. The inputs have shape (samples, CONTEXT_BYTES), and each target is the byte that follows.
     """
     from pydoc_data.topics import topics
 
     texts = [topics[name] for name in sorted(topics)]
     train_x, train_y = _places([text for i, text in enumerate(texts) if i % 10])
     test_x, test_y = _places(texts[::10])
-    apart = max(len(test_y) // HELD_OUT, 1)
-    return train_x, train_y, test_x[::apart][:HELD_OUT], test_y[::apart][:HELD_OUT]
+    stride = max(len(test_y) // HELD_OUT, 1)
+    return train_x, train_y, test_x[::stride][:HELD_OUT], test_y[::stride][:HELD_OUT]
 
 
 def _places(texts: list[str]) -> tuple[Tensor, Tensor]:
+    """Return every window of ``CONTEXT_BYTES`` in the joined texts, and the byte after each window."""
     text = torch.frombuffer(bytearray("\n".join(texts).encode()), dtype=torch.uint8)
     return text.unfold(0, CONTEXT, 1)[:-1], text[CONTEXT:].long()
 
 
 def size_of(name: TrainingName) -> tuple[int, int]:
-    """Number of parameters, and bytes of their gradients. ``ConfigError`` where a package is missing."""
+    """Return a workload's parameter count and gradient size in bytes.
+
+    Raises:
+        ConfigError: If the workload needs a package that is not installed.
+    """
     if name == "digits" and importlib.util.find_spec("sklearn") is None:
-        raise ConfigError("the training 'digits' needs scikit-learn: pip install scikit-learn")
+        raise ConfigError(
+            "The 'digits' workload needs scikit-learn. Install it with: pip install scikit-learn"
+        )
     with torch.device("meta"):
         parameters = list(make_model(name, 0).parameters())
     return sum(p.numel() for p in parameters), sum(p.numel() * p.element_size() for p in parameters)

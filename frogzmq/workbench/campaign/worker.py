@@ -1,4 +1,4 @@
-"""One rank of one run. Arguments: CONTROL SETTINGS TURN, the last two as JSON."""
+"""One rank of a campaign run. Arguments: CONTROL_SOCKET SETTINGS_JSON RUN_SPEC_JSON."""
 
 from __future__ import annotations
 
@@ -27,43 +27,44 @@ from frogzmq.workbench.campaign.trainings import Training, example, make
 from frogzmq.workbench.lab.emulator import Emulator
 
 ANSWER_S = 15.0
-"""For a peer on a busy machine to say what it has seen; the steps are over by then."""
+"""How long a peer on a busy machine may take to return its snapshot. The timed steps are over by then."""
 TIMEOUT = timedelta(hours=12)
-"""Of operations. Whoever started the ranks ends them long before."""
+"""The timeout for collectives. In practice, the launcher's timeout for the whole run expires first."""
 
 
 @dataclass
 class GradientExchange:
-    """What differs between plain DDP and the variants."""
+    """The parts of the training loop that differ between plain DDP and the variants."""
 
     module: nn.Module
     step: Callable[[torch.optim.Optimizer], object]
     finish: Callable[[], None] = lambda: None
-    """Belongs to the training, and is timed."""
+    """Called after the last step. Its duration counts as training time."""
     report: Any = None
     between: Callable[[], object] = lambda: None
-    """After the step has computed."""
+    """Called after each step, including the sleep that pads it to ``pace``."""
 
 
 def exchange(variant: str, model: nn.Module, settings: Settings, bucket_view: bool) -> GradientExchange:
+    """Set up the gradient exchange for a variant, or for plain DDP if ``variant`` is empty."""
     if variant == TORCHFT:
         from frogzmq.workbench.campaign.rival import TorchftDiLoCo
 
-        rival = TorchftDiLoCo(model, settings.every)
-        return GradientExchange(model, _step, rival.finish, between=rival.step)
+        torchft_diloco = TorchftDiLoCo(model, settings.every)
+        return GradientExchange(model, _step, torchft_diloco.finish, between=torchft_diloco.step)
     if variant in APART:
         return (
             GradientExchange(model, _step) if variant == "alone" else _diloco(variant, model, settings.every)
         )
     ddp = DistributedDataParallel(model, gradient_as_bucket_view=bucket_view)
     if variant == "fresh_only":
-        fresh = hooks.FreshState()
-        ddp.register_comm_hook(fresh, hooks.fresh_only)
-        return GradientExchange(ddp, _step, lambda: fresh.resync(model), fresh.report)
+        fresh_state = hooks.FreshState()
+        ddp.register_comm_hook(fresh_state, hooks.fresh_only)
+        return GradientExchange(ddp, _step, lambda: fresh_state.resync(model), fresh_state.report)
     if variant == "every_k":
-        every = hooks.EveryKState(settings.k)
-        ddp.register_comm_hook(every, hooks.every_k)
-        return GradientExchange(ddp, every.step, report=every.report)
+        every_k_state = hooks.EveryKState(settings.k)
+        ddp.register_comm_hook(every_k_state, hooks.every_k)
+        return GradientExchange(ddp, every_k_state.step, report=every_k_state.report)
     if variant:
         ddp.register_comm_hook(hooks.QuantizedState(bits=8 if variant == "quantized" else 4), hooks.quantized)
     return GradientExchange(ddp, _step)
@@ -71,9 +72,11 @@ def exchange(variant: str, model: nn.Module, settings: Settings, bucket_view: bo
 
 def _diloco(variant: str, model: nn.Module, every: int) -> GradientExchange:
     quorum = max(dist.get_world_size() - 1, 1) if variant == "quorum" else None
-    streams: dict[str, Any] = {} if variant == "diloco" else {"fragments": 4, "bits": 4, "quorum": quorum}
-    outer = DiLoCo(model, every=every, **streams)
-    return GradientExchange(model, _step, outer.finish, outer.report, outer.step)
+    streaming_options: dict[str, Any] = (
+        {} if variant == "diloco" else {"fragments": 4, "bits": 4, "quorum": quorum}
+    )
+    diloco = DiLoCo(model, every=every, **streaming_options)
+    return GradientExchange(model, _step, diloco.finish, diloco.report, diloco.step)
 
 
 def _step(optimizer: torch.optim.Optimizer) -> None:
@@ -81,10 +84,10 @@ def _step(optimizer: torch.optim.Optimizer) -> None:
 
 
 class RankCounters:
-    """What left and reached every host, by the links' own count. Only rank 0 looks."""
+    """Reads each machine's traffic counters from the link emulator. Only rank 0 gets values."""
 
-    def __init__(self, control: Path) -> None:
-        self._emulator = Emulator(control)
+    def __init__(self, control_path: Path) -> None:
+        self._emulator = Emulator(control_path)
         self._before = self._read()
 
     def _read(self) -> tuple[list[int], list[int]]:
@@ -97,36 +100,39 @@ class RankCounters:
         return [count.bytes for count in stats.up], [count.bytes for count in stats.down]
 
     def since(self) -> tuple[list[int], list[int]]:
-        """Bytes sent and received by each host since this was made. Collective."""
+        """Return each machine's bytes sent and received since construction. All ranks must call this."""
         pairs = zip(self._before, self._read(), strict=True)
         sent, received = ([b - a for a, b in zip(*pair, strict=True)] for pair in pairs)
         return sent, received
 
 
-def train(training: Training, how: GradientExchange, settings: Settings) -> float:
-    """Take all steps; the seconds that they took here."""
+def train(workload: Training, gradient_exchange: GradientExchange, settings: Settings) -> float:
+    """Run all training steps, and return their duration on this rank in seconds."""
     rank = dist.get_rank()
-    size = dist.get_world_size()
-    optimizer = torch.optim.SGD(how.module.parameters(), lr=settings.lr, momentum=0.9)
-    began = time.perf_counter()
+    world_size = dist.get_world_size()
+    optimizer = torch.optim.SGD(gradient_exchange.module.parameters(), lr=settings.lr, momentum=0.9)
+    start = time.perf_counter()
     for step in range(settings.steps):
-        computed = time.perf_counter() + settings.pace
-        chance = torch.Generator().manual_seed((settings.seed * settings.steps + step) * size + rank)
-        rows = torch.randint(len(training.train_y), (settings.batch,), generator=chance)
+        step_end = time.perf_counter() + settings.pace
+        generator = torch.Generator().manual_seed((settings.seed * settings.steps + step) * world_size + rank)
+        indices = torch.randint(len(workload.train_y), (settings.batch,), generator=generator)
         optimizer.zero_grad()
-        guess: Tensor = how.module(training.train_x[rows])
-        torch.autograd.backward(nn.functional.cross_entropy(guess, training.train_y[rows]))
-        how.step(optimizer)
+        logits: Tensor = gradient_exchange.module(workload.train_x[indices])
+        torch.autograd.backward(nn.functional.cross_entropy(logits, workload.train_y[indices]))
+        gradient_exchange.step(optimizer)
         if settings.pace:
-            time.sleep(max(0.0, computed - time.perf_counter()))
-        how.between()
-    return time.perf_counter() - began
+            time.sleep(max(0.0, step_end - time.perf_counter()))
+        gradient_exchange.between()
+    return time.perf_counter() - start
 
 
-def arrivals(per_host: int) -> list[dict[str, Any]]:
-    """The contributions that this machine's peer observed in its last operations, by its own account."""
-    host, local = divmod(dist.get_rank(), per_host)
-    view = ask_peer(locate_runtime_dir()[0], deadline_s=ANSWER_S) if local == 0 else None
+def arrivals(ranks_per_host: int) -> list[dict[str, Any]]:
+    """Return when contributions arrived at this machine's peer during its most recent all_reduces.
+
+    Only the first rank of each machine queries the peer. The other ranks get an empty list.
+    """
+    host, local_rank = divmod(dist.get_rank(), ranks_per_host)
+    view = ask_peer(locate_runtime_dir()[0], deadline_s=ANSWER_S) if local_rank == 0 else None
     groups = view.snapshot.get("groups", []) if view is not None else []
     return [
         {"op": op["seq"], "seen_by": host, "ranks": row["ranks"], "at_s": round(row["at_s"], 6)}
@@ -137,43 +143,43 @@ def arrivals(per_host: int) -> list[dict[str, Any]]:
     ]
 
 
-def main(control: str, settings_json: str, turn_json: str) -> None:
-    """Train once, and print a line of results."""
+def main(control_path: str, settings_json: str, spec_json: str) -> None:
+    """Run the training and print one line of results."""
     torch.set_num_threads(1)
     settings = Settings.model_validate_json(settings_json)
-    turn = Turn.model_validate_json(turn_json)
-    chosen = system(turn.system)
-    frogzmq.install(as_gloo=False)  # whatever the environment says: Gloo's turn is Gloo's
+    spec = Turn.model_validate_json(spec_json)
+    chosen = system(spec.system)
+    frogzmq.install(as_gloo=False)  # A Gloo run must use the real Gloo, regardless of the environment.
     options = None
     if chosen.mode:
         options = frogzmq.Options(chosen.mode, chosen.order, receipts=False, verify=False)
-    training = make(settings.training, settings.seed)
-    began = time.perf_counter()
+    workload = make(settings.training, settings.seed)
+    start = time.perf_counter()
     dist.init_process_group(chosen.backend, timeout=TIMEOUT, pg_options=options)
-    how = exchange(chosen.variant, training.model, settings, turn.bucket_view)
-    counters = RankCounters(Path(control))
-    setup_s = time.perf_counter() - began
-    stepping_s = train(training, how, settings)
-    began = time.perf_counter()
-    how.finish()
-    finish_s = time.perf_counter() - began
+    gradient_exchange = exchange(chosen.variant, workload.model, settings, spec.bucket_view)
+    counters = RankCounters(Path(control_path))
+    setup_s = time.perf_counter() - start
+    stepping_s = train(workload, gradient_exchange, settings)
+    start = time.perf_counter()
+    gradient_exchange.finish()
+    finish_s = time.perf_counter() - start
     sent, received = counters.since()
-    seen = arrivals(turn.ranks_per_host) if chosen.mode and not chosen.variant else []
-    loss, accuracy = example().evaluate(training.model, training.test_x, training.test_y)
-    shard = {
+    observed = arrivals(spec.ranks_per_host) if chosen.mode and not chosen.variant else []
+    loss, accuracy = example().evaluate(workload.model, workload.test_x, workload.test_y)
+    rank_result = {
         "rank": dist.get_rank(),
-        "host": dist.get_rank() // turn.ranks_per_host,
+        "host": dist.get_rank() // spec.ranks_per_host,
         "setup_s": setup_s,
         "elapsed_s": stepping_s + finish_s,
         "finish_s": finish_s,
         "held_out_loss": loss,
         "accuracy": accuracy,
-        "parameter_hash": example().parameter_hash(training.model),
+        "parameter_hash": example().parameter_hash(workload.model),
     }
-    if how.report is not None:
-        shard |= {"used": how.report.used, "skipped": how.report.skipped}
-    told = {"shard": shard, "sent": sent, "received": received, "arrivals": seen}
-    print(MARK + json.dumps(told), flush=True)
+    if gradient_exchange.report is not None:
+        rank_result |= {"used": gradient_exchange.report.used, "skipped": gradient_exchange.report.skipped}
+    results = {"shard": rank_result, "sent": sent, "received": received, "arrivals": observed}
+    print(MARK + json.dumps(results), flush=True)
     dist.barrier()
     dist.destroy_process_group()
 
