@@ -1,1 +1,1 @@
-"""``frogzmq lab team``: a team trains in a lab while its machines are killed, cut off and slowed down."""
+"""``frogzmq lab team``: fault-injection tests that kill, partition and slow down a ``Team``'s machines."""

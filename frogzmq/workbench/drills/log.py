@@ -1,4 +1,4 @@
-"""What a drill's members are asked, what they tell of each step, and what must hold of all that."""
+"""The settings of a fault-injection test, its members' step records, and checks on those records."""
 
 from __future__ import annotations
 
@@ -13,7 +13,19 @@ from frogzmq.workbench.lab.emulator import LabError
 
 @dataclass(frozen=True)
 class Exercise:
-    """The same on all members. ``samples``: most that an epoch has; ``checkpoint``: steps between two."""
+    """The training settings shared by all members.
+
+    Attributes:
+        workload: The model and dataset.
+        batch: The global batch size, or the batch size of one inner step with DiLoCo.
+        samples: The maximum number of samples per epoch.
+        epochs: The number of epochs.
+        least: The minimum number of members, passed to ``Team`` in ``nnodes``.
+        checkpoint: The number of steps between checkpoints, or 0 for no checkpoints.
+        alone: Passed to ``Team``.
+        inner_steps: The total number of DiLoCo inner steps over all members. If 0, DiLoCo is not used and
+            gradients are averaged in every step.
+    """
 
     training: TrainingName
     batch: int = 128
@@ -22,61 +34,73 @@ class Exercise:
     least: int = 1
     checkpoint: int = 0
     alone: Literal["continue", "wait"] = "continue"
-    inner_steps: int = 0  # of all members, by DiLoCo; 0: every step is a mean of gradients
+    inner_steps: int = 0
 
 
 class InnerStep(NamedTuple):
-    batch: tuple[int, int]  # its epoch and first sample
-    waited_s: float  # for others, so far
+    """A completed DiLoCo inner step on one member."""
+
+    batch: tuple[int, int]  # (epoch, index of the first sample)
+    waited_s: float  # Total time spent waiting for other members so far.
 
 
 class StepRecord(NamedTuple):
-    """A finished step on one member."""
+    """A completed step on one member."""
 
     host: int
     pid: int
-    at: float  # when it had its outcome; all machines of a lab have one clock
-    step: int  # from 1
+    at: float  # When the step's result was available. All machines in a lab share one monotonic clock.
+    step: int  # Starts at 1.
     epoch: int
-    parent: str  # lineage before and after
-    lineage: str
-    entered: Sequence[int]  # the samples in the mean, as read from the gradient itself
-    epoch_size: int  # where the epoch ends with this step, else 0
+    parent: str  # The lineage before the step.
+    lineage: str  # The lineage after the step.
+    entered: Sequence[int]  # The samples in the mean gradient, verified against the gradient itself.
+    epoch_size: int  # The number of samples in the epoch if this step ends it, otherwise 0.
     share: int
-    members: int  # 0: it was replayed
+    members: int  # The number of participants, or 0 if the step was replayed while catching up.
     parameters: str
     memory: int
 
 
-def history(turns: Sequence[StepRecord]) -> list[StepRecord]:
-    """The steps that led to the furthest state, each as its first member told it."""
-    by_lineage = {turn.lineage: turn for turn in reversed(turns)}
-    steps = [max(turns, key=lambda turn: turn.step)]
+def history(records: Sequence[StepRecord]) -> list[StepRecord]:
+    """Return the chain of steps that led to the most advanced state, using the first record of each step."""
+    by_lineage = {record.lineage: record for record in reversed(records)}
+    steps = [max(records, key=lambda record: record.step)]
     while steps[-1].parent in by_lineage:
         steps.append(by_lineage[steps[-1].parent])
     return steps[::-1]
 
 
-def verify(turns: Sequence[StepRecord]) -> str:
-    """What was checked, in a line; ``LabError`` where bits differ or a sample did not count exactly once."""
-    first: dict[str, StepRecord] = {}
-    for turn in turns:
-        other = first.setdefault(turn.lineage, turn)
-        if (turn.parameters, turn.entered) != (other.parameters, other.entered):
-            raise LabError(f"machines {other.host + 1} and {turn.host + 1} differ after step {turn.step}")
-    steps = history(turns)
+def verify(records: Sequence[StepRecord]) -> str:
+    """Check the records of all members and return a one-line summary.
+
+    Raises:
+        LabError: If members disagree about a step, a step is missing, or a sample was not used exactly once
+            per epoch.
+    """
+    first_by_lineage: dict[str, StepRecord] = {}
+    for record in records:
+        other = first_by_lineage.setdefault(record.lineage, record)
+        if (record.parameters, record.entered) != (other.parameters, other.entered):
+            raise LabError(
+                f"Machines {other.host + 1} and {record.host + 1} have different parameters or samples "
+                f"after step {record.step}."
+            )
+    steps = history(records)
     epochs = defaultdict[int, list[int]](list)
     if steps[0].step != 1:
-        raise LabError(f"nobody made the step before step {steps[0].step}")
-    for turn in steps:
-        epochs[turn.epoch] += turn.entered
-    whole = {turn.epoch: turn.epoch_size for turn in steps if turn.epoch_size}
-    for epoch, entered in epochs.items():
-        if sorted(entered) != sorted(range(whole[epoch]) if epoch in whole else set(entered)):
+        raise LabError(f"No member reported the step before step {steps[0].step}.")
+    for record in steps:
+        epochs[record.epoch] += record.entered
+    epoch_sizes = {record.epoch: record.epoch_size for record in steps if record.epoch_size}
+    for epoch, indices in epochs.items():
+        if sorted(indices) != sorted(range(epoch_sizes[epoch]) if epoch in epoch_sizes else set(indices)):
             raise LabError(
-                f"epoch {epoch}: {len(entered)} samples entered, {len(set(entered))} different ones"
+                f"Epoch {epoch} did not use each sample exactly once: it used {len(indices)} samples, "
+                f"of which {len(set(indices))} were distinct."
             )
     return (
-        f"{len(steps)} steps, {len(first) - len(steps)} more dropped; right means and equal parameters after "
-        f"each; every sample once in {len(whole)} whole epochs"
+        f"Verified {len(steps)} steps ({len(first_by_lineage) - len(steps)} more were rolled back). "
+        "After each step, the mean gradient was correct and the parameters were identical. "
+        f"Every sample was used exactly once in {len(epoch_sizes)} complete epochs."
     )

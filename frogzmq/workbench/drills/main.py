@@ -1,4 +1,7 @@
-"""The drills. Each prints what it measured, and fails where a sum, a sample or a parameter is wrong."""
+"""The fault-injection tests of ``frogzmq lab team``.
+
+Each test prints its measurements. It fails if a gradient, the use of a sample or a parameter is wrong.
+"""
 
 from __future__ import annotations
 
@@ -29,270 +32,332 @@ from frogzmq.workbench.lab.main import LayoutName
 
 FAULTS = ("kill", "peer", "cut", "sleep")
 DRILLS = (*FAULTS, "split", "join", "speeds", "power", "churn", "diloco")
-INNER_S = {"text": 0.3, "digits": 0.05}  # a step of DiLoCo: four machines need less of two cores
-PHASE_STEPS = 60
-AWAY_S = 30.0
-SAMPLE_S = 0.002  # slept for each sample, unless a drill is about speeds
-COMPUTE_BOUND = 16  # for speeds, computing takes so many times as long as all else in a step
+# The minimum duration of a DiLoCo inner step, long enough for four machines to need less than two cores.
+INNER_S = {"text": 0.3, "digits": 0.05}
+PHASE_STEPS = 60  # Inner steps per machine in each phase of the DiLoCo test.
+AWAY_S = 30.0  # How long a machine stays partitioned or suspended.
+SAMPLE_S = 0.002  # The sleep per sample that emulates computation, unless a test sets its own speeds.
+COMPUTE_BOUND = 16  # In the speeds test, computation takes this many times as long as the rest of a step.
 
 
 def team(
-    drill: Annotated[str, typer.Argument(metavar="DRILL", help=f"One of: {', '.join(DRILLS)}.")],
+    drill: Annotated[
+        str, typer.Argument(metavar="DRILL", help=f"The fault-injection test to run: {', '.join(DRILLS)}.")
+    ],
     layout: LayoutName = "gigabit",
-    training: Annotated[str, typer.Option(metavar="NAME", help="What to train: text or digits.")] = "text",
-    times: Annotated[int, typer.Option(min=1, help="How often kill, peer, cut or sleep strikes.")] = 20,
-    minutes: Annotated[float, typer.Option(min=0.5, help="How long churn lasts.")] = 60.0,
+    training: Annotated[str, typer.Option(metavar="NAME", help="The workload: text or digits.")] = "text",
+    times: Annotated[
+        int, typer.Option(min=1, help="Number of faults to inject in the kill, peer, cut and sleep tests.")
+    ] = 20,
+    minutes: Annotated[float, typer.Option(min=0.5, help="Duration of the churn test in minutes.")] = 60.0,
     every: Annotated[
-        tuple[float, float], typer.Option(metavar="LEAST MOST", help="Seconds between two events of churn.")
+        tuple[float, float],
+        typer.Option(metavar="MIN MAX", help="Range of seconds between two events in the churn test."),
     ] = (10.0, 20.0),
-    verbose: Annotated[bool, typer.Option("--verbose", help="Print all that the members say.")] = False,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", help="Print every step and log message of the members.")
+    ] = False,
 ) -> None:
-    """Train a Team while machines die, join or differ in speed, as in: frogzmq lab team kill"""
+    """Run a fault-injection test: train a Team while machines fail, join or differ in speed.
+
+    Four tests interrupt a backward pass. 'kill' kills a machine, 'peer' kills only its peer, 'cut'
+    disconnects it for 30 s, and 'sleep' suspends it for 30 s.
+
+    'split' partitions the network, 'join' adds a machine that has no state, and 'speeds' trains at unequal
+    speeds. 'power' kills all machines and resumes from a checkpoint, 'churn' kills and starts machines at
+    random, and 'diloco' slows down, kills and restarts a machine during DiLoCo training.
+
+    Example: frogzmq lab team kill
+    """
     for value, allowed in ((drill, DRILLS), (training, ("text", "digits"))):
         if value not in allowed:
-            raise ConfigError(f"{value!r} is not known; allowed: {', '.join(allowed)}")
-    drills = Drills(load_layout(layout), "text" if training == "text" else "digits", verbose)
-    if len(drills.layout.hosts) < 3:
-        raise ConfigError(f"drills need three machines or more, and {layout} has {len(drills.layout.hosts)}")
+            raise ConfigError(f"Unknown value {value!r}. Choose from: {', '.join(allowed)}.")
+    tests = Drills(load_layout(layout), "text" if training == "text" else "digits", verbose)
+    if len(tests.layout.hosts) < 3:
+        raise ConfigError(
+            f"Fault-injection tests need at least three machines, but {layout} has {len(tests.layout.hosts)}."
+        )
     end_on_signals()
     if drill in FAULTS:
-        drills.faults(drill, times)
+        tests.faults(drill, times)
     elif drill == "churn":
-        drills.churn(60 * minutes, every)
+        tests.churn(60 * minutes, every)
     else:
-        getattr(drills, drill)()
+        getattr(tests, drill)()
 
 
-def _gaps(turns: Sequence[StepRecord]) -> list[float]:
-    return [later.at - turn.at for turn, later in pairwise(turns)]
+def _gaps(records: Sequence[StepRecord]) -> list[float]:
+    """Return the seconds between consecutive steps."""
+    return [later.at - record.at for record, later in pairwise(records)]
 
 
-def _inner_steps(squad: Squad, what: str) -> None:
-    """Say how all machines but the last fare during the next steps."""
-    since = len(squad.told)
+def _inner_steps(harness: Squad, phase: str) -> None:
+    """Wait for one phase of inner steps, and print the throughput of all machines except the last."""
+    first_event = len(harness.told)
 
     def steps() -> list[list[Told]]:
-        inner = [told for told in squad.told[since:] if told.kind == "inner"]
-        return [[told for told in inner if told.host == host] for host in squad.hosts[:-1]]
+        inner = [event for event in harness.told[first_event:] if event.kind == "inner"]
+        return [[event for event in inner if event.host == host] for host in harness.hosts[:-1]]
 
-    squad.until("inner steps", lambda: min(map(len, steps())) > PHASE_STEPS)
-    gaps = [later.at - told.at for each in steps() for told, later in pairwise(each)]
-    waited_s = max(each[-1].value.waited_s - each[0].value.waited_s for each in steps())
+    harness.until("inner steps", lambda: min(map(len, steps())) > PHASE_STEPS)
+    gaps = [later.at - event.at for host_steps in steps() for event, later in pairwise(host_steps)]
+    waited_s = max(host_steps[-1].value.waited_s - host_steps[0].value.waited_s for host_steps in steps())
     print(
-        f"{what}: the others make {len(gaps) / sum(gaps):.2f} steps/s each, the longest takes "
-        f"{max(gaps):.2f} s, and they wait {waited_s:.2f} s"
+        f"{phase}: The other machines run {len(gaps) / sum(gaps):.2f} steps/s each. Their longest step takes "
+        f"{max(gaps):.2f} s, and they wait up to {waited_s:.2f} s in total."
     )
 
 
 @dataclass(frozen=True)
 class Drills:
+    """The fault-injection tests. Except for ``faults``, public methods are looked up by CLI argument."""
+
     layout: Layout
     training: TrainingName
     verbose: bool
 
     @contextmanager
-    def _squad(self, **exercise: Any) -> Iterator[Squad]:
+    def _squad(self, **config: Any) -> Iterator[Squad]:
+        """Provide a team in a new lab. On exit, verify its step records unless it used DiLoCo."""
         with (
-            tempfile.TemporaryDirectory(prefix="frogzmq-") as folder,
+            tempfile.TemporaryDirectory(prefix="frogzmq-") as directory,
             Lab(self.layout, f"team-{os.getpid()}") as lab,
             closing(
-                Squad(lab, Path(folder), Exercise(self.training, **exercise), verbose=self.verbose)
-            ) as squad,
+                Squad(lab, Path(directory), Exercise(self.training, **config), verbose=self.verbose)
+            ) as harness,
         ):
-            for knobs in squad.knobs:
-                knobs.sample_s = SAMPLE_S
-            yield squad
-            if not squad.exercise.inner_steps:
-                print(verify(squad.turns))
+            for controls in harness.knobs:
+                controls.sample_s = SAMPLE_S
+            yield harness
+            if not harness.exercise.inner_steps:
+                print(verify(harness.turns))
 
     def faults(self, fault: str, times: int) -> None:
-        """Strike each machine in turn in the middle of a backward pass, and bring it back."""
-        usual = list[float]()
-        struck = list[float]()
-        with self._squad(alone="wait", least=2) as squad:  # a machine by itself would outrun the others
-            squad.start(*squad.hosts)
-            for number in range(times):
-                victim = number % len(squad.hosts)
-                usual += _gaps(squad.steps(2, victim))
-                struck.append(self._strike(squad, fault, victim))
-            squad.steps(1, 0)
-            step_s = median(usual)
+        """Inject a fault into each machine in turn during a backward pass, and let the machine rejoin."""
+        normal_times = list[float]()
+        interrupted_times = list[float]()
+        # An isolated machine must wait, because it would otherwise get ahead of the others.
+        with self._squad(alone="wait", least=2) as harness:
+            harness.start(*harness.hosts)
+            for index in range(times):
+                victim = index % len(harness.hosts)
+                normal_times += _gaps(harness.steps(2, victim))
+                interrupted_times.append(self._strike(harness, fault, victim))
+            harness.steps(1, 0)
+            step_s = median(normal_times)
             print(
-                f"{fault}, {times} times: a step takes {step_s:.2f} s; the one that is struck ends "
-                f"{median(struck) - step_s:.2f} s later (median), at most {max(struck) - step_s:.2f} s; "
-                "no survivor restarted or lost a step"
+                f"Injected {fault!r} {times} times. A normal step takes {step_s:.2f} s. An interrupted step "
+                f"takes a median of {median(interrupted_times) - step_s:.2f} s longer, and at most "
+                f"{max(interrupted_times) - step_s:.2f} s longer. No survivor restarted or lost a step."
             )
 
-    def _strike(self, squad: Squad, fault: str, victim: int) -> float:
-        """How long the step that was struck took on the slowest survivor."""
-        squad.knobs[victim].armed = True
-        at = squad.hear(victim, "backward").at
-        step = max(turn.step for turn in squad.turns if turn.host == victim)
+    def _strike(self, harness: Squad, fault: str, victim: int) -> float:
+        """Inject one fault, and return the duration of the interrupted step on the slowest survivor."""
+        harness.knobs[victim].armed = True
+        injected_at = harness.hear(victim, "backward").at
+        step = max(record.step for record in harness.turns if record.host == victim)
         if fault == "kill":
-            squad.kill(victim)
+            harness.kill(victim)
         elif fault == "peer":
-            os.kill(squad.peer(victim), signal.SIGKILL)
+            os.kill(harness.peer(victim), signal.SIGKILL)
         else:
-            squad.signal(victim, signal.SIGSTOP if fault == "sleep" else 0)
-            squad.cut(victim)
-            squad.pause(at + AWAY_S - time.monotonic())
-            squad.cut(None)
-            squad.signal(victim, signal.SIGCONT)
-        squad.until("the step", lambda: squad.turns[-1].step > step)
+            harness.signal(victim, signal.SIGSTOP if fault == "sleep" else 0)
+            harness.cut(victim)
+            harness.pause(injected_at + AWAY_S - time.monotonic())
+            harness.cut(None)
+            harness.signal(victim, signal.SIGCONT)
+        harness.until("the interrupted step", lambda: harness.turns[-1].step > step)
         if fault == "kill":
-            squad.start(victim)
-        back = squad.steps(1, victim)[0].step
-        squad.until(
-            "all to tell", lambda: len({t.host for t in squad.turns if t.step >= back}) == len(squad.hosts)
+            harness.start(victim)
+        rejoin_step = harness.steps(1, victim)[0].step
+        harness.until(
+            "all members to report a step",
+            lambda: len({t.host for t in harness.turns if t.step >= rejoin_step}) == len(harness.hosts),
         )
-        counting = {turn.lineage for turn in history(squad.turns)}
-        took = []
-        for host in set(squad.hosts) - {victim}:
-            turns = [turn for turn in squad.turns if turn.host == host and turn.step >= step]
-            if any(turn.step != n or turn.lineage not in counting for n, turn in enumerate(turns, step)):
-                raise LabError(f"{squad.names[host]} has lost a step after step {step}")
-            took.append(_gaps(turns)[0])
-        return max(took)
+        kept_lineages = {record.lineage for record in history(harness.turns)}
+        durations = []
+        for host in set(harness.hosts) - {victim}:
+            records = [record for record in harness.turns if record.host == host and record.step >= step]
+            if any(
+                record.step != n or record.lineage not in kept_lineages
+                for n, record in enumerate(records, step)
+            ):
+                raise LabError(f"{harness.names[host]} lost a step after step {step}.")
+            durations.append(_gaps(records)[0])
+        return max(durations)
 
     def split(self) -> None:
-        """Cut the first machine off until both parts have made steps of their own."""
-        with self._squad() as squad:
-            squad.start(*squad.hosts)
-            squad.steps(2, 0)
-            since = len(squad.told)
-            squad.cut(0)
-            squad.steps(3, 0, members=1)
-            squad.steps(3, 1, members=len(squad.hosts) - 1)
-            squad.cut(None)
-            squad.steps(20, 0)
-            for told in squad.told[since:]:
-                if told.kind == "said" and "apart" in told.value:
-                    print(f"{squad.names[told.host]} | {told.value}")
+        """Partition the first machine from the others until both sides have taken steps, then reconnect."""
+        with self._squad() as harness:
+            harness.start(*harness.hosts)
+            harness.steps(2, 0)
+            first_event = len(harness.told)
+            harness.cut(0)
+            harness.steps(3, 0, members=1)
+            harness.steps(3, 1, members=len(harness.hosts) - 1)
+            harness.cut(None)
+            harness.steps(20, 0)
+            for event in harness.told[first_event:]:
+                if event.kind == "said" and "apart" in event.value:
+                    print(f"{harness.names[event.host]} | {event.value}")
 
     def join(self) -> None:
-        """The first machine comes with nothing: while the others only compute, then beside their steps."""
-        with self._squad(least=len(self.layout.hosts) - 1) as squad:
-            squad.start(*squad.hosts[1:])
-            for knobs in squad.knobs[1:]:
-                knobs.busy = 4
-            usual = median(_gaps(squad.steps(4, 1)))
-            squad.pause(usual / 4)  # the others end that step, too
-            squad.start(0)
-            began = squad.hear(0, "begins").at
-            has = squad.hear(0, "said", "has the state")
-            print(f"while the others compute step 5, {has.at - began:.1f} s after its start: {has.value}")
-            squad.pause(1.0)
-            for knobs in squad.knobs:
-                knobs.busy = 0
-            together = squad.steps(4, 0)
-            print(f"it is in step {together[0].step}")
-            print(f"a step takes {usual:.1f} s without it, {median(_gaps(together)):.1f} s with it")
-            squad.kill(0)
-            before = squad.steps(1, 1)[0]
-            squad.start(0)
-            squad.steps(1, 1)
-            gaps = _gaps([turn for turn in squad.turns if turn.host == 1 and turn.step >= before.step])
-            print(f"steps while it joins beside them, and its first: {', '.join(f'{s:.1f}' for s in gaps)} s")
+        """Add the first machine without any state: first during one long step, then while steps continue."""
+        with self._squad(least=len(self.layout.hosts) - 1) as harness:
+            harness.start(*harness.hosts[1:])
+            for controls in harness.knobs[1:]:
+                controls.busy = 4
+            normal_step_s = median(_gaps(harness.steps(4, 1)))
+            harness.pause(normal_step_s / 4)  # Let the other members finish that step too.
+            harness.start(0)
+            started_at = harness.hear(0, "begins").at
+            state_received = harness.hear(0, "said", "has the state")
+            print(
+                f"Joining while the others compute step 5. After {state_received.at - started_at:.1f} s, "
+                f"the joining member logged: {state_received.value}"
+            )
+            harness.pause(1.0)
+            for controls in harness.knobs:
+                controls.busy = 0
+            joint_steps = harness.steps(4, 0)
+            print(f"The joining member first takes part in step {joint_steps[0].step}.")
+            print(
+                f"A step takes {normal_step_s:.1f} s without it "
+                f"and {median(_gaps(joint_steps)):.1f} s with it."
+            )
+            harness.kill(0)
+            last_step_before = harness.steps(1, 1)[0]
+            harness.start(0)
+            harness.steps(1, 1)
+            gaps = _gaps(
+                [
+                    record
+                    for record in harness.turns
+                    if record.host == 1 and record.step >= last_step_before.step
+                ]
+            )
+            print(
+                "Step times while it rejoins in the background, up to its first step: "
+                f"{', '.join(f'{s:.1f}' for s in gaps)} s."
+            )
 
     def speeds(self) -> None:
-        """Equal speeds; then the same training at 4 : 2 : 1 : 1, and after 8 steps the other way round."""
-        size = len(self.layout.hosts)
+        """Train at equal speeds, then again with speed ratios of 4:2:1:1, reversed after 8 steps."""
+        num_hosts = len(self.layout.hosts)
         batch = 96
-        with self._squad(least=size, batch=batch, samples=15 * batch, epochs=1) as squad:
-            squad.start(*squad.hosts)
-            bare = median(_gaps(squad.steps(6, 0)))
-            print(f"equal speeds: a step takes {bare:.2f} s; held-out loss {squad.finish():.6f}")
-        with self._squad(least=size, batch=batch, samples=15 * batch, epochs=1) as squad:
-            ratios = [4, 2, *[1] * (size - 2)]
-            ideal = COMPUTE_BOUND * bare
-            print(f"slowed to {ideal:.1f} s a step together; equal shares allow {size / sum(ratios):.0%}")
-            squad.start(*squad.hosts)
+        with self._squad(least=num_hosts, batch=batch, samples=15 * batch, epochs=1) as harness:
+            harness.start(*harness.hosts)
+            base_step_s = median(_gaps(harness.steps(6, 0)))
+            print(
+                f"At equal speeds, a step takes {base_step_s:.2f} s. "
+                f"The held-out loss is {harness.finish():.6f}."
+            )
+        with self._squad(least=num_hosts, batch=batch, samples=15 * batch, epochs=1) as harness:
+            ratios = [4, 2, *[1] * (num_hosts - 2)]
+            ideal_step_s = COMPUTE_BOUND * base_step_s
+            print(
+                f"Slowing the machines so that a perfectly balanced step takes {ideal_step_s:.1f} s. "
+                f"Equal batch sizes would reach {num_hosts / sum(ratios):.0%} of that throughput."
+            )
+            harness.start(*harness.hosts)
             for order, count in ((ratios, 8), (ratios[::-1], 7)):
-                for knobs, ratio in zip(squad.knobs, order, strict=True):
-                    knobs.sample_s = ideal * sum(ratios) / ratio / batch
-                turns = squad.steps(count, 0)
+                for controls, ratio in zip(harness.knobs, order, strict=True):
+                    controls.sample_s = ideal_step_s * sum(ratios) / ratio / batch
+                records = harness.steps(count, 0)
                 print(
-                    f"speeds {' : '.join(map(str, order))}: the first machine takes "
-                    f"{', '.join(str(turn.share) for turn in turns)} of {batch} samples; the last three "
-                    f"steps reach {ideal / median(_gaps(turns)[-3:]):.0%} of the sum of the speeds"
+                    f"At speeds {' : '.join(map(str, order))}, the first machine takes "
+                    f"{', '.join(str(record.share) for record in records)} of {batch} samples. "
+                    f"The last three steps reach {ideal_step_s / median(_gaps(records)[-3:]):.0%} "
+                    "of the combined throughput."
                 )
-            print(f"held-out loss {squad.finish():.6f}")
+            print(f"The held-out loss is {harness.finish():.6f}.")
 
     def power(self) -> None:
-        """One run undisturbed; in another all machines are killed at once, and come back one by one."""
-        with self._squad(epochs=2) as squad:
-            squad.start(*squad.hosts)
-            print(f"undisturbed: held-out loss {squad.finish():.6f}")
-        with self._squad(epochs=2, checkpoint=5) as squad:
-            squad.start(*squad.hosts)
-            squad.until("step 13", lambda: squad.turns and squad.turns[-1].step >= 13)
-            squad.kill(*squad.hosts)
-            squad.pause(0.5)
-            since = len(squad.turns)
-            order = random.sample(squad.hosts, len(squad.hosts))
+        """Compare a run without faults to one in which all machines are killed and restarted one by one."""
+        with self._squad(epochs=2) as harness:
+            harness.start(*harness.hosts)
+            print(f"Without faults, the held-out loss is {harness.finish():.6f}.")
+        with self._squad(epochs=2, checkpoint=5) as harness:
+            harness.start(*harness.hosts)
+            harness.until("step 13", lambda: harness.turns and harness.turns[-1].step >= 13)
+            harness.kill(*harness.hosts)
+            harness.pause(0.5)
+            num_before_kill = len(harness.turns)
+            order = random.sample(harness.hosts, len(harness.hosts))
             for host in order:
-                squad.start(host)
-                squad.pause(1.5)
-            loss = squad.finish()
+                harness.start(host)
+                harness.pause(1.5)
+            loss = harness.finish()
             print(
-                f"all killed after step {squad.turns[since - 1].step}, with a checkpoint every 5; started as "
-                f"{', '.join(squad.names[host] for host in order)}: goes on after step "
-                f"{squad.turns[since].step - 1}; held-out loss {loss:.6f}"
+                f"Killed all machines after step {harness.turns[num_before_kill - 1].step}, "
+                "with a checkpoint every 5 steps, and restarted them in the order "
+                f"{', '.join(harness.names[host] for host in order)}. "
+                f"Training resumed after step {harness.turns[num_before_kill].step - 1}. "
+                f"The held-out loss is {loss:.6f}."
             )
 
     def diloco(self) -> None:
-        """The last machine becomes ten times slower, is killed, and comes back with nothing."""
+        """Train with DiLoCo while the last machine is slowed tenfold, killed, and restarted without state."""
         total = 5 * PHASE_STEPS * len(self.layout.hosts)
-        with self._squad(batch=16, inner_steps=total) as squad:
-            last = squad.hosts[-1]
-            for knobs in squad.knobs:
-                knobs.sample_s = INNER_S[self.training] / 16
-            squad.start(*squad.hosts)
-            _inner_steps(squad, "undisturbed")
-            squad.knobs[last].sample_s *= 10
-            _inner_steps(squad, "one is ten times slower")
-            squad.kill(last)
-            _inner_steps(squad, "it is killed")
-            squad.knobs[last].sample_s /= 10
-            squad.start(last)
-            _inner_steps(squad, "it comes back")
-            loss = squad.finish()
-            trained = [told.value.batch for told in squad.told if told.kind == "inner"]
-            hashes = {told.value for told in squad.told if told.kind == "parameters"}
+        with self._squad(batch=16, inner_steps=total) as harness:
+            last = harness.hosts[-1]
+            for controls in harness.knobs:
+                controls.sample_s = INNER_S[self.training] / 16
+            harness.start(*harness.hosts)
+            _inner_steps(harness, "No faults")
+            harness.knobs[last].sample_s *= 10
+            _inner_steps(harness, "One machine is ten times slower")
+            harness.kill(last)
+            _inner_steps(harness, "That machine is killed")
+            harness.knobs[last].sample_s /= 10
+            harness.start(last)
+            _inner_steps(harness, "That machine rejoins")
+            loss = harness.finish()
+            trained = [event.value.batch for event in harness.told if event.kind == "inner"]
+            hashes = {event.value for event in harness.told if event.kind == "parameters"}
             if len(hashes) != 1 or len(set(trained)) != total:
-                raise LabError(f"{len(set(trained))} of {total} batches were trained; parameters: {hashes}")
+                raise LabError(
+                    f"Expected {total} trained batches and identical parameters, but got "
+                    f"{len(set(trained))} batches and the parameter hashes {hashes}."
+                )
             print(
-                f"all {total} batches were trained, {len(trained) - total} twice; {len(squad.running)} "
-                f"machines end with the same bits; held-out loss {loss:.4f}"
+                f"All {total} batches were trained, {len(trained) - total} of them twice. All "
+                f"{len(harness.running)} machines have identical parameters. The held-out loss is {loss:.4f}."
             )
 
-    def churn(self, seconds: float, every: tuple[float, float]) -> None:
-        """Kill and start machines at random. The first one stays, so that a leak would show there."""
+    def churn(self, seconds: float, interval_range_s: tuple[float, float]) -> None:
+        """Kill and start machines at random. The first machine keeps running, to reveal any memory leak."""
         rng = random.Random(1)
         events = 0
         memory = list[tuple[int, int]]()
-        with self._squad() as squad:
-            squad.start(0)
-            squad.steps(1, 0)
-            squad.start(*squad.hosts[1:])
-            end = time.monotonic() + seconds
-            while time.monotonic() < end:
-                squad.pause(rng.uniform(*every))
-                host = rng.choice(squad.hosts[1:])
-                (squad.kill if host in squad.running else squad.start)(host)
+        with self._squad() as harness:
+            harness.start(0)
+            harness.steps(1, 0)
+            harness.start(*harness.hosts[1:])
+            deadline = time.monotonic() + seconds
+            while time.monotonic() < deadline:
+                harness.pause(rng.uniform(*interval_range_s))
+                host = rng.choice(harness.hosts[1:])
+                (harness.kill if host in harness.running else harness.start)(host)
                 events += 1
-                last = next(turn for turn in reversed(squad.turns) if turn.host == 0)
-                memory.append((last.memory, psutil.Process(squad.peer(0)).memory_info().rss))
-            squad.start(*(set(squad.hosts) - squad.running.keys()))
-            squad.steps(2, 0)
-            print(f"{events} kills and joins; the longest step took {max(_gaps(history(squad.turns))):.1f} s")
+                last = next(record for record in reversed(harness.turns) if record.host == 0)
+                memory.append((last.memory, psutil.Process(harness.peer(0)).memory_info().rss))
+            harness.start(*(set(harness.hosts) - harness.running.keys()))
+            harness.steps(2, 0)
+            print(
+                f"There were {events} kills and joins. "
+                f"The longest step took {max(_gaps(history(harness.turns))):.1f} s."
+            )
             for name, sizes in zip(("member", "peer"), zip(*memory, strict=True), strict=True):
                 quarters = [sizes[len(sizes) * n // 4 :][: len(sizes) // 4 + 1] for n in range(4)]
                 listed = ", ".join(f"{median(quarter) / 1e6:.0f}" for quarter in quarters)
-                print(f"MB of the first {name}, by quarters of the time: {listed}")
-            for host in squad.hosts:
-                squad.running.pop(host).terminate()
-            squad.until(
-                "peers to end", lambda: not squad.arenas() and not any(map(squad.lab.pids, squad.hosts))
+                print(
+                    f"Median memory of the first machine's {name} in each quarter of the test: {listed} MB."
+                )
+            for host in harness.hosts:
+                harness.running.pop(host).terminate()
+            harness.until(
+                "the peers to exit",
+                lambda: not harness.arenas() and not any(map(harness.lab.pids, harness.hosts)),
             )
-            print("no process and no shared memory is left")
+            print("No processes or shared memory were left behind.")

@@ -1,4 +1,4 @@
-"""A team's processes on the machines of a lab, and the faults that can strike them."""
+"""Runs a team's members on the machines of a lab, injects faults, and collects the members' events."""
 
 from __future__ import annotations
 
@@ -25,50 +25,76 @@ from frogzmq.workbench.lab.emulator import LabError
 from frogzmq.workbench.lab.lab import Lab
 
 CLONE_NEWNET = 0x40000000
-PATIENCE_S = 240.0  # without a step for so long, the team hangs
+PATIENCE_S = 240.0  # The team is considered hung after this long without a step. Also bounds other waits.
 
 
 class Knobs(ctypes.Structure):
-    """Shared with a member: seconds that it sleeps for each sample; after which step it goes on computing
-    (0: none); whether it is to say when it is in the middle of the next backward pass."""
+    """Values in shared memory through which a test controls a running member.
+
+    Attributes:
+        sample_s: The seconds to sleep per sample, which emulates computation.
+        busy: If nonzero, the member stalls in its computation once it has completed this many steps, until
+            the value is reset to 0.
+        armed: If true, the member reports when it is inside its next backward pass and pauses there briefly.
+    """
 
     _fields_ = (("sample_s", ctypes.c_double), ("busy", ctypes.c_long), ("armed", ctypes.c_bool))
 
 
 class Told(NamedTuple):
+    """An event that a member sent to the harness at the monotonic time ``at``.
+
+    ``kind`` determines ``value``:
+
+    - ``"begins"``: None. The member has created its ``Team``.
+    - ``"backward"``: None. The member is inside a backward pass.
+    - ``"turn"``: the ``StepRecord`` of a completed step.
+    - ``"inner"``: the ``InnerStep`` of a completed DiLoCo inner step.
+    - ``"said"``: the text of a message logged by frogzmq.
+    - ``"parameters"``: the hash of the final parameters.
+    - ``"loss"``: the final held-out loss.
+    """
+
     host: int
     at: float
     kind: str
     value: Any
 
 
-def _member(space: str, exercise: Exercise, host: int, folder: Path, pipe: Connection, knobs: Knobs) -> None:
+def _member(
+    netns_name: str, config: Exercise, host: int, runtime_dir: Path, pipe: Connection, controls: Knobs
+) -> None:
+    """The entry point of a member process: enter the machine's network namespace and train."""
     from frogzmq.workbench.drills.worker import train, train_apart
 
-    os.setsid()  # Ctrl-C is for the drill
-    with open(f"/run/netns/{space}") as namespace:
+    os.setsid()  # Ctrl-C should reach only the harness.
+    with open(f"/run/netns/{netns_name}") as namespace:
         if ctypes.CDLL(None).setns(namespace.fileno(), CLONE_NEWNET):
-            raise LabError(f"cannot enter the network namespace {space}")
-    set_for_children("FROGZMQ_RUNTIME_DIR", os.fspath(folder))
-    set_for_children("FROGZMQ_CONFIG", os.fspath(folder / "peer.toml"))
+            raise LabError(f"Cannot enter the network namespace {netns_name}.")
+    set_for_children("FROGZMQ_RUNTIME_DIR", os.fspath(runtime_dir))
+    set_for_children("FROGZMQ_CONFIG", os.fspath(runtime_dir / "peer.toml"))
     lock = threading.Lock()
 
-    def tell(kind: str, value: Any) -> None:
+    def report(kind: str, value: Any) -> None:
         with lock:
             pipe.send(Told(host, time.monotonic(), kind, value))
 
-    if exercise.inner_steps:
-        train_apart(exercise, tell, knobs)
+    if config.inner_steps:
+        train_apart(config, report, controls)
     else:
-        train(exercise, host, folder, tell, knobs)
+        train(config, host, runtime_dir, report, controls)
 
 
 class Squad:
-    """Members are forked from a process that has torch loaded: imports would take the others' cores."""
+    """Starts, controls and observes one team member on each machine of a lab.
 
-    def __init__(self, lab: Lab, folder: Path, exercise: Exercise, *, verbose: bool) -> None:
+    Members are forked from a server process that has already imported torch, because the imports would
+    otherwise take CPU time from the members that are training.
+    """
+
+    def __init__(self, lab: Lab, directory: Path, config: Exercise, *, verbose: bool) -> None:
         self.lab = lab
-        self.exercise = exercise
+        self.exercise = config
         self._verbose = verbose
         self.names = [host.name for host in lab.layout.hosts]
         self.hosts = range(len(self.names))
@@ -79,52 +105,56 @@ class Squad:
         self._context.set_forkserver_preload([f"{__package__}.worker", "torch._dynamo", "sklearn.datasets"])
         self.knobs: list[Any] = [self._context.RawValue(Knobs) for _ in self.hosts]
         self._pipes: list[Connection] = []
-        self._folders = [folder / name for name in self.names]
+        self._folders = [directory / name for name in self.names]
         self._began = self._stepped_at = time.monotonic()
         self._introduce()
 
     def _introduce(self) -> None:
-        for name, folder in zip(self.names, self._folders, strict=True):
-            folder.mkdir(mode=0o700)
-            (folder / "peer.toml").write_text(f'name = "{name}"\n')
-        public = [keys.load_or_create(folder).public for folder in self._folders]
-        for host, folder in enumerate(self._folders):
-            with KnownHosts(folder).edit() as known:
+        """Create each machine's runtime directory and key, and pair all machines with each other."""
+        for name, runtime_dir in zip(self.names, self._folders, strict=True):
+            runtime_dir.mkdir(mode=0o700)
+            (runtime_dir / "peer.toml").write_text(f'name = "{name}"\n')
+        public_keys = [keys.load_or_create(runtime_dir).public for runtime_dir in self._folders]
+        for host, runtime_dir in enumerate(self._folders):
+            with KnownHosts(runtime_dir).edit() as known:
                 for other in set(self.hosts) - {host}:
                     address = tcp_endpoint(self.lab.address(other), DEFAULT_PORT)
-                    known.allow(public[other], self.names[other], [address], "by hand")
+                    known.allow(public_keys[other], self.names[other], [address], "by hand")
 
     def start(self, *hosts: int) -> None:
         for host in hosts:
-            ours, theirs = self._context.Pipe(duplex=False)
-            space = self.lab.note.namespaces[host]
-            arguments = space, self.exercise, host, self._folders[host], theirs, self.knobs[host]
+            receiver, sender = self._context.Pipe(duplex=False)
+            namespace = self.lab.note.namespaces[host]
+            arguments = namespace, self.exercise, host, self._folders[host], sender, self.knobs[host]
             self.running[host] = self._context.Process(target=_member, args=arguments)
             self.running[host].start()
-            theirs.close()
-            self._pipes.append(ours)
+            sender.close()
+            self._pipes.append(receiver)
 
     # --------------------------------------------------------------------------------- faults
-    def signal(self, host: int, number: int) -> None:
-        """To all processes of a machine."""
+    def signal(self, host: int, signum: int) -> None:
+        """Send a signal to all processes on a machine."""
         for pid in self.lab.pids(host):
             with suppress(ProcessLookupError):
-                os.kill(pid, number)
+                os.kill(pid, signum)
 
     def kill(self, *hosts: int) -> None:
-        for number in (signal.SIGSTOP, signal.SIGKILL):  # no member is to start a new peer meanwhile
+        """Kill all processes on the given machines."""
+        # Stop all processes first, so that no member starts a new peer in the meantime.
+        for signum in (signal.SIGSTOP, signal.SIGKILL):
             for host in hosts:
-                self.signal(host, number)
+                self.signal(host, signum)
         for host in set(hosts) & self.running.keys():
             process = self.running.pop(host)
             process.kill()
             process.join(PATIENCE_S)
 
     def peer(self, host: int) -> int:
+        """Return the pid of a machine's peer."""
         return int((self._folders[host] / "peer.lock").read_text())
 
     def cut(self, host: int | None) -> None:
-        """Take a machine's line away; None: all have theirs."""
+        """Disconnect one machine from all others, or restore all links if ``host`` is None."""
         layout = self.lab.layout
         if host is not None:
             for other in set(self.hosts) - {host}:
@@ -132,7 +162,11 @@ class Squad:
         self.lab.note.become(layout)
 
     def arenas(self) -> list[Path]:
-        return [path for each in self._folders if (path := arena_directory(each, Path("/dev/shm"))).exists()]
+        return [
+            path
+            for runtime_dir in self._folders
+            if (path := arena_directory(runtime_dir, Path("/dev/shm"))).exists()
+        ]
 
     def close(self) -> None:
         self.kill(*self.hosts)
@@ -140,70 +174,97 @@ class Squad:
             clear(arena, 1.0)
 
     # -------------------------------------------------------------------------------- waiting
-    def until(self, what: str, condition: Callable[[], object], seconds: float = PATIENCE_S) -> None:
-        """Listen to the members. ``LabError`` where one fails, steps stop, or ``what`` takes too long."""
-        deadline = time.monotonic() + seconds
+    def until(self, description: str, condition: Callable[[], object], timeout_s: float = PATIENCE_S) -> None:
+        """Process the members' events until ``condition`` holds. ``description`` names it in error messages.
+
+        Raises:
+            LabError: If a member fails, the team stops taking steps, or the timeout expires.
+        """
+        deadline = time.monotonic() + timeout_s
         while not condition():
             if time.monotonic() > min(deadline, self._stepped_at + PATIENCE_S):
-                said = [f"{self.names[each.host]}: {each.value}" for each in self.told if each.kind == "said"]
+                log_lines = [
+                    f"{self.names[event.host]}: {event.value}" for event in self.told if event.kind == "said"
+                ]
                 raise LabError(
-                    "\n".join([f"waited in vain for {what}; the members' last words:", *said[-12:]])
+                    "\n".join(
+                        [
+                            f"Timed out waiting for {description}. The members' last log messages:",
+                            *log_lines[-12:],
+                        ]
+                    )
                 )
             ready = wait(self._pipes, 0.05)
             for pipe in [pipe for pipe in self._pipes if pipe in ready]:
                 self._read(pipe)
             for host, process in self.running.items():
                 if process.exitcode:
-                    raise LabError(f"the member on {self.names[host]} ended with code {process.exitcode}")
+                    raise LabError(f"The member on {self.names[host]} exited with code {process.exitcode}.")
 
     def _read(self, pipe: Connection) -> None:
         try:
-            told = pipe.recv()
+            event = pipe.recv()
         except (EOFError, OSError):
             self._pipes.remove(pipe)
             pipe.close()
             return
-        if told.kind == "turn":
-            self.turns.append(told.value)
+        if event.kind == "turn":
+            self.turns.append(event.value)
         else:
-            self.told.append(told)
-        if told.kind in ("turn", "inner"):
-            self._stepped_at = told.at
+            self.told.append(event)
+        if event.kind in ("turn", "inner"):
+            self._stepped_at = event.at
         if self._verbose:
-            text = f"step {told.value.step} of {told.value.members}" if told.kind == "turn" else told.value
-            print(f"{told.at - self._began:7.2f} {self.names[told.host]} | {text or told.kind}", flush=True)
+            text = (
+                f"step {event.value.step}, {event.value.members} members"
+                if event.kind == "turn"
+                else event.value
+            )
+            print(
+                f"{event.at - self._began:7.2f} {self.names[event.host]} | {text or event.kind}", flush=True
+            )
 
     def pause(self, seconds: float) -> None:
-        end = time.monotonic() + seconds
-        self.until("steps", lambda: time.monotonic() >= end, seconds + PATIENCE_S)
+        """Wait for ``seconds`` while continuing to process events."""
+        deadline = time.monotonic() + seconds
+        self.until("steps", lambda: time.monotonic() >= deadline, seconds + PATIENCE_S)
 
-    def hear(self, host: int, kind: str, words: str = "") -> Told:
-        """The next thing of that kind that a member tells."""
-        since = len(self.told)
+    def hear(self, host: int, kind: str, substring: str = "") -> Told:
+        """Wait for and return a member's next event of the given kind whose value contains ``substring``."""
+        first_event = len(self.told)
 
-        def found() -> list[Told]:
+        def matches() -> list[Told]:
             return [
-                t for t in self.told[since:] if (t.host, t.kind) == (host, kind) and words in str(t.value)
+                event
+                for event in self.told[first_event:]
+                if (event.host, event.kind) == (host, kind) and substring in str(event.value)
             ]
 
-        self.until(f"{self.names[host]} to tell of {words or kind}", found)
-        return found()[0]
+        self.until(f"{self.names[host]} to report {substring or kind!r}", matches)
+        return matches()[0]
 
     def steps(self, count: int, host: int, members: int = 0) -> list[StepRecord]:
-        """The next steps of a machine in which all that run take part, or ``members``."""
-        since = len(self.turns)
+        """Wait for and return at least ``count`` new steps of a machine that have ``members`` participants.
+
+        If ``members`` is 0, all running members must take part.
+        """
+        first_record = len(self.turns)
         wanted = (host, members or len(self.running))
 
-        def found() -> list[StepRecord]:
-            return [turn for turn in self.turns[since:] if (turn.host, turn.members) == wanted]
+        def matches() -> list[StepRecord]:
+            return [record for record in self.turns[first_record:] if (record.host, record.members) == wanted]
 
-        self.until(f"steps of {wanted[1]} members", lambda: len(found()) >= count, PATIENCE_S * (1 + count))
-        return found()
+        self.until(
+            f"steps with {wanted[1]} members", lambda: len(matches()) >= count, PATIENCE_S * (1 + count)
+        )
+        return matches()
 
     def finish(self) -> float:
-        """Wait for the training's end; the held-out loss."""
-        self.until("the end", lambda: not self._pipes, float("inf"))
-        losses = [each.value for each in self.told if each.kind == "loss"]
+        """Wait for training to finish and return the held-out loss, on which all members must agree."""
+        self.until("training to finish", lambda: not self._pipes, float("inf"))
+        losses = [event.value for event in self.told if event.kind == "loss"]
         if len(losses) != len(self.running) or len(set(losses)) != 1:
-            raise LabError(f"{len(self.running)} members end with the losses {losses}")
+            raise LabError(
+                f"Expected the same final loss from {len(self.running)} members, but got {losses}."
+            )
         return float(losses[0])
