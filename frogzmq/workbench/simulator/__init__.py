@@ -1,1 +1,1 @@
-"""The core on a virtual clock: many peers, links with delay, rate, loss and partitions."""
+"""Discrete-event simulations of the peer core, over links with delay, bandwidth, loss and partitions."""

@@ -1,15 +1,15 @@
-"""A simulated fleet with ranks: what a test or a scenario talks to.
+"""A simulated cluster of machines and ranks, for tests of collectives and point-to-point messages.
 
 ::
 
-    cluster = Cluster([2, 1], seed="7")         # two machines with two ranks and one rank
+    cluster = Cluster([2, 1], seed="7")         # Two machines, with two ranks and one rank.
     cluster.join()
     cluster.post_all(descriptor, [bytes(4)] * 3)
     cluster.run()
-    cluster.results[0][1]                       # rank 0, op 1
+    cluster.results[0][1]                       # The result of operation 1 on rank 0.
 
-Every machine runs the driver and the core of a real one. Real bytes are reduced and hashed, so results can be
-compared bit for bit; only time, links and ranks are played here.
+Every machine runs the production driver and core. Real bytes are reduced and hashed, so results can be
+compared bitwise. Only time, links and ranks are simulated.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ from frogzmq.workbench.simulator.network import LinkModel, SimNetwork
 from frogzmq.workbench.simulator.world import World
 
 CHUNK_HEAD_BYTES = 128
-WORK_S = 2e-5  # virtual time that reducing or hashing one chunk takes
-RETRY_S = 0.2  # how long a link that broke waits until it is dialled again
-EPOCH_S = 1_700_000_000  # Unix time at which every simulation begins
+WORK_S = 2e-5  # The virtual time needed to reduce or hash one chunk.
+RETRY_S = 0.2  # The delay before a failed connection is dialed again.
+EPOCH_S = 1_700_000_000  # The Unix time at which every simulation starts.
 
 
 class SimPeer:
-    """One machine. To its driver, this is the workers, the network and the ranks."""
+    """One simulated machine. It serves as its driver's worker pool, network and rank server."""
 
-    worth = 0
+    worth = 0  # The size in bytes above which the driver submits work instead of doing it inline.
 
     def __init__(self, cluster: Cluster, name: str, peer: PeerId, settings: CoreSettings) -> None:
         self.cluster = cluster
@@ -56,7 +56,7 @@ class SimPeer:
         self.endpoint = f"tcp://{name}:1"
         self.starts = 0
         self.settings = settings
-        self.wall_clock_error_s = 0.0  # only the instance of the next start depends on the wall clock
+        self.wall_clock_error_s = 0.0  # The wall clock only affects the instance id of the next start.
         self.monotonic_offset_s = 0.0
         self.start()
 
@@ -66,7 +66,7 @@ class SimPeer:
         return self.world.now + self.monotonic_offset_s
 
     def start(self, endpoints: list[str] | None = None) -> None:
-        """Start, or start again with a new instance; ``endpoints``: where it says that it can be dialled."""
+        """Start or restart the peer with a new instance id. ``endpoints`` overrides what it advertises."""
         self.starts += 1
         started_ms = round((EPOCH_S + self.world.now + self.wall_clock_error_s) * 1000) + self.starts
         instance = f"{started_ms * 10**6:020d}-{self.name}.{self.starts}"
@@ -95,21 +95,21 @@ class SimPeer:
             effects.AuthoriseKey: self._ignore,
             effects.TellProcess: lambda effect: cluster.on_tell(self, effect),
         }
-        for told in (effects.TellJoined, effects.TellNote, effects.TellVerified, effects.Fail):
-            self.driver.effects[told] = partial(cluster.told, self)
-        for told in get_args(effects.MessageEffect):
-            self.driver.effects.setdefault(told, partial(messages.told, self))
-        self.attached: dict[PeerId, str] = {}
-        self.dialled: dict[str, bool] = {}
+        for effect_type in (effects.TellJoined, effects.TellNote, effects.TellVerified, effects.Fail):
+            self.driver.effects[effect_type] = partial(cluster.told, self)
+        for effect_type in get_args(effects.MessageEffect):
+            self.driver.effects.setdefault(effect_type, partial(messages.told, self))
+        self.attached: dict[PeerId, str] = {}  # The endpoint in use for each peer.
+        self.dialled: dict[str, bool] = {}  # Whether the connection to each dialed endpoint is up.
         self.alive = True
-        self._backlog: list[Callable[[], None]] | None = None  # while the process is paused
+        self._backlog: list[Callable[[], None]] | None = None  # Deferred actions. None unless paused.
         self._paused_at = 0.0
         self._wake_at = float("inf")
         self._done: list[Outcome] = []
         self._bug: Exception | None = None
 
     def kill(self) -> None:
-        """Stop without a word; other ends of its links see them go down."""
+        """Kill the peer without notice. Other peers see their connections to it close."""
         self.alive = False
         for other in self.cluster.peers.values():
             other.lost(self.endpoint, "connection closed")
@@ -119,12 +119,12 @@ class SimPeer:
         return self._backlog is not None
 
     def pause(self) -> None:
-        """Stop the process, as SIGSTOP does; whatever happens to it waits until ``resume``."""
+        """Suspend the process, as SIGSTOP does. All events are deferred until ``resume``."""
         self._backlog = []
         self._paused_at = self.world.now
 
     def resume(self, *, clock_stopped: bool = False) -> None:
-        """Continue. ``clock_stopped``: the monotonic clock stood still too, as on a suspended laptop."""
+        """Resume the process. With ``clock_stopped``, its monotonic clock skips the pause, as on a laptop."""
         backlog = self._backlog or []
         self._backlog = None
         if clock_stopped:
@@ -142,7 +142,10 @@ class SimPeer:
         self.do(lambda: self.driver.carry_out(self.core.seed(endpoint, self.now)))
 
     def do(self, action: Callable[[], None]) -> None:
-        """Have the driver do something, if the machine lives; then see when to wake it."""
+        """Run a driver action, check invariants, and schedule the next wakeup.
+
+        The action is dropped if the peer is dead, and deferred if it is paused.
+        """
         if not self.alive:
             return
         if self._backlog is not None:
@@ -160,11 +163,11 @@ class SimPeer:
 
     @property
     def _slack_s(self) -> float:
-        """With an offset, rounding could wake the machine just before its deadline, again and again."""
+        """An extra wakeup delay, because rounding with a clock offset could cause endless early wakeups."""
         return 1e-6 if self.monotonic_offset_s else 0.0
 
     def _alarm(self, deadline: float) -> None:
-        if deadline == self._wake_at:  # else an earlier deadline has replaced it
+        if deadline == self._wake_at:  # Otherwise, an earlier deadline has superseded this one.
             self.do(self._wake)
 
     def _wake(self) -> None:
@@ -173,7 +176,7 @@ class SimPeer:
             self.driver.feed(events.Tick())
 
     def soon(self, delay_s: float, action: Callable[[], None]) -> None:
-        """Have something happen later, unless another instance has begun by then."""
+        """Schedule an action. It is skipped if the peer has restarted by then."""
         starts = self.starts
         self.world.after(delay_s, lambda: action() if starts == self.starts else None)
 
@@ -183,7 +186,7 @@ class SimPeer:
         self.dial_again(effect.endpoint)
 
     def dial_again(self, endpoint: str) -> None:
-        """Try to connect, if that is wanted."""
+        """Try to connect if the endpoint is still wanted and not connected, and retry on failure."""
         if not self.alive or self.dialled.get(endpoint, True):
             return
         if self._backlog is not None:
@@ -191,19 +194,19 @@ class SimPeer:
             return
         other = self.cluster.at(endpoint)
         delay = 2 * self.network.default.delay_s
-        cut = False
+        partitioned = False
         if other is not None:
-            cut = self.network.is_cut(self.name, other.name)
-            if other.alive and not cut:
+            partitioned = self.network.is_cut(self.name, other.name)
+            if other.alive and not partitioned:
                 self.dialled[endpoint] = True
                 self.soon(delay, lambda: self.event(events.LinkUp(endpoint)))
                 return
-        if not cut:  # a cut answers nothing at all
+        if not partitioned:  # Across a partition, a connection attempt gets no response at all.
             self.soon(delay, lambda: self.event(events.LinkDown(endpoint, "connection refused")))
         self.world.after(RETRY_S, lambda: self.dial_again(endpoint))
 
     def lost(self, endpoint: str, reason: str) -> None:
-        """Our link to an endpoint broke; the transport reconnects by itself."""
+        """Close this peer's connections to an endpoint. They reconnect automatically, as real ones do."""
         for link in [link for link, up in self.dialled.items() if up and address_of(link) == endpoint]:
             if self.alive:
                 self.dialled[link] = False
@@ -217,20 +220,20 @@ class SimPeer:
         self.attached[effect.peer] = effect.endpoint
 
     def post(self, endpoint: str, message: Message, *, back: str = "") -> None:
-        """Send a control message. ``back``: the caller's name of the link that it answers on."""
+        """Send a control message. For a reply, ``reply_link`` is the dialer's name for the connection."""
         other = self.cluster.at(endpoint)
         if other is None:
             return
-        starts = other.starts
-        mine = self.starts
+        receiver_starts = other.starts
+        sender_starts = self.starts
 
         def arrive(_: bool) -> None:
-            if other.starts != starts:
+            if other.starts != receiver_starts:
                 return
             if back:
                 other.event(events.LinkReceived(back, message))
             else:
-                route = f"{self.endpoint} {endpoint} {mine}".encode()
+                route = f"{self.endpoint} {endpoint} {sender_starts}".encode()
                 other.event(events.Received(self.id, self.me.instance, route, message))
 
         self.network.send(self.name, other.name, len(encode(message)), arrive, lossy=False)
@@ -251,37 +254,37 @@ class SimPeer:
             self.post(endpoint, effect.message)
 
     def _ignore(self, _: effects.Effect) -> None:
-        """For people, and for real links only."""
+        """Ignore an effect that only matters for monitoring or for real connections."""
 
-    # ------------------------------------------------- what the driver asks of its network
+    # --------------------------------------------------------- the driver's network interface
     def send_chunk(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
-        """See ``DriverNetwork``. It may arrive damaged."""
+        """Send a chunk, which may be lost, duplicated or corrupted. See ``DriverNetwork``."""
         other = self.cluster.at(self.attached.get(peer, ""))
         if other is None:
             return
         data = bytes(payload)
-        starts = other.starts
+        receiver_starts = other.starts
 
-        def arrive(damaged: bool) -> None:
-            got = bytearray(data)
-            if damaged and got:
-                got[len(got) // 2] ^= 1
-            if other.starts == starts:
-                other.do(lambda: other.driver.on_chunk(self.id, header, memoryview(got)))
+        def arrive(corrupted: bool) -> None:
+            received = bytearray(data)
+            if corrupted and received:
+                received[len(received) // 2] ^= 1
+            if other.starts == receiver_starts:
+                other.do(lambda: other.driver.on_chunk(self.id, header, memoryview(received)))
 
         self.network.send(self.name, other.name, header.size + CHUNK_HEAD_BYTES, arrive, lossy=True)
 
     def drop_chunks(self, gid: GroupId, seq: int | None) -> Iterable[tuple[PeerId, int]]:
-        """Nothing ever waits here."""
+        """Drop nothing, because the simulated transport has no send queue."""
         return ()
 
     def rejected(self, peer: PeerId, error: Exception) -> None:
-        """Simulated machines are all of one kind."""
+        """Treat a rejected message as a bug, because all simulated peers run the same code."""
         self._bug = error
 
-    # ------------------------------------------------------------------- ... its workers
+    # ---------------------------------------------------------- the driver's worker interface
     def submit(self, priority: int, tag: tuple[Any, Any], task: Callable[[], Any]) -> None:
-        """Work is done at once, and known to be a little later."""
+        """Run the task immediately, and report its completion after ``WORK_DURATION_S`` of virtual time."""
         try:
             outcome = Outcome(tag, task(), None)
         except Exception as error:
@@ -296,7 +299,7 @@ class SimPeer:
         done, self._done = self._done, []
         return done
 
-    # --------------------------------------------------------------------- ... and its ranks
+    # ------------------------------------------------------------ the driver's rank interface
     @property
     def plane(self) -> DataPlane:
         return self.driver.plane
@@ -309,23 +312,23 @@ class SimPeer:
                 result = plane.result(effect.gid, effect.seq, effect.rank)
                 data = result.inline
                 if data is None:
-                    whole = plane.result_bytes(effect.gid, effect.seq)
-                    data = bytes(whole[result.off : result.off + result.total])
+                    full_result = plane.result_bytes(effect.gid, effect.seq)
+                    data = bytes(full_result[result.off : result.off + result.total])
             self.cluster.delivered(self, effect.gid, effect.rank, effect.seq, data)
 
     def freed(self, gid: GroupId, seq: int, ranks: Iterable[int]) -> None:
-        """Ranks here do not use what they gave again."""
+        """Do nothing, because simulated ranks never reuse their input buffers."""
 
     def forget(self, gid: GroupId) -> None:
-        """Nothing is kept here."""
+        """Do nothing, because no per-group state is kept here."""
 
     def disconnect(self, fault: effects.Fault) -> None:
-        """Real peers outlive a bug; here it is to be found."""
+        """Record an internal error so that it is raised. A real peer would contain it and keep running."""
         self._bug = fault.error
 
 
 class Cluster:
-    """Peers ``A``, ``B``, ... with ranks numbered through, in one group."""
+    """Simulated peers named ``A``, ``B``, ..., whose consecutively numbered ranks form one process group."""
 
     def __init__(
         self,
@@ -342,8 +345,8 @@ class Cluster:
     ) -> None:
         self.world = World(seed)
         self.network = SimNetwork(self.world, link)
-        self.checks = True  # check invariants after every event, and add it to the world's trace
-        self.consume_s = 1e-5  # how long a rank takes to copy a large result out
+        self.checks = True  # Whether to check invariants after every event and add the event to the trace.
+        self.consume_s = 1e-5  # How long a rank takes to copy out a large result.
         self.options = GroupOptions(mode=mode, order=order, receipts=receipts, verify=verify)
         self.messages = SimMessages(self)
         self.peers: dict[str, SimPeer] = {}
@@ -359,20 +362,21 @@ class Cluster:
         self.gid = GroupId(blake3(f"group {seed}".encode()).digest()[:16])
         self.results: dict[int, dict[int, bytes | None]] = {rank: {} for rank in self.host_of}
         self.verified: dict[int, list[int]] = {}
-        """Ops of each rank that all machines were seen to agree on."""
+        """For each rank, the operations whose results were verified to match on all machines."""
         self.errors: dict[int, FrogError] = {}
         self.joined: dict[int, bool] = {}
         self.notes: list[str] = []
         self.seq = dict.fromkeys(self.host_of, 0)
         self.on_tell: Callable[[SimPeer, effects.TellProcess], None] = lambda peer, effect: None
-        """Told of what processes that take part in jobs are sent."""
+        """Called with each message that a peer sends to a local job process."""
 
     def at(self, endpoint: str) -> SimPeer | None:
+        """Return the peer that listens on an endpoint, if any."""
         return self.peers.get(endpoint.removeprefix("tcp://").partition(":")[0])
 
     # ---------------------------------------------------------------------- ranks
     def join_request(self, rank: int, options: GroupOptions | None = None) -> JoinGroup:
-        """What a rank tells its peer to take part."""
+        """Return the request with which a rank joins the group."""
         members = [
             Member(rank=r, pid=1000 + r, host=peer.name, who=peer.me) for r, peer in self.host_of.items()
         ]
@@ -388,16 +392,17 @@ class Cluster:
         )
 
     def join(self, *, options: dict[int, GroupOptions] | None = None) -> None:
-        """All ranks join; returns when the group is settled or has failed."""
+        """Join all ranks to the group, and run until each has joined or failed."""
         for rank, peer in self.host_of.items():
             join = self.join_request(rank, (options or {}).get(rank))
             peer.event(events.RankJoined(ConnId(rank), join))
         self.world.run(lambda: len(self.joined) + len(self.errors) >= self.size)
 
     def post(self, rank: int, descriptor: Descriptor, data: bytes, ready: int | None = None) -> int:
-        """A rank calls its next op with ``data`` (ignored where it only receives); returns its number.
+        """Post a rank's next operation and return its sequence number.
 
-        ``ready``: how much of it can be read now (default: all; see ``more``).
+        ``data`` is ignored if the rank has no input. ``ready`` is the number of input bytes that are
+        available immediately, and defaults to all of them. Use ``mark_ready`` to release the rest.
         """
         self.seq[rank] += 1
         seq = self.seq[rank]
@@ -405,17 +410,18 @@ class Cluster:
         size = 0 if descriptor.misfit(range(self.size)) else descriptor.gives(rank, self.size)
         if size:
             peer.plane.put_input(self.gid, seq, rank, np.frombuffer(bytearray(data), np.uint8))
-        given = size if ready is None else ready
-        peer.event(events.RankPosted(self.gid, rank, seq, descriptor, given))
+        ready_bytes = size if ready is None else ready
+        peer.event(events.RankPosted(self.gid, rank, seq, descriptor, ready_bytes))
         return seq
 
     def more(self, rank: int, seq: int, ready: int) -> None:
-        """The first ``ready`` bytes of what a rank gives can be read."""
+        """Notify the peer that the first ``ready`` bytes of a rank's input are available."""
         self.host_of[rank].event(events.RankReady(self.gid, rank, seq, ready))
 
     def post_all(
         self, descriptor: Descriptor, data: Sequence[bytes], delays_s: Sequence[float] | None = None
     ) -> int:
+        """Schedule an operation on every rank, with optional per-rank delays. Return its sequence number."""
         for rank in self.host_of:
             delay = delays_s[rank] if delays_s else 0.0
             self.world.after(delay, partial(self._call, rank, descriptor, data[rank]))
@@ -428,7 +434,7 @@ class Cluster:
         self.host_of[rank].event(events.RankLeft(self.gid, rank, clean, reason))
 
     def run(self, seq: int | None = None, limit_s: float = 60.0) -> None:
-        """Run until every rank has the result of ``seq`` (default: its latest) or an error."""
+        """Run until every rank has an error or the result of operation ``seq``, by default its latest."""
 
         def done() -> bool:
             if any(self.seq[r] < (seq or 0) and r not in self.errors for r in self.host_of):
@@ -438,22 +444,23 @@ class Cluster:
         self.world.run(done, limit_s)
 
     def idle(self, limit_s: float = 30.0) -> None:
-        """Run until no peer holds an op."""
+        """Run until no live peer has an open operation."""
         alive = [peer for peer in self.peers.values() if peer.alive]
         self.world.run(lambda: not any(g.ops for p in alive for g in p.core.groups.values()), limit_s)
 
     def read(self, rank: int, seq: int, data: bytes) -> bytes:
-        """What a rank has after it copied its result out; tests put faults here."""
+        """Return the result that a rank sees after copying it out. Tests override this to inject
+        faults."""
         return data
 
-    # ------------------------------------------------------------- what peers say
+    # ----------------------------------------------------- notifications from peers
     def delivered(self, peer: SimPeer, gid: GroupId, rank: int, seq: int, data: bytes | None) -> None:
-        """A rank has a result, perhaps one that it must copy out."""
+        """Record a rank's result, and simulate the rank copying it out if necessary."""
         if data is not None:
             data = self.read(rank, seq, data)
             if self.options.keeps_receipts:
-                got = events.RankGot(gid, rank, seq, tensor_root(np.frombuffer(data, np.uint8)))
-                peer.soon(self.consume_s, lambda: peer.event(got))
+                result_event = events.RankGot(gid, rank, seq, tensor_root(np.frombuffer(data, np.uint8)))
+                peer.soon(self.consume_s, lambda: peer.event(result_event))
             elif len(data) > INLINE_BYTES:
                 peer.soon(self.consume_s, lambda: peer.event(events.RankConsumed(gid, rank, seq)))
         self.results[rank][seq] = data
@@ -463,6 +470,7 @@ class Cluster:
         peer: SimPeer,
         effect: effects.TellJoined | effects.TellNote | effects.TellVerified | effects.Fail,
     ) -> None:
+        """Record a notification that a peer sent to one of its ranks."""
         match effect:
             case effects.TellJoined():
                 self.joined[effect.rank] = True
@@ -475,7 +483,7 @@ class Cluster:
 
 
 class SimMessages:
-    """What simulated ranks send and receive: ``send``, ``receive``, and what came of it."""
+    """Simulates the ranks' point-to-point ``send`` and ``receive`` calls, and records their outcomes."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -484,18 +492,18 @@ class SimMessages:
         self._read: dict[int, int] = {}
         self._withheld: dict[events.MessageKey, bytes] = {}
         self.read_small_s = self.read_s = 1e-5
-        """How long a rank takes to read a small and a large message."""
+        """How long a rank takes to read a small and a large message, respectively."""
         self.received: dict[tuple[int, int], tuple[int, bytes]] = {}
-        """(rank, receive) -> (source, bytes)."""
+        """Maps (rank, receive number) to (source rank, data)."""
         self.failed: dict[tuple[int, int], FrogError] = {}
         self.unsent: dict[events.MessageKey, FrogError] = {}
         self.done: dict[events.MessageKey, bool] = {}
-        """Messages whose bytes nobody needs any more, on either machine."""
+        """Messages whose data is no longer needed on either machine."""
 
     def send(
         self, src: int, dst: int, data: bytes, tag: int = 0, dtype: str = "uint8", *, withhold: bool = False
     ) -> events.MessageKey:
-        """A rank sends; with ``withhold`` it gives the bytes only when asked."""
+        """Post a send. With ``withhold``, the rank supplies the data only when its peer requests it."""
         n = self._sent[src, dst] = self._sent.get((src, dst), 0) + 1
         key = events.MessageKey(self.cluster.gid, src, dst, n)
         peer = self.cluster.host_of[src]
@@ -507,7 +515,7 @@ class SimMessages:
         return key
 
     def give(self, key: events.MessageKey) -> None:
-        """A rank is asked for bytes that it withheld."""
+        """Supply the data of a withheld message."""
         data = self._withheld.pop(key, None)
         if data is not None and key not in self.done:
             peer = self.cluster.host_of[key.src]
@@ -515,7 +523,7 @@ class SimMessages:
             peer.event(events.MessageReady(key, len(data)))
 
     def receive(self, rank: int, src: int, size: int, tag: int = 0, dtype: str = "uint8") -> tuple[int, int]:
-        """A rank receives (``src`` -1: from whomever); the result names its entry of ``received``."""
+        """Post a receive and return its key in ``received``. A ``src`` of -1 matches any source."""
         n = self._received[rank] = self._received.get(rank, 0) + 1
         self.cluster.host_of[rank].event(
             events.ReceivePosted(self.cluster.gid, rank, n, src, tag, dtype, size)
@@ -523,7 +531,7 @@ class SimMessages:
         return rank, n
 
     def told(self, peer: SimPeer, effect: effects.MessageEffect) -> None:
-        """What a peer does about messages of its ranks."""
+        """Handle an effect that concerns the point-to-point messages of a peer's ranks."""
         match effect:
             case effects.AskBytes():
                 peer.soon(WORK_S, lambda: self.give(effect.key))
@@ -541,7 +549,7 @@ class SimMessages:
         gid = self.cluster.gid
         rank = effect.key.dst
         n = effect.n
-        assert (rank, n) not in self.received, "a receive gets one message"
+        assert (rank, n) not in self.received, "A receive must match only one message."
         self.received[rank, n] = (effect.key.src, data)
         if effect.inline:
             count = self._read[rank] = self._read.get(rank, 0) + 1

@@ -1,4 +1,4 @@
-"""``frogzmq sim``: plays scenarios and prints what came out, for people or as JSON."""
+"""The ``frogzmq sim`` command: runs scenarios and prints their results as text or JSON."""
 
 from __future__ import annotations
 
@@ -12,42 +12,42 @@ from frogzmq.workbench.simulator.play import Play, PlayReport
 from frogzmq.workbench.simulator.scenario import Scenario, read, shipped
 
 WORDS = {
-    "deaths": "peers that died or left",
-    "death_known_median_s": "... known to all, half of them within",
-    "death_known_s": "... known to all, every one within",
-    "births": "peers that came or came back",
-    "birth_known_median_s": "... known to all, half of them within",
-    "birth_known_s": "... known to all, every one within",
+    "deaths": "peers that failed or left",
+    "death_known_median_s": "  time until all peers knew, median",
+    "death_known_s": "  time until all peers knew, maximum",
+    "births": "peers that joined or restarted",
+    "birth_known_median_s": "  time until all peers knew, median",
+    "birth_known_s": "  time until all peers knew, maximum",
     "announcements": "announcements",
-    "announcement_known_median_s": "... at everyone, half of them within",
-    "announcement_known_s": "... at everyone, every one within",
-    "diameter_s": "network diameter, one way",
-    "announcement_median_diameters": "... half of the announcements, in diameters",
-    "announcement_diameters": "... every announcement, in diameters",
-    "one_swarm_s": "one swarm (again) within",
-    "false_suspicions": "suspicions of peers that lived",
-    "false_deaths": "peers given up that lived",
-    "agreed": "all lists right at the end",
-    "messages_per_peer_s": "messages per peer and second",
-    "bytes_per_peer_s": "bytes per peer and second",
-    "links_per_peer": "links per peer",
+    "announcement_known_median_s": "  time to reach all peers, median",
+    "announcement_known_s": "  time to reach all peers, maximum",
+    "diameter_s": "network diameter (one-way delay)",
+    "announcement_median_diameters": "  announcement time in diameters, median",
+    "announcement_diameters": "  announcement time in diameters, maximum",
+    "one_swarm_s": "time for membership to converge",
+    "false_suspicions": "suspicions of healthy peers",
+    "false_deaths": "healthy peers declared failed",
+    "agreed": "all member lists correct at the end",
+    "messages_per_peer_s": "messages per peer per second",
+    "bytes_per_peer_s": "bytes per peer per second",
+    "links_per_peer": "connections per peer",
 }
-"""What each measure of a report means."""
+"""The printed label of each metric. The keys appear in the JSON output and in a scenario's ``expect``."""
 
 
 def play(
     names: Sequence[str], *, peers: Sequence[int] = (), seed: str | None = None, as_json: bool = False
 ) -> bool:
-    """Play scenarios, each with every number of peers; False where an expectation was not met."""
+    """Run each scenario with each number of peers. Return False if any expectation was not met."""
     reports = []
     for name in names:
         scenario = read(name)
         for count in peers or [scenario.peers]:
-            changed = scenario.sized(count)
+            resized = scenario.sized(count)
             if seed is not None:
-                changed = changed.model_copy(update={"seed": seed})
+                resized = resized.model_copy(update={"seed": seed})
             started = time.monotonic()
-            report = Play(changed, _progress(name, changed)).run()
+            report = Play(resized, _progress(name, resized)).run()
             if sys.stderr.isatty():
                 print("\r\x1b[K", end="", file=sys.stderr)
             if as_json:
@@ -61,7 +61,7 @@ def play(
 
 
 def show_scenarios() -> None:
-    """List those that come with frogzmq."""
+    """List the built-in scenarios."""
     for path in sorted(shipped().glob("*.toml")):
         print(f"{path.stem:10} {read(str(path)).about}")
 
@@ -74,20 +74,20 @@ def _progress(name: str, scenario: Scenario) -> Callable[[float], None]:
     )
 
 
-def _print(name: str, report: PlayReport, took_s: float, usual: int) -> None:
+def _print(name: str, report: PlayReport, elapsed_s: float, default_peers: int) -> None:
     scenario = report.scenario
-    other = f" instead of {usual}" if scenario.peers != usual else ""
+    override_note = f" instead of {default_peers}" if scenario.peers != default_peers else ""
     print(f"{name}: {scenario.about}")
     print(
-        f"  {scenario.peers} peers{other} for {scenario.lasts:.0f} s, seed {scenario.seed!r}; "
-        f"played in {took_s:.0f} s"
+        f"  {scenario.peers} peers{override_note} for {scenario.lasts:.0f} s, seed {scenario.seed!r}; "
+        f"simulated in {elapsed_s:.0f} s"
     )
     for key, value in report.measures.items():
         print(f"  {WORDS[key]:48} {_shown(key, value)}")
     for kind, (count, size) in list(report.kinds.items())[:6]:
-        print(f"    {kind:12} {count:8.3f} messages and {size:7.0f} bytes per peer and second")
+        print(f"    {kind:12} {count:8.3f} messages and {size:7.0f} bytes per peer per second")
     for text in report.broken:
-        print(f"  NOT AS EXPECTED: {text}")
+        print(f"  EXPECTATION FAILED: {text}")
     print(flush=True)
 
 
@@ -101,9 +101,9 @@ def _shown(key: str, value: float) -> str:
 
 
 def _print_growth(reports: Sequence[PlayReport]) -> None:
-    """How cost grows with the number of peers."""
+    """Print how the traffic per peer grows with the number of peers."""
     first = reports[0]
-    print("   peers   messages/s      bytes/s   times the first")
+    print("   peers   messages/s      bytes/s  vs. first")
     for report in reports:
         size = report.measures["bytes_per_peer_s"]
         print(

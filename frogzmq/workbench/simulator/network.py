@@ -1,9 +1,11 @@
-"""Links between simulated peers: delay, rate, loss, damage, duplication, and cuts.
+"""Links between simulated peers, with delay, bandwidth, loss, corruption, duplication and partitions.
 
-Control messages ride a reliable, ordered stream (as TCP gives); a *cut* breaks streams, drops what was
-under way and is seen by both ends as ``LinkDown``, then ``LinkUp`` once healed. ``loss`` drops single
-chunks all the same, ``damage`` flips a bit in one: what real links only do when something is broken, and
-what repair must survive.
+Control messages are delivered reliably, as with TCP, and in order unless there is jitter. A partition drops
+everything in flight and blocks new connections until it heals. It does not close existing connections; use
+``SimPeer.close_connections`` to make a peer see ``LinkDown``, followed by ``LinkUp`` once it reconnects.
+
+Chunks can also be lost, duplicated or corrupted individually. A real connection does that only if something
+is broken, but the repair protocol must handle it.
 """
 
 from __future__ import annotations
@@ -16,6 +18,12 @@ from frogzmq.workbench.simulator.world import World
 
 @dataclass(frozen=True, slots=True)
 class LinkModel:
+    """One direction of a link.
+
+    ``loss``, ``duplicate`` and ``damage`` are the probabilities that a chunk is dropped, is delivered twice,
+    or has a bit flipped.
+    """
+
     delay_s: float = 0.001
     jitter_s: float = 0.0
     rate: float = 1e9
@@ -26,7 +34,7 @@ class LinkModel:
 
 
 class SimNetwork:
-    """All directions between all machines; ``default`` where nothing else was set."""
+    """The directed links between all machines. A link uses ``default`` unless it is overridden by ``set``."""
 
     def __init__(self, world: World, default: LinkModel | None = None) -> None:
         self.world = world
@@ -52,7 +60,10 @@ class SimNetwork:
     def send(
         self, source: str, target: str, nbytes: int, deliver: Callable[[bool], None], *, lossy: bool
     ) -> None:
-        """Carry ``nbytes``; ``deliver(damaged)`` runs on arrival. ``lossy``: may be lost."""
+        """Send ``nbytes`` and call ``deliver(corrupted)`` on arrival.
+
+        Loss, duplication and corruption apply only if ``lossy`` is true.
+        """
         model = self._links.get((source, target), self.default)
         key = (source, target)
         self.sent_bytes[key] = self.sent_bytes.get(key, 0) + nbytes
@@ -61,16 +72,16 @@ class SimNetwork:
         start = max(self._free_at.get(key, 0.0), self.world.now)
         self._free_at[key] = start + nbytes / model.rate
         copies = 1
-        damaged = False
+        corrupted = False
         if lossy:
             copies = 0 if self._rng.random() < model.loss else 1
             copies += self._rng.random() < model.duplicate
-            damaged = self._rng.random() < model.damage
+            corrupted = self._rng.random() < model.damage
         jitter = self._rng.random() * model.jitter_s
         arrival = self._free_at[key] + model.delay_s + jitter - self.world.now
         for _ in range(copies):
-            self.world.after(arrival, lambda: self._arrive(source, target, damaged, deliver))
+            self.world.after(arrival, lambda: self._arrive(source, target, corrupted, deliver))
 
-    def _arrive(self, source: str, target: str, damaged: bool, deliver: Callable[[bool], None]) -> None:
+    def _arrive(self, source: str, target: str, corrupted: bool, deliver: Callable[[bool], None]) -> None:
         if not self.is_cut(source, target):
-            deliver(damaged)
+            deliver(corrupted)

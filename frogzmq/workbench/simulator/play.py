@@ -1,4 +1,4 @@
-"""Plays a scenario and measures: who learnt what when, what was wrong, and what it cost."""
+"""Runs a membership scenario and measures dissemination times, false positives and traffic."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from frogzmq.workbench.simulator.scenario import Happening, Scenario
 from frogzmq.workbench.simulator.swarm import Node, Swarm
 
 SURVEY_S = 0.5
-"""Virtual time between two looks at whether all lists agree."""
+"""The virtual time between checks of whether all member lists agree."""
 LOOK_S = 0.01
-"""... and between two looks at who has heard of an announcement."""
+"""The virtual time between checks of which peers have received an announcement."""
 KNOWN = 3
-"""Members whose address a newcomer has."""
+"""The number of members whose addresses a joining peer knows."""
 CHECKED = 50
-"""Peers whose invariants are checked at the end."""
+"""The approximate number of peers whose invariants are checked at the end."""
 
 
 @dataclass
 class Spreading:
-    """Something that everybody should hear of."""
+    """Tracks one membership update as it spreads to all live peers."""
 
     at: float
     waiting: set[int]
-    """Indexes of the living peers that have not heard yet."""
+    """The indices of the live peers that have not received the update yet."""
     last: float = 0.0
 
     def hear(self, node: Node, now: float) -> None:
@@ -42,20 +42,20 @@ class Spreading:
 
     @property
     def took(self) -> float:
-        """Seconds until the last one heard; infinity where somebody never did."""
+        """Seconds until the last peer received the update, or infinity if some peer has not received it."""
         return math.inf if self.waiting else max(0.0, self.last - self.at)
 
 
 @dataclass
 class PlayReport:
-    """What came out; ``measures`` are numbers that a scenario may set bounds for."""
+    """The results of a simulation. A scenario's ``expect`` table can set upper bounds on ``metrics``."""
 
     scenario: Scenario
     measures: dict[str, float] = field(default_factory=dict)
     kinds: dict[str, tuple[float, float]] = field(default_factory=dict)
-    """Messages and bytes per peer and second by kind."""
+    """(messages, bytes) per peer per second, by message type."""
     broken: list[str] = field(default_factory=list)
-    """Expectations that were not met."""
+    """A description of each expectation that was not met."""
 
     def as_json(self) -> dict[str, Any]:
         return {
@@ -69,7 +69,7 @@ class PlayReport:
 
 
 class Play:
-    """One run of a scenario. ``progress(virtual seconds)`` is called every now and then."""
+    """One run of a scenario. ``progress`` is called periodically with the virtual time in seconds."""
 
     def __init__(self, scenario: Scenario, progress: Callable[[float], None] = lambda now: None) -> None:
         self.scenario = scenario
@@ -81,19 +81,19 @@ class Play:
         self.deaths: dict[PeerId, Spreading] = {}
         self.births: dict[PeerId, Spreading] = {}
         self.told: dict[tuple[PeerId, int], Spreading] = {}
-        """By who announced something, and the incarnation that says so."""
-        self.merges: list[float] = []
-        self._apart_since = math.inf
+        """Keyed by the announcing peer and its new incarnation."""
+        self.merges: list[float] = []  # How long each convergence of the member lists took.
+        self._apart_since = math.inf  # When the wait for convergence began, or infinity if none is pending.
         self.false_suspicions = 0
         self.wronged: set[PeerId] = set()
-        self.living_s = 0.0
+        self.living_s = 0.0  # The sum of all peers' uptime.
 
     def run(self) -> PlayReport:
-        """From start to end; raises ``AssertionError`` where an invariant is broken."""
+        """Run the scenario to its end. Raises ``AssertionError`` if an invariant is violated."""
         swarm = self.swarm
         scenario = self.scenario
-        collecting = gc.isenabled()
-        gc.disable()  # millions of tuples, no cycles
+        gc_was_enabled = gc.isenabled()
+        gc.disable()  # The run allocates millions of tuples but creates no reference cycles.
         try:
             for node in swarm.nodes:
                 swarm.begin(node)
@@ -104,16 +104,16 @@ class Play:
                 for node in swarm.nodes[1:]:
                     self._introduce(node, swarm.nodes[: node.index])
             for event in scenario.events:
-                for turn in range(event.times):
-                    swarm.at(event.at + turn * event.again, partial(self._happen, event))
+                for occurrence in range(event.times):
+                    swarm.at(event.at + occurrence * event.again, partial(self._happen, event))
             while swarm.now < scenario.lasts:
                 swarm.run(min(scenario.lasts, swarm.now + SURVEY_S))
                 self._survey()
         finally:
-            if collecting:
+            if gc_was_enabled:
                 gc.enable()
-        living = swarm.living()
-        for node in living[:: max(1, len(living) // CHECKED)]:
+        live_nodes = swarm.living()
+        for node in live_nodes[:: max(1, len(live_nodes) // CHECKED)]:
             node.swim.check()
         return self._report()
 
@@ -124,7 +124,7 @@ class Play:
             self.merges.append(self.swarm.now - self._apart_since)
             self._apart_since = math.inf
 
-    # ---------------------------------------------------------------------- happenings
+    # ----------------------------------------------------------------- scenario events
     def _happen(self, event: Happening, now: float) -> None:
         swarm = self.swarm
         if event.do == "cut":
@@ -139,17 +139,18 @@ class Play:
                 swarm.begin(node)
                 self._born(node)
         elif event.do == "restart":
-            down = [node for node in swarm.nodes if not node.alive]
-            for node in self._pick.sample(down, min(event.peers, len(down))):
+            stopped = [node for node in swarm.nodes if not node.alive]
+            for node in self._pick.sample(stopped, min(event.peers, len(stopped))):
                 swarm.begin(node)
                 self._born(node)
         else:
             self._to_the_living(event, now)
 
     def _to_the_living(self, event: Happening, now: float) -> None:
+        """Apply a crash, leave or announce event to randomly chosen live peers."""
         swarm = self.swarm
-        living = swarm.living()
-        chosen = self._pick.sample(living, min(event.peers, len(living) - 1))
+        live_nodes = swarm.living()
+        chosen = self._pick.sample(live_nodes, min(event.peers, len(live_nodes) - 1))
         for node in chosen:
             if event.do == "announce":
                 self._announce(node, now)
@@ -159,36 +160,36 @@ class Play:
                 node.swim.dissemination.leave("told to")
                 swarm.carry(node)
             swarm.stop(node, closes=event.closes)
-            for news in (*self.deaths.values(), *self.births.values(), *self.told.values()):
-                news.waiting.discard(node.index)
+            for update in (*self.deaths.values(), *self.births.values(), *self.told.values()):
+                update.waiting.discard(node.index)
 
     def _announce(self, node: Node, now: float) -> None:
-        """A member says anew that it lives, which is news to everybody."""
+        """Make a peer announce a new incarnation, an update that must reach every other peer."""
         dissemination = node.swim.dissemination
         dissemination.renew(dissemination.incarnation, now)
         self.told[node.peer, dissemination.incarnation] = self._news(node)
         self.swarm.carry(node)
         self._look((node.peer, dissemination.incarnation), now)
 
-    def _look(self, told: tuple[PeerId, int], now: float) -> None:
-        """Note who has heard of an announcement, and look again soon."""
-        news = self.told[told]
-        (peer, incarnation) = told
-        for node in [self.swarm.nodes[index] for index in sorted(news.waiting)]:
+    def _look(self, key: tuple[PeerId, int], now: float) -> None:
+        """Record which peers have received an announcement, and poll again until all of them have."""
+        update = self.told[key]
+        (peer, incarnation) = key
+        for node in [self.swarm.nodes[index] for index in sorted(update.waiting)]:
             member = node.swim.members.records.get(peer)
             if member is not None and member.incarnation >= incarnation:
-                news.hear(node, now)
-        if news.waiting:
-            self.swarm.at(now + LOOK_S, partial(self._look, told))
+                update.hear(node, now)
+        if update.waiting:
+            self.swarm.at(now + LOOK_S, partial(self._look, key))
 
     def _cut(self, event: Happening) -> None:
-        living = self.swarm.living()
-        self._pick.shuffle(living)
+        live_nodes = self.swarm.living()
+        self._pick.shuffle(live_nodes)
         if event.parts > 2:
-            for index, node in enumerate(living):
+            for index, node in enumerate(live_nodes):
                 node.side = index % event.parts
         else:
-            for node in living[: event.peers]:
+            for node in live_nodes[: event.peers]:
                 node.side = 1
 
     def _born(self, node: Node) -> None:
@@ -207,48 +208,48 @@ class Play:
         other = self.swarm.by_peer[notice.peer]
         reachable = other.alive and other.side == node.side
         if isinstance(notice, Departed):
-            death = self.deaths.get(notice.peer)
-            if death is not None and (not other.alive or node.index in death.waiting):
-                death.hear(node, now)  # perhaps after it has come back
+            failure = self.deaths.get(notice.peer)
+            if failure is not None and (not other.alive or node.index in failure.waiting):
+                failure.hear(node, now)  # The failed peer may have restarted by now.
             elif reachable and notice.standing == DEAD and self._apart_since == math.inf:
                 self.wronged.add(notice.peer)
         elif isinstance(notice, Doubted):
             self.false_suspicions += reachable
         elif isinstance(notice, Arrived) and notice.peer in self.births:
             self.births[notice.peer].hear(node, now)
-            if notice.peer in self.deaths:  # who hears that it is back needs no news of its death
+            if notice.peer in self.deaths:  # Learning of the restart supersedes learning of the failure.
                 self.deaths[notice.peer].hear(node, now)
 
     # -------------------------------------------------------------------------- report
     def _report(self) -> PlayReport:
         swarm = self.swarm
         report = PlayReport(self.scenario)
-        measures = report.measures
-        for name, news in (("death", self.deaths), ("birth", self.births), ("announcement", self.told)):
-            if news:
-                took = [item.took for item in news.values()]
-                measures[f"{name}s"] = len(took)
-                measures[f"{name}_known_median_s"] = median(took)
-                measures[f"{name}_known_s"] = max(took)
+        metrics = report.measures
+        for name, updates in (("death", self.deaths), ("birth", self.births), ("announcement", self.told)):
+            if updates:
+                durations = [item.took for item in updates.values()]
+                metrics[f"{name}s"] = len(durations)
+                metrics[f"{name}_known_median_s"] = median(durations)
+                metrics[f"{name}_known_s"] = max(durations)
         if self.told:
-            diameter = measures["diameter_s"] = swarm.diameter()
-            measures["announcement_median_diameters"] = measures["announcement_known_median_s"] / diameter
-            measures["announcement_diameters"] = measures["announcement_known_s"] / diameter
+            diameter = metrics["diameter_s"] = swarm.diameter()
+            metrics["announcement_median_diameters"] = metrics["announcement_known_median_s"] / diameter
+            metrics["announcement_diameters"] = metrics["announcement_known_s"] / diameter
         if self.merges or self._apart_since < math.inf:
-            measures["one_swarm_s"] = max(self.merges) if self._apart_since == math.inf else math.inf
-        measures["false_suspicions"] = self.false_suspicions
-        measures["false_deaths"] = len(self.wronged)
-        measures["agreed"] = float(swarm.agreed())
-        measures["messages_per_peer_s"] = sum(node.messages for node in swarm.nodes) / self.living_s
-        measures["bytes_per_peer_s"] = sum(node.bytes for node in swarm.nodes) / self.living_s
+            metrics["one_swarm_s"] = max(self.merges) if self._apart_since == math.inf else math.inf
+        metrics["false_suspicions"] = self.false_suspicions
+        metrics["false_deaths"] = len(self.wronged)
+        metrics["agreed"] = float(swarm.agreed())
+        metrics["messages_per_peer_s"] = sum(node.messages for node in swarm.nodes) / self.living_s
+        metrics["bytes_per_peer_s"] = sum(node.bytes for node in swarm.nodes) / self.living_s
         links = [len(node.swim.members.watched) for node in swarm.living()]
-        measures["links_per_peer"] = sum(links) / len(links)
+        metrics["links_per_peer"] = sum(links) / len(links)
         report.kinds = {
             kind: (count / self.living_s, size / self.living_s)
             for kind, (count, size) in sorted(swarm.kinds.items(), key=lambda item: -item[1][1])
         }
-        for name, most in self.scenario.expect.items():
-            value = measures.get(name, math.inf)
-            if value > most:
-                report.broken.append(f"{name} is {value:.4g}, expected at most {most:.4g}")
+        for name, limit in self.scenario.expect.items():
+            value = metrics.get(name, math.inf)
+            if value > limit:
+                report.broken.append(f"{name} is {value:.4g}, but at most {limit:.4g} was expected.")
         return report

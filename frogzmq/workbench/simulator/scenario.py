@@ -1,6 +1,7 @@
-"""Scenario files for ``frogzmq sim``: how many peers, what lies between them, what happens, what is expected.
+"""The scenario file format for ``frogzmq sim``: the number of peers, their links, events and expectations.
 
-``peers/scenarios`` has those that come with frogzmq; docs/SETTINGS.md lists the keys, from the models below.
+The built-in scenarios are in ``peers/scenarios``. The field docstrings of the models below are rendered into
+docs/reference/configuration.md.
 """
 
 from __future__ import annotations
@@ -26,81 +27,90 @@ class _Part(BaseModel):
 
 
 class Links(_Part):
-    """What lies between any two peers."""
+    """The network conditions between any two peers."""
 
     delay: Seconds = 0.0002
-    """One way, between any two."""
+    """The minimum one-way delay between any two peers."""
     across: Seconds = 0.0
-    """Peers lie on a disc; this much more from one edge to the other."""
+    """Adds a delay that depends on distance. Peers are placed at random on a disk, and this is the extra
+    one-way delay across its diameter."""
     jitter: Seconds = 0.0
-    """Up to this much more."""
+    """The maximum random extra delay per message."""
     rate: Rate = 1e9
-    """Bits per second that a peer's own line takes."""
+    """Each peer's upload bandwidth."""
     loss: Proportion = 0.0
-    """Of messages, each way."""
+    """The fraction of messages lost, in each direction."""
     duplicate: Proportion = 0.0
-    """Of messages: they arrive twice."""
+    """The fraction of messages delivered twice."""
 
 
 class Happening(_Part):
-    """Something that happens to peers chosen at random."""
+    """An event that affects randomly chosen peers."""
 
     at: Seconds
-    """When, from the begin."""
+    """When the event occurs, measured from the start of the simulation."""
     do: Annotated[
         Literal["crash", "restart", "leave", "join", "cut", "heal", "announce"], BeforeValidator(as_word)
     ]
-    """What happens to them; ``announce``: they say anew that they live, which is news to everybody."""
+    """The type of event. ``crash`` stops peers without notice, and ``leave`` stops them gracefully.
+    ``restart`` starts stopped peers again, and ``join`` adds new ones. ``cut`` partitions the network, and
+    ``heal`` ends the partition. ``announce`` makes peers publish an update, to measure how fast it
+    spreads."""
     peers: Count = 1
-    """How many. ``cut``: these on one side, the others on the other; ``parts`` cuts into more."""
+    """The number of peers affected. For ``cut`` into two parts, the number of peers on one side."""
     parts: Annotated[int, Field(ge=2, le=1000)] = 2
-    """``cut``: how many."""
+    """For ``cut``, the number of partitions. With more than two, the peers are divided evenly."""
     closes: bool = False
-    """``crash``: the process dies and its connections close; otherwise the whole machine falls silent."""
+    """For ``crash``, whether only the process dies, so that its connections close. Otherwise, the whole
+    machine stops responding."""
     again: Seconds = 0.0
-    """And every so often from then on."""
+    """The interval between occurrences, if ``times`` is greater than 1."""
     times: Annotated[int, Field(ge=1, le=100_000)] = 1
-    """How often in all."""
+    """The total number of occurrences."""
 
 
 class Scenario(_Part):
-    """One file."""
+    """The contents of a scenario file."""
 
     about: Annotated[str, Field(max_length=200)]
-    """One line for ``frogzmq sim``."""
+    """A one-line description, shown by ``frogzmq sim``."""
     peers: Count
-    """How many there are."""
+    """The initial number of peers."""
     lasts: Seconds
-    """When it ends, on the simulator's clock."""
+    """The duration of the simulation, in virtual time."""
     seed: str = "1"
-    """Chance is drawn from it: the same seed gives the same run."""
+    """The random seed. The same seed reproduces the same run."""
     start: Annotated[Literal["known", "strangers"], BeforeValidator(as_word)] = "known"
-    """``known``: everyone knows everyone already. ``strangers``: each knows three others' addresses."""
+    """The initial membership. With ``known``, every peer already knows all others. With ``strangers``, each
+    peer knows only the addresses of up to three others."""
     links: Links = Links()
-    """What lies between them."""
+    """The network conditions between the peers."""
     events: Annotated[list[Happening], Field(max_length=100)] = []
-    """What happens."""
+    """The events to simulate, such as crashes and network partitions."""
     expect: dict[str, float] = {}
-    """Measures of the report, each with the most that it may be; above it, the command ends with code 1."""
+    """Upper bounds on metrics, using the names that ``--json`` prints under ``measures``. The command exits
+    with code 1 if a bound is exceeded."""
 
     def sized(self, peers: int) -> Scenario:
-        """The same with another number of peers.
+        """Return a copy of the scenario with a different number of peers.
 
-        Cuts divide them as before. As many machines come and go, but no larger a part of all than before.
+        A partition keeps its proportions, unless it isolates a single peer. Any other event affects the same
+        number of peers as before, but never a larger fraction of them.
         """
         events = []
         for event in self.events:
-            part = max(1, round(event.peers * peers / self.peers))
-            many = part if event.do == "cut" and event.peers > 1 else min(event.peers, part)
-            events.append(event.model_copy(update={"peers": many}))
+            scaled = max(1, round(event.peers * peers / self.peers))
+            affected = scaled if event.do == "cut" and event.peers > 1 else min(event.peers, scaled)
+            events.append(event.model_copy(update={"peers": affected}))
         return self.model_copy(update={"peers": peers, "events": events})
 
 
 def shipped() -> Path:
-    packed = Path(__file__).with_name("scenarios")
-    return packed if packed.is_dir() else Path(__file__).resolve().parents[3] / "peers" / "scenarios"
+    """Return the directory of the built-in scenarios, in the installed package or else the source tree."""
+    packaged = Path(__file__).with_name("scenarios")
+    return packaged if packaged.is_dir() else Path(__file__).resolve().parents[3] / "peers" / "scenarios"
 
 
 def read(name: str) -> Scenario:
-    """Read a scenario; ``ConfigError`` names the file and the key that is wrong."""
+    """Load a scenario by file path or built-in name. Raises ``ConfigError`` if it is missing or invalid."""
     return read_settings(find(name, [shipped()], "scenario", environment()), Scenario)

@@ -1,11 +1,12 @@
-"""Thousands of peers' membership on one virtual clock: the production machine, simulated links.
+"""Simulates the production SWIM state machine on thousands of peers, with a virtual clock.
 
-One heap of tuples and slotted objects, no models and no closures in the loop: a message costs about 15 us,
-most of it in the machine itself. Replayable: one random stream for each concern, seeded by text, and no set
-is iterated where order matters.
+For speed, the event loop uses one heap of tuples and slotted objects, with no pydantic models or closures. A
+message costs about 15 us, mostly in the state machine itself. Runs are reproducible: each purpose has its own
+random stream, seeded by a string, and sets are never iterated if the order matters.
 
-Messages are lost outright, where a real link, which is TCP, would only be late. A first message to somebody
-costs a connection, as it does in reality."""
+A lost message is never delivered, whereas TCP would only delay it. As in a real cluster, the first message to
+a peer pays for opening a connection.
+"""
 
 from __future__ import annotations
 
@@ -35,13 +36,13 @@ from frogzmq.wire import messages
 from frogzmq.workbench.simulator.scenario import Links
 
 PACKET_BYTES = 110
-"""TCP and IP headers, an acknowledgement's share, and CURVE's frame around each message."""
+"""The overhead per message: TCP and IP headers, a share of an ACK, and CURVE framing."""
 CONNECTION_BYTES = 2500
-"""What either side sends until both have been greeted."""
+"""The bytes that each side sends during the connection handshake."""
 IDLE_S = 60.0
-"""A connection that nothing used for so long is closed."""
+"""A connection is closed after it has been idle for this long."""
 CLOSED_S = 2.5
-"""A connection that closed must be back within this time (``CoreSettings.lost_after_s``)."""
+"""A closed connection counts as lost unless it is back within this time (``CoreSettings.lost_after_s``)."""
 EPOCH_MS = 1_700_000_000_000
 
 
@@ -54,11 +55,11 @@ SIZES: dict[type[messages.Control], int] = {
     messages.AskCards: 16,
     messages.Card: 480,
 }
-"""Bytes of a message without the claims and peers that it lists, where these are not 60."""
+"""The size of each message type in bytes, excluding its lists of updates or peers. The default is 60."""
 
 
 def size_of(message: messages.Control) -> int:
-    """Bytes that a message takes on a real wire, with everything around it, without encoding it."""
+    """Estimate a message's size on the wire, including all overhead, without encoding it."""
     size = PACKET_BYTES + SIZES.get(type(message), 60)
     if isinstance(message, (messages.ProbeBase, messages.News, messages.Share)):
         for claim in message.rows:
@@ -69,6 +70,20 @@ def size_of(message: messages.Control) -> int:
 
 
 class Node:
+    """One simulated peer.
+
+    Attributes:
+        x: The first coordinate of its position, in seconds of one-way delay.
+        y: The second coordinate of its position.
+        partition: Peers can communicate only if this number is equal.
+        started_at: When it last started. Messages sent to it before then are dropped.
+        free_at: When its uplink finishes sending the queued messages.
+        wake_at: When its next timer fires, or infinity if none is scheduled.
+        links: When each connection was last used, by remote peer.
+        messages: The number of messages that it has sent.
+        bytes: The number of bytes that it has sent.
+    """
+
     __slots__ = (
         "alive",
         "born",
@@ -101,7 +116,10 @@ class Node:
 
 
 class Swarm:
-    """``notify(node, notice, now)`` is told what the machines tell their drivers."""
+    """A set of simulated peers and their event loop.
+
+    ``notify(node, notice, now)`` is called with each notice that a peer's state machine emits.
+    """
 
     def __init__(self, count: int, links: Links, seed: str) -> None:
         self.links = links
@@ -110,25 +128,27 @@ class Swarm:
         self.steps = 0
         self.notify: Callable[[Node, Notice, float], None] = lambda node, notice, now: None
         self.kinds: dict[str, list[int]] = {}
-        """Messages and bytes by kind."""
+        """The total [messages, bytes] sent, by the class name of the message."""
+        # Entries are (time, tie-breaker, node, source, payload). Without a node, the payload is a callback.
+        # With a node but no source, the entry is a timer. Otherwise, the payload is (send time, message).
         self._heap: list[tuple[float, int, Node | None, PeerId | None, Any]] = []
         self._count = 0
         self._random = self.rng("links").random
         self.nodes: list[Node] = []
         self.by_peer: dict[PeerId, Node] = {}
-        place = self.rng("places")
+        position_rng = self.rng("places")
         for _ in range(count):
-            self.add(place)
+            self.add(position_rng)
 
-    def rng(self, concern: str) -> random.Random:
-        return random.Random(f"{self.seed}:{concern}")
+    def rng(self, purpose: str) -> random.Random:
+        return random.Random(f"{self.seed}:{purpose}")
 
-    def add(self, place: random.Random) -> Node:
-        """One more peer, somewhere; ``begin`` starts it."""
+    def add(self, position_rng: random.Random) -> Node:
+        """Add a peer at a random position. It stays stopped until ``start_node`` is called."""
         index = len(self.nodes)
         peer = PeerId(blake3(f"{self.seed}:{index}".encode()).hexdigest()[:16])
-        angle = place.uniform(0, 2 * math.pi)
-        radius = self.links.across / 2 * place.random() ** 0.5
+        angle = position_rng.uniform(0, 2 * math.pi)
+        radius = self.links.across / 2 * position_rng.random() ** 0.5
         node = Node(index, peer, radius * math.cos(angle), radius * math.sin(angle))
         self.nodes.append(node)
         self.by_peer[peer] = node
@@ -136,11 +156,13 @@ class Swarm:
 
     # ------------------------------------------------------------------------- peers
     def begin(self, node: Node) -> None:
-        """Start a peer, or start it again; it knows nobody."""
-        start = EPOCH_MS + round(self.now * 1000)
-        who = messages.Identity(peer=node.peer, instance=str(start), name=f"node{node.index}", endpoints=[])
-        rng = self.rng(f"peer {node.index} {start}")
-        node.swim = Swim(who, first_incarnation(start), rng)
+        """Start or restart a peer, with no knowledge of other peers."""
+        start_ms = EPOCH_MS + round(self.now * 1000)
+        identity = messages.Identity(
+            peer=node.peer, instance=str(start_ms), name=f"node{node.index}", endpoints=[]
+        )
+        rng = self.rng(f"peer {node.index} {start_ms}")
+        node.swim = Swim(identity, first_incarnation(start_ms), rng)
         node.alive = True
         node.born = self.now
         node.wake_at = math.inf
@@ -149,40 +171,40 @@ class Swarm:
         self.carry(node)
 
     def introduce_all(self) -> None:
-        """Everyone knows everyone: what hours of running together end in."""
-        living = self.living()
-        members = {node.peer: node.swim.members.records[node.peer] for node in living}
+        """Give every live peer the full member list, as in a cluster that has long since converged."""
+        live_nodes = self.living()
+        members = {node.peer: node.swim.members.records[node.peer] for node in live_nodes}
         digest = TableDigest()
         for peer, member in members.items():
             digest.toggle(bucket_of(peer), mark(peer, member.incarnation))
-        beside: dict[PeerId, list[Near]] = {peer: [] for peer in members}
+        neighbors: dict[PeerId, list[Near]] = {peer: [] for peer in members}
         for side in range(2 * WATCH_RINGS):
             ring = sorted(
                 members, key=lambda peer: positions(peer)[side % WATCH_RINGS], reverse=side >= WATCH_RINGS
             )
             for peer, other in zip(ring, [*ring[1:], ring[0]], strict=True):
-                beside[peer].append([(distance(positions(peer), positions(other), side), other)])
-        for node in living:
-            listed = node.swim.members
-            listed.adopt(dict(members), digest, beside[node.peer])
-            for peer in listed.watched:
+                neighbors[peer].append([(distance(positions(peer), positions(other), side), other)])
+        for node in live_nodes:
+            member_list = node.swim.members
+            member_list.adopt(dict(members), digest, neighbors[node.peer])
+            for peer in member_list.watched:
                 node.links[peer] = self.now
             node.swim.start(self.now)
             self.carry(node)
 
     def introduce(self, node: Node, other: Node) -> None:
-        """``node`` knows an address: it connects, and both say who they are."""
+        """Connect two peers and exchange their identities, unless ``other`` is unreachable."""
         if not other.alive or other.side != node.side:
             return
         node.links[other.peer] = other.links[node.peer] = self.now
-        for one, two in ((node, other), (other, node)):
-            member = two.swim.members.records[two.peer]
+        for receiver, sender in ((node, other), (other, node)):
+            member = sender.swim.members.records[sender.peer]
             assert member.who is not None
-            one.swim.met(member.who, member.incarnation, self.now)
-            self.carry(one)
+            receiver.swim.met(member.who, member.incarnation, self.now)
+            self.carry(receiver)
 
     def stop(self, node: Node, *, closes: bool) -> None:
-        """A peer dies without a word. ``closes``: its machine lives and closes its connections."""
+        """Stop a peer without notice. With ``closes``, its machine stays up and closes its connections."""
         node.alive = False
         if closes:
             for peer in list(node.links):
@@ -202,29 +224,29 @@ class Swarm:
 
     def run(self, until: float) -> None:
         heap = self._heap
-        carry = self.carry
+        flush = self.carry
         steps = 0
         while heap and heap[0][0] <= until:
-            now, _, node, source, word = heappop(heap)
+            now, _, node, source, payload = heappop(heap)
             self.now = now
             steps += 1
             if node is None:
-                word(now)
+                payload(now)
             elif not node.alive:
                 continue
             elif source is None:
-                if now >= node.wake_at:  # else it was woken earlier than that
+                if now >= node.wake_at:  # Otherwise, an earlier wakeup has superseded this timer.
                     node.wake_at = math.inf
                     node.swim.tick(now)
-                    carry(node)
-            elif self.by_peer[source].side == node.side and word[0] >= node.born:
-                node.swim.hear(source, word[1], now)
-                carry(node)
+                    flush(node)
+            elif self.by_peer[source].side == node.side and payload[0] >= node.born:
+                node.swim.hear(source, payload[1], now)
+                flush(node)
         self.now = until
         self.steps += steps
 
     def carry(self, node: Node) -> None:
-        """Send what a machine wants sent, hand its notices on, and see to it that it is woken."""
+        """Send a peer's queued messages, deliver its notices, and schedule its next wakeup."""
         now = self.now
         runtime = node.swim.runtime
         if runtime.out:
@@ -241,48 +263,50 @@ class Swarm:
             self._count += 1
             heappush(self._heap, (deadline, self._count, node, None, None))
 
-    def _send(self, node: Node, to: PeerId, message: messages.Control, now: float) -> None:
+    def _send(self, node: Node, target: PeerId, message: messages.Control, now: float) -> None:
         links = self.links
-        other = self.by_peer[to]
+        other = self.by_peer[target]
         size = size_of(message)
         delay = links.delay
         if links.across:
             delay += math.hypot(node.x - other.x, node.y - other.y)
-        extra = 0.0
-        if now - node.links.get(to, -math.inf) > IDLE_S:
+        handshake_s = 0.0
+        if now - node.links.get(target, -math.inf) > IDLE_S:
             if not other.alive or other.side != node.side:
                 return
             node.messages += 4
             other.messages += 4
             node.bytes += CONNECTION_BYTES
             other.bytes += CONNECTION_BYTES
-            extra = 8 * delay  # TCP, CURVE, Hello: four round trips
+            handshake_s = 8 * delay  # The TCP, CURVE and Hello handshakes take four RTTs.
             other.links[node.peer] = now
-        node.links[to] = now
+        node.links[target] = now
         node.messages += 1
         node.bytes += size
-        kind = self.kinds.get(type(message).__name__)
-        if kind is None:
-            kind = self.kinds[type(message).__name__] = [0, 0]
-        kind[0] += 1
-        kind[1] += size
+        totals = self.kinds.get(type(message).__name__)
+        if totals is None:
+            totals = self.kinds[type(message).__name__] = [0, 0]
+        totals[0] += 1
+        totals[1] += size
         start = node.free_at if node.free_at > now else now
         node.free_at = start + size * 8 / links.rate
         if links.loss and self._random() < links.loss:
             return
-        arrival = node.free_at + delay + extra + (self._random() * links.jitter if links.jitter else 0.0)
+        arrival = (
+            node.free_at + delay + handshake_s + (self._random() * links.jitter if links.jitter else 0.0)
+        )
         self._count += 1
         heappush(self._heap, (arrival, self._count, other, node.peer, (now, message)))
         if links.duplicate and self._random() < links.duplicate:
             self._count += 1
             heappush(self._heap, (arrival + delay, self._count, other, node.peer, (now, message)))
 
-    # ------------------------------------------------------------------------- facts
+    # ----------------------------------------------------------------------- queries
     def living(self) -> list[Node]:
         return [node for node in self.nodes if node.alive]
 
     def diameter(self) -> float:
-        """Longest one-way delay between two peers (found by sweeping, so perhaps a little less)."""
+        """Estimate the longest one-way delay between two peers. The heuristic may slightly underestimate."""
         farthest = 0.0
         for start in self.nodes[:16]:
             node = start
@@ -294,9 +318,9 @@ class Swarm:
         return self.links.delay + self.links.jitter + farthest
 
     def agreed(self) -> bool:
-        """Whether every living peer has exactly the living ones as members."""
-        living = self.living()
-        if any(node.swim.members.living != len(living) for node in living):
+        """Return whether the member list of every live peer contains exactly the live peers."""
+        live_nodes = self.living()
+        if any(node.swim.members.living != len(live_nodes) for node in live_nodes):
             return False
-        names = {node.peer for node in living}
-        return all(names.issuperset(node.swim.members) for node in living)
+        live_ids = {node.peer for node in live_nodes}
+        return all(live_ids.issuperset(node.swim.members) for node in live_nodes)

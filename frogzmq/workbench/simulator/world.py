@@ -1,8 +1,8 @@
-"""Virtual time: a heap of things to do, named random streams, and a hash of everything that happened.
+"""A discrete-event scheduler with a virtual clock, named random streams, and a digest of all traced events.
 
-Rules that make a run replayable from its seed: one random stream per concern, seeded by text; ties in
-time are broken by the order of scheduling; nothing iterates a set. Two runs with one seed have one
-``trace`` digest, whatever ``PYTHONHASHSEED`` is.
+Three rules make a run reproducible from its seed. Each purpose has its own random stream, seeded by a string.
+Events at the same time run in the order in which they were scheduled. Sets are never iterated. Two runs with
+the same seed therefore have the same ``trace`` digest, regardless of ``PYTHONHASHSEED``.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from frogzmq.errors import DeadlineExceeded
 
 
 class World:
-    """A virtual clock in seconds and what is scheduled on it."""
+    """A virtual clock, in seconds, and the actions scheduled on it."""
 
     def __init__(self, seed: str = "0") -> None:
         self.seed = seed
@@ -27,24 +27,24 @@ class World:
         self._count = 0
         self._trace = blake3()
 
-    def rng(self, concern: str) -> random.Random:
-        return random.Random(f"{self.seed}:{concern}")
+    def rng(self, purpose: str) -> random.Random:
+        return random.Random(f"{self.seed}:{purpose}")
 
     def after(self, delay_s: float, action: Callable[[], None]) -> None:
         self._count += 1
         heappush(self._heap, (self.now + max(delay_s, 0.0), self._count, action))
 
     def note(self, text: str) -> None:
-        """Add to the trace: what happened, when."""
+        """Add an event and the current time to the trace."""
         self._trace.update(f"{self.now:.9f} {text}\n".encode())
 
     @property
     def trace(self) -> str:
-        """Digest of all that was noted so far."""
+        """The digest of all events traced so far."""
         return self._trace.hexdigest()
 
     def step(self) -> bool:
-        """Do the next thing; False when nothing is scheduled."""
+        """Run the next scheduled action. Return False if there is none."""
         if not self._heap:
             return False
         self.now, _, action = heappop(self._heap)
@@ -53,17 +53,23 @@ class World:
         return True
 
     def run(self, until: Callable[[], bool], limit_s: float = 60.0, max_steps: int = 2_000_000) -> None:
-        """Step until ``until()``; ``DeadlineExceeded`` after ``limit_s`` virtual seconds."""
+        """Run actions until ``until()`` is true.
+
+        Raises:
+            DeadlineExceeded: If ``limit_s`` virtual seconds pass, ``max_steps`` actions have run, or no
+                actions remain.
+        """
         end = self.now + limit_s
-        last = self.steps + max_steps
+        last_step = self.steps + max_steps
         while not until():
-            if self.now > end or self.steps > last or not self.step():
+            if self.now > end or self.steps > last_step or not self.step():
                 raise DeadlineExceeded(
-                    f"the simulated world did not get there by t={self.now:.3f} s "
-                    f"({self.steps} steps, seed {self.seed!r})"
+                    f"The simulation did not reach the expected state by t={self.now:.3f} s "
+                    f"({self.steps} steps, seed {self.seed!r})."
                 )
 
     def advance(self, seconds: float) -> None:
+        """Advance the clock by ``seconds``, running all actions that become due."""
         end = self.now + seconds
         while self._heap and self._heap[0][0] <= end:
             self.step()
