@@ -25,7 +25,8 @@ STYLE: dict[Any, Any] = {
     "font.size": 9,
     "axes.axisbelow": True,
 }
-GLOO, OURS = "#9aa0a6", "#2e8b57"
+GLOO = "#9aa0a6"
+OURS = "#2e8b57"
 
 
 def draw(record: Record, directory: Path, prefix: str) -> list[str]:
