@@ -39,10 +39,12 @@ def parse() -> argparse.Namespace:
     return parser.parse_args()
 
 
-Step = Callable[[nn.Module, int], Tensor]
+LossFunction = Callable[[nn.Module, int], Tensor]
 
 
-def take_steps(args: argparse.Namespace, wrapped: DistributedDataParallel, compute_loss: Step) -> None:
+def take_steps(
+    args: argparse.Namespace, wrapped: DistributedDataParallel, compute_loss: LossFunction
+) -> None:
     """Run an ordinary training loop. Only the model's communication hook differs between the variants."""
     optimizer = torch.optim.SGD(wrapped.parameters(), lr=args.lr, momentum=0.9)
     for step in range(args.steps):
@@ -51,14 +53,14 @@ def take_steps(args: argparse.Namespace, wrapped: DistributedDataParallel, compu
         optimizer.step()
 
 
-def ddp(args: argparse.Namespace, model: nn.Module, compute_loss: Step) -> str:
+def train_plain_ddp(args: argparse.Namespace, model: nn.Module, compute_loss: LossFunction) -> str:
     """Train with plain DDP, as the baseline."""
     wrapped = DistributedDataParallel(model)
     take_steps(args, wrapped, compute_loss)
     return "every contribution in every step"
 
 
-def fresh(args: argparse.Namespace, model: nn.Module, compute_loss: Step) -> str:
+def train_fresh_only(args: argparse.Namespace, model: nn.Module, compute_loss: LossFunction) -> str:
     """Train with ``fresh_only``, which averages only the gradients that arrive in time."""
     wrapped = DistributedDataParallel(model)
     state = FreshState()
@@ -68,7 +70,7 @@ def fresh(args: argparse.Namespace, model: nn.Module, compute_loss: Step) -> str
     return str(state.report)
 
 
-def every(args: argparse.Namespace, model: nn.Module, compute_loss: Step) -> str:
+def train_every_k(args: argparse.Namespace, model: nn.Module, compute_loss: LossFunction) -> str:
     """Train with ``every_k``, which exchanges the accumulated gradients of k steps at once."""
     wrapped = DistributedDataParallel(model)
     state = EveryKState(args.k)
@@ -81,7 +83,7 @@ def every(args: argparse.Namespace, model: nn.Module, compute_loss: Step) -> str
     return str(state.report)
 
 
-def rounded(args: argparse.Namespace, model: nn.Module, compute_loss: Step) -> str:
+def train_quantized(args: argparse.Namespace, model: nn.Module, compute_loss: LossFunction) -> str:
     """Train with ``quantized``, which sends a quarter of the bytes."""
     wrapped = DistributedDataParallel(model)
     wrapped.register_comm_hook(QuantizedState(), quantized)
@@ -89,7 +91,7 @@ def rounded(args: argparse.Namespace, model: nn.Module, compute_loss: Step) -> s
     return "every contribution in every step, as 8-bit numbers"
 
 
-def diloco(args: argparse.Namespace, model: nn.Module, compute_loss: Step) -> str:
+def train_diloco(args: argparse.Namespace, model: nn.Module, compute_loss: LossFunction) -> str:
     """Train with DiLoCo, which takes one outer step after each round of local steps."""
     inner = torch.optim.SGD(model.parameters(), lr=args.lr, momentum=0.9)
     outer = DiLoCo(model, every=args.every, overlap=True)
@@ -133,11 +135,11 @@ def main() -> None:
     dist.init_process_group("frogzmq")
     if dist.get_rank() == 0:
         print(f"{'':<16}{'rank 0':>10}{'held-out':>10}{'accuracy':>10}  contributions on rank 0")
-    run("DDP", ddp, args)
-    run("fresh_only *", fresh, args)
-    run(f"every_k({args.k}) *", every, args)
-    run("quantized *", rounded, args)
-    run(f"DiLoCo({args.every}) *", diloco, args)
+    run("DDP", train_plain_ddp, args)
+    run("fresh_only *", train_fresh_only, args)
+    run(f"every_k({args.k}) *", train_every_k, args)
+    run("quantized *", train_quantized, args)
+    run(f"DiLoCo({args.every}) *", train_diloco, args)
     if dist.get_rank() == 0:
         print("* computes different updates than plain DDP")
     dist.destroy_process_group()

@@ -69,7 +69,7 @@ __all__ = [
 ]
 
 # The module that defines each lazily imported name. All other names come from `frogzmq.errors`.
-_HOMES = {
+_LAZY_MODULES = {
     "Checkpoint": "frogzmq.team.state.checkpoint",
     "Client": "frogzmq.client",
     "Options": "frogzmq.client.options",
@@ -131,9 +131,9 @@ def install(*, as_gloo: bool | None = None) -> None:
 
         as_gloo = as_gloo_from_environment()
     if as_gloo is not None:
-        from frogzmq.backend.gloo_alias import stand_in, step_aside
+        from frogzmq.backend.gloo_alias import install_alias, uninstall_alias
 
-        (stand_in if as_gloo else step_aside)()
+        (install_alias if as_gloo else uninstall_alias)()
 
 
 def _register_backend() -> None:
@@ -170,7 +170,7 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module 'frogzmq' has no attribute {name!r}")
     from importlib import import_module
 
-    return getattr(import_module(_HOMES.get(name, "frogzmq.errors")), name)
+    return getattr(import_module(_LAZY_MODULES.get(name, "frogzmq.errors")), name)
 
 
 def __dir__() -> list[str]:

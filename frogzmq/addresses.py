@@ -25,10 +25,10 @@ from frogzmq.errors import ConfigError
 logger = logging.getLogger("frogzmq")
 
 # Addresses reserved for documentation, used to look up the route to the internet. No packet is sent to them.
-_PUBLIC = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
+_INTERNET_ADDRESSES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 _FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 _DISCARD_PORT = 9
-INNER = (
+CONTAINER_INTERFACE_PREFIXES = (
     "docker",
     "br-",
     "virbr",
@@ -43,7 +43,19 @@ INNER = (
     "vmnet",
 )
 """Name prefixes of interfaces that lead to local containers and VMs, and rarely to another machine."""
-TUNNELS = ("tun", "tap", "wg", "tailscale", "zt", "nebula", "ppp", "ipsec", "vxlan", "gre", "sit")
+TUNNEL_INTERFACE_PREFIXES = (
+    "tun",
+    "tap",
+    "wg",
+    "tailscale",
+    "zt",
+    "nebula",
+    "ppp",
+    "ipsec",
+    "vxlan",
+    "gre",
+    "sit",
+)
 """Name prefixes of VPN and tunnel interfaces."""
 VIRTUAL_MBPS = 10  # the meaningless speed that software interfaces report
 DEFAULT_PORT = 29650  # the only port of a peer that other machines must be able to reach
@@ -88,17 +100,19 @@ def source_addresses(destination: str | None = None) -> list[str]:
     The list is empty if there is no route or the name does not resolve.
     """
     if destination is None:
-        targets = [(family, (address, _DISCARD_PORT)) for family, address in _PUBLIC.items()]
+        targets = [(family, (address, _DISCARD_PORT)) for family, address in _INTERNET_ADDRESSES.items()]
     else:
         try:
             resolved = socket.getaddrinfo(destination, _DISCARD_PORT, type=socket.SOCK_DGRAM)
         except (OSError, UnicodeError):
             return []
-        targets = [(row[0], (str(row[4][0]), _DISCARD_PORT)) for row in resolved if row[0] in _PUBLIC]
-    return [source for family, target in targets if (source := _source(family, target))]
+        targets = [
+            (row[0], (str(row[4][0]), _DISCARD_PORT)) for row in resolved if row[0] in _INTERNET_ADDRESSES
+        ]
+    return [source for family, target in targets if (source := _source_address(family, target))]
 
 
-def _source(family: int, target: tuple[str, int]) -> str:
+def _source_address(family: int, target: tuple[str, int]) -> str:
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(target)  # on a UDP socket this selects a route and source but sends nothing
@@ -115,7 +129,7 @@ def interface_addresses() -> list[InterfaceAddress]:
         for interface, rows in _query(psutil.net_if_addrs, "addresses").items()
         if interface not in states or states[interface].isup
         for row in rows
-        if row.family in _PUBLIC
+        if row.family in _INTERNET_ADDRESSES
     ]
 
 
@@ -151,13 +165,15 @@ def _network(address: str, netmask: str) -> IpNetwork:
 def order_addresses(preferred: Sequence[str], available: Sequence[InterfaceAddress]) -> list[str]:
     """Return ``preferred`` followed by the sorted ``available`` addresses, omitting all undialable ones."""
     usable = [row for row in available if is_dialable(row.address)]
-    usable.sort(key=_rank)  # stable, so ties keep the system's order
+    usable.sort(key=_sort_key)  # stable, so ties keep the system's order
     ordered = [address for address in preferred if is_dialable(address)]
     return list(dict.fromkeys(ordered + [row.address for row in usable]))
 
 
-def _rank(row: InterfaceAddress) -> tuple[bool, bool]:
-    return row.interface.startswith(INNER), ipaddress.ip_address(row.address).version == 6
+def _sort_key(row: InterfaceAddress) -> tuple[bool, bool]:
+    return row.interface.startswith(CONTAINER_INTERFACE_PREFIXES), ipaddress.ip_address(
+        row.address
+    ).version == 6
 
 
 def is_dialable(address: str) -> bool:
@@ -171,7 +187,7 @@ def is_dialable(address: str) -> bool:
     return not (ip.is_loopback or ip.is_link_local or ip.is_multicast or ip.is_unspecified)
 
 
-def is_near(address: str) -> bool:
+def is_local_network(address: str) -> bool:
     """Whether an address is private or lies in the subnet of one of this machine's interfaces."""
     try:
         ip = ipaddress.ip_address(address)
@@ -196,31 +212,35 @@ class Routes:
         self._interfaces = {
             row.address: (
                 _network(row.address, row.netmask),
-                _route_by(row.interface, states.get(row.interface)),
+                _interface_route(row.interface, states.get(row.interface)),
             )
             for row in interface_addresses()
             if row.netmask and is_dialable(row.address)
         }
         return self._interfaces != previous
 
-    def to(self, host: str) -> Route:
+    def lookup(self, host: str) -> Route:
         """Return the route to an IP address, or an empty ``Route`` if there is none or ``host`` is a name."""
         try:
             ip = ipaddress.ip_address(host)
         except ValueError:
             return Route()
-        source = _source(_FAMILIES[ip.version], (host, _DISCARD_PORT))
+        source = _source_address(_FAMILIES[ip.version], (host, _DISCARD_PORT))
         network, route = self._interfaces.get(source, (None, Route()))
-        near = network is not None and ip in network and not route.interface.startswith(INNER)
-        return replace(route, near=near)
+        near = (
+            network is not None
+            and ip in network
+            and not route.interface.startswith(CONTAINER_INTERFACE_PREFIXES)
+        )
+        return replace(route, same_subnet=near)
 
 
-def _route_by(interface: str, stats: Any) -> Route:
+def _interface_route(interface: str, stats: Any) -> Route:
     if stats is None:
-        return Route(interface, tunnel=interface.startswith(TUNNELS))
+        return Route(interface, tunnel=interface.startswith(TUNNEL_INTERFACE_PREFIXES))
     flags = getattr(stats, "flags", "").split(",")
     virtual = stats.speed == VIRTUAL_MBPS
-    tunnel = "pointopoint" in flags or interface.startswith(TUNNELS)
+    tunnel = "pointopoint" in flags or interface.startswith(TUNNEL_INTERFACE_PREFIXES)
     return Route(interface, False, tunnel, stats.mtu, 0.0 if virtual else stats.speed * 1e6)
 
 

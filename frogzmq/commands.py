@@ -15,16 +15,16 @@ from typer.core import TyperGroup
 
 import frogzmq
 from frogzmq.errors import FrogError
-from frogzmq.files import naming_full_disks
+from frogzmq.files import report_full_disk
 
 if TYPE_CHECKING:
     from rich.console import Console
 
-COULD_NOT = 2
-DIFFERENT = 1
-INTERRUPTED = 130
-HELP = {"help_option_names": ["-h", "--help"]}
-_NO_END = 100_000  # console width for files and pipes, so that lines are never wrapped
+EXIT_ERROR = 2
+EXIT_CHECK_FAILED = 1
+EXIT_INTERRUPTED = 130
+CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"]}
+_UNLIMITED_WIDTH = 100_000  # console width for files and pipes, so that lines are never wrapped
 
 
 class Commands(TyperGroup):
@@ -32,13 +32,13 @@ class Commands(TyperGroup):
 
     def invoke(self, ctx: Any) -> Any:
         try:
-            with naming_full_disks(Path()):
+            with report_full_disk(Path()):
                 return super().invoke(ctx)
         except FrogError as error:
             print(f"frogzmq: {error}", file=sys.stderr)
-            raise typer.Exit(COULD_NOT) from None
+            raise typer.Exit(EXIT_ERROR) from None
         except KeyboardInterrupt:
-            raise typer.Exit(INTERRUPTED) from None
+            raise typer.Exit(EXIT_INTERRUPTED) from None
         except BrokenPipeError:
             # The reader exited, as in `frogzmq peek | head`. Prevent a failing flush at interpreter exit.
             sys.stdout = None
@@ -68,9 +68,9 @@ def new_app(help_text: str) -> typer.Typer:
         add_completion=False,
         pretty_exceptions_enable=False,
         rich_markup_mode=None,
-        context_settings=HELP,
+        context_settings=CONTEXT_SETTINGS,
     )
-    app.callback(help=help_text)(_every_command)
+    app.callback(help=help_text)(_common_options)
     return app
 
 
@@ -81,22 +81,26 @@ def show_version() -> None:
     print(f"frogzmq {frogzmq.__version__} (protocol {PROTOCOL})")
 
 
-def _tell_version(requested: bool) -> None:
+def _version_callback(requested: bool) -> None:
     if requested:
         show_version()
         raise typer.Exit
 
 
-_VERSION = typer.Option(
-    "--version", callback=_tell_version, is_eager=True, expose_value=False, help="Print the version and exit."
+_VERSION_OPTION = typer.Option(
+    "--version",
+    callback=_version_callback,
+    is_eager=True,
+    expose_value=False,
+    help="Print the version and exit.",
 )
 
 
-def _every_command(version: Annotated[bool, _VERSION] = False) -> None:
+def _common_options(version: Annotated[bool, _VERSION_OPTION] = False) -> None:
     """Declare the options that all commands accept."""
 
 
 def console() -> Console:
     from rich.console import Console
 
-    return Console(width=None if sys.stdout.isatty() else _NO_END, highlight=False)
+    return Console(width=None if sys.stdout.isatty() else _UNLIMITED_WIDTH, highlight=False)

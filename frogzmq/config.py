@@ -31,10 +31,10 @@ from pydantic import (
 from pydantic_core import ErrorDetails
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import follow, read_toml
+from frogzmq.files import expand_path, read_toml
 from frogzmq.runtime import directories
 from frogzmq.types import Mode, Order
-from frogzmq.wire.limits import MEMBERS
+from frogzmq.wire.limits import GROUP_RANKS
 from frogzmq.wire.messages import GroupOptions
 
 VARIABLES: dict[str, tuple[str, str]] = {
@@ -90,27 +90,36 @@ VARIABLES: dict[str, tuple[str, str]] = {
 LogLevel = Literal["debug", "info", "warning", "error"]
 Encryption = Literal["full", "control", "off"]
 
-_AMOUNT = re.compile(r"\s*(\d+(?:\.\d+)?)\s*(\D*?)\s*")
-_BYTES = {"": 1, "b": 1}
-_BYTES |= {f"{p}b": 1000 ** (i + 1) for i, p in enumerate("kmgt")}
-_BYTES |= {f"{p}ib": 1024 ** (i + 1) for i, p in enumerate("kmgt")}
-_RATES = {
+_QUANTITY = re.compile(r"\s*(\d+(?:\.\d+)?)\s*(\D*?)\s*")
+_BYTE_UNITS = {"": 1, "b": 1}
+_BYTE_UNITS |= {f"{p}b": 1000 ** (i + 1) for i, p in enumerate("kmgt")}
+_BYTE_UNITS |= {f"{p}ib": 1024 ** (i + 1) for i, p in enumerate("kmgt")}
+_RATE_UNITS = {
     prefix + unit: factor
     for prefix, factor in {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9}.items()
     for unit in ("bit", "bits", "bit/s", "bits/s", "bitps", "bitsps", "bps")
 }
-_SECONDS = {"us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
+_TIME_UNITS = {
+    "us": 1e-6,
+    "µs": 1e-6,
+    "μs": 1e-6,
+    "ms": 1e-3,
+    "s": 1.0,
+    "min": 60.0,
+    "h": 3600.0,
+    "d": 86400.0,
+}
 _SEED = re.compile(
     r"(?:tcp://)?(\[[0-9a-f:.%\w]+\]|[a-z0-9_.-]+):([0-9]{1,5})(?:/([0-9a-f]{64}))?", re.IGNORECASE
 )
 _HOST = re.compile(r"[A-Za-z0-9_.-]+|\*")
 MAX_ERRORS_SHOWN = 5  # passing the wrong file can produce thousands of errors
-_MOST_SHOWN = 200
+_MAX_VALUE_CHARS = 200
 
 
-def _amount(value: object, units: Mapping[str, float], expected: str) -> float:
+def _parse_quantity(value: object, units: Mapping[str, float], expected: str) -> float:
     """Parse a number with a unit. The ``ValueError`` has the text ``expected``, to follow "It must be"."""
-    match = _AMOUNT.fullmatch(value) if isinstance(value, str) else None
+    match = _QUANTITY.fullmatch(value) if isinstance(value, str) else None
     if match is None or match[2].lower() not in units:
         raise ValueError(expected)
     return float(match[1]) * units[match[2].lower()]
@@ -119,22 +128,22 @@ def _amount(value: object, units: Mapping[str, float], expected: str) -> float:
 def as_bytes(value: object) -> object:
     """Convert a size such as ``"512MiB"`` to bytes. Values other than strings are left to pydantic."""
     expected = "a number of bytes, or a size with a unit such as '512MiB' or '2GiB'"
-    return int(_amount(value, _BYTES, expected)) if isinstance(value, str) else value
+    return int(_parse_quantity(value, _BYTE_UNITS, expected)) if isinstance(value, str) else value
 
 
 def as_rate(value: object) -> object:
     """Convert a rate such as ``"40Mbit"`` to bits per second."""
-    return _amount(value, _RATES, "a rate such as '40Mbit', '1Gbit' or '500kbit'")
+    return _parse_quantity(value, _RATE_UNITS, "a rate such as '40Mbit', '1Gbit' or '500kbit'")
 
 
 def as_seconds(value: object) -> object:
     """Convert a duration such as ``"35ms"`` to seconds."""
-    return _amount(value, _SECONDS, "a duration such as '200us', '35ms', '60s' or '10min'")
+    return _parse_quantity(value, _TIME_UNITS, "a duration such as '200us', '35ms', '60s' or '10min'")
 
 
-def as_share(value: object) -> object:
+def as_fraction(value: object) -> object:
     """Convert a percentage such as ``"0.5%"`` to a fraction."""
-    return _amount(value, {"%": 1}, "a percentage such as '0.5%'") / 100
+    return _parse_quantity(value, {"%": 1}, "a percentage such as '0.5%'") / 100
 
 
 def as_range(text: str, source: str) -> tuple[int, int]:
@@ -143,15 +152,15 @@ def as_range(text: str, source: str) -> tuple[int, int]:
         numbers = [int(part) for part in text.split(":", 1)]
     except ValueError:
         numbers = [0]
-    if not 1 <= numbers[0] <= numbers[-1] <= MEMBERS:
+    if not 1 <= numbers[0] <= numbers[-1] <= GROUP_RANKS:
         raise ConfigError(
-            f"{source}: {text!r} is not allowed. Use a number from 1 to {MEMBERS}, or a range MIN:MAX such "
-            "as 2:8."
+            f"{source}: {text!r} is not allowed. Use a number from 1 to {GROUP_RANKS}, or a range MIN:MAX "
+            "such as 2:8."
         )
     return numbers[0], numbers[-1]
 
 
-def as_word(value: object) -> object:
+def as_lowercase(value: object) -> object:
     """Lowercase a string, so that a choice from a fixed list is case-insensitive."""
     return value.lower() if isinstance(value, str) else value
 
@@ -183,13 +192,14 @@ def _as_seed(value: object) -> object:
     address, slash, key = value.removeprefix("tcp://").partition("/") if isinstance(value, str) else ("",) * 3
     if slash and _SEED.fullmatch(address):
         raise ValueError(
-            f"tcp://{address}/ followed by the other machine's public key instead of {key[:_MOST_SHOWN]!r}. "
-            "Run `frogzmq keygen` on that machine to print its key (64 hex digits)"
+            f"tcp://{address}/ followed by the other machine's public key instead of "
+            f"{key[:_MAX_VALUE_CHARS]!r}. Run `frogzmq keygen` on that machine to print its key (64 hex "
+            "digits)"
         )
     raise ValueError("the address of another peer, such as 'tcp://192.168.1.7:29650'")
 
 
-def _as_segment(value: object) -> object:
+def _as_tcp_mss(value: object) -> object:
     """Reject an MSS outside the usable range. Values other than integers are left to pydantic."""
     if isinstance(value, int) and value and not 500 <= value <= 9000:
         raise ValueError("0 for the system default, or 500 to 9000 bytes, such as 1180")
@@ -242,7 +252,7 @@ class PeerConfig(BaseModel):
     relay: bool = True
     """Relay connections between machines that cannot reach each other directly. Relayed traffic stays
     encrypted end to end."""
-    encryption: Annotated[Encryption, BeforeValidator(as_word), _either_spelling("encryption")] = "full"
+    encryption: Annotated[Encryption, BeforeValidator(as_lowercase), _either_spelling("encryption")] = "full"
     """With `full`, all traffic between machines is encrypted and authenticated. With `control`, tensors are
     sent in plaintext between machines on a local network that all use this setting, and are still verified
     against digests that are sent encrypted. With `off`, nothing is encrypted, so use it only on a trusted
@@ -256,10 +266,10 @@ class PeerConfig(BaseModel):
     such as the gradients of a small model, are not enough to measure it, so set it if you know it."""
     downlink: Rate = 0.0
     """Download bandwidth of this machine. It is not measured, and can be set with or without `uplink`."""
-    congestion: Annotated[Literal["auto", "system"], BeforeValidator(as_word)] = "auto"
+    congestion: Annotated[Literal["auto", "system"], BeforeValidator(as_lowercase)] = "auto"
     """TCP congestion control. With `auto`, lossy connections use BBR and LAN connections use CUBIC, if the
     kernel allows it. With `system`, all connections use the system default."""
-    tcp_mss: Annotated[int, BeforeValidator(_as_segment), _either_spelling("tcp_mss")] = 0
+    tcp_mss: Annotated[int, BeforeValidator(_as_tcp_mss), _either_spelling("tcp_mss")] = 0
     """Maximum TCP segment size (MSS) in bytes, such as `1180`. Set it on both machines if a VPN or tunnel
     between them silently drops large packets (a path MTU black hole). `0` uses the system default. Also
     accepted as `segment`."""
@@ -278,7 +288,7 @@ class PeerConfig(BaseModel):
     arena_dir: str = ""
     """Directory for the arena's files. Defaults to `/dev/shm` if it has enough space, and otherwise to the
     temporary directory. A relative path is relative to the directory of the settings file."""
-    log_level: Annotated[LogLevel, BeforeValidator(as_word)] = "info"
+    log_level: Annotated[LogLevel, BeforeValidator(as_lowercase)] = "info"
     """Minimum severity of the messages that the peer logs to stderr."""
 
     @model_validator(mode="before")
@@ -317,7 +327,7 @@ def environment(env: Mapping[str, str] | None = None) -> Mapping[str, str]:
 def as_gloo_from_environment(env: Mapping[str, str] | None = None) -> bool | None:
     """Return the value of FROGZMQ_AS_GLOO, or None if it is unset or empty."""
     env = environment(env)
-    return _switch("as_gloo", None, env) if env.get("FROGZMQ_AS_GLOO") else None
+    return _bool_option("as_gloo", None, env) if env.get("FROGZMQ_AS_GLOO") else None
 
 
 def store_variable(round_id: str, machines: int, address: str, port: int) -> str:
@@ -351,12 +361,12 @@ def load_config(path: Path | None = None, env: Mapping[str, str] | None = None) 
         path = Path(env["FROGZMQ_CONFIG"])
     values = {}
     if path is not None:
-        path = follow(path, env, "Settings file")
+        path = expand_path(path, env, "Settings file")
         values = read_toml(path)
         arena_dir = values.get("arena_dir")
         if isinstance(arena_dir, str) and arena_dir:
             values["arena_dir"] = os.fspath(
-                path.absolute().parent / follow(arena_dir, env, f"{path}: arena_dir")
+                path.absolute().parent / expand_path(arena_dir, env, f"{path}: arena_dir")
             )
     if env.get("FROGZMQ_LOG_LEVEL"):
         values["log_level"] = _choice("FROGZMQ_LOG_LEVEL", env["FROGZMQ_LOG_LEVEL"], get_args(LogLevel))
@@ -386,22 +396,24 @@ def explain(source: str, detail: ErrorDetails, model: type[BaseModel], data: obj
     """Turn one pydantic validation error into a message for the user."""
     key = ".".join(str(part) for part in detail["loc"])
     message = detail["msg"].removeprefix("Value error, ").removesuffix(".")
-    value = _written(data, detail)
+    value = _original_value(data, detail)
     if detail["type"] == "extra_forbidden":
         known = _keys_of(model)
         unknown_key = str(detail["loc"][-1])
-        return f"{source}: Unknown key {key!r}{_nearest(unknown_key, known)}. Known keys: {', '.join(known)}."
+        return (
+            f"{source}: Unknown key {key!r}{_suggestion(unknown_key, known)}. Known keys: {', '.join(known)}."
+        )
     if detail["type"] == "missing":
         return f"{source}: The required key {key} is missing."
     if isinstance(value, (dict, list)):
         return f"{source}: {key}: {message}." if key else f"{source}: {message}."
-    rejection = f"{source}: {key} = {repr(value)[:_MOST_SHOWN]} is not allowed"
+    rejection = f"{source}: {key} = {repr(value)[:_MAX_VALUE_CHARS]} is not allowed"
     if detail["type"] == "value_error" or message.startswith("Input should be "):
         return f"{rejection}. It must be {message.removeprefix('Input should be ')}."
     return f"{rejection}: {message[:1].lower()}{message[1:]}."
 
 
-def _written(data: object, detail: ErrorDetails) -> object:
+def _original_value(data: object, detail: ErrorDetails) -> object:
     """Return the invalid value as the user wrote it. pydantic may report it after unit conversion."""
     for part in detail["loc"]:
         try:
@@ -428,17 +440,17 @@ def group_options(
     """Resolve a group's options. Arguments override the FROGZMQ_* variables, which override the defaults."""
     env = environment(env)
     return GroupOptions(
-        mode=Mode(_setting("mode", mode, env, Mode.AUTO)),
-        order=Order(_setting("order", order, env, Order.MACHINE)),
-        receipts=_switch("receipts", receipts, env),
-        verify=_switch("verify", verify, env),
+        mode=Mode(_enum_option("mode", mode, env, Mode.AUTO)),
+        order=Order(_enum_option("order", order, env, Order.MACHINE)),
+        receipts=_bool_option("receipts", receipts, env),
+        verify=_bool_option("verify", verify, env),
     )
 
 
 def unknown_variables(env: Mapping[str, str] | None = None) -> list[str]:
     """Return a warning for each unrecognized FROGZMQ_* variable, with the closest known name."""
     return [
-        f"Unknown environment variable {name}{_nearest(name, VARIABLES, 'FROGZMQ_')}. "
+        f"Unknown environment variable {name}{_suggestion(name, VARIABLES, 'FROGZMQ_')}. "
         f"Known variables: {', '.join(VARIABLES)}."
         for name in sorted(environment(env))
         if name.startswith("FROGZMQ_") and name not in VARIABLES
@@ -456,26 +468,26 @@ def warn_unknown_variables(env: Mapping[str, str] | None = None) -> None:
 _warned: set[str] = set()
 
 
-def _setting(name: str, argument: str | None, env: Mapping[str, str], default: Mode | Order) -> str:
+def _enum_option(name: str, argument: str | None, env: Mapping[str, str], default: Mode | Order) -> str:
     """Resolve an enum option from ``argument``, then from its environment variable, then from ``default``."""
     variable = f"FROGZMQ_{name.upper()}"
     source, value = (name, argument) if argument is not None else (variable, env.get(variable) or default)
     return _choice(source, str(value), [str(member) for member in type(default)])
 
 
-_SWITCH = {"1": True, "true": True, "yes": True, "on": True}
-_SWITCH |= {"0": False, "false": False, "no": False, "off": False, "": False}
+_BOOLEANS = {"1": True, "true": True, "yes": True, "on": True}
+_BOOLEANS |= {"0": False, "false": False, "no": False, "off": False, "": False}
 
 
-def _switch(name: str, argument: bool | None, env: Mapping[str, str]) -> bool:
+def _bool_option(name: str, argument: bool | None, env: Mapping[str, str]) -> bool:
     """Resolve a boolean option from ``argument``, then from its environment variable. Defaults to False."""
     if argument is not None and not isinstance(argument, bool):
         raise ConfigError(f"{name}: {argument!r} is not allowed. It must be True or False.")
     variable = f"FROGZMQ_{name.upper()}"
     value = env.get(variable, "").strip().lower()
-    if argument is None and value not in _SWITCH:
+    if argument is None and value not in _BOOLEANS:
         raise ConfigError(f"{variable}: Unknown value {value!r}. Use 1 or 0.")
-    return _SWITCH[value] if argument is None else argument
+    return _BOOLEANS[value] if argument is None else argument
 
 
 def _choice(source: str, value: str, allowed: Iterable[str]) -> str:
@@ -484,11 +496,11 @@ def _choice(source: str, value: str, allowed: Iterable[str]) -> str:
     if normalized in names:
         return normalized
     raise ConfigError(
-        f"{source}: Unknown value {value!r}{_nearest(value, names)}. Allowed values: {', '.join(names)}."
+        f"{source}: Unknown value {value!r}{_suggestion(value, names)}. Allowed values: {', '.join(names)}."
     )
 
 
-def _nearest(name: str, known: Iterable[str], prefix: str = "") -> str:
+def _suggestion(name: str, known: Iterable[str], prefix: str = "") -> str:
     """Return a " (did you mean ...?)" suffix, or "" if no known name is close.
 
     The common ``prefix`` is ignored, because it would make any two names look similar.

@@ -22,13 +22,13 @@ FANOUT = 1024  # digests per Merkle tree node, which is 32 KiB of hash input
 
 # Deriving a context key costs more than hashing a small chunk, so each hasher is created once and copied.
 # Chunks have their own context (domain separation), so no other digest can be mistaken for a chunk's.
-_CHUNK = blake3(derive_key_context="frogzmq 2026 v1 chunk")
-_MANIFEST = blake3(derive_key_context="frogzmq 2026 v1 manifest")
+_CHUNK_HASHER = blake3(derive_key_context="frogzmq 2026 v1 chunk")
+_MANIFEST_HASHER = blake3(derive_key_context="frogzmq 2026 v1 manifest")
 
 
 def digest_chunk(buf: Buffer) -> Digest:
     """Return the chunk digest of a contiguous buffer. The GIL is released while a large buffer is hashed."""
-    hasher = _CHUNK.copy()
+    hasher = _CHUNK_HASHER.copy()
     hasher.update(buf)  # type: ignore[arg-type]  # Python 3.11's types cannot declare an array as a buffer
     return Digest(hasher.digest())
 
@@ -37,7 +37,7 @@ def matches(buf: Buffer, digest: Digest) -> bool:
     return digest_chunk(buf) == digest
 
 
-def bounds(nbytes: int, chunk_bytes: int = CHUNK_BYTES) -> Iterator[tuple[int, int]]:
+def chunk_ranges(nbytes: int, chunk_bytes: int = CHUNK_BYTES) -> Iterator[tuple[int, int]]:
     """Yield ``(start, stop)`` for each chunk. The last may be short, and zero bytes give one empty range."""
     for start in range(0, max(nbytes, 1), chunk_bytes):
         yield start, min(nbytes, start + chunk_bytes)
@@ -62,43 +62,43 @@ def root_of(digests: Sequence[Digest]) -> Digest:
     level_digests = digests
     while len(level_digests) > FANOUT:
         nodes = [level_digests[start : start + FANOUT] for start in range(0, len(level_digests), FANOUT)]
-        level_digests = [_hash(b"n", level, len(node), node) for node in nodes]
+        level_digests = [_hash_node(b"n", level, len(node), node) for node in nodes]
         level += 1
-    return _hash(b"r", level, len(digests), level_digests)
+    return _hash_node(b"r", level, len(digests), level_digests)
 
 
-def _hash(kind: bytes, level: int, count: int, digests: Sequence[Digest]) -> Digest:
-    hasher = _MANIFEST.copy()
+def _hash_node(kind: bytes, level: int, count: int, digests: Sequence[Digest]) -> Digest:
+    hasher = _MANIFEST_HASHER.copy()
     hasher.update(kind + bytes((level,)) + count.to_bytes(8, "little") + b"".join(digests))
     return Digest(hasher.digest())
 
 
 def tensor_root(data: NDArray[np.uint8]) -> Digest:
     """Return the Merkle root of a tensor's bytes. The fixed chunk size makes it equal on all machines."""
-    return root_of([digest_chunk(data[start:stop]) for start, stop in bounds(len(data))])
+    return root_of([digest_chunk(data[start:stop]) for start, stop in chunk_ranges(len(data))])
 
 
-class Tally:
+class TensorHasher:
     """Computes ``tensor_root`` incrementally. The result does not depend on how the input is split."""
 
-    __slots__ = ("_digests", "_hasher", "_room")
+    __slots__ = ("_chunk_bytes_left", "_digests", "_hasher")
 
     def __init__(self) -> None:
         self._digests: list[Digest] = []
-        self._hasher = _CHUNK.copy()
-        self._room = CHUNK_BYTES
+        self._hasher = _CHUNK_HASHER.copy()
+        self._chunk_bytes_left = CHUNK_BYTES
 
     def feed(self, data: NDArray[np.uint8]) -> None:
         offset = 0
         size = len(data)
         while offset < size:
-            if not self._room:
+            if not self._chunk_bytes_left:
                 self._digests.append(Digest(self._hasher.digest()))
-                self._hasher = _CHUNK.copy()
-                self._room = CHUNK_BYTES
-            length = min(self._room, size - offset)
+                self._hasher = _CHUNK_HASHER.copy()
+                self._chunk_bytes_left = CHUNK_BYTES
+            length = min(self._chunk_bytes_left, size - offset)
             self._hasher.update(cast(bytes, data[offset : offset + length]))
-            self._room -= length
+            self._chunk_bytes_left -= length
             offset += length
 
     def root(self) -> Digest:

@@ -29,7 +29,7 @@ from frogzmq.wire.limits import TEAM_MEMBERS
 OUTER_LR = 0.7
 STREAMING_LR = 0.4
 # wait for the first exchange; the ranks have just finished a collective, so all are running
-MEETING_S = 120.0
+STARTUP_TIMEOUT_S = 120.0
 
 
 @untraced
@@ -132,7 +132,7 @@ class DiLoCo:
             every, fragments, bits, quorum, delay, mixing, outer_lr, outer_momentum, nesterov
         )
         if streaming:
-            _check(self._settings)
+            _validate_streaming(self._settings)
         self.model = model
         self.every = every
         self.overlap = overlap
@@ -149,12 +149,12 @@ class DiLoCo:
         # The exchange in flight: (all-reduce, pseudo-gradient, local parameters when it started).
         self._pending: tuple[dist.Work, torch.Tensor, torch.Tensor] | None = None
         if self.size:
-            self._begin(group or dist.distributed_c10d._get_default_group(), streaming)
+            self._initialize(group or dist.distributed_c10d._get_default_group(), streaming)
 
-    def _begin(self, group: dist.ProcessGroup, streaming: bool) -> None:
+    def _initialize(self, group: dist.ProcessGroup, streaming: bool) -> None:
         """Give all ranks the first rank's model, and initialize the outer optimizer's state."""
         tensors = [*self.model.parameters(), *self.model.buffers()]
-        frog_group = _checked(group, self._settings.quorum) if streaming else None
+        frog_group = _streaming_group(group, self._settings.quorum) if streaming else None
         # When streaming, skip the broadcast if the models are already identical. It is costly on a slow link.
         if frog_group is None or compare_fingerprints(tensors, frog_group, check=False):
             with torch.no_grad():
@@ -163,7 +163,7 @@ class DiLoCo:
         if frog_group is not None:
             self._stream = _Stream(OuterState(self.model, self._settings), frog_group, self.report)
         else:
-            self._anchor = self._flat()
+            self._anchor = self._flat_parameters()
             self._velocity = torch.zeros_like(self._anchor)
 
     def for_team(self, model: torch.nn.Module) -> OuterSettings:
@@ -221,9 +221,9 @@ class DiLoCo:
         self._unsent += 1
         if self.inner_steps % self.every:
             return False
-        moved = self._land()
-        self._launch()
-        return moved if self.overlap else self._land()
+        moved = self._apply_exchange()
+        self._start_exchange()
+        return moved if self.overlap else self._apply_exchange()
 
     def finish(self) -> None:
         """Complete the current round, so that all ranks end with identical parameters.
@@ -240,13 +240,13 @@ class DiLoCo:
         if self._stream is not None:
             self._stream.finish()
             return
-        self._land()
+        self._apply_exchange()
         # If no rank has trained since the last exchange, another one would move parameters by momentum alone.
         unsent_steps = torch.tensor([self._unsent], device=self._anchor.device)
         dist.all_reduce(unsent_steps, dist.ReduceOp.MAX, group=self.group)
         if unsent_steps.item():
-            self._launch()
-            self._land()
+            self._start_exchange()
+            self._apply_exchange()
 
     def _check_group(self) -> None:
         if not self.size:
@@ -256,16 +256,16 @@ class DiLoCo:
             )
 
     # ------------------------------------------------------------------- rounds without streaming
-    def _launch(self) -> None:
+    def _start_exchange(self) -> None:
         """Start the all-reduce of the pseudo-gradient."""
         self._unsent = 0
-        local_parameters = self._flat()
+        local_parameters = self._flat_parameters()
         pseudo_gradient = self._anchor - local_parameters
         work = dist.all_reduce(pseudo_gradient, group=self.group, async_op=True)
         assert work is not None
         self._pending = (work, pseudo_gradient, local_parameters)
 
-    def _land(self) -> bool:
+    def _apply_exchange(self) -> bool:
         """Wait for the exchange in flight and take the outer step. Returns False if there is none."""
         if self._pending is None:
             return False
@@ -277,7 +277,7 @@ class DiLoCo:
         update = pseudo_gradient.add(self._velocity, alpha=self.momentum) if self.nesterov else self._velocity
         self._anchor.add_(update, alpha=-self.lr)
         # Keep the local progress made since the exchange began. It is zero without `overlap`.
-        new_parameters = self._anchor + (self._flat() - parameters_at_start)
+        new_parameters = self._anchor + (self._flat_parameters() - parameters_at_start)
         parts = torch.split(new_parameters, [parameter.numel() for parameter in self._parameters])
         with torch.no_grad():
             for parameter, part in zip(self._parameters, parts, strict=True):
@@ -285,13 +285,13 @@ class DiLoCo:
         self.report.add(self.size, 0)
         return True
 
-    def _flat(self) -> torch.Tensor:
+    def _flat_parameters(self) -> torch.Tensor:
         """Return a flat copy of the trainable parameters, in float32 or wider."""
         flattened = [parameter.detach().reshape(-1) for parameter in self._parameters]
         return torch.cat([part.to(torch.promote_types(part.dtype, torch.float32)) for part in flattened])
 
 
-def _check(settings: OuterSettings) -> None:
+def _validate_streaming(settings: OuterSettings) -> None:
     """Raise ``ValueError`` if a streaming setting is invalid."""
     for name, allowed, expected in (
         ("fragments", range(1, int(settings.every) + 1), "an integer from 1 to the value of `every`"),
@@ -314,7 +314,7 @@ def _check(settings: OuterSettings) -> None:
         )
 
 
-def _checked(group: dist.ProcessGroup, quorum: int | None) -> FrogProcessGroup:
+def _streaming_group(group: dist.ProcessGroup, quorum: int | None) -> FrogProcessGroup:
     """Return ``group`` if it supports streaming with this quorum. Raises ``ValueError`` otherwise."""
     if not isinstance(group, FrogProcessGroup):
         raise ValueError(
@@ -344,25 +344,25 @@ class _Stream:
         self._size = dist.get_world_size(group)
         team_id = torch.tensor([secrets.randbits(48)], device="cpu")
         dist.broadcast(team_id, group=group, group_src=0)
-        self._name = int(team_id)
+        self._team_id = int(team_id)
         self._timeout_s = group._group.timeout_s
         self.member: OuterMember | None = None
-        member = self._running()
-        member.learner.wait(lambda: member.position.step > 0, MEETING_S)
+        member = self._ensure_member()
+        member.learner.wait(lambda: member.position.step > 0, STARTUP_TIMEOUT_S)
 
-    def _running(self) -> OuterMember:
+    def _ensure_member(self) -> OuterMember:
         """Return this rank's team member, starting a new team if there is none."""
         if self.member is None:
             ranks = self._state.settings.quorum or self._size, self._size
-            job = f"DiLoCo {self._name:012x}"
-            self._name = self._name + 1
+            job = f"DiLoCo {self._team_id:012x}"
+            self._team_id = self._team_id + 1
             settings = TeamSettings(job, (1, TEAM_MEMBERS), None, False, self._timeout_s, ranks)
             self._state.turn = self._state.closed = 0
             self.member = OuterMember(self._state, settings, self._report, place=self._rank)
             self.member.start()
         return self.member
 
-    def _goes_on(self, stepped: bool) -> bool:
+    def _any_rank_stepped(self, stepped: bool) -> bool:
         """After ``finish``, synchronize all ranks and return whether any of them has taken another step.
 
         This uses the process group, so it raises an error that names any rank that failed in the meantime.
@@ -373,13 +373,13 @@ class _Stream:
 
     def step(self) -> bool:
         if self.member is None:
-            self._goes_on(stepped=True)
-        return self._running().step()
+            self._any_rank_stepped(stepped=True)
+        return self._ensure_member().step()
 
     def finish(self) -> None:
-        if self.member is None and not self._goes_on(stepped=False):
+        if self.member is None and not self._any_rank_stepped(stepped=False):
             return
-        member = self._running()
+        member = self._ensure_member()
         try:
             dropped = member.learner.finish()
         finally:

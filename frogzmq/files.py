@@ -25,13 +25,13 @@ from frogzmq.errors import ConfigError, StoreFull
 
 T = TypeVar("T")
 
-FULL = (errno.ENOSPC, errno.EDQUOT)  # the disk is full, or the user's quota is exhausted
-LEAST_ROOM = 1 << 20  # a disk with less free space counts as full
-MOST_QUOTED = 80
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)  # the disk is full, or the user's quota is exhausted
+MIN_FREE_BYTES = 1 << 20  # a disk with less free space counts as full
+MAX_QUOTED_CHARS = 80
 MAX_TOML_BYTES = 1 << 20  # settings, layouts and scenarios
 MAX_JSON_BYTES = 64 << 20  # campaign records grow with every run
 MAX_NESTING = 32  # levels of tables and arrays, including the top level
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),  # starts with the UTF-16 LE mark, so it must be tested first
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -60,7 +60,7 @@ def decode(data: bytes) -> str:
     Raises:
         ValueError: If the data is not valid text. The message is a fragment that gives the line number.
     """
-    encoding = next((name for mark, name in _MARKS if data.startswith(mark)), "")
+    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if data.startswith(mark)), "")
     if not encoding and b"\0" in data[:4]:  # UTF-16 without a mark: every other byte of ASCII text is zero
         encoding = "utf-16-be" if data[:1] == b"\0" else "utf-16-le"
     try:
@@ -87,12 +87,14 @@ def read_toml(path: Path, description: str = "configuration") -> dict[str, Any]:
             raise _too_deep(path)
         return _parse_limited(tomllib.loads, text, path)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path} is not a valid TOML file: {error}{_quoted(text, str(error))}.") from None
+        raise ConfigError(
+            f"{path} is not a valid TOML file: {error}{_quote_error_line(text, str(error))}."
+        ) from None
     except ValueError as error:
         raise ConfigError(f"{path} is not a valid TOML file: {error}.") from None
 
 
-def _quoted(text: str, message: str) -> str:
+def _quote_error_line(text: str, message: str) -> str:
     """Quote the line that a parser error refers to, with a hint about the most likely mistake."""
     match = _TOML_LINE.search(message)
     lines = text.split("\n")
@@ -105,7 +107,7 @@ def _quoted(text: str, message: str) -> str:
         hint = "Replace the no-break space with a regular space"
     else:
         hint = 'Valid lines look like name = "text", port = 29650 or relay = true'
-    return f": {line[:MOST_QUOTED]!r}. {hint}"
+    return f": {line[:MAX_QUOTED_CHARS]!r}. {hint}"
 
 
 def read_json(path: Path, description: str) -> Any:
@@ -162,7 +164,7 @@ def _too_deep(path: Path) -> ConfigError:
 
 
 # ----------------------------------------------------------------------------- paths
-def follow(path: str | Path, env: Mapping[str, str], source: str = "") -> Path:
+def expand_path(path: str | Path, env: Mapping[str, str], source: str = "") -> Path:
     """Expand ``~`` and environment variables in a path that has not passed through a shell.
 
     Variables are not expanded if a file with the literal name, including the dollar sign, exists.
@@ -172,7 +174,7 @@ def follow(path: str | Path, env: Mapping[str, str], source: str = "") -> Path:
     """
     text = os.fspath(path)
     if text == "~" or text.startswith("~/"):
-        text = os.path.join(home(env), text[2:])
+        text = os.path.join(home_dir(env), text[2:])
     elif text.startswith("~"):
         text = os.path.expanduser(text)  # another user's home directory
     if "$" not in text or os.path.exists(text):
@@ -189,7 +191,7 @@ def follow(path: str | Path, env: Mapping[str, str], source: str = "") -> Path:
     return Path(_VARIABLE.sub(substitute, text))
 
 
-def home(env: Mapping[str, str]) -> str:
+def home_dir(env: Mapping[str, str]) -> str:
     """Return the home directory, even if a service manager has not set HOME, or "" if there is none."""
     if env.get("HOME"):
         return env["HOME"]
@@ -199,7 +201,9 @@ def home(env: Mapping[str, str]) -> str:
         return ""
 
 
-def find(name: str | Path, directories: Iterable[Path], description: str, env: Mapping[str, str]) -> Path:
+def find_toml(
+    name: str | Path, directories: Iterable[Path], description: str, env: Mapping[str, str]
+) -> Path:
     """Resolve ``name`` to a TOML file. It is either the stem of a file in ``directories``, or a path.
 
     If several directories have a file with that stem, the first is used. ``description`` is a noun for the
@@ -213,7 +217,7 @@ def find(name: str | Path, directories: Iterable[Path], description: str, env: M
     named_file = {stem.lower(): path for stem, path in known.items()}.get(text.lower())
     if named_file is not None:
         return named_file
-    path = follow(name, env)
+    path = expand_path(name, env)
     if path.suffix.lower() == ".toml" or os.path.isfile(path):
         return path
     names = ", ".join(sorted(known)) or "none"
@@ -223,17 +227,17 @@ def find(name: str | Path, directories: Iterable[Path], description: str, env: M
 
 
 # --------------------------------------------------------------------------- writing
-def check_folder(path: Path, source: str) -> None:
+def check_parent_dir(path: Path, source: str) -> None:
     """Raise ``ConfigError`` if the parent directory of ``path`` is missing. Call it before long work."""
     directory = path.absolute().parent
     if not directory.is_dir():
         raise ConfigError(f"{source}: The directory {directory} does not exist. Create it first.")
 
 
-def make_private(directory: Path) -> None:
+def make_private_dir(directory: Path) -> None:
     """Create a directory and any missing parents, each accessible only to this user (mode 0700)."""
     if not directory.is_dir():
-        make_private(directory.parent)
+        make_private_dir(directory.parent)
         directory.mkdir(mode=0o700, exist_ok=True)
 
 
@@ -250,7 +254,7 @@ def lock(fd: int, timeout_s: float) -> bool:
             time.sleep(0.005)
 
 
-def write_whole(path: Path, text: str, description: str, *, private: bool = False) -> None:
+def write_atomic(path: Path, text: str, description: str, *, private: bool = False) -> None:
     """Replace a file atomically, so that it has either the old or the new content, even after an interrupt.
 
     With ``private``, only this user can access the file.
@@ -274,7 +278,9 @@ def write_whole(path: Path, text: str, description: str, *, private: bool = Fals
                 os.unlink(temp_path)
             raise
     except OSError as error:
-        raise ConfigError(f"Cannot write the {description} to {path}: {reason(error, path)}.") from None
+        raise ConfigError(
+            f"Cannot write the {description} to {path}: {describe_os_error(error, path)}."
+        ) from None
 
 
 class Disk(NamedTuple):
@@ -283,15 +289,15 @@ class Disk(NamedTuple):
     mount: Path
     free: int
     total: int
-    takes_files: bool  # False if not even an empty file can be created
+    has_free_inodes: bool  # False if not even an empty file can be created
 
     @property
     def full(self) -> bool:
-        return self.free < LEAST_ROOM or not self.takes_files
+        return self.free < MIN_FREE_BYTES or not self.has_free_inodes
 
     def __str__(self) -> str:
         remaining = (
-            f"{self.free >> 20} of {self.total >> 20} MiB free" if self.takes_files else "no free inodes"
+            f"{self.free >> 20} of {self.total >> 20} MiB free" if self.has_free_inodes else "no free inodes"
         )
         return f"the disk {self.mount} is full ({remaining})"
 
@@ -309,22 +315,22 @@ def disk_of(path: Path) -> Disk:
     return Disk(ancestor, stats.f_bavail * stats.f_frsize, stats.f_blocks * stats.f_frsize, has_free_inodes)
 
 
-def reason(error: OSError, path: Path) -> str:
+def describe_os_error(error: OSError, path: Path) -> str:
     """Describe an OS error at ``path``, without a final period. If a disk is full, name the disk."""
     text = error.strerror or str(error)
-    if error.errno not in FULL:
+    if error.errno not in DISK_FULL_ERRNOS:
         return text
     disk = disk_of(path)
     return f"{disk}. Free up space on it" if disk.full else f"{text} (on the disk {disk.mount})"
 
 
 @contextmanager
-def naming_full_disks(path: Path) -> Iterator[None]:
+def report_full_disk(path: Path) -> Iterator[None]:
     """Convert a disk-full error into ``StoreFull``. ``path`` is reported if the error has no file name."""
     try:
         yield
     except OSError as error:
-        if error.errno not in FULL:
+        if error.errno not in DISK_FULL_ERRNOS:
             raise
         failed_path = Path(error.filename) if isinstance(error.filename, str) else path.absolute()
-        raise StoreFull(f"Cannot write to {failed_path}: {reason(error, failed_path)}.") from None
+        raise StoreFull(f"Cannot write to {failed_path}: {describe_os_error(error, failed_path)}.") from None

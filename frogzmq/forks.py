@@ -21,7 +21,7 @@ import weakref
 from collections.abc import Callable
 
 _locks: weakref.WeakSet[threading.Lock] = weakref.WeakSet()
-_anew: list[Callable[[], None]] = []
+_child_callbacks: list[Callable[[], None]] = []
 _pid = os.getpid()
 
 
@@ -34,11 +34,11 @@ def lock() -> threading.Lock:
 
 def in_child(callback: Callable[[], None]) -> Callable[[], None]:
     """Decorator that runs a function in every forked child, after the locks have been released."""
-    _anew.append(callback)
+    _child_callbacks.append(callback)
     return callback
 
 
-def process() -> int:
+def current_pid() -> int:
     """Return the cached process id, which saves a system call (about 1 us)."""
     return _pid
 
@@ -49,7 +49,7 @@ def _after_fork() -> None:
     for inherited_lock in list(_locks):
         if inherited_lock.locked():
             inherited_lock.release()
-    for callback in _anew:
+    for callback in _child_callbacks:
         callback()
 
 

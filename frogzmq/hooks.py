@@ -23,8 +23,8 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import GradBucket
 
-from frogzmq.backend.errors import is_inner_pass, untraced
-from frogzmq.quantize import BLOCK, decode, decode_into, encode, runs
+from frogzmq.backend.errors import in_nested_backward, untraced
+from frogzmq.quantize import BLOCK, block_slices, decode, decode_into, encode
 
 __all__ = [
     "EveryKState",
@@ -37,8 +37,8 @@ __all__ = [
     "quantized",
 ]
 
-KEPT_STEPS = 4096  # number of per-step reports that are kept; the totals cover all steps
-POLL_S = 0.0005
+MAX_STEP_REPORTS = 4096  # number of per-step reports that are kept; the totals cover all steps
+POLL_INTERVAL_S = 0.0005
 
 Future = torch.futures.Future[torch.Tensor]
 
@@ -84,7 +84,7 @@ class Report:
     """
 
     def __init__(self) -> None:
-        self.steps: deque[StepReport] = deque(maxlen=KEPT_STEPS)
+        self.steps: deque[StepReport] = deque(maxlen=MAX_STEP_REPORTS)
         self.used = self.skipped = self.count = 0
 
     def add(self, used: int, skipped: int, missing: tuple[int, ...] = ()) -> None:
@@ -164,7 +164,7 @@ class EveryKState:
             optimizer.step()
         return self.exchanged
 
-    def _give(self, bucket: GradBucket) -> Future:
+    def _process_bucket(self, bucket: GradBucket) -> Future:
         """Accumulate the bucket. In every k-th pass, start the all-reduce of the accumulated gradients."""
         pairs = list(zip(bucket.parameters(), bucket.gradients(), strict=True))
         for parameter, gradient in pairs:
@@ -191,7 +191,7 @@ class EveryKState:
         if self._released and torch._C._current_graph_task_id() >= 0:
             # DDP copies the gradients out in an end-of-backward callback. Queuing twice runs ours after it.
             queue = torch.autograd.Variable._execution_engine.queue_callback
-            queue(lambda: queue(self._hand_out))
+            queue(lambda: queue(self._set_unused_gradients))
         else:
             self._released.clear()  # a rank that ran out of inputs (``Join``) has no backward pass
         self._count += 1
@@ -199,7 +199,7 @@ class EveryKState:
         self.report.add(self._used, 0)
         self._used = 0
 
-    def _hand_out(self) -> None:
+    def _set_unused_gradients(self) -> None:
         """Set the gradients of parameters that no rank used in this pass, which DDP leaves untouched."""
         released = self._released
         self._released = []
@@ -224,7 +224,7 @@ def every_k(state: EveryKState, bucket: GradBucket) -> torch.futures.Future[torc
     Returns:
         A future for the bucket's mean gradients, or for zeros in a step without an exchange.
     """
-    return state._passes.give(bucket, state._give)
+    return state._passes.handle_bucket(bucket, state._process_bucket)
 
 
 # ---------------------------------------------------------------------------------- fresh_only
@@ -233,7 +233,7 @@ class _Exchange(NamedTuple):
 
     buffer: torch.Tensor
     future: Future
-    given: list[torch.Tensor]
+    inputs: list[torch.Tensor]
     works: list[dist.Work]  # indexed by group rank, including this rank
 
 
@@ -316,7 +316,7 @@ class FreshState:
         while self._late:
             self._wait_oldest()
 
-    def _give(self, bucket: GradBucket) -> Future:
+    def _process_bucket(self, bucket: GradBucket) -> Future:
         """Start one broadcast per rank for this bucket, so that each can complete independently."""
         buffer = bucket.buffer()
         future = Future()
@@ -336,17 +336,17 @@ class FreshState:
         deadline = time.monotonic() + self.grace_s
         remote_works = [w for exchange in exchanges for r, w in enumerate(exchange.works) if r != self.rank]
         while not all([work.is_completed() for work in remote_works]) and time.monotonic() < deadline:
-            time.sleep(POLL_S)
+            time.sleep(POLL_INTERVAL_S)
         used = skipped = 0
         missing: set[int] = set()
         late = []
         for exchange in exchanges:
             fresh = [r == self.rank or work.is_completed() for r, work in enumerate(exchange.works)]
-            self._mix(exchange, fresh)
+            self._average(exchange, fresh)
             used += sum(fresh)
             skipped += self.size - sum(fresh)
             missing |= {r for r, arrived in enumerate(fresh) if not arrived}
-            for work, tensor, arrived in zip(exchange.works, exchange.given, fresh, strict=True):
+            for work, tensor, arrived in zip(exchange.works, exchange.inputs, fresh, strict=True):
                 if not arrived or not work.is_completed():
                     late.append((work, tensor))
         self.report.add(used, skipped, tuple(sorted(missing)))
@@ -356,12 +356,12 @@ class FreshState:
         while len(self._late) > self.max_behind:
             self._wait_oldest()
 
-    def _mix(self, exchange: _Exchange, fresh: list[bool]) -> None:
+    def _average(self, exchange: _Exchange, fresh: list[bool]) -> None:
         """Write the mean of the gradients that have arrived to the bucket, summing in rank order."""
         for r, arrived in enumerate(fresh):
             if arrived and r != self.rank:
                 exchange.works[r].wait()  # already completed, so this only raises its error if it failed
-        inputs = [tensor for tensor, arrived in zip(exchange.given, fresh, strict=True) if arrived]
+        inputs = [tensor for tensor, arrived in zip(exchange.inputs, fresh, strict=True) if arrived]
         exchange.buffer.copy_(inputs[0])
         for tensor in inputs[1:]:
             exchange.buffer.add_(tensor)
@@ -386,7 +386,7 @@ def fresh_only(state: FreshState, bucket: GradBucket) -> torch.futures.Future[to
     Returns:
         A future for the mean of the gradients that have arrived by the end of the backward pass.
     """
-    return state._passes.give(bucket, state._give)
+    return state._passes.handle_bucket(bucket, state._process_bucket)
 
 
 # ----------------------------------------------------------------------------------- quantized
@@ -394,8 +394,8 @@ class _Kept(NamedTuple):
     """The quantization error of one bucket, which error feedback carries into the next step."""
 
     parameters: list[torch.Tensor]
-    given: torch.Tensor  # error in this rank's gradient, shaped (world size, blocks per shard, BLOCK)
-    summed: torch.Tensor  # error in the sum of the shard that this rank reduces
+    input_error: torch.Tensor  # error in this rank's gradient, shaped (world size, blocks per shard, BLOCK)
+    sum_error: torch.Tensor  # error in the sum of the shard that this rank reduces
 
 
 class _SentBucket(NamedTuple):
@@ -403,8 +403,8 @@ class _SentBucket(NamedTuple):
 
     buffer: torch.Tensor
     future: Future
-    kept: _Kept
-    arriving: torch.Tensor
+    residual: _Kept
+    incoming: torch.Tensor
     work: Any
 
 
@@ -453,7 +453,7 @@ class QuantizedState:
                 parameters, input_error.view(len(input_error), -1, BLOCK), sum_error.view(-1, BLOCK)
             )
 
-    def _of(self, bucket: GradBucket, world_size: int) -> _Kept:
+    def _residual_of(self, bucket: GradBucket, world_size: int) -> _Kept:
         """Return the bucket's quantization error, or zeros if the bucket is new.
 
         DDP rebuilds its buckets after the first pass, so the error of that pass is lost.
@@ -462,7 +462,7 @@ class QuantizedState:
         parameters = bucket.parameters()
         if (
             residual is None
-            or len(residual.given) != world_size
+            or len(residual.input_error) != world_size
             or [*map(id, residual.parameters)] != [*map(id, parameters)]
         ):
             shard_blocks = -(-bucket.buffer().numel() // (world_size * BLOCK))
@@ -472,13 +472,13 @@ class QuantizedState:
             residual = self._kept[bucket.index()] = _Kept(parameters, zeros[:world_size], zeros[world_size])
         return residual
 
-    def _give(self, bucket: GradBucket) -> Future:
+    def _process_bucket(self, bucket: GradBucket) -> Future:
         """Quantize the bucket and start sending each shard to the rank that reduces it."""
         world_size = dist.get_world_size(self.group)
         buffer = bucket.buffer()
-        residual = self._of(bucket, world_size)
-        residual.given.view(-1)[: buffer.numel()].add_(buffer.float().div_(world_size))
-        outgoing = encode(residual.given.view(-1, BLOCK), self.bits)
+        residual = self._residual_of(bucket, world_size)
+        residual.input_error.view(-1)[: buffer.numel()].add_(buffer.float().div_(world_size))
+        outgoing = encode(residual.input_error.view(-1, BLOCK), self.bits)
         incoming = torch.empty_like(outgoing)
         work = dist.all_to_all_single(incoming, outgoing, group=self.group, async_op=True)
         self._step.append(_SentBucket(buffer, Future(), residual, incoming, work))
@@ -491,12 +491,12 @@ class QuantizedState:
         gathers = []
         for sent in sent_buckets:
             sent.work.wait()
-            shard_sum = sent.kept.summed
-            shards = sent.arriving.view(*sent.kept.given.shape[:2], -1)
-            for block_slice in runs(shard_sum):
+            shard_sum = sent.residual.sum_error
+            shards = sent.incoming.view(*sent.residual.input_error.shape[:2], -1)
+            for block_slice in block_slices(shard_sum):
                 shard_sum[block_slice].add_(decode(shards[:, block_slice], self.bits).sum(0))
             outgoing = encode(shard_sum, self.bits)
-            incoming = torch.empty_like(sent.arriving)
+            incoming = torch.empty_like(sent.incoming)
             work: Any = dist.all_gather_single(incoming, outgoing, group=self.group, async_op=True)
             gathers.append((incoming, work))
         for sent, (incoming, work) in zip(sent_buckets, gathers, strict=True):
@@ -518,13 +518,13 @@ def quantized(state: QuantizedState, bucket: GradBucket) -> torch.futures.Future
     Returns:
         A future for the bucket's dequantized mean gradients.
     """
-    return state._passes.give(bucket, state._give)
+    return state._passes.handle_bucket(bucket, state._process_bucket)
 
 
 # ------------------------------------------------------------------------------- backward passes
 # Sentinels in place of an autograd graph task id. torch itself uses -1 outside of a backward pass.
-_NONE = -3  # no backward pass has been seen yet
-_INNER = -2  # a reentrant pass, nested in an outer pass whose id is unknown
+_NO_PASS = -3  # no backward pass has been seen yet
+_NESTED_PASS = -2  # a reentrant pass, nested in an outer pass whose id is unknown
 
 
 class Passes:
@@ -538,11 +538,11 @@ class Passes:
     def __init__(self, end: Callable[[], None], begin: Callable[[], None] = lambda: None) -> None:
         self._begin = begin
         self._end = end
-        self._task = _NONE
+        self._task = _NO_PASS
         self._count = 0
         self._open = False
 
-    def give(self, bucket: GradBucket, process: Callable[[GradBucket], Future]) -> Future:
+    def handle_bucket(self, bucket: GradBucket, process: Callable[[GradBucket], Future]) -> Future:
         """Call ``process(bucket)``, preceded by ``begin`` or followed by ``end`` as needed.
 
         Raises:
@@ -551,14 +551,14 @@ class Passes:
         """
         task: int = torch._C._current_graph_task_id()
         repeated = bucket.index() < self._count
-        if task >= 0 and is_inner_pass():
-            task = _INNER
+        if task >= 0 and in_nested_backward():
+            task = _NESTED_PASS
         # The previous pass may have failed before it ended. A nested pass does not identify its outer pass,
         # but buckets arrive in order, so a repeated bucket index means that a new pass has begun.
-        same_pass = not repeated if _INNER in (task, self._task) else task == self._task
+        same_pass = not repeated if _NESTED_PASS in (task, self._task) else task == self._task
         if not self._open or not same_pass:
             self._begin()
-            self._task = _NONE
+            self._task = _NO_PASS
             self._count = 0
             self._open = True
         elif repeated:
@@ -568,16 +568,16 @@ class Passes:
                 "static_graph=True."
             )
         if task >= 0 and task != self._task:  # a rank that ran out of inputs (``Join``) has no backward pass
-            torch.autograd.Variable._execution_engine.queue_callback(self._over)
-        if task != _INNER or self._task == _NONE:
+            torch.autograd.Variable._execution_engine.queue_callback(self._end_pass)
+        if task != _NESTED_PASS or self._task == _NO_PASS:
             self._task = task
         self._count += 1
         future = process(bucket)
         if bucket.is_last():
-            self._over()
+            self._end_pass()
         return future
 
-    def _over(self) -> None:
+    def _end_pass(self) -> None:
         if self._open:
             self._open = False
             self._end()

@@ -16,10 +16,10 @@ from torch import Tensor
 BLOCK = 256
 LEVELS = 127
 CACHED_BLOCKS = 512  # blocks per slice on a CPU, few enough that a dozen passes over them stay in cache
-_LARGEST = {8: LEVELS, 4: 12}  # by bit width; the 4-bit levels are doubled, which makes them all integers
+_MAX_LEVEL = {8: LEVELS, 4: 12}  # by bit width; the 4-bit levels are doubled, which makes them all integers
 
 
-def blocks_of(count: int) -> int:
+def block_count(count: int) -> int:
     """Return the number of blocks needed for ``count`` values."""
     return -(-count // BLOCK)
 
@@ -29,7 +29,7 @@ def row_bytes(bits: int) -> int:
     return BLOCK * bits // 8 + (4 if bits < 32 else 0)
 
 
-def runs(blocks: Tensor) -> Iterator[slice]:
+def block_slices(blocks: Tensor) -> Iterator[slice]:
     """Split blocks or encoded rows into slices of the size that is fastest to process on their device."""
     step = CACHED_BLOCKS * (1 if blocks.is_cpu else 64)
     return (slice(start, start + step) for start in range(0, len(blocks), step))
@@ -46,14 +46,14 @@ def encode(blocks: Tensor, bits: int) -> Tensor:
         rows.copy_(blocks.view(torch.uint8))
         blocks.zero_()
         return rows
-    for block_slice in runs(blocks):
+    for block_slice in block_slices(blocks):
         _encode(blocks[block_slice], bits, rows[block_slice])
     return rows
 
 
 def _encode(blocks: Tensor, bits: int, rows: Tensor) -> None:
     scaled = blocks.abs()
-    scale = scaled.amax(1, keepdim=True) / _LARGEST[bits]
+    scale = scaled.amax(1, keepdim=True) / _MAX_LEVEL[bits]
     torch.div(blocks, scale, out=scaled).nan_to_num_(0.0, 0.0, 0.0)
     if bits == 8:
         levels = scaled.round_().clamp_(-LEVELS, LEVELS).to(torch.int8)
@@ -88,6 +88,6 @@ def decode(rows: Tensor, bits: int) -> Tensor:
 
 def decode_into(flat: Tensor, rows: Tensor, bits: int) -> None:
     """Dequantize ``rows`` into ``flat``, which may have any floating-point dtype and may be shorter."""
-    for block_slice in runs(rows):
+    for block_slice in block_slices(rows):
         part = flat[block_slice.start * BLOCK : block_slice.stop * BLOCK]
         part.copy_(decode(rows[block_slice], bits).view(-1)[: len(part)])

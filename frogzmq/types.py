@@ -89,7 +89,7 @@ class DType:
     kind: str
 
 
-_TABLE = (
+_ALL_DTYPES = (
     DType("float32", 4, "float32", "float"),
     DType("float64", 8, "float64", "float"),
     DType("float16", 2, "float16", "half"),
@@ -108,7 +108,7 @@ _TABLE = (
     DType("bits16", 2, None, "opaque"),
     DType("bcomplex32", 4, None, "opaque"),  # exists since torch 2.14, which has no arithmetic for it
 )
-DTYPES: dict[str, DType] = {dtype.name: dtype for dtype in _TABLE}
+DTYPES: dict[str, DType] = {dtype.name: dtype for dtype in _ALL_DTYPES}
 
 
 def dtype_of(name: str) -> DType:
@@ -119,7 +119,7 @@ def dtype_of(name: str) -> DType:
         raise WireError(f"Unknown dtype {name!r}. Known dtypes: {', '.join(DTYPES)}.") from None
 
 
-SPLITS_SHOWN = 16  # messages abbreviate longer split lists to their first entries and a digest
+MAX_SPLITS_SHOWN = 16  # messages abbreviate longer split lists to their first entries and a digest
 # Copied for each use, because deriving the key costs more than hashing a descriptor.
 _HASHER = blake3(derive_key_context="frogzmq 2026 v1 descriptor")
 
@@ -188,18 +188,18 @@ class Descriptor:
         hasher.update(seq.to_bytes(8, "little") + self.encoded)
         return Digest(hasher.digest())
 
-    def blocks(self, rank: int, world: int) -> list[int]:
+    def block_sizes(self, rank: int, world: int) -> list[int]:
         """Return the bytes that ``rank`` sends to each rank, or one total if its input is not partitioned."""
         if self.kind == OpKind.SCATTER:
             return [self.nbytes] * world
         if self.kind not in (OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL):
-            return [self.gives(rank, world)]
+            return [self.input_bytes(rank, world)]
         if not self.splits:
             return [self.nbytes // world] * world
         row = self.splits if self.kind == OpKind.REDUCE_SCATTER else self.splits[rank * world :][:world]
         return [count * self.itemsize for count in row]
 
-    def gives(self, rank: int, world: int) -> int:
+    def input_bytes(self, rank: int, world: int) -> int:
         """Return the size of ``rank``'s input in bytes. It is 0 if the input is empty or there is none."""
         if self.kind == OpKind.SCATTER:
             return self.nbytes * world if rank == self.root else 0
@@ -211,7 +211,7 @@ class Descriptor:
             return sum(self.splits[rank * world : (rank + 1) * world]) * self.itemsize
         return self.splits[rank] * self.itemsize
 
-    def gets(self, rank: int, world: int) -> int:
+    def output_bytes(self, rank: int, world: int) -> int:
         """Return the size of ``rank``'s output in bytes, or -1 if it has no output."""
         kind = self.kind
         is_root = rank == self.root
@@ -227,7 +227,7 @@ class Descriptor:
             return sum(self.splits[rank::world]) * self.itemsize
         return self.nbytes
 
-    def own(self, rank: int, world: int) -> tuple[int, int, int]:
+    def self_send_range(self, rank: int, world: int) -> tuple[int, int, int]:
         """Return the byte range that ``rank`` sends to itself as ``(input start, input stop, output start)``.
 
         Returns ``(0, 0, 0)`` if there is no such range, or if other ranks need those bytes too.
@@ -236,12 +236,12 @@ class Descriptor:
             return rank * self.nbytes, (rank + 1) * self.nbytes, 0
         if self.kind != OpKind.ALL_TO_ALL:
             return 0, 0, 0
-        blocks = self.blocks(rank, world)
+        blocks = self.block_sizes(rank, world)
         start = sum(blocks[:rank])
         output_start = sum(self.splits[rank::world][:rank]) * self.itemsize if self.splits else start
         return start, start + blocks[rank], output_start
 
-    def misfit(self, ranks: Collection[int]) -> str:
+    def group_mismatch(self, ranks: Collection[int]) -> str:
         """Return why a group with these ranks cannot run the operation, or "" if it can."""
         world = len(ranks)
         kind = self.kind
@@ -260,8 +260,8 @@ class Descriptor:
         reduce = f"({self.reduce.name})" if self.reduce else ""
         operand = "" if self.kind == OpKind.BARRIER else f" of {self.dtype}{list(self.shape)}"
         text = f"{self.kind.name.lower()}{reduce}{operand}" + (f" root {self.root}" if self.root >= 0 else "")
-        if len(self.splits) > SPLITS_SHOWN:
-            shown = ", ".join(map(str, self.splits[:SPLITS_SHOWN]))
+        if len(self.splits) > MAX_SPLITS_SHOWN:
+            shown = ", ".join(map(str, self.splits[:MAX_SPLITS_SHOWN]))
             tag = blake3(self.encoded).hexdigest()[:8]
             text += f" splits [{shown}, ...] ({len(self.splits)} entries, digest {tag})"
         elif self.splits:
@@ -279,7 +279,7 @@ _SCALED = frozenset({ReduceOp.AVG, ReduceOp.PREMUL_SUM})
 _EXTREMES = frozenset({ReduceOp.MIN, ReduceOp.MAX})
 _BITWISE = frozenset({ReduceOp.BAND, ReduceOp.BOR, ReduceOp.BXOR})
 
-CELLS: dict[str, frozenset[ReduceOp]] = {
+SUPPORTED_REDUCE_OPS: dict[str, frozenset[ReduceOp]] = {
     "float": _ARITHMETIC | _EXTREMES | _SCALED,
     "half": _ARITHMETIC | _EXTREMES | _SCALED,
     "quarter": _ARITHMETIC | _EXTREMES | _SCALED,
@@ -295,17 +295,17 @@ _HINTS = {
 }
 
 
-def refusal(kind: OpKind, reduce: ReduceOp, dtype: DType) -> str | None:
+def unsupported_reason(kind: OpKind, reduce: ReduceOp, dtype: DType) -> str | None:
     """Return why this combination of collective, reduce op and dtype is unsupported, or None if it works."""
     if kind not in REDUCING:
         message = f"{kind.name.lower()} does not take a reduce op, but got {reduce.name}."
         return message if reduce != ReduceOp.NONE else None
-    return reduce_refusal(reduce, dtype)
+    return unsupported_reduce_reason(reduce, dtype)
 
 
-def reduce_refusal(reduce: ReduceOp, dtype: DType) -> str | None:
+def unsupported_reduce_reason(reduce: ReduceOp, dtype: DType) -> str | None:
     """Return why ``dtype`` cannot be reduced with ``reduce``, or None if it can."""
-    supported = CELLS[dtype.kind]
+    supported = SUPPORTED_REDUCE_OPS[dtype.kind]
     if reduce in supported:
         return None
     if not supported:

@@ -168,9 +168,9 @@ def test_which_addresses_are_near(monkeypatch: pytest.MonkeyPatch) -> None:
         mine.append(one)
     monkeypatch.setattr(addresses.psutil, "net_if_addrs", lambda: {"eth0": mine})
     for near in ("10.1.2.3", "192.168.7.7", "fd00::7", "2606:4700:1::99"):
-        assert addresses.is_near(near), near
+        assert addresses.is_local_network(near), near
     for far in ("8.8.8.8", "2606:4700:2::1", "somebody.example", "", "100.64.0.1"):
-        assert not addresses.is_near(far), far
+        assert not addresses.is_local_network(far), far
 
 
 # ---------------------------------------------------------------------------------- if psutil fails
@@ -182,16 +182,16 @@ def test_addresses_and_routes_survive_without_interface_stats(monkeypatch, caplo
     }
     monkeypatch.setattr(addresses.psutil, "net_if_addrs", lambda: rows)
     monkeypatch.setattr(addresses.psutil, "net_if_stats", Mock(side_effect=error))
-    monkeypatch.setattr(addresses, "_source", lambda _, target: target[0].rpartition(".")[0] + ".7")
+    monkeypatch.setattr(addresses, "_source_address", lambda _, target: target[0].rpartition(".")[0] + ".7")
     routes = addresses.Routes()
     assert [row.address for row in addresses.interface_addresses()] == ["10.0.0.7", "10.0.1.7"]
-    assert routes.to("10.0.0.9").direct
-    assert routes.to("10.0.1.9").tunnel
+    assert routes.lookup("10.0.0.9").direct
+    assert routes.lookup("10.0.1.9").tunnel
     assert not routes.refresh()
     assert caplog.text.count("Cannot read") == 1
 
 
 def test_the_routed_address_remains_if_interfaces_cannot_be_listed(monkeypatch):
     monkeypatch.setattr(addresses.psutil, "net_if_addrs", Mock(side_effect=PermissionError(13, "netlink")))
-    monkeypatch.setattr(addresses, "_source", lambda *_: "10.0.0.7")
+    monkeypatch.setattr(addresses, "_source_address", lambda *_: "10.0.0.7")
     assert candidate_addresses() == ["10.0.0.7"]

@@ -10,7 +10,7 @@ from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.digests import CHUNK_BYTES, bounds, digest_chunk, matches
+from frogzmq.digests import CHUNK_BYTES, chunk_ranges, digest_chunk, matches
 from frogzmq.types import Digest
 
 GOLDEN = {
@@ -51,7 +51,7 @@ def test_another_length_is_refused():
 
 @given(st.integers(0, 5000), st.integers(1, 700))
 def test_bounds_cover_all_bytes_once(nbytes, chunk):
-    ranges = list(bounds(nbytes, chunk))
+    ranges = list(chunk_ranges(nbytes, chunk))
     assert ranges[0][0] == 0
     assert ranges[-1][1] == nbytes
     assert all(a[1] == b[0] for a, b in pairwise(ranges))
@@ -60,4 +60,4 @@ def test_bounds_cover_all_bytes_once(nbytes, chunk):
 
 
 def test_bounds_default_size():
-    assert list(bounds(CHUNK_BYTES + 1)) == [(0, CHUNK_BYTES), (CHUNK_BYTES, CHUNK_BYTES + 1)]
+    assert list(chunk_ranges(CHUNK_BYTES + 1)) == [(0, CHUNK_BYTES), (CHUNK_BYTES, CHUNK_BYTES + 1)]

@@ -21,7 +21,7 @@ from frogzmq.cli.service import app as service
 from frogzmq.workbench.bench.lab.main import bench as lab_bench
 from frogzmq.workbench.bench.main import app as bench
 from frogzmq.workbench.campaign.main import app as campaign
-from frogzmq.workbench.drills.main import team as lab_team
+from frogzmq.workbench.faults.main import team as lab_team
 from frogzmq.workbench.lab.main import app as lab
 
 ROOT = Path(__file__).parents[1]

@@ -44,7 +44,7 @@ def test_a_folder_of_ours_that_others_can_enter_gets_a_private_one_inside(tmp_pa
     env = {"FROGZMQ_RUNTIME_DIR": str(tmp_path)}
     tmp_path.chmod(mode)
     inner = runtime_dir(env)
-    assert inner == tmp_path / directories.INNER == locate_runtime_dir(env)[0]
+    assert inner == tmp_path / directories.PRIVATE_SUBDIR == locate_runtime_dir(env)[0]
     assert stat.S_IMODE(inner.stat().st_mode) == 0o700
     assert stat.S_IMODE(tmp_path.stat().st_mode) == mode
     # Who is told of the inner one finds the same, and so does everybody after the outer one was closed.
@@ -56,12 +56,12 @@ def test_a_folder_of_ours_that_others_can_enter_gets_a_private_one_inside(tmp_pa
 def test_the_private_folder_inside_is_never_somebody_elses(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
     (tmp_path / "mine").mkdir(mode=0o700)
-    (tmp_path / directories.INNER).symlink_to(tmp_path / "mine")
+    (tmp_path / directories.PRIVATE_SUBDIR).symlink_to(tmp_path / "mine")
     with pytest.raises(ConfigError, match="is not a directory"):
         runtime_dir({"FROGZMQ_RUNTIME_DIR": str(tmp_path)})
-    (tmp_path / directories.INNER).unlink()
-    (tmp_path / directories.INNER).mkdir()
-    (tmp_path / directories.INNER).chmod(0o755)
+    (tmp_path / directories.PRIVATE_SUBDIR).unlink()
+    (tmp_path / directories.PRIVATE_SUBDIR).mkdir()
+    (tmp_path / directories.PRIVATE_SUBDIR).chmod(0o755)
     with pytest.raises(ConfigError, match="can be entered by others .*run: chmod 700 .*/frogzmq-private"):
         runtime_dir({"FROGZMQ_RUNTIME_DIR": str(tmp_path)})
 

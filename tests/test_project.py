@@ -52,6 +52,7 @@ def test_public_names_are_pinned() -> None:
         "compare_receipts",
         "fingerprint",
         "install",
+        "num_nodes_waiting",
         "receipts",
         "register",
         "stats",

@@ -22,13 +22,13 @@ from frogzmq.keys.keys import load, read_token
 from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.workbench.campaign.record import read_record
 from frogzmq.workbench.lab.layout import load_layout
-from frogzmq.workbench.simulator.scenario import read
+from frogzmq.workbench.simulator.scenario import load_scenario
 
 STORED = Path(__file__).with_name("stored")
 MODELS: dict[str, Callable[[Path], Any]] = {
     "peer.toml": lambda path: load_config(path, {}),
     "layout.toml": load_layout,
-    "scenario.toml": lambda path: read(str(path)),
+    "scenario.toml": lambda path: load_scenario(str(path)),
     "record.json": read_record,
 }
 
@@ -69,7 +69,7 @@ def test_a_machine_is_who_it_was_and_knows_whom_it_knew(tmp_path: Path, before: 
     )
     token = read_token((STORED / "token.txt").read_text())
     assert [token.key, token.secret.hex(), list(token.endpoints)] == before["token.txt"]
-    assert contents.invites[0].key == token.pair().public
+    assert contents.invites[0].key == token.key_pair().public
 
 
 def test_options_in_a_checkpoint() -> None:

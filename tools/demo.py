@@ -35,14 +35,14 @@ EXAMPLE = Path(__file__).resolve().parent.parent / "examples" / "train_ddp.py"
 
 
 @dataclass
-class Observed:
+class ArrivalOrders:
     """The order in which contributions arrived on each machine, for the operations that polling caught."""
 
     ops: dict[tuple[int, str, int], tuple[tuple[int, ...], ...]] = field(default_factory=dict)
     """(machine, group id, operation number) -> the ranks of each contribution, in order of arrival."""
     mode: str = ""
 
-    def look(self, machine: int, snapshot: dict[str, Any]) -> None:
+    def record(self, machine: int, snapshot: dict[str, Any]) -> None:
         """Record the operations in one snapshot of a machine's peer."""
         for group in snapshot.get("groups", []):
             self.mode = f"{group.get('mode', '?')}, order {group.get('order', '?')}"
@@ -73,7 +73,7 @@ class Run:
     wall_s: float
     outcomes: list[dict[str, Any]]
     """The JSON result that each rank wrote, indexed by rank."""
-    observed: Observed | None = None
+    observed: ArrivalOrders | None = None
 
     @property
     def hashes(self) -> list[str]:
@@ -99,7 +99,7 @@ def train(console: Console, backend: str, epochs: int, directory: Path) -> Run:
         "--json",
         str(out),
     ]
-    observed = Observed() if backend == "frogzmq" else None
+    observed = ArrivalOrders() if backend == "frogzmq" else None
     started_at = time.monotonic()
     status = console.status(f"{backend}: starting {LAYOUT.describe()}")
 
@@ -117,16 +117,16 @@ def train(console: Console, backend: str, epochs: int, directory: Path) -> Run:
             views: list[tuple[int, PeerView]] = ranks.peers()
             for machine, view in views:
                 if observed is not None:
-                    observed.look(machine, view.snapshot)
+                    observed.record(machine, view.snapshot)
 
-        ranks.wait(DEADLINE_S, poll=poll_peers if observed is not None else None, every_s=0.05)
+        ranks.wait(DEADLINE_S, poll=poll_peers if observed is not None else None, poll_interval_s=0.05)
     wall_s = time.monotonic() - started_at
     files = [Path(str(out).replace("{rank}", str(rank))) for rank in range(LAYOUT.ranks)]
     mode = observed.mode if observed is not None else "ring"
     return Run(backend, mode, wall_s, [json.loads(path.read_text()) for path in files], observed)
 
 
-def table_of(runs: list[Run]) -> Table:
+def comparison_table(runs: list[Run]) -> Table:
     """Build a table that compares the runs side by side."""
     table = Table(title="UCI digits, 4 ranks on 2 machines", title_justify="left", show_lines=False)
     table.add_column("", style="bold")
@@ -161,7 +161,7 @@ def _orders_text(run: Run, machine: int) -> str:
     return "\n".join(lines) or "no operation was sampled"
 
 
-def verdict(runs: list[Run]) -> list[str]:
+def find_mismatches(runs: list[Run]) -> list[str]:
     """Return a message for each mismatch between ranks or backends. The list is empty if all agree."""
     problems: list[str] = []
     for run in runs:
@@ -206,8 +206,8 @@ def main() -> int:
     except KeyboardInterrupt:
         console.print("Interrupted. All demo processes have been stopped.")
         return 130
-    console.print(table_of(runs))
-    problems = verdict(runs)
+    console.print(comparison_table(runs))
+    problems = find_mismatches(runs)
     for text in problems:
         console.print(f"FAILED: {text}", style="red", markup=False, highlight=False)
     if not problems:

@@ -24,9 +24,9 @@ from frogzmq.workbench.bench.launch import Ranks, free_port
 from frogzmq.workbench.bench.probes import children_of, cpu_seconds
 from frogzmq.workbench.bench.spec import RankLayout
 
-TURN_S = 3.0
+INTERVAL_S = 3.0
 SETTLE_S = 0.5
-START_S = 120.0
+START_TIMEOUT_S = 120.0
 JOB = """
 import sys, time, torch, torch.distributed as dist
 dist.init_process_group("frogzmq")
@@ -38,12 +38,12 @@ while True:
         print(f"took {time.perf_counter() - started_at}")
     time.sleep(pause)
 """
-Turn = dict[str, float]  # the measurements of one interval, by label
+Measurement = dict[str, float]  # the measurements of one interval, by label
 
 
-def family(pid: int) -> list[int]:
+def process_tree(pid: int) -> list[int]:
     """Return ``pid`` and all its descendants."""
-    return [pid, *(descendant for child in children_of(pid) for descendant in family(child))]
+    return [pid, *(descendant for child in children_of(pid) for descendant in process_tree(child))]
 
 
 def serve_quietly(directory: Path, port: int) -> None:
@@ -52,7 +52,7 @@ def serve_quietly(directory: Path, port: int) -> None:
 
 
 @contextmanager
-def looking(page: Page, directory: Path, port: int) -> Iterator[list[int]]:
+def live_dashboard(page: Page, directory: Path, port: int) -> Iterator[list[int]]:
     """Run the server with the dashboard live, and yield a list with the server's pid.
 
     The server is killed after each interval, because it would keep polling the peers for 30 s.
@@ -61,7 +61,7 @@ def looking(page: Page, directory: Path, port: int) -> Iterator[list[int]]:
     server.start()
     try:
         if page.url == "about:blank":
-            time.sleep(TURN_S)
+            time.sleep(INTERVAL_S)
             page.goto(f"http://127.0.0.1:{port}/")
         else:
             time.sleep(SETTLE_S)
@@ -74,14 +74,15 @@ def looking(page: Page, directory: Path, port: int) -> Iterator[list[int]]:
         server.join()
 
 
-def measure(latencies: list[float], pids: dict[str, list[int]]) -> Turn:
+def measure(latencies: list[float], pids: dict[str, list[int]]) -> Measurement:
     """Measure one interval: the latency of the operations, and the CPU usage of each named set of pids."""
     time.sleep(SETTLE_S)
     latencies.clear()
     before = {pid: cpu_seconds(pid) for group in pids.values() for pid in group}
-    time.sleep(TURN_S)
+    time.sleep(INTERVAL_S)
     cpu_percent = {
-        pid: max(cpu_seconds(pid) - start_cpu_s, 0.0) * 100 / TURN_S for pid, start_cpu_s in before.items()
+        pid: max(cpu_seconds(pid) - start_cpu_s, 0.0) * 100 / INTERVAL_S
+        for pid, start_cpu_s in before.items()
     }
     times = {"operation, median ms": 1e3 * median(latencies), "operation, mean ms": 1e3 * mean(latencies)}
     return times | {
@@ -89,12 +90,12 @@ def measure(latencies: list[float], pids: dict[str, list[int]]) -> Turn:
     }
 
 
-def take_turns(page: Page, pairs: int, pause: float) -> dict[bool, list[Turn]]:
+def run_intervals(page: Page, pairs: int, pause: float) -> dict[bool, list[Measurement]]:
     """Run the job and return the measured intervals, keyed by whether the dashboard was live."""
-    browser = family(os.getpid())[1:]
+    browser = process_tree(os.getpid())[1:]
     port = free_port()
     latencies = list[float]()
-    intervals: dict[bool, list[Turn]] = {False: [], True: []}
+    intervals: dict[bool, list[Measurement]] = {False: [], True: []}
 
     def on_line(_: int, line: str) -> None:
         if line.startswith("took "):
@@ -103,15 +104,15 @@ def take_turns(page: Page, pairs: int, pause: float) -> dict[bool, list[Turn]]:
             print(line, file=sys.stderr)
 
     with Ranks(RankLayout(4, 2), [sys.executable, "-c", JOB, str(pause)], on_line=on_line) as ranks:
-        deadline = time.monotonic() + START_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         while not latencies:
             if time.monotonic() > deadline:
-                sys.exit(f"looking: The job did not start within {START_S:g} s.")
+                sys.exit(f"looking: The job did not start within {START_TIMEOUT_S:g} s.")
             time.sleep(SETTLE_S)
         peers = [view.pid for _, view in ranks.peers()]
         for live in [True, False] * (1 + pairs):
-            with looking(page, ranks.runtime_dirs[0], port) if live else nullcontext([]) as server:
-                pids = {"both peers": peers, "peek --web": server, "browser": family(browser[0])}
+            with live_dashboard(page, ranks.runtime_dirs[0], port) if live else nullcontext([]) as server:
+                pids = {"both peers": peers, "peek --web": server, "browser": process_tree(browser[0])}
                 intervals[live].append(measure(latencies, pids))
     # discard the first pair, which loads the page
     return {live: measured[1:] for live, measured in intervals.items()}
@@ -134,7 +135,7 @@ def main() -> None:
     with sync_playwright() as playwright:
         loopback_only = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
         browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu", loopback_only])
-        intervals = take_turns(browser.new_page(), args.pairs, args.pause)
+        intervals = run_intervals(browser.new_page(), args.pairs, args.pause)
     print(f"{'dashboard':26}{'closed':>8}{'open':>8}  difference +- standard error")
     for name in intervals[True][0]:
         baseline, live = ([interval[name] for interval in intervals[is_live]] for is_live in (False, True))

@@ -110,7 +110,7 @@ QUANTITIES: dict[Any, tuple[str, Callable[[Any], str]]] = {
     ),
     config.as_rate: ("rate, such as `'40Mbit'`", scaled({"Gbit": 1e9, "Mbit": 1e6, "kbit": 1e3})),
     config.as_seconds: ("time, such as `'35ms'`", scaled({"min": 60, "s": 1, "ms": 1e-3, "us": 1e-6})),
-    config.as_share: ("share, such as `'0.5%'`", lambda value: f"'{value * 100:g}%'"),
+    config.as_fraction: ("share, such as `'0.5%'`", lambda value: f"'{value * 100:g}%'"),
     layout._as_queue: ("time or bytes, such as `'100ms'` or `'256KiB'`", scaled({"ms": 1e-3})),
 }
 """By the function that reads them: how a key's value is written, and how its default."""
@@ -189,7 +189,7 @@ def document() -> str:
     for name, part in (("hosts", layout.Host), ("paths", layout.PathRule), ("networks", layout.Network)):
         lines += [f"### Each of `{name}`\n", *keys(part)]
     lines += [SCENARIO, *keys(scenario.Scenario), "### `links`\n", *keys(scenario.Links)]
-    lines += ["### Each of `events`\n", *keys(scenario.Happening)]
+    lines += ["### Each of `events`\n", *keys(scenario.Event)]
     return "\n".join(lines).rstrip() + "\n"
 
 

@@ -213,7 +213,7 @@ def peer_part() -> Iterator[str]:
     yield from section(f"{messages.CHUNK_KIND} Chunk", messages.ChunkHeader)
     yield (
         f"Frame 1 is the {frames.CHUNK_HEADER_BYTES}-byte header below, and frame 2 is the payload.\n"
-        f"A payload of up to {limits.WHOLE_BYTES} bytes may instead follow the header in frame 1.\n\n"
+        f"A payload of up to {limits.SINGLE_FRAME_BYTES} bytes may instead follow the header in frame 1.\n\n"
         "If `width` is 0, the payload is `size` uncompressed bytes. Otherwise it consists of\n"
         "little-endian elements of `width` bytes and is compressed. Each element is split into byte\n"
         "planes, least significant first: 1 + 1 bytes for width 2, 2 + 1 + 1 for width 4, and\n"
@@ -222,10 +222,12 @@ def peer_part() -> Iterator[str]:
         "Zstandard frame (RFC 8878) that includes its content size.\n"
     )
     yield from struct_rows(list(frames.CHUNK_LAYOUT), "ChunkHeader")
-    yield from section(f"{frames.RELAY_KIND} Relayed data", frames.RelayPiece)
-    yield from struct_rows(list(frames.RELAY_LAYOUT), frames.RelayPiece.__name__)
+    yield from section(f"{frames.RELAY_KIND} Relayed data", frames.RelayHeader)
+    yield from struct_rows(list(frames.RELAY_LAYOUT), frames.RelayHeader.__name__)
     yield from section(f"{frames.ANNOUNCE_KIND} Plaintext chunk announcement", frames.announce)
-    yield from section(f"{frames.SEALED_KIND} Encrypted chunk announcement", frames.announce_sealed)
+    yield from section(
+        f"{frames.ANNOUNCE_ENCRYPTED_KIND} Encrypted chunk announcement", frames.announce_encrypted
+    )
     shared_objects = (
         messages.Identity,
         messages.Member,

@@ -11,10 +11,10 @@ from typing import Any
 
 NAME = "frogzmq"
 # Backend names that create a frogzmq group in this process. `backend.gloo_alias` adds "gloo".
-names = {NAME}
+backend_names = {NAME}
 
 
-def seen_in(function: str, name: str) -> Any:
+def caller_local(function: str, name: str) -> Any:
     """Read the local variable ``name`` from the nearest frame of ``function`` on the call stack.
 
     This recovers values that torch does not pass to a backend. Returns None if there is no such frame or

@@ -9,16 +9,16 @@ from typing import Any
 import torch.distributed as dist
 
 from frogzmq import forks
-from frogzmq.backend import NAME, names, seen_in
-from frogzmq.backend.errors import surfaced
+from frogzmq.backend import NAME, backend_names, caller_local
+from frogzmq.backend.errors import as_torch_errors
 from frogzmq.backend.process_group import FrogProcessGroup
-from frogzmq.backend.reconfigure import GroupParticipant, unformed
-from frogzmq.backend.rendezvous.init_method import departed, world_ended, world_failed
-from frogzmq.backend.rendezvous.new_group import Liveness, Meeting, meet
+from frogzmq.backend.reconfigure import GroupParticipant, unformed_group
+from frogzmq.backend.rendezvous.init_method import departed_job_ranks, on_world_destroyed, on_world_failed
+from frogzmq.backend.rendezvous.new_group import FormedGroup, Liveness, rendezvous_group
 from frogzmq.backend.work import completer
 from frogzmq.client.client import Client
 from frogzmq.client.group import GroupHandle
-from frogzmq.client.lifecycle import reason_of
+from frogzmq.client.lifecycle import summarize_error
 from frogzmq.client.options import options_from
 from frogzmq.config import environment, warn_unknown_variables
 from frogzmq.core.connections.contact import host_of
@@ -26,12 +26,12 @@ from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError
 from frogzmq.wire.messages import Identity, JoinGroup
 
 # While a new group forms, a rank asks its peer this often which ranks have left the default group.
-PEER_ASK_S = 5.0
+PEER_QUERY_INTERVAL_S = 5.0
 
 _process_lock = forks.lock()
 
 
-@surfaced()
+@as_torch_errors()
 def create_group(options: Any, pg_options: object, backend_name: str = NAME) -> FrogProcessGroup:
     """Create a process group and wait until all of its ranks have joined.
 
@@ -41,12 +41,12 @@ def create_group(options: Any, pg_options: object, backend_name: str = NAME) -> 
         backend_name: The backend name that the user requested. If it is an alias such as "gloo", ``peek``
             and error messages show it after the group's name.
     """
-    _refuse_mixed()
+    _reject_mixed_backends()
     warn_unknown_variables()
     settings = options_from(pg_options).resolve()
     timeout_s = options.timeout.total_seconds()
     deadline = time.monotonic() + timeout_s
-    name = common_name(options.group_id or "default")
+    name = canonical_group_name(options.group_id or "default")
     display_name = name if backend_name == NAME else f"{name} as {backend_name}"
     shared = _acquire()
     try:
@@ -55,7 +55,7 @@ def create_group(options: Any, pg_options: object, backend_name: str = NAME) -> 
         size = options.group_size
         ranks = options.global_ranks_in_group or ()
 
-        def request(formed: Meeting) -> JoinGroup:
+        def request(formed: FormedGroup) -> JoinGroup:
             return JoinGroup(
                 gid=formed.gid,
                 job=job[:256],
@@ -70,13 +70,13 @@ def create_group(options: Any, pg_options: object, backend_name: str = NAME) -> 
         world = dist.group.WORLD
         # With enable_reconfigure (torch 2.14), there is no rendezvous until `reconfigure` is called.
         if getattr(options, "enable_reconfigure", False):
-            formed = Meeting("0" * 32, [])
-            handle = unformed(shared.client, request(formed))
+            formed = FormedGroup("0" * 32, [])
+            handle = unformed_group(shared.client, request(formed))
         elif ranks and isinstance(world, FrogProcessGroup) and world.membership.reconfigured:
-            formed = Meeting(*world.membership.subgroup(ranks))
+            formed = FormedGroup(*world.membership.subgroup(ranks))
             handle = shared.client.join(request(formed))
         else:
-            formed, pending_join = meet(
+            formed, pending_join = rendezvous_group(
                 options.store,
                 name,
                 rank,
@@ -91,17 +91,17 @@ def create_group(options: Any, pg_options: object, backend_name: str = NAME) -> 
     except BaseException as error:
         shared.release()
         if not dist.is_initialized():
-            world_failed(reason_of(error))
+            on_world_failed(summarize_error(error))
         raise
     handle.timeout_s = timeout_s
     # torch is not initialized yet only if this is the default group. If that group was created with a
     # `FrogStore`, releasing the group also closes the store's client.
-    on_release = (lambda: None) if dist.is_initialized() else world_ended
+    on_release = (lambda: None) if dist.is_initialized() else on_world_destroyed
     membership = GroupParticipant(request(formed), shared, _acquire, on_release)
     return FrogProcessGroup(handle, options.store, options.group_id or name, membership)
 
 
-def common_name(name: str) -> str:
+def canonical_group_name(name: str) -> str:
     """Return a group name that is equal on all ranks, by numbering groups relative to the default group.
 
     torch names groups with a counter that also advances when ``init_process_group`` fails. Such a failure may
@@ -126,16 +126,16 @@ class PeerLiveness(Liveness):
         self._ranks = list(ranks)
         world = dist.group.WORLD if dist.is_initialized() else None
         self._world = world._group if isinstance(world, FrogProcessGroup) else None
-        self._ask_at = time.monotonic() + PEER_ASK_S
-        self._asked_why: FrogError | None = None
+        self._next_query_at = time.monotonic() + PEER_QUERY_INTERVAL_S
+        self._last_error: FrogError | None = None
 
-    def gone(self) -> dict[int, str]:
-        gone = departed()
+    def departed_ranks(self) -> dict[int, str]:
+        gone = departed_job_ranks()
         if self._world is not None:
-            gone |= self._left_world(self._world)
+            gone |= self._departed_from_world(self._world)
         return {index: gone[rank] for index, rank in enumerate(self._ranks) if rank in gone}
 
-    def _left_world(self, world: GroupHandle) -> dict[int, str]:
+    def _departed_from_world(self, world: GroupHandle) -> dict[int, str]:
         """Return the ranks that have left the default group, each with the reason.
 
         The peer is queried when the group's error changes and otherwise every ``PEER_QUERY_INTERVAL_S``.
@@ -143,10 +143,10 @@ class PeerLiveness(Liveness):
         """
         world.pump()
         error = world.error()
-        if error is self._asked_why and time.monotonic() < self._ask_at:
+        if error is self._last_error and time.monotonic() < self._next_query_at:
             return {}
-        self._ask_at = time.monotonic() + PEER_ASK_S
-        self._asked_why = error
+        self._next_query_at = time.monotonic() + PEER_QUERY_INTERVAL_S
+        self._last_error = error
         try:
             answer = self._client.queries.group(world.gid)
         except DeadlineExceeded:  # A busy peer must not fail the rendezvous.
@@ -160,14 +160,14 @@ class PeerLiveness(Liveness):
             for rank, rank_text in rank_texts.items()
         }
 
-    def at_work(self, pid: int) -> bool:
+    def is_in_any_group(self, pid: int) -> bool:
         try:
             return self._client.queries.process(pid).groups > 0
         except DeadlineExceeded:
             return False
 
 
-def _facing_master(identity: Identity) -> Identity:
+def _prefer_master_route(identity: Identity) -> Identity:
     """Reorder the endpoints so that the address that routes to ``MASTER_ADDR`` comes first.
 
     Other machines are most likely to reach this machine at that address.
@@ -190,11 +190,11 @@ def _facing_master(identity: Identity) -> Identity:
     return identity.model_copy(update={"endpoints": endpoints, "pub_endpoints": pub_endpoints})
 
 
-def _refuse_mixed() -> None:
+def _reject_mixed_backends() -> None:
     """Reject a backend string such as ``cpu:frogzmq,cuda:nccl``; torch would silently drop the other one."""
-    config = seen_in("_new_process_group_helper", "backend_config")
+    config = caller_local("_new_process_group_helper", "backend_config")
     devices = getattr(config, "device_backend_map", {})
-    if any(backend not in names for backend in devices.values()):
+    if any(backend not in backend_names for backend in devices.values()):
         backend_string = ",".join(f"{device}:{backend}" for device, backend in devices.items())
         raise ConfigError(
             f"The backend {backend_string!r} is not supported, because {NAME} cannot share a process group "
@@ -208,7 +208,7 @@ class SharedClient:
 
     def __init__(self) -> None:
         self.client = Client()
-        self.users = 0
+        self.ref_count = 0
 
     def release(self) -> None:
         """Drop one reference.
@@ -217,8 +217,8 @@ class SharedClient:
         """
         global _shared
         with _process_lock:
-            self.users -= 1
-            if self.users > 0:
+            self.ref_count -= 1
+            if self.ref_count > 0:
                 return
             if _shared is self:
                 _shared = None
@@ -227,7 +227,7 @@ class SharedClient:
 
     def identity(self) -> Identity:
         """Return the identity of the local peer, as advertised to other ranks."""
-        return _facing_master(self.client.welcome.who)
+        return _prefer_master_route(self.client.welcome.who)
 
 
 _shared: SharedClient | None = None
@@ -242,5 +242,5 @@ def _acquire() -> SharedClient:
     with _process_lock:
         if _shared is None or _shared.client.forked or _shared.client.connection.lost is not None:
             _shared = SharedClient()
-        _shared.users += 1
+        _shared.ref_count += 1
         return _shared

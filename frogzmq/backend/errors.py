@@ -86,7 +86,7 @@ class BadTensor(FrogError, ValueError):
     """The operation cannot use an argument, such as a tensor with the wrong shape or memory layout."""
 
 
-def surface(error: errors.FrogError) -> FrogError:
+def to_torch_error(error: errors.FrogError) -> FrogError:
     """Convert a plain error to a new torch error with the same class name and message.
 
     A torch error is returned unchanged.
@@ -98,12 +98,12 @@ def surface(error: errors.FrogError) -> FrogError:
 
 
 @contextmanager
-def surfaced() -> Iterator[None]:
+def as_torch_errors() -> Iterator[None]:
     """Re-raise plain frogzmq errors as torch errors. Works as a context manager or as a decorator."""
     try:
         yield
     except errors.FrogError as error:
-        raise surface(error) from None
+        raise to_torch_error(error) from None
 
 
 # ----------------------------------------------------------------------------------------- entry points
@@ -118,7 +118,7 @@ T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def _mark_frames() -> Callable[[CodeType], object]:
+def _make_frame_skipper() -> Callable[[CodeType], object]:
     """Return a function that makes Dynamo skip a code object and everything that it calls."""
     try:
         skip_recursively = eval_frame._FrameExecStrategy(
@@ -131,8 +131,8 @@ def _mark_frames() -> Callable[[CodeType], object]:
         return lambda code: None
 
 
-_as_it_is = _mark_frames()
-_untraced: set[type] = set()
+_skip_frames = _make_frame_skipper()
+_untraced_classes: set[type] = set()
 
 
 def untraced(entry: T) -> T:
@@ -148,7 +148,7 @@ def untraced(entry: T) -> T:
     for function in _functions(entry):
         function._torchdynamo_disable = True  # type: ignore[attr-defined]
         function._torchdynamo_disable_msg = "frogzmq performs I/O"  # type: ignore[attr-defined]
-        _as_it_is(function.__code__)
+        _skip_frames(function.__code__)
     return entry
 
 
@@ -156,8 +156,8 @@ def _functions(entry: object) -> Iterator[FunctionType]:
     """Yield the plain functions that make up ``entry``. Each class is visited once per process."""
     if isinstance(entry, type):
         for cls in entry.__mro__:
-            if cls.__module__.partition(".")[0] == "frogzmq" and cls not in _untraced:
-                _untraced.add(cls)
+            if cls.__module__.partition(".")[0] == "frogzmq" and cls not in _untraced_classes:
+                _untraced_classes.add(cls)
                 for member in vars(cls).values():
                     yield from _functions(member)
     elif isinstance(entry, property):
@@ -181,15 +181,15 @@ def collective(name: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
             try:
                 if _profiler_enabled():
-                    work = _recorded(f"frogzmq:{name}", function, args, kwargs)
+                    work = _call_profiled(f"frogzmq:{name}", function, args, kwargs)
                 else:
                     work = function(*args, **kwargs)
             except (BadTensor, UnsupportedType, UnsupportedError) as error:
                 text = str(error)
                 raise type(error)(name + (text if text.startswith("(") else f": {text}")) from None
             except PlainError as error:
-                raise surface(error) from None
-            if type(work) not in _untraced:
+                raise to_torch_error(error) from None
+            if type(work) not in _untraced_classes:
                 untraced(type(work))  # torch is about to call its methods.
             return work
 
@@ -198,22 +198,22 @@ def collective(name: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     return wrap
 
 
-def _recorded(name: str, function: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+def _call_profiled(name: str, function: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
     """Call ``function`` inside a profiler event.
 
     An event must not outlive the call that opened it, because ending an event after the profiler has stopped
     crashes the process. A synchronous call therefore waits here, inside the event. Later waits get separate
     events (see ``profiled_wait``).
     """
-    with _event(name, _given(args)):
+    with _profiler_event(name, _input_tensors(args)):
         work = function(*args, **kwargs)
-        if isinstance(work, Work) and _waits(args, kwargs):
+        if isinstance(work, Work) and _is_synchronous(args, kwargs):
             work.wait()
     return work
 
 
 @contextmanager
-def _event(name: str, tensors: Iterable[torch.Tensor]) -> Iterator[None]:
+def _profiler_event(name: str, tensors: Iterable[torch.Tensor]) -> Iterator[None]:
     record = _record_function_with_args_enter(name, *tensors)
     try:
         yield
@@ -221,20 +221,20 @@ def _event(name: str, tensors: Iterable[torch.Tensor]) -> Iterator[None]:
         _record_function_with_args_exit(record)
 
 
-def waiting(function: F) -> F:
+def profiled_wait(function: F) -> F:
     """Decorate ``Work.wait`` so that it records a profiler event if the work has not finished yet."""
 
     @functools.wraps(function)
     def wait(self: Any, timeout: timedelta | None = None) -> Any:
         if not _profiler_enabled() or self.is_over():
             return function(self, timeout)
-        with _event(f"frogzmq:{self._name} wait", self.outputs):
+        with _profiler_event(f"frogzmq:{self._name} wait", self.outputs):
             return function(self, timeout)
 
     return cast(F, wait)
 
 
-def is_inner_pass() -> bool:
+def in_nested_backward() -> bool:
     """Return whether the caller is in a backward pass that is nested in another one.
 
     Activation checkpointing with ``use_reentrant=True`` runs such a pass for each checkpointed layer.
@@ -245,21 +245,25 @@ def is_inner_pass() -> bool:
     return frame is not None
 
 
-def _waits(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+def _is_synchronous(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
     """Return whether the caller waits for the op right away. This is never so in a coalescing block."""
     is_sync = any(getattr(value, "asyncOp", True) is False for value in (*args, *kwargs.values()))
     return is_sync and getattr(args[0], "_batch", None) is None
 
 
-def _given(args: Iterable[Any]) -> list[torch.Tensor]:
+def _input_tensors(args: Iterable[Any]) -> list[torch.Tensor]:
     """Return the input tensors: those of the last argument that has any, since torch passes inputs last."""
     inputs: list[torch.Tensor] = []
     for value in args:
-        inputs = _tensors(value) or inputs
+        inputs = _flatten_tensors(value) or inputs
     return inputs
 
 
-def _tensors(value: object) -> list[torch.Tensor]:
+def _flatten_tensors(value: object) -> list[torch.Tensor]:
     if isinstance(value, torch.Tensor):
         return [value]
-    return [tensor for item in value for tensor in _tensors(item)] if isinstance(value, list | tuple) else []
+    return (
+        [tensor for item in value for tensor in _flatten_tensors(item)]
+        if isinstance(value, list | tuple)
+        else []
+    )

@@ -18,42 +18,45 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import Store
 from torch.distributed import distributed_c10d as c10d
 
-from frogzmq.backend import names, seen_in
+from frogzmq.backend import backend_names, caller_local
 from frogzmq.backend.timeouts import Duration, to_seconds
 
 GLOO = "gloo"
-_kept: dict[str, Any] = {}  # The torch objects that were replaced. Empty unless the alias is installed.
+_originals: dict[str, Any] = {}  # The torch objects that were replaced. Empty unless the alias is installed.
 
 
-def stand_in() -> None:
+def install_alias() -> None:
     """Make the backend name "gloo" create frogzmq groups. Does nothing if the alias is already installed."""
-    if _kept:
+    if _originals:
         return
-    names.add(GLOO)
-    _kept["class"] = c10d.__dict__.get("ProcessGroupGloo")
-    _kept["available"] = c10d.__dict__.get("_GLOO_AVAILABLE")
+    backend_names.add(GLOO)
+    _originals["class"] = c10d.__dict__.get("ProcessGroupGloo")
+    _originals["available"] = c10d.__dict__.get("_GLOO_AVAILABLE")
     # torch 2.14 registers Gloo's creator lazily. Force that now, so that it exists on all ranks alike.
     getattr(dist.Backend, "_ensure_backend_registered", lambda name: None)(GLOO)
     plugins = dist.Backend._plugins
-    _kept["plugin"] = plugins.get("GLOO")
-    if _kept["plugin"] is not None:
+    _originals["plugin"] = plugins.get("GLOO")
+    if _originals["plugin"] is not None:
         plugins["GLOO"] = dist.Backend._BackendPlugin(_create, True)
-    c10d.__dict__.update(ProcessGroupGloo=_GlooStandIn, _GLOO_AVAILABLE=True)
+    c10d.__dict__.update(ProcessGroupGloo=_GlooAlias, _GLOO_AVAILABLE=True)
 
 
-def step_aside() -> None:
+def uninstall_alias() -> None:
     """Restore torch's own Gloo backend. Existing groups are not affected."""
-    if not _kept:
+    if not _originals:
         return
-    for name, value in (("ProcessGroupGloo", _kept["class"]), ("_GLOO_AVAILABLE", _kept["available"])):
+    for name, value in (
+        ("ProcessGroupGloo", _originals["class"]),
+        ("_GLOO_AVAILABLE", _originals["available"]),
+    ):
         if value is None:
             delattr(c10d, name)
         else:
             c10d.__dict__[name] = value
-    if _kept["plugin"] is not None:
-        dist.Backend._plugins["GLOO"] = _kept["plugin"]
-    _kept.clear()
-    names.discard(GLOO)
+    if _originals["plugin"] is not None:
+        dist.Backend._plugins["GLOO"] = _originals["plugin"]
+    _originals.clear()
+    backend_names.discard(GLOO)
 
 
 def _create(options: Any, pg_options: object) -> Any:
@@ -61,18 +64,18 @@ def _create(options: Any, pg_options: object) -> Any:
 
     # torch passes Gloo's options object or None, so frogzmq's options come from the environment instead.
     group = create_group(options, None, GLOO)
-    group.known_as = GLOO
+    group.requested_backend = GLOO
     group.options = SimpleNamespace(global_ranks_in_group=options.global_ranks_in_group)
     return group
 
 
-class _Meta(type):
+class _GlooAliasMeta(type):
     """Makes ``_GlooAlias`` behave like ``ProcessGroupGloo`` in constructor calls and ``isinstance``."""
 
     def __instancecheck__(cls, instance: object) -> bool:
         from frogzmq.backend.process_group import FrogProcessGroup
 
-        real = _kept.get("class")
+        real = _originals.get("class")
         return isinstance(instance, FrogProcessGroup) or (real is not None and isinstance(instance, real))
 
     def __call__(
@@ -83,18 +86,20 @@ class _Meta(type):
             group_rank=rank,
             group_size=size,
             timeout=timedelta(seconds=to_seconds(timeout)),
-            group_id=_name_of(store),
+            group_id=_group_name_of(store),
             # The global ranks are needed because groups with different members may have the same name.
-            global_ranks_in_group=list(seen_in("_new_process_group_helper", "global_ranks_in_group") or ()),
+            global_ranks_in_group=list(
+                caller_local("_new_process_group_helper", "global_ranks_in_group") or ()
+            ),
         )
         return _create(options, None)
 
 
-class _GlooStandIn(metaclass=_Meta):
+class _GlooAlias(metaclass=_GlooAliasMeta):
     """Replaces ``ProcessGroupGloo``. Calling it creates a frogzmq group."""
 
 
-def _name_of(store: Store) -> str:
+def _group_name_of(store: Store) -> str:
     """Extract the group's name from the store's prefix, in which torch puts it after the device."""
     prefix = getattr(store, "prefix", "")
     if callable(prefix):

@@ -32,41 +32,41 @@ from frogzmq.backend.errors import (
     GroupBroken,
     UnsupportedError,
     UnsupportedType,
+    as_torch_errors,
     collective,
-    surface,
-    surfaced,
+    to_torch_error,
     untraced,
 )
-from frogzmq.backend.reconfigure import GroupParticipant, parse_handles, renumber
+from frogzmq.backend.reconfigure import GroupParticipant, parse_handles, update_rank_maps
 from frogzmq.backend.tensors import (
     Bytes,
-    apart,
     as_bytes,
-    carried,
+    as_carrier_dtype,
+    concat_bytes,
     dtype_name,
     is_plain,
-    joined,
+    output_buffers,
     premultiplied,
-    read,
-    write_into,
+    read_bytes,
+    read_unaliased,
 )
 from frogzmq.backend.timeouts import Duration, to_seconds
-from frogzmq.backend.work import FrogWork, GroupWork, JointWork, count_step
+from frogzmq.backend.work import CompositeWork, FrogWork, GroupWork, count_step
 from frogzmq.client.group import GroupHandle
-from frogzmq.client.lifecycle import reason_of
+from frogzmq.client.lifecycle import summarize_error
 from frogzmq.core.events import ANY_RANK
 from frogzmq.errors import DeadlineExceeded, Mismatch
 from frogzmq.errors import FrogError as PlainError
-from frogzmq.types import DTYPES, Descriptor, OpKind, ReduceOp, refusal
+from frogzmq.types import DTYPES, Descriptor, OpKind, ReduceOp, unsupported_reason
 
 Tensor: TypeAlias = torch.Tensor
 Tensors: TypeAlias = Sequence[torch.Tensor]
 W = TypeVar("W", bound=GroupWork)
 Timeout: TypeAlias = Duration | None
-Sinks: TypeAlias = tuple[Sequence[Bytes], Callable[[], None] | None]
+OutputBuffers: TypeAlias = tuple[Sequence[Bytes], Callable[[], None] | None]
 """The return value of ``output_buffers``: the buffers for a result, and an optional write-back function."""
 
-SPELLINGS = {
+METHOD_ALIASES = {
     "allreduce": ["allreduce_sparse"],
     "all_gather_single": ["all_gather_into_tensor", "_allgather_base"],
     "all_gather_single_coalesced": ["allgather_into_tensor_coalesced"],
@@ -87,48 +87,54 @@ SPELLINGS = {
 }
 """Maps a method to the other names under which torch calls it, depending on the release and on the caller."""
 
-_MEMBERS = "Create another group with new_group(), or change this group's members with reconfigure()."
-_MEMORY = "Process groups do not manage tensor memory. Use torch's allocator, for example torch.empty()."
-_HOOKS = "torch's process group hooks cannot observe this backend. Use torch.profiler or frogzmq.receipts()."
-REFUSED = {
-    "splitGroup": _MEMBERS,
-    "split_group": _MEMBERS,
-    "split": _MEMBERS,
-    "shrink": _MEMBERS,
-    "mergeRemoteGroup": _MEMBERS,
-    "merge_remote_group": _MEMBERS,
-    "merge": _MEMBERS,
-    "allocate_tensor": _MEMORY,
-    "memory_stats": _MEMORY,
-    "suspend": _MEMORY,
-    "resume": _MEMORY,
-    "setUsePgForSymmMemRendezvous": _MEMORY,
+_MEMBERSHIP_ADVICE = (
+    "Create another group with new_group(), or change this group's members with reconfigure()."
+)
+_MEMORY_ADVICE = (
+    "Process groups do not manage tensor memory. Use torch's allocator, for example torch.empty()."
+)
+_HOOKS_ADVICE = (
+    "torch's process group hooks cannot observe this backend. Use torch.profiler or frogzmq.receipts()."
+)
+UNSUPPORTED_METHODS = {
+    "splitGroup": _MEMBERSHIP_ADVICE,
+    "split_group": _MEMBERSHIP_ADVICE,
+    "split": _MEMBERSHIP_ADVICE,
+    "shrink": _MEMBERSHIP_ADVICE,
+    "mergeRemoteGroup": _MEMBERSHIP_ADVICE,
+    "merge_remote_group": _MEMBERSHIP_ADVICE,
+    "merge": _MEMBERSHIP_ADVICE,
+    "allocate_tensor": _MEMORY_ADVICE,
+    "memory_stats": _MEMORY_ADVICE,
+    "suspend": _MEMORY_ADVICE,
+    "resume": _MEMORY_ADVICE,
+    "setUsePgForSymmMemRendezvous": _MEMORY_ADVICE,
     "new_window": "One-sided communication is not available. Use send() and recv().",
-    "register_pre_hook": _HOOKS,
-    "register_post_hook": _HOOKS,
-    "register_abort_hook": _HOOKS,
+    "register_pre_hook": _HOOKS_ADVICE,
+    "register_post_hook": _HOOKS_ADVICE,
+    "register_abort_hook": _HOOKS_ADVICE,
     "_register_on_completion_hook": "Use Work.get_future().then() instead.",
     "_enable_collectives_timing": "Use torch.profiler instead.",
     "_wait_for_pending_works": "Wait for each Work, or call barrier().",
 }
 """Maps each unsupported method to the advice that its error message gives."""
 
-_REDUCE = {
+_REDUCE_OPS = {
     int(getattr(dist.ReduceOp, name)): ReduceOp[name]
     for name in ("SUM", "AVG", "PRODUCT", "MIN", "MAX", "BAND", "BOR", "BXOR", "PREMUL_SUM")
 }
-_NAMES = {kind: kind.name.lower() for kind in OpKind}
+_OP_NAMES = {kind: kind.name.lower() for kind in OpKind}
 _BARRIER = Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))
-_NOTHING = np.empty(0, np.uint8)
+_EMPTY = np.empty(0, np.uint8)
 _CPU = torch.device("cpu")
-_DESCRIPTORS_KEPT = 4096
+_MAX_CACHED_DESCRIPTORS = 4096
 
 # User tags range from 0 to MAX_TAG. `_all_to_all_uneven` and `monitored_barrier` use higher tags: their base
 # plus the number of the call, masked with TAG_COUNTER_MASK.
 MAX_TAG = (1 << 31) - 1
-BLOCK_TAGS = 1 << 31
-BARRIER_TAGS = (1 << 31) + (1 << 30)
-COUNTED = (1 << 30) - 1
+ALL_TO_ALL_TAG_BASE = 1 << 31
+BARRIER_TAG_BASE = (1 << 31) + (1 << 30)
+TAG_COUNTER_MASK = (1 << 30) - 1
 
 # ProcessGroup is the only base class that Python can subclass in torch 2.13, and it also works in 2.14. It is
 # typed as Any because torch's stubs are out of date.
@@ -142,7 +148,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     rank, the timeout, and whether the call is asynchronous.
     """
 
-    known_as = NAME  # The backend name that the user requested: "gloo" if created through that alias.
+    # The backend name that the user requested: "gloo" if created through that alias.
+    requested_backend = NAME
 
     def __init__(self, group: GroupHandle, store: Store, name: str, membership: GroupParticipant) -> None:
         _Base.__init__(self, group.rank, group.size)
@@ -155,18 +162,18 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         self._descriptors: dict[Any, Descriptor] = {}
         self._batch: list[Any] | None = None  # The works of the open coalescing block, if there is one.
         # Call counters that give each uneven all-to-all and each monitored barrier a distinct message tag.
-        self._exchanges = self._barriers = 0
+        self._all_to_all_calls = self._monitored_barrier_calls = 0
 
     # ----------------------------------------------------------- reductions and broadcast
     @collective("all_reduce")
     def allreduce(self, tensors: Any, opts: Any = None, timeout: Timeout = None) -> GroupWork:
-        tensor = _single(tensors)
+        tensor = _single_tensor(tensors)
         if tensor.is_sparse:
             reduce = _reduce_of(opts)
             timeout_s = _timeout_of(opts, timeout)
-            return self._tracked(all_reduce_sparse(self._group, tensor, reduce, timeout_s))
-        descriptor, contribution = self._reduction(OpKind.ALL_REDUCE, tensor, opts)
-        return self._exchange(descriptor, contribution, [tensor], opts, timeout)
+            return self._track_work(all_reduce_sparse(self._group, tensor, reduce, timeout_s))
+        descriptor, contribution = self._prepare_reduction(OpKind.ALL_REDUCE, tensor, opts)
+        return self._post_tensor(descriptor, contribution, [tensor], opts, timeout)
 
     @collective("all_reduce_coalesced")
     def allreduce_coalesced(self, tensors: Tensors, opts: Any = None) -> FrogWork:
@@ -176,57 +183,59 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             raise BadTensor(
                 f"All tensors must have the same dtype, but got {[str(t.dtype) for t in tensors]}."
             )
-        pairs = [self._reduction(OpKind.ALL_REDUCE, tensor, opts) for tensor in tensors]
-        descriptor = _reshaped(pairs[0][0], sum(tensor.numel() for tensor in tensors))
-        src = np.concatenate([read(contribution) for _, contribution in pairs])
+        pairs = [self._prepare_reduction(OpKind.ALL_REDUCE, tensor, opts) for tensor in tensors]
+        descriptor = _flattened(pairs[0][0], sum(tensor.numel() for tensor in tensors))
+        src = np.concatenate([read_bytes(contribution) for _, contribution in pairs])
         return self._post(descriptor, src, list(tensors), opts)
 
     @collective("reduce")
     def reduce(self, tensors: Any, opts: Any = None, op: Any = None, timeout: Timeout = None) -> FrogWork:
-        tensor = _single(tensors)
+        tensor = _single_tensor(tensors)
         root = self._root_of(opts)
-        descriptor, contribution = self._reduction(OpKind.REDUCE, tensor, opts if op is None else op, root)
+        descriptor, contribution = self._prepare_reduction(
+            OpKind.REDUCE, tensor, opts if op is None else op, root
+        )
         outputs = [tensor] if root == self._group.rank else []
-        return self._exchange(descriptor, contribution, outputs, opts, timeout)
+        return self._post_tensor(descriptor, contribution, outputs, opts, timeout)
 
     @collective("broadcast")
     def broadcast(self, tensors: Any, opts: Any = None, timeout: Timeout = None) -> FrogWork:
-        tensor = _single(tensors)
+        tensor = _single_tensor(tensors)
         root = self._root_of(opts)
         descriptor = self._describe(OpKind.BROADCAST, ReduceOp.NONE, tensor, root)
         is_root = root == self._group.rank
-        src, buffers = (read(tensor), ((), None)) if is_root else (None, None)
+        src, buffers = (read_bytes(tensor), ((), None)) if is_root else (None, None)
         return self._post(descriptor, src, [tensor], opts, timeout, buffers)
 
     # ------------------------------------------------------------------------- gathering
     @collective("all_gather")
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None, timeout: Timeout = None) -> FrogWork:
         """All-gather into a tensor list. Input sizes may differ by rank; the outputs must reflect them."""
-        tensor = _single(inputs)
-        outs = _flat(outputs, "output")
+        tensor = _single_tensor(inputs)
+        outs = _tensor_list(outputs, "output")
         counts = [out.numel() for out in outs]
         if len(outs) != self._group.size or len(set(counts)) == 1:
             self._check_list(outs, tensor)
             descriptor = self._describe(OpKind.ALL_GATHER, ReduceOp.NONE, tensor)
-            return self._exchange(descriptor, tensor, outs, opts, timeout)
+            return self._post_tensor(descriptor, tensor, outs, opts, timeout)
         own_output = outs[self._group.rank]
         if own_output.shape != tensor.shape or any(out.dtype != tensor.dtype for out in outs):
             raise BadTensor(
-                f"invalid output tensor list: The output for this rank is {_shapes([own_output])} and the "
-                f"output dtypes are {sorted({str(o.dtype) for o in outs})}, but both must match the input, "
-                f"which is {_shapes([tensor])}."
+                f"invalid output tensor list: The output for this rank is {_format_shapes([own_output])} and "
+                f"the output dtypes are {sorted({str(o.dtype) for o in outs})}, but both must match the "
+                f"input, which is {_format_shapes([tensor])}."
             )
         name = dtype_name(tensor)
         descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, name, (sum(counts),), splits=tuple(counts))
-        return self._exchange(descriptor, tensor, outs, opts, timeout)
+        return self._post_tensor(descriptor, tensor, outs, opts, timeout)
 
     @collective("all_gather_into_tensor")
     def all_gather_single(
         self, output: Tensor, tensor: Tensor, opts: Any = None, timeout: Timeout = None
     ) -> FrogWork:
-        self._check_whole(output, tensor)
+        self._check_gather_output(output, tensor)
         descriptor = self._describe(OpKind.ALL_GATHER, ReduceOp.NONE, tensor)
-        return self._exchange(descriptor, tensor, [output], opts, timeout)
+        return self._post_tensor(descriptor, tensor, [output], opts, timeout)
 
     @collective("all_gather_coalesced")
     def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> FrogWork:
@@ -237,8 +246,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         for rank, row in enumerate(outputs):
             if [(t.dtype, t.shape) for t in row] != [(t.dtype, t.shape) for t in inputs]:
                 raise BadTensor(
-                    f"Output list {rank} must match the inputs, but it holds {_shapes(row)} and the inputs "
-                    f"are {_shapes(inputs)}."
+                    f"Output list {rank} must match the inputs, but it holds {_format_shapes(row)} and the "
+                    f"inputs are {_format_shapes(inputs)}."
                 )
         outs = [tensor for row in outputs for tensor in row]
         return self._gather_bytes(inputs, outs, outs, opts)
@@ -251,7 +260,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
                 f"Expected one output per input, but got {len(outputs)} outputs for {len(inputs)} inputs."
             )
         for output, tensor in zip(outputs, inputs, strict=True):
-            self._check_whole(output, tensor)
+            self._check_gather_output(output, tensor)
         # A rank's contribution is the concatenation of all its inputs, so the result holds row 0 of every
         # output, then row 1 of every output, and so on.
         rows = [output.detach().view(-1).view(size, -1) for output in outputs]
@@ -263,17 +272,17 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             raise BadTensor("requires non-empty tensor list")
         for tensor in inputs:
             dtype_name(tensor)
-        src = np.concatenate([read(tensor) for tensor in inputs])
+        src = np.concatenate([read_bytes(tensor) for tensor in inputs])
         descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (len(src),))
-        return self._post(descriptor, src, list(outputs), opts, None, write_into(rows))
+        return self._post(descriptor, src, list(outputs), opts, None, output_buffers(rows))
 
     @collective("gather")
     def gather(self, outputs: Any, inputs: Any, opts: Any = None, timeout: Timeout = None) -> FrogWork:
-        tensor = _single(inputs)
+        tensor = _single_tensor(inputs)
         root = self._root_of(opts)
-        outs = self._at_root(root, outputs, tensor, "output")
+        outs = self._root_tensors(root, outputs, tensor, "output")
         descriptor = self._describe(OpKind.GATHER, ReduceOp.NONE, tensor, root)
-        return self._exchange(descriptor, tensor, outs, opts, timeout)
+        return self._post_tensor(descriptor, tensor, outs, opts, timeout)
 
     @collective("gather_single")
     def gather_single(
@@ -284,19 +293,19 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         if root == self._group.rank:
             if output is None:
                 raise BadTensor("The root rank must pass an output tensor.")
-            self._check_whole(output, tensor)
+            self._check_gather_output(output, tensor)
             outs = [output]
         descriptor = self._describe(OpKind.GATHER, ReduceOp.NONE, tensor, root)
-        return self._exchange(descriptor, tensor, outs, opts, timeout)
+        return self._post_tensor(descriptor, tensor, outs, opts, timeout)
 
     # ------------------------------------------------------------------------ scattering
     @collective("scatter")
     def scatter(self, outputs: Any, inputs: Any, opts: Any = None, timeout: Timeout = None) -> FrogWork:
-        output = _single(outputs)
+        output = _single_tensor(outputs)
         root = self._root_of(opts)
-        ins = self._at_root(root, inputs, output, "input")
+        ins = self._root_tensors(root, inputs, output, "input")
         descriptor = self._describe(OpKind.SCATTER, ReduceOp.NONE, output, root)
-        src = joined(ins, output) if ins else None
+        src = concat_bytes(ins, output) if ins else None
         return self._post(descriptor, src, [output], opts, timeout)
 
     @collective("reduce_scatter")
@@ -304,8 +313,8 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         self, outputs: Any, inputs: Any, opts: Any = None, timeout: Timeout = None
     ) -> FrogWork:
         """Reduce-scatter a tensor list. The tensors may differ in size if all ranks use the same sizes."""
-        output = _single(outputs)
-        ins = _flat(inputs, "input")
+        output = _single_tensor(outputs)
+        ins = _tensor_list(inputs, "input")
         if len(ins) != self._group.size:
             raise BadTensor(
                 f"Expected one input tensor per rank, but got {len(ins)} for {self._group.size} ranks."
@@ -313,17 +322,18 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         own_input = ins[self._group.rank]
         if own_input.numel() != output.numel() or any(t.dtype != output.dtype for t in ins):
             raise BadTensor(
-                f"The output is {_shapes([output])}, but the input for this rank is {_shapes([own_input])} "
-                f"and the input dtypes are {sorted({str(t.dtype) for t in ins})}. They must match the output."
+                f"The output is {_format_shapes([output])}, but the input for this rank is "
+                f"{_format_shapes([own_input])} and the input dtypes are "
+                f"{sorted({str(t.dtype) for t in ins})}. They must match the output."
             )
         checked = self._describe(OpKind.REDUCE_SCATTER, _reduce_of(opts), output)
         # Always pass splits, even equal ones. The tensors of a list are reduced one by one, which affects the
         # floating-point result with order `gloo`.
         counts = [tensor.numel() for tensor in ins]
-        descriptor = _reshaped(checked, sum(counts), tuple(counts))
+        descriptor = _flattened(checked, sum(counts), tuple(counts))
         if checked.reduce == ReduceOp.PREMUL_SUM:
             ins = [premultiplied(tensor, opts) for tensor in ins]
-        return self._post(descriptor, joined(ins, output), [output], opts, timeout)
+        return self._post(descriptor, concat_bytes(ins, output), [output], opts, timeout)
 
     @collective("reduce_scatter_tensor")
     def reduce_scatter_single(
@@ -336,33 +346,33 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
                 f"{tuple(output.shape)}, but it has shape {tuple(tensor.shape)} and dtype {tensor.dtype}. "
                 f"The group has {self._group.size} ranks."
             )
-        descriptor, contribution = self._reduction(OpKind.REDUCE_SCATTER, tensor, opts)
+        descriptor, contribution = self._prepare_reduction(OpKind.REDUCE_SCATTER, tensor, opts)
         if tensor.dim() != 1:  # Flatten, because ranks may pass the same data in different shapes.
-            descriptor = _reshaped(descriptor, expected)
-        return self._post(descriptor, apart(contribution, [output]), [output], opts, timeout)
+            descriptor = _flattened(descriptor, expected)
+        return self._post(descriptor, read_unaliased(contribution, [output]), [output], opts, timeout)
 
     @collective("reduce_scatter_tensor_coalesced")
     def reduce_scatter_single_coalesced(
         self, outputs: Tensors, inputs: Tensors, opts: Any = None
-    ) -> JointWork:
+    ) -> CompositeWork:
         if not inputs or len(outputs) != len(inputs):
             raise BadTensor(
                 "Expected at least one input and one output per input, "
                 f"but got {len(outputs)} outputs for {len(inputs)} inputs."
             )
         works = [self.reduce_scatter_single(o, i, opts) for o, i in zip(outputs, inputs, strict=True)]
-        return JointWork(works, list(outputs), "reduce_scatter")
+        return CompositeWork(works, list(outputs), "reduce_scatter")
 
     # ------------------------------------------------------------------------ all to all
     @collective("all_to_all")
-    def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> JointWork:
+    def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> CompositeWork:
         size = self._group.size
         if len(outputs) != size or len(inputs) != size:
             raise BadTensor(
                 "Expected one input and one output per rank, "
                 f"but got {len(inputs)} inputs and {len(outputs)} outputs for {size} ranks."
             )
-        return self._blocks(list(outputs), list(inputs), list(outputs), opts)
+        return self._all_to_all_uneven(list(outputs), list(inputs), list(outputs), opts)
 
     @collective("all_to_all_single")
     def all_to_all_single(
@@ -380,9 +390,9 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         if not output.is_contiguous():
             raise BadTensor(f"The output must be contiguous, but its strides are {output.stride()}.")
         if output_splits or input_splits:
-            outs = _slices(output, output_splits, size, "output")
-            ins = _slices(tensor, input_splits, size, "input")
-            return self._blocks(outs, ins, [output], opts)
+            outs = _split_rows(output, output_splits, size, "output")
+            ins = _split_rows(tensor, input_splits, size, "input")
+            return self._all_to_all_uneven(outs, ins, [output], opts)
         if tensor.numel() != output.numel() or (tensor.dim() and tensor.shape[0] % size):
             raise BadTensor(
                 f"An input of shape {tuple(tensor.shape)} and an output of shape {tuple(output.shape)} "
@@ -390,10 +400,12 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             )
         descriptor = self._describe(OpKind.ALL_TO_ALL, ReduceOp.NONE, tensor)
         if tensor.dim() != 1:
-            descriptor = _reshaped(descriptor, tensor.numel())
-        return self._post(descriptor, apart(tensor, [output]), [output], opts, timeout)
+            descriptor = _flattened(descriptor, tensor.numel())
+        return self._post(descriptor, read_unaliased(tensor, [output]), [output], opts, timeout)
 
-    def _blocks(self, outs: list[Tensor], ins: list[Tensor], outputs: list[Tensor], opts: Any) -> JointWork:
+    def _all_to_all_uneven(
+        self, outs: list[Tensor], ins: list[Tensor], outputs: list[Tensor], opts: Any
+    ) -> CompositeWork:
         """Run an all-to-all with blocks of arbitrary sizes, as point-to-point messages.
 
         It cannot be planned as one collective, because each rank knows only the sizes that it sends and
@@ -414,17 +426,17 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             )
         name = dtype_name(ins[0])
         timeout_s = _timeout_of(opts, None)
-        outs = [carried(tensor.detach()) for tensor in outs]
-        ins = [carried(t.detach()) for t in ins]
-        tag = BLOCK_TAGS + (self._exchanges & COUNTED)
-        self._exchanges += 1
+        outs = [as_carrier_dtype(tensor.detach()) for tensor in outs]
+        ins = [as_carrier_dtype(t.detach()) for t in ins]
+        tag = ALL_TO_ALL_TAG_BASE + (self._all_to_all_calls & TAG_COUNTER_MASK)
+        self._all_to_all_calls += 1
         others = [r % size for r in range(rank + 1, rank + size)]
-        recv_buffers = {r: write_into([outs[r]]) for r in others}
+        recv_buffers = {r: output_buffers([outs[r]]) for r in others}
         output_storages = {out.untyped_storage().data_ptr() for out in outs}
         if any(tensor.untyped_storage().data_ptr() in output_storages for tensor in ins):
             # Incoming blocks must not overwrite inputs that have not been sent yet.
             ins = [tensor.clone() for tensor in ins]
-        blocks = {r: read(ins[r]) for r in others}
+        blocks = {r: read_bytes(ins[r]) for r in others}
         works = []
         for r, (sinks, finish) in recv_buffers.items():
             message = messages.receive(r, tag, name, sinks, timeout_s, finish)
@@ -433,7 +445,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             works.append(FrogWork(messages.send(r, tag, name, block, timeout_s), [ins[r]], "all_to_all"))
         with torch.no_grad():
             outs[rank].copy_(ins[rank].view_as(outs[rank]))
-        return self._tracked(JointWork(works, outputs, "all_to_all"))
+        return self._track_work(CompositeWork(works, outputs, "all_to_all"))
 
     # -------------------------------------------------------------------------- barriers
     @collective("barrier")
@@ -443,7 +455,9 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             timeout = opts
             opts = None
         timeout_s = _timeout_of(opts, timeout)
-        op = self._group.post(_BARRIER, None, (), timeout_s=timeout_s, fence=True, waits=_waits(opts))
+        op = self._group.post(
+            _BARRIER, None, (), timeout_s=timeout_s, fence=True, waits=_is_synchronous(opts)
+        )
         return FrogWork(op, [], "barrier")
 
     @collective("monitored_barrier")
@@ -457,22 +471,22 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         """
         group = self._group
         messages = self._group.messages
-        self._barriers += 1
-        tag = BARRIER_TAGS + (self._barriers & COUNTED)
+        self._monitored_barrier_calls += 1
+        tag = BARRIER_TAG_BASE + (self._monitored_barrier_calls & TAG_COUNTER_MASK)
         seconds = group.timeout_s if timeout is None else max(0.0, to_seconds(timeout))
         if group.rank == 0:
             self._await_reports(tag, seconds, wait_all_ranks)
             for rank in range(1, group.size):
-                messages.send(rank, tag, "uint8", _NOTHING, seconds).wait()
+                messages.send(rank, tag, "uint8", _EMPTY, seconds).wait()
             return
         try:
-            messages.send(0, tag, "uint8", _NOTHING, seconds).wait()
+            messages.send(0, tag, "uint8", _EMPTY, seconds).wait()
             messages.receive(0, tag, "uint8", [], seconds).wait(seconds)
         except PlainError as error:
             raise GroupBroken(
                 f"Rank {group.rank} successfully reached monitoredBarrier, but received errors while waiting "
                 "for send/recv from rank 0. Please check rank 0 logs for faulty rank.\n Original exception: "
-                f"\n{surface(error)}"
+                f"\n{to_torch_error(error)}"
             ) from None
 
     def _await_reports(self, tag: int, seconds: float, wait_all_ranks: bool) -> None:
@@ -501,9 +515,9 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     @collective("send")
     def send(self, tensors: Any, dst: int, tag: int = 0) -> FrogWork:
         """Post a send. It completes when the tensor's memory can be reused."""
-        tensor = _single(tensors)
+        tensor = _single_tensor(tensors)
         self._check_message(dst, tag, "destination")
-        message = self._group.messages.send(dst, tag, dtype_name(tensor), read(tensor))
+        message = self._group.messages.send(dst, tag, dtype_name(tensor), read_bytes(tensor))
         return FrogWork(message, [tensor], "send")
 
     @collective("recv")
@@ -517,9 +531,9 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         return self._receive(tensors, ANY_RANK, tag)
 
     def _receive(self, tensors: Any, src: int, tag: int) -> FrogWork:
-        tensor = _single(tensors)
+        tensor = _single_tensor(tensors)
         name = dtype_name(tensor)
-        sinks, finish = write_into([tensor])
+        sinks, finish = output_buffers([tensor])
         message = self._group.messages.receive(src, tag, name, sinks, finish=finish)
         return FrogWork(message, [tensor], "recv")
 
@@ -527,13 +541,13 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
     def _start_coalescing(self, device: torch.device) -> None:
         self._batch = []
 
-    def _end_coalescing(self, device: torch.device) -> JointWork:
+    def _end_coalescing(self, device: torch.device) -> CompositeWork:
         batch = self._batch or []
         self._batch = None
-        return JointWork(batch, [tensor for work in batch for tensor in work.outputs], "coalesced")
+        return CompositeWork(batch, [tensor for work in batch for tensor in work.outputs], "coalesced")
 
     # --------------------------------------------------------------- helpers shared by the collectives
-    def _reduction(
+    def _prepare_reduction(
         self, kind: OpKind, tensor: Tensor, opts: Any, root: int = -1
     ) -> tuple[Descriptor, Tensor]:
         """Return a reduction's descriptor and this rank's input, which is scaled first for PREMUL_SUM."""
@@ -555,25 +569,25 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         # For a reduction, the final message also names the reduce op: "all_reduce(SUM): ...".
         except UnsupportedType as error:
             raise UnsupportedType(f"({reduce.name}): {error}" if reduce else str(error)) from None
-        reason = refusal(kind, reduce, DTYPES[name])
+        reason = unsupported_reason(kind, reduce, DTYPES[name])
         if reason is not None:
             raise UnsupportedType(reason)
         descriptor = Descriptor(kind, reduce, name, tuple(tensor.shape), root)
-        if len(self._descriptors) >= _DESCRIPTORS_KEPT:
+        if len(self._descriptors) >= _MAX_CACHED_DESCRIPTORS:
             self._descriptors.clear()
         self._descriptors[key] = descriptor
         return descriptor
 
-    def _exchange(
+    def _post_tensor(
         self, descriptor: Descriptor, tensor: Tensor, outs: list[Tensor], opts: Any, timeout: Timeout = None
     ) -> FrogWork:
         """Post an op with the input ``tensor``. Its result is written to ``outs``, which may be empty."""
-        buffers: Sinks
+        buffers: OutputBuffers
         if len(outs) == 1 and outs[0] is tensor and is_plain(tensor):
             src = as_bytes(tensor)
             buffers = (src,), None
         else:
-            buffers = write_into(outs)
+            buffers = output_buffers(outs)
             own_slot_address = 0
             # A gather writes this rank's own bytes to its slot in the output. If the input already is that
             # slot, as it is with FSDP, it does not need to be copied.
@@ -583,7 +597,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
                 own_slot_address = (
                     outs[0].data_ptr() + rank * tensor.nbytes if single_output else outs[rank].data_ptr()
                 )
-            src = apart(tensor, outs, own_slot_address)
+            src = read_unaliased(tensor, outs, own_slot_address)
         return self._post(descriptor, src, outs or [tensor], opts, timeout, buffers)
 
     def _post(
@@ -593,17 +607,17 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         outputs: list[Tensor],
         opts: Any,
         timeout: Timeout = None,
-        buffers: Sinks | None = None,
+        buffers: OutputBuffers | None = None,
     ) -> FrogWork:
         """Post an op and return its ``Work``. The result goes to ``buffers``, by default to ``outputs``."""
-        sinks, finish = write_into(outputs) if buffers is None else buffers
+        sinks, finish = output_buffers(outputs) if buffers is None else buffers
         timeout_s = _timeout_of(opts, timeout)
-        waits = _waits(opts)
+        waits = _is_synchronous(opts)
         op = self._group.post(descriptor, src, sinks, timeout_s=timeout_s, finish=finish, waits=waits)
         count_step(self._group)
-        return self._tracked(FrogWork(op, outputs, _NAMES[descriptor.kind], descriptor.root))
+        return self._track_work(FrogWork(op, outputs, _OP_NAMES[descriptor.kind], descriptor.root))
 
-    def _tracked(self, work: W) -> W:
+    def _track_work(self, work: W) -> W:
         """Add the work to the open coalescing block, and register it with torch if requested.
 
         Functional collectives use the registration to look up a work by its output tensors.
@@ -634,7 +648,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         if not 0 <= tag <= MAX_TAG:
             raise BadTensor(f"Tag must be nonnegative and at most {MAX_TAG}, but got {tag}.")
 
-    def _check_whole(self, output: Tensor, tensor: Tensor) -> None:
+    def _check_gather_output(self, output: Tensor, tensor: Tensor) -> None:
         """Check that ``output`` can hold one copy of ``tensor`` per rank."""
         expected = tensor.numel() * self._group.size
         problem = ""
@@ -660,14 +674,14 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             if tensor.dtype != like.dtype or tensor.shape != like.shape:
                 other = "input" if role == "output" else "output"
                 raise BadTensor(
-                    f"invalid {role} tensor list at index {index}: The tensor is {_shapes([tensor])}, "
-                    f"but the {other} is {_shapes([like])}."
+                    f"invalid {role} tensor list at index {index}: The tensor is {_format_shapes([tensor])}, "
+                    f"but the {other} is {_format_shapes([like])}."
                 )
 
-    def _at_root(self, root: int, lists: Any, like: Tensor, role: str) -> list[Tensor]:
+    def _root_tensors(self, root: int, lists: Any, like: Tensor, role: str) -> list[Tensor]:
         """Return the validated tensors of ``[[t_0, .., t_n-1]]`` on the root rank, and none on the others."""
         if root == self._group.rank:
-            tensors = _flat(lists, role)
+            tensors = _tensor_list(lists, role)
             self._check_list(tensors, like, role)
             return tensors
         if lists and (isinstance(lists[0], Tensor) or lists[0]):
@@ -695,10 +709,10 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
 
         For any other name, callers such as FSDP assume a GPU, so this reports "gloo" if there is none.
         """
-        return self.known_as if torch.cuda.is_available() else "gloo"
+        return self.requested_backend if torch.cuda.is_available() else "gloo"
 
     def name(self) -> str:
-        return self.known_as
+        return self.requested_backend
 
     def rank(self) -> int:
         return self._group.rank
@@ -763,7 +777,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
 
         The handle is valid until the peer on this machine exits.
         """
-        with surfaced():
+        with as_torch_errors():
             return self.membership.handle()
 
     def reconfigure(
@@ -773,7 +787,7 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
         uuid: int | None = None,
         handles: Collection[str | bytes] = (),
         timeout: Timeout = None,
-    ) -> JointWork:
+    ) -> CompositeWork:
         """Replace the members of this group with the processes identified by ``handles``.
 
         As with Gloo, the call blocks until all members have joined. If they do not join in time, this process
@@ -802,13 +816,14 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
             handles = opts.handles
         timeout_s = _timeout_of(opts, timeout) or self._group.timeout_s
         old_members = self.membership.request.members
-        with surfaced():
+        with as_torch_errors():
             parsed = parse_handles(handles)
-            self._group = self.membership.change(self._group, uuid, parsed, timeout_s)
-        self._exchanges = self._barriers = 0  # A joining member's counters start at zero, so all must.
+            self._group = self.membership.switch_group(self._group, uuid, parsed, timeout_s)
+        # A joining member's counters start at zero, so all must.
+        self._all_to_all_calls = self._monitored_barrier_calls = 0
         self._batch = None
-        renumber(self, old_members, parsed)
-        return JointWork([], [], "reconfigure")
+        update_rank_maps(self, old_members, parsed)
+        return CompositeWork([], [], "reconfigure")
 
     # --------------------------------------------------------------------------- shutdown
     def shutdown(self) -> None:
@@ -823,28 +838,28 @@ class FrogProcessGroup(_Base):  # type: ignore[misc]
                 other ranks called a different operation.
         """
         error = sys.exc_info()[1]
-        reason = "destroyed" if error is None else f"destroyed after {reason_of(error)}"
+        reason = "destroyed" if error is None else f"destroyed after {summarize_error(error)}"
         self.membership.destroyed = True
-        self._end(lambda: self._group.close(reason))
+        self._leave_and_release(lambda: self._group.close(reason))
 
     def abort(self) -> None:
         """Leave the group immediately, failing other ranks' in-flight ops. ``reconfigure`` may follow."""
-        self._end(lambda: self._group.leave(False, "aborted"))
+        self._leave_and_release(lambda: self._group.leave(False, "aborted"))
 
-    def _end(self, leave: Callable[[], None]) -> None:
+    def _leave_and_release(self, leave: Callable[[], None]) -> None:
         if self.membership.released or self._group.client.forked:
             return
         try:
             leave()
         except Mismatch as error:
-            raise surface(error) from None
+            raise to_torch_error(error) from None
         except PlainError:
             pass  # The peer is gone, so the group no longer exists.
         finally:
             self.membership.release()
 
 
-def _refusal(name: str, advice: str) -> Callable[..., NoReturn]:
+def _unsupported_method(name: str, advice: str) -> Callable[..., NoReturn]:
     """Create the method ``name``, which raises ``UnsupportedError`` with ``advice``."""
 
     def raise_unsupported(self: FrogProcessGroup, *args: object, **kwargs: object) -> NoReturn:
@@ -853,15 +868,15 @@ def _refusal(name: str, advice: str) -> Callable[..., NoReturn]:
     return raise_unsupported
 
 
-for _name, _others in SPELLINGS.items():
-    for _other in _others:
-        setattr(FrogProcessGroup, _other, getattr(FrogProcessGroup, _name))
-for _name, _instead in REFUSED.items():
-    setattr(FrogProcessGroup, _name, _refusal(_name, _instead))
+for _name, _aliases in METHOD_ALIASES.items():
+    for _alias in _aliases:
+        setattr(FrogProcessGroup, _alias, getattr(FrogProcessGroup, _name))
+for _name, _advice in UNSUPPORTED_METHODS.items():
+    setattr(FrogProcessGroup, _name, _unsupported_method(_name, _advice))
 untraced(FrogProcessGroup)
 
 
-def _single(tensors: Any) -> Tensor:
+def _single_tensor(tensors: Any) -> Tensor:
     """Return the only tensor of an argument that torch may pass either bare or in a list."""
     if isinstance(tensors, Tensor):
         return tensors
@@ -872,7 +887,7 @@ def _single(tensors: Any) -> Tensor:
     raise BadTensor(f"Expected one tensor per rank, but got {len(tensors)}. Each rank can use one device.")
 
 
-def _flat(lists: Any, role: str) -> list[Tensor]:
+def _tensor_list(lists: Any, role: str) -> list[Tensor]:
     """Return the tensors of ``[[t_0, .., t_n-1]]``. The inner list alone is accepted too."""
     if lists and isinstance(lists[0], Tensor):
         return list(lists)
@@ -881,7 +896,7 @@ def _flat(lists: Any, role: str) -> list[Tensor]:
     return list(lists[0])
 
 
-def _slices(tensor: Tensor, splits: Sequence[int] | None, size: int, role: str) -> list[Tensor]:
+def _split_rows(tensor: Tensor, splits: Sequence[int] | None, size: int, role: str) -> list[Tensor]:
     """Split ``tensor`` along dimension 0 into one view per rank, evenly if ``splits`` is empty."""
     rows = tensor.shape[0] if tensor.dim() else 0
     counts = list(splits) if splits else [rows // size] * size
@@ -893,11 +908,11 @@ def _slices(tensor: Tensor, splits: Sequence[int] | None, size: int, role: str) 
     return list(torch.split(tensor.detach(), counts))
 
 
-def _shapes(tensors: Tensors) -> str:
+def _format_shapes(tensors: Tensors) -> str:
     return ", ".join(f"{tensor.dtype}{list(tensor.shape)}" for tensor in tensors)
 
 
-def _reshaped(descriptor: Descriptor, count: int, splits: tuple[int, ...] = ()) -> Descriptor:
+def _flattened(descriptor: Descriptor, count: int, splits: tuple[int, ...] = ()) -> Descriptor:
     """Return a copy of ``descriptor`` for a one-dimensional tensor of ``count`` elements, without a root."""
     return Descriptor(descriptor.kind, descriptor.reduce, descriptor.dtype, (count,), splits=splits)
 
@@ -907,7 +922,7 @@ def _reduce_of(opts: Any) -> ReduceOp:
         return ReduceOp.SUM
     chosen = getattr(opts, "reduceOp", opts)
     number = int(getattr(chosen, "op", chosen))
-    reduce = _REDUCE.get(number)
+    reduce = _REDUCE_OPS.get(number)
     if reduce is None:
         name = getattr(getattr(chosen, "op", chosen), "name", str(chosen))
         raise UnsupportedError(
@@ -916,7 +931,7 @@ def _reduce_of(opts: Any) -> ReduceOp:
     return reduce
 
 
-def _waits(opts: Any) -> bool:
+def _is_synchronous(opts: Any) -> bool:
     return getattr(opts, "asyncOp", True) is False
 
 
@@ -932,7 +947,7 @@ def _timeout_of(opts: Any, timeout: Timeout) -> float | None:
 # ------------------------------------------------------------------------------------ sparse tensors
 def all_reduce_sparse(
     group: GroupHandle, tensor: torch.Tensor, reduce: ReduceOp, timeout_s: float | None
-) -> JointWork:
+) -> CompositeWork:
     """Sum sparse COO tensors across ranks, in place. DDP needs this for embeddings with ``sparse=True``.
 
     Ranks hold different numbers of rows, so they first exchange their row counts. They then all-gather the
@@ -949,7 +964,7 @@ def all_reduce_sparse(
     indices = coalesced.indices().cpu().t().contiguous()
     values = coalesced.values().cpu().contiguous()
     dtype_name(values)
-    counts = _counts(group, tensor, len(values), timeout_s)
+    counts = _gather_row_counts(group, tensor, len(values), timeout_s)
     works: list[FrogWork] = []
 
     def post_all_gather(rows: torch.Tensor) -> torch.Tensor:
@@ -957,12 +972,12 @@ def all_reduce_sparse(
         splits = tuple(count * math.prod(rows.shape[1:]) for count in counts)
         name = dtype_name(rows)
         descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, name, (sum(splits),), splits=splits)
-        op = group.post(descriptor, read(rows), [as_bytes(out)], timeout_s=timeout_s)
+        op = group.post(descriptor, read_bytes(rows), [as_bytes(out)], timeout_s=timeout_s)
         works.append(FrogWork(op, [out], "all_reduce"))
         return out
 
     if not sum(counts):
-        return JointWork([], [tensor], "all_reduce")
+        return CompositeWork([], [tensor], "all_reduce")
     all_indices = post_all_gather(indices)
     all_values = post_all_gather(values)
 
@@ -973,10 +988,12 @@ def all_reduce_sparse(
             )
             tensor.copy_(total.coalesce())
 
-    return JointWork(works, [tensor], "all_reduce", add)
+    return CompositeWork(works, [tensor], "all_reduce", add)
 
 
-def _counts(group: GroupHandle, tensor: torch.Tensor, own_rows: int, timeout_s: float | None) -> list[int]:
+def _gather_row_counts(
+    group: GroupHandle, tensor: torch.Tensor, own_rows: int, timeout_s: float | None
+) -> list[int]:
     """All-gather each rank's number of sparse rows. Raises ``BadTensor`` if the tensors' shapes differ."""
     metadata = [own_rows, tensor.sparse_dim(), tensor.dense_dim(), *tensor.shape]
     send_bytes = np.array(metadata, np.int64).view(np.uint8)

@@ -19,19 +19,19 @@ import torch
 import torch.distributed as dist
 from blake3 import blake3
 
-from frogzmq.backend.errors import UnsupportedType, surfaced, untraced
+from frogzmq.backend.errors import UnsupportedType, as_torch_errors, untraced
 from frogzmq.backend.process_group import FrogProcessGroup
-from frogzmq.backend.tensors import dtype_name, read
+from frogzmq.backend.tensors import dtype_name, read_bytes
 from frogzmq.client.group import GroupHandle
 from frogzmq.core.collectives.receipts import Difference, first_difference
 from frogzmq.digests import root_of, tensor_root
 from frogzmq.errors import ConfigError, IntegrityError
 from frogzmq.types import Descriptor, Digest, OpKind, ReduceOp
 
-SETTLE_S = 5.0
+RECEIPT_TIMEOUT_S = 5.0
 """Maximum wait for the receipts of completed ops. The peer computes their digests only when it is idle."""
-_POLL_S = 0.005
-_TENSOR = blake3(derive_key_context="frogzmq 2026 v1 tensor")
+_POLL_INTERVAL_S = 0.005
+_TENSOR_HASHER = blake3(derive_key_context="frogzmq 2026 v1 tensor")
 
 
 @untraced
@@ -85,8 +85,8 @@ def receipts(group: Any = None) -> list[dict[str, Any]]:
             print(receipt["seq"], receipt["kind"], receipt["state"], receipt["mine"])
         ```
     """
-    with surfaced():
-        return _rows(_handle(group))
+    with as_torch_errors():
+        return _fetch_receipts(_group_handle(group))
 
 
 @untraced
@@ -119,12 +119,12 @@ def compare_receipts(group: Any = None, *, check: bool = True) -> Difference | N
             print(f"Ranks {difference.ranks} diverged at operation {difference.seq}.")
         ```
     """
-    with surfaced():
-        handle = _handle(group)
-        rows = _rows(handle)
+    with as_torch_errors():
+        handle = _group_handle(group)
+        rows = _fetch_receipts(handle)
         # The lowest rank on each machine contributes that machine's log, and every rank receives all logs.
         sends_log = rows and handle.rank == min(rows[0]["machines"][rows[0]["host"]]["ranks"])
-        logs = _gather(handle, json.dumps(rows if sends_log else []).encode())
+        logs = _all_gather_bytes(handle, json.dumps(rows if sends_log else []).encode())
         difference = first_difference([json.loads(log) for log in logs])
         if difference is not None and check:
             raise IntegrityError(f"Receipts differ. {difference}")
@@ -158,7 +158,7 @@ def fingerprint(what: Any) -> dict[str, str]:
             print(name, digest[:16])
         ```
     """
-    return {name: digest.hex() for name, digest in _prints(what).items()}
+    return {name: digest.hex() for name, digest in _tensor_digests(what).items()}
 
 
 @untraced
@@ -188,9 +188,9 @@ def compare_fingerprints(what: Any, group: Any = None, *, check: bool = True) ->
         frogzmq.compare_fingerprints(model)  # Raises on every rank if the replicas have diverged.
         ```
     """
-    with surfaced():
-        handle = _handle(group)
-        outliers = _odd_ranks(handle, _prints(what))
+    with as_torch_errors():
+        handle = _group_handle(group)
+        outliers = _find_outliers(handle, _tensor_digests(what))
         if outliers is None:
             return None
         ranks, name = outliers
@@ -205,7 +205,7 @@ def compare_fingerprints(what: Any, group: Any = None, *, check: bool = True) ->
         return text
 
 
-def _handle(group: Any) -> GroupHandle:
+def _group_handle(group: Any) -> GroupHandle:
     """Return the client's handle for a torch process group. None means the default group."""
     backend = dist.distributed_c10d._get_default_group() if group is None else group
     if not isinstance(backend, FrogProcessGroup):
@@ -218,7 +218,7 @@ def _handle(group: Any) -> GroupHandle:
     return backend._group
 
 
-def _rows(group: GroupHandle) -> list[dict[str, Any]]:
+def _fetch_receipts(group: GroupHandle) -> list[dict[str, Any]]:
     """Fetch the group's receipts from the peer, waiting up to ``RECEIPT_TIMEOUT_S`` for pending digests."""
     if not group.keeps_receipts:
         raise ConfigError(
@@ -227,7 +227,7 @@ def _rows(group: GroupHandle) -> list[dict[str, Any]]:
         )
     # 0 means that there is nothing to wait for.
     last_seq = group.seq if group.done and not group.in_flight else 0
-    deadline = time.monotonic() + SETTLE_S
+    deadline = time.monotonic() + RECEIPT_TIMEOUT_S
     while True:
         rows = group.client.receipts(group.gid)
         hashed_seqs = {row["seq"] for row in rows if row["state"] != "open"}
@@ -236,10 +236,10 @@ def _rows(group: GroupHandle) -> list[dict[str, Any]]:
         )
         if is_complete or not last_seq or time.monotonic() > deadline:
             return [{**row, "mine": row["got"].get(str(group.rank))} for row in rows]
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
-def _gather(group: GroupHandle, data: bytes) -> list[bytes]:
+def _all_gather_bytes(group: GroupHandle, data: bytes) -> list[bytes]:
     """All-gather byte strings of any length, in rank order. The lengths are gathered first, then the data."""
 
     def all_gather(local: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
@@ -254,18 +254,18 @@ def _gather(group: GroupHandle, data: bytes) -> list[bytes]:
     return [bytes(row[:size]) for row, size in zip(rows, sizes, strict=True)]
 
 
-def _odd_ranks(group: GroupHandle, digests: Mapping[str, Digest]) -> tuple[tuple[int, ...], str] | None:
+def _find_outliers(group: GroupHandle, digests: Mapping[str, Digest]) -> tuple[tuple[int, ...], str] | None:
     """Find the ranks whose tensors differ from the majority's. This is a collective.
 
     Returns None if all ranks agree. Otherwise returns those ranks (all ranks if there is a tie) and the name
     of the first tensor that differs. Ranks first exchange one combined digest each, and exchange the
     per-tensor digests only if those differ.
     """
-    roots = _gather(group, root_of(list(digests.values())) + "\n".join(digests).encode())
+    roots = _all_gather_bytes(group, root_of(list(digests.values())) + "\n".join(digests).encode())
     if len(set(roots)) == 1:
         return None
     table = json.dumps({name: digest.hex() for name, digest in digests.items()}).encode()
-    tables = [json.loads(text) for text in _gather(group, table)]
+    tables = [json.loads(text) for text in _all_gather_bytes(group, table)]
     # In a tie, the digest held by the lowest rank comes first.
     (majority_root, majority_count), (_, runner_up_count) = Counter(roots).most_common(2)
     outliers = tuple(
@@ -281,7 +281,7 @@ def _odd_ranks(group: GroupHandle, digests: Mapping[str, Digest]) -> tuple[tuple
     )
 
 
-def _prints(source: Any) -> dict[str, Digest]:
+def _tensor_digests(source: Any) -> dict[str, Digest]:
     if isinstance(source, torch.nn.Module):
         named = [*source.named_parameters(), *source.named_buffers()]
     elif isinstance(source, Mapping):
@@ -294,10 +294,10 @@ def _prints(source: Any) -> dict[str, Digest]:
 
 def _tensor_digest(name: str, tensor: torch.Tensor) -> Digest:
     data = tensor.detach()
-    hasher = _TENSOR.copy()
+    hasher = _TENSOR_HASHER.copy()
     try:
         hasher.update(f"{dtype_name(data)} {tuple(data.shape)}\n".encode())
     except UnsupportedType as error:
         raise UnsupportedType(f"Cannot fingerprint tensor {name}. {error}") from None
-    hasher.update(tensor_root(read(data)))
+    hasher.update(tensor_root(read_bytes(data)))
     return Digest(hasher.digest())

@@ -26,13 +26,13 @@ from pydantic import BaseModel
 from frogzmq.client.client import Client
 from frogzmq.client.group import GroupHandle
 from frogzmq.errors import ConfigError, FrogError, GroupBroken, Mismatch, VersionMismatch
-from frogzmq.wire.limits import MEMBERS
+from frogzmq.wire.limits import GROUP_RANKS
 from frogzmq.wire.messages import PROTOCOL, Identity, JoinGroup, Member
 
 logger = logging.getLogger("frogzmq")
 
 
-class ClientShare(Protocol):
+class ClientRef(Protocol):
     """One group's reference to the process's shared client. Implemented by ``create.SharedClient``."""
 
     client: Client
@@ -60,34 +60,34 @@ class GroupParticipant:
     def __init__(
         self,
         request: JoinGroup,
-        client_ref: ClientShare,
-        acquire: Callable[[], ClientShare],
+        client_ref: ClientRef,
+        acquire: Callable[[], ClientRef],
         on_release: Callable[[], None],
     ) -> None:
         self.request = request
         self.reconfigured = self.destroyed = False
-        self._share: ClientShare | None = client_ref
+        self._client_ref: ClientRef | None = client_ref
         self._acquire = acquire
         self._on_release = on_release
         self._token = secrets.token_hex(16)
-        self._uuids: set[int] = set()
-        self._subgroups: Counter[tuple[int, ...]] = Counter()
+        self._used_uuids: set[int] = set()
+        self._subgroup_counts: Counter[tuple[int, ...]] = Counter()
 
     @property
     def released(self) -> bool:
-        return self._share is None
+        return self._client_ref is None
 
     def release(self) -> None:
-        client_ref, self._share = self._share, None
+        client_ref, self._client_ref = self._client_ref, None
         if client_ref is not None:
             client_ref.release()
             self._on_release()
 
-    def _connected(self) -> ClientShare:
+    def _ensure_connected(self) -> ClientRef:
         """Return the client reference, taking a new one after ``abort`` or if the peer was lost."""
         if self.destroyed:
             raise GroupBroken(f"Group {self.request.name!r} was destroyed and cannot be reconfigured.")
-        old = self._share
+        old = self._client_ref
         if old is not None:
             if old.client.forked:
                 old.client.check_usable()
@@ -95,21 +95,21 @@ class GroupParticipant:
                 old.client.connection.pump()
             if old.client.connection.lost is None:
                 return old
-        client_ref = self._share = self._acquire()
+        client_ref = self._client_ref = self._acquire()
         if old is not None:
             old.release()
         return client_ref
 
     def handle(self) -> str:
         """Return this process's serialized ``ReconfigureHandle``."""
-        identity = self._connected().identity()
+        identity = self._ensure_connected().identity()
         rank = self.request.rank
         member = Member(rank=rank, pid=os.getpid(), host=socket.gethostname(), who=identity)
         world_rank = dist.get_rank() if dist.is_initialized() else rank
         handle = ReconfigureHandle(token=self._token, member=member, world_rank=world_rank)
         return f"frogzmq:{PROTOCOL}:{handle.model_dump_json()}"
 
-    def change(
+    def switch_group(
         self, old: GroupHandle, uuid: object, handles: list[ReconfigureHandle], timeout_s: float
     ) -> GroupHandle:
         """Leave ``old`` and join the group whose members are ``handles``.
@@ -117,17 +117,17 @@ class GroupParticipant:
         If this method rejects its arguments with a ``ConfigError``, nothing has changed.
         """
         deadline = time.monotonic() + timeout_s
-        client = self._connected().client
+        client = self._ensure_connected().client
         if not isinstance(uuid, int):
             raise ConfigError(
                 f"reconfigure: The uuid must be an integer that is equal on all members, but got {uuid!r}."
             )
-        if uuid in self._uuids:
+        if uuid in self._used_uuids:
             raise ConfigError(
                 f"reconfigure: The uuid {uuid} was already used on this group. Each attempt needs a new one."
             )
         rank = self._own_rank(handles, client)
-        self._uuids.add(uuid)
+        self._used_uuids.add(uuid)
         # Leave first, so that members blocked in a collective get an error and can reconfigure as well.
         _leave(old, f"left to reconfigure (uuid {uuid})", timeout_s)
         request = self.request.model_copy(
@@ -137,7 +137,7 @@ class GroupParticipant:
                 "gid": _group_id(uuid, sorted(handle.token for handle in handles)),
                 "rank": rank,
                 "size": len(handles),
-                "members": _numbered(handle.member for handle in handles),
+                "members": _with_new_ranks(handle.member for handle in handles),
                 "timeout_s": max(1.0, deadline - time.monotonic()),
             }
         )
@@ -145,7 +145,7 @@ class GroupParticipant:
         group.timeout_s = old.timeout_s
         self.request = request
         self.reconfigured = True
-        self._subgroups.clear()
+        self._subgroup_counts.clear()
         return group
 
     def _own_rank(self, handles: list[ReconfigureHandle], client: Client) -> int:
@@ -171,12 +171,12 @@ class GroupParticipant:
         Both are derived locally, because the members of a reconfigured default group may share neither a
         store nor the value of torch's group counter.
         """
-        self._subgroups[tuple(ranks)] += 1
-        gid = _group_id(self.request.gid, list(ranks), self._subgroups[tuple(ranks)])
-        return gid, _numbered(self.request.members[rank] for rank in ranks)
+        self._subgroup_counts[tuple(ranks)] += 1
+        gid = _group_id(self.request.gid, list(ranks), self._subgroup_counts[tuple(ranks)])
+        return gid, _with_new_ranks(self.request.members[rank] for rank in ranks)
 
 
-def unformed(client: Client, request: JoinGroup) -> GroupHandle:
+def unformed_group(client: Client, request: JoinGroup) -> GroupHandle:
     """Return a placeholder group that is unknown to the peer and fails every operation."""
     group = GroupHandle(client, 0, request)
     group.left = True
@@ -197,9 +197,9 @@ def parse_handles(texts: object) -> list[ReconfigureHandle]:
         raise ConfigError(
             f"reconfigure: The handles must be a list or a set, but got {type(texts).__name__}."
         )
-    if not 1 <= len(texts) <= MEMBERS:
+    if not 1 <= len(texts) <= GROUP_RANKS:
         raise ConfigError(
-            f"reconfigure: A group must have 1 to {MEMBERS} members, but got {len(texts)} handles."
+            f"reconfigure: A group must have 1 to {GROUP_RANKS} members, but got {len(texts)} handles."
         )
     handles = [_parse(index, text) for index, text in enumerate(texts)]
     counts = Counter(handle.token for handle in handles)
@@ -251,11 +251,11 @@ def _group_id(*parts: object) -> str:
     return blake3(json.dumps(parts).encode(), derive_key_context="frogzmq 2026 v1 reconfigure").hexdigest(16)
 
 
-def _numbered(members: Iterable[Member]) -> list[Member]:
+def _with_new_ranks(members: Iterable[Member]) -> list[Member]:
     return [member.model_copy(update={"rank": rank}) for rank, member in enumerate(members)]
 
 
-def renumber(
+def update_rank_maps(
     group: dist.ProcessGroup, old_members: Sequence[Member], handles: Sequence[ReconfigureHandle]
 ) -> None:
     """Update torch's maps from global ranks to group ranks, which its ``_reconfigure`` leaves stale.
@@ -270,11 +270,11 @@ def renumber(
     own_rank = dist.get_rank()
     unused_ranks = itertools.count(size)
     if group is dist.group.WORLD:
-        rank_by_process = {_process(handle.member): rank for rank, handle in enumerate(handles)}
+        rank_by_process = {_process_key(handle.member): rank for rank, handle in enumerate(handles)}
         new_rank_of = {
-            member.rank: rank_by_process[_process(member)]
+            member.rank: rank_by_process[_process_key(member)]
             for member in old_members
-            if _process(member) in rank_by_process
+            if _process_key(member) in rank_by_process
         }
         # A group that was never formed has no previous members.
         new_rank_of = new_rank_of or {handle.world_rank: rank for rank, handle in enumerate(handles)}
@@ -294,6 +294,6 @@ def renumber(
         ] = rank
 
 
-def _process(member: Member) -> tuple[str, str, int]:
+def _process_key(member: Member) -> tuple[str, str, int]:
     """Return a key that identifies a member's process: (network namespace, host name, PID)."""
     return member.who.netns, member.host, member.pid

@@ -11,7 +11,7 @@ from functools import partial, wraps
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from frogzmq.backend import NAME, names, seen_in
+from frogzmq.backend import NAME, backend_names, caller_local
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -27,14 +27,14 @@ def register() -> None:
     if not dist.is_available() or NAME.upper() in dist.Backend._plugins:
         return
     dist.Backend.register_backend(NAME, _create, extended_api=True, devices=["cpu", "cuda"])
-    _register_meeting()
+    _register_rendezvous()
     if not hasattr(dist, "set_timeout"):
-        _have_torch_ask_groups()
+        _patch_barrier_and_timeout()
     if not dist.is_initialized():
-        _keep_groups_mortal()
+        _prevent_group_leak()
 
 
-def _have_torch_ask_groups() -> None:
+def _patch_barrier_and_timeout() -> None:
     """Wrap torch's ``monitored_barrier`` and ``_set_pg_timeout`` so that they work with frogzmq groups.
 
     torch 2.13 checks the backend's name or class, and rejects or ignores everything except Gloo and NCCL.
@@ -70,7 +70,7 @@ def _have_torch_ask_groups() -> None:
     c10d._set_pg_timeout = _set_pg_timeout
 
 
-def _keep_groups_mortal() -> None:
+def _prevent_group_leak() -> None:
     """Import ``torch.distributed.nn`` early, so that ``destroy_process_group`` can free the default group.
 
     The functions in that module capture the default group at import time, as a default argument. Creating an
@@ -82,7 +82,7 @@ def _keep_groups_mortal() -> None:
         import_module("torch.distributed.nn")
 
 
-def _register_meeting() -> None:
+def _register_rendezvous() -> None:
     """Register the ``frogzmq://`` init method, and make ``env://`` use the store of a frogzmq launcher.
 
     torch has no public API for overriding ``env://``, so this patches its private handler table. If that
@@ -93,34 +93,34 @@ def _register_meeting() -> None:
     rendezvous = import_module("torch.distributed.rendezvous")
     handlers = getattr(rendezvous, "_rendezvous_handlers", {})
     if NAME not in handlers:
-        rendezvous.register_rendezvous_handler(NAME, _meet_by_name)
+        rendezvous.register_rendezvous_handler(NAME, _frogzmq_url_handler)
     if "env" in handlers:
-        handlers["env"] = partial(_meet_by_environment, handlers["env"])
+        handlers["env"] = partial(_env_url_handler, handlers["env"])
     create_store = getattr(rendezvous, "_create_c10d_store", None)  # torch calls this for env:// and tcp://.
     if create_store is not None:
         rendezvous.__dict__["_create_c10d_store"] = partial(_open_store, create_store)
 
 
-def _meet_by_name(url: str, **kwargs: Any) -> Any:
-    from frogzmq.backend.rendezvous.init_method import meet_by_name
+def _frogzmq_url_handler(url: str, **kwargs: Any) -> Any:
+    from frogzmq.backend.rendezvous.init_method import rendezvous_by_name
 
-    return meet_by_name(url, **kwargs)
+    return rendezvous_by_name(url, **kwargs)
 
 
-def _meet_by_environment(original: Any, url: str, **kwargs: Any) -> Any:
+def _env_url_handler(original: Any, url: str, **kwargs: Any) -> Any:
     # Import the rest of frogzmq only under a frogzmq launcher. This reads os.environ directly because
     # importing `config` would load pydantic.
     if "FROGZMQ_STORE" not in os.environ and "FROGZMQ_NNODES" not in os.environ:  # noqa: TID251
         return original(url, **kwargs)
-    from frogzmq.backend.rendezvous.init_method import meet_by_environment
+    from frogzmq.backend.rendezvous.init_method import rendezvous_from_env
 
-    return meet_by_environment(original, url, **kwargs)
+    return rendezvous_from_env(original, url, **kwargs)
 
 
 def _open_store(original: Any, *args: Any, **kwargs: Any) -> Any:
     """Open the ``TCPStore`` at the master address. For frogzmq groups, avoid torch's uninterruptible wait."""
-    backend = str(seen_in("init_process_group", "backend"))
-    if not any(name in backend for name in names):
+    backend = str(caller_local("init_process_group", "backend"))
+    if not any(name in backend for name in backend_names):
         return original(*args, **kwargs)
     from frogzmq.backend.rendezvous.init_method import open_store
 

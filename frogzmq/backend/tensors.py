@@ -23,7 +23,7 @@ Bytes: TypeAlias = npt.NDArray[np.uint8]
 _DTYPES: dict[torch.dtype, DType] = {
     getattr(torch, name): row for name, row in DTYPES.items() if hasattr(torch, name)
 }
-_CARRIERS: dict[torch.dtype, torch.dtype] = {
+_CARRIER_DTYPES: dict[torch.dtype, torch.dtype] = {
     dtype: {1: torch.uint8, 2: torch.int16, 4: torch.int32}[row.itemsize]
     for dtype, row in _DTYPES.items()
     if row.kind == "opaque"
@@ -43,26 +43,26 @@ class Gpu:
     waiting for the op, the caller can therefore use the tensor on any stream.
     """
 
-    def pinned(self, like: Tensor) -> Tensor:
+    def empty_pinned(self, like: Tensor) -> Tensor:
         """Allocate a contiguous tensor with the shape and dtype of ``like`` from torch's pinned cache."""
         return torch.empty(like.shape, dtype=like.dtype, pin_memory=True)
 
-    def mark(self, device: torch.device) -> Any:
+    def record_event(self, device: torch.device) -> Any:
         """Record an event that completes after all work queued so far on the caller's current stream."""
         return torch.cuda.current_stream(device).record_event()
 
-    def side(self, device: torch.device) -> Any:
+    def side_stream(self, device: torch.device) -> Any:
         """Return a stream from torch's pool that is separate from the caller's."""
         return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
 
-    def using(self, stream: Any) -> AbstractContextManager[object]:
+    def use_stream(self, stream: Any) -> AbstractContextManager[object]:
         return torch.cuda.stream(stream)
 
 
 GPU = Gpu()
 
 
-def fetch(tensor: Tensor, gpu: Gpu = GPU) -> Tensor:
+def copy_to_host(tensor: Tensor, gpu: Gpu = GPU) -> Tensor:
     """Copy a CUDA tensor to pinned memory and wait for the copy.
 
     The copy runs on the caller's current stream, so it follows the kernels that compute the tensor.
@@ -70,28 +70,28 @@ def fetch(tensor: Tensor, gpu: Gpu = GPU) -> Tensor:
     # Resolve the conj and neg bits on the GPU. Otherwise `copy_` would conjugate on the host without waiting
     # for the transfer.
     tensor = tensor.detach().resolve_conj().resolve_neg()
-    staged = gpu.pinned(tensor)
+    staged = gpu.empty_pinned(tensor)
     staged.copy_(tensor, non_blocking=True)
-    gpu.mark(tensor.device).synchronize()
+    gpu.record_event(tensor.device).synchronize()
     return staged
 
 
-class Landing:
+class GpuStaging:
     """A pinned host buffer (``staged``) that receives the result for a CUDA tensor."""
 
     def __init__(self, tensor: Tensor, gpu: Gpu = GPU) -> None:
         self._tensor = tensor.detach()
         self._gpu = gpu
         # Kernels that the caller has already queued may still use the tensor's old contents.
-        self._before = gpu.mark(tensor.device)
-        self.staged = gpu.pinned(tensor)
+        self._caller_event = gpu.record_event(tensor.device)
+        self.staged = gpu.empty_pinned(tensor)
 
-    def put(self) -> None:
+    def write_back(self) -> None:
         """Copy the staged result to the GPU and wait for the copy. May be called from any thread."""
         # Use a side stream, because the thread that completes the op does not have the caller's stream.
-        stream = self._gpu.side(self._tensor.device)
-        stream.wait_event(self._before)
-        with self._gpu.using(stream):
+        stream = self._gpu.side_stream(self._tensor.device)
+        stream.wait_event(self._caller_event)
+        with self._gpu.use_stream(stream):
             self._tensor.copy_(self.staged, non_blocking=True)
         stream.synchronize()
 
@@ -131,7 +131,7 @@ def is_plain(tensor: Tensor) -> bool:
     return tensor.is_cpu and tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg()
 
 
-class _Memory:
+class _TensorMemory:
     """Exposes a tensor's memory to numpy through the array interface, and keeps the tensor alive."""
 
     __slots__ = ("__array_interface__", "tensor")
@@ -149,20 +149,20 @@ def as_bytes(plain: Tensor) -> Bytes:
         return np.empty(0, np.uint8)
     # `.numpy()` would take three times as long and supports fewer dtypes. It also permanently prevents the
     # storage from being resized, which FSDP does to its parameters.
-    return np.asarray(_Memory(plain, size))
+    return np.asarray(_TensorMemory(plain, size))
 
 
-def read(tensor: Tensor) -> Bytes:
+def read_bytes(tensor: Tensor) -> Bytes:
     """Return the tensor's elements as bytes: a view if the tensor is plain, and a copy otherwise."""
     if is_plain(tensor):
         return as_bytes(tensor)
-    tensor = carried(tensor.detach())
+    tensor = as_carrier_dtype(tensor.detach())
     if tensor.is_cuda:
-        return as_bytes(fetch(tensor))
+        return as_bytes(copy_to_host(tensor))
     return as_bytes(tensor.resolve_conj().resolve_neg().contiguous())
 
 
-def touches(output: Tensor, start: int, end: int) -> bool:
+def may_overlap(output: Tensor, start: int, end: int) -> bool:
     """Return whether writing to ``output`` may modify the address range ``start:end``."""
     if output.is_contiguous():
         return output.data_ptr() < end and start < output.data_ptr() + output.nbytes
@@ -170,34 +170,36 @@ def touches(output: Tensor, start: int, end: int) -> bool:
     return storage.data_ptr() < end and start < storage.data_ptr() + storage.nbytes()
 
 
-def apart(tensor: Tensor, outputs: Sequence[Tensor], safe_address: int = 0) -> Bytes:
+def read_unaliased(tensor: Tensor, outputs: Sequence[Tensor], safe_address: int = 0) -> Bytes:
     """Like ``read_bytes``, but copy the tensor if one of ``outputs`` may overlap it.
 
     The start of a result can be written before the end of the input has been read. No copy is needed if the
     tensor starts at ``safe_address``, because the op writes the tensor's own bytes there. 0 means that there
     is no such address.
     """
-    data = read(tensor)
+    data = read_bytes(tensor)
     start = tensor.data_ptr()
     if start == safe_address or not is_plain(tensor):
         return data
-    return data.copy() if any(touches(out, start, start + tensor.nbytes) for out in outputs) else data
+    return data.copy() if any(may_overlap(out, start, start + tensor.nbytes) for out in outputs) else data
 
 
-def joined(tensors: Sequence[Tensor], output: Tensor) -> Bytes:
+def concat_bytes(tensors: Sequence[Tensor], output: Tensor) -> Bytes:
     """Return the concatenated bytes of ``tensors``.
 
     The result is a view if the tensors are adjacent in memory, as the results of ``chunk`` and ``split`` are,
     and do not overlap ``output``. Otherwise several tensors are copied into a new array.
     """
     start = tensors[0].data_ptr()  # Use the first tensor, because an empty last tensor would have address 0.
-    if _adjacent(tensors) and not touches(output, start, start + sum(tensor.nbytes for tensor in tensors)):
-        return read(tensors[0].detach().as_strided((sum(tensor.numel() for tensor in tensors),), (1,)))
-    pieces = [read(tensor) for tensor in tensors]
+    if _are_adjacent(tensors) and not may_overlap(
+        output, start, start + sum(tensor.nbytes for tensor in tensors)
+    ):
+        return read_bytes(tensors[0].detach().as_strided((sum(tensor.numel() for tensor in tensors),), (1,)))
+    pieces = [read_bytes(tensor) for tensor in tensors]
     return pieces[0] if len(pieces) == 1 else np.concatenate(pieces)
 
 
-def _adjacent(tensors: Sequence[Tensor]) -> bool:
+def _are_adjacent(tensors: Sequence[Tensor]) -> bool:
     """Return whether the tensors are plain, have one dtype, and follow each other in one storage."""
     first = tensors[0]
     if not first.numel() or not all(is_plain(t) and t.dtype == first.dtype for t in tensors):
@@ -244,9 +246,9 @@ def premultiplied(tensor: Tensor, opts: Any) -> Tensor:
 
 
 # --------------------------------------------------------------------------- from bytes to tensor
-def carried(tensor: Tensor) -> Tensor:
+def as_carrier_dtype(tensor: Tensor) -> Tensor:
     """View a tensor with an opaque dtype as integers of the same size. Other tensors are returned as is."""
-    carrier = _CARRIERS.get(tensor.dtype)
+    carrier = _CARRIER_DTYPES.get(tensor.dtype)
     return tensor if carrier is None else tensor.view(carrier)
 
 
@@ -268,7 +270,7 @@ def check_output(tensor: Tensor) -> None:
         max_offset += stride * (count - 1)
 
 
-def write_into(tensors: Sequence[Tensor]) -> tuple[list[Bytes], Callable[[], None] | None]:
+def output_buffers(tensors: Sequence[Tensor]) -> tuple[list[Bytes], Callable[[], None] | None]:
     """Prepare ``tensors`` to receive a result.
 
     Returns one byte buffer per tensor, and a function to call once the buffers are filled. That function
@@ -281,9 +283,9 @@ def write_into(tensors: Sequence[Tensor]) -> tuple[list[Bytes], Callable[[], Non
             sinks.append(as_bytes(tensor))
             continue
         check_output(tensor)
-        target = carried(tensor.detach())
-        staging = Landing(target) if target.is_cuda else HostLanding(target)
-        write_backs.append(staging.put)
+        target = as_carrier_dtype(tensor.detach())
+        staging = GpuStaging(target) if target.is_cuda else HostStaging(target)
+        write_backs.append(staging.write_back)
         sinks.append(as_bytes(staging.staged))
     if not write_backs:
         return sinks, None
@@ -295,14 +297,14 @@ def write_into(tensors: Sequence[Tensor]) -> tuple[list[Bytes], Callable[[], Non
     return sinks, finish
 
 
-class HostLanding:
+class HostStaging:
     """A contiguous buffer (``staged``) that receives the result for a CPU tensor that is not plain."""
 
     def __init__(self, tensor: Tensor) -> None:
         self._tensor = tensor
         self.staged = torch.empty(tensor.shape, dtype=tensor.dtype)
 
-    def put(self) -> None:
+    def write_back(self) -> None:
         # An inference tensor can be written only in inference mode.
         with torch.inference_mode(self._tensor.is_inference()):
             self._tensor.copy_(self.staged)

@@ -36,10 +36,10 @@ from torch.utils._pytree import tree_leaves
 from frogzmq import forks
 from frogzmq.backend.errors import (
     FrogError,
-    is_inner_pass,
-    surface,
+    in_nested_backward,
+    profiled_wait,
+    to_torch_error,
     untraced,
-    waiting,
 )
 from frogzmq.backend.timeouts import Duration, to_seconds
 from frogzmq.client.group import GroupHandle, OpHandle, Series
@@ -48,20 +48,20 @@ from frogzmq.client.progress import progress
 from frogzmq.core.events import ANY_RANK
 from frogzmq.errors import FrogError as PlainError
 
-IDLE_S = 30.0  # A thread that completes futures exits after it has been idle this long.
+IDLE_TIMEOUT_S = 30.0  # A thread that completes futures exits after it has been idle this long.
 MAX_THREADS = 32
 """Each callback that blocks on a collective needs its own thread. Needing many indicates a design error."""
 
 
 @untraced
-class Undelivered(torch.Tensor):
+class ErrorTensor(torch.Tensor):
     """A placeholder for the result of a failed operation. Computing with it raises the operation's error."""
 
     error: BaseException
 
     @staticmethod
-    def of(error: BaseException) -> Undelivered:
-        self: Undelivered = torch.Tensor._make_subclass(Undelivered, torch.empty(0))
+    def of(error: BaseException) -> ErrorTensor:
+        self: ErrorTensor = torch.Tensor._make_subclass(ErrorTensor, torch.empty(0))
         self.error = error
         return self
 
@@ -76,14 +76,14 @@ class Undelivered(torch.Tensor):
         consider the pass still running.
         """
         error = next(leaf.error for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, cls))
-        substitute = _BLANK.get(func)
+        substitute = _BUCKET_READ_SUBSTITUTES.get(func)
         if substitute is None or torch._C._current_graph_task_id() < 0:
             raise error
         torch.autograd.Variable._execution_engine.queue_callback(partial(_raise, error))
         return substitute(*args)
 
 
-_BLANK: dict[Any, Callable[..., torch.Tensor]] = {
+_BUCKET_READ_SUBSTITUTES: dict[Any, Callable[..., torch.Tensor]] = {
     torch.ops.aten.as_strided.default: lambda _, size, *where: torch.zeros(size),
     torch.ops.aten.slice.Tensor: lambda _, dim, start, end, *step: torch.zeros(end - start),
     torch.ops.aten.copy_.default: lambda target, *_: target,
@@ -100,7 +100,7 @@ def _raise(error: BaseException) -> None:
 
 
 def _unwrap(value: object) -> None:
-    if isinstance(value, Undelivered):
+    if isinstance(value, ErrorTensor):
         raise value.error
 
 
@@ -116,14 +116,14 @@ class FrogFuture(torch.futures.Future[Any]):
         self._devices = [*devices, *dict.fromkeys(t.device for t in tensors if t.is_cuda)]
         super().__init__(devices=list(self._devices))
 
-    def settle(self, compute: Callable[[], Any]) -> None:
+    def complete_with(self, compute: Callable[[], Any]) -> None:
         """Complete the future with the result of ``compute()``, or with the error that it raises."""
         try:
             # torch rejects a result on a GPU that is not among the future's devices.
             self.set_result(compute())
         except BaseException as error:  # As in torch, waiters must receive any kind of error.
             self._set_unwrap_func(_unwrap)
-            self.set_result(Undelivered.of(error))
+            self.set_result(ErrorTensor.of(error))
 
     def then(self, callback: Callable[[torch.futures.Future[Any]], Any]) -> FrogFuture:
         """Chain a callback. As in torch, its errors become ``RuntimeError``; frogzmq errors are kept."""
@@ -138,11 +138,11 @@ class FrogFuture(torch.futures.Future[Any]):
                 text = f"Got the following error when running the callback: {type(error).__name__}: {error}"
                 raise RuntimeError(text) from error
 
-        self.add_done_callback(lambda _: child.settle(run))
+        self.add_done_callback(lambda _: child.complete_with(run))
         return child
 
 
-_last_pass = -1
+_last_backward_id = -1
 
 
 def count_step(group: GroupHandle) -> None:
@@ -150,11 +150,11 @@ def count_step(group: GroupHandle) -> None:
 
     A step is a top-level backward pass that posts at least one op, as those of DDP and FSDP do.
     """
-    global _last_pass
+    global _last_backward_id
     task = torch._C._current_graph_task_id()
-    if task > _last_pass and not is_inner_pass():
-        _last_pass = task
-        progress.stepped(group.client, group.job)
+    if task > _last_backward_id and not in_nested_backward():
+        _last_backward_id = task
+        progress.record_step(group.client, group.job)
 
 
 def wait_before_ddp(work: Work) -> bool:
@@ -164,7 +164,7 @@ def wait_before_ddp(work: Work) -> bool:
     profiles. Returns whether the caller is the reducer.
     """
     if torch._C._current_graph_task_id() >= 0 and _is_reducer(sys._getframe(1).f_back):
-        torch.autograd.Variable._execution_engine.queue_callback(partial(_wait, work))
+        torch.autograd.Variable._execution_engine.queue_callback(partial(_wait_ignoring_errors, work))
         return True
     return False
 
@@ -175,10 +175,10 @@ def _is_reducer(caller: FrameType | None) -> bool:
     Communication hooks are excluded because they may not want to wait. Nested backward passes are excluded
     because DDP does not wait at their end. ``caller`` is None on a GPU's autograd thread.
     """
-    return caller is None or (caller.f_code is _engine_run_backward.__code__ and not is_inner_pass())
+    return caller is None or (caller.f_code is _engine_run_backward.__code__ and not in_nested_backward())
 
 
-def _wait(work: Work) -> None:
+def _wait_ignoring_errors(work: Work) -> None:
     with suppress(PlainError):  # The future also carries the error.
         work.wait()
 
@@ -235,7 +235,7 @@ class FrogWork(GroupWork):
         self._name = name
         self._root = root
 
-    @waiting
+    @profiled_wait
     def wait(self, timeout: Duration | None = None) -> bool:
         """Wait for the op to complete.
 
@@ -246,7 +246,7 @@ class FrogWork(GroupWork):
         try:
             self._op.wait(seconds if seconds is None or seconds > 0 else None)
         except PlainError as error:
-            raise surface(error) from None
+            raise to_torch_error(error) from None
         return True
 
     @property
@@ -265,7 +265,7 @@ class FrogWork(GroupWork):
 
     def exception(self) -> FrogError | None:
         error = self._op.error if self._op.done else None
-        return None if error is None else surface(error)
+        return None if error is None else to_torch_error(error)
 
     def get_future(self) -> FrogFuture:
         by_ddp = wait_before_ddp(self)
@@ -276,9 +276,11 @@ class FrogWork(GroupWork):
                 # With `static_graph`, the first iteration's buckets are reduced after the backward pass has
                 # ended, and DDP waits for them immediately.
                 waits_later = torch._C._current_autograd_node() is not None
-                self._op.add_done_callback(lambda _: future.settle(self._finish), waited=waits_later)
+                self._op.add_done_callback(lambda _: future.complete_with(self._finish), waited=waits_later)
             else:
-                self._op.add_done_callback(lambda _: completer.submit(lambda: future.settle(self._finish)))
+                self._op.add_done_callback(
+                    lambda _: completer.submit(lambda: future.complete_with(self._finish))
+                )
         return self._future
 
     def source_rank(self) -> int:
@@ -291,7 +293,7 @@ class FrogWork(GroupWork):
         return self._root if self._root >= 0 else super().source_rank()
 
 
-class JointWork(GroupWork):
+class CompositeWork(GroupWork):
     """A ``Work`` that completes when all of ``works`` have. Its error is that of the first failed one.
 
     ``finish`` runs once, the first time that the caller waits for the result or requests it.
@@ -308,15 +310,15 @@ class JointWork(GroupWork):
         self._works = works
         self.outputs = outputs
         self._name = name
-        self._then = finish
+        self._finalizer = finish
         self._lock = forks.lock()
 
-    @waiting
+    @profiled_wait
     def wait(self, timeout: Duration | None = None) -> bool:
         """Wait for all works. ``timeout`` applies to each one separately; None means each work's own."""
         for work in self._works:
             work.wait(timeout)
-        self._complete()
+        self._run_finalizer()
         return True
 
     @property
@@ -339,24 +341,24 @@ class JointWork(GroupWork):
         if self._future is None:
             future = self._future = FrogFuture(self.outputs)
             futures = [work.get_future() for work in self._works]
-            torch.futures.collect_all(futures).add_done_callback(lambda _: future.settle(self._finish))
+            torch.futures.collect_all(futures).add_done_callback(lambda _: future.complete_with(self._finish))
         wait_before_ddp(self)
         return self._future
 
     def _finish(self) -> list[torch.Tensor]:
         outputs = super()._finish()
-        self._complete()
+        self._run_finalizer()
         return outputs
 
-    def _complete(self) -> None:
-        if self._then is not None:
+    def _run_finalizer(self) -> None:
+        if self._finalizer is not None:
             with self._lock:  # A second thread must not return before the first has finished the callback.
-                if self._then is not None:
-                    self._then()
-                    self._then = None
+                if self._finalizer is not None:
+                    self._finalizer()
+                    self._finalizer = None
 
 
-class Completer:
+class FutureCompleter:
     """A thread pool that completes futures.
 
     It starts a thread whenever all existing ones are busy, up to ``MAX_THREADS``. Threads exit when they are
@@ -371,19 +373,19 @@ class Completer:
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._lock = forks.lock()
         self._threads: list[threading.Thread] = []
-        self._idle = 0
-        self._waiting = 0
+        self._idle_threads = 0
+        self._pending_jobs = 0
 
     def submit(self, job: Callable[[], None]) -> None:
         """Run ``job`` on a pool thread. The job is allowed to block."""
         if self._pid != os.getpid():
             self._reset()  # A forked child does not inherit the threads.
         with self._lock:
-            self._waiting += 1
-            if self._waiting > self._idle and len(self._threads) < MAX_THREADS:
+            self._pending_jobs += 1
+            if self._pending_jobs > self._idle_threads and len(self._threads) < MAX_THREADS:
                 thread = threading.Thread(target=self._run, name="frogzmq-futures", daemon=True)
                 self._threads.append(thread)
-                self._idle += 1
+                self._idle_threads += 1
                 thread.start()
         self._jobs.put(job)
 
@@ -391,23 +393,23 @@ class Completer:
         while True:
             was_dequeued = True
             try:
-                job = self._jobs.get(timeout=IDLE_S)
+                job = self._jobs.get(timeout=IDLE_TIMEOUT_S)
             except queue.Empty:
                 job = None
                 was_dequeued = False
             with self._lock:
-                if job is None and self._waiting:
+                if job is None and self._pending_jobs:
                     if was_dequeued:  # Requeue the stop request, so that the pending jobs run first.
                         self._jobs.put(None)
                     continue
-                self._idle -= 1
+                self._idle_threads -= 1
                 if job is None:
                     self._threads.remove(threading.current_thread())
                     return
-                self._waiting -= 1
+                self._pending_jobs -= 1
             job()
             with self._lock:
-                self._idle += 1
+                self._idle_threads += 1
 
     def stop(self) -> None:
         """Stop all threads after their remaining jobs. Called at shutdown and at exit."""
@@ -422,4 +424,4 @@ class Completer:
                 thread.join(timeout=5)
 
 
-completer = Completer()
+completer = FutureCompleter()

@@ -14,28 +14,36 @@ from typing import Any, Literal, NamedTuple
 
 import frogzmq
 from frogzmq.addresses import DEFAULT_PORT
-from frogzmq.cli.hosts import places
+from frogzmq.cli.hosts import locate_peer_files
 from frogzmq.cli.machines import NamedMachine, find_machine, list_machines
-from frogzmq.cli.monitor.feed import look_once
+from frogzmq.cli.monitor.feed import read_state_once
 from frogzmq.cli.query import PeerQuery
-from frogzmq.cli.view import BUGS, peer_names, seconds, size, skew, spell_out_routes, way_to
+from frogzmq.cli.view import (
+    INTERNAL_ERRORS,
+    describe_route_with_reason,
+    describe_skew,
+    format_bytes,
+    format_duration,
+    peer_names,
+    spell_out_routes,
+)
 from frogzmq.config import environment, runtime_dir, state_dir, unknown_variables
 from frogzmq.core.names import base_name
 from frogzmq.errors import ConfigError, FrogError
 from frogzmq.files import disk_of
 from frogzmq.keys.keys import KEY_FILE, load, peer_id_of
-from frogzmq.memory.arena import clear_all
+from frogzmq.memory.arena import remove_stale_arenas
 from frogzmq.runtime import directories, last_failure, process
 from frogzmq.runtime.control import NoPeerRunning
 from frogzmq.wire import limits
 from frogzmq.wire.messages import PROTOCOL
 
-FEW_FILES = 4096  # a lower open-file limit is reported
-SMALL_SHM = 1 << 30  # less free space in /dev/shm is reported
-LITTLE_ROOM = 16 << 20  # less free disk space is reported
-FIRST_BYTES = 256 << 10  # large enough to need full-size packets; takes seconds on a slow uplink
-QUICK_S = 0.5  # bounds the test connection to a bulk port; with a higher RTT, bandwidth is not measured
-PATIENCE_S = 15.0  # for each query to the local peer while testing a connection
+MIN_OPEN_FILES = 4096  # a lower open-file limit is reported
+MIN_SHM_BYTES = 1 << 30  # less free space in /dev/shm is reported
+MIN_DISK_BYTES = 16 << 20  # less free disk space is reported
+MTU_PROBE_BYTES = 256 << 10  # large enough to need full-size packets; takes seconds on a slow uplink
+MAX_RTT_S = 0.5  # bounds the test connection to a bulk port; with a higher RTT, bandwidth is not measured
+QUERY_TIMEOUT_S = 15.0  # for each query to the local peer while testing a connection
 RECENT_FAILURE_S = 86400.0  # an older failure is not reported once a peer is running again
 
 
@@ -43,7 +51,7 @@ class Finding(NamedTuple):
     """The result of one check. ``fix`` is advice for the user, or empty if there is none."""
 
     state: Literal["ok", "note", "bad"]
-    what: str
+    message: str
     fix: str = ""
 
 
@@ -53,43 +61,43 @@ def doctor(runtime: Path | None, other: str) -> bool:
     ``other`` names the machine to test the connection to. If it is empty, this machine is checked.
     """
     bad = False
-    for finding in between(runtime, other) if other else here(runtime):
+    for finding in check_connection(runtime, other) if other else check_local_machine(runtime):
         bad |= finding.state == "bad"
-        print({"ok": "ok   ", "note": "note ", "bad": "BAD  "}[finding.state] + finding.what, flush=True)
+        print({"ok": "ok   ", "note": "note ", "bad": "BAD  "}[finding.state] + finding.message, flush=True)
         if finding.fix:
             print(f"     -> {finding.fix}")
     return bad
 
 
 # ---------------------------------------------------------------------- this machine
-def here(runtime: Path | None) -> Iterator[Finding]:
+def check_local_machine(runtime: Path | None) -> Iterator[Finding]:
     """Check this machine's software, limits, keys and disks, and its peer if one is running."""
-    yield _software()
+    yield _check_software()
     for text in unknown_variables():
         yield Finding("note", text)
-    yield from _system()
-    yield from _private(runtime)
-    yield from _disks(runtime)
-    directory = places(runtime)[0]
-    yield from _two_keys(directory)
+    yield from _check_system()
+    yield from _check_permissions(runtime)
+    yield from _check_disks(runtime)
+    directory = locate_peer_files(runtime)[0]
+    yield from _check_duplicate_keys(directory)
     failure = last_failure.read(state_dir(directory))
     try:
         with PeerQuery(directory) as peer:
             snapshot = peer.snapshot()
     except NoPeerRunning:
-        yield from _not_running(directory, failure)
+        yield from _explain_missing_peer(directory, failure)
         return
     except FrogError as error:
         yield Finding("bad", str(error))
         return
     if failure is not None and time.time() - failure.at < RECENT_FAILURE_S:
         yield Finding("note", f"An earlier peer {failure}")
-    yield from _running(snapshot)
-    yield from _bugs(snapshot, directory)
-    yield from _others(snapshot)
+    yield from _check_running_peer(snapshot)
+    yield from _check_internal_errors(snapshot, directory)
+    yield from _check_links(snapshot)
 
 
-def _software() -> Finding:
+def _check_software() -> Finding:
     try:
         torch = f"torch {metadata.version('torch')}"
     except metadata.PackageNotFoundError:
@@ -98,10 +106,10 @@ def _software() -> Finding:
     return Finding("ok", f"frogzmq {frogzmq.__version__}, protocol {PROTOCOL}, Python {python}, {torch}")
 
 
-def _system() -> Iterator[Finding]:
+def _check_system() -> Iterator[Finding]:
     """Check the open-file limit and the free space in /dev/shm, after removing arenas of dead peers."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if 0 <= soft < FEW_FILES:
+    if 0 <= soft < MIN_OPEN_FILES:
         text = (
             f"The open-file limit is {soft}, which is enough for about {max(soft // 12, 1)} other machines."
         )
@@ -111,15 +119,15 @@ def _system() -> Iterator[Finding]:
         )
     else:
         yield Finding("ok", f"The open-file limit is {soft if soft >= 0 else 'unlimited'}.")
-    clear_all(Path("/dev/shm"))
+    remove_stale_arenas(Path("/dev/shm"))
     try:
         total, _, free = shutil.disk_usage("/dev/shm")
     except OSError:
         text = "/dev/shm does not exist, so tensors are passed through a regular file, which is slower."
         yield Finding("note", text, "Mount a tmpfs at /dev/shm.")
         return
-    text = f"/dev/shm has {size(free)} free of {size(total)}."
-    if free < SMALL_SHM:
+    text = f"/dev/shm has {format_bytes(free)} free of {format_bytes(total)}."
+    if free < MIN_SHM_BYTES:
         fix = (
             "In Docker, use `docker run --shm-size=8g` (or --ipc=host). Otherwise, run "
             "`mount -o remount,size=8G /dev/shm`."
@@ -131,12 +139,12 @@ def _system() -> Iterator[Finding]:
         yield Finding("ok", text)
 
 
-def _private(runtime: Path | None) -> Iterator[Finding]:
+def _check_permissions(runtime: Path | None) -> Iterator[Finding]:
     """Check that the runtime directory, the key and the known hosts are readable and private to this user."""
     try:
         runtime_dir(explicit=runtime)
-        path = places(runtime)[1].path
-        known_count = len(places(runtime)[1].read().machines)
+        path = locate_peer_files(runtime)[1].path
+        known_count = len(locate_peer_files(runtime)[1].read().machines)
         if (path.parent.parent / KEY_FILE).exists():
             load(path.parent.parent / KEY_FILE)
     except ConfigError as error:
@@ -147,7 +155,7 @@ def _private(runtime: Path | None) -> Iterator[Finding]:
         )
 
 
-def _two_keys(directory: Path) -> Iterator[Finding]:
+def _check_duplicate_keys(directory: Path) -> Iterator[Finding]:
     """Report both keys if the default identity has two."""
     env = environment()
     states = [state for state in directories.default_state_dirs(env) if (state / KEY_FILE).exists()]
@@ -175,7 +183,7 @@ def _describe_key(state: Path, *, in_use: bool) -> str:
     return f"{peer} in {state} ({paired}, {'in use' if in_use else 'unused'})"
 
 
-def _not_running(directory: Path, failure: last_failure.PeerFailure | None) -> Iterator[Finding]:
+def _explain_missing_peer(directory: Path, failure: last_failure.PeerFailure | None) -> Iterator[Finding]:
     """Report why no peer is running."""
     killed = directories.locking_pid(directory)
     if killed is not None and not process.is_alive(killed):
@@ -191,15 +199,15 @@ def _not_running(directory: Path, failure: last_failure.PeerFailure | None) -> I
     yield Finding("note", f"No peer is running in {directory}.", fix)
 
 
-def _disks(runtime: Path | None) -> Iterator[Finding]:
+def _check_disks(runtime: Path | None) -> Iterator[Finding]:
     """Check the disks with the runtime directory (socket, log, lock) and with the key and known hosts."""
-    directory, hosts = places(runtime)
+    directory, hosts = locate_peer_files(runtime)
     for disk in {disk.mount: disk for disk in map(disk_of, (directory, hosts.path))}.values():
-        free_text = f"{size(disk.free)} free of {size(disk.total)}"
+        free_text = f"{format_bytes(disk.free)} free of {format_bytes(disk.total)}"
         if disk.full:
             fix = "Free some space on it. `df -h` shows the bytes in use, and `df -i` the inodes."
             yield Finding("bad", f"No peer can start: {disk}.", fix)
-        elif disk.free < LITTLE_ROOM:
+        elif disk.free < MIN_DISK_BYTES:
             yield Finding(
                 "note", f"The disk {disk.mount} has only {free_text}.", "Free some space before it fills up."
             )
@@ -207,7 +215,7 @@ def _disks(runtime: Path | None) -> Iterator[Finding]:
             yield Finding("ok", f"The disk {disk.mount} has {free_text}.")
 
 
-def _running(snapshot: dict[str, Any]) -> Iterator[Finding]:
+def _check_running_peer(snapshot: dict[str, Any]) -> Iterator[Finding]:
     """Report the running peer's addresses, port and encryption mode."""
     me = snapshot["me"]
     fabric = snapshot["fabric"]
@@ -240,8 +248,8 @@ def _running(snapshot: dict[str, Any]) -> Iterator[Finding]:
         )
 
 
-def _bugs(snapshot: dict[str, Any], directory: Path) -> Iterator[Finding]:
-    count = snapshot.get("counters", {}).get(BUGS)
+def _check_internal_errors(snapshot: dict[str, Any], directory: Path) -> Iterator[Finding]:
+    count = snapshot.get("counters", {}).get(INTERNAL_ERRORS)
     if count:
         text = (
             f"The peer has had {count} internal error(s). Each ended only the affected group, job or process."
@@ -252,29 +260,31 @@ def _bugs(snapshot: dict[str, Any], directory: Path) -> Iterator[Finding]:
         )
 
 
-def _others(snapshot: dict[str, Any], rows: list[dict[str, Any]] | None = None) -> Iterator[Finding]:
+def _check_links(snapshot: dict[str, Any], rows: list[dict[str, Any]] | None = None) -> Iterator[Finding]:
     """Report the connection to each machine in ``rows``, which defaults to all peers in the snapshot."""
     for row in rows or snapshot["peers"]:
         name = row.get("name") or row.get("endpoint")
         if row["state"] in ("up", "slow"):
-            route = way_to(row, peer_names(snapshot))
-            yield Finding("ok", f"{name} is {row['state']} (RTT {seconds(row.get('rtt_s'))}): {route}")
+            route = describe_route_with_reason(row, peer_names(snapshot))
+            yield Finding(
+                "ok", f"{name} is {row['state']} (RTT {format_duration(row.get('rtt_s'))}): {route}"
+            )
             if row.get("bulk"):
-                yield from _bulk(str(name), **row["bulk"])
-            if skew(row):
+                yield from _check_bulk_port(str(name), **row["bulk"])
+            if describe_skew(row):
                 fix = "Synchronize the clocks of both machines with `timedatectl set-ntp true`."
-                yield Finding("note", f"{name}: {skew(row)}.", fix)
+                yield Finding("note", f"{name}: {describe_skew(row)}.", fix)
         elif row["state"] not in ("self", "known"):
             tried = "; ".join(
                 f"{endpoint}: {reason}" for endpoint, reason in (row.get("tried") or {}).items()
             )
             reason = row.get("reason") or tried or "no connection has been attempted yet"
             reason = spell_out_routes(reason, peer_names(snapshot))
-            fixes = mend(tried), _reinstalled(row, snapshot)
+            fixes = suggest_fix(tried), _reinstall_advice(row, snapshot)
             yield Finding("bad", f"{name} is {row['state']}: {reason}", " ".join(filter(None, fixes)))
 
 
-def _reinstalled(row: dict[str, Any], snapshot: dict[str, Any]) -> str:
+def _reinstall_advice(row: dict[str, Any], snapshot: dict[str, Any]) -> str:
     """Return advice for an unreachable machine that shares its name with a running one, or an empty
     string."""
     if not row.get("peer"):
@@ -287,7 +297,7 @@ def _reinstalled(row: dict[str, Any], snapshot: dict[str, Any]) -> str:
     return ""
 
 
-def _bulk(name: str, at: str, clear: bool, why: str, failed: bool) -> Iterator[Finding]:
+def _check_bulk_port(name: str, at: str, clear: bool, why: str, failed: bool) -> Iterator[Finding]:
     """Check the bulk port, which carries large chunks to a machine on the same local network.
 
     The parameters after ``name`` are the keys of the snapshot's ``bulk`` row. ``at`` is the port's endpoint
@@ -299,7 +309,7 @@ def _bulk(name: str, at: str, clear: bool, why: str, failed: bool) -> Iterator[F
     host, _, port = at.removeprefix("tcp://").rpartition(":")
     problem = f"Sending tensors to {name} uses more CPU than necessary"
     try:
-        socket.create_connection((host.strip("[]"), int(port)), QUICK_S).close()
+        socket.create_connection((host.strip("[]"), int(port)), MAX_RTT_S).close()
     except OSError as error:
         fix = f"Open that port on {name}, or choose another with `bulk_port` in its settings."
         yield Finding("note", f"{problem}: its bulk port {at} is unreachable ({error}).", fix)
@@ -312,7 +322,7 @@ def _bulk(name: str, at: str, clear: bool, why: str, failed: bool) -> Iterator[F
     yield Finding("ok", f"Tensors for {name} are sent {protection} to {at}" + (f" ({why})." if why else "."))
 
 
-def mend(text: str) -> str:
+def suggest_fix(text: str) -> str:
     """Return advice for the connection errors in ``text``, or an empty string if none is recognized.
 
     This matches on messages from ``daemon.transport`` and ``core.connections.contact``.
@@ -322,7 +332,7 @@ def mend(text: str) -> str:
             "The other machine does not know this one or has denied it. Run `frogzmq allow KEY` there, with "
             "the key that `frogzmq keygen` prints here. Add --everywhere if it was denied everywhere."
         )
-    if "has not got the key" in text:
+    if "does not have the expected key" in text:
         return (
             "Its key has changed, or another machine now has its address. Pair the machines again with "
             "`frogzmq invite`, or authorize its new key with `frogzmq allow`."
@@ -339,53 +349,53 @@ def mend(text: str) -> str:
 
 
 # ------------------------------------------------------------------------ two machines
-def between(runtime: Path | None, other: str) -> Iterator[Finding]:
+def check_connection(runtime: Path | None, other: str) -> Iterator[Finding]:
     """Test the connection to the machine named ``other``: versions, routes, large messages and bandwidth."""
-    with PeerQuery(places(runtime)[0], PATIENCE_S) as peer:
+    with PeerQuery(locate_peer_files(runtime)[0], QUERY_TIMEOUT_S) as peer:
         snapshot = peer.snapshot()
-        machine = find_machine(list_machines(places(runtime)[1].read().machines, snapshot), other)
+        machine = find_machine(list_machines(locate_peer_files(runtime)[1].read().machines, snapshot), other)
         if machine.is_local:
-            yield from here(runtime)
+            yield from check_local_machine(runtime)
             return
         row = _link_to(peer, machine)
         me = snapshot["me"]
-        if row is None or (machine.host and machine.host.barred):
-            yield _no_link(machine)
+        if row is None or (machine.host and machine.host.blocked):
+            yield _explain_missing_link(machine)
             return
-        yield from _others(snapshot, [row])
+        yield from _check_links(snapshot, [row])
         if row["state"] not in ("up", "slow"):
             return
-        yield _releases(me, row)
-        report = peer.examine(row["peer"], FIRST_BYTES)
-        yield from _paths(me["name"], row, report)
-        echo_complete = int((report.get("back") or {}).get("bytes") or 0) >= FIRST_BYTES
+        yield _compare_versions(me, row)
+        report = peer.examine(row["peer"], MTU_PROBE_BYTES)
+        yield from _check_routes(me["name"], row, report)
+        echo_complete = int((report.get("back") or {}).get("bytes") or 0) >= MTU_PROBE_BYTES
         if not (report.get("there") and echo_complete):
-            yield _swallowed(f"from {row['name']}" if report.get("there") else f"to {row['name']}")
+            yield _mtu_finding(f"from {row['name']}" if report.get("there") else f"to {row['name']}")
             return
-        yield Finding("ok", f"Large messages ({size(FIRST_BYTES)}) arrive in both directions.")
-        if (row.get("rtt_s") or 0) < QUICK_S:
+        yield Finding("ok", f"Large messages ({format_bytes(MTU_PROBE_BYTES)}) arrive in both directions.")
+        if (row.get("rtt_s") or 0) < MAX_RTT_S:
             bulk = row.get("bulk", {"why": "there is no bulk port"})
             connections = "the connections that carry tensors" if bulk["why"] else "the control connections"
-            yield _rates(peer.examine(row["peer"], limits.FILLER_BYTES), connections)
+            yield _bandwidth_finding(peer.examine(row["peer"], limits.FILLER_BYTES), connections)
 
 
 def _link_to(peer: PeerQuery, machine: NamedMachine) -> dict[str, Any] | None:
     """Return the snapshot's row for the connection to ``machine``, or None if there is none."""
     if machine.status.get("state") == "alive":  # a cluster member with no link: requesting reports opens one
-        look_once(peer.directory)
+        read_state_once(peer.directory)
     return next((row for row in peer.snapshot()["peers"] if row["peer"] == machine.peer), None)
 
 
-def _no_link(machine: NamedMachine) -> Finding:
+def _explain_missing_link(machine: NamedMachine) -> Finding:
     host = machine.host
     if host is not None and not host.trusted:
-        state = "denied" if host.barred else "forgotten"
+        state = "denied" if host.blocked else "forgotten"
         return Finding("bad", f"{machine} is {state}.", f"To authorize it again, run `{host.allow_command}`.")
     fix = "Run `frogzmq doctor` on that machine to check that its peer is running."
     return Finding("bad", f"{machine} is not connected.", fix)
 
 
-def _releases(me: dict[str, Any], row: dict[str, Any]) -> Finding:
+def _compare_versions(me: dict[str, Any], row: dict[str, Any]) -> Finding:
     local_version, remote_version = (
         f"{identity['version']} (Python {identity['python']})" for identity in (me, row)
     )
@@ -402,7 +412,7 @@ def _releases(me: dict[str, Any], row: dict[str, Any]) -> Finding:
     return Finding("ok", text)
 
 
-def _paths(name: str, row: dict[str, Any], report: dict[str, Any]) -> Iterator[Finding]:
+def _check_routes(name: str, row: dict[str, Any], report: dict[str, Any]) -> Iterator[Finding]:
     """Report for each direction whether the sender could connect directly. ``name`` is this machine."""
     for source, destination, route in (
         (name, row["name"], row),
@@ -422,7 +432,7 @@ def _paths(name: str, row: dict[str, Any], report: dict[str, Any]) -> Iterator[F
             )
 
 
-def _swallowed(direction: str) -> Finding:
+def _mtu_finding(direction: str) -> Finding:
     return Finding(
         "bad",
         f"Small messages arrive, but large messages {direction} do not. Part of the route has a smaller MTU "
@@ -432,7 +442,7 @@ def _swallowed(direction: str) -> Finding:
     )
 
 
-def _rates(report: dict[str, Any], connections: str) -> Finding:
+def _bandwidth_finding(report: dict[str, Any], connections: str) -> Finding:
     bytes_per_s = [(report.get(direction) or {}).get("bytes_per_s") for direction in ("there", "back")]
     rates = [f"{rate * 8 / 1e6:,.0f} Mbit/s" for rate in bytes_per_s if rate]
     if len(rates) < 2:

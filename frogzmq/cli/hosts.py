@@ -18,37 +18,45 @@ from rich.text import Text
 from frogzmq.addresses import DEFAULT_PORT, as_endpoint
 from frogzmq.cli.machines import NamedMachine, find_machine, machine_with_key, read_machines
 from frogzmq.cli.query import PeerQuery
-from frogzmq.cli.view import Columns, Row, path, spell_out_routes, table
+from frogzmq.cli.view import Columns, Row, describe_route, spell_out_routes, table
 from frogzmq.client.lifecycle import connect
 from frogzmq.commands import console
 from frogzmq.config import environment, locate_runtime_dir, runtime_dir, state_dir
 from frogzmq.errors import ConfigError
-from frogzmq.files import decode, follow
+from frogzmq.files import decode, expand_path
 from frogzmq.keys import keys
-from frogzmq.keys.known_hosts import MAX_INVITES, Contents, Invite, KnownHost, KnownHosts, clean
+from frogzmq.keys.known_hosts import (
+    MAX_INVITES,
+    Invite,
+    KnownHost,
+    KnownHosts,
+    KnownHostsData,
+    valid_endpoints,
+)
 from frogzmq.wire import limits
 
-LINK_S = 25.0  # how long `join` waits for the two peers to connect after pairing
-KEPT_S = 7 * 86400.0  # expired invites are kept this long, so that a late `join` gets a specific error
+CONNECT_TIMEOUT_S = 25.0  # how long `join` waits for the two peers to connect after pairing
+# expired invites are kept this long, so that a late `join` gets a specific error
+INVITE_RETENTION_S = 7 * 86400.0
 MAX_PATH = 4096
 _KEY_CHARS = 40  # length of a key in Z85; in hex it is 64
 _KEY_LIKE = re.compile(r"[0-9a-fA-F]+|\S{40}")
-_TIME = re.compile(r"\s*(\d{1,4})\s*(m|min|h|d)\s*", re.IGNORECASE)
-_SECONDS = {"m": 60, "min": 60, "h": 3600, "d": 86400}
+_DURATION = re.compile(r"\s*(\d{1,4})\s*(m|min|h|d)\s*", re.IGNORECASE)
+_SECONDS_PER_UNIT = {"m": 60, "min": 60, "h": 3600, "d": 86400}
 
 
-def places(runtime: Path | None) -> tuple[Path, KnownHosts]:
+def locate_peer_files(runtime: Path | None) -> tuple[Path, KnownHosts]:
     """Return the runtime directory to use and its known-hosts file."""
     directory = locate_runtime_dir(explicit=runtime)[0]
     return directory, KnownHosts(state_dir(directory))
 
 
-def own_key(runtime: Path | None) -> None:
+def print_public_key(runtime: Path | None) -> None:
     """Print this machine's public key to stdout, creating it if needed, and a hint to stderr."""
-    pair = keys.load_or_create(state_dir(places(runtime)[0]))
+    pair = keys.load_or_create(state_dir(locate_peer_files(runtime)[0]))
     peer_id = keys.peer_id_of(pair.public)
     print(f"This is peer {peer_id}. On the other machine, run: frogzmq allow KEY ADDRESS", file=sys.stderr)
-    print(keys.show_key(pair.public))
+    print(keys.format_key(pair.public))
 
 
 # --------------------------------------------------------- allow, deny and forget
@@ -58,8 +66,8 @@ def allow(runtime: Path | None, target: str, addresses: list[str], name: str, *,
     if len(name) > limits.NAME_CHARS:
         raise ConfigError(f"--name is too long. Use at most {limits.NAME_CHARS} characters.")
     hint = "To allow a new machine, pass its key: the 64 hex digits that `frogzmq keygen` prints there."
-    machine, query_error = _choose(runtime, target, "allow", hint)
-    with places(runtime)[1].edit() as contents:
+    machine, query_error = _resolve_other_machine(runtime, target, "allow", hint)
+    with locate_peer_files(runtime)[1].edit() as contents:
         row = _entry(contents, machine)
         if row.revoked and not everywhere:
             raise ConfigError(
@@ -78,8 +86,8 @@ def allow(runtime: Path | None, target: str, addresses: list[str], name: str, *,
 
 def deny(runtime: Path | None, target: str, *, everywhere: bool) -> None:
     """Deny a machine locally, or revoke its key on all known machines if ``everywhere`` is set."""
-    machine, query_error = _choose(runtime, target, "deny")
-    with places(runtime)[1].edit() as contents:
+    machine, query_error = _resolve_other_machine(runtime, target, "deny")
+    with locate_peer_files(runtime)[1].edit() as contents:
         row = _entry(contents, machine)
         if everywhere:
             row.set_revoked(True)
@@ -96,26 +104,28 @@ def deny(runtime: Path | None, target: str, *, everywhere: bool) -> None:
 
 def forget(runtime: Path | None, target: str) -> None:
     """Remove a machine from the known hosts of all machines. It must be disconnected or denied."""
-    machine, query_error = _choose(runtime, target, "forget")
-    if machine.connected and not (machine.host and machine.host.barred):
+    machine, query_error = _resolve_other_machine(runtime, target, "forget")
+    if machine.connected and not (machine.host and machine.host.blocked):
         raise ConfigError(
             f"{machine} is running, so it was not removed. Stop its peer first (`frogzmq peer --stop` "
             f"there), or lock it out with `frogzmq deny --everywhere {machine.peer}`."
         )
-    with places(runtime)[1].edit() as contents:
+    with locate_peer_files(runtime)[1].edit() as contents:
         row = _entry(contents, machine)
         row.set_forgotten(True)
-    consequence = "It stays denied." if row.barred else "It can join again with a new invite token."
+    consequence = "It stays denied." if row.blocked else "It can join again with a new invite token."
     print(f"Removed {machine} from the known hosts of all machines. {consequence}")
     _explain_replication(query_error)
 
 
-def _choose(runtime: Path | None, target: str, command: str, hint: str = "") -> tuple[NamedMachine, str]:
+def _resolve_other_machine(
+    runtime: Path | None, target: str, command: str, hint: str = ""
+) -> tuple[NamedMachine, str]:
     """Resolve a name or key to a machine other than this one.
 
     Also returns the error from querying the local peer, which is empty if the query succeeded.
     """
-    directory = places(runtime)[0]
+    directory = locate_peer_files(runtime)[0]
     machines, query_error = read_machines(directory)
     try:
         machine = find_machine(machines, target, hint)
@@ -133,7 +143,7 @@ def _choose(runtime: Path | None, target: str, command: str, hint: str = "") -> 
     return machine, query_error
 
 
-def _entry(contents: Contents, machine: NamedMachine) -> KnownHost:
+def _entry(contents: KnownHostsData, machine: NamedMachine) -> KnownHost:
     """Return the machine's known-hosts entry, adding it if it is missing."""
     row = contents.entry(machine.key, "by hand")
     if not row.name and machine.name != machine.peer:
@@ -158,7 +168,7 @@ def _listing(machine: NamedMachine, host: KnownHost) -> dict[str, Any]:
     """Return the machine's row in the output of ``frogzmq peers --json``."""
     status = machine.status
     state = str(status.get("state", "unknown")) if "endpoint" in status else "unknown"
-    if host.barred:
+    if host.blocked:
         state = "revoked" if host.revoked else "denied"
     return {
         "peer": host.peer,
@@ -169,14 +179,14 @@ def _listing(machine: NamedMachine, host: KnownHost) -> dict[str, Any]:
         "way": status.get("way") or "",
         "addresses": host.addresses,
         "how": host.how,
-        "key": keys.show_key(host.key),
-        "reason": "" if host.barred else status.get("reason") or "",
+        "key": keys.format_key(host.key),
+        "reason": "" if host.blocked else status.get("reason") or "",
     }
 
 
-def show(runtime: Path | None, *, as_json: bool) -> None:
+def show_peers(runtime: Path | None, *, as_json: bool) -> None:
     """Print the known machines and their connection states, as a table or as JSON."""
-    machines, query_error = read_machines(places(runtime)[0])
+    machines, query_error = read_machines(locate_peer_files(runtime)[0])
     rows = [
         _listing(machine, machine.host) for machine in machines if machine.host and not machine.host.forgotten
     ]
@@ -186,7 +196,7 @@ def show(runtime: Path | None, *, as_json: bool) -> None:
     names = {row["peer"]: row["name"] for row in rows}
 
     def address_cell(row: Row) -> Text:
-        address = path(row, names) if row["endpoint"] else ", ".join(row["addresses"]) or "-"
+        address = describe_route(row, names) if row["endpoint"] else ", ".join(row["addresses"]) or "-"
         reason = spell_out_routes(row["reason"], names)
         return Text(address).append(f"\n{reason}" if reason else "", "yellow")
 
@@ -205,21 +215,21 @@ def show(runtime: Path | None, *, as_json: bool) -> None:
         print(f"({query_error})", file=sys.stderr)
 
 
-def _rows(directory: Path) -> dict[str, dict[str, Any]]:
+def _connection_rows(directory: Path) -> dict[str, dict[str, Any]]:
     """Return the local peer's connection rows by peer id."""
     with PeerQuery(directory) as peer:
         return {row["peer"]: row for row in peer.snapshot()["peers"] if row.get("peer")}
 
 
 # ---------------------------------------------------------------- invite and join
-def running(runtime: Path | None) -> Path:
+def ensure_persistent_peer(runtime: Path | None) -> Path:
     """Start a persistent peer if none is running, and return its runtime directory.
 
     Raises:
         ConfigError: The running peer is ephemeral, so it would exit with its job.
     """
     directory = runtime_dir(explicit=runtime)
-    connect(directory, lasting=True).close()
+    connect(directory, persistent=True).close()
     with PeerQuery(directory) as peer:
         if peer.welcome.ephemeral:
             raise ConfigError(
@@ -231,11 +241,11 @@ def running(runtime: Path | None) -> Path:
 
 def invite(runtime: Path | None, valid_for: str) -> None:
     """Record a single-use invite that expires after ``valid_for`` (such as ``2h``), and print its token."""
-    match = _TIME.fullmatch(valid_for)
+    match = _DURATION.fullmatch(valid_for)
     if match is None:
         raise ConfigError(f"Invalid --for value {valid_for!r}. Use a duration such as '30m', '2h' or '7d'.")
-    expires_at = time.time() + int(match[1]) * _SECONDS[match[2].lower()]
-    with PeerQuery(running(runtime)) as peer:
+    expires_at = time.time() + int(match[1]) * _SECONDS_PER_UNIT[match[2].lower()]
+    with PeerQuery(ensure_persistent_peer(runtime)) as peer:
         me = peer.welcome.who
     if not me.key:
         raise ConfigError(
@@ -243,9 +253,12 @@ def invite(runtime: Path | None, valid_for: str) -> None:
             "requires keys. Remove `encryption` from its settings."
         )
     token = keys.make_token(me.key, me.endpoints)
-    with places(runtime)[1].edit() as contents:
-        retained = [row for row in contents.invites if row.until > time.time() - KEPT_S]
-        contents.invites = [*retained[1 - MAX_INVITES :], Invite(key=token.pair().public, until=expires_at)]
+    with locate_peer_files(runtime)[1].edit() as contents:
+        retained = [row for row in contents.invites if row.until > time.time() - INVITE_RETENTION_S]
+        contents.invites = [
+            *retained[1 - MAX_INVITES :],
+            Invite(key=token.key_pair().public, until=expires_at),
+        ]
     address_text = ", ".join(token.endpoints) or "an address that `frogzmq join` discovers on the LAN"
     expiry_text = time.strftime("%a %H:%M", time.localtime(expires_at))
     print(
@@ -262,28 +275,28 @@ def join(runtime: Path | None, text: str) -> None:
     """Redeem an invite token, authorize the inviting machine, and wait for the two peers to connect."""
     from frogzmq.daemon.discovery.join import join as redeem_token
 
-    token = keys.read_token(_pasted(text))
-    directory = running(runtime)
+    token = keys.read_token(_read_token_argument(text))
+    directory = ensure_persistent_peer(runtime)
     with PeerQuery(directory) as peer:
         me = peer.welcome.who
     if token.key == me.key:
         raise ConfigError("This token was created on this machine. Run `frogzmq join` on the other machine.")
-    inviter = places(runtime)[1].read().find(token.key)
+    inviter = locate_peer_files(runtime)[1].read().find(token.key)
     if inviter is not None and inviter.revoked:
         raise ConfigError(
             f"This token is from {inviter.name or 'a machine'} ({inviter.peer}), whose key is revoked on all "
             f"known machines. To trust it again, run `{inviter.allow_command}` and then join again."
         )
     other = redeem_token(token, me)
-    addresses = clean([*token.endpoints, *other.endpoints])
-    with places(runtime)[1].edit() as contents:
+    addresses = valid_endpoints([*token.endpoints, *other.endpoints])
+    with locate_peer_files(runtime)[1].edit() as contents:
         contents.allow(token.key, other.name, addresses, "joined with its token")
     print(f"Joined {other.name} ({other.peer}).")
-    deadline = time.monotonic() + LINK_S
+    deadline = time.monotonic() + CONNECT_TIMEOUT_S
     row = dict[str, Any]()
     while time.monotonic() < deadline and row.get("state") != "up":
         time.sleep(0.2)
-        row = _rows(directory).get(other.peer, row)
+        row = _connection_rows(directory).get(other.peer, row)
     if row.get("state") == "up":
         print(f"Connected to {row['name']}. Run `frogzmq peers` to list all machines in the cluster.")
     else:
@@ -292,10 +305,12 @@ def join(runtime: Path | None, text: str) -> None:
         print(f"frogzmq: Not connected to {other.name} yet (state: {state}). {reason}", file=sys.stderr)
 
 
-def _pasted(text: str) -> str:
+def _read_token_argument(text: str) -> str:
     """Return the token for a TOKEN argument: standard input for ``-``, a file's contents, or the text
     itself."""
-    file = follow(text, environment()) if len(text) < MAX_PATH and keys.PREFIX not in text else Path()
+    file = (
+        expand_path(text, environment()) if len(text) < MAX_PATH and keys.TOKEN_PREFIX not in text else Path()
+    )
     try:
         if text == "-":
             return decode(sys.stdin.buffer.read(4096))

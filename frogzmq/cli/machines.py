@@ -11,7 +11,7 @@ from frogzmq.cli.query import PeerQuery
 from frogzmq.config import state_dir
 from frogzmq.core.names import base_name, distinct_names, suffixed_names
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.keys.keys import peer_id_of, show_key
+from frogzmq.keys.keys import format_key, peer_id_of
 from frogzmq.keys.known_hosts import KnownHost, KnownHosts
 from frogzmq.types import PeerId
 from frogzmq.wire.reports import printable
@@ -100,7 +100,7 @@ def find_machine(machines: Sequence[NamedMachine], text: str, hint: str = "") ->
         (machines, lambda candidate: lower in _all_names(candidate)),
         (
             machines,
-            lambda candidate: candidate.peer.startswith(lower) or show_key(candidate.key).startswith(lower),
+            lambda candidate: candidate.peer.startswith(lower) or format_key(candidate.key).startswith(lower),
         ),
     ]
     for candidates, matches in attempts if text else ():
@@ -108,8 +108,10 @@ def find_machine(machines: Sequence[NamedMachine], text: str, hint: str = "") ->
         if len(found) == 1:
             return found[0]
         if found:
-            raise ConfigError(f"{text!r} matches several machines: {_list(found)}. Use one of these instead.")
-    known = f"Known machines: {_list(listed)}." if listed else "No machines are known yet."
+            raise ConfigError(
+                f"{text!r} matches several machines: {_format_machines(found)}. Use one of these instead."
+            )
+    known = f"Known machines: {_format_machines(listed)}." if listed else "No machines are known yet."
     raise ConfigError(f"{text!r} is not a known machine. {known} {hint}".rstrip())
 
 
@@ -141,6 +143,6 @@ def _matches_table_cell(text: str, machine: NamedMachine) -> bool:
     return name.startswith(start) and name.endswith(end) if ellipsis else name == start
 
 
-def _list(machines: Sequence[NamedMachine]) -> str:
+def _format_machines(machines: Sequence[NamedMachine]) -> str:
     names = sorted(map(str, machines))
     return ", ".join(names[:MAX_LISTED]) + (", ..." if len(names) > MAX_LISTED else "")

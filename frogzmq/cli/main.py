@@ -13,13 +13,19 @@ from typing import Annotated
 
 import typer
 
-from frogzmq.commands import DIFFERENT, new_app, show_version
+from frogzmq.commands import EXIT_CHECK_FAILED, new_app, show_version
 from frogzmq.config import as_range, locate_runtime_dir, unknown_variables
 from frogzmq.errors import ConfigError
 
 app = new_app("A torch.distributed backend over a ZeroMQ gossip fabric.")
-REST = {"allow_interspersed_args": False}  # options after the first argument are passed on, not parsed
-OTHERS = {**REST, "allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
+# options after the first argument are passed on, not parsed
+PASS_THROUGH_ARGS = {"allow_interspersed_args": False}
+DELEGATED_COMMAND = {
+    **PASS_THROUGH_ARGS,
+    "allow_extra_args": True,
+    "ignore_unknown_options": True,
+    "help_option_names": [],
+}
 """Context settings for commands that pass all their arguments to a separate, lazily imported Typer app."""
 
 ConfigFile = Annotated[
@@ -85,7 +91,7 @@ def peer(
     if stop:
         if config is not None or ephemeral:
             raise ConfigError("--stop can only be combined with --runtime-dir.")
-        _tell_unknown_variables()
+        _warn_about_unknown_variables()
         _stop(locate_runtime_dir(explicit=runtime)[0])
         return
     from frogzmq.daemon.main import run
@@ -93,7 +99,7 @@ def peer(
     raise typer.Exit(run(config, ephemeral=ephemeral, directory=runtime))
 
 
-@app.command(context_settings=REST)
+@app.command(context_settings=PASS_THROUGH_ARGS)
 def run(
     script: Annotated[
         str,
@@ -151,13 +157,13 @@ def run(
     immediately and exit independently, their output is prefixed with the local rank, and the exit code covers
     only this machine's processes.
     """
-    from frogzmq.cli.run import Launcher, LaunchOrder, run_members
+    from frogzmq.cli.run import Launcher, LaunchSpec, run_members
 
-    _tell_unknown_variables()
+    _warn_about_unknown_variables()
     command = [sys.executable, *(["-m"] if module else []), script, *(arguments or [])]
     name = job or Path(script).name
     min_nodes, max_nodes = as_range(nnodes, "--nnodes")
-    spec = LaunchOrder(command, name[:64], min_nodes, nproc_per_node, node_rank, timeout)
+    spec = LaunchSpec(command, name[:64], min_nodes, nproc_per_node, node_rank, timeout)
     if ":" in nnodes:
         if node_rank >= 0:
             raise ConfigError(
@@ -231,7 +237,7 @@ def peek(  # noqa: PLR0913  one parameter per option
     """
     from frogzmq.cli.peek import peek as show
 
-    _tell_unknown_variables()
+    _warn_about_unknown_variables()
     if web and (once or as_json or receipts):
         raise ConfigError("--web cannot be combined with --once, --json or --receipts.")
     if not web and (host or bind or port is not None):
@@ -240,7 +246,7 @@ def peek(  # noqa: PLR0913  one parameter per option
         from frogzmq.cli.peek import show_receipts
 
         difference = show_receipts(directories or [locate_runtime_dir(explicit=runtime)[0]], as_json=as_json)
-        raise typer.Exit(DIFFERENT if difference else 0)
+        raise typer.Exit(EXIT_CHECK_FAILED if difference else 0)
     if directories:
         raise ConfigError("Directory arguments require --receipts. To select a peer, use --runtime-dir DIR.")
     directory = locate_runtime_dir(explicit=runtime)[0]
@@ -321,9 +327,9 @@ def keygen(runtime: RuntimeDir = None) -> None:
 
     Pass the key to 'frogzmq allow' on another machine to pair the two without an invite token.
     """
-    from frogzmq.cli.hosts import own_key
+    from frogzmq.cli.hosts import print_public_key
 
-    own_key(runtime)
+    print_public_key(runtime)
 
 
 @app.command()
@@ -451,7 +457,7 @@ def doctor(
     """
     from frogzmq.cli.doctor import doctor as diagnose
 
-    raise typer.Exit(DIFFERENT if diagnose(runtime, other) else 0)
+    raise typer.Exit(EXIT_CHECK_FAILED if diagnose(runtime, other) else 0)
 
 
 @app.command()
@@ -463,12 +469,12 @@ def peers(
 
     If no peer is running on this machine, the machines are listed with the state 'unknown'.
     """
-    from frogzmq.cli.hosts import show
+    from frogzmq.cli.hosts import show_peers
 
-    show(runtime, as_json=as_json)
+    show_peers(runtime, as_json=as_json)
 
 
-@app.command(context_settings=OTHERS)
+@app.command(context_settings=DELEGATED_COMMAND)
 def service(ctx: typer.Context) -> None:
     """Install or uninstall the systemd user service that keeps this machine's peer running."""
     from frogzmq.cli.service import app as command
@@ -476,7 +482,7 @@ def service(ctx: typer.Context) -> None:
     command(args=ctx.args, prog_name="frogzmq service")
 
 
-@app.command(context_settings=OTHERS)
+@app.command(context_settings=DELEGATED_COMMAND)
 def bench(ctx: typer.Context) -> None:
     """Benchmark frogzmq against Gloo on this machine."""
     from frogzmq.workbench.bench.main import app as command
@@ -484,11 +490,11 @@ def bench(ctx: typer.Context) -> None:
     command(args=ctx.args, prog_name="frogzmq bench")
 
 
-@app.command(context_settings=OTHERS)
+@app.command(context_settings=DELEGATED_COMMAND)
 def lab(ctx: typer.Context) -> None:
     """Emulate several machines on this one, using network namespaces connected by emulated links."""
     from frogzmq.workbench.bench.lab.main import bench as measure
-    from frogzmq.workbench.drills.main import team
+    from frogzmq.workbench.faults.main import team
     from frogzmq.workbench.lab.main import app as command
 
     command.command("bench")(measure)
@@ -496,7 +502,7 @@ def lab(ctx: typer.Context) -> None:
     command(args=ctx.args, prog_name="frogzmq lab")
 
 
-@app.command(context_settings=OTHERS)
+@app.command(context_settings=DELEGATED_COMMAND)
 def campaign(ctx: typer.Context) -> None:
     """Compare training runs with Gloo and with frogzmq on an emulated network, and write a report."""
     from frogzmq.workbench.campaign.main import app as command
@@ -532,17 +538,21 @@ def sim(
 
     The exit code is 1 if a run does not meet the expectations in its scenario.
     """
-    from frogzmq.workbench.simulator.main import play, show_scenarios
+    from frogzmq.workbench.simulator.main import run_scenarios, show_scenarios
 
     if scenarios:
-        raise typer.Exit(0 if play(scenarios, peers=peers or (), seed=seed, as_json=as_json) else DIFFERENT)
+        raise typer.Exit(
+            0
+            if run_scenarios(scenarios, peers=peers or (), seed=seed, as_json=as_json)
+            else EXIT_CHECK_FAILED
+        )
     show_scenarios()
 
 
 app.command("version")(show_version)
 
 
-def _tell_unknown_variables() -> None:
+def _warn_about_unknown_variables() -> None:
     for text in unknown_variables():
         print(f"frogzmq: warning: {text}", file=sys.stderr)
 

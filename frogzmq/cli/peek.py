@@ -26,27 +26,27 @@ from frogzmq.core.collectives.receipts import Difference, first_difference
 MAX_ROWS = 20  # most recent operations per peer in the table; the JSON output is not cut
 
 
-def _parts(row: Row) -> str:
+def _inputs_cell(row: Row) -> str:
     """Return ``known/total``: how many of the operation's contributions have a digest on this machine."""
     return f"{sum(part['root'] is not None for part in row['parts'])}/{len(row['parts'])}"
 
 
-def _got(row: Row) -> Text:
+def _receivers_cell(row: Row) -> Text:
     """List the ranks that received the result and, in red, those whose output differs from it."""
     differing = {rank for rank, _ in (row["said"] or {"odd": []})["odd"]}
     cell = Text(",".join(rank for rank in row["got"] if int(rank) not in differing) or "-")
     return cell.append(f" (differs: {','.join(map(str, sorted(differing)))})" if differing else "", "red")
 
 
-COLUMNS: Columns = {
+RECEIPT_COLUMNS: Columns = {
     "group": lambda row: str(row["group"]),
     "op": lambda row: str(row["seq"]),
     "operation": lambda row: str(row["what"]),
     "state": lambda row: str(row["state"]),
-    "inputs seen": _parts,
+    "inputs seen": _inputs_cell,
     "result digest": lambda row: (row["result"] or "-")[:12],
     "receipt": lambda row: (row["receipt"] or "-")[:12],
-    "received by ranks": _got,
+    "received by ranks": _receivers_cell,
 }
 
 
@@ -71,7 +71,7 @@ def show_receipts(directories: Sequence[Path], *, as_json: bool) -> Difference |
         skipped = answer["left_off"] + max(0, len(rows) - MAX_ROWS)
         title = f"Receipts of peer {answer['me']['name']}"
         title += f" (the latest {MAX_ROWS}; {skipped} earlier ones not shown)" if skipped else ""
-        out.print(table(COLUMNS, rows[-MAX_ROWS:], MAX_ROWS, title=title))
+        out.print(table(RECEIPT_COLUMNS, rows[-MAX_ROWS:], MAX_ROWS, title=title))
     if difference is not None:
         out.print(Text(f"Receipts differ: {difference.text}", style="red"))
     elif any(answer["receipts"] for answer in answers):
@@ -84,8 +84,10 @@ def show_receipts(directories: Sequence[Path], *, as_json: bool) -> Difference |
 # ----------------------------------------------------------------------------------------------------
 # ``frogzmq peek``: the live state, as text or JSON.
 
-OF_SNAPSHOT = ("group", "peer", "member", "job", "counters")  # topics that announce a change to the snapshot
-SILENT_S = 3.0  # a healthy peer publishes every second; after this much silence it is queried directly
+# topics that announce a change to the snapshot
+SNAPSHOT_TOPICS = ("group", "peer", "member", "job", "counters")
+# a healthy peer publishes every second; after this much silence it is queried directly
+PUBLISH_TIMEOUT_S = 3.0
 
 
 class LiveSnapshot:
@@ -96,12 +98,12 @@ class LiveSnapshot:
     """
 
     def __init__(self, peer: PeerQuery) -> None:
-        from frogzmq.daemon.watch.subscriber import PUB_SOCKET, Subscriber
+        from frogzmq.daemon.monitoring.subscriber import PUB_SOCKET, Subscriber
 
         self._peer = peer
-        self._heard_at = time.monotonic()
+        self._last_message_at = time.monotonic()
         publishes = (peer.directory / PUB_SOCKET).exists()  # peers of older releases do not publish
-        self._subscriber = Subscriber(peer.directory, OF_SNAPSHOT) if publishes else None
+        self._subscriber = Subscriber(peer.directory, SNAPSHOT_TOPICS) if publishes else None
         self.state = peer.snapshot()
 
     def pause(self, seconds: float) -> None:
@@ -113,12 +115,12 @@ class LiveSnapshot:
         if self._subscriber is None:
             return True
         stale = any(group["ops_in_flight"] or group["mail"]["waits"] for group in self.state["groups"])
-        for topic, message in self._subscriber.news():
-            self._heard_at = time.monotonic()
-            stale |= topic != "counters" or self._differs(message)
-        return stale or time.monotonic() - self._heard_at > SILENT_S
+        for topic, message in self._subscriber.pending_events():
+            self._last_message_at = time.monotonic()
+            stale |= topic != "counters" or self._apply_counters(message)
+        return stale or time.monotonic() - self._last_message_at > PUBLISH_TIMEOUT_S
 
-    def _differs(self, counters: dict[str, Any]) -> bool:
+    def _apply_counters(self, counters: dict[str, Any]) -> bool:
         """Copy a ``counters`` message into ``state``, and return whether a full snapshot is needed too.
 
         It is needed if the number of local processes or of live cluster members has changed.
@@ -153,7 +155,7 @@ def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> No
             return
         # Take the snapshot first: a short job may end while the other machines' reports are awaited.
         snapshot = peer.snapshot()
-        overview = feed.read_whole().overview()
+        overview = feed.read_until_complete().overview()
         if not as_json:
             out = console()
             out.print(draw(overview, ViewChoice(), out.width), "", render(snapshot))

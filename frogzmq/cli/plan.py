@@ -8,22 +8,26 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from frogzmq.cli.view import Columns, seconds, table
+from frogzmq.cli.view import Columns, format_duration, table
 from frogzmq.commands import console
 from frogzmq.config import as_bytes, as_rate, as_seconds
-from frogzmq.daemon.bandwidth.scheduler import is_thin
+from frogzmq.daemon.bandwidth.scheduler import is_slow_link
 from frogzmq.errors import ConfigError, PeerUnreachable
 
-HEADERS = 1.05  # overhead factor for TCP, IP and frogzmq headers
-PACKED = 0.84  # relative size of float32 data after the lossless compression on slow links (``wire.frames``)
-ROUNDED = {8: 260 / 1024, 4: 132 / 1024}  # size of a quantized block relative to float32, by bit width
-FITS = 0.8  # a method is recommended only if machines compute for at least this fraction of the time
-EVERY = 30  # DiLoCo's inner steps per outer step; raised for streaming DiLoCo if the exchange needs longer
+HEADER_OVERHEAD = 1.05  # overhead factor for TCP, IP and frogzmq headers
+# relative size of float32 data after the lossless compression on slow links (``wire.frames``)
+COMPRESSION_RATIO = 0.84
+# size of a quantized block relative to float32, by bit width
+QUANTIZATION_RATIO = {8: 260 / 1024, 4: 132 / 1024}
+# a method is recommended only if machines compute for at least this fraction of the time
+MIN_COMPUTE_FRACTION = 0.8
+# DiLoCo's inner steps per outer step; raised for streaming DiLoCo if the exchange needs longer
+DILOCO_INNER_STEPS = 30
 HEADROOM = 1.5  # the inner steps of streaming DiLoCo must take this many times as long as the exchange
 _PARAMETERS = re.compile(r"(\d+(?:\.\d+)?) ?([kmbg])", re.IGNORECASE)
 
 
-class MachineLine(NamedTuple):
+class MachineLink(NamedTuple):
     """A machine's upload and download bandwidth, in bits per second."""
 
     name: str
@@ -40,30 +44,36 @@ class ExchangeCost(NamedTuple):
     step_s: float  # total duration of the step
 
 
-def ways(nbytes: int, links: Sequence[MachineLine], compute_s: float) -> list[ExchangeCost]:
+def estimate_costs(nbytes: int, links: Sequence[MachineLink], compute_s: float) -> list[ExchangeCost]:
     """Estimate the cost of each method, ordered from the most to the least similar to DDP.
 
     Only streaming DiLoCo is assumed to overlap communication with computation.
     """
     machine_count = len(links)
     rates = [min(link.up, link.down) / 8 for link in links]
-    bytes_per_machine = 2 * (machine_count - 1) / machine_count * nbytes * HEADERS
+    bytes_per_machine = 2 * (machine_count - 1) / machine_count * nbytes * HEADER_OVERHEAD
     equal_shards_s = bytes_per_machine / min(rates)  # with equal shards, the slowest link determines the time
-    compression_ratio = PACKED if is_thin(8 * min(rates)) else 1.0
+    compression_ratio = COMPRESSION_RATIO if is_slow_link(8 * min(rates)) else 1.0
     weighted_shards_s = compression_ratio * max(
-        nbytes * HEADERS / min(rates), machine_count * bytes_per_machine / sum(rates)
+        nbytes * HEADER_OVERHEAD / min(rates), machine_count * bytes_per_machine / sum(rates)
     )
     blocking = [
         ("DDP over Gloo", bytes_per_machine, equal_shards_s),
         ("DDP", bytes_per_machine * compression_ratio, weighted_shards_s),
         *(
             (f"QuantizedState(bits={bits})", bytes_per_machine * ratio, equal_shards_s * ratio)
-            for bits, ratio in ROUNDED.items()
+            for bits, ratio in QUANTIZATION_RATIO.items()
         ),
-        (f"DiLoCo(every={EVERY})", bytes_per_machine * compression_ratio / EVERY, weighted_shards_s / EVERY),
+        (
+            f"DiLoCo(every={DILOCO_INNER_STEPS})",
+            bytes_per_machine * compression_ratio / DILOCO_INNER_STEPS,
+            weighted_shards_s / DILOCO_INNER_STEPS,
+        ),
     ]
-    every = max(EVERY, 10 * math.ceil(HEADROOM * equal_shards_s * ROUNDED[4] / compute_s / 10))
-    ratio = ROUNDED[4] / every
+    every = max(
+        DILOCO_INNER_STEPS, 10 * math.ceil(HEADROOM * equal_shards_s * QUANTIZATION_RATIO[4] / compute_s / 10)
+    )
+    ratio = QUANTIZATION_RATIO[4] / every
     streaming = ExchangeCost(
         f"DiLoCo(every={every}, fragments=4, bits=4)",
         bytes_per_machine * ratio,
@@ -78,44 +88,47 @@ def ways(nbytes: int, links: Sequence[MachineLine], compute_s: float) -> list[Ex
 
 def show_plan(model: str, machines: str, step: str, directory: Path) -> None:
     """Print the cost table and a recommendation. The string arguments are the raw command-line values."""
-    nbytes = _bytes_of(model)
-    compute_s = _seconds_of(step)
-    links = _given(machines) if machines else _measured(directory)
+    nbytes = _parse_model_size(model)
+    compute_s = _parse_step_time(step)
+    links = _parse_links(machines) if machines else _measured_links(directory)
     if len(links) < 2:
         raise ConfigError(
             "At least two machines are needed. List the bandwidth of each, as in --machines 20Mbit,50Mbit."
         )
-    rows = [cost._asdict() | {"busy": compute_s / cost.step_s} for cost in ways(nbytes, links, compute_s)]
-    best = next(row for row in rows[1:] if row["busy"] >= FITS)
+    rows = [
+        cost._asdict() | {"busy": compute_s / cost.step_s}
+        for cost in estimate_costs(nbytes, links, compute_s)
+    ]
+    best = next(row for row in rows[1:] if row["busy"] >= MIN_COMPUTE_FRACTION)
     columns: Columns = {
         "method": lambda row: row["name"],
         "MB sent": lambda row: f"{row['sent'] / 1e6:,.2f}",
-        "transfer": lambda row: seconds(row["line_s"]),
-        "step": lambda row: seconds(row["step_s"]),
+        "transfer": lambda row: format_duration(row["line_s"]),
+        "step": lambda row: format_duration(row["step_s"]),
         "computing": lambda row: f"{row['busy']:.0%}",
     }
     slowest = min(links, key=lambda link: min(link.up, link.down))
     print(
         f"Model: {nbytes // 4:,} parameters ({nbytes / 1e6:,g} MB). Compute time per step: "
-        f"{seconds(compute_s)} (--step)."
+        f"{format_duration(compute_s)} (--step)."
     )
     print(f"Machines: {len(links)}. Slowest link: {slowest.name}, {min(slowest[1:]) / 1e6:.4g} Mbit/s.")
     console().print(table(columns, rows, len(rows)))
     print(
-        f"Recommended: {best['name']}, the method closest to DDP that spends at least {FITS:.0%} of the time "
-        "computing."
+        f"Recommended: {best['name']}, the method closest to DDP that spends at least "
+        f"{MIN_COMPUTE_FRACTION:.0%} of the time computing."
     )
     print(
         "All figures are per step and ignore latency and CPU overhead. 'MB sent' is the mean per machine,\n"
         "'transfer' is the time on the network, and 'computing' is the share of the step spent computing."
     )
     print(
-        f"See docs/guides/low-bandwidth.md for the effect on the loss up to every={EVERY}. Larger values may "
-        "hurt more."
+        f"See docs/guides/low-bandwidth.md for the effect on the loss up to every={DILOCO_INNER_STEPS}. "
+        "Larger values may hurt more."
     )
 
 
-def _bytes_of(text: str) -> int:
+def _parse_model_size(text: str) -> int:
     """Parse MODEL-SIZE into bytes. A parameter count such as ``25M`` is converted at 4 bytes each."""
     match = _PARAMETERS.fullmatch(text.strip())
     try:
@@ -131,7 +144,7 @@ def _bytes_of(text: str) -> int:
     return nbytes
 
 
-def _seconds_of(text: str) -> float:
+def _parse_step_time(text: str) -> float:
     try:
         duration = as_seconds(text if text[-1:].isalpha() else f"{text}s")
     except ValueError:
@@ -141,12 +154,12 @@ def _seconds_of(text: str) -> float:
     return duration
 
 
-def _given(text: str) -> list[MachineLine]:
+def _parse_links(text: str) -> list[MachineLink]:
     """Parse ``--machines``, which is either a lab layout or a comma-separated list of ``UP[:DOWN]`` rates."""
     if not text.strip()[:1].isdigit() or text.lower().endswith(".toml"):
         from frogzmq.workbench.lab.layout import load_layout
 
-        return [MachineLine(host.name, host.up, host.down) for host in load_layout(text).hosts]
+        return [MachineLink(host.name, host.up, host.down) for host in load_layout(text).hosts]
     links = []
     for number, entry in enumerate(text.split(","), 1):
         up, _, down = entry.strip().partition(":")
@@ -159,23 +172,23 @@ def _given(text: str) -> list[MachineLine]:
                 f"Invalid --machines entry {entry!r}. Give UP or UP:DOWN for each machine as positive rates "
                 "with a unit, such as 20Mbit:100Mbit,50Mbit."
             )
-        links.append(MachineLine(f"machine {number}", *rates))
+        links.append(MachineLink(f"machine {number}", *rates))
     return links
 
 
-def _measured(directory: Path) -> list[MachineLine]:
+def _measured_links(directory: Path) -> list[MachineLink]:
     """Return the bandwidth that the responding machines report, with measured machines first.
 
     An unknown uplink is assumed to equal the slowest known one, and an unknown downlink to be unlimited.
     """
-    from frogzmq.cli.monitor.feed import look_once
+    from frogzmq.cli.monitor.feed import read_state_once
     from frogzmq.cli.query import PeerQuery
 
     alternative = "Alternatively, specify the bandwidth of each machine, as in --machines 20Mbit,50Mbit."
     try:
         with PeerQuery(directory):
             machines = [
-                machine for machine in look_once(directory).overview()["machines"] if machine["answers"]
+                machine for machine in read_state_once(directory).overview()["machines"] if machine["answers"]
             ]
     except PeerUnreachable as error:
         raise ConfigError(f"{error} {alternative}") from None
@@ -189,6 +202,6 @@ def _measured(directory: Path) -> list[MachineLine]:
     if unknown:
         print(f"Not measured yet, and assumed to match the slowest uplink: {unknown}.")
     return [
-        MachineLine(machine["name"], machine["uplink"] or min(known), machine["downlink"] or math.inf)
+        MachineLink(machine["name"], machine["uplink"] or min(known), machine["downlink"] or math.inf)
         for machine in sorted(machines, key=lambda machine: not machine["uplink"])
     ]

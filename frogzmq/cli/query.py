@@ -27,9 +27,9 @@ class PeerQuery(ControlConnection):
         super().__init__(directory, environment(), timeout_s)
 
     def snapshot(self) -> dict[str, Any]:
-        """Return the peer's full state as JSON values (see ``daemon.watch.status``)."""
+        """Return the peer's full state as JSON values (see ``daemon.monitoring.status``)."""
         self._require_same_protocol()
-        return dict(self._ask(local.Peek(), local.Peeked).snapshot)
+        return dict(self._request(local.Peek(), local.PeekReply).snapshot)
 
     def receipts(self) -> dict[str, Any]:
         """Return the peer's stored receipts.
@@ -38,18 +38,20 @@ class PeerQuery(ControlConnection):
         older receipts that did not fit into the reply).
         """
         self._require_same_protocol()
-        return dict(self._ask(local.Peek(receipts=True), local.Peeked).snapshot)
+        return dict(self._request(local.Peek(receipts=True), local.PeekReply).snapshot)
 
     def examine(self, peer: str, size: int) -> dict[str, Any]:
         """Send ``size`` bytes to another peer and back, and return the report. It is empty if there is no
         link."""
         self._require_same_protocol()
-        return dict(self._ask(local.Examine(peer=PeerId(peer), size=size), local.Examined).report)
+        return dict(
+            self._request(local.PathCheckRequest(peer=PeerId(peer), size=size), local.PathCheckReply).report
+        )
 
     def pause(self, seconds: float) -> bool:
         """Sleep, but return True immediately if the peer has exited. The next query then raises the
         reason."""
-        return bool(select.select([self._link], [], [], seconds)[0])
+        return bool(select.select([self._socket], [], [], seconds)[0])
 
     def stop(self, timeout_s: float | None = None) -> None:
         super().stop(STOP_S if timeout_s is None else timeout_s)

@@ -26,7 +26,7 @@ from typing import IO, Any, BinaryIO, NamedTuple
 
 from frogzmq.cli.query import PeerQuery
 from frogzmq.client.client import Client
-from frogzmq.client.jobs import job_name
+from frogzmq.client.jobs import validate_job_name
 from frogzmq.client.script import command_digest, describe_difference
 from frogzmq.config import environment, locate_runtime_dir, store_variable
 from frogzmq.core.connections.contact import host_of
@@ -34,7 +34,7 @@ from frogzmq.core.jobs.kv_store import owner_of
 from frogzmq.errors import FrogError
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import VALUE_BYTES
-from frogzmq.wire.local import JobFormed, JobJoin, JobNews
+from frogzmq.wire.local import JobFormed, JobJoin, ParticipantGone
 from frogzmq.wire.messages import StoreCall, StoreOp
 
 # ----------------------------------------------------------------------------------------------------
@@ -42,9 +42,9 @@ from frogzmq.wire.messages import StoreCall, StoreOp
 # Each rank's figure comes from its own machine's peer. Only that peer knows when the rank called an
 # operation; other machines cannot tell a slow rank from a slow uplink (``core.collectives.stragglers``).
 
-NOTABLE = 0.2  # a rank is a straggler if its wait share exceeds the median by at least this much
-LEAST_S = 1.0  # a rank that delayed the others by less than this in total is ignored
-NAMED = 4  # further stragglers are only counted
+STRAGGLER_MARGIN = 0.2  # a rank is a straggler if its wait share exceeds the median by at least this much
+MIN_STRAGGLER_WAIT_S = 1.0  # a rank that delayed the others by less than this in total is ignored
+MAX_NAMED_STRAGGLERS = 4  # further stragglers are only counted
 
 
 class Straggler(NamedTuple):
@@ -55,7 +55,7 @@ class Straggler(NamedTuple):
     share: float
 
 
-def own_shares(
+def local_wait_shares(
     snapshot: Mapping[str, Any], job: str, ranks: Collection[int], world_size: int, since: float
 ) -> dict[int, float]:
     """Return the fraction of the time that the others waited for each of the local ``ranks``.
@@ -76,21 +76,28 @@ def own_shares(
         for busiest in sorted(groups, key=lambda group: -group["ops_done"])[:1]
         for row in busiest["waits"]["for"]
         for rank in row["ranks"]
-        if row["local"] and row["waited_s"] >= LEAST_S and rank in ranks
+        if row["local"] and row["waited_s"] >= MIN_STRAGGLER_WAIT_S and rank in ranks
     }
 
 
-def slowest(rows: Sequence[Straggler]) -> str:
+def describe_stragglers(rows: Sequence[Straggler]) -> str:
     """Describe the stragglers in one sentence, or return an empty string if no rank stands out.
 
     For example: ``The other ranks waited for rank 1 on b during 71 % of the time.``
     """
     ordered = sorted(rows, key=lambda row: (-row.share, row.rank))
-    stragglers = [row for row in ordered if row.share >= ordered[len(ordered) // 2].share + NOTABLE]
+    stragglers = [row for row in ordered if row.share >= ordered[len(ordered) // 2].share + STRAGGLER_MARGIN]
     if not stragglers:
         return ""
-    named = [f"rank {row.rank} on {row.machine} during {100 * row.share:.0f} %" for row in stragglers[:NAMED]]
-    remainder = f", and for {len(stragglers) - NAMED} more ranks" if len(stragglers) > NAMED else ""
+    named = [
+        f"rank {row.rank} on {row.machine} during {100 * row.share:.0f} %"
+        for row in stragglers[:MAX_NAMED_STRAGGLERS]
+    ]
+    remainder = (
+        f", and for {len(stragglers) - MAX_NAMED_STRAGGLERS} more ranks"
+        if len(stragglers) > MAX_NAMED_STRAGGLERS
+        else ""
+    )
     return f"The other ranks waited for {', '.join([f'{named[0]} of the time', *named[1:]])}{remainder}."
 
 
@@ -121,20 +128,20 @@ class RankProcess:
             process_group=0,
             preexec_fn=_die_with_launcher,  # noqa: PLW1509  # no threads are running yet
         )
-        self.ended_by_us = self._cleared = False
+        self.stopped_by_launcher = self._exit_seen = False
 
-    def code(self) -> int | None:
+    def exit_code(self) -> int | None:
         """Return the exit code, the negated signal number if it was killed, or None if it is still running.
 
         The first call that sees a failure also kills the processes that the rank had started.
         """
         code = self.process.poll()
-        if code and not self._cleared:
-            self.send(signal.SIGKILL)  # immediately, before the process group id can be reused
-        self._cleared = code is not None
+        if code and not self._exit_seen:
+            self.send_signal(signal.SIGKILL)  # immediately, before the process group id can be reused
+        self._exit_seen = code is not None
         return code
 
-    def send(self, signum: int) -> None:
+    def send_signal(self, signum: int) -> None:
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signum)
 
@@ -144,7 +151,7 @@ class RankProcess:
         if not code:
             return "still running" if code is None else "done"
         text = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
-        return f"{text} (stopped by the launcher)" if self.ended_by_us else text
+        return f"{text} (stopped by the launcher)" if self.stopped_by_launcher else text
 
 
 class RankProcesses:
@@ -153,8 +160,8 @@ class RankProcesses:
     def __init__(self, prefix_width: int) -> None:
         self.all: list[RankProcess] = []
         self._selector = selectors.DefaultSelector()
-        self._rest: dict[int, bytes] = {}  # output after the last newline, by file descriptor
-        self._width = prefix_width
+        self._partial_lines: dict[int, bytes] = {}  # output after the last newline, by file descriptor
+        self._prefix_width = prefix_width
 
     def start(self, rank: int, command: Sequence[str], env: Mapping[str, str]) -> None:
         self.all.append(RankProcess(rank, command, env))
@@ -162,14 +169,14 @@ class RankProcesses:
         for pipe, target in ((process.stdout, sys.stdout), (process.stderr, sys.stderr)):
             assert pipe is not None
             os.set_blocking(pipe.fileno(), False)
-            prefix = f"[{rank:>{self._width}}] ".encode()
+            prefix = f"[{rank:>{self._prefix_width}}] ".encode()
             self._selector.register(pipe, selectors.EVENT_READ, (prefix, target.buffer))
 
     @property
     def running(self) -> list[RankProcess]:
-        return [rank_process for rank_process in self.all if rank_process.code() is None]
+        return [rank_process for rank_process in self.all if rank_process.exit_code() is None]
 
-    def step(self, timeout_s: float) -> None:
+    def forward_output(self, timeout_s: float) -> None:
         """Wait up to ``timeout_s`` for output from any rank, and print it."""
         if not self._selector.get_map():
             time.sleep(timeout_s)
@@ -184,7 +191,7 @@ class RankProcesses:
             data = os.read(fd, MAX_LINE)
         except BlockingIOError:
             return
-        text = self._rest.pop(fd, b"") + data
+        text = self._partial_lines.pop(fd, b"") + data
         if not data:
             self._selector.unregister(pipe)
             pipe.close()
@@ -194,7 +201,7 @@ class RankProcesses:
             lines = [*lines, partial_line]
             partial_line = b""
         if partial_line:
-            self._rest[fd] = partial_line
+            self._partial_lines[fd] = partial_line
         target.write(b"".join(prefix + line + b"\n" for line in lines))
         target.flush()
 
@@ -205,16 +212,16 @@ class RankProcesses:
         """
         deadline = time.monotonic() + timeout_s
         while self._selector.get_map() and time.monotonic() < deadline:
-            self.step(0.05)
+            self.forward_output(0.05)
 
-    def signal(self, signum: int, *, by_us: bool = False) -> None:
+    def signal(self, signum: int, *, by_launcher: bool = False) -> None:
         """Signal all running ranks. ``by_launcher`` marks a signal that is not just being forwarded."""
         for rank_process in self.running:
-            rank_process.ended_by_us |= by_us
-            rank_process.send(signum)
+            rank_process.stopped_by_launcher |= by_launcher
+            rank_process.send_signal(signum)
 
     def close(self) -> None:
-        self.signal(signal.SIGKILL, by_us=True)
+        self.signal(signal.SIGKILL, by_launcher=True)
         for rank_process in self.all:
             rank_process.process.wait()
         self._selector.close()
@@ -226,24 +233,25 @@ class RankProcesses:
 # outcomes of the ranks of launcher N.
 
 # after a failure or interrupt, ranks get this long to report their own error before SIGTERM
-OWN_WORDS_S = 2.0
-TERM_S = 2.0  # between SIGTERM and SIGKILL
-STEP_S = 0.1
-REPORT_S = 30.0  # between messages that another machine is still running
-OUTCOMES_S = 10.0  # timeout for storing the local outcomes; also the delay before the first such message
+EXIT_GRACE_S = 2.0
+TERMINATE_GRACE_S = 2.0  # between SIGTERM and SIGKILL
+POLL_INTERVAL_S = 0.1
+PROGRESS_INTERVAL_S = 30.0  # between messages that another machine is still running
+# timeout for storing the local outcomes; also the delay before the first such message
+OUTCOME_STORE_TIMEOUT_S = 10.0
 # After a failure, how long to wait for the other machines' outcomes (their ranks are stopped within 5 s).
 # Also how long Team members get to exit after a signal.
-GIVE_UP_S = 15.0
+OUTCOME_WAIT_TIMEOUT_S = 15.0
 SCRIPT_TIMEOUT_S = 10.0  # for the other launchers' script digests; then the job starts without the check
 INTERRUPTED = 130  # exit code
-FAILED = "failed"
+FAILURE_KEY = "failed"
 RankOutcome = tuple[int, str, float]  # rank, how it ended, fraction of the time that the others waited for it
-_ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_SIGNALS = (*_ENDING, signal.SIGUSR1, signal.SIGUSR2)
+_TERMINATING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_FORWARDED_SIGNALS = (*_TERMINATING_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)
 
 
 @dataclass(frozen=True, slots=True)
-class LaunchOrder:
+class LaunchSpec:
     """The job to launch: ``command`` on ``nproc`` ranks on each of ``nnodes`` machines.
 
     ``node_rank`` is -1 if the machine's position is assigned automatically. ``timeout_s`` bounds the
@@ -258,11 +266,11 @@ class LaunchOrder:
     timeout_s: float
 
 
-def say(text: str) -> None:
+def print_status(text: str) -> None:
     print(f"frogzmq run: {text}", file=sys.stderr, flush=True)
 
 
-def _rank_environment(spec: LaunchOrder, runtime: Path | None) -> dict[str, str]:
+def _rank_environment(spec: LaunchSpec, runtime: Path | None) -> dict[str, str]:
     threads = max(1, (os.cpu_count() or 1) // spec.nproc)
     env = {"PYTHONUNBUFFERED": "1", "OMP_NUM_THREADS": str(threads)} | dict(environment())
     env |= {"LOCAL_WORLD_SIZE": str(spec.nproc), "TORCHELASTIC_RUN_ID": spec.job}
@@ -272,9 +280,9 @@ def _rank_environment(spec: LaunchOrder, runtime: Path | None) -> dict[str, str]
 
 
 @contextmanager
-def _heeding(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
+def _handle_signals(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]:
     """Install ``handler`` for the forwarded signals, except ignored ones such as SIGHUP under nohup."""
-    handled = [signum for signum in _SIGNALS if signal.getsignal(signum) != signal.SIG_IGN]
+    handled = [signum for signum in _FORWARDED_SIGNALS if signal.getsignal(signum) != signal.SIG_IGN]
     previous_handlers = {signum: signal.signal(signum, handler) for signum in handled}
     try:
         yield
@@ -283,7 +291,7 @@ def _heeding(handler: Callable[[int, FrameType | None], None]) -> Iterator[None]
             signal.signal(signum, previous)
 
 
-def run_members(spec: LaunchOrder, max_nodes: int, runtime: Path | None) -> int:
+def run_members(spec: LaunchSpec, max_nodes: int, runtime: Path | None) -> int:
     """Run this machine's members of a Team, and return the exit code.
 
     The members rendezvous on their own. If one fails, the others keep running.
@@ -292,18 +300,18 @@ def run_members(spec: LaunchOrder, max_nodes: int, runtime: Path | None) -> int:
     ranks = RankProcesses(prefix_width=len(str(spec.nproc - 1)))
     kill_at = math.inf
     signals: deque[int] = deque()
-    with _heeding(lambda signum, _: signals.append(signum)), closing(ranks):
+    with _handle_signals(lambda signum, _: signals.append(signum)), closing(ranks):
         for local_rank in range(spec.nproc):
             ranks.start(local_rank, spec.command, env | {"LOCAL_RANK": str(local_rank)})
         while ranks.running and time.monotonic() < kill_at:
-            ranks.step(STEP_S)
+            ranks.forward_output(POLL_INTERVAL_S)
             if signals:
                 ranks.signal(signals[0])
-                if signals.popleft() in _ENDING:
-                    kill_at = min(kill_at, time.monotonic() + GIVE_UP_S)
+                if signals.popleft() in _TERMINATING_SIGNALS:
+                    kill_at = min(kill_at, time.monotonic() + OUTCOME_WAIT_TIMEOUT_S)
         ranks.drain(1.0)
     for rank_process in ranks.all:
-        say(f"Process {rank_process.process.pid} of team {spec.job!r}: {rank_process.describe()}.")
+        print_status(f"Process {rank_process.process.pid} of team {spec.job!r}: {rank_process.describe()}.")
     code = next(
         (rank_process.process.returncode for rank_process in ranks.all if rank_process.process.returncode), 0
     )
@@ -321,25 +329,25 @@ class Launcher:
     fails on any machine, and finally prints the outcome of every rank in the job.
     """
 
-    def __init__(self, spec: LaunchOrder, runtime: Path | None = None) -> None:
-        self.order = spec
+    def __init__(self, spec: LaunchSpec, runtime: Path | None = None) -> None:
+        self.spec = spec
         self.runtime = runtime
         self.client = Client(runtime)
-        self.client.jobs.on_note = say
-        self._gone: dict[int, JobNews] = {}  # launchers that have left, by their node rank
-        self.client.jobs.on_news = lambda notice: self._gone.update({notice.seat: notice})
+        self.client.jobs.on_note = print_status
+        self._departed: dict[int, ParticipantGone] = {}  # launchers that have left, by their node rank
+        self.client.jobs.on_participant_left = lambda notice: self._departed.update({notice.seat: notice})
         self._signals: deque[int] = deque()
         self._waiting = True  # until the ranks start, a terminating signal raises Interrupted
         self._formed: JobFormed
-        self._heard: Callable[[], bytes | None]  # returns the first failure on any machine, or None
+        self._poll_failure: Callable[[], bytes | None]  # returns the first failure on any machine, or None
         self._cause = ""  # why the job failed; empty if it has not
-        self._code = 0
-        self._give_up_at = math.inf
+        self._exit_code = 0
+        self._outcome_deadline = math.inf
 
     # ---------------------------------------------------------------------- lifecycle
     def run(self) -> int:
         """Run the job and return the exit code for the command."""
-        with _heeding(self._on_signal):
+        with _handle_signals(self._on_signal):
             return self._run()
 
     def _run(self) -> int:
@@ -347,7 +355,7 @@ class Launcher:
         try:
             self._join()
             self._compare_scripts()
-            ranks = RankProcesses(prefix_width=len(str(self._world - 1)))
+            ranks = RankProcesses(prefix_width=len(str(self._world_size - 1)))
             try:
                 self._start(ranks)
                 self._watch(ranks)
@@ -355,24 +363,24 @@ class Launcher:
                 ranks.close()
             self._report(ranks, started_at)
         except Interrupted:
-            say("Interrupted while waiting for the job to start.")
-            self._code = INTERRUPTED
+            print_status("Interrupted while waiting for the job to start.")
+            self._exit_code = INTERRUPTED
         finally:
             for cleanup in (self.client.jobs.leave, self.client.close):
                 cleanup(not self._cause, self._cause or "done")
-        return self._code
+        return self._exit_code
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
         if not self._waiting:
             self._signals.append(signum)
-        elif signum in _ENDING:
+        elif signum in _TERMINATING_SIGNALS:
             raise Interrupted
 
     def _join(self) -> None:
         """Wait until all machines have joined, and determine this machine's ranks."""
-        spec = self.order
+        spec = self.spec
         join = JobJoin(
-            job=job_name(spec.job),
+            job=validate_job_name(spec.job),
             slots=spec.nproc,
             place=spec.node_rank,
             low=spec.nnodes,
@@ -382,52 +390,54 @@ class Launcher:
         )
         self._formed = self.client.jobs.join(join)
         machines = self._formed.seats
-        self._first = sum(machine.slots for machine in machines[: self._formed.here])
-        self._world = sum(machine.slots for machine in machines)
-        self._here = machines[self._formed.here].name
+        self._first_rank = sum(machine.slots for machine in machines[: self._formed.here])
+        self._world_size = sum(machine.slots for machine in machines)
+        self._machine_name = machines[self._formed.here].name
         if len(machines) > 1:
             names = ", ".join(machine.name for machine in machines)
-            last = self._first + spec.nproc - 1
-            ranks_text = f"ranks {self._first} to {last}" if spec.nproc > 1 else f"rank {self._first}"
-            say(f"Starting job {spec.job!r} on {names}. This machine runs {ranks_text}.")
+            last = self._first_rank + spec.nproc - 1
+            ranks_text = (
+                f"ranks {self._first_rank} to {last}" if spec.nproc > 1 else f"rank {self._first_rank}"
+            )
+            print_status(f"Starting job {spec.job!r} on {names}. This machine runs {ranks_text}.")
 
     def _compare_scripts(self) -> None:
         """Exchange script digests through the job's store, and warn if they differ."""
         formed = self._formed
         if len(formed.seats) == 1:
             return
-        digest = command_digest(self.order.command)
+        digest = command_digest(self.spec.command)
         keys = [f"script/{index}" for index in range(len(formed.seats))]
         try:
-            self._call(StoreOp.SET, keys[formed.here], value=digest.encode(), wait_s=SCRIPT_TIMEOUT_S)
+            self._store_call(StoreOp.SET, keys[formed.here], value=digest.encode(), wait_s=SCRIPT_TIMEOUT_S)
             calls = [StoreCall(op=StoreOp.GET, key=key, wait_s=SCRIPT_TIMEOUT_S) for key in keys]
             outcomes = self.client.jobs.store_all(formed.round, calls)
         except FrogError as error:
-            say(f"warning: Could not compare the script with the other machines: {error}")
+            print_status(f"warning: Could not compare the script with the other machines: {error}")
             return
         scripts = [
             (machine.name, outcome.value.decode("ascii", "replace"))
             for machine, outcome in zip(formed.seats, outcomes, strict=True)
         ]
         if text := describe_difference(digest, scripts):
-            say(f"warning: {text}")
+            print_status(f"warning: {text}")
 
     # ------------------------------------------------------------------------- ranks
     def _start(self, ranks: RankProcesses) -> None:
         """Agree on MASTER_PORT through the store, and start the local ranks."""
         formed = self._formed
-        nproc = self.order.nproc
+        nproc = self.spec.nproc
         address = host_of(formed.seats[0].address) or "127.0.0.1"
         if formed.here == 0:
-            self._call(StoreOp.SET, "master port", value=str(_free_port()).encode())
-        port = int(self._call(StoreOp.GET, "master port"))
+            self._store_call(StoreOp.SET, "master port", value=str(_free_port()).encode())
+        port = int(self._store_call(StoreOp.GET, "master port"))
         machines = len({machine.peer for machine in formed.seats})
         shared = {
-            "WORLD_SIZE": self._world,
+            "WORLD_SIZE": self._world_size,
             "FROGZMQ_NNODES": machines,
             "GROUP_RANK": formed.here,
             "GROUP_WORLD_SIZE": len(formed.seats),
-            "ROLE_WORLD_SIZE": self._world,
+            "ROLE_WORLD_SIZE": self._world_size,
             "ROLE_NAME": "default",
             "MASTER_ADDR": address,
             "MASTER_PORT": port,
@@ -436,12 +446,12 @@ class Launcher:
             "TORCHELASTIC_USE_AGENT_STORE": False,
             "FROGZMQ_STORE": store_variable(formed.round, machines, address, port),
         }
-        env = _rank_environment(self.order, self.runtime)
+        env = _rank_environment(self.spec, self.runtime)
         env |= {name: str(value) for name, value in shared.items()}
         for local_rank in range(nproc):
-            rank = self._first + local_rank
+            rank = self._first_rank + local_rank
             per_rank = {"RANK": str(rank), "ROLE_RANK": str(rank), "LOCAL_RANK": str(local_rank)}
-            ranks.start(rank, self.order.command, env | per_rank)
+            ranks.start(rank, self.spec.command, env | per_rank)
         self._waiting = False
         # keep receiving notifications while this thread watches the ranks
         self.client.connection.add_demand()
@@ -449,166 +459,171 @@ class Launcher:
     def _watch(self, ranks: RankProcesses) -> None:
         """Forward signals until all local ranks have exited. Stop them if a rank fails on any machine."""
         terminate_at = kill_at = math.inf
-        wait = StoreCall(op=StoreOp.GET, key=FAILED, wait_s=1e9)
-        self._heard = self.client.jobs.start(self._formed.round, wait)
+        wait = StoreCall(op=StoreOp.GET, key=FAILURE_KEY, wait_s=1e9)
+        self._poll_failure = self.client.jobs.store_async(self._formed.round, wait)
         while ranks.running:
-            ranks.step(STEP_S)
+            ranks.forward_output(POLL_INTERVAL_S)
             now = time.monotonic()
-            if self._forward(ranks) or (not self._cause and self._failed_here(ranks)):
-                terminate_at = min(terminate_at, now + OWN_WORDS_S)
-            elif not self._cause and self._failed_elsewhere():
-                terminate_at = now + OWN_WORDS_S
+            if self._forward_signals(ranks) or (not self._cause and self._check_local_failure(ranks)):
+                terminate_at = min(terminate_at, now + EXIT_GRACE_S)
+            elif not self._cause and self._check_remote_failure():
+                terminate_at = now + EXIT_GRACE_S
             if now >= terminate_at:
-                ranks.signal(signal.SIGTERM, by_us=True)
+                ranks.signal(signal.SIGTERM, by_launcher=True)
                 terminate_at = math.inf
-                kill_at = now + TERM_S
+                kill_at = now + TERMINATE_GRACE_S
             if now >= kill_at:
-                ranks.signal(signal.SIGKILL, by_us=True)
+                ranks.signal(signal.SIGKILL, by_launcher=True)
         ranks.drain(1.0)
         if not self._cause:
-            self._failed_here(ranks)
+            self._check_local_failure(ranks)
 
-    def _forward(self, ranks: RankProcesses) -> bool:
+    def _forward_signals(self, ranks: RankProcesses) -> bool:
         """Forward the pending signals to the ranks, and return whether any was a terminating signal."""
         terminating = False
         while self._signals:
             signum = self._signals.popleft()
             ranks.signal(signum)
-            if signum in _ENDING:
+            if signum in _TERMINATING_SIGNALS:
                 terminating = True
-                self._interrupted(signum)
+                self._on_interrupt(signum)
         return terminating
 
-    def _interrupted(self, signum: int) -> None:
-        self._code = INTERRUPTED
-        self._fail(f"the launcher on {self._here} received {signal.Signals(signum).name}")
+    def _on_interrupt(self, signum: int) -> None:
+        self._exit_code = INTERRUPTED
+        self._fail(f"the launcher on {self._machine_name} received {signal.Signals(signum).name}")
 
-    def _failed_here(self, ranks: RankProcesses) -> bool:
+    def _check_local_failure(self, ranks: RankProcesses) -> bool:
         """Return whether a local rank has failed. If so, report the failure to the other launchers."""
         for rank_process in ranks.all:
-            code = rank_process.code()
+            code = rank_process.exit_code()
             if code:
-                self._code = code if code > 0 else 128 - code
-                self._fail(f"rank {rank_process.rank} on {self._here} {rank_process.describe()}")
+                self._exit_code = code if code > 0 else 128 - code
+                self._fail(f"rank {rank_process.rank} on {self._machine_name} {rank_process.describe()}")
                 return True
         return False
 
     def _fail(self, cause: str) -> None:
         """Publish a local failure. If another machine published one first, adopt that as the cause."""
-        self._blame(self._cause or cause, self._code)
+        self._record_failure(self._cause or cause, self._exit_code)
         with suppress(FrogError):  # the other launchers then learn of the failure when this one leaves
-            first = self._call(StoreOp.COMPARE_SET, FAILED, value=cause.encode()[:4096], wait_s=2.0)
+            first = self._store_call(
+                StoreOp.COMPARE_SET, FAILURE_KEY, value=cause.encode()[:4096], wait_s=2.0
+            )
             self._cause = first.decode("utf-8", "replace")
-        say(f"Stopping the job: {self._cause}")
+        print_status(f"Stopping the job: {self._cause}")
 
-    def _blame(self, cause: str, code: int) -> None:
+    def _record_failure(self, cause: str, code: int) -> None:
         """Record that the job has failed, and set the deadline for the other machines' outcomes."""
         self._cause = cause
-        self._code = code
-        self._give_up_at = min(self._give_up_at, time.monotonic() + GIVE_UP_S)
+        self._exit_code = code
+        self._outcome_deadline = min(self._outcome_deadline, time.monotonic() + OUTCOME_WAIT_TIMEOUT_S)
 
-    def _failed_elsewhere(self) -> bool:
+    def _check_remote_failure(self) -> bool:
         """Return whether another launcher has published a failure or left uncleanly. If so, record it."""
-        cause = (self._heard() or b"").decode("utf-8", "replace")
-        unclean_exit = next((notice for notice in list(self._gone.values()) if not notice.clean), None)
-        own_prefix = f"{self._here} is gone: "
+        cause = (self._poll_failure() or b"").decode("utf-8", "replace")
+        unclean_exit = next((notice for notice in list(self._departed.values()) if not notice.clean), None)
+        own_prefix = f"{self._machine_name} is gone: "
         if cause.startswith(own_prefix):  # this machine was suspended or disconnected
             cause = f"the other machines lost contact with this one: {cause.removeprefix(own_prefix)}"
         elif not cause and unclean_exit is not None:
             cause = f"{self._formed.seats[unclean_exit.seat].name} is gone: {unclean_exit.text}"
         if cause:
-            self._blame(cause, 1)
-            say(f"Stopping the job: {cause}")
+            self._record_failure(cause, 1)
+            print_status(f"Stopping the job: {cause}")
         return bool(cause)
 
     # ------------------------------------------------------------------- final report
     def _report(self, ranks: RankProcesses, started_at: float) -> None:
         """Exchange outcomes with the other launchers, and print them together with any stragglers."""
         elapsed_s = time.monotonic() - started_at
-        shares = self._shares(started_at)
+        shares = self._wait_shares(started_at)
         rows = [
             (rank_process.rank, rank_process.describe(), shares.get(rank_process.rank, 0.0))
             for rank_process in ranks.all
         ]
         with suppress(FrogError):
             value = json.dumps(rows).encode()[:VALUE_BYTES]
-            self._call(StoreOp.SET, self._end_key(self._formed.here), value=value, wait_s=OUTCOMES_S)
+            self._store_call(
+                StoreOp.SET, self._outcome_key(self._formed.here), value=value, wait_s=OUTCOME_STORE_TIMEOUT_S
+            )
         machines = self._formed.seats
         here = self._formed.here
         all_outcomes = [
-            rows if node_rank == here else self._outcome(node_rank) for node_rank in range(len(machines))
+            rows if node_rank == here else self._fetch_outcomes(node_rank)
+            for node_rank in range(len(machines))
         ]
         if not self._cause:
-            self._failed_elsewhere()
+            self._check_remote_failure()
         status = f"failed ({self._cause})" if self._cause else "finished"
-        say(f"Job {self.order.job!r} {status} after {elapsed_s:.0f} s.")
+        print_status(f"Job {self.spec.job!r} {status} after {elapsed_s:.0f} s.")
         wait_shares = []
         for machine, outcomes in zip(machines, all_outcomes, strict=True):
             for rank, text, share in outcomes:
                 print(f"  rank {rank} on {machine.name}: {text}", file=sys.stderr)
                 wait_shares.append(Straggler(rank, machine.name, share))
         sys.stderr.flush()
-        if summary := slowest(wait_shares):
-            say(summary)
+        if summary := describe_stragglers(wait_shares):
+            print_status(summary)
 
-    def _shares(self, since: float) -> dict[int, float]:
+    def _wait_shares(self, since: float) -> dict[int, float]:
         """Ask the local peer for the fraction of the time that the others waited for each local rank."""
-        ranks = range(self._first, self._first + self.order.nproc)
+        ranks = range(self._first_rank, self._first_rank + self.spec.nproc)
         try:
             with PeerQuery(locate_runtime_dir(explicit=self.runtime)[0]) as peer:
-                return own_shares(peer.snapshot(), self.order.job, ranks, self._world, since)
+                return local_wait_shares(peer.snapshot(), self.spec.job, ranks, self._world_size, since)
         except (FrogError, KeyError):  # a peer of another release may not track waiting times
             return {}
 
-    def _outcome(self, node_rank: int) -> list[RankOutcome]:
+    def _fetch_outcomes(self, node_rank: int) -> list[RankOutcome]:
         """Return the outcomes of another launcher's ranks.
 
         This waits as long as that launcher is running, but only ``OUTCOME_WAIT_TIMEOUT_S`` after a failure.
         If the outcomes are not available, each rank gets the reason instead, and the job counts as failed.
         """
         machine = self._formed.seats[node_rank]
-        report_at = time.monotonic() + OUTCOMES_S
+        report_at = time.monotonic() + OUTCOME_STORE_TIMEOUT_S
         missing_reason = ""
         while not missing_reason:
-            self._heed_signals()
+            self._process_signals()
             try:
-                rows = json.loads(self._call(StoreOp.GET, self._end_key(node_rank), wait_s=1.0))
+                rows = json.loads(self._store_call(StoreOp.GET, self._outcome_key(node_rank), wait_s=1.0))
                 return [(int(rank), str(text), float(share)) for rank, text, share in rows]
             except (FrogError, ValueError, TypeError) as error:
-                if node_rank in self._gone:
-                    missing_reason = self._gone[node_rank].text
+                if node_rank in self._departed:
+                    missing_reason = self._departed[node_rank].text
                 elif "timeout" not in str(error):
                     missing_reason = str(error)
             now = time.monotonic()
-            if now >= self._give_up_at:
+            if now >= self._outcome_deadline:
                 missing_reason = "its launcher did not report an outcome in time"
             elif now >= report_at:
-                report_at = now + REPORT_S
-                say(f"The ranks on this machine have exited. Waiting for {machine.name} to finish.")
+                report_at = now + PROGRESS_INTERVAL_S
+                print_status(f"The ranks on this machine have exited. Waiting for {machine.name} to finish.")
         if not self._cause:
-            self._blame(f"{machine.name}: {missing_reason}", 1)
+            self._record_failure(f"{machine.name}: {missing_reason}", 1)
         first = sum(other.slots for other in self._formed.seats[:node_rank])
         return [(rank, missing_reason, 0.0) for rank in range(first, first + machine.slots)]
 
-    def _heed_signals(self) -> None:
+    def _process_signals(self) -> None:
         """Handle signals while waiting for other machines.
 
         A terminating signal fails the job. If the job has already failed, it ends the wait.
         """
         while self._signals:
             signum = self._signals.popleft()
-            if signum in _ENDING and self._cause:
-                self._give_up_at = 0.0
-            elif signum in _ENDING:
-                self._interrupted(signum)
+            if signum in _TERMINATING_SIGNALS and self._cause:
+                self._outcome_deadline = 0.0
+            elif signum in _TERMINATING_SIGNALS:
+                self._on_interrupt(signum)
 
-    def _end_key(self, node_rank: int) -> str:
+    def _outcome_key(self, node_rank: int) -> str:
         """Return the store key for a launcher's outcomes, chosen so that its own machine owns the key."""
         peers = list(dict.fromkeys(PeerId(machine.peer) for machine in self._formed.seats))
         names = (f"end/{node_rank}/{number}" for number in itertools.count())
         return next(key for key in names if owner_of(key, peers) == self._formed.seats[node_rank].peer)
 
-    def _call(self, op: StoreOp, key: str, value: bytes = b"", wait_s: float = 60.0) -> bytes:
+    def _store_call(self, op: StoreOp, key: str, value: bytes = b"", wait_s: float = 60.0) -> bytes:
         call = StoreCall(op=op, key=key, value=value, wait_s=wait_s)
         return self.client.jobs.store(self._formed.round, call).value
 

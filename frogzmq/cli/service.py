@@ -17,7 +17,7 @@ from frogzmq.cli.systemd import UNIT_NAME, systemctl
 from frogzmq.commands import new_app
 from frogzmq.config import SOCKET_NAME, environment, load_config, locate_runtime_dir, runtime_dir, xdg_dir
 from frogzmq.errors import ConfigError, FrogError, PeerUnreachable
-from frogzmq.files import follow, make_private, reason, write_whole
+from frogzmq.files import describe_os_error, expand_path, make_private_dir, write_atomic
 from frogzmq.runtime import beacon, process
 
 START_TIMEOUT_S = 60.0
@@ -145,7 +145,7 @@ def _unit_path() -> Path:
 def _settings_file(explicit: Path | None) -> Path | None:
     env = environment()
     if chosen := explicit or env.get("FROGZMQ_CONFIG"):
-        return follow(chosen, env, "settings file").absolute()
+        return expand_path(chosen, env, "settings file").absolute()
     default = _config_home() / "frogzmq" / "peer.toml"
     return default if default.exists() else None
 
@@ -172,13 +172,13 @@ def _service_variables(settings: Path | None, runtime: Path | None) -> dict[str,
 def _write_unit(path: Path, text: str) -> None:
     """Write the unit. One that this command did not write is kept as a backup."""
     try:
-        make_private(path.parent)
+        make_private_dir(path.parent)
         if path.exists() and not path.read_bytes().startswith(systemd.UNIT_HEADER.encode()):
             backup = path.replace(path.with_name(f"{UNIT_NAME}.bak"))
             print(f"Moved the previous unit to {backup}.")
     except OSError as error:
-        raise ConfigError(f"Cannot write {path}: {reason(error, path)}.") from None
-    write_whole(path, text, "systemd unit")
+        raise ConfigError(f"Cannot write {path}: {describe_os_error(error, path)}.") from None
+    write_atomic(path, text, "systemd unit")
 
 
 def _set_up_lingering(enable: bool) -> None:

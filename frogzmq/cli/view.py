@@ -29,9 +29,11 @@ MAX_GROUPS = 12
 MAX_OPS = 8
 MAX_RECENT = 3
 MAX_STRAGGLERS = 3
-LEAST_SHARE = 0.05  # a rank that the others waited for during a smaller fraction of the time is not listed
+# a rank that the others waited for during a smaller fraction of the time is not listed
+MIN_STRAGGLER_SHARE = 0.05
 MAX_SKEW_S = 5.0  # a larger clock difference is reported, because it distorts logs and breaks certificates
-BUGS = "internal_errors"  # counter of bugs in the peer; each one ended a group, job or process and is logged
+# counter of bugs in the peer; each one ended a group, job or process and is logged
+INTERNAL_ERRORS = "internal_errors"
 _INBOUND_ADDRESS = re.compile(r"from://\w+(?:#\d+)?")
 _RELAYED_ADDRESS = re.compile(r"via://(\w+)/\w+(?:#\d+)?")
 _STYLES = {
@@ -55,13 +57,13 @@ _STYLES = {
 }
 
 
-class _Nothing:
+class _Missing:
     """Placeholder for a missing snapshot value. It is falsy, has no items, and prints as ``-``."""
 
     def __len__(self) -> int:
         return 0
 
-    def __getitem__(self, key: object) -> _Nothing:
+    def __getitem__(self, key: object) -> _Missing:
         if isinstance(key, int):
             raise IndexError  # makes iteration behave like an empty list
         return self
@@ -73,8 +75,8 @@ class _Nothing:
 class Lenient(dict[str, Any]):
     """A dict from a snapshot that returns a placeholder for missing keys instead of raising."""
 
-    def __missing__(self, key: str) -> _Nothing:
-        return _Nothing()
+    def __missing__(self, key: str) -> _Missing:
+        return _Missing()
 
     @staticmethod
     def of(value: Any) -> Any:
@@ -86,7 +88,7 @@ class Lenient(dict[str, Any]):
             return [Lenient.of(item) for item in value]
         if isinstance(value, str):
             value = printable(value)
-        return _Nothing() if value is None or value == "" else value
+        return _Missing() if value is None or value == "" else value
 
 
 # --------------------------------------------------------------------- snapshot
@@ -100,16 +102,18 @@ def render(snapshot: Row) -> RenderableType:
         blocks += _group_block(group, names)
     if len(groups) > MAX_GROUPS:
         blocks.append(Text(f"... and {len(groups) - MAX_GROUPS} more groups", "dim"))
-    blocks += _idle(snapshot)
+    blocks += _idle_notice(snapshot)
     for group in list(snapshot["past_groups"])[-MAX_RECENT:]:
         waited = stragglers(group, names)
         if waited:
-            blocks.append(Text(f"Finished group {group['name']}{_job_of(group)}: waited for {waited}", "dim"))
+            blocks.append(
+                Text(f"Finished group {group['name']}{_job_suffix(group)}: waited for {waited}", "dim")
+            )
     blocks += [*_jobs(snapshot), _peers_table(snapshot, names), _members_table(snapshot)]
     return Group(*blocks, _arena(snapshot), _counters(snapshot))
 
 
-def _idle(snapshot: Row) -> Iterator[Text]:
+def _idle_notice(snapshot: Row) -> Iterator[Text]:
     if not snapshot["groups"]:
         yield Text(
             "The local ranks have not formed a process group yet."
@@ -163,17 +167,17 @@ def peer_names(snapshot: Row) -> dict[str, str]:
     return {str(row["peer"]): str(row["name"]) for row in rows if row["peer"] and row["name"]}
 
 
-def _cost(snapshot: Row) -> tuple[str, str, str]:
+def _resource_usage(snapshot: Row) -> tuple[str, str, str]:
     """Return the peer's uptime, resident memory and CPU time as text."""
     process = snapshot["process"]
-    uptime = seconds(snapshot["uptime_s"])
-    cpu = seconds(process["cpu_s"])
-    return f"uptime {uptime}", size(process["rss_bytes"]), f"CPU time {cpu}"
+    uptime = format_duration(snapshot["uptime_s"])
+    cpu = format_duration(process["cpu_s"])
+    return f"uptime {uptime}", format_bytes(process["rss_bytes"]), f"CPU time {cpu}"
 
 
 def _peer_panel(snapshot: Row) -> RenderableType:
     me = snapshot["me"]
-    (uptime, memory, cpu) = _cost(snapshot)
+    (uptime, memory, cpu) = _resource_usage(snapshot)
     lines = [
         f"pid {snapshot['process']['pid']} · frogzmq {me['version']} · protocol {snapshot['protocol']} · "
         f"{uptime} · {memory} resident · {cpu} · python {me['python']}",
@@ -204,17 +208,19 @@ def rank_lines(processes: Iterable[Row]) -> list[str]:
 
 def _peers_table(snapshot: Row, names: Names) -> RenderableType:
     def route_cell(row: Row) -> Text:
-        problem = spell_out_routes(trouble(row), names)
-        return Text(way_to(row, names)).append(f"\n{problem}" if problem else "", "yellow")
+        problem = spell_out_routes(describe_problem(row), names)
+        return Text(describe_route_with_reason(row, names)).append(
+            f"\n{problem}" if problem else "", "yellow"
+        )
 
     columns: Columns = {
         "machine": _name,
         "state": state_text,
         "route": route_cell,
-        "RTT": lambda row: seconds(row["rtt_s"]),
-        "last seen": lambda row: f"{seconds(row['heard_s_ago'])} ago".replace("- ago", "-"),
-        "sent/s": lambda row: size(row["sent_bytes_per_s"]),
-        "received/s": lambda row: size(row["received_bytes_per_s"]),
+        "RTT": lambda row: format_duration(row["rtt_s"]),
+        "last seen": lambda row: f"{format_duration(row['heard_s_ago'])} ago".replace("- ago", "-"),
+        "sent/s": lambda row: format_bytes(row["sent_bytes_per_s"]),
+        "received/s": lambda row: format_bytes(row["received_bytes_per_s"]),
         "version": lambda row: f"{row['version']} (python {row['python']})",
     }
     rows = snapshot["peers"]
@@ -229,8 +235,8 @@ def _members_table(snapshot: Row) -> RenderableType:
     """List the cluster's members, starting with those that are not alive. ``~`` marks an estimated RTT."""
 
     def rtt(row: Row) -> str:
-        measured = seconds(row["rtt_s"])
-        estimate = seconds(row["estimated_rtt_s"])
+        measured = format_duration(row["rtt_s"])
+        estimate = format_duration(row["estimated_rtt_s"])
         return f"~{estimate}" if measured == "-" != estimate else measured
 
     def started(row: Row) -> str:
@@ -256,11 +262,11 @@ def _members_table(snapshot: Row) -> RenderableType:
 def _group_block(group: Row, names: Names) -> Iterator[RenderableType]:
     yield Text("")
     facts = f": {group['size']} ranks · mode {group['mode']} · order {group['order']}"
-    summary = f"{_job_of(group)}{facts} · {group['ops_done']} ops done · "
+    summary = f"{_job_suffix(group)}{facts} · {group['ops_done']} ops done · "
     yield Text.assemble((f"group {group['name']}", "bold"), summary, state_text(group))
     machines = " · ".join(f"{_name(host)} {ranks_text(host['ranks'])}" for host in group["hosts"])
     yield Text(f"  ranks: {machines or '-'}", "dim")
-    yield from _group_trouble(group, names)
+    yield from _group_problems(group, names)
     yield _ops_table(group, names)
     if group["mail"]["waiting"]:
         yield _messages_table(group["mail"])
@@ -268,7 +274,7 @@ def _group_block(group: Row, names: Names) -> Iterator[RenderableType]:
         yield Text(f"  completed op {op['seq']} {op['what']}: {arrivals(op, names)}", "dim")
 
 
-def _group_trouble(group: Row, names: Names) -> Iterator[Text]:
+def _group_problems(group: Row, names: Names) -> Iterator[Text]:
     if group["error"]:
         yield Text(f"  {group['error']}", "red")
     waited = stragglers(group, names)
@@ -276,7 +282,7 @@ def _group_trouble(group: Row, names: Names) -> Iterator[Text]:
         yield Text(f"  waited for: {waited}")
 
 
-def _job_of(group: Row) -> str:
+def _job_suffix(group: Row) -> str:
     return f" of job {group['job']}" if group["job"] else ""
 
 
@@ -288,19 +294,22 @@ def stragglers(group: Row, names: Names) -> str:
     """
     entries = []
     for row in list(Lenient.of(group)["waits"]["for"])[:MAX_STRAGGLERS]:
-        if (row["share"] or 0) >= LEAST_SHARE:
+        if (row["share"] or 0) >= MIN_STRAGGLER_SHARE:
             share = f"{100 * row['share']:.0f} %{'' if row['local'] else ', including transfer'}"
-            entries.append(f"{_whose(row, names)} {seconds(row['waited_s'])} ({share})")
+            entries.append(f"{_ranks_and_machine(row, names)} {format_duration(row['waited_s'])} ({share})")
     return " > ".join(entries)
 
 
 def arrivals(op: Row, names: Names) -> str:
     """List an operation's contributions in order of arrival: ``0-1 here +0.2ms > 2-3 home-b +31ms``."""
     seen = sorted(op["observed"], key=lambda row: row["at_s"] or 0.0)
-    return " > ".join(f"{_whose(row, names)} +{seconds(row['at_s'])}" for row in seen) or "nothing yet"
+    return (
+        " > ".join(f"{_ranks_and_machine(row, names)} +{format_duration(row['at_s'])}" for row in seen)
+        or "nothing yet"
+    )
 
 
-def _whose(row: Row, names: Names) -> str:
+def _ranks_and_machine(row: Row, names: Names) -> str:
     peer = str(row["peer"])
     return f"{ranks_text(row['ranks'])} {'here' if row['local'] else names.get(peer, peer)}"
 
@@ -313,14 +322,14 @@ def _ops_table(group: Row, names: Names) -> RenderableType:
         "op": lambda op: op["seq"],
         "operation": lambda op: op["what"],
         "mode": lambda op: op["mode"],
-        "age": lambda op: seconds(op["age_s"]),
+        "age": lambda op: format_duration(op["age_s"]),
         "pieces done": lambda op: f"{op['pieces_done']}/{op['pieces']}",
         "arrivals (ranks, machine, time)": lambda op: arrivals(op, names),
         "missing ranks": missing,
     }
     if not group["ops"]:
         return Text("  no operations in flight", "dim")
-    return table(columns, group["ops"], MAX_OPS, total=group["ops_in_flight"], of=" in flight")
+    return table(columns, group["ops"], MAX_OPS, total=group["ops_in_flight"], caption_suffix=" in flight")
 
 
 def _messages_table(messages: Row) -> RenderableType:
@@ -335,19 +344,22 @@ def _messages_table(messages: Row) -> RenderableType:
         "rank": lambda row: row["rank"],
         "pending": pending_cell,
         "tag": lambda row: row["tag"],
-        "size": lambda row: size(row["bytes"]),
+        "size": lambda row: format_bytes(row["bytes"]),
         "dtype": lambda row: row["dtype"],
-        "age": lambda row: seconds(row["age_s"]),
+        "age": lambda row: format_duration(row["age_s"]),
     }
-    return table(columns, messages["waiting"], MAX_OPS, total=messages["waits"], of=" messages")
+    return table(columns, messages["waiting"], MAX_OPS, total=messages["waits"], caption_suffix=" messages")
 
 
 def _arena(snapshot: Row) -> Text:
     arena = snapshot["arena"]
     used = sum(location["used_bytes"] or 0 for location in arena["places"])
     directories = ", ".join(str(location["directory"]) for location in arena["places"])
-    line = Text(f"Shared memory (arena): {size(arena['leased_bytes'])} leased, {size(used)} used of at most ")
-    line.append(size(arena["max_bytes"]) + (f" in {directories}" if directories else ""))
+    line = Text(
+        f"Shared memory (arena): {format_bytes(arena['leased_bytes'])} leased, {format_bytes(used)} used of "
+        "at most "
+    )
+    line.append(format_bytes(arena["max_bytes"]) + (f" in {directories}" if directories else ""))
     return line.append(
         " (using a file, because shared memory was too small)" if arena["fallback"] else "", "yellow"
     )
@@ -356,22 +368,24 @@ def _arena(snapshot: Row) -> Text:
 def _counters(snapshot: Row) -> Text:
     entries = []
     for name, value in dict(snapshot["counters"] or {}).items():
-        shown = size(value) if "bytes" in name else str(value)
+        shown = format_bytes(value) if "bytes" in name else str(value)
         if isinstance(value, Mapping):
             shown = ", ".join(f"{key} {n}" for key, n in value.items())
         if value:
-            entries.append(Text(f"{name.replace('_', ' ')} {shown}", "red" if name == BUGS else ""))
+            entries.append(
+                Text(f"{name.replace('_', ' ')} {shown}", "red" if name == INTERNAL_ERRORS else "")
+            )
     return Text("Counters: ").append_text(Text(" · ").join(entries) if entries else Text("all zero"))
 
 
 # ------------------------------------------------------- routes to other machines
-def skew(row: Row) -> str:
+def describe_skew(row: Row) -> str:
     """Describe the clock skew, as in ``its clock is 26h 00m behind``. Empty if it is within
     ``MAX_SKEW_S``."""
     value = row.get("skew_s") or 0
     if abs(value) <= MAX_SKEW_S:
         return ""
-    return f"its clock is {seconds(round(abs(value)))} {'ahead' if value > 0 else 'behind'}"
+    return f"its clock is {format_duration(round(abs(value)))} {'ahead' if value > 0 else 'behind'}"
 
 
 def spell_out_routes(text: str, names: Names) -> str:
@@ -380,7 +394,7 @@ def spell_out_routes(text: str, names: Names) -> str:
     return _RELAYED_ADDRESS.sub(lambda match: f"relayed through {names.get(match[1], match[1])}", text)
 
 
-def path(row: Row, names: Names) -> str:
+def describe_route(row: Row, names: Names) -> str:
     """Describe how a machine is reached: its address, ``inbound connection`` or ``relayed through NAME``."""
     endpoint = str(row.get("endpoint") or "-")
     bulk = row.get("bulk") or {}
@@ -392,15 +406,17 @@ def path(row: Row, names: Names) -> str:
     return f"{endpoint} (tensors in plaintext)" if bulk.get("clear") and not bulk.get("why") else endpoint
 
 
-def way_to(row: Row, names: Names) -> str:
+def describe_route_with_reason(row: Row, names: Names) -> str:
     """Describe the route, followed by the reason that it was chosen if the peer gives one."""
-    return path(row, names) + (f" ({spell_out_routes(row['why'], names)})" if row.get("why") else "")
+    return describe_route(row, names) + (
+        f" ({spell_out_routes(row['why'], names)})" if row.get("why") else ""
+    )
 
 
-def trouble(row: Row) -> str:
+def describe_problem(row: Row) -> str:
     """Describe the clock skew of a machine that is up, or else its connection errors. Usually empty."""
     if row.get("state") in ("up", "self"):
-        return skew(row)
+        return describe_skew(row)
     reasons = [str(row["reason"])] if row.get("reason") else []
     return "; ".join(
         reasons + [f"{endpoint}: {error}" for endpoint, error in (row.get("tried") or {}).items() if error]
@@ -409,7 +425,13 @@ def trouble(row: Row) -> str:
 
 # ------------------------------------------------------------------- formatting
 def table(
-    columns: Columns, rows: Sequence[Row], max_rows: int, *, title: str = "", total: int = 0, of: str = ""
+    columns: Columns,
+    rows: Sequence[Row],
+    max_rows: int,
+    *,
+    title: str = "",
+    total: int = 0,
+    caption_suffix: str = "",
 ) -> Table:
     """Build a table of at most ``max_rows`` rows, with a caption that counts the omitted rows.
 
@@ -424,11 +446,11 @@ def table(
         cells = [cell(row) for cell in columns.values()]
         result.add_row(*(cell if isinstance(cell, Text) else Text(str(cell)) for cell in cells))
     omitted = (total or len(rows)) - max_rows
-    result.caption = f"... and {omitted} more{of}" if omitted > 0 else None
+    result.caption = f"... and {omitted} more{caption_suffix}" if omitted > 0 else None
     return result
 
 
-def seconds(value: object) -> str:
+def format_duration(value: object) -> str:
     """Format a duration in seconds: ``0.35ms``, ``31ms``, ``2.4s``, ``3m 12s`` or ``5h 03m``."""
     if not isinstance(value, (int, float)):
         return "-"
@@ -440,7 +462,7 @@ def seconds(value: object) -> str:
     return f"{minutes}m {int(value) % 60:02d}s" if minutes < 60 else f"{minutes // 60}h {minutes % 60:02d}m"
 
 
-def size(value: object) -> str:
+def format_bytes(value: object) -> str:
     """Format a number of bytes in binary units, as in ``1.5 MiB``."""
     if not isinstance(value, (int, float)):
         return "-"

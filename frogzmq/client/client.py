@@ -27,7 +27,7 @@ from frogzmq.errors import (
     from_code,
 )
 from frogzmq.memory import shared_buffer
-from frogzmq.memory.arena import clear
+from frogzmq.memory.arena import remove_stale_arena
 from frogzmq.memory.client import ArenaMap, BlocksInUse, LeasePool
 from frogzmq.runtime.upgrade import is_older_release
 from frogzmq.wire import local
@@ -36,12 +36,13 @@ from frogzmq.wire.messages import PROTOCOL, JoinGroup
 
 logger = logging.getLogger("frogzmq")
 
-GREETING_S = 10.0  # only a peer that is suspended takes longer to answer `LocalHello`
+HANDSHAKE_TIMEOUT_S = 10.0  # only a peer that is suspended takes longer to answer `LocalHello`
 # A peer that closes the connection during the handshake is about to exit, which can take seconds on a busy
 # machine. The client keeps reconnecting for this long.
-HANGUP_S = 20.0
-HANGUP_PAUSE_S = 0.05
-CLEAR_S = 0.2  # how long a dead peer may still hold its shared memory after the connection has closed
+RECONNECT_TIMEOUT_S = 20.0
+RECONNECT_INTERVAL_S = 0.05
+# how long a dead peer may still hold its shared memory after the connection has closed
+ARENA_CLEANUP_TIMEOUT_S = 0.2
 JOIN_GRACE_S = 3.0  # added to a group's timeout, so that the peer's report of the missing ranks can arrive
 
 
@@ -94,7 +95,7 @@ class Client(PeerSession):
         self.jobs = JobCalls(self)
         self.queries = PeerQueries(self)
         self._groups: dict[int, GroupHandle] = {}
-        self._joins: dict[int, PendingReply] = {}
+        self._pending_joins: dict[int, PendingReply] = {}
         self._next_handle = 1
         self._handlers |= {
             local.LocalJoined: self._on_joined,
@@ -105,22 +106,22 @@ class Client(PeerSession):
             **self.queries.handlers,
             local.PeerStopping: self._on_stopping,
         }
-        retry_until = time.monotonic() + HANGUP_S
-        while not self._connected(find_runtime_dir(env, explicit_dir), env, retry_until):
-            time.sleep(HANGUP_PAUSE_S)
-        lifecycle.add(self, env)
+        retry_until = time.monotonic() + RECONNECT_TIMEOUT_S
+        while not self._try_connect(find_runtime_dir(env, explicit_dir), env, retry_until):
+            time.sleep(RECONNECT_INTERVAL_S)
+        lifecycle.register_client(self, env)
 
-    def _connected(self, directory: Path, env: Mapping[str, str] | None, retry_until: float) -> bool:
+    def _try_connect(self, directory: Path, env: Mapping[str, str] | None, retry_until: float) -> bool:
         """Connect and do the handshake. Return False to retry if the peer was exiting or was outdated."""
-        self._greeting = PendingReply()
-        self._handlers[local.LocalWelcome] = self._greeting.resolve
+        self._handshake_reply = PendingReply()
+        self._handlers[local.LocalWelcome] = self._handshake_reply.resolve
         self.connection = PeerConnection(
             lifecycle.connect(directory, env), self._dispatch, self._tick, self._on_lost, self._on_due
         )
         self.leases = LeasePool(self.connection.send)
         self.posted, self.given = (BlocksInUse(self.leases, self._resume) for _ in range(2))
         try:
-            self.welcome = self._greet(directory)
+            self.welcome = self._handshake(directory)
             self.arena = ArenaMap([Path(path) for path in self.welcome.arena])
         except BaseException as error:
             hung_up = self.connection.lost is error and isinstance(error, PeerUnreachable)
@@ -138,7 +139,7 @@ class Client(PeerSession):
         lifecycle.replace_outdated(directory, env)
         return False
 
-    def _greet(self, directory: Path) -> local.LocalWelcome:
+    def _handshake(self, directory: Path) -> local.LocalWelcome:
         # Never empty, because an empty torch version identifies a command-line tool rather than a rank.
         torch_version = str(getattr(sys.modules.get("torch"), "__version__", "none"))
         python_version = ".".join(map(str, sys.version_info[:3]))
@@ -151,14 +152,14 @@ class Client(PeerSession):
                 python=python_version,
             )
         )
-        if not self.connection.wait_for(self._greeting, time.monotonic() + GREETING_S):
+        if not self.connection.wait_for(self._handshake_reply, time.monotonic() + HANDSHAKE_TIMEOUT_S):
             raise self.connection.lost or PeerUnreachable(
                 f"This machine's peer ({directory}) did not answer. It may be suspended or overloaded."
             )
-        if self._greeting.error is not None:
-            raise self._greeting.error
-        assert isinstance(self._greeting.value, local.LocalWelcome)
-        return self._greeting.value
+        if self._handshake_reply.error is not None:
+            raise self._handshake_reply.error
+        assert isinstance(self._handshake_reply.value, local.LocalWelcome)
+        return self._handshake_reply.value
 
     # ------------------------------------------------------------------- groups
     def offer(self, request: JoinGroup) -> GroupHandle:
@@ -181,12 +182,12 @@ class Client(PeerSession):
             handle = self._next_handle
             self._next_handle += 1
             group = self._groups[handle] = GroupHandle(self, handle, request)
-            self._joins[handle] = PendingReply()
+            self._pending_joins[handle] = PendingReply()
         fields = {name: getattr(request, name) for name in JoinGroup.model_fields}
         try:
             self.connection.send_json(local.LocalJoin.model_construct(handle=handle, **fields))
         except BaseException as error:
-            group.leave(False, lifecycle.reason_of(error))
+            group.leave(False, lifecycle.summarize_error(error))
             raise
         return group
 
@@ -207,7 +208,7 @@ class Client(PeerSession):
             FrogError: The peer reported another problem, such as `DuplicateIdentity` or `PeerUnreachable`.
         """
         group = offered or self.offer(request)
-        reply = self._joins.get(group.handle)
+        reply = self._pending_joins.get(group.handle)
         if reply is None:
             raise GroupBroken(f"This rank left group {request.name!r} before the group had formed.")
         try:
@@ -215,7 +216,7 @@ class Client(PeerSession):
                 f"Group {request.name!r} did not form within its timeout of {request.timeout_s:g} s on rank "
                 f"{request.rank}. This machine's peer did not report which ranks are missing."
             )
-            self.connection.answer(reply, request.timeout_s + JOIN_GRACE_S, timeout_error)
+            self.connection.wait_for_reply(reply, request.timeout_s + JOIN_GRACE_S, timeout_error)
             buffer = shared_buffer.find(self.arena.directories, group.gid, group.size)
             if buffer is not None:
                 send = self.connection.send
@@ -223,14 +224,14 @@ class Client(PeerSession):
                     buffer,
                     group.rank,
                     group.order,
-                    lambda seq: send(local.encode_met(group.handle, seq)),
+                    lambda seq: send(local.encode_intranode_done(group.handle, seq)),
                     self.connection.pump,
                 )
         except BaseException as error:
-            group.leave(False, lifecycle.reason_of(error))
+            group.leave(False, lifecycle.summarize_error(error))
             raise
-        self._joins.pop(group.handle, None)
-        progress.joined(self)
+        self._pending_joins.pop(group.handle, None)
+        progress.record_join(self)
         return group
 
     def leave(self, handle: int, clean: bool, reason: str) -> None:
@@ -245,7 +246,7 @@ class Client(PeerSession):
             reason: The explanation that the other ranks see.
         """
         self._groups.pop(handle, None)
-        reply = self._joins.pop(handle, None)
+        reply = self._pending_joins.pop(handle, None)
         if reply is not None:  # another thread may be waiting for the group to form
             reply.resolve(error=GroupBroken(reason))
         super().leave(handle, clean, reason)
@@ -270,7 +271,7 @@ class Client(PeerSession):
             if self._closed:
                 return
             self._closed = True
-        lifecycle.remove(self)
+        lifecycle.unregister_client(self)
         self.goodbye(clean, reason)
         self.connection.close(PeerUnreachable(f"The connection to this machine's peer is closed: {reason}"))
 
@@ -301,7 +302,7 @@ class Client(PeerSession):
     # ---------------------------------------------- message handlers (run in the leader thread)
 
     def _on_joined(self, message: local.LocalJoined | local.Failed) -> None:
-        reply = self._joins.get(message.handle)
+        reply = self._pending_joins.get(message.handle)
         if reply is not None:
             error = from_code(message.code, message.text) if isinstance(message, local.Failed) else None
             reply.resolve(error=error)
@@ -315,8 +316,8 @@ class Client(PeerSession):
 
     def _on_error(self, message: local.Error) -> None:
         error = from_code(message.code, message.text)
-        if not self._greeting.done:
-            self._greeting.resolve(error=error)
+        if not self._handshake_reply.done:
+            self._handshake_reply.resolve(error=error)
         elif self.leases.on_refused(message.req, error):
             self._resume()
         else:
@@ -324,7 +325,7 @@ class Client(PeerSession):
 
     # ------------------------------------------------------------- timers and connection loss
     def _tick(self, now: float) -> None:
-        interrupt_missed = lifecycle.interrupts.ignored(now)
+        interrupt_missed = lifecycle.interrupts.was_missed(now)
         for group in self.groups():
             if interrupt_missed:
                 group.interrupt()
@@ -337,11 +338,11 @@ class Client(PeerSession):
 
     def _on_lost(self, error: FrogError) -> None:
         """Fail everything that is waiting for the peer, and remove the shared memory of a dead peer."""
-        self._greeting.resolve(error=error)
-        self.jobs.lost(error)
-        for reply in list(self._joins.values()):
+        self._handshake_reply.resolve(error=error)
+        self.jobs.fail_pending(error)
+        for reply in list(self._pending_joins.values()):
             reply.resolve(error=error)
         for group in self.groups():
             group.fail(0, error)
         for directory in self.arena.directories:  # shared memory outlives a peer that was killed
-            clear(directory, 0.0 if self._closed else CLEAR_S)
+            remove_stale_arena(directory, 0.0 if self._closed else ARENA_CLEANUP_TIMEOUT_S)

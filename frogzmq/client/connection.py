@@ -21,8 +21,8 @@ from frogzmq.runtime.control import unread_datagrams
 from frogzmq.wire import limits, local
 
 T = TypeVar("T")
-TICK_S = 0.2  # how often an idle leader checks deadlines; each wake-up costs about 20 us
-LOOK_S = 0.02  # the background thread's shorter interval, used once `schedule_due` has been called
+TICK_INTERVAL_S = 0.2  # how often an idle leader checks deadlines; each wake-up costs about 20 us
+POLL_INTERVAL_S = 0.02  # the background thread's shorter interval, used once `schedule_due` has been called
 SEND_TIMEOUT_S = 30  # the peer counts as lost if it does not read its socket for this long
 
 
@@ -51,7 +51,7 @@ class PendingReply:
             self.done = True
 
 
-def again(error: FrogError) -> FrogError:
+def copy_error(error: FrogError) -> FrogError:
     """Return a copy of ``error`` to raise, because re-raising one exception keeps growing its traceback.
 
     A ``WireError`` is returned as it is.
@@ -193,7 +193,7 @@ class Handle:
         )
 
 
-class Starter:
+class QueueDrainer:
     """Starts queued items, which wait for an arena block or a slot in the window, in one thread at a time.
 
     Any thread that notices that an item may have become ready calls ``run``, which never blocks. If another
@@ -203,7 +203,7 @@ class Starter:
     def __init__(self) -> None:
         self.lock = forks.lock()
         # Every call to `run` replaces this token, which tells the draining thread to check again.
-        self._news = object()
+        self._wakeup_token = object()
 
     def run(self, head: Callable[[], T | None], start: Callable[[T], bool]) -> None:
         """Call ``start`` on each item that ``head`` returns, until there is none or ``start`` returns False.
@@ -211,15 +211,15 @@ class Starter:
         False means that the item needs a resource that is not available yet. The code that provides the
         resource must call ``run`` again, which is safe at any time after ``start`` has requested it.
         """
-        self._news = object()
+        self._wakeup_token = object()
         while head() is not None and self.lock.acquire(False):
-            token = self._news
+            token = self._wakeup_token
             try:
                 item = head()  # another thread may have started the item in the meantime
                 blocked = item is not None and not start(item)
             finally:
                 self.lock.release()
-            if blocked and token is self._news:
+            if blocked and token is self._wakeup_token:
                 return
 
 
@@ -254,7 +254,7 @@ class PeerConnection:
         on_due: Callable[[float], None],
     ) -> None:
         sock.settimeout(None)
-        for option, seconds in ((socket.SO_RCVTIMEO, TICK_S), (socket.SO_SNDTIMEO, SEND_TIMEOUT_S)):
+        for option, seconds in ((socket.SO_RCVTIMEO, TICK_INTERVAL_S), (socket.SO_SNDTIMEO, SEND_TIMEOUT_S)):
             whole_seconds, microseconds = divmod(int(seconds * 1e6), 10**6)
             sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", whole_seconds, microseconds))
         self._sock = sock
@@ -265,14 +265,14 @@ class PeerConnection:
         self._assembler = local.Assembler(local.FROM_PEER)
         self._buffer = memoryview(bytearray(limits.DATAGRAM_BYTES + 1))
         self._json_lock = forks.lock()
-        self._lead = forks.lock()
-        self._turn = threading.Condition(forks.lock())
+        self._leader_lock = forks.lock()
+        self._wakeup = threading.Condition(forks.lock())
         self._followers = 0
         self._demand = 0
         self._thread: threading.Thread | None = None
-        self._next_tick = time.monotonic() + TICK_S
-        self._due = math.inf
-        self._look_s = TICK_S
+        self._next_tick_at = time.monotonic() + TICK_INTERVAL_S
+        self._due_at = math.inf
+        self._poll_interval_s = TICK_INTERVAL_S
         self._closed = False
         self.lost: FrogError | None = None  # why the connection has ended; None while it is usable
 
@@ -284,7 +284,11 @@ class PeerConnection:
         except OSError as error:
             closed = isinstance(error, ConnectionError)
             reason = local.stop_reason(unread_datagrams(self._sock)) if closed else ""
-            raise (self.peer_stopped(reason) if reason else self._lose(_why(error, "sending"))) from None
+            raise (
+                self.peer_stopped(reason)
+                if reason
+                else self._mark_lost(_describe_socket_error(error, "sending"))
+            ) from None
 
     def send_json(self, message: local.Json) -> None:
         with self._json_lock:
@@ -298,39 +302,39 @@ class PeerConnection:
         Return whether ``waitable`` is done.
         """
         while not waitable.done and self.lost is None:
-            if self._lead.acquire(blocking=False):
+            if self._leader_lock.acquire(blocking=False):
                 try:
                     self._receive_until(waitable, deadline)
                 finally:
-                    self._give_lead_back()
+                    self._release_leadership()
             else:
                 self._follow(waitable, deadline)
             if not waitable.done and time.monotonic() >= deadline:
                 break
         return waitable.done
 
-    def answer(self, reply: PendingReply, timeout_s: float, timeout_error: FrogError) -> object:
+    def wait_for_reply(self, reply: PendingReply, timeout_s: float, timeout_error: FrogError) -> object:
         """Wait for a reply and return its value. Raise its error, or ``timeout_error`` if it is late."""
         if not self.wait_for(reply, time.monotonic() + timeout_s):
             raise self.lost or timeout_error
         if reply.error is not None:
-            raise again(reply.error)
+            raise copy_error(reply.error)
         return reply.value
 
     def pump(self) -> None:
         """Process the datagrams that have already arrived, unless another thread is the leader."""
-        if self.lost is not None or not self._lead.acquire(blocking=False):
+        if self.lost is not None or not self._leader_lock.acquire(blocking=False):
             return
         try:
             while self._receive(socket.MSG_DONTWAIT):
                 pass
         finally:
-            self._give_lead_back()
+            self._release_leadership()
 
     def _receive_until(self, waitable: Waitable, deadline: float) -> None:
         while not waitable.done and self.lost is None:
             remaining_s = deadline - time.monotonic()
-            if remaining_s < TICK_S and not self._readable(remaining_s):
+            if remaining_s < TICK_INTERVAL_S and not self._readable(remaining_s):
                 return
             self._receive(0)
 
@@ -354,31 +358,31 @@ class PeerConnection:
             # the datagrams that the peer had already sent. Keep reading, because those contain the reason.
             return True
         except OSError as error:
-            self._lose(_why(error, "receiving"))
+            self._mark_lost(_describe_socket_error(error, "receiving"))
             return False
         if size == 0:
-            self._lose("the peer closed the connection, because it was stopped or killed.")
+            self._mark_lost("the peer closed the connection, because it was stopped or killed.")
             return False
         if size > 0:
-            self._take(self._buffer[:size])
+            self._handle_datagram(self._buffer[:size])
         now = time.monotonic()
-        if now >= self._next_tick:
-            self._next_tick = now + TICK_S
-            self._unless_lost(self._on_tick, now)
+        if now >= self._next_tick_at:
+            self._next_tick_at = now + TICK_INTERVAL_S
+            self._call_handler(self._on_tick, now)
         return size > 0
 
-    def _take(self, datagram: memoryview) -> None:
+    def _handle_datagram(self, datagram: memoryview) -> None:
         try:
             message = self._assembler.feed(datagram)
         except WireError as error:
-            self._lose(f"the peer sent a message that this release cannot parse: {error}", error)
+            self._mark_lost(f"the peer sent a message that this release cannot parse: {error}", error)
             return
         if message is not None:
-            self._unless_lost(self._dispatch, message)
+            self._call_handler(self._dispatch, message)
             if self._followers:
                 self._wake()
 
-    def _unless_lost(self, handler: Callable[[T], None], argument: T) -> None:
+    def _call_handler(self, handler: Callable[[T], None], argument: T) -> None:
         """Call ``handler(argument)``. Ignore a failure to send if the connection has ended."""
         try:
             handler(argument)
@@ -386,79 +390,79 @@ class PeerConnection:
             if self.lost is None:
                 raise
 
-    def _give_lead_back(self) -> None:
-        self._lead.release()
+    def _release_leadership(self) -> None:
+        self._leader_lock.release()
         if self._followers or self._demand:
             self._wake()
 
     def _wake(self) -> None:
-        with self._turn:
-            self._turn.notify_all()
+        with self._wakeup:
+            self._wakeup.notify_all()
 
     def _follow(self, waitable: Waitable, deadline: float) -> None:
         """Sleep as a follower until the leader dispatches a message or steps down, for at most one tick."""
-        with self._turn:
+        with self._wakeup:
             self._followers += 1
             try:
                 # The leader may have stepped down before this thread was counted as a follower.
-                if not waitable.done and self._lead.locked():
-                    self._turn.wait(max(0.0, min(TICK_S, deadline - time.monotonic())))
+                if not waitable.done and self._leader_lock.locked():
+                    self._wakeup.wait(max(0.0, min(TICK_INTERVAL_S, deadline - time.monotonic())))
             finally:
                 self._followers -= 1
 
     # --------------------------------------------------------------- background
     def add_demand(self) -> None:
         """Have the background thread receive whenever no other thread does, until ``drop_demand``."""
-        with self._turn:
+        with self._wakeup:
             self._demand += 1
             if self._thread is None and not self._closed:
-                self._thread = threading.Thread(target=self._background, name="frogzmq-lead", daemon=True)
+                self._thread = threading.Thread(target=self._run_background, name="frogzmq-lead", daemon=True)
                 self._thread.start()
             elif self._demand == 1:
-                self._turn.notify_all()
+                self._wakeup.notify_all()
 
     def drop_demand(self) -> None:
-        with self._turn:
+        with self._wakeup:
             self._demand -= 1
 
-    def remind(self, due_at: float) -> None:
+    def schedule_due(self, due_at: float) -> None:
         """Have ``on_due`` called soon after ``due_at`` (monotonic seconds), provided that there is demand."""
-        self._due = min(self._due, due_at)
-        self._look_s = LOOK_S
+        self._due_at = min(self._due_at, due_at)
+        self._poll_interval_s = POLL_INTERVAL_S
 
-    def _background(self) -> None:
+    def _run_background(self) -> None:
         while True:
-            with self._turn:
-                if not self._closed and (self._demand <= 0 or self._lead.locked()):
-                    self._turn.wait(None if self._demand <= 0 else self._look_s)
+            with self._wakeup:
+                if not self._closed and (self._demand <= 0 or self._leader_lock.locked()):
+                    self._wakeup.wait(None if self._demand <= 0 else self._poll_interval_s)
             if self._closed or self.lost is not None:
                 return
-            self._remind()
-            if self._demand <= 0 or not self._lead.acquire(blocking=False):
+            self._run_due()
+            if self._demand <= 0 or not self._leader_lock.acquire(blocking=False):
                 continue
             try:
                 # Yield to a waiting thread after the current message, so that its reply needs no handoff.
                 while self._demand > 0 and not self._followers and not self._closed and self.lost is None:
-                    self._readable(self._look_s)
+                    self._readable(self._poll_interval_s)
                     self._receive(socket.MSG_DONTWAIT)
-                    self._remind()
+                    self._run_due()
             finally:
-                self._give_lead_back()
+                self._release_leadership()
             if self._followers:
                 time.sleep(0)
 
-    def _remind(self) -> None:
+    def _run_due(self) -> None:
         now = time.monotonic()
-        if now >= self._due:
-            self._due = math.inf
-            self._unless_lost(self._on_due, now)
+        if now >= self._due_at:
+            self._due_at = math.inf
+            self._call_handler(self._on_due, now)
 
     # -------------------------------------------------------------------- shutdown
     def peer_stopped(self, reason: str) -> FrogError:
         """Mark the connection as lost, with the reason that the peer reported for stopping."""
-        return self._lose(f"the peer has stopped: {reason}")
+        return self._mark_lost(f"the peer has stopped: {reason}")
 
-    def _lose(self, reason: str, error: FrogError | None = None) -> FrogError:
+    def _mark_lost(self, reason: str, error: FrogError | None = None) -> FrogError:
         if self.lost is None:
             self.lost = error or PeerUnreachable(f"Lost the connection to this machine's peer: {reason}")
             self._on_lost(self.lost)
@@ -468,7 +472,7 @@ class PeerConnection:
     def close(self, error: FrogError) -> None:
         """Fail all waiters with ``error``, join the background thread and close the socket. Idempotent."""
         self._closed = True
-        self._lose("closed", error)
+        self._mark_lost("closed", error)
         with suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
         self._wake()
@@ -478,7 +482,7 @@ class PeerConnection:
         self._sock.close()
 
 
-def _why(error: OSError, action: str) -> str:
+def _describe_socket_error(error: OSError, action: str) -> str:
     if isinstance(error, BlockingIOError):
         return f"the peer has not read its socket for {SEND_TIMEOUT_S} s."
     return f"{action} failed ({error.strerror or error})."
@@ -510,20 +514,22 @@ class PeerSession:
         self.patient_until = 0.0
         self.arena = ArenaMap([])
         self.lock = forks.lock()
-        self._explains: dict[tuple[int, int], list[PendingReply]] = {}
-        self._peeks: deque[PendingReply] = deque()
+        self._pending_explains: dict[tuple[int, int], list[PendingReply]] = {}
+        self._pending_peeks: deque[PendingReply] = deque()
         self._handlers: dict[type, Callable[[Any], None]] = {
-            local.Leased: self._on_leased,
-            local.Explained: self._on_explained,
-            local.Peeked: self._on_peeked,
-            local.Freed: lambda message: self.posted.done(message.handle, message.seq),
-            local.MessageDone: lambda message: self.given.done(message.handle, (message.dst, message.n)),
+            local.LeaseReply: self._on_leased,
+            local.ExplainReply: self._on_explained,
+            local.PeekReply: self._on_peeked,
+            local.Freed: lambda message: self.posted.mark_consumed(message.handle, message.seq),
+            local.MessageDone: lambda message: self.given.mark_consumed(
+                message.handle, (message.dst, message.n)
+            ),
         }
 
     @property
     def forked(self) -> bool:
         """Whether the current process is a forked child of the process that created the client."""
-        return forks.process() != self._pid
+        return forks.current_pid() != self._pid
 
     def check_usable(self) -> None:
         """Check that this process can use the connection.
@@ -532,14 +538,14 @@ class PeerSession:
             RuntimeError: The current process is a forked child of the process that created the client.
             PeerUnreachable: The connection is closed or was lost.
         """
-        if forks.process() != self._pid:
+        if forks.current_pid() != self._pid:
             raise RuntimeError(
                 f"frogzmq was initialized in process {self._pid} and cannot be used after fork (this is "
                 f"process {os.getpid()}). Call init_process_group in the child process, or start the child "
                 "with the 'spawn' method."
             )
         if self.connection.lost is not None:
-            raise again(self.connection.lost)
+            raise copy_error(self.connection.lost)
 
     def say(self, message: local.Json) -> None:
         """Send a best-effort notification. It is dropped after a disconnect, `goodbye()` or a fork."""
@@ -563,7 +569,7 @@ class PeerSession:
         Returns:
             A human-readable explanation, or an empty string if the peer did not reply in time.
         """
-        answer = self._explained(handle, seq, timeout_s)
+        answer = self._request_explanation(handle, seq, timeout_s)
         return answer.text if answer is not None else ""
 
     def is_past(self, handle: int, seq: int, timeout_s: float = 1.0) -> bool:
@@ -577,16 +583,16 @@ class PeerSession:
         Returns:
             The peer's answer, or True if the peer did not reply in time.
         """
-        answer = self._explained(handle, seq, timeout_s)
+        answer = self._request_explanation(handle, seq, timeout_s)
         return answer is None or answer.past
 
-    def _explained(self, handle: int, seq: int, timeout_s: float) -> local.Explained | None:
+    def _request_explanation(self, handle: int, seq: int, timeout_s: float) -> local.ExplainReply | None:
         reply = PendingReply()
         with self.lock:
-            self._explains.setdefault((handle, seq), []).append(reply)
+            self._pending_explains.setdefault((handle, seq), []).append(reply)
         self.connection.send(local.encode_explain(handle, seq))
         self.connection.wait_for(reply, time.monotonic() + timeout_s)
-        return reply.value if isinstance(reply.value, local.Explained) else None
+        return reply.value if isinstance(reply.value, local.ExplainReply) else None
 
     def peek(self, timeout_s: float = 5.0) -> dict[str, Any]:
         """Return a snapshot of the peer's state, including its connections, groups and counters.
@@ -601,7 +607,7 @@ class PeerSession:
             DeadlineExceeded: The peer did not reply in time.
             PeerUnreachable: The connection is closed or was lost.
         """
-        return self._ask(local.Peek(), timeout_s)
+        return self._request_snapshot(local.Peek(), timeout_s)
 
     def receipts(self, gid: str = "", timeout_s: float = 5.0) -> list[dict[str, Any]]:
         """Return the receipts that the peer has recorded.
@@ -617,7 +623,7 @@ class PeerSession:
             DeadlineExceeded: The peer did not reply in time.
             PeerUnreachable: The connection is closed or was lost.
         """
-        rows = self._ask(local.Peek(receipts=True, gid=gid), timeout_s)["receipts"]
+        rows = self._request_snapshot(local.Peek(receipts=True, gid=gid), timeout_s)["receipts"]
         assert isinstance(rows, list)
         return rows
 
@@ -626,15 +632,15 @@ class PeerSession:
         self.check_usable()
         reply = PendingReply()
         with self.lock:
-            self._peeks.append(reply)  # replies arrive in the order of the requests
+            self._pending_peeks.append(reply)  # replies arrive in the order of the requests
             self.connection.send_json(question)
         return reply
 
-    def _ask(self, request: local.Peek, timeout_s: float) -> dict[str, Any]:
+    def _request_snapshot(self, request: local.Peek, timeout_s: float) -> dict[str, Any]:
         timeout_error = DeadlineExceeded(
             f"This machine's peer did not send a snapshot within {timeout_s:g} s."
         )
-        snapshot = self.connection.answer(self.request(request), timeout_s, timeout_error)
+        snapshot = self.connection.wait_for_reply(self.request(request), timeout_s, timeout_error)
         assert isinstance(snapshot, dict)
         return snapshot
 
@@ -653,18 +659,18 @@ class PeerSession:
         for group in list(self._groups.values()):
             group.resume()
 
-    def _on_leased(self, message: local.Leased) -> None:
+    def _on_leased(self, message: local.LeaseReply) -> None:
         self.leases.on_leased(message)
         self._resume()
 
-    def _on_explained(self, message: local.Explained) -> None:
+    def _on_explained(self, message: local.ExplainReply) -> None:
         with self.lock:
-            replies = self._explains.pop((message.handle, message.seq), [])
+            replies = self._pending_explains.pop((message.handle, message.seq), [])
         for reply in replies:
             reply.resolve(message)
 
-    def _on_peeked(self, message: local.Peeked) -> None:
+    def _on_peeked(self, message: local.PeekReply) -> None:
         with self.lock:
-            reply = self._peeks.popleft() if self._peeks else None
+            reply = self._pending_peeks.popleft() if self._pending_peeks else None
         if reply is not None:
             reply.resolve(message.snapshot)

@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 
 from frogzmq import forks
-from frogzmq.client.connection import Handle, HandleGroup, PeerSession, Starter, again
-from frogzmq.client.intranode import PATIENCE_S, IntranodeOps
-from frogzmq.client.lifecycle import interrupts, reason_of
+from frogzmq.client.connection import Handle, HandleGroup, PeerSession, QueueDrainer, copy_error
+from frogzmq.client.intranode import FALLBACK_TIMEOUT_S, IntranodeOps
+from frogzmq.client.lifecycle import interrupts, summarize_error
 from frogzmq.client.messages import RankMessages
 from frogzmq.client.progress import progress
-from frogzmq.digests import Tally
+from frogzmq.digests import TensorHasher
 from frogzmq.errors import FrogError, GroupBroken, Mismatch, WireError, from_code
 from frogzmq.memory.client import BYTE, ArenaMap, Bytes, LeasedBlock
 from frogzmq.types import SEGMENTED, Descriptor, OpKind, Order
@@ -32,16 +32,17 @@ logger = logging.getLogger("frogzmq")
 
 # Bytes copied between two `Ready` messages. This takes much longer than a message (20 us), but is only a
 # small part of a large tensor.
-COPY_BYTES = 4 << 20
+COPY_STEP_BYTES = 4 << 20
 SEGMENT_BYTES = 128 << 20  # smaller segments were no faster: 8 to 32 MiB cost up to 10% on one machine
-SEGMENTS_OPEN = 2  # per group, so that one segment is copied while the other is being transferred
-LOOK_S = 0.05  # how often a rank on the intranode fast path polls the peer, for example for failures
-HELD_S = 1.0  # maximum extra time to hold an op that DDP will wait for at the end of the backward pass
-EXPLAIN_S = 1.0  # how long a timed-out op waits for the peer to report which ranks are missing
-DRAIN_S = 60.0  # how long `close` waits for queued ops to be submitted to the peer
-HEAR_S = 3.0  # how long closing all groups waits for other ranks to call this rank's unconfirmed ops
-HEAR_AGAIN_S = (0.002, 0.1)  # initial and maximum interval for polling whether they have called them
-_GRACE_S = EXPLAIN_S + 2.0
+MAX_SEGMENTS_IN_FLIGHT = 2  # per group, so that one segment is copied while the other is being transferred
+POLL_INTERVAL_S = 0.05  # how often a rank on the intranode fast path polls the peer, for example for failures
+DDP_HOLD_S = 1.0  # maximum extra time to hold an op that DDP will wait for at the end of the backward pass
+EXPLAIN_TIMEOUT_S = 1.0  # how long a timed-out op waits for the peer to report which ranks are missing
+DRAIN_TIMEOUT_S = 60.0  # how long `close` waits for queued ops to be submitted to the peer
+# how long closing all groups waits for other ranks to call this rank's unconfirmed ops
+CONFIRM_TIMEOUT_S = 3.0
+CONFIRM_BACKOFF_S = (0.002, 0.1)  # initial and maximum interval for polling whether they have called them
+_GRACE_S = EXPLAIN_TIMEOUT_S + 2.0
 
 
 class OpHandle(Handle):
@@ -49,12 +50,12 @@ class OpHandle(Handle):
 
     The operation is `done` once its result is in the output buffers, or once it has failed.
 
-    The input `src` has `descriptor.gives(rank, size)` bytes, or is None if this rank contributes nothing. It
-    is copied before `post()` returns, unless the operation had to be queued. The block that a rank sends to
-    itself in a scatter or all-to-all is an exception: it is read until the operation is done.
+    The input `src` has `descriptor.input_bytes(rank, size)` bytes, or is None if this rank contributes
+    nothing. It is copied before `post()` returns, unless the operation had to be queued. The block that a
+    rank sends to itself in a scatter or all-to-all is an exception: it is read until the operation is done.
 
-    The output buffers `sinks` have `descriptor.gets(rank, size)` bytes in total, and there are none if that
-    is -1. They are filled one after the other as the result arrives.
+    The output buffers `sinks` have `descriptor.output_bytes(rank, size)` bytes in total, and there are none
+    if that is -1. They are filled one after the other as the result arrives.
 
     Attributes:
         descriptor: The collective's kind, reduce op, dtype, shape and root.
@@ -84,7 +85,7 @@ class OpHandle(Handle):
         self.first = 0
         self.own: Bytes | None = None
         self.own_at = 0
-        self.tally: Tally | None = None
+        self.tally: TensorHasher | None = None
         self.committed = False
 
     def is_done(self) -> bool:
@@ -100,7 +101,7 @@ class OpHandle(Handle):
         """Set `own` to the block that bypasses the peer, and return its `(start, stop)` range in `src`."""
         if self.src is None:
             return 0, 0
-        start, stop, result_offset = self.descriptor.own(self.group.rank, self.group.size)
+        start, stop, result_offset = self.descriptor.self_send_range(self.group.rank, self.group.size)
         if stop > start:
             self.own = self.src[start:stop]
             self.own_at = result_offset
@@ -134,11 +135,11 @@ class OpHandle(Handle):
         if self.taken < stop:
             self.copy(data if self.taken == start else data[self.taken - start :])
 
-    def hash_since(self, before: int) -> Tally:
+    def hash_since(self, before: int) -> TensorHasher:
         """Add the output from byte `before` to byte `taken` to the digest, reading it back from `sinks`."""
         tally = self.tally
         if tally is None:
-            tally = self.tally = Tally()
+            tally = self.tally = TensorHasher()
         start = 0
         for sink in self.sinks:
             stop = start + len(sink)
@@ -155,7 +156,7 @@ class OpHandle(Handle):
         self.own = None
 
 
-def is_cut(descriptor: Descriptor, order: Order) -> bool:
+def needs_segments(descriptor: Descriptor, order: Order) -> bool:
     """Return whether an op is split into segments.
 
     Ops in ``gloo`` order never are, because their result depends on each element's position in the tensor.
@@ -164,7 +165,7 @@ def is_cut(descriptor: Descriptor, order: Order) -> bool:
     return splittable and descriptor.nbytes > SEGMENT_BYTES and order != Order.GLOO
 
 
-def segments(descriptor: Descriptor) -> Iterator[Descriptor]:
+def split_descriptor(descriptor: Descriptor) -> Iterator[Descriptor]:
     """Split an op into segments of nearly equal size, and yield their descriptors."""
     count = -(-descriptor.nbytes // SEGMENT_BYTES)
     segment_numel = -(-descriptor.numel // count)
@@ -174,7 +175,7 @@ def segments(descriptor: Descriptor) -> Iterator[Descriptor]:
         yield Descriptor(*common_fields, segment=segment)
 
 
-def cut_sinks(sinks: Sequence[Bytes], sizes: Sequence[int]) -> list[list[Bytes]]:
+def split_sinks(sinks: Sequence[Bytes], sizes: Sequence[int]) -> list[list[Bytes]]:
     """Split ``sinks`` into consecutive lists of views, with ``sizes[i]`` bytes in list ``i``."""
     remaining_sinks = [sink for sink in reversed(sinks) if len(sink)]
     out: list[list[Bytes]] = []
@@ -214,9 +215,9 @@ class Series:
         timeout_s: float,
         finish: Callable[[], None] | None,
     ) -> None:
-        descriptors = list(segments(descriptor))
+        descriptors = list(split_descriptor(descriptor))
         sizes = [segment.nbytes for segment in descriptors]
-        sinks_by_segment = cut_sinks(sinks, sizes) if sinks else [[] for _ in descriptors]
+        sinks_by_segment = split_sinks(sinks, sizes) if sinks else [[] for _ in descriptors]
         self.ops: list[OpHandle] = []
         start = 0
         for segment, size, segment_sinks in zip(descriptors, sizes, sinks_by_segment, strict=True):
@@ -224,11 +225,11 @@ class Series:
             self.ops.append(OpHandle(group, segment, segment_src, segment_sinks, timeout_s))
             start += size
         if finish is not None:
-            countdown = self._with_last(finish)
+            countdown = self._make_countdown(finish)
             for op in self.ops:
                 op.finish = countdown
 
-    def _with_last(self, callback: Callable[[], None]) -> Callable[[], None]:
+    def _make_countdown(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Return a thread-safe countdown for each segment to call once. The last call runs ``callback``."""
         remaining = len(self.ops)
         lock = forks.lock()
@@ -265,7 +266,7 @@ class Series:
 
     def add_done_callback(self, watcher: Callable[[Series], None], *, waited: bool = False) -> None:
         """Call `watcher(self)` once all segments are done, like `OpHandle.add_done_callback()`."""
-        countdown = self._with_last(lambda: watcher(self))
+        countdown = self._make_countdown(lambda: watcher(self))
         for op in self.ops:
             op.add_done_callback(lambda _: countdown(), waited=waited)
 
@@ -318,25 +319,26 @@ class GroupHandle:
         self.verify = join.options.verify
         self.seq = 0
         self._lock = forks.lock()
-        self._starter = Starter()
+        self._drainer = QueueDrainer()
         self._queue: deque[OpHandle] = deque()
-        self._open: dict[int, OpHandle] = {}  # submitted to the peer and not done yet, by sequence number
-        self._segments: set[int] = set()  # segments that count toward `MAX_SEGMENTS_IN_FLIGHT`
-        self._queue_wanted = False  # whether the queued work is registered as demand on the connection
-        self._broken: FrogError | None = None
-        self._broken_from = 0
-        self._unheard = 0
+        # submitted to the peer and not done yet, by sequence number
+        self._submitted: dict[int, OpHandle] = {}
+        self._segments_in_flight: set[int] = set()  # segments that count toward `MAX_SEGMENTS_IN_FLIGHT`
+        self._has_demand = False  # whether the queued work is registered as demand on the connection
+        self._failure: FrogError | None = None
+        self._first_failed_seq = 0
+        self._unconfirmed_seq = 0
         """The latest op that completed here before all other ranks were known to have called a matching op.
         For example, the root of a broadcast does not wait for them. 0 if there is no such op, or if the
         caller has already seen the group's error."""
         # Timed-out ops by sequence number: (op, time at which the peer was asked for an explanation).
-        self._asked: dict[int, tuple[Handle, float]] = {}
+        self._explain_requests: dict[int, tuple[Handle, float]] = {}
         self.left = False
         self._members = {member.rank: member for member in join.members}
         self.messages = RankMessages(self)
         self.intranode: IntranodeOps | None = None  # the fast path, if all ranks are on this machine
-        self._looked_at = 0.0
-        self._ddp_s = HELD_S if join.size >= len(os.sched_getaffinity(0)) else 0.0
+        self._polled_at = 0.0
+        self._ddp_hold_s = DDP_HOLD_S if join.size >= len(os.sched_getaffinity(0)) else 0.0
 
     # ------------------------------------------------------------------- posting
     def post(
@@ -381,7 +383,7 @@ class GroupHandle:
             )
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         handle: OpHandle | Series
-        if is_cut(descriptor, self.order):
+        if needs_segments(descriptor, self.order):
             handle = Series(self, descriptor, src, sinks, timeout_s, finish)
             ops = handle.ops
         else:
@@ -390,37 +392,37 @@ class GroupHandle:
             op.fence = fence
             ops = [op]
         is_held = self.intranode is not None and self._hold(self.intranode, ops, waits)
-        self._number(ops)
+        self._enqueue(ops)
         if is_held and waits:
             started_at = time.monotonic()
-            self._meet(ops[-1])
+            self._run_held_ops(ops[-1])
             progress.waited_s += time.monotonic() - started_at
             return handle
         if is_held:
             # This must come after the ops are queued, because `release_due` looks for them in the queue.
-            self.client.connection.remind(ops[0].held)
-        if self._queue or self._queue_wanted:
+            self.client.connection.schedule_due(ops[0].held)
+        if self._queue or self._has_demand:
             self.start_queued()
         return handle
 
     def _hold(self, intranode: IntranodeOps, ops: Sequence[OpHandle], waits: bool) -> bool:
         """Mark ``ops`` as held if they should try the fast path, and return whether they were."""
         now = ops[0].deadline - ops[0].timeout_s
-        if waits and now >= self._looked_at + LOOK_S:
-            self._looked_at = now
+        if waits and now >= self._polled_at + POLL_INTERVAL_S:
+            self._polled_at = now
             self.client.connection.pump()  # otherwise a rank on the fast path would never read the socket
-        if not intranode.wants(ops[0].descriptor, waits):
+        if not intranode.should_hold(ops[0].descriptor, waits):
             return False
         for op in ops:
-            op.held = now + PATIENCE_S
+            op.held = now + FALLBACK_TIMEOUT_S
         return True
 
-    def _number(self, ops: Sequence[OpHandle]) -> None:
+    def _enqueue(self, ops: Sequence[OpHandle]) -> None:
         """Assign sequence numbers to ``ops`` and queue them, or raise the group's error if it has failed."""
         with self._lock:
-            if self._broken is not None and self.seq + 1 >= self._broken_from:
-                self._unheard = 0
-                raise again(self._broken)
+            if self._failure is not None and self.seq + 1 >= self._first_failed_seq:
+                self._unconfirmed_seq = 0
+                raise copy_error(self._failure)
             first = self.seq + 1
             for op in ops:
                 self.seq = op.seq = self.seq + 1
@@ -428,29 +430,31 @@ class GroupHandle:
             self._queue.extend(ops)
 
     # ------------------------------------------------------- intranode fast path
-    def _meet(self, op: OpHandle) -> None:
+    def _run_held_ops(self, op: OpHandle) -> None:
         """Run the held ops up to ``op`` on the fast path, or submit them to the peer if that fails."""
         # Another thread may be running this same op, and it would not wake a thread that is reading the
         # socket, so wait for the lock. If that takes too long, the other thread starts the ops released here.
-        if self._starter.lock.acquire(timeout=PATIENCE_S if op.held else 0):
+        if self._drainer.lock.acquire(timeout=FALLBACK_TIMEOUT_S if op.held else 0):
             try:
-                while not op.done and (head := self._head(held=True)) is not None and head.seq <= op.seq:
-                    if not (head.held and self._met(head)) and not self._start(head):
+                while (
+                    not op.done and (head := self._head(include_held=True)) is not None and head.seq <= op.seq
+                ):
+                    if not (head.held and self._try_intranode(head)) and not self._try_submit(head):
                         break
             finally:
-                self._starter.lock.release()
+                self._drainer.lock.release()
                 self.release(op.seq)
         else:
             self.release(op.seq)
 
-    def _met(self, op: OpHandle) -> bool:
+    def _try_intranode(self, op: OpHandle) -> bool:
         """Run ``op``, the head of the queue, on the fast path. Return False if it must go to the
         peer."""
         intranode = self.intranode
         if intranode is None:
             return False
         try:
-            if not intranode.meet(op):
+            if not intranode.try_run(op):
                 return False
             with self._lock:
                 if self._queue and self._queue[0] is op:  # otherwise it has just failed
@@ -458,7 +462,7 @@ class GroupHandle:
             self.complete(op, None)
         except BaseException as error:
             if op.committed:  # the other ranks depend on this one, and its tensor is partly overwritten
-                self.leave(False, reason_of(error))
+                self.leave(False, summarize_error(error))
             raise
         return True
 
@@ -469,7 +473,7 @@ class GroupHandle:
                 for op in self._queue:
                     if op.seq <= seq:
                         op.held = 0.0
-        if self._queue or self._queue_wanted:
+        if self._queue or self._has_demand:
             self.start_queued()
 
     def release_due(self, now: float) -> None:
@@ -479,10 +483,10 @@ class GroupHandle:
             held = [(op.held, op) for op in self._queue if op.held]
         due = [op for held_until, op in held if held_until <= now]
         if len(due) < len(held):  # use the times copied above, because another thread may release the ops
-            self.client.connection.remind(min(held_until for held_until, _ in held if held_until > now))
+            self.client.connection.schedule_due(min(held_until for held_until, _ in held if held_until > now))
         if due and intranode is not None:
             for op in due:
-                intranode.in_vain(op.descriptor)
+                intranode.back_off(op.descriptor)
             self.release(due[-1].seq)
 
     # ------------------------------------------------------------------- waiting
@@ -498,27 +502,27 @@ class GroupHandle:
         client.check_usable()
         if timeout_s is None:
             # Do this even if the op itself is not held, because held ops may be ahead of it in the queue.
-            if self.intranode is not None and isinstance(op, OpHandle) and op.seq not in self._open:
-                self._meet(op)
+            if self.intranode is not None and isinstance(op, OpHandle) and op.seq not in self._submitted:
+                self._run_held_ops(op)
             op.deadline = min(op.deadline, time.monotonic() + op.timeout_s)
             # The leader thread detects a timeout in `tick`, and asks the peer which ranks are missing.
             while not op.done:
                 client.connection.wait_for(op, max(op.deadline, time.monotonic()) + _GRACE_S)
                 lost = client.connection.lost
                 if lost is not None and not op.done:
-                    raise again(lost)
+                    raise copy_error(lost)
             return
         if isinstance(op, OpHandle):
             self.release(op.seq)
         if client.connection.wait_for(op, time.monotonic() + timeout_s):
             return
-        explanation = client.explain(self.handle, op.seq) if self._is_known(op) else ""
+        explanation = client.explain(self.handle, op.seq) if self._is_known_to_peer(op) else ""
         if not op.done:
             raise op.late(timeout_s, explanation)
 
-    def _is_known(self, op: Handle) -> bool:
+    def _is_known_to_peer(self, op: Handle) -> bool:
         """Return whether the peer can explain what ``op`` waits for. Queued ops and sends are excluded."""
-        return op.seq in self._open or op.seq >= MESSAGE_SEQ
+        return op.seq in self._submitted or op.seq >= MESSAGE_SEQ
 
     def watch(self, op: Handle, watcher: Callable[[Any], None], waited: bool) -> bool:
         """Have `watcher(op)` called when `op` is done. Return False, without calling it, if it already is.
@@ -532,25 +536,25 @@ class GroupHandle:
             if op.done:
                 return False
             if op.held:  # hold it longer, but not so long that it times out
-                op.held += min(self._ddp_s, op.timeout_s / 4)
+                op.held += min(self._ddp_hold_s, op.timeout_s / 4)
             if op.watchers is None:
                 op.watchers = []
             op.watchers.append(watcher)
             op.deadline = min(op.deadline, time.monotonic() + op.timeout_s)
-        interrupts.watch()
+        interrupts.install()
         self.client.connection.add_demand()
         return True
 
     def interrupt(self) -> None:
         """Handle a Ctrl-C that the main thread missed: leave the group if one of its futures is pending."""
         with self._lock:
-            awaited = any(op.watchers for op in self._under_way())
+            awaited = any(op.watchers for op in self._pending_handles())
         if awaited:
             text = f"Interrupted by Ctrl-C while an operation of group {self.name!r} waited for other ranks."
             self.leave(False, "interrupted", GroupBroken(text))
 
-    def _under_way(self) -> list[Handle]:
-        return [*self._open.values(), *self._queue, *self.messages.under_way()]
+    def _pending_handles(self) -> list[Handle]:
+        return [*self._submitted.values(), *self._queue, *self.messages.pending_handles()]
 
     def pump(self) -> None:
         """Process the replies from the peer that have already arrived, without blocking."""
@@ -560,12 +564,12 @@ class GroupHandle:
     @property
     def done(self) -> bool:
         """Whether all operations and messages have been submitted to the peer. `close()` waits for this."""
-        return not self._queue and self.messages.handed_over
+        return not self._queue and self.messages.all_submitted
 
     @property
     def in_flight(self) -> int:
         """The number of collectives that have been submitted to the peer and are not done yet."""
-        return len(self._open)
+        return len(self._submitted)
 
     def rank_text(self, rank: int) -> str:
         """Describe a rank for use in messages, for example `rank 1 (process 4321 on vm)`."""
@@ -575,47 +579,49 @@ class GroupHandle:
     # ------------------------------------------------------------------ submitting
     def start_queued(self) -> None:
         """Submit the queued operations that can start. If another thread is doing so, it checks again."""
-        self._starter.run(self._head, self._start)
-        if bool(self._queue or self.messages.queued) != self._queue_wanted:
+        self._drainer.run(self._head, self._try_submit)
+        if bool(self._queue or self.messages.has_queued) != self._has_demand:
             self.settle_demand()
 
     def resume(self) -> None:
         """Retry the queued operations and messages after an arena block has become available."""
         if not self.done:
             self.start_queued()
-            self.messages.freed()
+            self.messages.on_block_available()
 
-    def _head(self, held: bool = False) -> OpHandle | None:
+    def _head(self, include_held: bool = False) -> OpHandle | None:
         """Return the head of the queue if it can start. With ``include_held``, it may also be a held op."""
         try:
             op = self._queue[0] if self._queue else None
         except IndexError:  # it has just failed
             return None
-        if op is None or (not held and (op.held or (self._segments and self._is_full(op)))):
+        if op is None or (
+            not include_held and (op.held or (self._segments_in_flight and self._at_segment_limit(op)))
+        ):
             return None
-        return None if self._open and (op.fence or len(self._open) >= limits.WINDOW) else op
+        return None if self._submitted and (op.fence or len(self._submitted) >= limits.OPS_IN_FLIGHT) else op
 
-    def _is_full(self, op: OpHandle) -> bool:
-        return bool(op.descriptor.segment) and len(self._segments) >= SEGMENTS_OPEN
+    def _at_segment_limit(self, op: OpHandle) -> bool:
+        return bool(op.descriptor.segment) and len(self._segments_in_flight) >= MAX_SEGMENTS_IN_FLIGHT
 
     def settle_demand(self) -> None:
         """Keep the background thread receiving for as long as operations or messages are queued."""
         with self._lock:
-            has_demand = bool(self._queue) or self.messages.queued
-            changed = has_demand != self._queue_wanted
-            self._queue_wanted = has_demand
+            has_demand = bool(self._queue) or self.messages.has_queued
+            changed = has_demand != self._has_demand
+            self._has_demand = has_demand
         if changed and has_demand:
             self.client.connection.add_demand()
         elif changed:
             self.client.connection.drop_demand()
 
-    def _start(self, op: OpHandle) -> bool:
+    def _try_submit(self, op: OpHandle) -> bool:
         """Submit ``op``, the head of the queue. Return False if no block or segment slot is free."""
         block: LeasedBlock | None = None
-        if self._segments and self._is_full(op):
+        if self._segments_in_flight and self._at_segment_limit(op):
             return False
         try:
-            if op.src is not None and not limits.goes_inline(len(op.src), len(op.descriptor.encoded)):
+            if op.src is not None and not limits.fits_inline(len(op.src), len(op.descriptor.encoded)):
                 block = self.client.leases.take(len(op.src))
                 if block is None:
                     return False
@@ -624,19 +630,19 @@ class GroupHandle:
                 still_queued = bool(self._queue) and self._queue[0] is op
                 if still_queued:
                     self._queue.popleft()
-                    self._open[op.seq] = op
+                    self._submitted[op.seq] = op
                     if op.descriptor.segment and (op.sinks or block is not None):
-                        self._segments.add(op.seq)
+                        self._segments_in_flight.add(op.seq)
             if still_queued:
-                self._hand_over(op, block)
+                self._send_post(op, block)
             elif block is not None:
-                self.client.leases.give_back(block)
+                self.client.leases.release(block)
         except FrogError as error:
             # Leave, so that the other ranks do not wait for an input that this rank cannot provide.
             self.leave(False, f"{type(error).__name__}: {error}", error)
         return True
 
-    def _hand_over(self, op: OpHandle, block: LeasedBlock | None) -> None:
+    def _send_post(self, op: OpHandle, block: LeasedBlock | None) -> None:
         """Send the op's ``Post`` to the peer, with its input inline or copied into ``block``."""
         send = self.client.connection.send
         src = op.src
@@ -647,16 +653,18 @@ class GroupHandle:
         op.src = None
         intranode = self.intranode  # another thread may leave the group
         if intranode is not None:
-            intranode.posting(op.seq)
+            intranode.mark_posted(op.seq)
         if src is None:
             send(local.encode_post(self.handle, op.seq, NODATA, 0, 0, 0, 0, encoded))
         elif block is None:
             size = len(src)
             send(local.encode_post(self.handle, op.seq, INLINE, 0, 0, size, size, encoded, src.tobytes()))
         else:
-            self._copy_over(op, src, block, own_range)
+            self._copy_to_arena(op, src, block, own_range)
 
-    def _copy_over(self, op: OpHandle, src: Bytes, block: LeasedBlock, own_range: tuple[int, int]) -> None:
+    def _copy_to_arena(
+        self, op: OpHandle, src: Bytes, block: LeasedBlock, own_range: tuple[int, int]
+    ) -> None:
         """Copy the input into the arena in steps, so that the peer can reduce while the rest is copied.
 
         The bytes in ``own_range`` are skipped. See ``OpHandle.keep_own``.
@@ -667,8 +675,8 @@ class GroupHandle:
         view = client.arena.view(block.seg, block.off, size)
         client.posted.hold(self.handle, op.seq, block)
         try:
-            for start in range(0, size, COPY_BYTES):
-                stop = min(start + COPY_BYTES, size)
+            for start in range(0, size, COPY_STEP_BYTES):
+                stop = min(start + COPY_STEP_BYTES, size)
                 for copy_start, copy_stop in (
                     (start, min(stop, own_range[0])),
                     (max(start, own_range[1]), stop),
@@ -683,7 +691,7 @@ class GroupHandle:
                 else:
                     send(local.encode_ready(self.handle, op.seq, stop))
         finally:
-            client.posted.written(self.handle, op.seq)
+            client.posted.mark_written(self.handle, op.seq)
 
     # ----------------------------------------------------- completion (runs in the leader thread)
     def heard(self, message: local.Datagram) -> None:
@@ -692,19 +700,19 @@ class GroupHandle:
             case local.Result():
                 self.on_result(message)
             case local.Freed():  # this ends a segment for which the rank has an input but no output
-                self._segments.discard(message.seq)
+                self._segments_in_flight.discard(message.seq)
             case local.LocalVerified():
                 self.on_verified(message.seq)
-            case local.Explained():
+            case local.ExplainReply():
                 self.on_explained(message)
             case local.Failed():
                 self.fail(message.seq, from_code(message.code, message.text))
             case _:
-                self.messages.heard(message)
+                self.messages.on_message(message)
 
     def on_result(self, message: local.Result) -> None:
         """Copy the newly available part of a result, and complete the operation if it was the last part."""
-        op = self._open.get(message.seq)
+        op = self._submitted.get(message.seq)
         if op is None:  # it has already failed here, together with a later segment
             if message.flags & FINAL and not message.flags & (INLINE | NODATA) and not self.keeps_receipts:
                 self.client.connection.send(local.encode_consumed(self.handle, message.seq))
@@ -722,7 +730,7 @@ class GroupHandle:
             else:
                 runs = [(message.seg, message.off, message.total)]
                 if flags & MAPPED:
-                    runs = local.decode_runs(message.payload)
+                    runs = local.decode_extents(message.payload)
                 op.put_runs(self.client.arena, runs, message.ready)
         if self.keeps_receipts:
             self._hash_for_receipt(op, flags, start_offset)
@@ -739,13 +747,15 @@ class GroupHandle:
         if not flags & NODATA:
             tally = op.hash_since(start_offset)
             if flags & FINAL:
-                self.client.connection.send(local.encode_got(self.handle, op.seq, tally.root()))
+                self.client.connection.send(
+                    local.encode_consumed_with_digest(self.handle, op.seq, tally.root())
+                )
         if flags & FINAL and (not self.verify or op.descriptor.kind == OpKind.BARRIER):
             self.complete(op, None)
 
     def on_verified(self, seq: int) -> None:
         """Complete an operation after the receipts of all machines and ranks were found to agree."""
-        op = self._open.get(seq)
+        op = self._submitted.get(seq)
         if op is not None:
             self.complete(op, None)
 
@@ -761,15 +771,15 @@ class GroupHandle:
                     f"Failed to copy the result of {op.describe()} to the output: {finish_error}"
                 )
         with self._lock:
-            self._open.pop(op.seq, None)
+            self._submitted.pop(op.seq, None)
             if op.done:
                 return
             if isinstance(op, OpHandle):
                 if op.sinks or error is not None:
-                    self._segments.discard(op.seq)
-                if op.seq > self._unheard or error is not None:
+                    self._segments_in_flight.discard(op.seq)
+                if op.seq > self._unconfirmed_seq or error is not None:
                     is_confirmed = op.descriptor.root < 0 or op.committed or error is not None
-                    self._unheard = 0 if is_confirmed else op.seq
+                    self._unconfirmed_seq = 0 if is_confirmed else op.seq
             op.error = error
             op.done = True
             watchers, op.watchers = op.watchers, None
@@ -788,60 +798,60 @@ class GroupHandle:
         of after the earlier segments have arrived.
         """
         with self._lock:
-            seq = min([seq, *(op.first for op in (*self._open.values(), *self._queue) if op.seq >= seq)])
-            if self._broken is None or seq < self._broken_from:
-                self._broken = error
-                self._broken_from = seq
+            seq = min([seq, *(op.first for op in (*self._submitted.values(), *self._queue) if op.seq >= seq)])
+            if self._failure is None or seq < self._first_failed_seq:
+                self._failure = error
+                self._first_failed_seq = seq
             queued = [op for op in self._queue if op.seq >= seq]
             for op in queued:
                 self._queue.remove(op)
-            failed = [op for number, op in self._open.items() if number >= seq] + queued
+            failed = [op for number, op in self._submitted.items() if number >= seq] + queued
         for op in failed:
-            self.complete(op, again(error))
+            self.complete(op, copy_error(error))
         self.messages.fail(error)
-        if self._queue_wanted:
+        if self._has_demand:
             self.settle_demand()
 
     def tick(self, now: float) -> None:
         """Check for timeouts. After one, ask the peer for an explanation and then break the group."""
         with self._lock:
-            timed_out = [op for op in self._under_way() if now >= op.deadline]
+            timed_out = [op for op in self._pending_handles() if now >= op.deadline]
         if not timed_out:
             return
         # Report the oldest op. Later ones are blocked by it and reveal less about which ranks are missing.
         op = min(timed_out, key=attrgetter("seq"))
-        request = self._asked.get(op.seq)
-        if request is None and self._is_known(op):
-            self._asked[op.seq] = op, now
+        request = self._explain_requests.get(op.seq)
+        if request is None and self._is_known_to_peer(op):
+            self._explain_requests[op.seq] = op, now
             try:
                 self.client.connection.send(local.encode_explain(self.handle, op.seq))
             except FrogError:
                 return
-        elif request is None or now - request[1] >= EXPLAIN_S:
+        elif request is None or now - request[1] >= EXPLAIN_TIMEOUT_S:
             self._expire(op, "")
 
-    def on_explained(self, message: local.Explained) -> None:
+    def on_explained(self, message: local.ExplainReply) -> None:
         """Fail a timed-out operation with the explanation that the peer has sent."""
-        request = self._asked.get(message.seq)
+        request = self._explain_requests.get(message.seq)
         if request is not None and not request[0].done:
             self._expire(request[0], message.text)
 
     def _expire(self, op: Handle, explanation: str) -> None:
         """Leave the group with a timeout error for ``op``."""
-        self._asked.clear()
+        self._explain_requests.clear()
         intranode = self.intranode
         # If the op was submitted to the peer, the peer's explanation is more accurate.
-        awaited_rank = -1 if intranode is None or op.seq in self._open else intranode.behind
+        awaited_rank = -1 if intranode is None or op.seq in self._submitted else intranode.awaited_rank
         if awaited_rank >= 0 and isinstance(op, OpHandle):
             explanation = f"waiting for {self.rank_text(awaited_rank)}"
-        elif not explanation and isinstance(op, OpHandle) and op.seq not in self._open:
-            explanation = f"{len(self._open)} earlier operations of the group have not completed"
+        elif not explanation and isinstance(op, OpHandle) and op.seq not in self._submitted:
+            explanation = f"{len(self._submitted)} earlier operations of the group have not completed"
         error = op.late(op.timeout_s, explanation)
         self.leave(False, f"{type(error).__name__}: {error}", error)
 
     def error(self) -> FrogError | None:
         """Return the error that broke or closed the group, or None if the group is usable."""
-        return self._broken
+        return self._failure
 
     # -------------------------------------------------------------------- leaving
     def leave(self, clean: bool, reason: str, error: FrogError | None = None) -> None:
@@ -875,32 +885,35 @@ class GroupHandle:
         try:
             self.release(self.seq)
             if not self.left and not self.done and not self.client.departed:
-                deadline = time.monotonic() + min(DRAIN_S, self.timeout_s)
+                deadline = time.monotonic() + min(DRAIN_TIMEOUT_S, self.timeout_s)
                 self.client.connection.wait_for(self, deadline)
-            self._hear()
+            self._wait_for_confirmation()
         except BaseException as error:  # on Ctrl-C, do not keep the other ranks waiting for this one
-            self.leave(False, reason_of(error))
+            self.leave(False, summarize_error(error))
             raise
-        group_error = self._broken
+        group_error = self._failure
         has_unreported_mismatch = (
-            self._unheard and isinstance(group_error, Mismatch) and self._broken_from <= self._unheard
+            self._unconfirmed_seq
+            and isinstance(group_error, Mismatch)
+            and self._first_failed_seq <= self._unconfirmed_seq
         )
         self.leave(True, reason)
         if group_error is not None and has_unreported_mismatch:
-            raise again(group_error)
+            raise copy_error(group_error)
 
-    def _hear(self) -> None:
+    def _wait_for_confirmation(self) -> None:
         """Wait briefly until all other ranks have called the unconfirmed op, or a mismatch is reported."""
         client = self.client
-        interval_s = HEAR_AGAIN_S[0]
-        if not self._unheard or self.left or client.departed or sys.exc_info()[0] is not None:
+        interval_s = CONFIRM_BACKOFF_S[0]
+        if not self._unconfirmed_seq or self.left or client.departed or sys.exc_info()[0] is not None:
             return
         now = time.monotonic()
-        if now > client.patient_until + HEAR_S:  # otherwise share the deadline of a group that just closed
-            client.patient_until = now + HEAR_S
-        while self._broken is None and client.connection.lost is None:
-            seq = self._unheard  # becomes 0 once a later op has confirmed it
+        # otherwise share the deadline of a group that just closed
+        if now > client.patient_until + CONFIRM_TIMEOUT_S:
+            client.patient_until = now + CONFIRM_TIMEOUT_S
+        while self._failure is None and client.connection.lost is None:
+            seq = self._unconfirmed_seq  # becomes 0 once a later op has confirmed it
             if not seq or client.is_past(self.handle, seq) or time.monotonic() >= client.patient_until:
                 return
             time.sleep(interval_s)
-            interval_s = min(2 * interval_s, HEAR_AGAIN_S[1])
+            interval_s = min(2 * interval_s, CONFIRM_BACKOFF_S[1])

@@ -13,23 +13,23 @@ from contextlib import suppress
 from typing import Any
 
 from frogzmq.addresses import DEFAULT_PORT, as_endpoint, is_dialable, tcp_endpoint
-from frogzmq.client.connection import PeerSession, PendingReply, again
+from frogzmq.client.connection import PeerSession, PendingReply, copy_error
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, GroupBroken, PeerUnreachable, from_code
 from frogzmq.wire import local
-from frogzmq.wire.limits import PLACES, STORE_CALLS, clip
+from frogzmq.wire.limits import JOB_ADDRESSES, STORE_CALLS, clip
 from frogzmq.wire.messages import StoreCall, StoreOutcome
 
-LOOK_UP_S = 8.0  # the system resolver can take half a minute if no name server responds
+DNS_TIMEOUT_S = 8.0  # the system resolver can take half a minute if no name server responds
 # Added to a call's own timeout, so that the peer can report what is missing or that a key's owner is
 # unresponsive.
-GRACE_S = 8.0
+REPLY_GRACE_S = 8.0
 # A participant on standby receives a status note every few seconds. After this long without one, the peer is
 # assumed to be stuck.
-SILENCE_S = 20.0
-LOOK_S = 5.0
+STANDBY_NOTE_TIMEOUT_S = 20.0
+QUERY_TIMEOUT_S = 5.0
 
 
-def places(text: str) -> list[str]:
+def resolve_rendezvous_endpoints(text: str) -> list[str]:
     """Resolve an ``--rdzv-endpoint`` (``host`` or ``host:port``) to endpoints at which a peer may listen.
 
     No rendezvous server runs there: it is the address of any machine in the job. Users often give the port of
@@ -45,11 +45,11 @@ def places(text: str) -> list[str]:
     endpoint = as_endpoint(host if any_port else text.strip(), DEFAULT_PORT)
     host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
     ports = dict.fromkeys([int(port), DEFAULT_PORT])
-    addresses = [address for address in look_up(host.strip("[]")) if is_dialable(address)]
-    return [tcp_endpoint(address, port) for address in addresses for port in ports][:PLACES]
+    addresses = [address for address in resolve_host(host.strip("[]")) if is_dialable(address)]
+    return [tcp_endpoint(address, port) for address in addresses for port in ports][:JOB_ADDRESSES]
 
 
-def look_up(host: str, timeout_s: float = LOOK_UP_S) -> list[str]:
+def resolve_host(host: str, timeout_s: float = DNS_TIMEOUT_S) -> list[str]:
     """Return the IP addresses of ``host``. Raise ``PeerUnreachable`` if it cannot be resolved in time."""
     with suppress(ValueError):
         return [str(ipaddress.ip_address(host))]
@@ -75,17 +75,17 @@ def look_up(host: str, timeout_s: float = LOOK_UP_S) -> list[str]:
     return answer
 
 
-def job_name(name: str) -> str:
+def validate_job_name(name: str) -> str:
     """Return ``name`` if it is a valid job name, or raise ``ConfigError``."""
     if not 0 < len(name) <= 64 or not (name.isascii() and name.isprintable()):
         raise ConfigError(f"{name!r} is not a valid job name. Use 1 to 64 printable ASCII characters.")
     return name
 
 
-def job_of(kind: str, name: str) -> str:
+def derive_job_name(kind: str, name: str) -> str:
     """Map the name of a torchrun run or a team to a valid job name that is unique to it."""
     try:
-        return job_name(f"{kind} {name}")
+        return validate_job_name(f"{kind} {name}")
     except ConfigError:  # too long, or not printable ASCII
         printable = "".join(char for char in f"{kind} {name}" if char.isascii() and char.isprintable())
         return f"{printable[:40]} {hashlib.sha256(name.encode(errors='surrogatepass')).hexdigest()[:16]}"
@@ -104,17 +104,17 @@ class JobCalls:
 
     def __init__(self, client: PeerSession) -> None:
         self._client = client
-        self._formed = PendingReply()
+        self._join_reply = PendingReply()
         self._replies: dict[int, PendingReply] = {}
-        self._next = 1
-        self.over: dict[str, local.JobOver] = {}
-        self._told_at = 0.0
+        self._next_req = 1
+        self.closed_jobs: dict[str, local.JobCloseNotice] = {}
+        self._last_note_at = 0.0
         self.on_note: Callable[[str], None] = lambda text: None
-        self.on_news: Callable[[local.JobNews], None] = lambda event: None
-        self.on_heartbeat: Callable[[local.TeamHeard], None] = lambda heartbeat: None
+        self.on_participant_left: Callable[[local.ParticipantGone], None] = lambda event: None
+        self.on_heartbeat: Callable[[local.HeartbeatReceived], None] = lambda heartbeat: None
         self.has_team = False
         kinds = [kind for kind in local.KINDS if issubclass(kind, local.JobJson)]
-        self.handlers: dict[type, Callable[[Any], None]] = dict.fromkeys(kinds, self._heard)
+        self.handlers: dict[type, Callable[[Any], None]] = dict.fromkeys(kinds, self._on_message)
 
     # -------------------------------------------------------------------------- jobs
     def join(self, request: local.JobJoin) -> local.JobFormed:
@@ -126,21 +126,21 @@ class JobCalls:
             FrogError: The peer reported another problem.
         """
         self._client.check_usable()
-        if request.job in self.over:
-            raise GroupBroken(self.over[request.job].text)
+        if request.job in self.closed_jobs:
+            raise GroupBroken(self.closed_jobs[request.job].text)
         connection = self._client.connection
-        reply = self._formed = PendingReply()
+        reply = self._join_reply = PendingReply()
         connection.send_json(request)
-        deadline = time.monotonic() + request.timeout_s + GRACE_S
+        deadline = time.monotonic() + request.timeout_s + REPLY_GRACE_S
         try:
             while not connection.wait_for(reply, deadline):
-                deadline = self._told_at + SILENCE_S
+                deadline = self._last_note_at + STANDBY_NOTE_TIMEOUT_S
                 if connection.lost is not None or not request.stays or time.monotonic() >= deadline:
                     raise connection.lost or DeadlineExceeded(
                         f"This machine's peer stopped responding while joining job {request.job!r}."
                     )
             if reply.error is not None:
-                raise again(reply.error)
+                raise copy_error(reply.error)
         except BaseException:
             self.leave(False, "interrupted while waiting for the job to start")
             raise
@@ -154,14 +154,14 @@ class JobCalls:
         """Close a job, so that none of its current participants starts another round."""
         self._client.connection.send_json(local.JobClose(job=job, reason=clip(reason)))
 
-    def waiting(self) -> int:
+    def num_waiting(self) -> int:
         """Return how many participants are waiting to join this process's job."""
-        req, reply = self._send(local.JobLook(req=self._number()))
+        req, reply = self._send(local.JobStatusRequest(req=self._allocate_req()))
         try:
-            self._wait(reply, LOOK_S)
+            self._wait(reply, QUERY_TIMEOUT_S)
         finally:
             self._replies.pop(req, None)
-        assert isinstance(reply.value, local.JobSeen)
+        assert isinstance(reply.value, local.JobStatusReply)
         self.has_team |= reply.value.team
         return reply.value.waiting
 
@@ -177,7 +177,7 @@ class JobCalls:
         outcomes = []
         for start in range(0, len(all_calls), STORE_CALLS // 2):
             batch = all_calls[start : start + STORE_CALLS // 2]
-            sent = [self._ask(round_id, call) for call in batch]
+            sent = [self._send_store_call(round_id, call) for call in batch]
             try:
                 for call, (_, reply) in zip(batch, sent, strict=True):
                     self._wait(reply, call.wait_s)
@@ -190,24 +190,24 @@ class JobCalls:
                     self._replies.pop(req, None)
         return outcomes
 
-    def start(self, round_id: str, call: StoreCall) -> Callable[[], bytes | None]:
+    def store_async(self, round_id: str, call: StoreCall) -> Callable[[], bytes | None]:
         """Start a store operation without waiting, and return a function that polls for its value.
 
         That function returns None until the reply has arrived.
         """
-        _, reply = self._ask(round_id, call)
+        _, reply = self._send_store_call(round_id, call)
         return lambda: reply.value.outcome.value if isinstance(reply.value, local.StoreReply) else None
 
-    def _ask(self, round_id: str, call: StoreCall) -> tuple[int, PendingReply]:
-        return self._send(local.StoreRequest(req=self._number(), round=round_id, call=call))
+    def _send_store_call(self, round_id: str, call: StoreCall) -> tuple[int, PendingReply]:
+        return self._send(local.StoreRequest(req=self._allocate_req(), round=round_id, call=call))
 
-    def _number(self) -> int:
+    def _allocate_req(self) -> int:
         with self._client.lock:
-            req = self._next
-            self._next = req % 0xFFFFFFFF + 1
+            req = self._next_req
+            self._next_req = req % 0xFFFFFFFF + 1
         return req
 
-    def _send(self, message: local.JobLook | local.StoreRequest) -> tuple[int, PendingReply]:
+    def _send(self, message: local.JobStatusRequest | local.StoreRequest) -> tuple[int, PendingReply]:
         reply = self._replies[message.req] = PendingReply()
         self._client.connection.send_json(message)
         return message.req, reply
@@ -215,31 +215,31 @@ class JobCalls:
     def _wait(self, reply: PendingReply, timeout_s: float) -> None:
         # The launcher (`cli/run.py`) recognizes this error by the word "timeout".
         timeout_error = DeadlineExceeded("This machine's peer did not answer before the timeout.")
-        self._client.connection.answer(reply, timeout_s + GRACE_S, timeout_error)
+        self._client.connection.wait_for_reply(reply, timeout_s + REPLY_GRACE_S, timeout_error)
 
     # ------------------------------------------------------ message handlers (run in the leader thread)
-    def _heard(self, message: local.JobJson) -> None:
+    def _on_message(self, message: local.JobJson) -> None:
         match message:
             case local.JobFormed():
-                self._formed.resolve(message)
+                self._join_reply.resolve(message)
             case local.JobFailed():
-                self._formed.resolve(error=from_code(message.code, message.text))
-            case local.JobOver():
-                self.over[message.job] = message
-                self._formed.resolve(error=GroupBroken(message.text))
+                self._join_reply.resolve(error=from_code(message.code, message.text))
+            case local.JobCloseNotice():
+                self.closed_jobs[message.job] = message
+                self._join_reply.resolve(error=GroupBroken(message.text))
             case local.JobNote():
-                self._told_at = time.monotonic()
+                self._last_note_at = time.monotonic()
                 self.on_note(message.text)
-            case local.JobNews():
-                self.on_news(message)
-            case local.TeamHeard():
+            case local.ParticipantGone():
+                self.on_participant_left(message)
+            case local.HeartbeatReceived():
                 self.on_heartbeat(message)
-            case local.JobSeen() | local.StoreReply():
+            case local.JobStatusReply() | local.StoreReply():
                 reply = self._replies.get(message.req)
                 if reply is not None:
                     reply.resolve(message)
 
-    def lost(self, error: FrogError) -> None:
+    def fail_pending(self, error: FrogError) -> None:
         """Fail all pending calls, because the connection to the peer has ended."""
-        for reply in [self._formed, *list(self._replies.values())]:
+        for reply in [self._join_reply, *list(self._replies.values())]:
             reply.resolve(error=error)

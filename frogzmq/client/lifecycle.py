@@ -42,7 +42,7 @@ import frogzmq
 from frogzmq import forks
 from frogzmq.config import environment, load_config, locate_runtime_dir, state_dir
 from frogzmq.errors import PeerUnreachable, StoreFull, from_code
-from frogzmq.files import disk_of, follow, lock, naming_full_disks
+from frogzmq.files import disk_of, expand_path, lock, report_full_disk
 from frogzmq.runtime import last_failure, process, upgrade
 from frogzmq.runtime.control import ControlConnection
 from frogzmq.runtime.directories import LOG_NAME, SOCKET_NAME
@@ -50,15 +50,17 @@ from frogzmq.wire.messages import PROTOCOL
 
 logger = logging.getLogger("frogzmq")
 
-START_S = 30.0  # for a new peer to open its socket, which takes 0.3 to 0.7 s on two shared cores
-LOG_LINES = 15
-POLL_S = 0.01
+START_TIMEOUT_S = 30.0  # for a new peer to open its socket, which takes 0.3 to 0.7 s on two shared cores
+MAX_QUOTED_LOG_LINES = 15
+POLL_INTERVAL_S = 0.01
 
 # These are kept because Popen warns if it is garbage-collected while its child is running.
-_started: list[subprocess.Popen[bytes]] = []
+_started_peers: list[subprocess.Popen[bytes]] = []
 
 
-def connect(directory: Path, env: Mapping[str, str] | None = None, *, lasting: bool = False) -> socket.socket:
+def connect(
+    directory: Path, env: Mapping[str, str] | None = None, *, persistent: bool = False
+) -> socket.socket:
     """Return a socket connected to the peer of ``directory``, starting the peer if none is running.
 
     A peer that is started here exits with its last rank, unless it is ``persistent``. With ``persistent``, an
@@ -68,14 +70,14 @@ def connect(directory: Path, env: Mapping[str, str] | None = None, *, lasting: b
         PeerUnreachable: The peer did not start. The message quotes its output.
         StoreFull: The disk that holds ``directory`` is full.
     """
-    if lasting:
+    if persistent:
         replace_outdated(directory, env)
-    with naming_full_disks(directory):
-        sock = _try(directory / SOCKET_NAME)
+    with report_full_disk(directory):
+        sock = _try_connect(directory / SOCKET_NAME)
         if sock is not None:
             return sock
         with _start_lock(directory):
-            return _try(directory / SOCKET_NAME) or _start(directory, env, lasting)
+            return _try_connect(directory / SOCKET_NAME) or _start(directory, env, persistent)
 
 
 def replace_outdated(directory: Path, env: Mapping[str, str] | None = None) -> None:
@@ -85,7 +87,7 @@ def replace_outdated(directory: Path, env: Mapping[str, str] | None = None) -> N
         VersionMismatch: The peer uses a different protocol version and cannot be replaced.
     """
     env = environment(env)
-    with naming_full_disks(directory), _start_lock(directory), ExitStack() as stack:
+    with report_full_disk(directory), _start_lock(directory), ExitStack() as stack:
         try:
             peer = stack.enter_context(ControlConnection(directory, env))
             outdated = upgrade.should_replace(peer, env)
@@ -97,19 +99,19 @@ def replace_outdated(directory: Path, env: Mapping[str, str] | None = None) -> N
                 peer.welcome.who.version,
                 frogzmq.__version__,
             )
-            _replace(peer, env, lasting=not peer.welcome.ephemeral, force=False)
+            _replace(peer, env, persistent=not peer.welcome.ephemeral, force=False)
 
 
 def restart(directory: Path, env: Mapping[str, str] | None = None) -> int:
     """Restart the peer as a persistent peer of this release, even if it is busy. Return the new pid."""
     env = environment(env)
-    with ControlConnection(directory, env) as peer, naming_full_disks(directory), _start_lock(directory):
-        _replace(peer, env, lasting=True, force=True)
+    with ControlConnection(directory, env) as peer, report_full_disk(directory), _start_lock(directory):
+        _replace(peer, env, persistent=True, force=True)
     with ControlConnection(locate_runtime_dir(env, directory)[0], env) as peer:
         return peer.welcome.pid
 
 
-def _replace(peer: ControlConnection, env: Mapping[str, str], *, lasting: bool, force: bool) -> None:
+def _replace(peer: ControlConnection, env: Mapping[str, str], *, persistent: bool, force: bool) -> None:
     """Stop a peer. If ``persistent`` is set, start a persistent successor with the same settings file.
 
     Without ``force``, a peer that has become busy is left running.
@@ -125,7 +127,7 @@ def _replace(peer: ControlConnection, env: Mapping[str, str], *, lasting: bool, 
             f"The peer of {peer.directory} is a container's main process or runs in another namespace, so it "
             "cannot be restarted from here. Restart it the way it was started."
         )
-    if lasting:
+    if persistent:
         config = process.config_file_of(peer.pid)
         env = {**env, "FROGZMQ_CONFIG": config} if config else env
         load_config(env=env)  # do not stop a working peer if its successor cannot start
@@ -133,8 +135,8 @@ def _replace(peer: ControlConnection, env: Mapping[str, str], *, lasting: bool, 
         peer.stop()
     elif not peer.stop_if_idle():
         return
-    if lasting:
-        _start(peer.directory, env, lasting).close()
+    if persistent:
+        _start(peer.directory, env, persistent).close()
 
 
 def _restart_unit(unit: process.SystemdUnit, peer: ControlConnection, env: Mapping[str, str]) -> None:
@@ -152,13 +154,13 @@ def _restart_unit(unit: process.SystemdUnit, peer: ControlConnection, env: Mappi
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=START_S,
+            timeout=START_TIMEOUT_S,
             check=True,
         )
     except (OSError, subprocess.SubprocessError) as error:
         reason = str(getattr(error, "stderr", None) or error).strip()
         raise upgrade.mismatch(peer, env, f"Restarting its service failed: {reason}") from None
-    deadline = time.monotonic() + START_S
+    deadline = time.monotonic() + START_TIMEOUT_S
     while time.monotonic() < deadline:
         with suppress(PeerUnreachable), ControlConnection(peer.directory, env) as successor:
             if successor.protocol == PROTOCOL:
@@ -169,8 +171,10 @@ def _restart_unit(unit: process.SystemdUnit, peer: ControlConnection, env: Mappi
                 f"from another installation, and this process uses {frogzmq.__version__}. To make the "
                 "service use this installation, run: frogzmq service install",
             )
-        time.sleep(10 * POLL_S)
-    failure = last_failure.read(state_dir(peer.directory, env)) or f"did not start within {START_S:g} s"
+        time.sleep(10 * POLL_INTERVAL_S)
+    failure = (
+        last_failure.read(state_dir(peer.directory, env)) or f"did not start within {START_TIMEOUT_S:g} s"
+    )
     raise PeerUnreachable(
         f"After `{command}`, the peer {failure}. Its log: journalctl --user --unit {unit.name}"
     )
@@ -180,27 +184,27 @@ def _start(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> 
     """Start a peer and connect to it. The caller holds the start lock."""
     log = directory / LOG_NAME
     log_offset = log.stat().st_size if log.exists() else 0
-    deadline = time.monotonic() + START_S
-    num_started = len(_started)
+    deadline = time.monotonic() + START_TIMEOUT_S
+    num_started = len(_started_peers)
     try:
         # Spawn in a thread, because an interrupt during Popen would leave an untracked peer
         # running.
         with ThreadPoolExecutor(1, "frogzmq-start") as executor:
             child = executor.submit(_spawn, directory, env, persistent).result()
         while time.monotonic() < deadline and child.poll() is None:
-            sock = _try(directory / SOCKET_NAME)
+            sock = _try_connect(directory / SOCKET_NAME)
             if sock is not None:
                 return sock
-            time.sleep(POLL_S)
+            time.sleep(POLL_INTERVAL_S)
     except BaseException:  # interrupted, so no rank will connect to the new peer
-        for child in _started[num_started:]:
+        for child in _started_peers[num_started:]:
             child.terminate()
         raise
     exit_code = child.poll()
     if exit_code is None:
         child.terminate()
     # Another session may have started this identity's peer in another directory at the same time.
-    sock = _try(locate_runtime_dir(env, directory)[0] / SOCKET_NAME)
+    sock = _try_connect(locate_runtime_dir(env, directory)[0] / SOCKET_NAME)
     if sock is not None:
         return sock
     disk = disk_of(directory)
@@ -209,7 +213,7 @@ def _start(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> 
     failure = (
         f"exited with code {exit_code}"
         if exit_code is not None
-        else f"did not open its socket within {START_S:g} s"
+        else f"did not open its socket within {START_TIMEOUT_S:g} s"
     )
     raise PeerUnreachable(
         f"This machine's peer failed to start: it {failure}. Its output in {log}:\n"
@@ -217,11 +221,11 @@ def _start(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> 
     )
 
 
-def _try(path: Path) -> socket.socket | None:
+def _try_connect(path: Path) -> socket.socket | None:
     """Connect to the peer's socket. Return None if the socket does not exist or has no listener."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
-        sock.settimeout(START_S)
+        sock.settimeout(START_TIMEOUT_S)
         sock.connect(os.fspath(path))
     except (FileNotFoundError, ConnectionRefusedError):
         sock.close()
@@ -237,9 +241,9 @@ def _start_lock(directory: Path) -> Iterator[None]:
     """Hold ``start.lock``. The kernel releases it if the holder dies."""
     fd = os.open(directory / "start.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        if not lock(fd, START_S):
+        if not lock(fd, START_TIMEOUT_S):
             raise PeerUnreachable(
-                f"Another process has been starting the peer in {directory} for {START_S:g} s. "
+                f"Another process has been starting the peer in {directory} for {START_TIMEOUT_S:g} s. "
                 f"See {directory / LOG_NAME} for details."
             )
         yield
@@ -256,7 +260,7 @@ def _spawn(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> 
     child_env["FROGZMQ_RUNTIME_DIR"] = os.fspath(directory)
     config = child_env.get("FROGZMQ_CONFIG")
     if config:  # the peer has a different working directory, so a relative path would not work
-        child_env["FROGZMQ_CONFIG"] = os.path.abspath(follow(config, child_env, "FROGZMQ_CONFIG"))
+        child_env["FROGZMQ_CONFIG"] = os.path.abspath(expand_path(config, child_env, "FROGZMQ_CONFIG"))
     with open(directory / LOG_NAME, "ab") as log:
         child = subprocess.Popen(
             # -P prevents importing a file such as zmq.py or queue.py from the user's script directory.
@@ -268,7 +272,7 @@ def _spawn(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> 
             env=child_env,
             cwd="/",
         )
-    _started.append(child)
+    _started_peers.append(child)
     return child
 
 
@@ -280,65 +284,66 @@ def _last_lines(log: Path, offset: int) -> str:
             lines = file.read().decode("utf-8", "replace").splitlines()
     except OSError as error:
         return f"  (cannot read the log: {error.strerror})"
-    return "\n".join(f"  {line}" for line in lines[-LOG_LINES:]) or "  (no output)"
+    return "\n".join(f"  {line}" for line in lines[-MAX_QUOTED_LOG_LINES:]) or "  (no output)"
 
 
-NOTICE_S = 0.15  # a main thread that has not advanced for this long after Ctrl-C has missed the signal
-TERMINATE_S = 3.0  # time between SIGTERM and a forced exit, after the launcher has died
+# a main thread that has not advanced for this long after Ctrl-C has missed the signal
+INTERRUPT_GRACE_S = 0.15
+TERMINATE_GRACE_S = 3.0  # time between SIGTERM and a forced exit, after the launcher has died
 
 
-class Ending(Protocol):
+class ClosableClient(Protocol):
     """The part of ``Client`` that the exit handlers use."""
 
     def close(self, clean: bool, reason: str) -> None: ...
     def goodbye(self, clean: bool, reason: str) -> None: ...
 
 
-_clients: list[Ending] = []
+_clients: list[ClosableClient] = []
 _lock = forks.lock()
-_installed = False
+_hooks_installed = False
 _previous_hook = sys.excepthook
-_watch: LauncherWatch | None = None
+_launcher_watch: LauncherWatch | None = None
 
 
 @forks.in_child
 def _after_fork() -> None:
     """Reset the state in a forked child, which does not own its parent's clients."""
-    global _watch
-    _watch = None
+    global _launcher_watch
+    _launcher_watch = None
     _clients.clear()
-    interrupts.forget()
+    interrupts.uninstall()
 
 
-def add(client: Ending, env: Mapping[str, str] | None) -> None:
+def register_client(client: ClosableClient, env: Mapping[str, str] | None) -> None:
     """Close ``client`` when the process exits. Under torchrun, also start watching the launcher."""
-    global _watch, _installed, _previous_hook
+    global _launcher_watch, _hooks_installed, _previous_hook
     with _lock:
         _clients.append(client)
-        if not _installed:
-            _installed = True
+        if not _hooks_installed:
+            _hooks_installed = True
             atexit.register(_at_exit)
             _previous_hook, sys.excepthook = sys.excepthook, _on_uncaught
-        if _watch is None and environment(env).get("TORCHELASTIC_RUN_ID"):
-            _watch = LauncherWatch(os.getppid())
+        if _launcher_watch is None and environment(env).get("TORCHELASTIC_RUN_ID"):
+            _launcher_watch = LauncherWatch(os.getppid())
 
 
-def remove(client: Ending) -> None:
+def unregister_client(client: ClosableClient) -> None:
     """Undo ``register_client``. After the last client, also stop watching the launcher and Ctrl-C."""
-    global _watch
+    global _launcher_watch
     with _lock:
         if client in _clients:
             _clients.remove(client)
         if not _clients:
-            interrupts.forget()
-        watch = _watch
+            interrupts.uninstall()
+        watch = _launcher_watch
         if _clients or watch is None:
             return
-        _watch = None
+        _launcher_watch = None
     watch.stop()
 
 
-def reason_of(error: BaseException) -> str:
+def summarize_error(error: BaseException) -> str:
     """Summarize an exception in one line, to report to the other ranks why this rank stopped."""
     if isinstance(error, KeyboardInterrupt):
         return "interrupted"
@@ -349,7 +354,7 @@ def reason_of(error: BaseException) -> str:
 
 def _on_uncaught(error_type: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     for client in tuple(_clients):
-        client.goodbye(False, reason_of(error))
+        client.goodbye(False, summarize_error(error))
     _previous_hook(error_type, error, trace)
 
 
@@ -358,7 +363,7 @@ def _at_exit() -> None:
         client.close(True, "exited")
 
 
-class Interrupts:
+class InterruptDetector:
     """Detects a Ctrl-C that the main thread cannot handle because it is blocked in torch's C++ code.
 
     DDP blocks like this while it waits for its buckets. Python runs signal handlers only in the main thread,
@@ -370,57 +375,58 @@ class Interrupts:
     """
 
     def __init__(self) -> None:
-        self._read = self._write = -1  # -1 while the detector is inactive
-        self._at: tuple[int, int] | None = None  # (frame id, instruction offset) at the last check
-        self._since = math.inf  # when SIGINT was seen with the main thread at that position
+        self._read_fd = self._write_fd = -1  # -1 while the detector is inactive
+        self._main_position: tuple[int, int] | None = None  # (frame id, instruction offset) at the last check
+        self._interrupted_at = math.inf  # when SIGINT was seen with the main thread at that position
 
-    def watch(self) -> None:
+    def install(self) -> None:
         """Install the wakeup pipe. This only has an effect in the main thread."""
-        if self._read >= 0 or threading.current_thread() is not threading.main_thread():
+        if self._read_fd >= 0 or threading.current_thread() is not threading.main_thread():
             return
         if signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
             return
         read_fd, write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         previous_fd = signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
-        self._read = read_fd
-        self._write = write_fd
+        self._read_fd = read_fd
+        self._write_fd = write_fd
         if previous_fd != -1:
-            self.forget(previous_fd)
+            self.uninstall(previous_fd)
 
-    def forget(self, previous_fd: int = -1) -> None:
+    def uninstall(self, previous_fd: int = -1) -> None:
         """Remove the wakeup pipe and restore ``previous_fd``. This only has an effect in the main thread."""
-        if self._read < 0 or threading.current_thread() is not threading.main_thread():
+        if self._read_fd < 0 or threading.current_thread() is not threading.main_thread():
             return
         current_fd = signal.set_wakeup_fd(previous_fd)
-        if current_fd not in (-1, self._write):  # other code has installed its own wakeup fd in the meantime
+        # other code has installed its own wakeup fd in the meantime
+        if current_fd not in (-1, self._write_fd):
             signal.set_wakeup_fd(current_fd)
-        os.close(self._read)
-        os.close(self._write)
-        self._read = self._write = -1
+        os.close(self._read_fd)
+        os.close(self._write_fd)
+        self._read_fd = self._write_fd = -1
 
-    def ignored(self, now: float) -> bool:
+    def was_missed(self, now: float) -> bool:
         """Return whether the main thread has been stuck since a Ctrl-C. Called a few times a second."""
-        if self._read < 0:
+        if self._read_fd < 0:
             return False
         main = threading.main_thread()
         frame = sys._current_frames().get(main.ident or 0)
         position = None
         if frame is not None and main is not threading.current_thread():
             position = id(frame), frame.f_lasti
-        is_stuck = position is not None and position == self._at
-        self._at = position
+        is_stuck = position is not None and position == self._main_position
+        self._main_position = position
         try:
-            pressed = signal.SIGINT in os.read(self._read, 64)
+            pressed = signal.SIGINT in os.read(self._read_fd, 64)
         except OSError:
             pressed = False
         if not is_stuck:
-            self._since = math.inf
+            self._interrupted_at = math.inf
         elif pressed:
-            self._since = min(self._since, now)
-        return now - self._since >= NOTICE_S
+            self._interrupted_at = min(self._interrupted_at, now)
+        return now - self._interrupted_at >= INTERRUPT_GRACE_S
 
 
-interrupts = Interrupts()
+interrupts = InterruptDetector()
 
 
 class LauncherWatch:
@@ -430,7 +436,7 @@ class LauncherWatch:
     """
 
     def __init__(self, parent_pid: int) -> None:
-        self._parent = parent_pid
+        self._parent_pid = parent_pid
         self._pid = os.getpid()
         try:
             self._pidfd = os.pidfd_open(parent_pid)
@@ -454,21 +460,21 @@ class LauncherWatch:
         poller.register(self._wake_read, select.POLLIN | select.POLLHUP)
         if self._pidfd >= 0:
             poller.register(self._pidfd, select.POLLIN)
-        while os.getppid() == self._parent:
+        while os.getppid() == self._parent_pid:
             if any(fd == self._wake_read for fd, _ in poller.poll(2000)):
                 break
         else:
-            _end_orphan(self._parent)
+            _terminate_orphan(self._parent_pid)
         for fd in (self._wake_read, self._pidfd):
             if fd >= 0:
                 os.close(fd)
 
 
-def _end_orphan(parent_pid: int) -> None:
+def _terminate_orphan(parent_pid: int) -> None:
     """Report that the launcher has died, send SIGTERM to this process, and force an exit if it survives."""
     logger.error("The launcher (process %d) has died, so this rank is exiting.", parent_pid)
     for client in tuple(_clients):
         client.goodbye(False, f"its launcher (process {parent_pid}) died")
     os.kill(os.getpid(), signal.SIGTERM)
-    time.sleep(TERMINATE_S)
+    time.sleep(TERMINATE_GRACE_S)
     os._exit(1)

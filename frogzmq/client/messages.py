@@ -8,7 +8,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from frogzmq import forks
-from frogzmq.client.connection import Handle, HandleGroup, PeerSession, Starter, again
+from frogzmq.client.connection import Handle, HandleGroup, PeerSession, QueueDrainer, copy_error
 from frogzmq.core.events import ANY_RANK
 from frogzmq.errors import FrogError, GroupBroken, StoreFull, WireError, from_code
 from frogzmq.memory.client import Bytes, LeasedBlock
@@ -16,10 +16,10 @@ from frogzmq.wire import limits, local
 from frogzmq.wire.frames import message_seq
 
 # A message is sent eagerly if its payload is submitted before the receiver has posted a matching recv.
-UNASKED_BYTES = 256 << 20  # per group, for large messages in the arena
-UNASKED = limits.MESSAGES_UNREAD  # applies separately to large and to inline messages
-SAY_READ = limits.MESSAGES_UNREAD // 4  # received inline messages are acked in batches of this size
-SEGMENT_BYTES = 2 << 20  # copied between two `MessageBytes` datagrams
+MAX_EAGER_BYTES = 256 << 20  # per group, for large messages in the arena
+MAX_EAGER_MESSAGES = limits.MESSAGES_UNREAD  # applies separately to large and to inline messages
+ACK_BATCH_SIZE = limits.MESSAGES_UNREAD // 4  # received inline messages are acked in batches of this size
+COPY_STEP_BYTES = 2 << 20  # copied between two `MessageBytes` datagrams
 
 
 class MessageGroup(HandleGroup, Protocol):
@@ -97,19 +97,19 @@ class RankMessages:
         self.handle = group.handle
         self._client = group.client
         self._send = group.client.connection.send
-        self._order = forks.lock()  # held while a message gets its number and is announced
+        self._announce_lock = forks.lock()  # held while a message gets its number and is announced
         self._lock = forks.lock()
-        self._starter = Starter()
-        self._numbers: dict[int, int] = {}  # by destination rank
-        self._receive_number = 0
+        self._drainer = QueueDrainer()
+        self._last_send_numbers: dict[int, int] = {}  # by destination rank
+        self._last_receive_number = 0
         self._receiving: dict[int, MessageHandle] = {}
         # Sends by (destination, number), in call order, whose payload has not been submitted yet.
         self._announced: dict[tuple[int, int], MessageHandle] = {}
         self._writing: dict[tuple[int, int], MessageHandle] = {}  # sends being copied into the arena
-        self._asked: list[MessageHandle] = []  # announced sends whose receiver is waiting for the payload
-        self._inline_sent = self._inline_over = 0
-        self._read = self._read_told = 0
-        self._full = False  # the arena refused a block, so eager large sends pause until one is freed
+        self._requested: list[MessageHandle] = []  # announced sends whose receiver is waiting for the payload
+        self._inline_sent = self._inline_finished = 0
+        self._inline_received = self._inline_acked = 0
+        self._arena_full = False  # the arena refused a block, so eager large sends pause until one is freed
 
     # ------------------------------------------------------------------- send and receive
     def send(
@@ -122,16 +122,19 @@ class RankMessages:
         """
         size = len(data)
         message = MessageHandle(self.group, dst, tag, dtype, size, timeout_s)
-        with self._order:
-            self._check()
+        with self._announce_lock:
+            self._check_usable()
             with self._lock:
                 if len(self._announced) >= limits.MESSAGE_WINDOW // 2:
                     raise FrogError(
                         f"Too many pending sends: {len(self._announced)} messages have not been received "
                         "yet. Wait for earlier sends before starting more."
                     )
-                n = message.n = self._numbers[dst] = self._numbers.get(dst, 0) + 1
-                inline = size <= limits.INLINE_BYTES and self._inline_sent - self._inline_over < UNASKED
+                n = message.n = self._last_send_numbers[dst] = self._last_send_numbers.get(dst, 0) + 1
+                inline = (
+                    size <= limits.INLINE_BYTES
+                    and self._inline_sent - self._inline_finished < MAX_EAGER_MESSAGES
+                )
                 if inline:
                     self._inline_sent += 1
                 else:
@@ -143,7 +146,7 @@ class RankMessages:
             message.done = True  # no other thread has this handle yet
         else:
             message.told = True
-            self.start()
+            self.start_queued()
         return message
 
     def receive(
@@ -166,61 +169,65 @@ class RankMessages:
         message = MessageHandle(self.group, src, tag, dtype, size, timeout_s)
         message.sinks = sinks
         message.finish = finish
-        with self._order:
-            self._check()
+        with self._announce_lock:
+            self._check_usable()
             with self._lock:
                 if len(self._receiving) >= limits.MESSAGE_WINDOW // 2:
                     raise FrogError(
                         f"Too many pending receives: {len(self._receiving)} are still waiting for a "
                         "message. Wait for earlier receives before posting more."
                     )
-                n = message.n = self._receive_number = self._receive_number + 1
+                n = message.n = self._last_receive_number = self._last_receive_number + 1
                 message.seq = message_seq(self.group.rank, n)
                 self._receiving[n] = message
-            source = local.ANY if src == ANY_RANK else src
+            source = local.ANY_SOURCE if src == ANY_RANK else src
             self._send(local.encode_receive_message(self.handle, n, source, tag, size, dtype))
         return message
 
-    def _check(self) -> None:
+    def _check_usable(self) -> None:
         self._client.check_usable()
         error = self.group.error()
         if error is not None:
-            raise again(error)
+            raise copy_error(error)
         if self.group.left:
             raise GroupBroken(f"Group {self.group.name!r} is closed on rank {self.group.rank}.")
 
     # -------------------------------------------------------------------- submitting payloads
-    def start(self) -> None:
+    def start_queued(self) -> None:
         """Submit the payloads that can be submitted. If another thread is doing so, it checks again."""
         try:
-            self._starter.run(self._next, self._give)
+            self._drainer.run(self._next_ready, self._try_submit)
         except FrogError as error:
             self.group.leave(False, f"{type(error).__name__}: {error}", error)
             return
         self.group.settle_demand()
 
-    def freed(self) -> None:
+    def on_block_available(self) -> None:
         """Retry the queued sends after an arena block has become available."""
-        self._full = False
-        self.start()
+        self._arena_full = False
+        self.start_queued()
 
-    def _next(self) -> MessageHandle | None:
+    def _next_ready(self) -> MessageHandle | None:
         """Return the next send whose payload can be submitted. Requested payloads go before eager ones."""
         with self._lock:
-            message = self._asked[0] if self._asked else next(iter(self._announced.values()), None)
+            message = self._requested[0] if self._requested else next(iter(self._announced.values()), None)
             # Another thread may be about to announce the message. That thread then checks the queue itself.
             if message is None or not message.told:
                 return None
             if message.asked:
                 return message
             if message.size <= limits.INLINE_BYTES:
-                fits = self._inline_sent - self._inline_over < UNASKED
+                fits = self._inline_sent - self._inline_finished < MAX_EAGER_MESSAGES
             else:
                 blocks, nbytes = self._client.given.held(self.handle)
-                fits = not self._full and blocks < UNASKED and nbytes + message.size <= UNASKED_BYTES
+                fits = (
+                    not self._arena_full
+                    and blocks < MAX_EAGER_MESSAGES
+                    and nbytes + message.size <= MAX_EAGER_BYTES
+                )
             return message if fits else None
 
-    def _give(self, message: MessageHandle) -> bool:
+    def _try_submit(self, message: MessageHandle) -> bool:
         """Submit a message's payload to the peer. Return False if it must wait for an arena block."""
         block: LeasedBlock | None = None
         if message.size > limits.INLINE_BYTES:
@@ -229,15 +236,15 @@ class RankMessages:
             except StoreFull:
                 if message.asked:
                     raise
-                self._full = True
+                self._arena_full = True
             if block is None:
                 return False
-        data = self._take_over(message, block)
+        data = self._dequeue_payload(message, block)
         if data is None:
             if block is not None:
-                self._client.leases.give_back(block)
+                self._client.leases.release(block)
         elif block is not None:
-            self._write(message, data, block)
+            self._copy_to_arena(message, data, block)
         else:
             self._send(
                 local.encode_message_bytes(
@@ -247,11 +254,11 @@ class RankMessages:
             self.group.complete(message, None)
         return True
 
-    def _take_over(self, message: MessageHandle, block: LeasedBlock | None) -> Bytes | None:
+    def _dequeue_payload(self, message: MessageHandle, block: LeasedBlock | None) -> Bytes | None:
         """Dequeue a send and return its payload, or None if it has failed or is no longer needed."""
         key = (message.rank, message.n)
         with self._lock:
-            if self._drop(key) is None:
+            if self._pop_announced(key) is None:
                 return None
             if block is None:
                 self._inline_sent += 1
@@ -260,14 +267,14 @@ class RankMessages:
                 self._client.given.hold(self.handle, key, block)
             return message.src
 
-    def _drop(self, key: tuple[int, int]) -> MessageHandle | None:
+    def _pop_announced(self, key: tuple[int, int]) -> MessageHandle | None:
         """Remove and return a send whose payload has not been submitted. The caller must hold the lock."""
         message = self._announced.pop(key, None)
         if message is not None and message.asked:
-            self._asked.remove(message)
+            self._requested.remove(message)
         return message
 
-    def _write(self, message: MessageHandle, data: Bytes, block: LeasedBlock) -> None:
+    def _copy_to_arena(self, message: MessageHandle, data: Bytes, block: LeasedBlock) -> None:
         """Copy the payload into the arena in steps, so that the receiver can start reading early."""
         client = self._client
         size = message.size
@@ -275,55 +282,55 @@ class RankMessages:
         n = message.n
         view = client.arena.view(block.seg, block.off, size)
         try:
-            for start in range(0, size, SEGMENT_BYTES):
+            for start in range(0, size, COPY_STEP_BYTES):
                 if message.done:
                     return
-                stop = min(start + SEGMENT_BYTES, size)
+                stop = min(start + COPY_STEP_BYTES, size)
                 np.copyto(view[start:stop], data[start:stop])
                 self._send(local.encode_message_bytes(self.handle, n, 0, dst, block.seg, block.off, stop))
         finally:
             with self._lock:
                 self._writing.pop((dst, n), None)
-            client.given.written(self.handle, (dst, n))
+            client.given.mark_written(self.handle, (dst, n))
         self.group.complete(message, None)
 
     # ------------------------------------------------- notifications from the peer (run in the leader thread)
-    def heard(self, notice: local.Datagram) -> None:
+    def on_message(self, notice: local.Datagram) -> None:
         match notice:
             case local.MessageArrived():
                 self.on_arrived(notice)
             case local.MessageDone():
                 self.on_done(notice)
-            case local.MessageAsked():
-                self.on_asked(notice)
+            case local.MessageBytesRequest():
+                self.on_requested(notice)
             case local.MessageFailed():
                 self.on_failed(notice)
 
-    def on_asked(self, notice: local.MessageAsked) -> None:
+    def on_requested(self, notice: local.MessageBytesRequest) -> None:
         """Prioritize a send, because its receiver has posted a matching receive."""
         with self._lock:
             message = self._announced.get((notice.dst, notice.n))
             if message is not None and not message.asked:
                 message.asked = True
-                self._asked.append(message)
+                self._requested.append(message)
         if message is not None:
-            self.start()
+            self.start_queued()
 
     def on_done(self, notice: local.MessageDone) -> None:
         """Handle a ``MessageDone``, which has two meanings.
 
-        If ``dst`` is ``ANY``, ``n`` is the cumulative number of inline sends that have finished. Otherwise,
-        the peer no longer needs the payload of send ``n``, which completes if it was still queued.
+        If ``dst`` is ``ANY_SOURCE``, ``n`` is the cumulative number of inline sends that have finished.
+        Otherwise, the peer no longer needs the payload of send ``n``, which completes if it was still queued.
         """
         message = None
         with self._lock:
-            if notice.dst == local.ANY:
-                self._inline_over = max(self._inline_over, notice.n)
+            if notice.dst == local.ANY_SOURCE:
+                self._inline_finished = max(self._inline_finished, notice.n)
             else:
-                message = self._drop((notice.dst, notice.n))
+                message = self._pop_announced((notice.dst, notice.n))
         if message is not None:
             self.group.complete(message, None)
-        self.start()
+        self.start_queued()
 
     def on_arrived(self, notice: local.MessageArrived) -> None:
         """Copy the newly available part of a received message, and ack it to the peer."""
@@ -340,14 +347,14 @@ class RankMessages:
                 view = self._client.arena.view(notice.seg, notice.off, notice.total)
                 message.copy(view[message.taken : notice.ready])
         if flags & local.INLINE:
-            self._read += 1
-            if self._read - self._read_told >= SAY_READ:
-                self._read_told = self._read
-                self._send(local.encode_messages_counted(self.handle, self._read))
+            self._inline_received += 1
+            if self._inline_received - self._inline_acked >= ACK_BATCH_SIZE:
+                self._inline_acked = self._inline_received
+                self._send(local.encode_inline_messages_read(self.handle, self._inline_received))
         elif flags & local.FINAL:
-            self._send(local.encode_message_taken(self.handle, notice.n))
+            self._send(local.encode_message_consumed(self.handle, notice.n))
         if message is not None and (error is not None or flags & local.FINAL):
-            self._received(message, error)
+            self._complete_receive(message, error)
 
     def on_failed(self, notice: local.MessageFailed) -> None:
         """Fail one send, or one receive if ``dst`` is negative."""
@@ -355,16 +362,16 @@ class RankMessages:
         if notice.dst < 0:
             message = self._receiving.get(notice.n)
             if message is not None:
-                self._received(message, error)
+                self._complete_receive(message, error)
             return
         key = (notice.dst, notice.n)
         with self._lock:
-            message = self._drop(key) or self._writing.get(key)
+            message = self._pop_announced(key) or self._writing.get(key)
         if message is not None:
             self.group.complete(message, error)
         self.group.settle_demand()
 
-    def _received(self, message: MessageHandle, error: FrogError | None) -> None:
+    def _complete_receive(self, message: MessageHandle, error: FrogError | None) -> None:
         with self._lock:
             self._receiving.pop(message.n, None)
         self.group.complete(message, error)
@@ -372,23 +379,23 @@ class RankMessages:
     # -------------------------------------------------------------------- failure and state
     def fail(self, error: FrogError) -> None:
         with self._lock:
-            failed = self.under_way()
+            failed = self.pending_handles()
             self._receiving.clear()
             self._announced.clear()
-            self._asked.clear()
+            self._requested.clear()
         for message in failed:
-            self.group.complete(message, again(error))
+            self.group.complete(message, copy_error(error))
         self.group.settle_demand()
 
-    def under_way(self) -> list[MessageHandle]:
+    def pending_handles(self) -> list[MessageHandle]:
         return [*self._receiving.values(), *self._announced.values(), *self._writing.values()]
 
     @property
-    def queued(self) -> bool:
+    def has_queued(self) -> bool:
         """Whether any send has a payload that has not been submitted yet."""
         return bool(self._announced)
 
     @property
-    def handed_over(self) -> bool:
+    def all_submitted(self) -> bool:
         """Whether the payloads of all sends have been completely copied to the peer."""
         return not self._announced and not self._writing

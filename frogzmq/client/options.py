@@ -14,7 +14,7 @@ from frogzmq.config import group_options
 from frogzmq.errors import ConfigError
 from frogzmq.wire.messages import GroupOptions
 
-NAMES = ("mode", "order", "receipts", "verify")
+OPTION_NAMES = ("mode", "order", "receipts", "verify")
 
 
 class Options:
@@ -53,7 +53,7 @@ class Options:
         ```
     """
 
-    __slots__ = NAMES
+    __slots__ = OPTION_NAMES
 
     def __init__(
         self,
@@ -64,10 +64,11 @@ class Options:
         **unknown: object,
     ) -> None:
         for name in unknown:
-            matches = difflib.get_close_matches(name, NAMES, n=1, cutoff=0.3)
+            matches = difflib.get_close_matches(name, OPTION_NAMES, n=1, cutoff=0.3)
             suggestion = f" (did you mean {matches[0]!r}?)" if matches else ""
             raise ConfigError(
-                f"frogzmq.Options has no option {name!r}{suggestion}. Valid options are: {', '.join(NAMES)}."
+                f"frogzmq.Options has no option {name!r}{suggestion}. Valid options are: "
+                f"{', '.join(OPTION_NAMES)}."
             )
         self.mode = mode
         self.order = order
@@ -92,7 +93,7 @@ class Options:
         return group_options(env, *self._values())
 
     def __repr__(self) -> str:
-        items = zip(NAMES, self._values(), strict=True)
+        items = zip(OPTION_NAMES, self._values(), strict=True)
         return f"frogzmq.Options({', '.join(f'{name}={value!r}' for name, value in items)})"
 
     def _values(self) -> tuple[str | None, str | None, bool | None, bool | None]:
@@ -116,6 +117,6 @@ def options_from(pg_options: object) -> Options:
     if isinstance(pg_options, Mapping):
         return Options(**{str(name): value for name, value in pg_options.items()})
     raise ConfigError(
-        f"pg_options must be a frogzmq.Options or a dict with keys from {', '.join(NAMES)}, "
+        f"pg_options must be a frogzmq.Options or a dict with keys from {', '.join(OPTION_NAMES)}, "
         f"but got {type(pg_options).__name__}."
     )

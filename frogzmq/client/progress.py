@@ -11,12 +11,13 @@ from frogzmq.client.connection import PeerSession, PendingReply
 from frogzmq.errors import FrogError
 from frogzmq.wire import local
 
-TELL_S = 1.0  # minimum time between two progress reports to the peer, and between two snapshot requests
-MARKS = 6  # rates are averaged over this many progress reports
-ANSWER_S = 0.02  # a snapshot that takes longer is picked up by a later call
-COUNTERS = ("ops_done", "ops_failed", "repairs_asked")
-OF_PEER = (
-    *COUNTERS,
+# minimum time between two progress reports to the peer, and between two snapshot requests
+REPORT_INTERVAL_S = 1.0
+RATE_WINDOW_SAMPLES = 6  # rates are averaged over this many progress reports
+SNAPSHOT_WAIT_S = 0.02  # a snapshot that takes longer is picked up by a later call
+COUNTER_NAMES = ("ops_done", "ops_failed", "repairs_asked")
+PEER_STAT_NAMES = (
+    *COUNTER_NAMES,
     "machines",
     "sent_bytes",
     "received_bytes",
@@ -39,22 +40,22 @@ class TrainingProgress:
         self.waited_s = 0.0
         self._job: str | None = None
         self._steps = 0
-        self._done = 0.0
-        self._began = 0.0
+        self._fraction_done = 0.0
+        self._started_at = 0.0
         # One sample per report: (time, steps, fraction done, waited_s).
-        self._marks: deque[tuple[float, int, float, float]] = deque(maxlen=MARKS)
-        self._of_peer = dict.fromkeys(OF_PEER, 0.0)
-        self._asked: tuple[PeerSession, PendingReply] | None = None
-        self._ask_at = 0.0
+        self._samples: deque[tuple[float, int, float, float]] = deque(maxlen=RATE_WINDOW_SAMPLES)
+        self._peer_stats = dict.fromkeys(PEER_STAT_NAMES, 0.0)
+        self._pending_request: tuple[PeerSession, PendingReply] | None = None
+        self._next_request_at = 0.0
 
-    def joined(self, client: PeerSession) -> None:
+    def record_join(self, client: PeerSession) -> None:
         """Record that ``client`` joined a group, and query the peer through it if no other one is usable."""
         if self.client is None or self.client.forked or self.client.connection.lost is not None:
             # A new connection also starts a new training run, so the next step resets the counters.
             self.client = client
             self._job = None
 
-    def stepped(
+    def record_step(
         self, client: PeerSession, job: str, steps: int | None = None, fraction_done: float = 0.0
     ) -> None:
         """Record a training step, and report the progress to the peer at most once a second.
@@ -69,62 +70,62 @@ class TrainingProgress:
         if job != self._job:
             self._job = job
             self._steps = 0
-            self._began = now
-            self._marks.clear()
+            self._started_at = now
+            self._samples.clear()
         self._steps = self._steps + 1 if steps is None else steps
-        self._done = fraction_done
-        if not self._marks or now >= self._marks[-1][0] + TELL_S:
-            self._marks.append((now, self._steps, fraction_done, self.waited_s))
-            client.say(local.Stepped(steps=self._steps, **self._rates(now)))
+        self._fraction_done = fraction_done
+        if not self._samples or now >= self._samples[-1][0] + REPORT_INTERVAL_S:
+            self._samples.append((now, self._steps, fraction_done, self.waited_s))
+            client.say(local.ProgressReport(steps=self._steps, **self._rates(now)))
 
     def _rates(self, now: float) -> dict[str, float]:
-        if not self._marks:
+        if not self._samples:
             return dict.fromkeys(("elapsed_s", "steps_per_s", "left_s", "waiting_share"), 0.0)
-        sampled_at, steps, fraction_done, waited_s = self._marks[0]
+        sampled_at, steps, fraction_done, waited_s = self._samples[0]
         window_s = max(now - sampled_at, 1e-6)
-        fraction_gained = self._done - fraction_done
+        fraction_gained = self._fraction_done - fraction_done
         return {
-            "elapsed_s": now - self._began,
+            "elapsed_s": now - self._started_at,
             "steps_per_s": max(self._steps - steps, 0) / window_s,
-            "left_s": min(max(1 - self._done, 0) * window_s / fraction_gained, 1e9)
+            "left_s": min(max(1 - self._fraction_done, 0) * window_s / fraction_gained, 1e9)
             if fraction_gained > 0
             else 0.0,
             "waiting_share": min((self.waited_s - waited_s) / window_s, 1.0),
         }
 
-    def numbers(self) -> dict[str, float]:
+    def collect_stats(self) -> dict[str, float]:
         """Return the values of ``stats()``, without the ``frogzmq/`` prefix."""
         now = time.monotonic()
         client = self.client
         if client is not None and not client.forked and not client.departed:
             with suppress(FrogError):  # the next operation will raise the same error
-                self._ask_peer(client, now)
-        return {"steps": self._steps, **self._rates(now), "waited_s": self.waited_s, **self._of_peer}
+                self._poll_peer(client, now)
+        return {"steps": self._steps, **self._rates(now), "waited_s": self.waited_s, **self._peer_stats}
 
-    def _ask_peer(self, client: PeerSession, now: float) -> None:
+    def _poll_peer(self, client: PeerSession, now: float) -> None:
         """Collect the reply to a pending snapshot request, and send a new request if one is due."""
-        is_pending = self._asked is not None and self._asked[0] is client
+        is_pending = self._pending_request is not None and self._pending_request[0] is client
         if is_pending:
             client.connection.pump()
-            self._take_answer()
-        if now >= self._ask_at and not (is_pending and self._asked):
-            self._ask_at = now + TELL_S
-            self._asked = (client, client.request(local.Peek()))
-            client.connection.wait_for(self._asked[1], now + ANSWER_S)
-            self._take_answer()
+            self._collect_reply()
+        if now >= self._next_request_at and not (is_pending and self._pending_request):
+            self._next_request_at = now + REPORT_INTERVAL_S
+            self._pending_request = (client, client.request(local.Peek()))
+            client.connection.wait_for(self._pending_request[1], now + SNAPSHOT_WAIT_S)
+            self._collect_reply()
 
-    def _take_answer(self) -> None:
-        if self._asked is not None and isinstance(snapshot := self._asked[1].value, dict):
-            self._of_peer = _numbers_of(snapshot)
-            self._asked = None
+    def _collect_reply(self) -> None:
+        if self._pending_request is not None and isinstance(snapshot := self._pending_request[1].value, dict):
+            self._peer_stats = _extract_peer_stats(snapshot)
+            self._pending_request = None
 
 
-def _numbers_of(snapshot: dict[str, Any]) -> dict[str, float]:
+def _extract_peer_stats(snapshot: dict[str, Any]) -> dict[str, float]:
     """Extract the values of ``PEER_STAT_NAMES`` from a snapshot of the peer."""
     counters = snapshot["counters"]
     links = [row for row in snapshot["peers"] if row["state"] == "up"]
     return {
-        **{name: counters[name] for name in COUNTERS},
+        **{name: counters[name] for name in COUNTER_NAMES},
         "machines": 1 + len(links),
         **snapshot["traffic"],
         "rtt_max_s": max((row["rtt_s"] or 0.0 for row in links), default=0.0),
@@ -179,4 +180,4 @@ def stats() -> dict[str, float]:
             wandb.log({"loss": loss.item(), **frogzmq.stats()}, step=step)
         ```
     """
-    return {f"frogzmq/{name}": value for name, value in progress.numbers().items()}
+    return {f"frogzmq/{name}": value for name, value in progress.collect_stats().items()}

@@ -51,7 +51,7 @@ class PeerQueries:
         )
         try:
             connection.send_json(query)
-            answer = connection.answer(reply, QUERY_TIMEOUT_S, timeout_error)
+            answer = connection.wait_for_reply(reply, QUERY_TIMEOUT_S, timeout_error)
         finally:
             del self._replies[query.req]
         if not isinstance(answer, answer_type):

@@ -42,7 +42,7 @@ class Attach:
 
 
 @dataclass(slots=True)
-class SendLink:
+class SendOnLink:
     """Send a message on the link to `endpoint`, regardless of which peer is at the other end."""
 
     endpoint: str
@@ -86,7 +86,7 @@ class OpenOp:
 
     gid: GroupId
     seq: int
-    local: LocalPlan
+    local_plan: LocalPlan
     tag: bytes  # Truncated digest of the descriptor, as in `ChunkHeader.descriptor`.
 
 
@@ -107,8 +107,8 @@ class ReducePiece:
     gid: GroupId
     seq: int
     piece: int
-    leaves: bool  # The piece will be sent to other machines, so it must also be hashed.
-    at_once: bool = False
+    will_send: bool  # The piece will be sent to other machines, so it must also be hashed.
+    synchronous: bool = False
     """Reduce synchronously, because the following effects need the result. No `PieceReduced` event follows.
 
     This saves two events per small operation, which would cost a fifth of the peer's time for it.
@@ -122,7 +122,8 @@ class Deliver:
     gid: GroupId
     seq: int
     rank: int
-    upto: int  # -1 if the rank gets no result, such as a broadcast's source or a non-root rank of a reduce.
+    # -1 if the rank gets no result, such as a broadcast's source or a non-root rank of a reduce.
+    ready_bytes: int
     final: bool  # The result is complete.
 
 
@@ -137,7 +138,7 @@ class HashResult:
 
 
 @dataclass(slots=True)
-class TellVerified:
+class NotifyVerified:
     """Notify a local rank that the receipts of all machines and ranks match for an operation."""
 
     gid: GroupId
@@ -154,7 +155,7 @@ class CloseOp:
 
 
 @dataclass(slots=True)
-class TellJoined:
+class NotifyJoined:
     """Notify a local rank that its group has formed."""
 
     gid: GroupId
@@ -162,7 +163,7 @@ class TellJoined:
 
 
 @dataclass(slots=True)
-class TellNote:
+class SendNotice:
     """Send a local rank a notice to log for the user, such as which machines the group is waiting for."""
 
     gid: GroupId
@@ -189,7 +190,7 @@ class CloseGroup:
 
 
 @dataclass(slots=True)
-class TellProcess:
+class SendToProcess:
     """Send a job message to a local process, if it is still connected."""
 
     conn: ConnId
@@ -197,7 +198,7 @@ class TellProcess:
 
 
 @dataclass(slots=True)
-class AuthoriseKey:
+class AuthorizeKey:
     """Authorize `key`, because an authorized peer or a job on this machine vouches for its holder."""
 
     key: str
@@ -222,14 +223,14 @@ class Warn:
 class Fault:
     """Log an internal error, along with the group, job or message that it affected."""
 
-    what: str  # A noun phrase that names what was affected.
+    subject: str  # A noun phrase that names what was affected.
     error: Exception
     conns: tuple[ConnId, ...] = ()  # Local processes to disconnect because of the error.
 
 
 # ------------------------------------------------------------ point-to-point messages
 @dataclass(slots=True)
-class AskBytes:
+class RequestPayload:
     """Ask the local sending rank for the payload of a message that it has only announced."""
 
     key: MessageKey
@@ -259,8 +260,8 @@ class DeliverMessage:
     """Notify a local rank that the first `ready_bytes` of a message of `size` bytes are readable."""
 
     key: MessageKey
-    n: int
-    upto: int
+    receive_number: int
+    ready_bytes: int
     size: int
     inline: bool  # The whole payload goes with the notification, and the next effect closes the message.
 
@@ -278,7 +279,7 @@ class FailReceive:
 
     gid: GroupId
     rank: int
-    n: int
+    receive_number: int
     code: str
     text: str
 
@@ -293,14 +294,14 @@ class FailMessage:
 
 
 MessageEffect: TypeAlias = (
-    AskBytes | HashMessage | OpenMessage | DeliverMessage | CloseMessage | FailReceive | FailMessage
+    RequestPayload | HashMessage | OpenMessage | DeliverMessage | CloseMessage | FailReceive | FailMessage
 )
 
 Effect: TypeAlias = (
     Dial
     | Hangup
     | Attach
-    | SendLink
+    | SendOnLink
     | ReplyOn
     | Send
     | Publish
@@ -310,17 +311,17 @@ Effect: TypeAlias = (
     | ReducePiece
     | Deliver
     | HashResult
-    | TellVerified
+    | NotifyVerified
     | CloseOp
-    | TellJoined
-    | TellNote
+    | NotifyJoined
+    | SendNotice
     | Fail
     | CloseGroup
     | PeerUp
     | PeerDown
     | MessageEffect
-    | TellProcess
-    | AuthoriseKey
+    | SendToProcess
+    | AuthorizeKey
     | StoreHosts
     | Warn
     | Fault

@@ -31,12 +31,12 @@ class MessageKey(NamedTuple):
     gid: GroupId
     src: int
     dst: int
-    n: int  # Counts the messages from `src` to `dst`, starting at 1.
+    number: int  # Counts the messages from `src` to `dst`, starting at 1.
 
 
 # ------------------------------------------------------------ point-to-point messages
 @dataclass(slots=True)
-class _OfMessage:
+class _KeyedEvent:
     """Base class of the events that are identified by a `MessageKey`."""
 
     key: MessageKey
@@ -47,20 +47,20 @@ class _OfMessage:
 
 
 @dataclass(slots=True)
-class MessagePosted(_OfMessage):
+class MessagePosted(_KeyedEvent):
     """A local rank called `send` with a payload of `size` bytes."""
 
     tag: int
     dtype: str
     size: int
-    given: bool  # The driver already has the whole payload. Otherwise the message is only announced.
+    has_payload: bool  # The driver already has the whole payload. Otherwise the message is only announced.
 
 
 @dataclass(slots=True)
-class MessageReady(_OfMessage):
+class MessageReady(_KeyedEvent):
     """A local rank has written more of the payload of a message that it is sending."""
 
-    ready: int  # Length of the readable prefix.
+    ready_bytes: int  # Length of the readable prefix.
 
 
 @dataclass(slots=True)
@@ -69,7 +69,7 @@ class ReceivePosted:
 
     gid: GroupId
     rank: int
-    n: int
+    receive_number: int
     src: int
     tag: int
     dtype: str
@@ -82,7 +82,7 @@ class MessageCopied:
 
     gid: GroupId
     rank: int
-    n: int
+    receive_number: int
 
 
 @dataclass(slots=True)
@@ -95,7 +95,7 @@ class MessagesRead:
 
 
 @dataclass(slots=True)
-class MessageHashed(_OfMessage):
+class MessageHashed(_KeyedEvent):
     """Chunk `index` of an outgoing message has been hashed, in response to `HashMessage`."""
 
     index: int
@@ -179,7 +179,7 @@ class RankPosted:
     rank: int
     seq: int
     descriptor: Descriptor
-    ready: int  # Length of the readable prefix of the rank's contribution.
+    ready_bytes: int  # Length of the readable prefix of the rank's contribution.
     digest: Digest | None = None  # Digest of the whole contribution if it is small. Saves a `ReducePart`.
 
 
@@ -190,7 +190,7 @@ class RankReady:
     gid: GroupId
     rank: int
     seq: int
-    ready: int  # The new length of the readable prefix.
+    ready_bytes: int  # The new length of the readable prefix.
 
 
 @dataclass(slots=True)
@@ -203,7 +203,7 @@ class RankConsumed:
 
 
 @dataclass(slots=True)
-class RankGot:
+class RankResultHashed:
     """A local rank has copied out and hashed its result. Replaces `RankConsumed` in groups with receipts."""
 
     gid: GroupId
@@ -220,7 +220,8 @@ class RankLeft:
     rank: int
     clean: bool  # False if the rank failed or its process died.
     reason: str  # Human-readable.
-    called: int = 0  # The last operation that it ran with the other local ranks without the peer, or 0.
+    # The last operation that it ran with the other local ranks without the peer, or 0.
+    last_intranode_seq: int = 0
 
 
 @dataclass(slots=True)
@@ -254,7 +255,7 @@ class ResultHashed:
 
 
 @dataclass(slots=True)
-class JobAsked:
+class JobRequestReceived:
     """A local process sent a request about a job or its key-value store."""
 
     conn: ConnId
@@ -276,8 +277,8 @@ class UplinkSample:
     """A throughput measurement, taken while the uplink was the bottleneck."""
 
     rate: float  # Bits per second, or infinity if the uplink was never the bottleneck.
-    full: bool = False  # Data was queued throughout, so no other link was the bottleneck.
-    own: bool = False  # This peer's own pacing limited the rate, so the uplink may be faster.
+    saturated: bool = False  # Data was queued throughout, so no other link was the bottleneck.
+    pacer_limited: bool = False  # This peer's own pacing limited the rate, so the uplink may be faster.
 
 
 # The peer table emits these two as effects, and the other components of the core consume them as events.
@@ -295,7 +296,7 @@ class PeerDown:
 
     peer: PeerId
     reason: str  # Human-readable.
-    said_bye: bool = field(default=False, repr=False, compare=False)
+    graceful: bool = field(default=False, repr=False, compare=False)
 
 
 Event: TypeAlias = (
@@ -310,7 +311,7 @@ Event: TypeAlias = (
     | RankPosted
     | RankReady
     | RankConsumed
-    | RankGot
+    | RankResultHashed
     | RankLeft
     | PartReduced
     | PieceReduced
@@ -319,6 +320,6 @@ Event: TypeAlias = (
     | PeerUp
     | PeerDown
     | MessageEvent
-    | JobAsked
+    | JobRequestReceived
     | JobClosed
 )

@@ -12,7 +12,7 @@ from frogzmq.core.settings import CoreSettings
 from frogzmq.types import GroupId, PeerId
 from frogzmq.wire.messages import JoinGroup
 
-PAST_ALL = 1 << 62
+FINAL_WATERMARK = 1 << 62
 """The watermark of a machine that has failed or needs nothing more from the group."""
 
 
@@ -25,7 +25,7 @@ class GroupState(ABC):
 
     def __init__(self, join: JoinGroup, me: PeerId, settings: CoreSettings) -> None:
         self.gid = GroupId(bytes.fromhex(join.gid))
-        self.hex = join.gid
+        self.gid_hex = join.gid
         self.job = join.job
         self.name = join.name
         self.size = join.size
@@ -35,23 +35,23 @@ class GroupState(ABC):
         self.settings = settings
         self.members = {member.rank: member for member in with_distinct_names(join.members)}
         self.hosts = make_hosts({rank: PeerId(m.who.peer) for rank, m in self.members.items()})
-        self.here = next(i for i, host in enumerate(self.hosts) if host.peer == me)
+        self.my_host = next(i for i, host in enumerate(self.hosts) if host.peer == me)
         self.host_of = {host.peer: i for i, host in enumerate(self.hosts)}
-        self.local: dict[int, bool] = {}
+        self.local_ranks: dict[int, bool] = {}
         """Maps each local rank that has joined to whether it is still in the group."""
         self.ops: dict[int, Op] = {}
-        self.next_post: dict[int, int] = {}
+        self.next_seq_by_rank: dict[int, int] = {}
         """Maps each local rank to the sequence number of the next operation that it will call."""
-        self.done = 1
+        self.watermark = 1
         """This machine's watermark: every operation with a lower sequence number is complete here."""
-        self.done_there = [1] * len(self.hosts)
+        self.host_watermarks = [1] * len(self.hosts)
         """The latest watermark that each other machine has reported, by host index."""
-        self.limit: tuple[int, str, str] | None = None
+        self.first_failure: tuple[int, str, str] | None = None
         """(first failing sequence number, error code, error message), or None if no operation has to fail."""
         self.broken = False
         """Whether the group has failed. A rank that leaves cleanly can set `first_failure` without this."""
 
-    def machine(self, host: int) -> str:
+    def machine_text(self, host: int) -> str:
         """Describe a machine for use in messages, for example `machine vm (ranks 2, 3)`."""
         ranks = self.hosts[host].ranks
         return machine_text(self.members[ranks[0]].who.name, ranks)
@@ -66,18 +66,18 @@ class GroupState(ABC):
         return f"rank {rank} (process {member.pid} on {member.who.name})"
 
     @property
-    def living(self) -> list[int]:
+    def live_ranks(self) -> list[int]:
         """The local ranks that are still in the group."""
-        return [rank for rank, alive in self.local.items() if alive]
+        return [rank for rank, alive in self.local_ranks.items() if alive]
 
     @property
-    def deserted(self) -> bool:
+    def all_ranks_left(self) -> bool:
         """Whether at least one local rank joined and all of those that joined have left."""
-        return True not in self.local.values() and bool(self.local)
+        return True not in self.local_ranks.values() and bool(self.local_ranks)
 
     @abstractmethod
     def fail(
-        self, seq: int, code: str, text: str, now: float, out: list[Effect], *, tell: bool = True
+        self, seq: int, code: str, text: str, now: float, out: list[Effect], *, notify_peers: bool = True
     ) -> None:
         """Fail all messages and every operation from `seq` onward.
 
@@ -85,7 +85,7 @@ class GroupState(ABC):
         """
 
     @abstractmethod
-    def settle(self, op: Op, now: float, out: list[Effect]) -> None:
+    def update_op(self, op: Op, now: float, out: list[Effect]) -> None:
         """Handle a change to an operation: record its completion, and close it if it is no longer needed."""
 
 

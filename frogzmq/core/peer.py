@@ -7,53 +7,53 @@ from collections.abc import Callable, Sequence
 from typing import Any, get_args
 
 from frogzmq.core import events
-from frogzmq.core.collectives.bandwidth import AboutBandwidth
+from frogzmq.core.collectives.bandwidth import BandwidthMessage
 from frogzmq.core.collectives.group import Group
-from frogzmq.core.collectives.groups import Groups
+from frogzmq.core.collectives.groups import GroupRegistry
 from frogzmq.core.collectives.status import explain, group_snapshot
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.connections.table import PeerTable
 from frogzmq.core.effects import CloseOp, Effect, Fail, Fault, ReducePiece, Send, SendChunk
 from frogzmq.core.gossip.hosts import HostTable
 from frogzmq.core.gossip.swim import Membership
-from frogzmq.core.group_state import PAST_ALL
+from frogzmq.core.group_state import FINAL_WATERMARK
 from frogzmq.core.jobs.rendezvous import Jobs
-from frogzmq.core.messages.messages import AboutMessage
+from frogzmq.core.messages.messages import PointToPointControl
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.errors import WireError
 from frogzmq.types import ConnId, GroupId, PeerId
 from frogzmq.wire import messages
 from frogzmq.wire.messages import ChunkHeader, Control, Identity
 
-REST_S = 0.5
+ERROR_BACKOFF_S = 0.5
 """Minimum delay of the next tick after an internal error outside any group, since the error may recur."""
 
 
-LOCAL: dict[type, Callable[[Group, Any, float, list[Effect]], None]] = {
-    events.RankPosted: Group.posted,
-    events.RankReady: Group.ready,
-    events.RankLeft: Group.left,
-    events.PartReduced: Group.part_reduced,
-    events.PieceReduced: Group.piece_reduced,
-    events.RankConsumed: Group.consumed,
-    events.RankGot: Group.consumed,
-    events.ResultHashed: Group.result_hashed,
-    **dict.fromkeys(get_args(events.MessageEvent), Group.message_event),
+LOCAL_EVENT_HANDLERS: dict[type, Callable[[Group, Any, float, list[Effect]], None]] = {
+    events.RankPosted: Group.on_rank_posted,
+    events.RankReady: Group.on_rank_ready,
+    events.RankLeft: Group.on_rank_left,
+    events.PartReduced: Group.on_part_reduced,
+    events.PieceReduced: Group.on_piece_reduced,
+    events.RankConsumed: Group.on_rank_consumed,
+    events.RankResultHashed: Group.on_rank_consumed,
+    events.ResultHashed: Group.on_result_hashed,
+    **dict.fromkeys(get_args(events.MessageEvent), Group.on_message_event),
 }
 """The `Group` method that handles each event from a local rank or from the driver."""
 
-REMOTE: dict[type[Control], Callable[[Group, int, Any, float, list[Effect]], None]] = {
+REMOTE_MESSAGE_HANDLERS: dict[type[Control], Callable[[Group, int, Any, float, list[Effect]], None]] = {
     messages.OpDone: Group.on_done,
     messages.Manifest: Group.on_manifest,
     messages.Have: Group.on_have,
     messages.Want: Group.on_want,
-    messages.Coming: Group.on_coming,
-    messages.Late: Group.on_late,
+    messages.ChunksInFlight: Group.on_coming,
+    messages.RanksLate: Group.on_late,
     messages.GroupFailed: Group.on_failed,
     messages.RankGone: Group.on_rank_gone,
     messages.OpDescriptor: Group.on_descriptor,
-    **dict.fromkeys(get_args(AboutBandwidth), Group.on_bandwidth),
-    **dict.fromkeys(get_args(AboutMessage), Group.on_message),
+    **dict.fromkeys(get_args(BandwidthMessage), Group.on_bandwidth),
+    **dict.fromkeys(get_args(PointToPointControl), Group.on_message),
 }
 """The `Group` method that handles each message from another machine, given the sender's host index."""
 
@@ -78,35 +78,43 @@ class PeerCore:
         self.settings = settings
         self.stats = stats or Counters()
         self.peers = PeerTable(me, settings, rng)
-        self.transfer = FlowControl(settings.credit_bytes, self._leaves)
-        self._groups = Groups(self.id, settings, self.stats, self.peers, self.transfer, self._learn)
+        self.flow_control = FlowControl(settings.credit_bytes, self._stamp_outgoing_chunk)
+        self._groups = GroupRegistry(
+            self.id, settings, self.stats, self.peers, self.flow_control, self._add_peer
+        )
         self.groups = self._groups.groups
-        self.swarm = Membership(me, self.peers, rng, self._peers)
-        self.jobs = Jobs(me, self.swarm, random.Random(f"jobs of {me.instance}"), self._learn, self.measured)
-        self.swarm.on_departed = self.jobs.member_departed
-        self.hosts = HostTable(me, self.swarm.anti_entropy)
-        self._events: dict[type, Callable[[Any, float, list[Effect]], None]] = {
-            **dict.fromkeys(LOCAL, self._local),
+        self.membership = Membership(me, self.peers, rng, self._dispatch_peer_effects)
+        self.jobs = Jobs(
+            me,
+            self.membership,
+            random.Random(f"jobs of {me.instance}"),
+            self._add_peer,
+            self.measured_identity,
+        )
+        self.membership.on_departed = self.jobs.member_departed
+        self.hosts = HostTable(me, self.membership.anti_entropy)
+        self._event_handlers: dict[type, Callable[[Any, float, list[Effect]], None]] = {
+            **dict.fromkeys(LOCAL_EVENT_HANDLERS, self._on_local_event),
             **self.jobs.events,
-            events.RankJoined: self._groups.joined,
-            events.UplinkSample: self._groups.uplink_sample,
-            events.ChunkReceived: self._chunk,
-            events.ChunkRejected: self._chunk_rejected,
-            events.Received: self._heard,
-            events.LinkReceived: self._heard,
+            events.RankJoined: self._groups.on_rank_joined,
+            events.UplinkSample: self._groups.on_uplink_sample,
+            events.ChunkReceived: self._on_chunk,
+            events.ChunkRejected: self._on_chunk_rejected,
+            events.Received: self._on_message,
+            events.LinkReceived: self._on_message,
             events.Tick: self._tick,
-            events.LinkUp: self._link,
-            events.LinkDown: self._link,
+            events.LinkUp: self._on_link_change,
+            events.LinkDown: self._on_link_change,
         }
-        self._messages: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
-            **dict.fromkeys(REMOTE, self._remote),
+        self._message_handlers: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
+            **dict.fromkeys(REMOTE_MESSAGE_HANDLERS, self._on_group_message),
             **self.jobs.messages,
             messages.Credit: self._on_credit,
             messages.GroupReady: self._groups.on_ready,
             messages.OpReceipt: self._groups.on_receipt,
-            messages.HostRows: self.hosts.on_rows,
+            messages.HostRecords: self.hosts.on_rows,
         }
-        self._rest_until = float("-inf")
+        self._backoff_until = float("-inf")
 
     # -------------------------------------------------------------- state machine
     def handle(self, event: events.Event, now: float) -> list[Effect]:
@@ -116,23 +124,23 @@ class PeerCore:
         """
         out: list[Effect] = []
         try:
-            handler = self._events.get(type(event))
+            handler = self._event_handlers.get(type(event))
             if handler is not None:
                 handler(event, now, out)
-            return self.gate(out)
+            return self.apply_flow_control(out)
         except Exception as error:
             if isinstance(error, WireError) and isinstance(event, events.Received):
                 self.stats.rejected_frames += 1  # The sender is at fault, and no state was changed.
-                self.stats.blame(event.peer)
-                return self.gate(out)
+                self.stats.count_rejection(event.peer)
+                return self.apply_flow_control(out)
             # Effects emitted before the error remain valid. Chunks that have not passed flow control are
             # dropped, and their receivers will request them again.
             valid_effects = [
                 effect for effect in out if not isinstance(effect, SendChunk) or effect.header.done
             ]
-            return valid_effects + self.fault(event, error, now)
+            return valid_effects + self.handle_internal_error(event, error, now)
 
-    def gate(self, out: list[Effect]) -> list[Effect]:
+    def apply_flow_control(self, out: list[Effect]) -> list[Effect]:
         """Pass outgoing chunks through flow control and return the effects that can run now.
 
         This also discards the queued chunks of closed operations and counts failures.
@@ -141,20 +149,20 @@ class PeerCore:
         for effect in out:
             if type(effect) is SendChunk:
                 if effect.header.done == 0:  # The watermark is set once a chunk has passed flow control.
-                    self.transfer.send(effect, runnable)
+                    self.flow_control.send(effect, runnable)
                     continue
             elif type(effect) is CloseOp:
-                self.transfer.drop_op(effect.gid, effect.seq)
+                self.flow_control.drop_op(effect.gid, effect.seq)
             elif type(effect) is Fail:
                 self.stats.ops_failed += 1
             runnable.append(effect)
         return runnable
 
-    def _leaves(self, effect: SendChunk) -> SendChunk:
+    def _stamp_outgoing_chunk(self, effect: SendChunk) -> SendChunk:
         """Stamp a chunk that flow control has released with the group's watermark, and count it as sent."""
         header = effect.header
         group = self.groups.get(header.gid)
-        watermark = 1 if group is None else group.tells(effect.peer)
+        watermark = 1 if group is None else group.piggyback_watermark(effect.peer)
         effect.header = tuple.__new__(ChunkHeader, (*header[:-1], watermark))
         self.stats.chunks_sent += 1
         self.stats.chunk_bytes_sent += header.size
@@ -163,24 +171,29 @@ class PeerCore:
     @property
     def deadline(self) -> float:
         """The time at which the driver must send the next `Tick`, or infinity if the core is idle."""
-        deadline = min(self._groups.deadline, self.peers.deadline, self.jobs.deadline, self.swarm.deadline)
-        return max(deadline, self._rest_until)
+        deadline = min(
+            self._groups.deadline, self.peers.deadline, self.jobs.deadline, self.membership.deadline
+        )
+        return max(deadline, self._backoff_until)
 
     def _tick(self, _: events.Tick, now: float, out: list[Effect]) -> None:
         """Run the timers of each component whose deadline has passed."""
         components: list[tuple[Any, Callable[[], object]]] = [
-            (self.peers, lambda: self._peers(self.peers.handle(events.Tick(), now), now, out)),
+            (
+                self.peers,
+                lambda: self._dispatch_peer_effects(self.peers.handle(events.Tick(), now), now, out),
+            ),
             (self._groups, lambda: self._groups.tick(now, out)),
             (self.jobs, lambda: self.jobs.tick(now, out)),
-            (self.swarm, lambda: self.swarm.tick(now, out, busy=self.busy)),
+            (self.membership, lambda: self.membership.tick(now, out, busy=self.busy)),
         ]
         for component, tick in components:
             try:
                 if now >= component.deadline:
                     tick()
             except Exception as error:  # No group was terminated, so the error may recur immediately.
-                self._rest_until = now + REST_S
-                out.extend(self.fault(events.Tick(), error, now))
+                self._backoff_until = now + ERROR_BACKOFF_S
+                out.extend(self.handle_internal_error(events.Tick(), error, now))
 
     @property
     def busy(self) -> bool:
@@ -188,7 +201,7 @@ class PeerCore:
         return bool(self.groups) or self.jobs.busy
 
     # ------------------------------------------------------------ internal errors
-    def fault(self, context: object, error: Exception, now: float) -> list[Effect]:
+    def handle_internal_error(self, context: object, error: Exception, now: float) -> list[Effect]:
         """Contain an internal error by terminating the group or job that `context` belongs to.
 
         `context` is the event, effect or chunk that was being processed. An affected group fails on all
@@ -199,22 +212,22 @@ class PeerCore:
         gid = group_of(context)
         if gid is not None:
             group = self.groups.get(gid)
-            incomplete_seq = context.seq if isinstance(context, ReducePiece) else PAST_ALL
-            self._groups.fault(gid, error, now, out, incomplete_seq)
+            incomplete_seq = context.seq if isinstance(context, ReducePiece) else FINAL_WATERMARK
+            self._groups.abort_group(gid, error, now, out, incomplete_seq)
             if isinstance(context, events.RankJoined) and (
-                group is None or context.join.rank not in group.local
+                group is None or context.join.rank not in group.local_ranks
             ):
                 text = f"Internal error while forming group {context.join.name!r}: {error!r}."
                 out.append(Fail(gid, context.join.rank, 0, "InternalError", text))
-            return self.gate(out)
+            return self.apply_flow_control(out)
         self.stats.internal_errors += 1
-        conns = self._callers(context)
+        conns = self._affected_connections(context)
         if isinstance(context, events.JobClosed):
             self.jobs.participants.pop(context.conn, None)
         type_name = type(getattr(context, "message", context)).__name__
         return [Fault(f"{len(conns)} processes of a job" if conns else f"a {type_name}", error, conns)]
 
-    def _callers(self, context: object) -> tuple[ConnId, ...]:
+    def _affected_connections(self, context: object) -> tuple[ConnId, ...]:
         """Return the connection that `context` refers to, or else all local connections of its job."""
         conn = getattr(context, "conn", None)
         if conn is not None:
@@ -229,25 +242,25 @@ class PeerCore:
         )
 
     # ---------------------------------------------------------- dispatch to groups
-    def _local(self, event: Any, now: float, out: list[Effect]) -> None:
+    def _on_local_event(self, event: Any, now: float, out: list[Effect]) -> None:
         """Dispatch an event from a local rank or the driver to its group."""
         group = self.groups.get(event.gid)
         if group is None:
-            self._groups.unknown(event, out)
+            self._groups.on_unknown_group(event, out)
             return
-        LOCAL[type(event)](group, event, now, out)
-        if group.deserted:
+        LOCAL_EVENT_HANDLERS[type(event)](group, event, now, out)
+        if group.all_ranks_left:
             self._groups.release(group, now, out)
 
-    def _remote(self, peer: PeerId, message: Any, now: float, out: list[Effect]) -> None:
+    def _on_group_message(self, peer: PeerId, message: Any, now: float, out: list[Effect]) -> None:
         """Dispatch a message to its group, provided that the sender is one of the group's machines."""
         group = self.groups.get(GroupId(bytes.fromhex(message.gid)))
         if group is not None and peer in group.host_of:
-            REMOTE[type(message)](group, group.host_of[peer], message, now, out)
-            if group.deserted:
+            REMOTE_MESSAGE_HANDLERS[type(message)](group, group.host_of[peer], message, now, out)
+            if group.all_ranks_left:
                 self._groups.release(group, now, out)
         elif isinstance(message, messages.OpDone) and message.ask:
-            out.append(Send(peer, messages.OpDone(gid=message.gid, upto=PAST_ALL)))
+            out.append(Send(peer, messages.OpDone(gid=message.gid, upto=FINAL_WATERMARK)))
 
     def accepts(self, peer: PeerId, header: ChunkHeader) -> bool:
         """Return whether the driver should store a chunk. Duplicates and unexpected chunks are declined."""
@@ -259,133 +272,137 @@ class PeerCore:
         self.stats.duplicates += not accepted
         return accepted
 
-    def _chunk(self, event: events.ChunkReceived, now: float, out: list[Effect]) -> None:
+    def _on_chunk(self, event: events.ChunkReceived, now: float, out: list[Effect]) -> None:
         """Handle a received chunk, including one whose payload was dropped because `accepts` declined it."""
-        self._took(event.peer, event.header, now, out)
+        self._count_received_chunk(event.peer, event.header, now, out)
         group = self.groups.get(event.header.gid)
         if group is not None:
-            group.chunk(event, now, out)
-            if group.deserted:
+            group.on_chunk(event, now, out)
+            if group.all_ranks_left:
                 self._groups.release(group, now, out)
 
-    def _took(self, peer: PeerId, header: ChunkHeader, now: float, out: list[Effect]) -> None:
+    def _count_received_chunk(self, peer: PeerId, header: ChunkHeader, now: float, out: list[Effect]) -> None:
         """Update counters, liveness and flow control for a received chunk, whether or not it is used."""
         self.stats.chunks_received += 1
         self.stats.chunk_bytes_received += header.size
-        self._groups.heard[peer] = now
-        self.peers.heard(peer, now, header.size)
-        self.transfer.took(peer, header, out)
+        self._groups.last_chunk_at[peer] = now
+        self.peers.on_traffic(peer, now, header.size)
+        self.flow_control.on_chunk_received(peer, header, out)
 
-    def _chunk_rejected(self, event: events.ChunkRejected, now: float, out: list[Effect]) -> None:
-        self._took(event.peer, event.header, now, out)
+    def _on_chunk_rejected(self, event: events.ChunkRejected, now: float, out: list[Effect]) -> None:
+        self._count_received_chunk(event.peer, event.header, now, out)
         self.stats.rejected_chunks += 1
-        self.stats.blame(event.peer)
+        self.stats.count_rejection(event.peer)
         group = self.groups.get(event.header.gid)
         if group is not None and event.peer in group.host_of:
-            group.rejected(event.peer, event.header, now, out)
+            group.on_chunk_rejected(event.peer, event.header, now, out)
 
     def _on_credit(self, peer: PeerId, message: messages.Credit, now: float, out: list[Effect]) -> None:
-        self.transfer.credited(peer, message.cost, out)
+        self.flow_control.on_credit(peer, message.cost, out)
 
-    def lost(self, peer: PeerId) -> list[Effect]:
+    def on_chunk_connection_lost(self, peer: PeerId) -> list[Effect]:
         """Handle a broken chunk connection: chunks sent to `peer` no longer count as in flight."""
         out: list[Effect] = []
-        self.transfer.reconnected(peer, out)
+        self.flow_control.on_reconnected(peer, out)
         return out
 
-    def unsent(self, peer: PeerId, cost: int) -> list[Effect]:
+    def refund_credit(self, peer: PeerId, cost: int) -> list[Effect]:
         """Return `cost` units of credit to `peer`'s window for chunks that were dropped before sending."""
         out: list[Effect] = []
-        self.transfer.unsent(peer, cost, out)
+        self.flow_control.on_unsent(peer, cost, out)
         return out
 
-    def swallowed(self, peers: Sequence[PeerId], now: float) -> list[Effect]:
+    def on_mtu_black_hole(self, peers: Sequence[PeerId], now: float) -> list[Effect]:
         """Handle a path MTU black hole by failing the operations whose chunks cannot reach `peers`."""
         out: list[Effect] = []
-        self._groups.large_lost(peers, now, out)
-        return self.gate(out)
+        self._groups.on_mtu_black_hole(peers, now, out)
+        return self.apply_flow_control(out)
 
     # ------------------------------------------------------------- other machines
-    def _heard(self, event: events.Received | events.LinkReceived, now: float, out: list[Effect]) -> None:
+    def _on_message(
+        self, event: events.Received | events.LinkReceived, now: float, out: list[Effect]
+    ) -> None:
         """Dispatch a control message from another machine."""
         message = event.message
-        if isinstance(event, events.Received) and type(message) in self._messages:
-            self.peers.heard(event.peer, now)
+        if isinstance(event, events.Received) and type(message) in self._message_handlers:
+            self.peers.on_traffic(event.peer, now)
             if isinstance(message, (messages.Want, messages.MessageWant)):
-                self.transfer.wanted(event.peer, now, out)
-            self._messages[type(message)](event.peer, message, now, out)
+                self.flow_control.on_want(event.peer, now, out)
+            self._message_handlers[type(message)](event.peer, message, now, out)
             return
-        if isinstance(event, events.Received) and isinstance(message, (messages.Bye, messages.SwarmControl)):
-            self.peers.heard(event.peer, now)
-        if isinstance(message, messages.SwarmControl):
-            self.swarm.received(event, now, out)
+        if isinstance(event, events.Received) and isinstance(message, (messages.Bye, messages.GossipControl)):
+            self.peers.on_traffic(event.peer, now)
+        if isinstance(message, messages.GossipControl):
+            self.membership.received(event, now, out)
             return
         if isinstance(event, events.Received) and isinstance(message, messages.Bye):
-            self.swarm.said_bye(event.peer, message.reason, now, out)
-        self._peers(self.peers.handle(event, now), now, out)
+            self.membership.on_bye(event.peer, message.reason, now, out)
+        self._dispatch_peer_effects(self.peers.handle(event, now), now, out)
 
-    def _link(self, event: events.LinkUp | events.LinkDown, now: float, out: list[Effect]) -> None:
-        self._peers(self.peers.handle(event, now), now, out)
+    def _on_link_change(self, event: events.LinkUp | events.LinkDown, now: float, out: list[Effect]) -> None:
+        self._dispatch_peer_effects(self.peers.handle(event, now), now, out)
 
-    def _learn(self, identity: Identity, now: float, out: list[Effect]) -> None:
+    def _add_peer(self, identity: Identity, now: float, out: list[Effect]) -> None:
         """Add a machine of a group or job to the peer table, and keep a link to it."""
-        self.swarm.held.add(identity.peer)
-        self._peers(self.peers.learn(identity, now), now, out)
+        self.membership.job_peers.add(identity.peer)
+        self._dispatch_peer_effects(self.peers.connect_for_job(identity, now), now, out)
 
-    def _peers(self, effects: list[Effect], now: float, out: list[Effect]) -> None:
+    def _dispatch_peer_effects(self, effects: list[Effect], now: float, out: list[Effect]) -> None:
         """Append the peer table's effects to `out`, and notify all components of `PeerUp` and `PeerDown`."""
         for effect in effects:
             out.append(effect)
             try:
                 if isinstance(effect, events.PeerUp):
-                    identity = self.peers.who(effect.peer)
-                    self.transfer.met(effect.peer, identity.instance if identity is not None else "")
-                    self.transfer.reconnected(effect.peer, out)
+                    identity = self.peers.identity_of(effect.peer)
+                    self.flow_control.on_peer_up(
+                        effect.peer, identity.instance if identity is not None else ""
+                    )
+                    self.flow_control.on_reconnected(effect.peer, out)
                     self._groups.peer_up(effect.peer, now, out)
                     self.jobs.peer_up(effect.peer, now, out)
-                    self.swarm.peer_up(effect, now, out)
+                    self.membership.peer_up(effect, now, out)
                 elif isinstance(effect, events.PeerDown):
-                    self.transfer.forget(effect.peer)
+                    self.flow_control.on_peer_down(effect.peer)
                     self._groups.peer_down(effect, now, out)
                     self.jobs.peer_down(effect, now, out)
-                    self.swarm.peer_down(effect, now, out)
+                    self.membership.peer_down(effect, now, out)
             except Exception as error:  # Continue with the other effects. The table will not repeat them.
-                out.extend(self.fault(effect, error, now))
+                out.extend(self.handle_internal_error(effect, error, now))
 
-    def _tell_peers(self, effects: list[Effect], now: float) -> list[Effect]:
+    def _process_peer_effects(self, effects: list[Effect], now: float) -> list[Effect]:
         """Dispatch the peer table's effects and return everything that the driver must execute."""
         out: list[Effect] = []
-        self._peers(effects, now, out)
-        return self.gate(out)
+        self._dispatch_peer_effects(effects, now, out)
+        return self.apply_flow_control(out)
 
-    def seed(self, endpoint: str, now: float) -> list[Effect]:
+    def add_seed(self, endpoint: str, now: float) -> list[Effect]:
         """Start dialing a seed address from the configuration."""
-        return self._tell_peers(self.peers.seed(endpoint, now), now)
+        return self._process_peer_effects(self.peers.add_seed(endpoint, now), now)
 
-    def know(self, identity: Identity, addresses: list[str], now: float) -> list[Effect]:
+    def add_known_host(self, identity: Identity, addresses: list[str], now: float) -> list[Effect]:
         """Keep a link to a known host. `addresses` lists additional addresses to try."""
-        return self._tell_peers(self.peers.know(identity, addresses, now), now)
+        return self._process_peer_effects(self.peers.add_known_host(identity, addresses, now), now)
 
-    def moved(self, me: Identity, now: float) -> list[Effect]:
+    def update_identity(self, me: Identity, now: float) -> list[Effect]:
         """Apply a change to this peer's addresses or name."""
         self.me = me
-        self.jobs.moved(me)
-        self.swarm.moved(me)
-        self.hosts.moved(me, now)
-        return self.peers.moved(me, now)
+        self.jobs.update_identity(me)
+        self.membership.on_identity_changed(me)
+        self.hosts.on_identity_changed(me, now)
+        return self.peers.on_identity_changed(me, now)
 
     def deny(self, peer: PeerId, now: float, *, denied: bool) -> list[Effect]:
         """Disconnect a machine and refuse jobs that include it, or lift the ban if `denied` is False."""
         changed = denied != (peer in self.peers.denied)
         out = list[Effect]()
-        self._peers(self.peers.deny(peer, now, denied=denied), now, out)
+        self._dispatch_peer_effects(self.peers.deny(peer, now, denied=denied), now, out)
         if changed:
             self.jobs.denials_changed(now, out)
-        return self.gate(out)
+        return self.apply_flow_control(out)
 
-    def mismatch(self, remote: str, remote_version: int, now: float) -> list[Effect]:
+    def on_version_mismatch(self, remote: str, remote_version: int, now: float) -> list[Effect]:
         """Record that the peer at `remote` (a dialed endpoint or a peer id) uses another protocol version."""
-        return self._tell_peers(self.peers.mismatch(remote, remote_version, now), now)
+        return self._process_peer_effects(self.peers.on_version_mismatch(remote, remote_version, now), now)
 
     # ---------------------------------------------------------------------- status
     @property
@@ -393,7 +410,7 @@ class PeerCore:
         """The measured upload bandwidth in bits per second, or 0 if it is unknown."""
         return self._groups.uplink.rate
 
-    def measured(self) -> Identity:
+    def measured_identity(self) -> Identity:
         """Return this peer's identity with the measured uplink filled in, unless bandwidth is configured.
 
         Ranks share this identity with the other machines, so a group's first plans use the measurement.
@@ -406,7 +423,7 @@ class PeerCore:
 
     def groups_with_receipts(self) -> list[Group]:
         """Return the groups that keep receipts, with closed groups first."""
-        groups = [*self._groups.past, *self.groups.values()]
+        groups = [*self._groups.closed_with_receipts, *self.groups.values()]
         return [group for group in groups if group.receipts is not None]
 
     def explain(self, gid: GroupId, seq: int, now: float) -> str:
@@ -414,11 +431,11 @@ class PeerCore:
         group = self.groups.get(gid)
         return explain(group, seq, self.peers) if group is not None else "the group no longer exists"
 
-    def past(self, gid: GroupId, seq: int) -> bool:
+    def is_op_finished(self, gid: GroupId, seq: int) -> bool:
         """Return whether an operation is no longer needed because all ranks have completed it or left."""
         group = self.groups.get(gid)
         op = group.ops.get(seq) if group is not None else None
-        return group is None or op is None or (op.complete and not group.needed(op))
+        return group is None or op is None or (op.complete and not group.is_needed(op))
 
     def snapshot(self, now: float) -> dict[str, Any]:
         """Return the state shown by `frogzmq peek`, as JSON-compatible values."""
@@ -427,25 +444,25 @@ class PeerCore:
         return {
             "peers": self.peers.snapshot(now),
             "groups": [group_snapshot(group, now) for group in self.groups.values()],
-            "past_groups": list(self._groups.over),
-            "swarm": self.swarm.snapshot(now),
+            "past_groups": list(self._groups.closed_snapshots),
+            "swarm": self.membership.snapshot(now),
             "jobs": self.jobs.snapshot(now),
             "teams": self.jobs.teams.snapshot(now),
-            "stores": self.jobs.stores(),
-            "transfer": self.transfer.snapshot(),
+            "stores": self.jobs.store_snapshot(),
+            "transfer": self.flow_control.snapshot(),
             "counters": counters,
         }
 
-    def check(self) -> None:
+    def check_invariants(self) -> None:
         """Assert the core's invariants. The simulator and tests call this after every event."""
         for group in self.groups.values():
-            assert group.done not in group.complete
+            assert group.watermark not in group.completed_out_of_order
             for seq, op in group.ops.items():
                 assert op.seq == seq
                 if op.plan is not None:
                     assert op.pieces_left >= 0
-                    assert op.parts_left >= 0
-                    assert op.complete == (op.pieces_left == 0 and op.parts_left == 0)
+                    assert op.local_chunks_left >= 0
+                    assert op.complete == (op.pieces_left == 0 and op.local_chunks_left == 0)
 
 
 def group_of(context: object) -> GroupId | None:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from frogzmq.errors import Mismatch
 from frogzmq.types import REDUCING, Descriptor, Mode, OpKind, Order, PeerId, ReduceOp, Role, dtype_of
-from frogzmq.wire.limits import CHUNK_BYTES, INLINE_BYTES, POST_ROOM
+from frogzmq.wire.limits import CHUNK_BYTES, INLINE_BYTES, POST_BODY_BYTES
 
 # The bytes of a collective are divided in three ways:
 #
@@ -30,10 +30,11 @@ from frogzmq.wire.limits import CHUNK_BYTES, INLINE_BYTES, POST_ROOM
 # the position of each piece. A machine's result buffer then holds the intervals of its ranks back to back.
 
 RING_SEGMENT_BYTES = 1 << 20  # The largest segment that Gloo sends along its ring. See `ring_ranges`.
-RINGED = ("float", "half")  # Dtype kinds whose result depends on the reduction order, unlike integers.
+# Dtype kinds whose result depends on the reduction order, unlike integers.
+ORDER_SENSITIVE_DTYPE_KINDS = ("float", "half")
 
 
-class RingRun(NamedTuple):
+class RingRange(NamedTuple):
     """Bytes `start:stop` of a contribution, which belong to chunk number `chunk` of Gloo's ring."""
 
     start: int
@@ -41,21 +42,21 @@ class RingRun(NamedTuple):
     chunk: int
 
 
-def chunk_nbytes(kind: OpKind, nbytes: int, itemsize: int, world_size: int) -> int:
+def ring_chunk_nbytes(kind: OpKind, nbytes: int, itemsize: int, world_size: int) -> int:
     """Return the size in bytes of Gloo's ring chunks. The last chunks may be shorter or empty."""
     if not nbytes:
         return 0
     max_segment = itemsize * max(1, RING_SEGMENT_BYTES // itemsize)
     if kind == OpKind.REDUCE:
-        segment = _up(min(_ratio(nbytes, 2 * world_size), max_segment), itemsize)
-        segments = _up(max(_ratio(nbytes, segment), 2 * world_size), world_size)
+        segment = _round_up(min(_ceil_div(nbytes, 2 * world_size), max_segment), itemsize)
+        segments = _round_up(max(_ceil_div(nbytes, segment), 2 * world_size), world_size)
     else:
-        segments = _up(max(_ratio(nbytes, max_segment), 2 * world_size), world_size)
-        segment = _up(_ratio(nbytes, segments), itemsize)
+        segments = _round_up(max(_ceil_div(nbytes, max_segment), 2 * world_size), world_size)
+        segment = _round_up(_ceil_div(nbytes, segments), itemsize)
     return segments // world_size * segment
 
 
-def rings(descriptor: Descriptor, world_size: int) -> tuple[RingRun, ...]:
+def ring_ranges(descriptor: Descriptor, world_size: int) -> tuple[RingRange, ...]:
     """Split a contribution into the chunks of Gloo's ring, to reproduce Gloo's reduction order.
 
     The result is empty if the order does not affect the operation's result.
@@ -68,24 +69,24 @@ def rings(descriptor: Descriptor, world_size: int) -> tuple[RingRun, ...]:
     In torch, Gloo's reduce_scatter is an all_reduce from which each rank takes a slice. A reduce_scatter with
     splits represents a list of tensors and uses a separate ring for each tensor.
     """
-    if descriptor.kind not in REDUCING or dtype_of(descriptor.dtype).kind not in RINGED:
+    if descriptor.kind not in REDUCING or dtype_of(descriptor.dtype).kind not in ORDER_SENSITIVE_DTYPE_KINDS:
         return ()
-    blocks = descriptor.blocks(0, world_size) if descriptor.splits else [descriptor.nbytes]
-    ranges: list[RingRun] = []
+    blocks = descriptor.block_sizes(0, world_size) if descriptor.splits else [descriptor.nbytes]
+    ranges: list[RingRange] = []
     base = 0
     for nbytes in blocks:
-        chunk_size = chunk_nbytes(descriptor.kind, nbytes, descriptor.itemsize, world_size)
+        chunk_size = ring_chunk_nbytes(descriptor.kind, nbytes, descriptor.itemsize, world_size)
         starts = range(0, nbytes, chunk_size) if chunk_size else range(0)
         ranges += [
-            RingRun(base + offset, base + min(offset + chunk_size, nbytes), chunk)
+            RingRange(base + offset, base + min(offset + chunk_size, nbytes), chunk)
             for chunk, offset in enumerate(starts)
         ]
         base += nbytes
     return tuple(ranges)
 
 
-def cut_rings(
-    ranges: Sequence[RingRun], owners: Sequence[int], shares: Sequence[float], max_span_bytes: int
+def split_ring_spans(
+    ranges: Sequence[RingRange], owners: Sequence[int], shares: Sequence[float], max_span_bytes: int
 ) -> Spans:
     """Split a contribution into spans of at most `max_span_bytes` that do not cross ring chunk boundaries.
 
@@ -105,31 +106,31 @@ def cut_rings(
     return tuple(spans) or (Span(0, 0, 0, owners[0]),)
 
 
-def turns(spans: Spans, ranges: Sequence[RingRun]) -> tuple[int, ...]:
+def ring_chunks_of_spans(spans: Spans, ranges: Sequence[RingRange]) -> tuple[int, ...]:
     """Return the index of the ring chunk that contains each span. `ranges` must be sorted by offset."""
     starts = [ring_range.start for ring_range in ranges]
     return tuple(ranges[bisect_right(starts, span.start) - 1].chunk for span in spans)
 
 
-def _ratio(a: int, b: int) -> int:
+def _ceil_div(a: int, b: int) -> int:
     return -(-a // b)
 
 
-def _up(value: int, multiple: int) -> int:
-    return _ratio(value, multiple) * multiple
+def _round_up(value: int, multiple: int) -> int:
+    return _ceil_div(value, multiple) * multiple
 
 
-GATHERED = (OpKind.ALL_GATHER, OpKind.GATHER)
-DEALT = (OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)
+GATHER_KINDS = (OpKind.ALL_GATHER, OpKind.GATHER)
+SCATTER_KINDS = (OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)
 
 
-def cut_run(spans: list[Span], start: int, stop: int, owner: int, max_span_bytes: int) -> None:
+def append_spans(spans: list[Span], start: int, stop: int, owner: int, max_span_bytes: int) -> None:
     """Append spans of at most `max_span_bytes` that cover `start:stop` and belong to `owner`."""
     for offset in range(start, stop, max_span_bytes):
         spans.append(Span(len(spans), offset, min(offset + max_span_bytes, stop), owner))
 
 
-def gathered(
+def gather_layout(
     descriptor: Descriptor, hosts: Sequence[Machine], parts: Sequence[Part], max_span_bytes: int
 ) -> tuple[tuple[Spans, ...], ResultLayout]:
     """Return each part's spans and the result layout for a gather or all_gather.
@@ -145,11 +146,11 @@ def gathered(
     piece_index: list[tuple[int, ...]] = []
     base = 0
     for part in parts:
-        nbytes = descriptor.gives(part.ranks[0], world_size)
+        nbytes = descriptor.input_bytes(part.ranks[0], world_size)
         spans = spans_by_size.get(nbytes)
         if spans is None:
             new_spans: list[Span] = []
-            cut_run(new_spans, 0, nbytes, reader_hosts[0], max_span_bytes)
+            append_spans(new_spans, 0, nbytes, reader_hosts[0], max_span_bytes)
             spans = spans_by_size[nbytes] = tuple(new_spans) or (Span(0, 0, 0, reader_hosts[0]),)
         part_spans.append(spans)
         piece_index.append(tuple(range(len(pieces), len(pieces) + len(spans))))
@@ -168,7 +169,7 @@ def gathered(
     )
 
 
-def dealt(
+def scatter_layout(
     descriptor: Descriptor,
     hosts: Sequence[Machine],
     parts: Sequence[Part],
@@ -187,14 +188,14 @@ def dealt(
     """
     host_of = {rank: index for index, host in enumerate(hosts) for rank in host.ranks}
     world_size = len(host_of)
-    is_reduction = descriptor.kind in JOINED
+    is_reduction = descriptor.kind in COMBINING_KINDS
     # All parts of a reduce_scatter are split identically.
     distinct_parts = parts[:1] if is_reduction else parts
     part_spans: list[Spans] = []
     spans_by_destination: list[list[list[Span]]] = []  # Indexed by part, then by destination rank.
     for part in distinct_parts:
-        blocks = descriptor.blocks(part.ranks[0], world_size)
-        rank_spans = _cut_blocks(blocks, host_of, max_span_bytes, boundaries)
+        blocks = descriptor.block_sizes(part.ranks[0], world_size)
+        rank_spans = _split_blocks(blocks, host_of, max_span_bytes, boundaries)
         spans_by_destination.append(rank_spans)
         part_spans.append(tuple(span for spans in rank_spans for span in spans))
     # In a scatter, the ranks on the root's machine read their slices directly from the root's input buffer.
@@ -224,7 +225,7 @@ def dealt(
     )
 
 
-def _cut_blocks(
+def _split_blocks(
     blocks: list[int], host_of: dict[int, int], max_span_bytes: int, boundaries: list[int]
 ) -> list[list[Span]]:
     """Split one part's blocks into spans, and return the spans grouped by destination rank."""
@@ -239,7 +240,7 @@ def _cut_blocks(
             bisect_right(boundaries, offset) : bisect_left(boundaries, offset + nbytes)
         ]
         for start, stop in pairwise((offset, *inner_boundaries, offset + nbytes)):
-            cut_run(spans, start, stop, owner, max_span_bytes)
+            append_spans(spans, start, stop, owner, max_span_bytes)
         if owner not in hosts_with_spans:
             hosts_with_spans.add(owner)
             spans.append(Span(len(spans), offset, offset, owner))
@@ -248,7 +249,8 @@ def _cut_blocks(
     return rank_spans
 
 
-JOINED = (*REDUCING, OpKind.BARRIER)  # Kinds in which each piece combines the same span of every part.
+# Kinds in which each piece combines the same span of every part.
+COMBINING_KINDS = (*REDUCING, OpKind.BARRIER)
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,7 +293,7 @@ class Piece(NamedTuple):
     Its source is span `span` of part `part`. If `part` is -1, it is reduced from that span of every part.
     """
 
-    at: int
+    offset: int
     nbytes: int
     part: int
     span: int
@@ -306,8 +308,8 @@ class Interval(NamedTuple):
 
     start: int
     stop: int
-    first: int
-    last: int
+    first_piece: int
+    stop_piece: int
 
 
 @dataclass(frozen=True)
@@ -315,9 +317,9 @@ class ResultLayout:
     """The source of each piece and its position in each machine's result buffer."""
 
     pieces: tuple[Piece, ...]
-    number: tuple[tuple[int, ...], ...]  # Indexed by part, then by span.
+    piece_index: tuple[tuple[int, ...], ...]  # Indexed by part, then by span.
     intervals: dict[int, Interval]  # By rank. Ranks that receive no data have no entry.
-    room: tuple[int, ...]  # The size of each machine's result buffer, by host index.
+    result_bytes: tuple[int, ...]  # The size of each machine's result buffer, by host index.
 
 
 @dataclass(frozen=True)
@@ -332,10 +334,10 @@ class Plan:
     mode: Mode  # `FAITHFUL` or `SHARD`. `AUTO` has already been resolved.
     order: Order
     parts: tuple[Part, ...]
-    cuts: tuple[Spans, ...]  # The spans of each part.
+    part_spans: tuple[Spans, ...]  # The spans of each part.
     layout: ResultLayout | None = None
     """None if the result is the same on every machine and has the shape and spans of a contribution."""
-    turns: tuple[int, ...] = ()
+    ring_chunks: tuple[int, ...] = ()
     """For order `gloo`, the ring chunk that contains each span. It determines which rank is reduced first."""
 
     @cached_property
@@ -350,19 +352,19 @@ class Plan:
     @cached_property
     def spans(self) -> Spans:
         """The spans of the first part. Without a `layout`, all parts have the same spans."""
-        return self.cuts[0]
+        return self.part_spans[0]
 
     @cached_property
     def part_nbytes(self) -> tuple[int, ...]:
-        return tuple(self.descriptor.gives(part.ranks[0], self.size) for part in self.parts)
+        return tuple(self.descriptor.input_bytes(part.ranks[0], self.size) for part in self.parts)
 
     @cached_property
     def fan_in(self) -> int:
         """The number of part chunks that each piece is reduced from."""
-        return len(self.parts) if self.descriptor.kind in JOINED else 1
+        return len(self.parts) if self.descriptor.kind in COMBINING_KINDS else 1
 
     @cached_property
-    def pieces(self) -> int:
+    def num_pieces(self) -> int:
         """The total number of pieces across all results. There is at least one, which may be empty."""
         return len(self.layout.pieces) if self.layout is not None else len(self.spans)
 
@@ -373,11 +375,11 @@ class Plan:
         return next((i for i, host in enumerate(self.hosts) if root in host.ranks), -1)
 
     @cached_property
-    def arriving(self) -> tuple[int, ...]:
+    def incoming_bytes(self) -> tuple[int, ...]:
         """For each machine, the total size in bytes of the part chunks it receives from other machines."""
         totals = [0] * len(self.hosts)
         remote_parts = [sum(part.host != host for part in self.parts) for host in range(len(self.hosts))]
-        for piece in range(self.pieces):
+        for piece in range(self.num_pieces):
             start, stop = self.bounds(piece)
             for host in self.reducers(piece):
                 remote_sources = remote_parts[host]
@@ -387,33 +389,33 @@ class Plan:
         return tuple(totals)
 
     def result_nbytes(self, host: int) -> int:
-        return self.layout.room[host] if self.layout is not None else self.descriptor.nbytes
+        return self.layout.result_bytes[host] if self.layout is not None else self.descriptor.nbytes
 
     def interval(self, rank: int) -> Interval | None:
         """Return the location of a rank's result, or None if the rank receives no data."""
         if self.layout is not None:
             return self.layout.intervals.get(rank)
-        if self.descriptor.gets(rank, self.size) < 0:
+        if self.descriptor.output_bytes(rank, self.size) < 0:
             return None
-        return Interval(0, self.descriptor.nbytes, 0, self.pieces)
+        return Interval(0, self.descriptor.nbytes, 0, self.num_pieces)
 
     def piece_of(self, part: int, span: int) -> int:
         """Return the index of the piece that a part chunk is a source of."""
-        return self.layout.number[part][span] if self.layout is not None else span
+        return self.layout.piece_index[part][span] if self.layout is not None else span
 
     def bounds(self, piece: int) -> tuple[int, int]:
         """Return a piece's (start, stop) byte offsets in the result buffer of each machine that needs it."""
         if self.layout is not None:
             row = self.layout.pieces[piece]
-            return row.at, row.at + row.nbytes
+            return row.offset, row.offset + row.nbytes
         return self.spans[piece].start, self.spans[piece].stop
 
     def chunk_bounds(self, role: int, part: int, index: int) -> tuple[int, int]:
         """Return a chunk's (start, stop) offsets in its part or the result, or (0, -1) if it is invalid."""
         if role != Role.PART:
-            return self.bounds(index) if 0 <= index < self.pieces else (0, -1)
-        if 0 <= part < len(self.cuts) and 0 <= index < len(self.cuts[part]):
-            span = self.cuts[part][index]
+            return self.bounds(index) if 0 <= index < self.num_pieces else (0, -1)
+        if 0 <= part < len(self.part_spans) and 0 <= index < len(self.part_spans[part]):
+            span = self.part_spans[part][index]
             return span.start, span.stop
         return 0, -1
 
@@ -425,13 +427,13 @@ class Plan:
             if row.part >= 0:
                 return [(row.part, row.span)]
             span = row.span
-        if self.turns:
-            first = self.turns[span] - 1
+        if self.ring_chunks:
+            first = self.ring_chunks[span] - 1
             world_size = len(self.parts)
             return [((first - step) % world_size, span) for step in range(world_size)]
         return [(part.index, span) for part in self.parts]
 
-    def needs(self, host: int) -> bool:
+    def needs_result(self, host: int) -> bool:
         """Return whether a machine needs the result. In a reduce or gather, only the root's machine does."""
         return self.descriptor.kind not in (OpKind.REDUCE, OpKind.GATHER) or host == self.root_host
 
@@ -454,7 +456,7 @@ class Plan:
         if self.mode != Mode.SHARD or self.layout is not None:
             return ()
         reducers = self.reducers(piece)
-        return tuple(h for h in range(len(self.hosts)) if h not in reducers and self.needs(h))
+        return tuple(h for h in range(len(self.hosts)) if h not in reducers and self.needs_result(h))
 
     def sender(self, piece: int) -> int:
         """Return the machine that sends a reduced piece to its receivers."""
@@ -465,11 +467,11 @@ class Plan:
         origin = self.parts[part].host
         return tuple(h for h in self.reducers(self.piece_of(part, span)) if h != origin)
 
-    def due(self, host: int, role: int, part: int, index: int) -> bool:
+    def expects_chunk(self, host: int, role: int, part: int, index: int) -> bool:
         """Return whether a machine needs a chunk according to the plan, regardless of the sender."""
         if role == Role.RESULT:
-            return index < self.pieces and host in self.receivers(index)
-        known = part < len(self.parts) and index < len(self.cuts[part])
+            return index < self.num_pieces and host in self.receivers(index)
+        known = part < len(self.parts) and index < len(self.part_spans[part])
         return known and host in self.reducers(self.piece_of(part, index))
 
 
@@ -481,8 +483,9 @@ def make_hosts(peer_of_rank: dict[int, PeerId]) -> tuple[Machine, ...]:
     return tuple(Machine(peer, tuple(peer_ranks)) for peer, peer_ranks in ranks.items())
 
 
-QUICK_BYTES = 256 << 10  # Maximum total operand size for reducing a piece synchronously, without a worker.
-EVERYONE_WAITS = (
+# Maximum total operand size for reducing a piece synchronously, without a worker.
+MAX_SYNC_REDUCE_BYTES = 256 << 10
+SYNCHRONIZING_KINDS = (
     OpKind.ALL_REDUCE,
     OpKind.ALL_GATHER,
     OpKind.BARRIER,
@@ -492,13 +495,13 @@ EVERYONE_WAITS = (
 """Kinds in which every rank waits for every other rank, so no rank can finish early."""
 
 
-class Readers(NamedTuple):
+class ReaderGroup(NamedTuple):
     """Local ranks that read the same interval: pieces `first_piece:stop_piece`, from byte offset `start`."""
 
     ranks: tuple[int, ...]
     start: int
-    first: int
-    last: int
+    first_piece: int
+    stop_piece: int
 
 
 class LocalPlan:
@@ -510,76 +513,89 @@ class LocalPlan:
 
     def __init__(self, plan: Plan, my_host: int) -> None:
         self.plan = plan
-        self.here = my_host
+        self.my_host = my_host
         descriptor = plan.descriptor
         ranks = plan.hosts[my_host].ranks
         local_parts = [part for part in plan.parts if part.host == my_host]
         self.part_of: dict[int, Part] = {rank: part for part in local_parts for rank in part.ranks}
-        self.gives = {rank: plan.part_nbytes[part.index] for rank, part in self.part_of.items()}
+        self.input_bytes = {rank: plan.part_nbytes[part.index] for rank, part in self.part_of.items()}
         # The number of chunks in the local parts.
-        self.parts_left = sum(len(plan.cuts[part.index]) for part in local_parts)
+        self.num_local_chunks = sum(len(plan.part_spans[part.index]) for part in local_parts)
         # For each local part and each of its spans, the machines that the chunk is sent to.
         self.targets = {
-            part.index: [plan.part_targets(part.index, span) for span in range(len(plan.cuts[part.index]))]
+            part.index: [
+                plan.part_targets(part.index, span) for span in range(len(plan.part_spans[part.index]))
+            ]
             for part in local_parts
         }
-        pieces = range(plan.pieces)
+        pieces = range(plan.num_pieces)
         self.reduces = [my_host in plan.reducers(piece) for piece in pieces]
         receivers = [plan.receivers(piece) for piece in pieces]
         self.receives = [my_host in hosts for hosts in receivers]
         # For each piece, the machines that this machine sends it to.
-        self.hands_out = [
+        self.result_targets = [
             hosts if hosts and plan.sender(piece) == my_host else () for piece, hosts in enumerate(receivers)
         ]
         # For each piece, the number of sources that this machine needs in order to reduce it.
-        self.missing = [plan.fan_in if reduces else 0 for reduces in self.reduces]
-        self.pieces_left = sum(self.reduces) + sum(self.receives)  # Pieces that are reduced or received here.
+        self.sources_per_piece = [plan.fan_in if reduces else 0 for reduces in self.reduces]
+        # Pieces that are reduced or received here.
+        self.num_local_pieces = sum(self.reduces) + sum(self.receives)
         source_parts = (part for piece in pieces if self.reduces[piece] for part, _ in plan.sources(piece))
         # For each part, the number of its chunks that are needed here.
-        self.part_left = dict(Counter(source_parts))
+        self.chunks_per_part = dict(Counter(source_parts))
         # The number of parts that must each supply a chunk before any output is delivered to a rank. A piece
         # that is reduced from all parts proves that all ranks called the same operation. A gathered or
         # scattered piece proves it for only one part.
-        self.unheard = 0 if plan.layout is None else len(self.part_left)
-        self.reads: dict[int, Interval] = {
+        self.parts_to_confirm = 0 if plan.layout is None else len(self.chunks_per_part)
+        self.result_intervals: dict[int, Interval] = {
             rank: interval for rank in ranks if (interval := plan.interval(rank)) is not None
         }
-        self.largest = max((i.stop - i.start for i in self.reads.values()), default=0)
+        self.max_result_bytes = max((i.stop - i.start for i in self.result_intervals.values()), default=0)
         root = descriptor.root if descriptor.kind == OpKind.SCATTER else -1
         barrier = descriptor.kind == OpKind.BARRIER
         # Ranks that do not depend on any other rank: those that only contribute, and the root of a scatter.
-        self.alone = frozenset(
-            rank for rank in self.part_of if not barrier and (rank not in self.reads or rank == root)
+        self.independent_ranks = frozenset(
+            rank
+            for rank in self.part_of
+            if not barrier and (rank not in self.result_intervals or rank == root)
         )
         # `reader_group_of_piece` and `reader_group_of_rank` hold indices into `reader_groups`.
-        self.readers, self.readers_of = self._readers()
-        self.reader = {rank: index for index, group in enumerate(self.readers) for rank in group.ranks}
-        self.firsts = [readers.first for readers in self.readers]
-        self.none_made = dict.fromkeys(self.targets, 0)
-        self.lone = plan.pieces == 1 and all(len(part.ranks) == 1 for part in local_parts)
+        self.reader_groups, self.reader_group_of_piece = self._group_readers()
+        self.reader_group_of_rank = {
+            rank: index for index, group in enumerate(self.reader_groups) for rank in group.ranks
+        }
+        self.first_pieces = [readers.first_piece for readers in self.reader_groups]
+        self.initial_next_span = dict.fromkeys(self.targets, 0)
+        self.single_piece_no_prereduce = plan.num_pieces == 1 and all(
+            len(part.ranks) == 1 for part in local_parts
+        )
         """Whether there is only one piece, and no local part has to be reduced across ranks first."""
-        self.small = (
+        self.small_intranode = (
             len(plan.hosts) == 1
-            and descriptor.kind in EVERYONE_WAITS
-            and (max_bytes := max((*self.gives.values(), self.largest))) <= INLINE_BYTES
-            and max_bytes + len(descriptor.encoded) <= POST_ROOM
+            and descriptor.kind in SYNCHRONIZING_KINDS
+            and (max_bytes := max((*self.input_bytes.values(), self.max_result_bytes))) <= INLINE_BYTES
+            and max_bytes + len(descriptor.encoded) <= POST_BODY_BYTES
         )
         """Whether all ranks are on this machine and can run the operation in one step without the peer."""
         start, stop = plan.bounds(0)
         copies = plan.fan_in + len(ranks)
-        self.quick = plan.pieces == 1 and not self.hands_out[0] and (stop - start) * copies <= QUICK_BYTES
+        self.reduces_synchronously = (
+            plan.num_pieces == 1
+            and not self.result_targets[0]
+            and (stop - start) * copies <= MAX_SYNC_REDUCE_BYTES
+        )
         """Whether the operation's only piece is reduced synchronously and is not sent to other machines."""
-        max_bytes = max(*self.gives.values(), self.largest, 0)
-        self.brief = (
+        max_bytes = max(*self.input_bytes.values(), self.max_result_bytes, 0)
+        self.can_defer_close = (
             len(plan.hosts) > 1
-            and self.quick
+            and self.reduces_synchronously
             and self.reduces[0]
             and plan.layout is None
-            and descriptor.kind in EVERYONE_WAITS
+            and descriptor.kind in SYNCHRONIZING_KINDS
             and max_bytes <= INLINE_BYTES
         )
         """Whether the operation holds so little memory that closing it can be deferred."""
-        self.sources = plan.sources(0)
+        self.first_piece_sources = plan.sources(0)
 
     @cached_property
     def in_place(self) -> bool:
@@ -592,29 +608,29 @@ class LocalPlan:
         plan = self.plan
         kind = self.plan.descriptor.kind
         if kind in (OpKind.BROADCAST, OpKind.SCATTER):
-            return self.here == plan.root_host
+            return self.my_host == plan.root_host
         sharded_all_reduce = plan.mode == Mode.SHARD and kind == OpKind.ALL_REDUCE
         return sharded_all_reduce or (len(plan.hosts) == 1 and kind in REDUCING)
 
     @cached_property
-    def once(self) -> bool:
+    def inputs_used_once(self) -> bool:
         """Whether received part chunks are needed only here, so that no third machine will request them."""
         sharded_all_reduce = self.plan.mode == Mode.SHARD and self.plan.descriptor.kind == OpKind.ALL_REDUCE
         return sharded_all_reduce or len(self.plan.hosts) == 2
 
     @cached_property
-    def retained(self) -> int:
+    def retained_bytes(self) -> int:
         """The bytes that the operation may hold in addition to the local inputs and the result.
 
         These are received part chunks, and pieces that are reduced only on behalf of other machines.
         """
         plan = self.plan
-        retained = self.plan.arriving[self.here]
-        if not plan.needs(self.here) and plan.mode == Mode.SHARD and plan.layout is None:
-            retained += sum(span.stop - span.start for span in plan.spans if span.owner == self.here)
+        retained = self.plan.incoming_bytes[self.my_host]
+        if not plan.needs_result(self.my_host) and plan.mode == Mode.SHARD and plan.layout is None:
+            retained += sum(span.stop - span.start for span in plan.spans if span.owner == self.my_host)
         return retained
 
-    def _readers(self) -> tuple[tuple[Readers, ...], bytes | list[int]]:
+    def _group_readers(self) -> tuple[tuple[ReaderGroup, ...], bytes | list[int]]:
         """Group the local ranks by the interval that they read.
 
         Returns the groups, and the index of the group that reads each piece.
@@ -622,18 +638,22 @@ class LocalPlan:
         plan = self.plan
         ranks_by_interval = dict[Interval, list[int]]()
         if plan.descriptor.kind == OpKind.BARRIER:
-            return (Readers(plan.hosts[self.here].ranks, 0, 0, plan.pieces),), bytes(plan.pieces)
-        for rank, interval in self.reads.items():
+            return (ReaderGroup(plan.hosts[self.my_host].ranks, 0, 0, plan.num_pieces),), bytes(
+                plan.num_pieces
+            )
+        for rank, interval in self.result_intervals.items():
             ranks_by_interval.setdefault(interval, []).append(rank)
         groups = tuple(
-            Readers(tuple(ranks), shared.start, shared.first, shared.last)
+            ReaderGroup(tuple(ranks), shared.start, shared.first_piece, shared.stop_piece)
             for shared, ranks in ranks_by_interval.items()
         )
         if len(groups) <= 1:
-            return groups or (Readers((), 0, 0, plan.pieces),), bytes(plan.pieces)
-        group_of_piece = [0] * plan.pieces
+            return groups or (ReaderGroup((), 0, 0, plan.num_pieces),), bytes(plan.num_pieces)
+        group_of_piece = [0] * plan.num_pieces
         for index, group in enumerate(groups):
-            group_of_piece[group.first : group.last] = [index] * (group.last - group.first)
+            group_of_piece[group.first_piece : group.stop_piece] = [index] * (
+                group.stop_piece - group.first_piece
+            )
         return groups, group_of_piece
 
 
@@ -647,18 +667,19 @@ class LocalPlan:
 # The shares below minimize the time of the slowest machine. Each machine gets as much as its spare bandwidth
 # allows during that time (max-min fairness; Bertsekas & Gallager, Data Networks, section 6.5).
 
-STEPS = 4096  # Shares are integers that sum to this value, so that every machine rounds identically.
-PLENTY = 64.0  # A link of unknown bandwidth is assumed to be this many times the fastest known link.
-TURN_BYTES = 16 << 10
-TURN_S = 0.01
+TOTAL_SHARES = 4096  # Shares are integers that sum to this value, so that every machine rounds identically.
+# A link of unknown bandwidth is assumed to be this many times the fastest known link.
+UNKNOWN_RATE_FACTOR = 64.0
+MIN_TURN_BYTES = 16 << 10
+MIN_TURN_S = 0.01
 """An owner's turn (see `split_spans`) covers at least `MIN_TURN_BYTES`, and at least this many seconds of
 transfer on the slowest link. Each chunk costs the peers' event loops about half a millisecond in total."""
-UNKNOWN_TURN_BYTES = 32 << 10
+UNKNOWN_RATE_TURN_BYTES = 32 << 10
 """The minimum turn size if no bandwidth is known. A chunk is forwarded only after it has fully arrived, and a
 large chunk takes seconds on a slow link that ten connections share."""
 
 
-def turn_bytes(rates: Sequence[float]) -> int | None:
+def min_turn_bytes(rates: Sequence[float]) -> int | None:
     """Return the minimum size of an owner's turn in `split_spans`, or None to use full-size chunks.
 
     Turns that are short relative to the bandwidth keep all links busy from the start. Two machines keep each
@@ -666,13 +687,13 @@ def turn_bytes(rates: Sequence[float]) -> int | None:
     """
     known = [rate for rate in rates if rate > 0]
     if not known:
-        return UNKNOWN_TURN_BYTES if len(rates) > 2 else None
-    return max(TURN_BYTES, int(min(known) / 8 * TURN_S))
+        return UNKNOWN_RATE_TURN_BYTES if len(rates) > 2 else None
+    return max(MIN_TURN_BYTES, int(min(known) / 8 * MIN_TURN_S))
 
 
-def slowest(rates: Sequence[float], shares: Sequence[float] | None) -> float:
+def bottleneck_time(rates: Sequence[float], shares: Sequence[float] | None) -> float:
     """Return the relative transfer time of the slowest machine for these `shares` (None for equal shares)."""
-    link_rates = _lines(rates)
+    link_rates = _fill_unknown_rates(rates)
     count = len(rates)
     total = sum(shares) if shares is not None else count
     weights = shares if shares is not None else [1.0] * count
@@ -681,9 +702,9 @@ def slowest(rates: Sequence[float], shares: Sequence[float] | None) -> float:
     )
 
 
-def _lines(rates: Sequence[float]) -> list[float]:
+def _fill_unknown_rates(rates: Sequence[float]) -> list[float]:
     """Return `rates` with each unknown rate (0) replaced by a rate far above the known ones."""
-    assumed_rate = PLENTY * max(rates)
+    assumed_rate = UNKNOWN_RATE_FACTOR * max(rates)
     return [rate if rate > 0 else assumed_rate or 1.0 for rate in rates]
 
 
@@ -695,7 +716,7 @@ def owner_shares(rates: Sequence[float]) -> list[int] | None:
     known = [rate for rate in rates if rate > 0]
     if len(rates) < 3 or not known or (min(known) == max(known) and len(known) == len(rates)):
         return None  # With two machines, the shares do not affect how many bytes are sent.
-    link_rates = _lines(rates)
+    link_rates = _fill_unknown_rates(rates)
     # The spare capacity of each link during the time that the slowest link needs for its own contribution.
     spare = [rate / min(link_rates) - 1.0 for rate in link_rates]
     if sum(spare) >= len(rates) - 2:
@@ -704,10 +725,10 @@ def owner_shares(rates: Sequence[float]) -> list[int] | None:
         # Every link is needed. Solving sum(T * rate - 1) = N - 2 gives the time T for which all are busy.
         time = (2 * len(rates) - 2) / sum(link_rates)
         shares = [max(time * rate - 1.0, 0.0) for rate in link_rates]
-    return _whole(shares)
+    return _round_shares(shares)
 
 
-def passing_shares(rates: Sequence[float]) -> list[int] | None:
+def rooted_shares(rates: Sequence[float]) -> list[int] | None:
     """Return each machine's share of a broadcast or reduce, or None for equal shares.
 
     An owner forwards N - 2 copies of its shard in a broadcast, and receives N - 1 contributions to it in a
@@ -717,20 +738,21 @@ def passing_shares(rates: Sequence[float]) -> list[int] | None:
     if len(rates) < 3 or min(rates) == max(rates):
         return None
     fastest = max(rates)
-    return _whole([rate or fastest for rate in rates])
+    return _round_shares([rate or fastest for rate in rates])
 
 
-def _whole(shares: Sequence[float]) -> list[int]:
+def _round_shares(shares: Sequence[float]) -> list[int]:
     """Scale shares to integers that sum to `TOTAL_SHARES`. The largest share absorbs the remainder."""
     total = sum(shares)
-    rounded = [int(share / total * STEPS) for share in shares]
-    rounded[rounded.index(max(rounded))] += STEPS - sum(rounded)
+    rounded = [int(share / total * TOTAL_SHARES) for share in shares]
+    rounded[rounded.index(max(rounded))] += TOTAL_SHARES - sum(rounded)
     return rounded
 
 
-RULES = 4  # All machines must make identical plans, so increment this whenever the planning rules change.
+# All machines must make identical plans, so increment this whenever the planning rules change.
+PLAN_VERSION = 4
 ALIGN = 64  # Spans start at multiples of this size, which aligns them to every dtype and to cache lines.
-TWO_OWNERS_BYTES = 2 << 20
+TWO_HOST_SHARD_BYTES = 2 << 20
 """The minimum size at which an all_reduce between two machines is sharded.
 
 Both modes send the same number of bytes, but sharding reduces each byte once instead of twice. The results of
@@ -738,9 +760,11 @@ one half are sent while the inputs of the other half arrive, so sharding adds no
 tensor takes longer than the one-way latency. The drawback is that the operation fails if the other machine
 fails before it has sent its half of the result.
 """
-LARGE_CHUNKS = 48  # Tensors of at least this many chunks fill the pipeline anyway, so their chunks double.
-TURNS = 24  # The target number of turns per owner, provided that each turn reaches the minimum turn size.
-LEAST_TURNS = 8
+# Tensors of at least this many chunks fill the pipeline anyway, so their chunks double.
+LARGE_TENSOR_CHUNKS = 48
+# The target number of turns per owner, provided that each turn reaches the minimum turn size.
+TARGET_TURNS = 24
+MIN_TURNS = 8
 """The minimum number of turns on links of any speed, provided that each turn covers `SHORT_TURN_BYTES`.
 
 The results of one turn are sent while the sources of the next arrive, so k turns take about 1 + 1/k times the
@@ -759,21 +783,21 @@ def resolve_mode(descriptor: Descriptor, hosts: int, mode: Mode, small_bytes: in
     """
     if mode != Mode.AUTO:
         return mode
-    if hosts == 2 and descriptor.kind == OpKind.ALL_REDUCE and descriptor.nbytes >= TWO_OWNERS_BYTES:
+    if hosts == 2 and descriptor.kind == OpKind.ALL_REDUCE and descriptor.nbytes >= TWO_HOST_SHARD_BYTES:
         return Mode.SHARD
-    if hosts <= 2 or descriptor.nbytes <= small_bytes or descriptor.kind in (*GATHERED, *DEALT):
+    if hosts <= 2 or descriptor.nbytes <= small_bytes or descriptor.kind in (*GATHER_KINDS, *SCATTER_KINDS):
         return Mode.FAITHFUL
     return Mode.SHARD
 
 
-def has_owners(descriptor: Descriptor, hosts: int, mode: Mode, small_bytes: int) -> bool:
+def is_sharded(descriptor: Descriptor, hosts: int, mode: Mode, small_bytes: int) -> bool:
     """Return whether the operation is divided among owners, which makes its plan depend on bandwidth."""
-    if descriptor.kind in (*GATHERED, *DEALT, OpKind.BARRIER):
+    if descriptor.kind in (*GATHER_KINDS, *SCATTER_KINDS, OpKind.BARRIER):
         return False
     return resolve_mode(descriptor, hosts, mode, small_bytes) == Mode.SHARD
 
 
-def cut(
+def split_spans(
     nbytes: int, owners: list[int], shares: list[float], max_span_bytes: int, turn_bytes: int | None = None
 ) -> Spans:
     """Split `nbytes` into spans of at most `max_span_bytes` and assign them to owners by their `shares`.
@@ -798,8 +822,8 @@ def cut(
     if len(weighted) == 1:
         num_turns = 1  # A single owner does not take turns.
     elif turn_bytes is not None:
-        max_turns = max(TURNS, nbytes // (LONG_TURN_BYTES * len(weighted)))
-        min_turns = min(LEAST_TURNS, nbytes // (SHORT_TURN_BYTES * len(weighted)))
+        max_turns = max(TARGET_TURNS, nbytes // (LONG_TURN_BYTES * len(weighted)))
+        min_turns = min(MIN_TURNS, nbytes // (SHORT_TURN_BYTES * len(weighted)))
         num_turns = max(num_turns, min_turns, min(max_turns, nbytes // (turn_bytes * len(weighted))))
     min_span_bytes = nbytes / (2 * num_turns * len(weighted))
     spans: list[Span] = []
@@ -812,7 +836,7 @@ def cut(
                 deficit = min(deficit, nbytes - offset) if i + 1 < len(weighted) else nbytes - offset
             elif deficit < min_span_bytes:
                 continue
-            cut_run(spans, offset, offset + deficit, owner, max_span_bytes)
+            append_spans(spans, offset, offset + deficit, owner, max_span_bytes)
             assigned[i] += deficit
             offset += deficit
     return tuple(spans) or (Span(0, 0, 0, weighted[0][0]),)
@@ -823,7 +847,7 @@ def make_parts(descriptor: Descriptor, hosts: Sequence[Machine], order: Order) -
     host_of = {rank: index for index, host in enumerate(hosts) for rank in host.ranks}
     if descriptor.kind in (OpKind.BROADCAST, OpKind.SCATTER):
         return (Part(0, host_of[descriptor.root], (descriptor.root,)),)
-    if descriptor.kind in JOINED and order == Order.MACHINE and len(hosts) > 1:
+    if descriptor.kind in COMBINING_KINDS and order == Order.MACHINE and len(hosts) > 1:
         return tuple(Part(i, i, host.ranks) for i, host in enumerate(hosts))
     # On a single machine, order `machine` also means one reduction in rank order.
     return tuple(Part(rank, host_of[rank], (rank,)) for rank in sorted(host_of))
@@ -848,29 +872,29 @@ def make_plan(
         Mismatch: If this group cannot run the operation, for example because the root is not a member.
     """
     ranks = [rank for host in hosts for rank in host.ranks]
-    problem = descriptor.misfit(ranks)
+    problem = descriptor.group_mismatch(ranks)
     if problem:
         raise Mismatch(f"{descriptor.describe()}: {problem}")
     mode = resolve_mode(descriptor, len(hosts), mode, small_bytes)
     parts = make_parts(descriptor, hosts, order)
-    largest = max(descriptor.gives(part.ranks[0], len(ranks)) for part in parts)
-    if largest >= LARGE_CHUNKS * chunk_bytes:
+    largest = max(descriptor.input_bytes(part.ranks[0], len(ranks)) for part in parts)
+    if largest >= LARGE_TENSOR_CHUNKS * chunk_bytes:
         chunk_bytes = min(2 * chunk_bytes, CHUNK_BYTES)
     max_span_bytes = max(ALIGN, chunk_bytes // ALIGN * ALIGN)
-    ranges = rings(descriptor, len(ranks)) if order == Order.GLOO else ()
+    ranges = ring_ranges(descriptor, len(ranks)) if order == Order.GLOO else ()
     layout = None
-    if descriptor.kind in GATHERED:
-        part_spans, layout = gathered(descriptor, hosts, parts, max_span_bytes)
-    elif descriptor.kind in DEALT:
-        part_spans, layout = dealt(
+    if descriptor.kind in GATHER_KINDS:
+        part_spans, layout = gather_layout(descriptor, hosts, parts, max_span_bytes)
+    elif descriptor.kind in SCATTER_KINDS:
+        part_spans, layout = scatter_layout(
             descriptor, hosts, parts, max_span_bytes, [ring_range.start for ring_range in ranges]
         )
     else:
         owners, weights = _owners(descriptor, hosts, mode, shares)
         if ranges:
-            spans = cut_rings(ranges, owners, weights, max_span_bytes)
+            spans = split_ring_spans(ranges, owners, weights, max_span_bytes)
         else:
-            spans = cut(descriptor.nbytes, owners, weights, max_span_bytes, turn_bytes)
+            spans = split_spans(descriptor.nbytes, owners, weights, max_span_bytes, turn_bytes)
         part_spans = (spans,) * len(parts)
     return Plan(
         descriptor,
@@ -880,7 +904,7 @@ def make_plan(
         parts,
         part_spans,
         layout,
-        turns(part_spans[0], ranges) if ranges else (),
+        ring_chunks_of_spans(part_spans[0], ranges) if ranges else (),
     )
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, fields
 
 from frogzmq.errors import ConfigError
 
-MAX_BLAMED = 4096  # Maximum number of entries in `Counters.rejected_by_peer`.
+MAX_REJECTED_PEERS = 4096  # Maximum number of entries in `Counters.rejected_by_peer`.
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ class Counters:
     strangers: int = 0  # Rejected connections and messages from unknown peers or processes.
     rejected_by_peer: dict[str, int] = field(default_factory=dict)
 
-    def blame(self, peer: str) -> None:
+    def count_rejection(self, peer: str) -> None:
         """Count a rejected chunk or frame against the peer that sent it."""
-        if peer in self.rejected_by_peer or len(self.rejected_by_peer) < MAX_BLAMED:
+        if peer in self.rejected_by_peer or len(self.rejected_by_peer) < MAX_REJECTED_PEERS:
             self.rejected_by_peer[peer] = self.rejected_by_peer.get(peer, 0) + 1

@@ -20,7 +20,7 @@ from frogzmq.addresses import as_endpoint, candidate_addresses, is_dialable, net
 from frogzmq.config import SOCKET_NAME, PeerConfig
 from frogzmq.core.peer import PeerCore
 from frogzmq.core.settings import CoreSettings, Counters
-from frogzmq.daemon.bandwidth.mtu import BlackHoles
+from frogzmq.daemon.bandwidth.mtu import BlackHoleDetector
 from frogzmq.daemon.bandwidth.path_check import PathCheck
 from frogzmq.daemon.claim import PeerClaim
 from frogzmq.daemon.discovery.known_hosts import KnownHostsSync
@@ -28,18 +28,18 @@ from frogzmq.daemon.discovery.lan import AddressWatcher, LanDiscovery
 from frogzmq.daemon.discovery.names import MachineNames
 from frogzmq.daemon.driver import Driver, WorkerThreads
 from frogzmq.daemon.loop import Loop, PeriodicTask
+from frogzmq.daemon.monitoring.event_log import EventFile, EventLog
+from frogzmq.daemon.monitoring.publisher import Publisher
+from frogzmq.daemon.monitoring.reporter import Reporter
+from frogzmq.daemon.monitoring.status import UplinkTraffic, receipts_snapshot, snapshot
 from frogzmq.daemon.ranks.messages import MessageServer
 from frogzmq.daemon.ranks.queries import QueryServer
 from frogzmq.daemon.ranks.server import RankConnection, RankServer
 from frogzmq.daemon.recovery import DirectoryRecovery
 from frogzmq.daemon.transport import aes_port
-from frogzmq.daemon.transport.link import Caller
+from frogzmq.daemon.transport.link import Credentials
 from frogzmq.daemon.transport.sockets import TransportSettings
 from frogzmq.daemon.transport.transport import PeerNetwork, Transport
-from frogzmq.daemon.watch.event_log import EventFile, EventLog
-from frogzmq.daemon.watch.publisher import Publisher
-from frogzmq.daemon.watch.reporter import Reporter
-from frogzmq.daemon.watch.status import UplinkTraffic, receipts_snapshot, snapshot
 from frogzmq.keys.keys import KEY_FILE, KeyPair, load_or_create, peer_id_of, read_key
 from frogzmq.keys.known_hosts import MAX_ADDRESSES, KnownHost, KnownHosts
 from frogzmq.memory.arena import SHARED_MEMORY, Arena, arena_directory
@@ -54,7 +54,7 @@ log = logging.getLogger("frogzmq.peer")
 _LINGER_MS = 300
 # Timeout for locking the known-hosts file. The wait blocks the event loop, so it must be shorter than the
 # time after which other machines consider this one slow (``CoreSettings.slow_after_s``).
-_HOSTS_S = 2.0
+_KNOWN_HOSTS_LOCK_TIMEOUT_S = 2.0
 
 
 class Peer:
@@ -63,9 +63,9 @@ class Peer:
     def __init__(self, config: PeerConfig, claim: PeerClaim, ephemeral: bool) -> None:
         self.wants_restart = False  # True if the peer stopped in order to be rebuilt
         self._claim = claim
-        self._undo: list[Callable[[], object]] = []
+        self._cleanups: list[Callable[[], object]] = []
         try:
-            self._build(config, claim.directory, claim.state, ephemeral)
+            self._build(config, claim.directory, claim.state_dir, ephemeral)
         except BaseException:
             self.close()
             raise
@@ -75,52 +75,54 @@ class Peer:
         self._started_at = clock()
         keys = load_or_create(state_dir)
         epoll = select.epoll()
-        self._undo.append(epoll.close)
+        self._cleanups.append(epoll.close)
         # The instance id begins with the start time, so that comparing two ids shows which is older.
         instance = f"{time.time_ns():020d}-{secrets.token_hex(4)}"
-        credentials = Caller(peer_id_of(keys.public), instance, keys.public.encode(), keys.secret.encode())
-        workers = WorkerThreads.on(os.cpu_count() or 1, config.workers)
-        self._undo.append(workers.close)
+        credentials = Credentials(
+            peer_id_of(keys.public), instance, keys.public.encode(), keys.secret.encode()
+        )
+        workers = WorkerThreads.for_machine(os.cpu_count() or 1, config.workers)
+        self._cleanups.append(workers.close)
         stats = Counters()
         transport = Transport(credentials, _transport_settings(config), stats, epoll, runtime_dir, workers)
-        self._undo += [partial(transport.close, _LINGER_MS), transport.relay.stop]
-        me = _identity(config, keys, credentials, transport)
+        self._cleanups += [partial(transport.close, _LINGER_MS), transport.relay.stop]
+        me = _build_identity(config, keys, credentials, transport)
         core = PeerCore(me, CoreSettings(), random.Random(instance), stats)
-        arena = _arena(config, runtime_dir)
-        self._undo.append(arena.close)
+        arena = _build_arena(config, runtime_dir)
+        self._cleanups.append(arena.close)
 
         self.driver = driver = Driver(core, workers, clock, arena)
         self.network = driver.network = network = PeerNetwork(driver, transport, workers)
-        network.uplink.steers = config.congestion == "auto"
+        network.uplink.tunes_congestion_control = config.congestion == "auto"
         # Plaintext chunks could be modified in transit, and would have to be decompressed before their digest
         # can be verified. Compression is therefore off if only control messages are encrypted.
-        network.compressor.allowed = config.packing and config.secrecy != "control"
-        ranks = self._rank_server(runtime_dir, arena, epoll, ephemeral)
+        network.compressor.enabled = config.compression and config.encryption != "control"
+        ranks = self._build_rank_server(runtime_dir, arena, epoll, ephemeral)
 
-        configured_hosts, seeds = _listed(config)
-        hosts = self._known_hosts(state_dir, configured_hosts)
-        identity = partial(_identity, config, keys, credentials, transport)
+        configured_hosts, seeds = _configured_peers(config)
+        hosts = self._build_known_hosts(state_dir, configured_hosts)
+        identity = partial(_build_identity, config, keys, credentials, transport)
         addresses = AddressWatcher(driver, transport, lambda: self._names.with_current_name(identity()))
         tasks: list[PeriodicTask] = [
             hosts,
             addresses,
             PathCheck(driver, transport, ranks),
-            BlackHoles(network),
+            BlackHoleDetector(network),
             transport.relay,
             self._names,
         ]
         if transport.aes_port.port:
             tasks.append(transport.aes_port)
-        if config.discover and config.secrecy != "off":
+        if config.discover and config.encryption != "off":
             lan = LanDiscovery(hosts, workers)
-            self._undo.append(lan.close)
+            self._cleanups.append(lan.close)
             tasks.append(lan)
-        recovery = self._recovery()  # runs first, so that the other tasks find their files
-        tasks = [recovery, *tasks, *self._watchers(runtime_dir, state_dir)]
+        recovery = self._build_recovery()  # runs first, so that the other tasks find their files
+        tasks = [recovery, *tasks, *self._build_monitoring(runtime_dir, state_dir)]
         self.loop = Loop(network, ranks, epoll, tasks, state_dir / KEY_FILE)
-        self._undo.append(self.loop.close)
+        self._cleanups.append(self.loop.close)
         for endpoint in seeds:
-            driver.carry_out(core.seed(endpoint, clock()))
+            driver.execute(core.add_seed(endpoint, clock()))
         recovery.run(clock())
         me = core.me
         log.info(
@@ -131,36 +133,38 @@ class Peer:
             me.local_endpoint,
         )
 
-    def _rank_server(
+    def _build_rank_server(
         self, runtime_dir: Path, arena: Arena, epoll: select.epoll, ephemeral: bool
     ) -> RankServer:
         driver = self.driver
         self.ranks = driver.ranks = ranks = RankServer(
             driver, runtime_dir / SOCKET_NAME, arena, epoll, ephemeral
         )
-        self._undo.append(ranks.close)
+        self._cleanups.append(ranks.close)
         MessageServer(driver, ranks)
         QueryServer(ranks)
         ranks.requests |= {
-            local.Peek: self._peek,
-            local.Stop: self._stop,
-            local.StopIfIdle: self._stop_if_idle,
+            local.Peek: self._on_peek,
+            local.Stop: self._on_stop,
+            local.StopIfIdle: self._on_stop_if_idle,
         }
         return ranks
 
-    def _known_hosts(self, state_dir: Path, configured_hosts: list[KnownHost]) -> KnownHostsSync:
+    def _build_known_hosts(self, state_dir: Path, configured_hosts: list[KnownHost]) -> KnownHostsSync:
         transport = self.network.transport
-        hosts = KnownHostsSync(KnownHosts(state_dir, _HOSTS_S), transport, self.driver, configured_hosts)
-        self.network.on_up = hosts.met
-        self.ranks.on_places = hosts.seek
+        hosts = KnownHostsSync(
+            KnownHosts(state_dir, _KNOWN_HOSTS_LOCK_TIMEOUT_S), transport, self.driver, configured_hosts
+        )
+        self.network.on_up = hosts.on_peer_up
+        self.ranks.on_job_endpoints = hosts.dial_job_endpoints
         transport.listener.on_join = hosts.redeem
         self._names = MachineNames(hosts)
         hosts.run(self.driver.clock())
         return hosts
 
-    def _recovery(self) -> DirectoryRecovery:
+    def _build_recovery(self) -> DirectoryRecovery:
         recovery = DirectoryRecovery(self._claim, self.ranks, self.network.transport.sockets)
-        self._undo.append(recovery.close)
+        self._cleanups.append(recovery.close)
         recovery.on_restored = self._use_directory
         recovery.restart = self._restart
         recovery.stop = lambda reason, failed: self.loop.stop(reason, failed=failed)
@@ -174,31 +178,31 @@ class Peer:
         self.wants_restart = True
         self.loop.stop(f"restarting because {reason}")
 
-    def _watchers(self, runtime_dir: Path, state_dir: Path) -> list[PeriodicTask]:
+    def _build_monitoring(self, runtime_dir: Path, state_dir: Path) -> list[PeriodicTask]:
         """Create the event log, reporter and publisher, and return those that are periodic tasks."""
         self._traffic = UplinkTraffic()
-        self._events = EventFile(state_dir, self.driver.core.me.name)
-        self._names.on_rename = self._events.rename
-        self._events.write("began", f"peer process {os.getpid()} (frogzmq {__version__})")
-        event_log = EventLog(self.driver, self._events)
+        self._event_file = EventFile(state_dir, self.driver.core.me.name)
+        self._names.on_rename = self._event_file.rename
+        self._event_file.write("began", f"peer process {os.getpid()} (frogzmq {__version__})")
+        event_log = EventLog(self.driver, self._event_file)
         self.ranks.on_lost = event_log.process_lost
         reporter = Reporter(self.network, self.ranks, event_log, self._snapshot)
         self._publisher = publisher = Publisher(self.network, runtime_dir, self._snapshot, reporter)
-        self._undo.append(publisher.close)
+        self._cleanups.append(publisher.close)
         return [event_log, publisher]
 
-    def _peek(self, conn: RankConnection, message: local.Peek) -> None:
+    def _on_peek(self, conn: RankConnection, message: local.Peek) -> None:
         core = self.driver.core
         result = receipts_snapshot(core, message.gid) if message.receipts else self._snapshot()
-        conn.send_json(local.Peeked(snapshot=result))
+        conn.send_json(local.PeekReply(snapshot=result))
 
     def _snapshot(self) -> dict[str, Any]:
         return self._names.annotate(snapshot(self.network, self.ranks, self._traffic, self._started_at))
 
-    def _stop(self, conn: RankConnection, message: local.Stop) -> None:
+    def _on_stop(self, conn: RankConnection, message: local.Stop) -> None:
         self.loop.stop(f"requested by process {conn.pid}")
 
-    def _stop_if_idle(self, conn: RankConnection, message: local.StopIfIdle) -> None:
+    def _on_stop_if_idle(self, conn: RankConnection, message: local.StopIfIdle) -> None:
         idle = self.ranks.is_idle
         conn.send_json(local.StopAnswer(req=message.req, stopping=idle))
         if idle:
@@ -214,15 +218,15 @@ class Peer:
         finally:
             # Record the failure before the socket closes, because that is when commands look for the record.
             if self.loop.failed:
-                last_failure.record(self._claim.state, self.loop.why)
-            self._say_goodbye(clip(self.loop.why))
+                last_failure.record(self._claim.state_dir, self.loop.stop_reason)
+            self._announce_shutdown(clip(self.loop.stop_reason))
             self.loop.flush()
 
-    def _say_goodbye(self, reason: str) -> None:
+    def _announce_shutdown(self, reason: str) -> None:
         core = self.driver.core
         transport = self.network.transport
-        self._events.write("ended", f"peer process: {reason}")
-        for recipient, size in core.transfer.owed().items():
+        self._event_file.write("ended", f"peer process: {reason}")
+        for recipient, size in core.flow_control.undelivered().items():
             log.warning("Stopping with %d bytes not delivered to %s.", size, self.network.name_of(recipient))
         for member in list(self.ranks.members.values()):
             text = f"The peer on machine {core.me.name} is stopping: {reason}"
@@ -232,15 +236,15 @@ class Peer:
             transport.send(peer, Bye(reason=reason))
 
     def close(self) -> None:
-        while self._undo:
-            cleanup = self._undo.pop()
+        while self._cleanups:
+            cleanup = self._cleanups.pop()
             try:
                 cleanup()
             except Exception:
                 log.exception("An error occurred while the peer was shutting down.")
 
 
-def _listed(config: PeerConfig) -> tuple[list[KnownHost], list[str]]:
+def _configured_peers(config: PeerConfig) -> tuple[list[KnownHost], list[str]]:
     """Split the ``peers`` setting into known hosts (entries with a key) and seed addresses (without one)."""
     hosts: dict[str, KnownHost] = {}
     seeds = []
@@ -259,19 +263,21 @@ def _transport_settings(config: PeerConfig) -> TransportSettings:
         config.bind,
         config.port,
         config.pub_port,
-        config.secrecy != "off",
+        config.encryption != "off",
         config.lanes,
         config.relay,
-        config.secrecy != "off" and aes_port.is_fast(),
-        config.secrecy == "control",
+        config.encryption != "off" and aes_port.has_aes_instructions(),
+        config.encryption == "control",
         config.bulk_port,
-        config.segment,
+        config.tcp_mss,
     )
 
 
-def _identity(config: PeerConfig, keys: KeyPair, credentials: Caller, transport: Transport) -> Identity:
+def _build_identity(
+    config: PeerConfig, keys: KeyPair, credentials: Credentials, transport: Transport
+) -> Identity:
     """Build the identity that this peer announces: its name, key, current endpoints and capabilities."""
-    hosts = (config.advertise or _reachable(config.bind))[:MAX_ADDRESSES]
+    hosts = (config.advertise or _reachable_addresses(config.bind))[:MAX_ADDRESSES]
     endpoints = [as_endpoint(host, transport.listener.port) for host in hosts]
     pub_endpoints = []
     if transport.listener.pub_port:
@@ -286,19 +292,19 @@ def _identity(config: PeerConfig, keys: KeyPair, credentials: Caller, transport:
         endpoints=endpoints,
         local_endpoint=tcp_endpoint("127.0.0.1", transport.listener.local_port),
         pub_endpoints=pub_endpoints,
-        key=keys.public if config.secrecy != "off" else "",
+        key=keys.public if config.encryption != "off" else "",
         netns=netns_id(),
         python=platform.python_version(),
         version=__version__,
         uplink=config.uplink,
         downlink=config.downlink,
         bulk_port=transport.aes_port.port,
-        sealed=transport.settings.sealed,
-        clear=transport.settings.clear,
+        sealed=transport.settings.aes_chunks,
+        clear=transport.settings.plaintext_chunks,
     )
 
 
-def _reachable(bind: str) -> list[str]:
+def _reachable_addresses(bind: str) -> list[str]:
     """Return the addresses at which other machines can reach a listener on ``bind``, best first.
 
     The list is empty for a loopback address.
@@ -308,7 +314,7 @@ def _reachable(bind: str) -> list[str]:
     return [bind] if is_dialable(bind) else []
 
 
-def _arena(config: PeerConfig, runtime_dir: Path) -> Arena:
+def _build_arena(config: PeerConfig, runtime_dir: Path) -> Arena:
     """Create the arena in /dev/shm, named after the runtime directory, with a fallback on disk."""
     base = Path(config.arena_dir or SHARED_MEMORY)
     fallback = runtime_dir / "arena"

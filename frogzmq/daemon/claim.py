@@ -14,7 +14,7 @@ from frogzmq.errors import DuplicateIdentity
 from frogzmq.runtime import beacon, directories
 from frogzmq.runtime.directories import LOCK_NAME, STATE_LINK
 
-RETRY_S = 1.0  # how long one attempt waits for the current holder
+ATTEMPT_TIMEOUT_S = 1.0  # how long one attempt waits for the current holder
 
 
 class PeerClaim:
@@ -28,7 +28,7 @@ class PeerClaim:
     def __init__(self, directory: Path, env: Mapping[str, str]) -> None:
         self.directory = directory
         self.is_default = directories.is_default(directory, env)
-        self.state = directories.state_dir(directory, env)
+        self.state_dir = directories.state_dir(directory, env)
         self.beacon: socket.socket | None = None
         self._beacon_name = directories.beacon_name(directory, env)
         self._lock_fd: int | None = None
@@ -40,7 +40,7 @@ class PeerClaim:
         """
         deadline = time.monotonic() + timeout_s
         self._acquire_beacon(deadline)
-        while not self.lock(self.directory, RETRY_S):
+        while not self.lock(self.directory, ATTEMPT_TIMEOUT_S):
             if time.monotonic() >= deadline or directories.is_listening(self.directory):
                 raise _already_running(self.directory, directories.locking_pid(self.directory))
 
@@ -52,7 +52,7 @@ class PeerClaim:
             self.beacon = beacon.bind(self._beacon_name)
             if self.beacon is not None:
                 return
-            holder = beacon.ask(self._beacon_name, RETRY_S)
+            holder = beacon.ask(self._beacon_name, ATTEMPT_TIMEOUT_S)
             if holder is None:
                 unanswered += 1
             elif holder.directory is not None:
@@ -85,7 +85,7 @@ class PeerClaim:
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
         if self.is_default:
             (directory / STATE_LINK).unlink(missing_ok=True)
-            (directory / STATE_LINK).symlink_to(self.state)
+            (directory / STATE_LINK).symlink_to(self.state_dir)
         return True
 
     def release(self) -> None:

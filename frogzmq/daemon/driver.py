@@ -40,18 +40,18 @@ if TYPE_CHECKING:  # both need numpy
 log = logging.getLogger("frogzmq.peer")
 
 # Handling one outcome can take the event loop milliseconds, during which all other events wait.
-AT_ONCE = 16
-WORTH_BYTES = 1 << 20
+MAX_OUTCOMES_PER_POLL = 16
+OFFLOAD_THRESHOLD_BYTES = 1 << 20
 """Work on at most this many operand bytes runs inline. Reducing or hashing them takes less time (0.2 ms) than
 the handoff to a worker thread and back."""
 # The threshold on machines with at most ``FEW_CORES`` cores, which the ranks and the event loop already fill.
-CROWDED_BYTES = 8 << 20
-CROWDED_CORES = 2
+FEW_CORES_OFFLOAD_THRESHOLD_BYTES = 8 << 20
+FEW_CORES = 2
 MAX_THREADS = 8
 # Added to the priority of receipt hashing that is not awaited, so that it runs only when workers are idle.
-RECEIPT_LATER = 1 << 62
+BACKGROUND_PRIORITY = 1 << 62
 # For each effect type, the exceptions that mean missing data or no buffer space, and not an internal error.
-_LACKS: dict[type, tuple[type[Exception], ...]] = {
+_DATA_ERRORS: dict[type, tuple[type[Exception], ...]] = {
     effects.OpenOp: (StoreFull,),
     effects.OpenMessage: (StoreFull,),
     effects.DeliverMessage: (StoreFull,),
@@ -59,7 +59,7 @@ _LACKS: dict[type, tuple[type[Exception], ...]] = {
     effects.ReducePiece: (LookupError, WireError),
 }
 # The events that make up small operations. They can change only the deadline of their own group.
-_STEPS = (events.RankPosted, events.ChunkReceived, events.PartReduced, events.PieceReduced)
+_HOT_PATH_EVENTS = (events.RankPosted, events.ChunkReceived, events.PartReduced, events.PieceReduced)
 
 
 class Outcome(NamedTuple):
@@ -73,7 +73,8 @@ class Outcome(NamedTuple):
 class Workers(Protocol):
     """Runs slow tasks in the background. The driver collects the outcomes in ``process_outcomes``."""
 
-    worth: int  # Work on more bytes than this is submitted to the workers. Smaller work runs inline.
+    # Work on more bytes than this is submitted to the workers. Smaller work runs inline.
+    offload_threshold_bytes: int
 
     def submit(self, priority: int, tag: tuple[Any, Any], task: Callable[[], Any]) -> None: ...
     def finished(self) -> Iterable[Outcome]: ...
@@ -88,14 +89,14 @@ class WorkerThreads:
     bounded by their senders' flow-control credits.
     """
 
-    def __init__(self, threads: int, offload_threshold_bytes: int = WORTH_BYTES) -> None:
-        self.worth = offload_threshold_bytes
+    def __init__(self, threads: int, offload_threshold_bytes: int = OFFLOAD_THRESHOLD_BYTES) -> None:
+        self.offload_threshold_bytes = offload_threshold_bytes
         self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         # Heap of (priority, submission number, tag, task).
         self._queue: list[tuple[int, int, Any, Callable[[], Any]]] = []
-        self._done: deque[Outcome] = deque()
-        self._number = count()
-        self._changed = threading.Condition()
+        self._outcomes: deque[Outcome] = deque()
+        self._submission_counter = count()
+        self._condition = threading.Condition()
         self._closing = False
         self.submitted = 0
         self.size = threads
@@ -107,26 +108,29 @@ class WorkerThreads:
             thread.start()
 
     @classmethod
-    def on(cls, cores: int, threads: int) -> WorkerThreads:
+    def for_machine(cls, cores: int, threads: int) -> WorkerThreads:
         """Create a pool for a machine with ``cores`` cores. A nonzero ``threads`` sets the pool size."""
         if threads:
             return cls(threads)
-        return cls(min(MAX_THREADS, cores), WORTH_BYTES if cores > CROWDED_CORES else CROWDED_BYTES)
+        return cls(
+            min(MAX_THREADS, cores),
+            OFFLOAD_THRESHOLD_BYTES if cores > FEW_CORES else FEW_CORES_OFFLOAD_THRESHOLD_BYTES,
+        )
 
     @property
-    def waiting(self) -> int:
+    def num_queued(self) -> int:
         return len(self._queue)
 
     def submit(self, priority: int, tag: Any, task: Callable[[], Any]) -> None:
         """Queue ``task``. Lower ``priority`` values run first, and equal ones run in submission order."""
         self.submitted += 1
-        with self._changed:
-            heapq.heappush(self._queue, (priority, next(self._number), tag, task))
-            self._changed.notify()
+        with self._condition:
+            heapq.heappush(self._queue, (priority, next(self._submission_counter), tag, task))
+            self._condition.notify()
 
-    def hand_in(self, tag: Any, value: Any) -> None:
+    def post_result(self, tag: Any, value: Any) -> None:
         """Deliver a result from a thread outside the pool to the event loop. Thread-safe."""
-        self._done.append(Outcome(tag, value, None))
+        self._outcomes.append(Outcome(tag, value, None))
         os.eventfd_write(self.fd, 1)
 
     def finished(self) -> list[Outcome]:
@@ -135,17 +139,17 @@ class WorkerThreads:
             os.eventfd_read(self.fd)
         except BlockingIOError:
             return []
-        done = self._done
-        if len(done) > AT_ONCE:
+        done = self._outcomes
+        if len(done) > MAX_OUTCOMES_PER_POLL:
             os.eventfd_write(self.fd, 1)
-        return [done.popleft() for _ in range(min(len(done), AT_ONCE))]
+        return [done.popleft() for _ in range(min(len(done), MAX_OUTCOMES_PER_POLL))]
 
     def close(self, timeout: float = 2.0) -> bool:
         """Drop queued tasks and wait for running ones. Return False if a thread did not exit in time."""
-        with self._changed:
+        with self._condition:
             self._closing = True
             self._queue.clear()
-            self._changed.notify_all()
+            self._condition.notify_all()
         timeout_per_thread = timeout / len(self._threads)
         for thread in self._threads:
             thread.join(timeout_per_thread)
@@ -156,9 +160,9 @@ class WorkerThreads:
 
     def _run(self) -> None:
         while True:
-            with self._changed:
+            with self._condition:
                 while not self._queue and not self._closing:
-                    self._changed.wait()
+                    self._condition.wait()
                 if self._closing:
                     return
                 _, _, tag, task = heapq.heappop(self._queue)
@@ -166,7 +170,7 @@ class WorkerThreads:
                 outcome = Outcome(tag, task(), None)
             except BaseException as error:  # passed to the event loop, which handles it
                 outcome = Outcome(tag, None, error)
-            self._done.append(outcome)
+            self._outcomes.append(outcome)
             os.eventfd_write(self.fd, 1)
             del task, outcome  # Do not keep a chunk's buffer alive until the next task arrives.
 
@@ -221,7 +225,7 @@ class Driver:
         self.arena = arena
         self.ops: dict[tuple[GroupId, int], effects.OpenOp] = {}
         # Handlers for the message types that the daemon processes itself instead of passing them to the core.
-        self.handlers: dict[type[Control], Callable[[events.Received], None]] = {}
+        self.message_handlers: dict[type[Control], Callable[[events.Received], None]] = {}
         self.effects: dict[type, Callable[[Any], None]] = {  # the handler for each effect type
             effects.OpenOp: self._open_op,
             effects.ReducePart: self._reduce_part,
@@ -236,14 +240,15 @@ class Driver:
                 effect.key, effect.size, effect.chunk_bytes
             ),
             effects.Warn: lambda effect: log.warning("%s", effect.text),
-            effects.Fault: self._fault,
+            effects.Fault: self._report_internal_error,
         }
-        self.stirred = True  # The core's deadline may have changed. The event loop resets this flag.
+        self.deadline_dirty = True  # The core's deadline may have changed. The event loop resets this flag.
         # Groups whose deadline may have moved earlier through a hot-path event, which does not set that flag.
-        self.touched: dict[GroupId, Group] = {}
+        self.dirty_groups: dict[GroupId, Group] = {}
         self._pending: deque[events.Event] = deque()
         self._handling = False
-        self._faults: dict[str, int] = {}  # source location -> number of internal errors raised there
+        # source location -> number of internal errors raised there
+        self._internal_error_counts: dict[str, int] = {}
         self._trace = log.isEnabledFor(logging.DEBUG)
 
     # ------------------------------------------------------------------- buffers
@@ -261,7 +266,7 @@ class Driver:
 
         return MessageBuffers(self.arena)
 
-    def expect(self) -> None:
+    def preload_buffers(self) -> None:
         """Import and create the buffers when a rank connects, so that this overlaps with its rendezvous."""
         if "plane" not in vars(self):
             gc.disable()  # speeds up the imports, as in ``__main__``
@@ -282,32 +287,32 @@ class Driver:
                 try:
                     self._handle(event)
                 except Exception as error:
-                    self.fault(event, error)
+                    self.handle_internal_error(event, error)
         finally:
             self._handling = False
             self._pending.clear()
 
     def _handle(self, event: events.Event) -> None:
-        if isinstance(event, _STEPS):
+        if isinstance(event, _HOT_PATH_EVENTS):
             gid = event.header.gid if isinstance(event, events.ChunkReceived) else event.gid
             if gid in self.core.groups:
-                self.touched[gid] = self.core.groups[gid]
+                self.dirty_groups[gid] = self.core.groups[gid]
         else:
-            self.stirred = True
-            if isinstance(event, events.Received) and type(event.message) in self.handlers:
-                self.handlers[type(event.message)](event)
+            self.deadline_dirty = True
+            if isinstance(event, events.Received) and type(event.message) in self.message_handlers:
+                self.message_handlers[type(event.message)](event)
                 return
         to_execute = self.core.handle(event, self.clock())
         if self._trace:
             log.debug("%r -> %r", event, to_execute)
-        self._do_all(to_execute)
+        self._execute_all(to_execute)
 
-    def carry_out(self, to_execute: list[effects.Effect]) -> None:
+    def execute(self, to_execute: list[effects.Effect]) -> None:
         """Execute effects that the core returned from a direct method call instead of from ``feed``."""
-        self.stirred = True
-        self._do_all(to_execute)
+        self.deadline_dirty = True
+        self._execute_all(to_execute)
 
-    def _do_all(self, to_execute: list[effects.Effect]) -> None:
+    def _execute_all(self, to_execute: list[effects.Effect]) -> None:
         """Execute ``to_execute`` in order. If one effect raises, handle the error and continue."""
         handlers = self.effects
         remaining = iter(to_execute)
@@ -320,13 +325,13 @@ class Driver:
                 if isinstance(effect, effects.Fault):
                     log.exception("A second exception occurred while handling an internal error.")
                 else:
-                    self._failed(effect, error)
+                    self._handle_error(effect, error)
 
     # -------------------------------------------------------------------- errors
-    def _failed(self, subject: Any, error: Exception) -> None:
+    def _handle_error(self, subject: Any, error: Exception) -> None:
         """Fail the affected group if ``error`` is a data error. Otherwise treat it as an internal error."""
-        if not isinstance(error, _LACKS.get(type(subject), ())):
-            self.fault(subject, error)
+        if not isinstance(error, _DATA_ERRORS.get(type(subject), ())):
+            self.handle_internal_error(subject, error)
             return
         is_message = isinstance(subject, (effects.OpenMessage, effects.DeliverMessage))
         group = self.core.groups.get(subject.key.gid if is_message else subject.gid)
@@ -337,22 +342,24 @@ class Driver:
             to_execute: list[effects.Effect] = []
             text = f"{label} failed on machine {self.core.me.name}: {error}"
             group.fail(seq, code, text, self.clock(), to_execute)
-            self.carry_out(to_execute)
+            self.execute(to_execute)
 
-    def fault(self, subject: object, error: Exception) -> None:
+    def handle_internal_error(self, subject: object, error: Exception) -> None:
         """Handle a bug that surfaced while processing ``subject``: end the affected group, job or process."""
-        self.carry_out(self.core.fault(subject, error, self.clock()))
+        self.execute(self.core.handle_internal_error(subject, error, self.clock()))
 
-    def _fault(self, effect: effects.Fault) -> None:
+    def _report_internal_error(self, effect: effects.Fault) -> None:
         location = traceback.extract_tb(effect.error.__traceback__)[-1:]
-        occurrences = self._faults[str(location)] = self._faults.get(str(location), 0) + 1
+        occurrences = self._internal_error_counts[str(location)] = (
+            self._internal_error_counts.get(str(location), 0) + 1
+        )
         if occurrences.bit_count() == 1:  # Log only the 1st, 2nd, 4th, 8th ... occurrence.
             text = "An internal error occurred (occurrence %d at this source line). It affected %s."
-            log.error(text, occurrences, effect.what, exc_info=effect.error)
+            log.error(text, occurrences, effect.subject, exc_info=effect.error)
         self.ranks.disconnect(effect)
 
     # ---------------------------------------------------------------------- work
-    def _work(
+    def _run_task(
         self,
         size: int,
         priority: int,
@@ -364,12 +371,12 @@ class Driver:
 
         The task runs on a worker if ``size`` exceeds the offload threshold, and inline otherwise.
         """
-        if size > self.workers.worth:
+        if size > self.workers.offload_threshold_bytes:
             self.workers.submit(priority, (callback, subject), task)
         else:
             callback(subject, task())
 
-    def work_done(self) -> None:
+    def process_outcomes(self) -> None:
         """Run the callbacks of the tasks that the workers have finished."""
         for (callback, subject), value, error in self.workers.finished():
             try:
@@ -377,7 +384,7 @@ class Driver:
                     raise error
                 callback(subject, value)
             except Exception as failure:
-                self._failed(subject, failure)
+                self._handle_error(subject, failure)
 
     # -------------------------------------------------------------------- chunks
     def on_chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
@@ -386,11 +393,11 @@ class Driver:
             if not self.core.accepts(peer, header):
                 self.feed(events.ChunkReceived(peer, header))
                 return
-            if header.role != Role.MESSAGE and header.size <= self.workers.worth:
+            if header.role != Role.MESSAGE and header.size <= self.workers.offload_threshold_bytes:
                 digest_ok = matches(payload, header.digest)
-                self._checked((peer, header, payload, False), digest_ok, accepted=not self._handling)
+                self._on_chunk_checked((peer, header, payload, False), digest_ok, accepted=not self._handling)
                 return
-            target = self.messages.target(header) if header.role == Role.MESSAGE else None
+            target = self.messages.begin_write(header) if header.role == Role.MESSAGE else None
 
             def check() -> bool:
                 digest_ok = matches(payload, header.digest)
@@ -399,11 +406,11 @@ class Driver:
                 return digest_ok
 
             subject = peer, header, payload, target is not None
-            self._work(header.size, header.seq, check, self._checked, subject)
+            self._run_task(header.size, header.seq, check, self._on_chunk_checked, subject)
         except Exception as error:
-            self.fault(header, error)
+            self.handle_internal_error(header, error)
 
-    def _checked(
+    def _on_chunk_checked(
         self, chunk: tuple[PeerId, ChunkHeader, memoryview, bool], digest_ok: bool, accepted: bool = False
     ) -> None:
         """Finish receiving a chunk after its digest has been checked.
@@ -414,24 +421,24 @@ class Driver:
         """
         peer, header, payload, written = chunk
         if written:
-            self.messages.settled(header)
+            self.messages.end_write(header)
         if not digest_ok:
             log.warning("Dropped a chunk from %s because it does not match its digest.", peer)
             self.feed(events.ChunkRejected(peer, header))
         elif written or not (accepted or self.core.accepts(peer, header)):
             self.feed(events.ChunkReceived(peer, header))
-        elif self._keep(peer, header, payload):
+        elif self._store_chunk(peer, header, payload):
             self.feed(events.ChunkReceived(peer, header, accepted))
         else:  # The operation treats the chunk as never received, but flow control must still count it.
             self.core.stats.drops += 1
             to_execute: list[effects.Effect] = []
-            self.core.transfer.took(peer, header, to_execute)
-            self.carry_out(to_execute)
+            self.core.flow_control.on_chunk_received(peer, header, to_execute)
+            self.execute(to_execute)
 
-    def _keep(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> bool:
+    def _store_chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> bool:
         """Store a chunk in its buffer. Return False if there is no space or its position is invalid."""
         if header.role == Role.MESSAGE:
-            self.messages.place(header, payload)
+            self.messages.put_chunk(header, payload)
             return True
         op = self.ops.get((header.gid, header.seq))
         if op is not None and op.tag != header.descriptor:
@@ -455,41 +462,41 @@ class Driver:
         except LookupError:  # The operation failed earlier in the same list of effects.
             self.core.stats.drops += 1
         else:
-            dtype = None if op is None else op.local.plan.descriptor.dtype
+            dtype = None if op is None else op.local_plan.plan.descriptor.dtype
             self.network.send_chunk(effect.peer, header, payload, dtype)
 
     # ----------------------------------------------------------------------- ops
     def _open_op(self, effect: effects.OpenOp) -> None:
         # The group is missing if an internal error ended it earlier in the same list of effects.
         if effect.gid in self.core.groups:
-            self.plane.open(effect.gid, effect.seq, effect.local)
+            self.plane.open(effect.gid, effect.seq, effect.local_plan)
             self.ops[effect.gid, effect.seq] = effect
 
     def _reduce_part(self, effect: effects.ReducePart) -> None:
         op = self.ops.get((effect.gid, effect.seq))
         if op is not None:
-            span = op.local.plan.cuts[effect.part][effect.span]
-            size = (span.stop - span.start) * len(op.local.plan.parts[effect.part].ranks)
+            span = op.local_plan.plan.part_spans[effect.part][effect.span]
+            size = (span.stop - span.start) * len(op.local_plan.plan.parts[effect.part].ranks)
             task = partial(self.plane.reduce_part, effect.gid, effect.seq, effect.part, effect.span)
-            self._work(size, effect.seq, task, self._reduced, effect)
+            self._run_task(size, effect.seq, task, self._on_reduced, effect)
 
     def _reduce_piece(self, effect: effects.ReducePiece) -> None:
         op = self.ops.get((effect.gid, effect.seq))
-        if op is not None and effect.at_once:
+        if op is not None and effect.synchronous:
             del self.ops[effect.gid, effect.seq]  # If the reduction raises, no result is delivered.
-            self.plane.reduce(effect.gid, effect.seq, effect.piece, effect.leaves)
+            self.plane.reduce(effect.gid, effect.seq, effect.piece, effect.will_send)
             self.ops[effect.gid, effect.seq] = op
         elif op is not None:
-            start, stop = op.local.plan.bounds(effect.piece)
+            start, stop = op.local_plan.plan.bounds(effect.piece)
             # The inputs of the local ranks may have to be reduced first, which adds to the work.
-            num_local_ranks = len(op.local.plan.hosts[op.local.here].ranks)
-            size = (stop - start) * (op.local.plan.fan_in + num_local_ranks - 1)
-            if not effect.leaves and self.plane.stands(effect.gid, effect.seq):
+            num_local_ranks = len(op.local_plan.plan.hosts[op.local_plan.my_host].ranks)
+            size = (stop - start) * (op.local_plan.plan.fan_in + num_local_ranks - 1)
+            if not effect.will_send and self.plane.is_zero_copy(effect.gid, effect.seq):
                 size = 0
-            task = partial(self.plane.reduce, effect.gid, effect.seq, effect.piece, effect.leaves)
-            self._work(size, effect.seq, task, self._reduced, effect)
+            task = partial(self.plane.reduce, effect.gid, effect.seq, effect.piece, effect.will_send)
+            self._run_task(size, effect.seq, task, self._on_reduced, effect)
 
-    def _reduced(self, effect: effects.ReducePart | effects.ReducePiece, digest: Digest | None) -> None:
+    def _on_reduced(self, effect: effects.ReducePart | effects.ReducePiece, digest: Digest | None) -> None:
         if (effect.gid, effect.seq) not in self.ops:
             return  # The operation was closed in the meantime, so the task did nothing.
         if isinstance(effect, effects.ReducePart):
@@ -501,22 +508,22 @@ class Driver:
     def _deliver(self, effect: effects.Deliver) -> None:
         # Skip operations that failed to open, or failed later, earlier in the same list of effects. A
         # negative byte count means that the rank receives no output, so no buffer is needed.
-        if effect.upto < 0 or (effect.gid, effect.seq) in self.ops:
+        if effect.ready_bytes < 0 or (effect.gid, effect.seq) in self.ops:
             self.ranks.deliver(effect)
 
     def _hash_result(self, effect: effects.HashResult) -> None:
         size = sum(stop - start for start, stop in effect.intervals)
-        priority = effect.seq if effect.urgent else effect.seq + RECEIPT_LATER
+        priority = effect.seq if effect.urgent else effect.seq + BACKGROUND_PRIORITY
         task = partial(self.plane.hash_result, effect.gid, effect.seq, effect.intervals)
-        self._work(size, priority, task, self._result_hashed, effect)
+        self._run_task(size, priority, task, self._on_result_hashed, effect)
 
-    def _result_hashed(self, effect: effects.HashResult, roots: list[Digest] | None) -> None:
+    def _on_result_hashed(self, effect: effects.HashResult, roots: list[Digest] | None) -> None:
         if roots is not None:  # None if the operation was closed in the meantime
             self.feed(events.ResultHashed(effect.gid, effect.seq, roots))
 
     def _close_op(self, effect: effects.CloseOp) -> None:
         self.ops.pop((effect.gid, effect.seq), None)
-        self._forget_chunks(effect.gid, effect.seq)
+        self._drop_queued_chunks(effect.gid, effect.seq)
         self.ranks.freed(effect.gid, effect.seq, self.plane.close(effect.gid, effect.seq))
 
     def _close_group(self, effect: effects.CloseGroup) -> None:
@@ -524,19 +531,19 @@ class Driver:
             self.ops.pop((effect.gid, seq), None)
             self.ranks.freed(effect.gid, seq, ranks)
         self.ranks.forget(effect.gid)
-        self._forget_chunks(effect.gid)
+        self._drop_queued_chunks(effect.gid)
         log.info("Closed group %s on this machine.", effect.gid.hex()[:8])
 
-    def _forget_chunks(self, gid: GroupId, seq: int | None = None) -> None:
+    def _drop_queued_chunks(self, gid: GroupId, seq: int | None = None) -> None:
         """Drop the queued chunks of an operation or group, and release their flow-control credit."""
         for peer, cost in self.network.drop_chunks(gid, seq):
-            self.carry_out(self.core.unsent(peer, cost))
+            self.execute(self.core.refund_credit(peer, cost))
 
     # ------------------------------------------------------------------ messages
     def _hash_message(self, effect: effects.HashMessage) -> None:
         task = partial(self.messages.digest, effect.key, effect.start, effect.stop)
-        self._work(effect.stop - effect.start, effect.key.n, task, self._message_hashed, effect)
+        self._run_task(effect.stop - effect.start, effect.key.number, task, self._on_message_hashed, effect)
 
-    def _message_hashed(self, effect: effects.HashMessage, digest: Digest | None) -> None:
+    def _on_message_hashed(self, effect: effects.HashMessage, digest: Digest | None) -> None:
         if digest is not None:  # None if the message was closed in the meantime
             self.feed(events.MessageHashed(effect.key, effect.index, digest))

@@ -24,7 +24,7 @@ from frogzmq.config import (
 )
 from frogzmq.daemon.build import Peer
 from frogzmq.daemon.claim import PeerClaim
-from frogzmq.daemon.transport.sockets import keep_freed_buffers, raise_limit
+from frogzmq.daemon.transport.sockets import keep_freed_buffers, raise_open_file_limit
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, PeerUnreachable
 from frogzmq.runtime import directories, last_failure, process, upgrade
 from frogzmq.runtime.control import ControlConnection
@@ -59,19 +59,19 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run(config_path: Path | None = None, *, ephemeral: bool = False, directory: Path | None = None) -> int:
     """Run a peer in this process's main thread until it stops, and return the exit status."""
     directory = runtime_dir(explicit=directory)
-    with _recording_failure(directory), files.naming_full_disks(directory):
+    with _recording_failure(directory), files.report_full_disk(directory):
         config = load_config(config_path)
         _prepare_process(config)
     if not ephemeral:
         _stop_outdated_peer(directory)
     claim = PeerClaim(directory, environment())
     try:
-        with files.naming_full_disks(directory):
+        with files.report_full_disk(directory):
             claim.acquire(HANDOVER_TIMEOUT_S if ephemeral else CLAIM_TIMEOUT_S)
-        with _recording_failure(directory), files.naming_full_disks(directory):
+        with _recording_failure(directory), files.report_full_disk(directory):
             failed = _serve(config, claim, ephemeral)
         if not failed:
-            last_failure.clear(claim.state)
+            last_failure.clear(claim.state_dir)
     finally:
         claim.release()
     return 1 if failed else 0
@@ -109,7 +109,7 @@ def _prepare_process(config: PeerConfig) -> None:
     logging.captureWarnings(True)
     warn_unknown_variables()
     keep_freed_buffers()
-    if 0 <= raise_limit() < MIN_OPEN_FILES:
+    if 0 <= raise_open_file_limit() < MIN_OPEN_FILES:
         raise _open_file_limit_error()
 
 
@@ -136,14 +136,16 @@ def _serve(config: PeerConfig, claim: PeerClaim, ephemeral: bool) -> bool:
             peer.loop.stop(name)
 
         try:
-            _tune()
+            _tune_interpreter()
             _stop_on_signals(stop)
             for name in signals:  # received while the peer was being built
                 peer.loop.stop(name)
             peer.run()
         finally:
             peer.close()
-        log.log(logging.ERROR if peer.loop.failed else logging.INFO, "Peer stopped: %s", peer.loop.why)
+        log.log(
+            logging.ERROR if peer.loop.failed else logging.INFO, "Peer stopped: %s", peer.loop.stop_reason
+        )
         if signals or not peer.wants_restart:
             return peer.loop.failed
 
@@ -155,7 +157,7 @@ def _stop_on_signals(stop: Callable[[str], None]) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
 
-def _tune() -> None:
+def _tune_interpreter() -> None:
     """Tune the garbage collector and the GIL switch interval for the event loop."""
     gc.freeze()  # Objects created at startup live until exit, so the collector can skip them.
     gc.set_threshold(10_000, 50, 50)

@@ -19,16 +19,16 @@ from frogzmq.daemon.claim import PeerClaim
 from frogzmq.daemon.ranks.server import RankServer
 from frogzmq.daemon.transport.sockets import Sockets
 from frogzmq.errors import DuplicateIdentity, FrogError
-from frogzmq.files import make_private, write_whole
+from frogzmq.files import make_private_dir, write_atomic
 from frogzmq.keys.keys import KEY_FILE
 from frogzmq.keys.known_hosts import KnownHosts
-from frogzmq.memory.arena import PREFIX, ArenaFolder
+from frogzmq.memory.arena import PREFIX, ArenaDirectory
 from frogzmq.runtime import beacon, directories
 
 log = logging.getLogger("frogzmq.peer")
 
 POLL_INTERVAL_S = 1.0
-GIVE_UP_S = 10.0  # an idle peer stops if it could not restore its directory for this long
+RESTORE_TIMEOUT_S = 10.0  # an idle peer stops if it could not restore its directory for this long
 
 
 class DirectoryRecovery:
@@ -49,8 +49,8 @@ class DirectoryRecovery:
         self._claim = claim
         self._ranks = ranks
         self._sockets = sockets
-        self._hosts = KnownHosts(claim.state)
-        self._hosts_mark: object = None
+        self._hosts = KnownHosts(claim.state_dir)
+        self._hosts_version: object = None
         self._identity_files: dict[Path, str] = {}  # copies, if the originals are in the runtime directory
         self._logs_to_file = _is_stderr(claim.directory / directories.LOG_NAME)
         self._failing_since = math.inf
@@ -91,7 +91,8 @@ class DirectoryRecovery:
         idle = ranks.is_idle
         if self._claim.holds_lock and ranks.is_reachable:
             self._copy_identity()
-        elif idle and ranks.ephemeral and ranks.ever:  # The peer is about to exit, so do not recreate files.
+        # The peer is about to exit, so do not recreate files.
+        elif idle and ranks.ephemeral and ranks.total_ranks:
             self.stop("its runtime directory was deleted", False)
             return
         elif not self._try_restore(now, idle=idle):
@@ -108,7 +109,7 @@ class DirectoryRecovery:
             if self._failing_since == math.inf:
                 self._failing_since = now
                 log.error("%s", text)
-            if idle and now - self._failing_since >= GIVE_UP_S:
+            if idle and now - self._failing_since >= RESTORE_TIMEOUT_S:
                 self.stop(text, True)
             return False
         self._failing_since = math.inf
@@ -138,21 +139,21 @@ class DirectoryRecovery:
     def _copy_identity(self) -> None:
         """Keep the key and the known hosts in memory if they would be deleted with the runtime directory."""
         claim = self._claim
-        if claim.state not in (claim.directory, claim.directory.parent):
+        if claim.state_dir not in (claim.directory, claim.directory.parent):
             return
-        version = self._hosts.mark()
-        if version != self._hosts_mark or not self._identity_files:
-            self._hosts_mark = version
-            for path in (self._hosts.path, claim.state / KEY_FILE):
+        version = self._hosts.fingerprint()
+        if version != self._hosts_version or not self._identity_files:
+            self._hosts_version = version
+            for path in (self._hosts.path, claim.state_dir / KEY_FILE):
                 with suppress(OSError, UnicodeError):
                     self._identity_files[path] = path.read_text("utf-8")
 
     def _restore_identity(self) -> None:
-        key = self._claim.state / KEY_FILE
+        key = self._claim.state_dir / KEY_FILE
         if self._identity_files and not key.exists():
-            make_private(key.parent)
+            make_private_dir(key.parent)
             for path, text in self._identity_files.items():
-                write_whole(path, text, "identity file", private=True)
+                write_atomic(path, text, "identity file", private=True)
 
     def _restore_arena(self) -> bool:
         """Recreate missing arena directories. Return False if the arena is still incomplete.
@@ -165,7 +166,7 @@ class DirectoryRecovery:
             if path.name.startswith(PREFIX) or not path.parent.is_dir():
                 intact = False
                 continue
-            arena_dir = ArenaFolder(path)  # its lock keeps exiting ranks from removing the directory
+            arena_dir = ArenaDirectory(path)  # its lock keeps exiting ranks from removing the directory
             with suppress(DuplicateIdentity):
                 arena_dir.open()
             self._arena_locks.callback(arena_dir.close)

@@ -26,19 +26,19 @@ from typing import NamedTuple
 from blake3 import blake3
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import decode, make_private, reason
+from frogzmq.files import decode, describe_os_error, make_private_dir
 from frogzmq.types import PeerId
 
 KEY_FILE = Path("keys") / "peer.key"
 _Z85 = frozenset("0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#")
 _HEADER = "# frogzmq peer key: keep it secret; a copy on a second machine makes two peers of one identity"
 MAX_ENDPOINTS = 6
-PREFIX = "frog-"
-_VERSION = 1
+TOKEN_PREFIX = "frog-"
+_TOKEN_VERSION = 1
 _SECRET_BYTES = 16
-_CHECK_BYTES = 3
+_CHECKSUM_BYTES = 3
 _PORT = struct.Struct("<H")
-_TEXT = re.compile(r"tcp://(\[?)([^\[\]\s]+)\]?:(\d+)")
+_ENDPOINT = re.compile(r"tcp://(\[?)([^\[\]\s]+)\]?:(\d+)")
 
 
 class KeyPair(NamedTuple):
@@ -61,7 +61,7 @@ def is_key(text: str) -> bool:
     return len(text) == 40 and _Z85.issuperset(text)
 
 
-def show_key(key: str) -> str:
+def format_key(key: str) -> str:
     """Format a public key as 64 hex digits, which need no quoting in a shell or a configuration file."""
     from zmq.utils import z85
 
@@ -99,7 +99,7 @@ def load_or_create(directory: Path) -> KeyPair:
 
 
 def load(path: Path) -> KeyPair:
-    data = read_private(path, "this machine's key", most=1024)
+    data = read_private(path, "this machine's key", max_bytes=1024)
     try:
         lines = [line.strip() for line in decode(data).splitlines()]
     except ValueError:
@@ -121,7 +121,7 @@ def _create(path: Path) -> None:
             "This libzmq was built without CURVE, so it cannot encrypt. Install the official pyzmq wheel."
         )
     try:
-        make_private(path.parent)
+        make_private_dir(path.parent)
         check_private(path.parent, "directory", 0o700)
         public, secret = (key.decode() for key in zmq.curve_keypair())
         fd, temp_path = tempfile.mkstemp(dir=path.parent, prefix=".peer.key.")  # mode 0600
@@ -135,10 +135,12 @@ def _create(path: Path) -> None:
         finally:
             os.unlink(temp_path)
     except OSError as error:
-        raise ConfigError(f"Cannot create this machine's key at {path}: {reason(error, path)}.") from None
+        raise ConfigError(
+            f"Cannot create this machine's key at {path}: {describe_os_error(error, path)}."
+        ) from None
 
 
-def read_private(path: Path, description: str, most: int) -> bytes:
+def read_private(path: Path, description: str, max_bytes: int) -> bytes:
     """Read up to ``max_bytes`` of a file. Raises ``ConfigError`` if it is unreadable or not private."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
@@ -147,7 +149,7 @@ def read_private(path: Path, description: str, most: int) -> bytes:
     with open(fd, "rb") as file:
         check_private(path.parent, "directory", 0o700)
         check_private(path, "file", 0o600, os.fstat(fd))
-        return file.read(most)
+        return file.read(max_bytes)
 
 
 def check_private(path: Path, kind: str, mode: int, status: os.stat_result | None = None) -> None:
@@ -182,7 +184,7 @@ class Token(NamedTuple):
         """Omit the secret, so that it cannot end up in logs."""
         return f"Token(key={self.key!r}, endpoints={self.endpoints!r})"
 
-    def pair(self) -> KeyPair:
+    def key_pair(self) -> KeyPair:
         """Derive the temporary key pair that the invited machine connects with."""
         import zmq
         from zmq.utils import z85
@@ -200,9 +202,9 @@ def write_token(token: Token) -> str:
     """Encode a token as ``frog-`` followed by 75 to 120 URL-safe Base64 characters."""
     from zmq.utils import z85
 
-    body = bytes((_VERSION,)) + z85.decode(token.key) + token.secret
-    body += b"".join(_pack(endpoint) for endpoint in token.endpoints)
-    return PREFIX + base64.urlsafe_b64encode(body + _check(body)).decode().rstrip("=")
+    body = bytes((_TOKEN_VERSION,)) + z85.decode(token.key) + token.secret
+    body += b"".join(_encode_endpoint(endpoint) for endpoint in token.endpoints)
+    return TOKEN_PREFIX + base64.urlsafe_b64encode(body + _checksum(body)).decode().rstrip("=")
 
 
 def read_token(text: str) -> Token:
@@ -210,40 +212,40 @@ def read_token(text: str) -> Token:
     from zmq.utils import z85
 
     # Tolerate surrounding quotes, a leading `frogzmq join`, and line breaks added by mail and chat programs.
-    leading_text, prefix, data = "".join(text.split()).partition(PREFIX)
+    leading_text, prefix, data = "".join(text.split()).partition(TOKEN_PREFIX)
     data = data.rstrip("'\"`>.,")
     try:
         raw = base64.b64decode(data + "=" * (-len(data) % 4), altchars=b"-_", validate=True)
     except ValueError:
         raw = b""
-    body = raw[:-_CHECK_BYTES]
-    checksum = raw[-_CHECK_BYTES:]
+    body = raw[:-_CHECKSUM_BYTES]
+    checksum = raw[-_CHECKSUM_BYTES:]
     has_valid_start = prefix and leading_text.strip("'\"`<") in ("", "frogzmqjoin")
-    if not has_valid_start or len(body) < 33 + _SECRET_BYTES or checksum != _check(body):
+    if not has_valid_start or len(body) < 33 + _SECRET_BYTES or checksum != _checksum(body):
         raise ConfigError(
-            f"This is not a complete invite token. A token starts with {PREFIX!r}. "
+            f"This is not a complete invite token. A token starts with {TOKEN_PREFIX!r}. "
             "Copy it again from the output of `frogzmq invite`."
         )
-    if body[0] != _VERSION:
+    if body[0] != _TOKEN_VERSION:
         raise ConfigError(
             "This token was created by a different release of frogzmq. "
             "Install the same release on all machines."
         )
     key = z85.encode(body[1:33]).decode()
     rest = body[33:]
-    return Token(key, rest[:_SECRET_BYTES], _unpack(rest[_SECRET_BYTES:]))
+    return Token(key, rest[:_SECRET_BYTES], _decode_endpoints(rest[_SECRET_BYTES:]))
 
 
-def _check(body: bytes) -> bytes:
-    return blake3(body).digest(_CHECK_BYTES)
+def _checksum(body: bytes) -> bytes:
+    return blake3(body).digest(_CHECKSUM_BYTES)
 
 
-def _pack(endpoint: str) -> bytes:
+def _encode_endpoint(endpoint: str) -> bytes:
     """Encode an endpoint as a length byte, the host and the port.
 
     The length byte is 4 or 16 for an IP address, and 32 plus the length for a host name.
     """
-    match = _TEXT.fullmatch(endpoint)
+    match = _ENDPOINT.fullmatch(endpoint)
     assert match is not None, endpoint
     host = match[2]
     port = _PORT.pack(int(match[3]))
@@ -255,7 +257,7 @@ def _pack(endpoint: str) -> bytes:
         return bytes((32 + len(name),)) + name + port
 
 
-def _unpack(data: bytes) -> tuple[str, ...]:
+def _decode_endpoints(data: bytes) -> tuple[str, ...]:
     """Decode a sequence of endpoints that were encoded by ``_encode_endpoint``."""
     endpoints = []
     while data:

@@ -20,7 +20,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationErr
 from frogzmq.config import explain
 from frogzmq.core.gossip.hosts import is_set, merge_records, with_flag
 from frogzmq.errors import ConfigError
-from frogzmq.files import lock, make_private, parse_json, reason, write_whole
+from frogzmq.files import describe_os_error, lock, make_private_dir, parse_json, write_atomic
 from frogzmq.keys.keys import check_private, is_key, peer_id_of, read_private
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
@@ -42,11 +42,11 @@ _ENDPOINT = r"^tcp://[!-~]+:\d{1,5}$"
 Endpoint = Annotated[str, Field(pattern=_ENDPOINT, max_length=limits.ENDPOINT_CHARS)]
 
 
-class _Row(BaseModel):
+class _StoredModel(BaseModel):
     model_config = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False, defer_build=True)
 
 
-class KnownHost(_Row):
+class KnownHost(_StoredModel):
     """One machine. ``HostRecord`` explains the fields that are replicated; the others are local."""
 
     key: Key
@@ -73,13 +73,13 @@ class KnownHost(_Row):
         return is_set(self.removals)
 
     @property
-    def barred(self) -> bool:
+    def blocked(self) -> bool:
         """Whether the machine is refused even if it is part of a job or has an invite token."""
         return self.revoked or not self.allowed
 
     @property
     def trusted(self) -> bool:
-        return not self.barred and not self.forgotten
+        return not self.blocked and not self.forgotten
 
     @property
     def allow_command(self) -> str:
@@ -123,10 +123,10 @@ class KnownHost(_Row):
         self.other_names = list(merged.other_names)
         self.revocations = merged.revocations
         self.removals = merged.removals
-        self.addresses = self.addresses or clean(merged.endpoints)
+        self.addresses = self.addresses or valid_endpoints(merged.endpoints)
 
 
-class Invite(_Row):
+class Invite(_StoredModel):
     """An issued invite token. Only the data needed to verify it is stored, not the token itself."""
 
     key: Key  # public key derived from the token's secret
@@ -134,7 +134,7 @@ class Invite(_Row):
     used_by: Annotated[str, Field(max_length=40)] = ""  # key of the machine that joined with it
 
 
-class Contents(_Row):
+class KnownHostsData(_StoredModel):
     """The contents of the known-hosts file."""
 
     machines: Annotated[list[KnownHost], Field(max_length=MAX_MACHINES)] = []
@@ -149,7 +149,7 @@ class Contents(_Row):
         if row is not None:
             return row
         if len(self.machines) >= MAX_MACHINES:
-            unused = next((row for row in self.machines if row.forgotten and not row.barred), None)
+            unused = next((row for row in self.machines if row.forgotten and not row.blocked), None)
             if unused is None:
                 raise ConfigError(
                     f"The list of known machines is full ({MAX_MACHINES} entries). "
@@ -159,7 +159,7 @@ class Contents(_Row):
         self.machines.append(KnownHost(key=key, how=how))
         return self.machines[-1]
 
-    def met(self, key: str, name: str, addresses: list[str]) -> None:
+    def record_announcement(self, key: str, name: str, addresses: list[str]) -> None:
         """Record the name and addresses that a machine announced. They replace others on the same hosts."""
         row = self.find(key)
         if row is not None:
@@ -178,7 +178,7 @@ class Contents(_Row):
         return row
 
 
-def clean(endpoints: Iterable[str]) -> list[str]:
+def valid_endpoints(endpoints: Iterable[str]) -> list[str]:
     """Return the endpoints that are valid in the file, without duplicates and at most ``MAX_ADDRESSES``."""
     valid = (
         endpoint
@@ -194,11 +194,11 @@ class KnownHosts:
     ``lock_timeout_s`` is how long an edit waits for another process to finish its own.
     """
 
-    def __init__(self, directory: Path, patience_s: float = 30.0) -> None:
+    def __init__(self, directory: Path, lock_timeout_s: float = 30.0) -> None:
         self.path = directory / "keys" / "known.json"
-        self._patience_s = patience_s
+        self._lock_timeout_s = lock_timeout_s
 
-    def mark(self) -> tuple[int, int, int] | None:
+    def fingerprint(self) -> tuple[int, int, int] | None:
         """Return ``(inode, mtime, size)``, which changes whenever the file does, or None if it is missing."""
         try:
             info = self.path.stat()
@@ -206,42 +206,46 @@ class KnownHosts:
             return None
         return info.st_ino, info.st_mtime_ns, info.st_size
 
-    def read(self) -> Contents:
+    def read(self) -> KnownHostsData:
         if not os.path.lexists(self.path):
-            return Contents()
-        data = read_private(self.path, "the known machines", most=16 << 20)
+            return KnownHostsData()
+        data = read_private(self.path, "the known machines", max_bytes=16 << 20)
         document = parse_json(data, self.path, "list of known machines")
         try:
-            return Contents.model_validate(document)
+            return KnownHostsData.model_validate(document)
         except ValidationError as error:
             text = explain(
-                f"{self.path} is not a valid list of known machines", error.errors()[0], Contents, document
+                f"{self.path} is not a valid list of known machines",
+                error.errors()[0],
+                KnownHostsData,
+                document,
             )
             raise ConfigError(text) from None
 
     @contextmanager
-    def edit(self) -> Iterator[Contents]:
+    def edit(self) -> Iterator[KnownHostsData]:
         """Lock the file and yield its contents. Changes are saved atomically, unless the block raises."""
         directory = self.path.parent
         try:
-            make_private(directory)
+            make_private_dir(directory)
             check_private(directory, "directory", 0o700)
             fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError as error:
             raise ConfigError(
-                f"Cannot store the list of known machines in {directory}: {reason(error, directory)}."
+                f"Cannot store the list of known machines in {directory}: "
+                f"{describe_os_error(error, directory)}."
             ) from None
         try:
-            if not lock(fd, self._patience_s):
+            if not lock(fd, self._lock_timeout_s):
                 raise ConfigError(
-                    f"Another process has kept {self.path} locked for {self._patience_s:g} s. If a frogzmq "
-                    "command is suspended (Ctrl-Z), resume or end it, then try again."
+                    f"Another process has kept {self.path} locked for {self._lock_timeout_s:g} s. If a "
+                    "frogzmq command is suspended (Ctrl-Z), resume or end it, then try again."
                 )
             contents = self.read()
             original_json = contents.model_dump_json()
             yield contents
             if contents.model_dump_json() != original_json:
-                text = Contents.model_validate(contents.model_dump()).model_dump_json(indent=1) + "\n"
-                write_whole(self.path, text, "list of known machines", private=True)
+                text = KnownHostsData.model_validate(contents.model_dump()).model_dump_json(indent=1) + "\n"
+                write_atomic(self.path, text, "list of known machines", private=True)
         finally:
             os.close(fd)

@@ -18,7 +18,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-GRAIN = 4096  # Extents are whole pages, because file systems allocate and deallocate in pages.
+PAGE_BYTES = 4096  # Extents are whole pages, because file systems allocate and deallocate in pages.
 SPLIT_FACTOR = 4
 """A warm run larger than this multiple of the requested size is split only if no cold block is available.
 
@@ -40,9 +40,9 @@ class _Block:
     size: int
     owner: str | None = None  # None if the block is free.
     warm: bool = False
-    tick: int = 0  # The logical time at which the block was last freed.
+    freed_tick: int = 0  # The logical time at which the block was last freed.
     pins: int = 0
-    doomed: bool = False  # The lease has ended, and the last unpin frees the block.
+    free_on_unpin: bool = False  # The lease has ended, and the last unpin frees the block.
 
 
 @dataclass(slots=True)
@@ -50,26 +50,26 @@ class _Segment:
     size: int
     starts: list[int]  # The offsets of all blocks, sorted.
     blocks: dict[int, _Block]  # By offset.
-    recent: dict[int, list[int]] = field(default_factory=dict)
+    recently_freed: dict[int, list[int]] = field(default_factory=dict)
     """Maps a size to a stack of offsets of warm blocks, most recently freed last. Entries may be stale."""
     leased: int = 0
     idle: int = 0  # Bytes in free, warm blocks.
 
-    def at(self, off: int) -> _Block:
+    def block_at(self, off: int) -> _Block:
         """Return the block that contains the byte at ``off``."""
         return self.blocks[self.starts[bisect_right(self.starts, off) - 1]]
 
-    def put(self, block: _Block) -> None:
+    def insert(self, block: _Block) -> None:
         insort(self.starts, block.off)
         self.blocks[block.off] = block
         if block.warm and block.owner is None:
-            self.recent.setdefault(block.size, []).append(block.off)
+            self.recently_freed.setdefault(block.size, []).append(block.off)
 
-    def drop(self, block: _Block) -> None:
+    def remove(self, block: _Block) -> None:
         del self.starts[bisect_left(self.starts, block.off)]
         del self.blocks[block.off]
 
-    def covering(self, start: int, stop: int) -> list[_Block]:
+    def overlapping(self, start: int, stop: int) -> list[_Block]:
         """Return the blocks that overlap ``start:stop``, in order of offset."""
         first = bisect_right(self.starts, start) - 1
         last = bisect_left(self.starts, stop)
@@ -77,7 +77,7 @@ class _Segment:
 
 
 def round_up(size: int) -> int:
-    return max(1, -(-size // GRAIN)) * GRAIN
+    return max(1, -(-size // PAGE_BYTES)) * PAGE_BYTES
 
 
 class Allocator:
@@ -135,7 +135,9 @@ class Allocator:
             if (off := self._last_freed(self._segments[seg], size)) is not None:
                 return Extent(seg, off, size)
         budget = min(budget, self.limit - self.committed)
-        best = min((choice for seg in segments for choice in self._choices(seg, size, budget)), default=None)
+        best = min(
+            (choice for seg in segments for choice in self._candidates(seg, size, budget)), default=None
+        )
         return None if best is None else Extent(best[2], best[3], size)
 
     def cold_ranges(self, extent: Extent) -> list[tuple[int, int]]:
@@ -147,7 +149,7 @@ class Allocator:
             assert exact_block.owner is None, f"{extent} is leased by {exact_block.owner}"
             return []
         ranges = []
-        for block in segment.covering(off, off + size):
+        for block in segment.overlapping(off, off + size):
             assert block.owner is None, f"{extent} is leased by {block.owner}"
             if not block.warm:
                 start = max(off, block.off)
@@ -173,14 +175,16 @@ class Allocator:
             assert self.committed + cold_bytes <= self.limit, (
                 "The extent exceeds the limit. Call find() first."
             )
-            for block in segment.covering(off, off + size):
-                segment.drop(block)
+            for block in segment.overlapping(off, off + size):
+                segment.remove(block)
                 segment.idle -= block.size if block.warm else 0
                 for start, stop in ((block.off, off), (off + size, block.off + block.size)):
                     if start < stop:
-                        segment.put(_Block(start, stop - start, warm=block.warm, tick=block.tick))
+                        segment.insert(
+                            _Block(start, stop - start, warm=block.warm, freed_tick=block.freed_tick)
+                        )
                         segment.idle += (stop - start) if block.warm else 0
-            segment.put(_Block(off, size, owner=owner, warm=True))
+            segment.insert(_Block(off, size, owner=owner, warm=True))
         segment.leased += size
         self._owned.setdefault(owner, set()).add(extent)
 
@@ -189,11 +193,11 @@ class Allocator:
 
         Raises ``ValueError`` if the extent is not leased.
         """
-        block = self._segments[extent.seg].blocks.get(extent.off) if self._known(extent.seg) else None
-        if block is None or block.owner is None or block.size != extent.size or block.doomed:
+        block = self._segments[extent.seg].blocks.get(extent.off) if self._has_segment(extent.seg) else None
+        if block is None or block.owner is None or block.size != extent.size or block.free_on_unpin:
             raise ValueError(f"{extent} is not leased.")
         if block.pins:
-            block.doomed = True
+            block.free_on_unpin = True
             return False
         self._free(extent.seg, block)
         return True
@@ -203,7 +207,7 @@ class Allocator:
         freed = 0
         for extent in sorted(self._owned.get(owner, ())):
             block = self._segments[extent.seg].blocks[extent.off]
-            if not block.doomed and self.release(extent):
+            if not block.free_on_unpin and self.release(extent):
                 freed += extent.size
         return freed
 
@@ -212,8 +216,8 @@ class Allocator:
 
         Returns the extent. Raises ``ValueError`` if no lease contains ``off``.
         """
-        block = self._segments[seg].at(off) if self._known(seg) and off >= 0 else None
-        if block is None or block.owner is None or block.doomed or off >= block.off + block.size:
+        block = self._segments[seg].block_at(off) if self._has_segment(seg) and off >= 0 else None
+        if block is None or block.owner is None or block.free_on_unpin or off >= block.off + block.size:
             raise ValueError(f"There is no lease at segment {seg}, offset {off}.")
         block.pins += 1
         return Extent(seg, block.off, block.size)
@@ -224,24 +228,24 @@ class Allocator:
         if block.pins <= 0:
             raise ValueError(f"{extent} is not pinned.")
         block.pins -= 1
-        if block.pins or not block.doomed:
+        if block.pins or not block.free_on_unpin:
             return False
         self._free(extent.seg, block)
         return True
 
-    def holder(self, seg: int, off: int, size: int) -> str | None:
+    def owner_of(self, seg: int, off: int, size: int) -> str | None:
         """Return the owner of the lease that contains the whole range, or None if no single lease does."""
-        if not self._known(seg) or off < 0 or size < 0 or off + size > self._segments[seg].size:
+        if not self._has_segment(seg) or off < 0 or size < 0 or off + size > self._segments[seg].size:
             return None
-        block = self._segments[seg].at(min(off, self._segments[seg].size - 1))
+        block = self._segments[seg].block_at(min(off, self._segments[seg].size - 1))
         return block.owner if off + size <= block.off + block.size else None
 
     # ------------------------------------------------------------------- trim
-    def oldest(self, keep: int, segments: Sequence[int] | None = None) -> list[Extent]:
+    def oldest_idle(self, keep: int, segments: Sequence[int] | None = None) -> list[Extent]:
         """Choose warm blocks to deallocate, least recently used first, leaving at most ``keep`` bytes."""
         chosen = range(len(self._segments)) if segments is None else segments
         warm = sorted(
-            (block.tick, seg, block.off, block.size)
+            (block.freed_tick, seg, block.off, block.size)
             for seg in chosen
             for block in self._segments[seg].blocks.values()
             if block.warm and block.owner is None
@@ -255,7 +259,7 @@ class Allocator:
             excess -= size
         return extents
 
-    def chill(self, extent: Extent) -> None:
+    def mark_cold(self, extent: Extent) -> None:
         """Mark a warm block as cold after it was deallocated, and merge it with its cold neighbors."""
         segment = self._segments[extent.seg]
         block = segment.blocks[extent.off]
@@ -263,15 +267,15 @@ class Allocator:
         segment.idle -= block.size
         start = block.off
         stop = block.off + block.size
-        segment.drop(block)
-        for neighbor in (segment.at(start - 1) if start else None, segment.blocks.get(stop)):
+        segment.remove(block)
+        for neighbor in (segment.block_at(start - 1) if start else None, segment.blocks.get(stop)):
             if neighbor is not None and neighbor.owner is None and not neighbor.warm:
-                segment.drop(neighbor)
+                segment.remove(neighbor)
                 start = min(start, neighbor.off)
                 stop = max(stop, neighbor.off + neighbor.size)
-        segment.put(_Block(start, stop - start))
+        segment.insert(_Block(start, stop - start))
 
-    def _known(self, seg: int) -> bool:
+    def _has_segment(self, seg: int) -> bool:
         return 0 <= seg < len(self._segments)
 
     def _free(self, seg: int, block: _Block) -> None:
@@ -284,25 +288,25 @@ class Allocator:
             del self._owned[owner]
         self._tick += 1
         block.owner = None
-        block.tick = self._tick
-        block.doomed = False
-        segment.recent.setdefault(block.size, []).append(block.off)
+        block.freed_tick = self._tick
+        block.free_on_unpin = False
+        segment.recently_freed.setdefault(block.size, []).append(block.off)
         segment.leased -= block.size
         segment.idle += block.size
 
     @staticmethod
     def _last_freed(segment: _Segment, size: int) -> int | None:
         """Return the offset of the most recently freed warm block of ``size`` bytes, if there is one."""
-        stack = segment.recent.get(size, [])
+        stack = segment.recently_freed.get(size, [])
         while stack:
             block = segment.blocks.get(stack[-1])
             if block is not None and block.owner is None and block.warm and block.size == size:
                 return block.off
             stack.pop()
-        segment.recent.pop(size, None)
+        segment.recently_freed.pop(size, None)
         return None
 
-    def _choices(self, seg: int, size: int, budget: int) -> Iterator[tuple[int, int, int, int]]:
+    def _candidates(self, seg: int, size: int, budget: int) -> Iterator[tuple[int, int, int, int]]:
         """Yield (priority, run size, segment, offset) for each position that fits. The smallest is best."""
         segment = self._segments[seg]
         free_run = warm_run = cold_bytes = 0
@@ -322,10 +326,10 @@ class Allocator:
             # on the cold bytes in that range, so the exact count is needed only if the bound is too large.
             cold_bytes += 0 if block.warm else block.size
             if free_run >= size and (
-                min(cold_bytes, size) <= budget or self._fresh(seg, end - size, size) <= budget
+                min(cold_bytes, size) <= budget or self._cold_bytes(seg, end - size, size) <= budget
             ):
                 yield 3, free_run, seg, end - size
 
-    def _fresh(self, seg: int, off: int, size: int) -> int:
+    def _cold_bytes(self, seg: int, off: int, size: int) -> int:
         """Return how many bytes of a free range are cold."""
         return sum(n for _, n in self.cold_ranges(Extent(seg, off, size)))

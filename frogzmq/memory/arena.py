@@ -40,18 +40,20 @@ PREFIX = "arena."  # Segment ``n`` is the file ``arena.<n>`` in one of the arena
 SHARED_MEMORY = Path("/dev/shm")
 # A segment is only address space until it is used. A larger extent gets a segment sized to fit.
 SEGMENT_BYTES = 4 << 30
-ROOM_SHARE = 0.75  # The fraction of a directory's free space to use. The rest is left for other programs.
-IDLE_SHARE = 0.25
-IDLE_FLOOR_BYTES = 64 << 20
+# The fraction of a directory's free space to use. The rest is left for other programs.
+FREE_SPACE_FRACTION = 0.75
+IDLE_FRACTION = 0.25
+MIN_IDLE_BYTES = 64 << 20
 """The arena keeps freed bytes for reuse, up to ``IDLE_FRACTION`` of its limit or this many if that is more.
 
 Allocating a page again after releasing it takes about 0.3 us, which is longer than copying into it.
 """
-NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EFBIG)
-LOCK_S = 1.0  # How long to wait for a directory's lock, which another process may hold to clean it up.
-_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+OUT_OF_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EFBIG)
+# How long to wait for a directory's lock, which another process may hold to clean it up.
+LOCK_TIMEOUT_S = 1.0
+_OPEN_DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _KEEP_SIZE_AND_PUNCH = 0x01 | 0x02  # FALLOC_FL_KEEP_SIZE | FALLOC_FL_PUNCH_HOLE, linux/falloc.h
-_OURS = f"frogzmq-{os.getuid()}-"  # The name prefix of this user's arena directories.
+_DIRECTORY_PREFIX = f"frogzmq-{os.getuid()}-"  # The name prefix of this user's arena directories.
 _libc = ctypes.CDLL(None)
 allocate = os.posix_fallocate  # Fails with ``OSError`` up front, instead of SIGBUS on a later write.
 
@@ -59,10 +61,10 @@ allocate = os.posix_fallocate  # Fails with ``OSError`` up front, instead of SIG
 def arena_directory(runtime_dir: Path, shared_memory: Path) -> Path:
     """Return the primary segment directory of the peer at ``runtime_dir``. It is stable across restarts."""
     digest = hashlib.sha256(os.fsencode(runtime_dir.resolve())).hexdigest()[:12]
-    return shared_memory / f"{_OURS}{digest}"
+    return shared_memory / f"{_DIRECTORY_PREFIX}{digest}"
 
 
-def clear(directory: Path, lock_timeout_s: float = 0.0) -> bool:
+def remove_stale_arena(directory: Path, lock_timeout_s: float = 0.0) -> bool:
     """Remove the arena directory of a dead peer.
 
     Returns False if the peer is alive, or the directory is missing, belongs to another user or cannot be
@@ -70,11 +72,15 @@ def clear(directory: Path, lock_timeout_s: float = 0.0) -> bool:
     lock slightly after it closes the peer's connections.
     """
     try:
-        fd = os.open(directory, _DIRECTORY)
+        fd = os.open(directory, _OPEN_DIRECTORY_FLAGS)
     except OSError:
         return False
     try:
-        if os.fstat(fd).st_uid != os.getuid() or not lock(fd, lock_timeout_s) or not _is_at(directory, fd):
+        if (
+            os.fstat(fd).st_uid != os.getuid()
+            or not lock(fd, lock_timeout_s)
+            or not _is_same_file(directory, fd)
+        ):
             return False  # If the last check failed, a new arena has replaced the directory and owns it.
         _remove_segments(fd)
         directory.rmdir()
@@ -85,14 +91,14 @@ def clear(directory: Path, lock_timeout_s: float = 0.0) -> bool:
         os.close(fd)
 
 
-def clear_all(base: Path) -> None:
+def remove_stale_arenas(base: Path) -> None:
     """Remove the arenas in ``base`` of all dead peers of this user, whatever their runtime directories."""
     with suppress(OSError):
-        for directory in base.glob(f"{_OURS}*"):
-            clear(directory)
+        for directory in base.glob(f"{_DIRECTORY_PREFIX}*"):
+            remove_stale_arena(directory)
 
 
-def _is_at(path: Path, fd: int) -> bool:
+def _is_same_file(path: Path, fd: int) -> bool:
     """Return whether ``path`` still refers to the file that is open as ``fd``."""
     try:
         return os.stat(path).st_ino == os.fstat(fd).st_ino
@@ -108,7 +114,7 @@ def _remove_segments(fd: int) -> None:
                 os.unlink(name, dir_fd=fd)
 
 
-def in_memory(path: Path) -> bool:
+def is_memory_backed(path: Path) -> bool:
     """Return whether ``path`` is on a memory-backed file system. Returns False if that is unknown."""
     try:
         device = os.stat(path).st_dev
@@ -135,20 +141,21 @@ def available_memory() -> int:
     return min(limits)
 
 
-def give_back(fd: int, off: int, size: int) -> bool:
+def punch_hole(fd: int, off: int, size: int) -> bool:
     """Deallocate a file range, which then reads as zeros. Return False if the file system cannot do so."""
     fallocate = _libc.fallocate  # The standard library offers only posix_fallocate.
     return bool(fallocate(fd, _KEEP_SIZE_AND_PUNCH, ctypes.c_longlong(off), ctypes.c_longlong(size)) == 0)
 
 
-class ArenaFolder:
+class ArenaDirectory:
     """A directory for segments, locked from ``open`` to ``close``. ``limit`` caps the bytes allocated."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.segments: list[int] = []
         self.limit = 0
-        self.refusal = ""  # Why the directory cannot be used, as a sentence fragment. Empty if it can.
+        # Why the directory cannot be used, as a sentence fragment. Empty if it can.
+        self.unusable_reason = ""
         self._fd = -1  # Holds the lock. -1 while the directory is not open.
 
     @property
@@ -165,21 +172,21 @@ class ArenaFolder:
         Raises:
             DuplicateIdentity: If a live arena holds the directory.
         """
-        deadline = time.monotonic() + LOCK_S
+        deadline = time.monotonic() + LOCK_TIMEOUT_S
         try:
-            while not self._take(max(0.0, deadline - time.monotonic())):
+            while not self._try_lock(max(0.0, deadline - time.monotonic())):
                 time.sleep(0.005)  # Another process's cleanup has just removed the directory.
         except OSError as error:
-            self.refusal = f"{self.directory} cannot hold shared memory: {error.strerror or error}"
+            self.unusable_reason = f"{self.directory} cannot hold shared memory: {error.strerror or error}"
             return
-        self.limit = int(self.free() * ROOM_SHARE)
-        clear_all(self.directory.parent)
+        self.limit = int(self.free_bytes() * FREE_SPACE_FRACTION)
+        remove_stale_arenas(self.directory.parent)
 
-    def _take(self, lock_timeout_s: float) -> bool:
+    def _try_lock(self, lock_timeout_s: float) -> bool:
         """Create and lock the directory. Return False if another process removed it in the meantime."""
         try:
             self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            fd = os.open(self.directory, _DIRECTORY)
+            fd = os.open(self.directory, _OPEN_DIRECTORY_FLAGS)
         except FileNotFoundError:
             if lock_timeout_s:
                 return False
@@ -196,7 +203,7 @@ class ArenaFolder:
                     f"{self.directory} is in use by another running peer. Stop that peer, or set a "
                     "different FROGZMQ_RUNTIME_DIR for this one."
                 )
-            if _is_at(self.directory, fd):
+            if _is_same_file(self.directory, fd):
                 _remove_segments(fd)
                 self._fd = fd
         finally:
@@ -204,14 +211,14 @@ class ArenaFolder:
                 os.close(fd)
         return self.is_open
 
-    def free(self) -> int:
+    def free_bytes(self) -> int:
         """Return the free bytes. On a memory-backed file system, this is capped by the available memory."""
         try:
             fs_stats = os.statvfs(self.directory)
         except OSError:
             return 0
         free = fs_stats.f_bavail * fs_stats.f_frsize
-        return min(free, available_memory()) if in_memory(self.directory) else free
+        return min(free, available_memory()) if is_memory_backed(self.directory) else free
 
     def close(self) -> None:
         """Unlock the directory, and remove it if it is empty. Unlink the segments before calling this."""
@@ -226,7 +233,7 @@ class ArenaFolder:
 class _SegmentFile:
     path: Path
     fd: int
-    whole: Bytes  # The mapping of the entire file.
+    data: Bytes  # The mapping of the entire file.
     address: int  # The address at which the mapping starts.
 
 
@@ -250,33 +257,33 @@ class Arena:
     def __init__(
         self, directory: Path, *, max_bytes: int | None = None, fallback: Path, warn: Callable[[str], None]
     ) -> None:
-        self._folders = [ArenaFolder(path) for path in dict.fromkeys((directory, fallback))]
+        self._directories = [ArenaDirectory(path) for path in dict.fromkeys((directory, fallback))]
         self._warn = warn
         self._warned = False
         self._segments: list[_SegmentFile] = []
         try:
-            for arena_dir in self._folders:
+            for arena_dir in self._directories:
                 arena_dir.open()
         except BaseException:
             self.close()
             raise
-        capacity = sum(arena_dir.limit for arena_dir in self._folders)
+        capacity = sum(arena_dir.limit for arena_dir in self._directories)
         self._allocator = Allocator(capacity if max_bytes is None else min(capacity, max_bytes))
-        self._idle_bytes = max(IDLE_FLOOR_BYTES, int(self._allocator.limit * IDLE_SHARE))
+        self._max_idle_bytes = max(MIN_IDLE_BYTES, int(self._allocator.limit * IDLE_FRACTION))
 
     # ----------------------------------------------------------------- leases
     def lease(self, owner: str, size: int) -> Extent:
         """Lease ``size`` uninitialized bytes, rounded up to pages. Raises ``StoreFull`` if out of space."""
         if size < 0:
             raise WireError(f"Cannot lease {size} bytes. The size must not be negative.")
-        for arena_dir in self._folders:
+        for arena_dir in self._directories:
             extent = self._lease_in(arena_dir, round_up(size))
             if extent is not None:
-                if arena_dir is not self._folders[0] and not self._warned:
-                    self._warn_of(arena_dir, size)
+                if arena_dir is not self._directories[0] and not self._warned:
+                    self._warn_fallback(arena_dir, size)
                 self._allocator.take(owner, extent)
                 return extent
-        raise StoreFull(self._full(size))
+        raise StoreFull(self._out_of_space_message(size))
 
     def release(self, extent: Extent) -> None:
         """End a lease and keep its pages for reuse. Raises ``ValueError`` if the extent is not leased."""
@@ -305,18 +312,18 @@ class Arena:
 
         Raises ``WireError`` unless a single lease contains the range and, if given, ``owner`` holds it.
         """
-        holder = self._allocator.holder(seg, off, size)
+        holder = self._allocator.owner_of(seg, off, size)
         # Bytes outside a lease may not be allocated, so accessing them could cause SIGBUS.
         if holder is None or (owner is not None and holder != owner):
             problem = "leased to the peer or another rank" if holder is not None else "not within one lease"
             raise WireError(f"The {size} bytes at segment {seg}, offset {off} are {problem}.")
-        return self._segments[seg].whole[off : off + size]
+        return self._segments[seg].data[off : off + size]
 
     def locate(self, array: Bytes) -> tuple[int, int] | None:
         """Return (segment, offset) of an array from ``view`` or a slice of one, or None for other memory."""
         address = array.__array_interface__["data"][0]  # Twice as fast as ``array.ctypes.data``.
         for seg, segment in enumerate(self._segments):
-            if segment.address <= address < segment.address + len(segment.whole):
+            if segment.address <= address < segment.address + len(segment.data):
                 return seg, address - segment.address
         return None
 
@@ -324,12 +331,12 @@ class Arena:
     def paths(self) -> list[str]:
         """The paths that ``ArenaMap`` needs: the segment files, and the directories where more may appear."""
         files = [str(segment.path) for segment in self._segments]
-        return files + [str(arena_dir.directory) for arena_dir in self._folders if arena_dir.is_open]
+        return files + [str(arena_dir.directory) for arena_dir in self._directories if arena_dir.is_open]
 
     @property
     def directory(self) -> Path | None:
         """A directory for small shared files, or None if neither of the arena's directories is usable."""
-        return next((arena_dir.directory for arena_dir in self._folders if arena_dir.is_open), None)
+        return next((arena_dir.directory for arena_dir in self._directories if arena_dir.is_open), None)
 
     def usage(self) -> dict[str, object]:
         return {
@@ -344,7 +351,7 @@ class Arena:
                     "used_bytes": self._allocator.committed_in(arena_dir.segments),
                     "segments": len(arena_dir.segments),
                 }
-                for arena_dir in self._folders
+                for arena_dir in self._directories
                 if arena_dir.is_open
             ],
             "fallback": self._warned,
@@ -352,7 +359,7 @@ class Arena:
 
     def trim(self, keep_bytes: int = 0) -> int:
         """Deallocate idle bytes beyond ``keep_bytes``, least recently used first, and return how many."""
-        return self._give_back(self._allocator.oldest(keep_bytes))
+        return self._deallocate(self._allocator.oldest_idle(keep_bytes))
 
     def close(self) -> None:
         """Unlink all segments and remove the directories. Existing views stay valid."""
@@ -360,23 +367,23 @@ class Arena:
             segment.path.unlink(missing_ok=True)
             os.close(segment.fd)
         self._segments.clear()
-        for arena_dir in self._folders:
+        for arena_dir in self._directories:
             arena_dir.close()
 
-    def _lease_in(self, arena_dir: ArenaFolder, size: int) -> Extent | None:
+    def _lease_in(self, arena_dir: ArenaDirectory, size: int) -> Extent | None:
         """Find and allocate an extent. If that fails, deallocate ``size`` idle bytes and retry once."""
         if (extent := self._try_lease(arena_dir, size)) is not None:
             return extent
         leased = sum(self._allocator.leased_in(seg) for seg in arena_dir.segments)
         if size <= min(arena_dir.limit - leased, self._allocator.limit - self._allocator.leased):
             idle = self._allocator.committed_in(arena_dir.segments) - leased
-            self._give_back(self._allocator.oldest(max(0, idle - size), arena_dir.segments))
+            self._deallocate(self._allocator.oldest_idle(max(0, idle - size), arena_dir.segments))
             if self._allocator.limit - self._allocator.committed < size:
                 self.trim(max(0, self._allocator.idle - size))
             return self._try_lease(arena_dir, size)
         return None
 
-    def _try_lease(self, arena_dir: ArenaFolder, size: int) -> Extent | None:
+    def _try_lease(self, arena_dir: ArenaDirectory, size: int) -> Extent | None:
         budget = arena_dir.limit - self._allocator.committed_in(arena_dir.segments)
         extent = self._allocator.find(size, arena_dir.segments, budget)
         needs_segment = extent is None and size <= min(
@@ -393,18 +400,18 @@ class Arena:
             try:
                 allocate(fd, off, size)
             except OSError as error:
-                if error.errno not in NO_ROOM:
+                if error.errno not in OUT_OF_SPACE_ERRNOS:
                     raise StoreFull(
                         f"Cannot allocate shared memory in {self._segments[extent.seg].path}: "
                         f"{error.strerror}."
                     ) from error
                 # Some file systems keep a partial allocation after running out of space.
                 for start, length in self._allocator.cold_ranges(extent):
-                    give_back(fd, start, length)
+                    punch_hole(fd, start, length)
                 return False
         return True
 
-    def _add_segment(self, arena_dir: ArenaFolder, size: int) -> bool:
+    def _add_segment(self, arena_dir: ArenaDirectory, size: int) -> bool:
         import numpy as np
 
         path = arena_dir.directory / f"{PREFIX}{len(self._segments)}"
@@ -419,7 +426,7 @@ class Arena:
                 path.unlink(missing_ok=True)
                 raise
         except OSError as error:
-            arena_dir.refusal = f"{path} cannot be created: {error.strerror}"
+            arena_dir.unusable_reason = f"{path} cannot be created: {error.strerror}"
             return False
         data = np.frombuffer(mapped, np.uint8)
         self._segments.append(_SegmentFile(path, fd, data, data.ctypes.data))
@@ -427,23 +434,23 @@ class Arena:
         return True
 
     def _trim_excess(self) -> None:
-        if self._allocator.idle > self._idle_bytes:
-            self.trim(self._idle_bytes)
+        if self._allocator.idle > self._max_idle_bytes:
+            self.trim(self._max_idle_bytes)
 
-    def _give_back(self, extents: list[Extent]) -> int:
+    def _deallocate(self, extents: list[Extent]) -> int:
         freed = 0
         for extent in extents:
-            if give_back(self._segments[extent.seg].fd, extent.off, extent.size):
-                self._allocator.chill(extent)
+            if punch_hole(self._segments[extent.seg].fd, extent.off, extent.size):
+                self._allocator.mark_cold(extent)
                 freed += extent.size
         return freed
 
-    def _warn_of(self, arena_dir: ArenaFolder, size: int) -> None:
+    def _warn_fallback(self, arena_dir: ArenaDirectory, size: int) -> None:
         self._warned = True
-        primary = self._folders[0]
-        reason = primary.refusal or (
-            f"{primary.directory} has {primary.free()} bytes free and this arena may use {primary.limit} "
-            f"bytes there in total, but {size} more are needed"
+        primary = self._directories[0]
+        reason = primary.unusable_reason or (
+            f"{primary.directory} has {primary.free_bytes()} bytes free and this arena may use "
+            f"{primary.limit} bytes there in total, but {size} more are needed"
         )
         self._warn(
             f"Shared memory is falling back to {arena_dir.directory}, which may be slower. The preferred "
@@ -451,15 +458,15 @@ class Arena:
             "container, or run `mount -o remount,size=2g /dev/shm` on a host."
         )
 
-    def _full(self, size: int) -> str:
+    def _out_of_space_message(self, size: int) -> str:
         """Return the ``StoreFull`` message for a failed lease of ``size`` bytes."""
         allocator = self._allocator
         details = "; ".join(
-            f"{arena_dir.directory}: {arena_dir.free()} bytes free, "
+            f"{arena_dir.directory}: {arena_dir.free_bytes()} bytes free, "
             f"{allocator.committed_in(arena_dir.segments)} of {arena_dir.limit} used"
             if arena_dir.is_open
-            else arena_dir.refusal
-            for arena_dir in self._folders
+            else arena_dir.unusable_reason
+            for arena_dir in self._directories
         )
         return (
             f"The shared memory arena has no space for a tensor of {size} bytes. {allocator.leased} of "

@@ -15,14 +15,14 @@ import numpy.typing as npt
 from frogzmq import forks
 from frogzmq.errors import FrogError, PeerUnreachable, WireError
 from frogzmq.memory.arena import PREFIX
-from frogzmq.wire.local import Leased, encode_lease, encode_unlease
+from frogzmq.wire.local import LeaseReply, encode_lease, encode_release_lease
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]  # One-dimensional and contiguous.
 BYTE = np.dtype(np.uint8)  # numpy accepts a dtype instance faster than the scalar type.
-MIN_BLOCK = 1 << 20
+MIN_BLOCK_BYTES = 1 << 20
 # Block sizes up to this are powers of two. Larger ones are multiples of a quarter of it, which wastes less.
-COARSE = 1 << 26
-KEEP_BYTES = 512 << 20  # Enough for the gradient buckets of one step, and small compared with a model.
+MAX_POWER_OF_TWO_BYTES = 1 << 26
+MAX_IDLE_BYTES = 512 << 20  # Enough for the gradient buckets of one step, and small compared with a model.
 
 
 class ArenaMap:
@@ -37,7 +37,7 @@ class ArenaMap:
             directory = path.parent if path.name.startswith(PREFIX) else path
             if directory not in self.directories:
                 self.directories.append(directory)
-        self._bytes: dict[int, Bytes] = {}
+        self._segments: dict[int, Bytes] = {}
 
     def view(self, seg: int, off: int, size: int) -> Bytes:
         """Return a writable, zero-copy view of ``size`` bytes at offset ``off`` of segment ``seg``.
@@ -48,7 +48,7 @@ class ArenaMap:
             PeerUnreachable: If the segment cannot be mapped.
             WireError: If the range is outside the segment.
         """
-        segment = self._bytes.get(seg)
+        segment = self._segments.get(seg)
         if segment is None:
             segment = self._map(seg)
         if off < 0 or size < 0 or off + size > len(segment):
@@ -70,8 +70,8 @@ class ArenaMap:
                     f"Cannot map the peer's shared memory file {path}: {error.strerror}."
                 ) from None
             try:
-                self._bytes[seg] = np.frombuffer(mmap.mmap(fd, 0), np.uint8)
-                return self._bytes[seg]
+                self._segments[seg] = np.frombuffer(mmap.mmap(fd, 0), np.uint8)
+                return self._segments[seg]
             except (OSError, ValueError) as error:
                 raise PeerUnreachable(f"Cannot map the peer's shared memory file {path}: {error}.") from None
             finally:
@@ -93,11 +93,11 @@ class LeasedBlock:
 
 def block_size(nbytes: int) -> int:
     """Round ``nbytes`` up to a size class, so that blocks can be reused for tensors of similar size."""
-    if nbytes <= MIN_BLOCK:
-        return MIN_BLOCK
-    if nbytes <= COARSE:
+    if nbytes <= MIN_BLOCK_BYTES:
+        return MIN_BLOCK_BYTES
+    if nbytes <= MAX_POWER_OF_TWO_BYTES:
         return 1 << (nbytes - 1).bit_length()
-    step = COARSE // 4
+    step = MAX_POWER_OF_TWO_BYTES // 4
     return -(-nbytes // step) * step
 
 
@@ -105,7 +105,7 @@ class LeasePool:
     """The blocks that one connection has leased. They are kept for reuse, because their pages are warm.
 
     The pool is thread-safe and never blocks. If ``take`` returns None, the caller retries when its own event
-    loop receives ``Leased`` or ``Freed``.
+    loop receives ``LeaseReply`` or ``Freed``.
     """
 
     def __init__(self, send: Callable[[bytes], None]) -> None:
@@ -113,8 +113,8 @@ class LeasePool:
         self._lock = forks.lock()
         self._free: dict[int, list[LeasedBlock]] = {}
         self._idle_bytes = 0
-        self._busy = 0
-        self._asked: dict[int, int] = {}  # Maps each outstanding request ID to its block size.
+        self._blocks_in_use = 0
+        self._pending_requests: dict[int, int] = {}  # Maps each outstanding request ID to its block size.
         self._next_req = 1
         self._refused: tuple[int, FrogError] | None = None  # (block size, error) of the last refusal.
 
@@ -133,29 +133,29 @@ class LeasePool:
             free = self._free.get(size)
             if free:
                 self._idle_bytes -= size
-                self._busy += 1
+                self._blocks_in_use += 1
                 return free.pop()
             if self._refused is not None and size >= self._refused[0]:
                 if not self._idle_bytes:
-                    if self._busy:
+                    if self._blocks_in_use:
                         return None
                     error = self._refused[1]
                     self._refused = None
                     raise error
-                evicted = self._drain(0)
+                evicted = self._evict(0)
                 self._refused = None
-            if size not in self._asked.values():
+            if size not in self._pending_requests.values():
                 request = self._next_req
                 self._next_req += 1
-                self._asked[request] = size
-        self._return(evicted)
+                self._pending_requests[request] = size
+        self._unlease(evicted)
         if request:
             self._send(encode_lease(request, size))
         return None
 
-    def on_leased(self, message: Leased) -> None:
+    def on_leased(self, message: LeaseReply) -> None:
         with self._lock:
-            size = self._asked.pop(message.req, message.size)
+            size = self._pending_requests.pop(message.req, message.size)
             self._free.setdefault(size, []).append(LeasedBlock(message.seg, message.off, size))
             self._idle_bytes += size
             self._refused = None
@@ -163,21 +163,21 @@ class LeasePool:
     def on_refused(self, req: int, error: FrogError) -> bool:
         """Record that the peer refused request ``req``. Return False if it was not a lease request."""
         with self._lock:
-            size = self._asked.pop(req, None)
+            size = self._pending_requests.pop(req, None)
             if size is not None:
                 self._refused = (size, error)
         return size is not None
 
-    def give_back(self, block: LeasedBlock) -> None:
+    def release(self, block: LeasedBlock) -> None:
         """Return a block to the pool. Idle blocks beyond ``MAX_IDLE_BYTES`` are released to the peer."""
         with self._lock:
-            self._busy -= 1
+            self._blocks_in_use -= 1
             self._free.setdefault(block.size, []).append(block)
             self._idle_bytes += block.size
-            evicted = self._drain(KEEP_BYTES)
-        self._return(evicted)
+            evicted = self._evict(MAX_IDLE_BYTES)
+        self._unlease(evicted)
 
-    def _drain(self, keep: int) -> list[LeasedBlock]:
+    def _evict(self, keep: int) -> list[LeasedBlock]:
         """Remove and return idle blocks, largest first, until at most ``keep`` bytes remain."""
         evicted = []
         for size in sorted(self._free, reverse=True):
@@ -187,9 +187,9 @@ class LeasePool:
                 evicted.append(blocks.pop(0))
         return evicted
 
-    def _return(self, blocks: list[LeasedBlock]) -> None:
+    def _unlease(self, blocks: list[LeasedBlock]) -> None:
         for block in blocks:
-            self._send(encode_unlease(block.seg, block.off))
+            self._send(encode_release_lease(block.seg, block.off))
 
 
 class BlocksInUse:
@@ -201,7 +201,7 @@ class BlocksInUse:
 
     def __init__(self, leases: LeasePool, on_freed: Callable[[], None]) -> None:
         self._leases = leases
-        self._freed = on_freed
+        self._on_freed = on_freed
         self._lock = forks.lock()
         self._blocks: dict[tuple[int, Hashable], LeasedBlock] = {}
         # The blocks that are still being written. The value is True once the peer is done with the block.
@@ -212,7 +212,7 @@ class BlocksInUse:
         """Return (number of blocks, total bytes) that the group ``handle`` holds."""
         return self._held.get(handle, (0, 0))
 
-    def _count(self, handle: int, blocks: int, nbytes: int) -> None:
+    def _update_held(self, handle: int, blocks: int, nbytes: int) -> None:
         before = self.held(handle)
         self._held[handle] = (before[0] + blocks, before[1] + nbytes)
         if not self._held[handle][0]:
@@ -223,16 +223,16 @@ class BlocksInUse:
         with self._lock:
             self._blocks[handle, key] = block
             self._writing[handle, key] = False
-            self._count(handle, 1, block.size)
+            self._update_held(handle, 1, block.size)
 
-    def written(self, handle: int, key: Hashable) -> None:
+    def mark_written(self, handle: int, key: Hashable) -> None:
         """Record that this process has finished writing the block."""
         with self._lock:
             is_consumed = self._writing.pop((handle, key), False)
         if is_consumed:
-            self.done(handle, key)
+            self.mark_consumed(handle, key)
 
-    def done(self, handle: int, key: Hashable) -> None:
+    def mark_consumed(self, handle: int, key: Hashable) -> None:
         """Record that the peer no longer needs the block."""
         with self._lock:
             if (handle, key) in self._writing:
@@ -241,6 +241,6 @@ class BlocksInUse:
             block = self._blocks.pop((handle, key), None)
             if block is None:
                 return
-            self._count(handle, -1, -block.size)
-        self._leases.give_back(block)
-        self._freed()
+            self._update_held(handle, -1, -block.size)
+        self._leases.release(block)
+        self._on_freed()

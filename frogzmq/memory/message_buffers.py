@@ -35,7 +35,7 @@ OWNER = "messages"  # The arena owner name under which message buffers are lease
 class _MessageBuffer:
     data: Bytes
     extent: Extent | None = None  # The arena lease, if the peer leased space for this message.
-    step: int = 0  # The chunk size if the message is assembled chunk by chunk, otherwise 0.
+    chunk_bytes: int = 0  # The chunk size if the message is assembled chunk by chunk, otherwise 0.
     writers: int = 0
     closed: bool = False  # The buffer is released when the last writer finishes.
 
@@ -58,7 +58,7 @@ class MessageBuffers:
 
     def open(self, key: MessageKey, size: int, chunk_bytes: int) -> None:
         """Allocate a buffer for a message from another machine. Raises ``StoreFull`` if out of space."""
-        buffer = _MessageBuffer(np.empty(0, np.uint8), step=chunk_bytes)
+        buffer = _MessageBuffer(np.empty(0, np.uint8), chunk_bytes=chunk_bytes)
         if self._arena is None or size <= INLINE_BYTES:
             buffer.data = np.empty(size, np.uint8)
         else:
@@ -75,16 +75,16 @@ class MessageBuffers:
         self._lease(buffer, arena, len(data))
         np.copyto(buffer.data, data)
 
-    def target(self, header: ChunkHeader) -> Bytes | None:
+    def begin_write(self, header: ChunkHeader) -> Bytes | None:
         """Return the slice to which a chunk must be written. Call ``end_write`` afterwards.
 
         Returns None if no buffer was opened for the message, which means that it arrives as a single chunk.
         """
         buffer = self._buffers.get(key_of(header))
-        if buffer is None or not buffer.step:
+        if buffer is None or not buffer.chunk_bytes:
             return None
         buffer.writers += 1
-        start = header.index * buffer.step
+        start = header.index * buffer.chunk_bytes
         return buffer.data[start : start + header.size]
 
     @staticmethod
@@ -92,7 +92,7 @@ class MessageBuffers:
         """Copy a chunk into the slice that ``begin_write`` returned. May be called from any thread."""
         np.copyto(target, np.frombuffer(payload, np.uint8))
 
-    def settled(self, header: ChunkHeader) -> None:
+    def end_write(self, header: ChunkHeader) -> None:
         """Finish a write that ``begin_write`` started, and release the buffer if it was closed meanwhile."""
         key = key_of(header)
         buffer = self._buffers[key]
@@ -100,12 +100,12 @@ class MessageBuffers:
         if buffer.closed:
             self.close(key)
 
-    def place(self, header: ChunkHeader, buf: Buffer) -> None:
+    def put_chunk(self, header: ChunkHeader, buf: Buffer) -> None:
         """Store a verified chunk. If no buffer was opened for its message, it is the whole message."""
-        target = self.target(header)
+        target = self.begin_write(header)
         if target is not None:
             np.copyto(target, as_bytes(buf))
-            self.settled(header)
+            self.end_write(header)
             return
         buffer = self._buffers[key_of(header)] = _MessageBuffer(as_bytes(buf))
         if self._arena is not None and header.size > INLINE_BYTES:
@@ -120,13 +120,13 @@ class MessageBuffers:
     def payload(self, header: ChunkHeader, chunk_bytes: int) -> Bytes:
         """Return a zero-copy view of a chunk to send. Raises ``LookupError`` if the message is closed."""
         start = header.index * chunk_bytes
-        return self.whole(key_of(header))[start : start + header.size]
+        return self.message_bytes(key_of(header))[start : start + header.size]
 
-    def whole(self, key: MessageKey) -> Bytes:
+    def message_bytes(self, key: MessageKey) -> Bytes:
         """Return all bytes of a message. Raises ``LookupError`` if the message is closed."""
         return self._buffers[key].data
 
-    def where(self, key: MessageKey) -> tuple[int, int]:
+    def locate(self, key: MessageKey) -> tuple[int, int]:
         """Return (segment, offset) of a large message, copying it to the arena first if necessary.
 
         Raises ``StoreFull`` if the arena has no space for it.

@@ -18,7 +18,7 @@ from frogzmq.memory.client import BYTE, Bytes
 from frogzmq.reduce.gloo import reduce_ring
 from frogzmq.reduce.kernels import reduce_into, small_kernel
 from frogzmq.types import REDUCING, Digest, GroupId, ReduceOp, Role, dtype_of
-from frogzmq.wire.limits import INLINE_BYTES, RUNS
+from frogzmq.wire.limits import INLINE_BYTES, RESULT_EXTENTS
 from frogzmq.wire.messages import ChunkHeader
 
 Buffer: TypeAlias = bytes | bytearray | memoryview | Bytes
@@ -28,15 +28,15 @@ ChunkKey: TypeAlias = tuple[int, int, int]
 EMPTY: Bytes = np.empty(0, BYTE)
 OWNER = "results"
 """The arena owner name under which results are leased."""
-EARLY_BYTES = 256 << 20
+MAX_EARLY_BYTES = 256 << 20
 """The limit on the total size of early chunks, which belong to ops that no local rank has called yet.
 
 Chunks beyond the limit are rejected.
 """
-EARLY_CHUNKS = 1 << 14
+MAX_EARLY_CHUNKS = 1 << 14
 """The limit on the number of early chunks, which matters if they are small."""
-MEMORY_SHARE = 0.75  # The default heap limit of a ``DataPlane``, as a fraction of the available memory.
-CLOSE_WAIT_S = 60.0
+MEMORY_FRACTION = 0.75  # The default heap limit of a ``DataPlane``, as a fraction of the available memory.
+CLOSE_TIMEOUT_S = 60.0
 """How long ``close`` waits for other threads. A reduction of one span that takes longer is stuck."""
 
 
@@ -46,7 +46,7 @@ def as_bytes(buf: Buffer) -> Bytes:
 
 
 @dataclass(slots=True)
-class ResultPlace:
+class ResultLocation:
     """Where a rank can read its result.
 
     Attributes:
@@ -80,21 +80,21 @@ class OpBuffers:
     """
 
     __slots__ = (
-        "busy",
+        "active_calls",
         "chunks",
         "closed",
-        "done",
         "early",
         "early_bytes",
         "in_arena",
         "inline",
         "inputs",
         "local",
-        "made",
+        "local_parts",
         "mapped",
+        "mapped_runs",
         "pieces",
-        "places",
         "plan",
+        "ready_chunks",
         "result",
     )
     plan: Plan
@@ -108,35 +108,35 @@ class OpBuffers:
         self.early_bytes = 0
         self.chunks: dict[tuple[int, int], Bytes] = {}
         """Maps (part, span) to the bytes received from another machine."""
-        self.made: dict[int, Bytes] = {}
+        self.local_parts: dict[int, Bytes] = {}
         """Maps each of this machine's parts to the buffer that holds it, or in which it is being reduced."""
         self.result: Bytes | None = None
         self.mapped = False
-        self.places: dict[int, tuple[tuple[int, int, int], ...]] = {}
+        self.mapped_runs: dict[int, tuple[tuple[int, int, int], ...]] = {}
         """For a mapped op, maps a rank to the (segment, offset, size) ranges that make up its result."""
         self.pieces: dict[int, Bytes] = {}
         """Result pieces that this machine reduces for others, if it does not need the result itself."""
-        self.done: set[ChunkKey] = set()
+        self.ready_chunks: set[ChunkKey] = set()
         """The local part chunks and the result pieces that are complete."""
         self.inline: dict[tuple[int, int], bytes] = {}
         """Maps the (start, stop) of a rank's result to its bytes, for results that are sent inline."""
-        self.busy = 0  # The number of calls that worker threads are running on this op.
+        self.active_calls = 0  # The number of calls that worker threads are running on this op.
         self.closed = False
 
-    def settle(self, local: LocalPlan) -> None:
+    def assign_buffers(self, local: LocalPlan) -> None:
         """Choose the buffers for this machine's parts and for an in-place result, as their inputs arrive."""
         plan = local.plan
-        local_parts = self.made
+        local_parts = self.local_parts
         for rank, part in local.part_of.items():
             if part.index in local_parts or rank != part.ranks[0]:
                 continue
             buffer = self.inputs.get(rank)
             if buffer is None:
-                if local.gives[rank] == 0:
+                if local.input_bytes[rank] == 0:
                     local_parts[part.index] = EMPTY
                 continue
             if len(part.ranks) > 1 and not buffer.flags.writeable:
-                buffer = np.empty(local.gives[rank], np.uint8)
+                buffer = np.empty(local.input_bytes[rank], np.uint8)
             local_parts[part.index] = buffer
         if local.in_place and self.result is None and local_parts:
             lowest = min(part.index for part in local.part_of.values())
@@ -147,13 +147,17 @@ class OpBuffers:
                 self.result = buffer if writable else np.empty(len(buffer), np.uint8)
 
     # ------------------------------------------------------------------ mapped ops
-    def may_map(self, local: LocalPlan) -> bool:
+    def can_map(self, local: LocalPlan) -> bool:
         """Return whether the op can be mapped: it has one machine, no reduction, and no inline inputs."""
         plan = local.plan
         if plan.descriptor.kind in REDUCING or local.in_place or len(plan.hosts) > 1 or plan.layout is None:
             return False
         has_inline_input = any(0 < nbytes <= INLINE_BYTES for nbytes in plan.part_nbytes)
-        return not has_inline_input and local.largest > INLINE_BYTES and len(plan.parts) <= RUNS
+        return (
+            not has_inline_input
+            and local.max_result_bytes > INLINE_BYTES
+            and len(plan.parts) <= RESULT_EXTENTS
+        )
 
     def runs(self, rank: int) -> list[tuple[int, int, int]]:
         """Return a local rank's result as a list of (source rank, start, stop) ranges of contributions."""
@@ -161,9 +165,9 @@ class OpBuffers:
         runs = list[tuple[int, int, int]]()
         assert plan.layout is not None
         interval = plan.layout.intervals[rank]
-        for row in plan.layout.pieces[interval.first : interval.last]:
+        for row in plan.layout.pieces[interval.first_piece : interval.stop_piece]:
             source_rank = plan.parts[row.part].ranks[0]
-            span = plan.cuts[row.part][row.span]
+            span = plan.part_spans[row.part][row.span]
             if runs and runs[-1][0] == source_rank and runs[-1][2] == span.start:
                 runs[-1] = (source_rank, runs[-1][1], span.stop)
             elif span.stop > span.start:
@@ -179,9 +183,9 @@ class OpBuffers:
     def reduce_part(self, part: int, span: int) -> Bytes:
         """Reduce one span of the local ranks' inputs into this machine's part, and return that span."""
         plan = self.plan
-        start = plan.cuts[part][span].start
-        stop = plan.cuts[part][span].stop
-        out = self.made[part][start:stop]
+        start = plan.part_spans[part][span].start
+        stop = plan.part_spans[part][span].stop
+        out = self.local_parts[part][start:stop]
         ranks = plan.parts[part].ranks
         if len(ranks) > 1 and plan.descriptor.kind in REDUCING:
             reduce = plan.descriptor.reduce
@@ -189,7 +193,7 @@ class OpBuffers:
             reduce = ReduceOp.SUM if reduce == ReduceOp.AVG else reduce
             inputs = [self.inputs.get(rank, EMPTY)[start:stop] for rank in ranks]
             reduce_into(out, inputs, dtype_of(plan.descriptor.dtype), reduce)
-        self.done.add((Role.PART, part, span))
+        self.ready_chunks.add((Role.PART, part, span))
         return out
 
     def reduce(self, piece: int, will_send: bool) -> Digest | None:
@@ -200,8 +204,13 @@ class OpBuffers:
         if self.mapped:
             return None
         reduces = plan.descriptor.kind in REDUCING
-        sources = local.sources if plan.pieces == 1 else plan.sources(piece)
-        if reduces and plan.pieces == 1 and self.result is not None and local.largest <= INLINE_BYTES:
+        sources = local.first_piece_sources if plan.num_pieces == 1 else plan.sources(piece)
+        if (
+            reduces
+            and plan.num_pieces == 1
+            and self.result is not None
+            and local.max_result_bytes <= INLINE_BYTES
+        ):
             reduced = self.inline[plan.bounds(0)] = reduce_small(plan, self._inputs(sources))
             out = self.result = as_bytes(reduced)
         else:
@@ -216,21 +225,22 @@ class OpBuffers:
                 np.copyto(out, self._source(*sources[0]))
                 if sources[0] in self.chunks:
                     self.chunks[sources[0]] = out  # The bytes are identical, so free the network buffer.
-        if reduces and local.once:
+        if reduces and local.inputs_used_once:
             for source in sources:
                 self.chunks.pop(source, None)
-        self.done.add((Role.RESULT, 0, piece))
+        self.ready_chunks.add((Role.RESULT, 0, piece))
         return digest_chunk(out) if will_send else None
 
     def _inputs(self, sources: Sequence[tuple[int, int]]) -> list[Bytes]:
-        local_parts = self.made
+        local_parts = self.local_parts
         chunks = self.chunks
-        if self.local is not None and self.local.lone:  # No local part has to be reduced first.
+        # No local part has to be reduced first.
+        if self.local is not None and self.local.single_piece_no_prereduce:
             return [local_parts[part] if part in local_parts else chunks[part, 0] for part, _ in sources]
         return [self._source(part, span) for part, span in sources]
 
     def _source(self, part: int, span: int) -> Bytes:
-        if part in self.made and not self.has(Role.PART, part, span):
+        if part in self.local_parts and not self.has(Role.PART, part, span):
             return self.reduce_part(part, span)  # This span was not sent, so it has not been reduced yet.
         data = self._part_chunk(part, span)
         if data is None:
@@ -240,10 +250,10 @@ class OpBuffers:
     # ------------------------------------------------------------------ chunks
     def _part_chunk(self, part: int, span: int) -> Bytes | None:
         """Return the bytes of a local or received part chunk, or None if it is not available."""
-        local_part = self.made.get(part)
+        local_part = self.local_parts.get(part)
         if local_part is None:
             return self.chunks.get((part, span))
-        return local_part[self.plan.cuts[part][span].start : self.plan.cuts[part][span].stop]
+        return local_part[self.plan.part_spans[part][span].start : self.plan.part_spans[part][span].stop]
 
     def chunk(self, role: int, part: int, index: int) -> Bytes | None:
         """Return the bytes of any complete chunk, or None if it is not available."""
@@ -265,15 +275,15 @@ class OpBuffers:
         if self.local is None:
             return (role, part, index) in self.early
         if role == Role.RESULT:
-            return (Role.RESULT, 0, index) in self.done
+            return (Role.RESULT, 0, index) in self.ready_chunks
         plan = self.plan
-        if not (0 <= part < len(plan.parts) and 0 <= index < len(plan.cuts[part])):
+        if not (0 <= part < len(plan.parts) and 0 <= index < len(plan.part_spans[part])):
             return False
-        if part in self.made:
-            return len(plan.parts[part].ranks) == 1 or (Role.PART, part, index) in self.done
+        if part in self.local_parts:
+            return len(plan.parts[part].ranks) == 1 or (Role.PART, part, index) in self.ready_chunks
         return (part, index) in self.chunks
 
-    def place(self, local: LocalPlan, role: int, part: int, index: int, data: Bytes) -> None:
+    def put_chunk(self, local: LocalPlan, role: int, part: int, index: int, data: Bytes) -> None:
         """Store a verified chunk from another machine. Duplicates are ignored.
 
         Raises ``WireError`` if the plan has no such chunk or expects a different size.
@@ -287,15 +297,15 @@ class OpBuffers:
                 f"{'has no such chunk' if stop < 0 else f'expects {stop - start} bytes'}."
             )
         if role == Role.PART:
-            if plan.parts[part].host != local.here:
+            if plan.parts[part].host != local.my_host:
                 self.chunks.setdefault((part, index), data)
-        elif (Role.RESULT, 0, index) not in self.done:
+        elif (Role.RESULT, 0, index) not in self.ready_chunks:
             if local.in_place and plan.descriptor.kind not in REDUCING:
                 return
             if self.result is None:
                 raise WireError(f"Received result chunk {index}, but no result buffer is available for it.")
             np.copyto(self.result[start:stop], data)
-            self.done.add((Role.RESULT, 0, index))
+            self.ready_chunks.add((Role.RESULT, 0, index))
 
     def heap_bytes(self) -> int:
         """Return the heap bytes currently held for received chunks and for pieces reduced for others."""
@@ -311,14 +321,14 @@ class OpBuffers:
 def reduce_sources(plan: Plan, out: Bytes, inputs: Sequence[Bytes]) -> None:
     """Reduce the sources of a piece in the given order, with Gloo's arithmetic if the plan requires it."""
     descriptor = plan.descriptor
-    reduce = reduce_ring if plan.turns else reduce_into
+    reduce = reduce_ring if plan.ring_chunks else reduce_into
     reduce(out, inputs, dtype_of(descriptor.dtype), descriptor.reduce, plan.divide_by)
 
 
 def reduce_small(plan: Plan, inputs: Sequence[Bytes]) -> bytes:
     """Reduce small inputs. The result equals that of ``reduce_sources``, with less call overhead."""
     descriptor = plan.descriptor
-    if len(inputs) > 1 and len(inputs[0]) and not plan.turns:
+    if len(inputs) > 1 and len(inputs[0]) and not plan.ring_chunks:
         kernel = small_kernel(descriptor.dtype, descriptor.reduce, plan.divide_by)
         if kernel is not None:
             return kernel(inputs)
@@ -342,9 +352,11 @@ class DataPlane:
         early_bytes: The limit on the total size of chunks for ops that have not been opened yet.
     """
 
-    def __init__(self, arena: Arena | None, *, max_bytes: int | None = None, early_bytes: int = EARLY_BYTES):
+    def __init__(
+        self, arena: Arena | None, *, max_bytes: int | None = None, early_bytes: int = MAX_EARLY_BYTES
+    ):
         self._arena = arena
-        self._max_bytes = int(available_memory() * MEMORY_SHARE) if max_bytes is None else max_bytes
+        self._max_bytes = int(available_memory() * MEMORY_FRACTION) if max_bytes is None else max_bytes
         self._early_limit = early_bytes
         self._early_bytes = self._early_chunks = 0
         self._reserved = 0
@@ -356,37 +368,38 @@ class DataPlane:
     # ------------------------------------------------------------- op lifecycle
     def open(self, gid: GroupId, seq: int, local: LocalPlan) -> None:
         """Allocate buffers for op ``seq`` and store its early chunks. Raises ``StoreFull`` if it cannot."""
-        op = self._entry(gid, seq)
+        op = self._get_or_create(gid, seq)
         plan = local.plan
         assert op.local is None, f"Operation {seq} was opened twice."
-        if self._reserved + local.retained > self._max_bytes:
+        if self._reserved + local.retained_bytes > self._max_bytes:
             raise StoreFull(
                 f"The peer does not have enough memory for {plan.descriptor.describe()}. The operation may "
-                f"need {local.retained} bytes, and {self._reserved} of {self._max_bytes} bytes are reserved "
-                "for other operations. Keep fewer or smaller operations in flight, or add memory to the "
-                "machine."
+                f"need {local.retained_bytes} bytes, and {self._reserved} of {self._max_bytes} bytes are "
+                "reserved for other operations. Keep fewer or smaller operations in flight, or add memory to "
+                "the machine."
             )
-        if local.brief:
+        if local.can_defer_close:
             op.result = EMPTY  # A placeholder until the op is reduced.
-        elif self._arena is not None and op.may_map(local):
+        elif self._arena is not None and op.can_map(local):
             op.mapped = True
-        elif plan.needs(local.here) and not local.in_place:
-            size = plan.result_nbytes(local.here)
-            if self._arena is None or local.largest <= INLINE_BYTES:  # Small results are sent inline.
+        elif plan.needs_result(local.my_host) and not local.in_place:
+            size = plan.result_nbytes(local.my_host)
+            # Small results are sent inline.
+            if self._arena is None or local.max_result_bytes <= INLINE_BYTES:
                 op.result = np.empty(size, np.uint8)
             else:
                 extent = self._extents[gid, seq] = self._arena.lease(OWNER, size)
                 op.result = self._arena.view(extent.seg, extent.off, size)
         op.local = local
         op.plan = plan
-        self._reserved += local.retained
-        op.settle(local)
+        self._reserved += local.retained_bytes
+        op.assign_buffers(local)
         if op.early:
             early, op.early = op.early, {}
             self._forget_early(op, len(early))
             for (role, part, index), data in early.items():
                 try:
-                    op.place(local, role, part, index, data)
+                    op.put_chunk(local, role, part, index, data)
                 except WireError:
                     continue  # The chunk could not be validated without the plan. Treat it as not received.
 
@@ -396,12 +409,12 @@ class DataPlane:
         This may be called before or after ``open``. A writable buffer may be overwritten by an in-place
         reduction. Pass ``leased=False`` for an inline contribution to skip the arena lookup.
         """
-        op = self._entry(gid, seq)
+        op = self._get_or_create(gid, seq)
         data = op.inputs[rank] = as_bytes(buf)
         if leased and self._arena is not None and len(data) and self._arena.locate(data) is not None:
             op.in_arena.append(rank)
         if op.local is not None:
-            op.settle(op.local)
+            op.assign_buffers(op.local)
 
     def put_chunk(self, gid: GroupId, seq: int, role: int, part: int, index: int, buf: Buffer) -> bool:
         """Store a verified chunk from another machine without copying it, before or after ``open``.
@@ -409,15 +422,15 @@ class DataPlane:
         Returns False if the chunk was rejected because the limit on early chunks has been reached. The caller
         must then treat it as never received. Raises ``WireError`` if the op has no such chunk.
         """
-        op = self._entry(gid, seq)
+        op = self._get_or_create(gid, seq)
         data = as_bytes(buf)
         if op.local is not None:
-            op.place(op.local, role, part, index, data)
+            op.put_chunk(op.local, role, part, index, data)
             return True
         key = role, part, index
         if key in op.early:
             return True
-        if self._early_bytes + len(data) > self._early_limit or self._early_chunks >= EARLY_CHUNKS:
+        if self._early_bytes + len(data) > self._early_limit or self._early_chunks >= MAX_EARLY_CHUNKS:
             if not op.inputs and not op.early:
                 del self._ops[gid, seq]
             return False
@@ -437,11 +450,13 @@ class DataPlane:
             return []
         with self._lock:
             op.closed = True
-            is_idle = not op.busy or self._idle.wait_for(lambda: op.busy == 0, CLOSE_WAIT_S)
+            is_idle = not op.active_calls or self._idle.wait_for(
+                lambda: op.active_calls == 0, CLOSE_TIMEOUT_S
+            )
         assert is_idle, f"Operation {seq} is still being reduced."
         self._forget_early(op, len(op.early))
         if op.local is not None:
-            self._reserved -= op.local.retained
+            self._reserved -= op.local.retained_bytes
         extent = self._extents.pop((gid, seq), None)
         if extent is not None and self._arena is not None:
             self._arena.release(extent)
@@ -457,13 +472,13 @@ class DataPlane:
 
         Returns None if the op has been closed. May be called from any thread.
         """
-        op = self._enter(gid, seq)
+        op = self._begin_call(gid, seq)
         if op is None:
             return None
         try:
             return digest_chunk(op.reduce_part(part, span))
         finally:
-            self._leave(op)
+            self._end_call(op)
 
     def reduce(self, gid: GroupId, seq: int, piece: int, will_send: bool) -> Digest | None:
         """Reduce the sources of ``piece`` into the result. May be called from any thread.
@@ -472,16 +487,16 @@ class DataPlane:
         ``LookupError`` if a source is missing.
         """
         op = self._ops.get((gid, seq))
-        if op is not None and op.local is not None and op.local.quick:
+        if op is not None and op.local is not None and op.local.reduces_synchronously:
             # Quick ops run in the thread that closes ops, so need no lock.
             return op.reduce(piece, will_send)
-        op = self._enter(gid, seq)
+        op = self._begin_call(gid, seq)
         if op is None:
             return None
         try:
             return op.reduce(piece, will_send)
         finally:
-            self._leave(op)
+            self._end_call(op)
 
     def hash_result(
         self, gid: GroupId, seq: int, intervals: Sequence[tuple[int, int]]
@@ -490,19 +505,19 @@ class DataPlane:
 
         May be called from any thread.
         """
-        op = self._enter(gid, seq)
+        op = self._begin_call(gid, seq)
         if op is None or op.local is None:
             return None
         try:
             if op.mapped:
                 rank_by_interval = {
-                    (bounds.start, bounds.stop): rank for rank, bounds in op.local.reads.items()
+                    (bounds.start, bounds.stop): rank for rank, bounds in op.local.result_intervals.items()
                 }
                 return [tensor_root(op.read(rank_by_interval[interval])) for interval in intervals]
             result = EMPTY if op.result is None else op.result
             return [tensor_root(result[start:stop]) for start, stop in intervals]
         finally:
-            self._leave(op)
+            self._end_call(op)
 
     # ------------------------------------------------------------------- reading
     def payload(self, header: ChunkHeader) -> Bytes:
@@ -515,8 +530,13 @@ class DataPlane:
         op = self._ops.get((header.gid, header.seq))
         if op is None:
             data = None
-        elif op.local is not None and op.local.lone and header.role == Role.PART and header.part in op.made:
-            data = op.made[header.part]  # The part is a single chunk, available since the rank's call.
+        elif (
+            op.local is not None
+            and op.local.single_piece_no_prereduce
+            and header.role == Role.PART
+            and header.part in op.local_parts
+        ):
+            data = op.local_parts[header.part]  # The part is a single chunk, available since the rank's call.
         else:
             data = op.chunk(header.role, header.part, header.index)
         if data is None:
@@ -531,37 +551,37 @@ class DataPlane:
         op = self._ops.get((gid, seq))
         return op is not None and op.has(role, part, index)
 
-    def result(self, gid: GroupId, seq: int, rank: int) -> ResultPlace:
+    def result(self, gid: GroupId, seq: int, rank: int) -> ResultLocation:
         """Return where a local rank can read its result.
 
         An inline result is a snapshot, so request it only after it has been reduced. Raises ``LookupError``
         if this machine has no result.
         """
         op = self._ops[gid, seq]
-        interval = op.local.reads.get(rank) if op.local is not None else None
+        interval = op.local.result_intervals.get(rank) if op.local is not None else None
         start, stop = (0, 0) if interval is None else (interval.start, interval.stop)
         total = stop - start
         if op.mapped:
             if total <= INLINE_BYTES:
-                return ResultPlace(op.read(rank).tobytes(), 0, 0, total)
-            runs = op.places.get(rank)
+                return ResultLocation(op.read(rank).tobytes(), 0, 0, total)
+            runs = op.mapped_runs.get(rank)
             if runs is None:
-                runs = op.places[rank] = tuple(self._locate(op, run) for run in op.runs(rank))
-            return ResultPlace(None, 0, 0, total, runs)
-        if total and op.plan.pieces == 1 and (Role.RESULT, 0, 0) not in op.done:
+                runs = op.mapped_runs[rank] = tuple(self._locate(op, run) for run in op.runs(rank))
+            return ResultLocation(None, 0, 0, total, runs)
+        if total and op.plan.num_pieces == 1 and (Role.RESULT, 0, 0) not in op.ready_chunks:
             # The reduction failed earlier in the same batch of effects.
             raise LookupError(f"Operation {seq} has not been reduced.")
         if total <= INLINE_BYTES:
             inline = op.inline.get((start, stop))
             if inline is None:
                 inline = op.inline[start, stop] = self.result_bytes(gid, seq)[start:stop].tobytes()
-            return ResultPlace(inline, 0, 0, total)
+            return ResultLocation(inline, 0, 0, total)
         extent = self._extents.get((gid, seq))
         if extent is not None:
-            return ResultPlace(None, extent.seg, extent.off + start, total)
+            return ResultLocation(None, extent.seg, extent.off + start, total)
         location = None if self._arena is None else self._arena.locate(self.result_bytes(gid, seq))
         seg, off = location or (-1, 0)
-        return ResultPlace(None, seg, off + start, total)
+        return ResultLocation(None, seg, off + start, total)
 
     def _locate(self, op: OpBuffers, run: tuple[int, int, int]) -> tuple[int, int, int]:
         """Convert (source rank, start, stop) within a contribution to (segment, offset, size)."""
@@ -571,7 +591,7 @@ class DataPlane:
             raise LookupError(f"The contribution of rank {source_rank} is not in shared memory.")
         return location[0], location[1] + start, stop - start
 
-    def stands(self, gid: GroupId, seq: int) -> bool:
+    def is_zero_copy(self, gid: GroupId, seq: int) -> bool:
         """Return whether ranks read the result directly from the inputs, so ``reduce`` moves no data."""
         op = self._ops.get((gid, seq))
         if op is None or op.local is None:
@@ -596,13 +616,13 @@ class DataPlane:
         }
 
     # ------------------------------------------------------------------- helpers
-    def _entry(self, gid: GroupId, seq: int) -> OpBuffers:
+    def _get_or_create(self, gid: GroupId, seq: int) -> OpBuffers:
         op = self._ops.get((gid, seq))
         if op is None:
             op = self._ops[gid, seq] = OpBuffers()
         return op
 
-    def _enter(self, gid: GroupId, seq: int) -> OpBuffers | None:
+    def _begin_call(self, gid: GroupId, seq: int) -> OpBuffers | None:
         """Register a running call on the op, which delays ``close``. Return None if the op is closed."""
         op = self._ops.get((gid, seq))
         if op is None or op.local is None:
@@ -611,12 +631,12 @@ class DataPlane:
         with self._lock:
             if op.closed:
                 return None
-            op.busy += 1
+            op.active_calls += 1
         return op
 
-    def _leave(self, op: OpBuffers) -> None:
+    def _end_call(self, op: OpBuffers) -> None:
         with self._lock:
-            op.busy -= 1
+            op.active_calls -= 1
             if op.closed:
                 self._idle.notify_all()
 

@@ -49,26 +49,27 @@ from frogzmq.memory.client import Bytes
 from frogzmq.types import Descriptor
 from frogzmq.wire.limits import INLINE_BYTES
 
-MOST_RANKS = 64  # Larger groups have no shared buffer, because each rank reads the rows of all others.
+MAX_RANKS = 64  # Larger groups have no shared buffer, because each rank reads the rows of all others.
 # The positions of the words in a row.
 EVENT = 0  # The futex word. It is incremented to announce any other change to the row.
 POSTED = 1  # The sequence number of the last op posted to the peer.
-MET = 2  # The sequence number of the last op completed without the peer.
-COUNT = 3  # The number of ops completed without the peer.
+COMPLETED = 2  # The sequence number of the last op completed without the peer.
+COMPLETED_COUNT = 3  # The number of ops completed without the peer.
 STEP = 4  # The progress within the current large op. See ``client.intranode``.
-FIRST = 5  # The slot that holds the first chunk of that op.
-UNDER = 6  # The sequence number of the last large op that was started.
+FIRST_SLOT = 5  # The slot that holds the first chunk of that op.
+STARTED = 6  # The sequence number of the last large op that was started.
 PAGES = 8  # For each of the two pages, two words: the sequence number of its op, and that op's tag.
-ROW = 16
+ROW_WORDS = 16
 # Each rank's slots for large ops. They are small enough that those of all ranks stay in the CPU caches.
-PLACES = 4
+CHUNK_SLOTS = 4
 CHUNK_BYTES = 1 << 20
-AWAY = 1 << 62  # The `POSTED` value of a rank that publishes nothing, because it has not joined or has left.
+# The `POSTED` value of a rank that publishes nothing, because it has not joined or has left.
+ABSENT = 1 << 62
 _SYS_FUTEX = 202
-_WAIT = 0
-_WAKE = 1
-_ALL = 1 << 30
-_WORD = 8
+_FUTEX_WAIT = 0
+_FUTEX_WAKE = 1
+_ALL_WAITERS = 1 << 30
+_WORD_BYTES = 8
 
 
 class _Timespec(ctypes.Structure):
@@ -108,7 +109,7 @@ def supported() -> bool:
 
 def tag_of(descriptor: Descriptor) -> int:
     """Return a 64-bit hash of a descriptor, with which ranks check that they called the same op."""
-    return int.from_bytes(descriptor.digest(0)[:_WORD], "little", signed=True)
+    return int.from_bytes(descriptor.digest(0)[:_WORD_BYTES], "little", signed=True)
 
 
 def path_of(directory: Path, gid: str) -> Path:
@@ -123,14 +124,14 @@ class SharedBuffer:
         flags = os.O_CREAT | os.O_EXCL if create else 0
         self.path = path
         self.size = ranks
-        self._data = -(-ranks * ROW * _WORD // mmap.PAGESIZE) * mmap.PAGESIZE
-        self._chunks = self._data + ranks * 2 * INLINE_BYTES
-        total = self._chunks + ranks * PLACES * CHUNK_BYTES
+        self._pages_offset = -(-ranks * ROW_WORDS * _WORD_BYTES // mmap.PAGESIZE) * mmap.PAGESIZE
+        self._slots_offset = self._pages_offset + ranks * 2 * INLINE_BYTES
+        total = self._slots_offset + ranks * CHUNK_SLOTS * CHUNK_BYTES
         fd = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | flags, 0o600)
         try:
             if create:
                 os.ftruncate(fd, total)
-                allocate(fd, 0, self._chunks)
+                allocate(fd, 0, self._slots_offset)
             if os.fstat(fd).st_size < total:
                 raise OSError(f"The shared buffer file {path} is too short.")
             self._mapped = _map(fd, total)
@@ -141,11 +142,12 @@ class SharedBuffer:
             raise
         finally:
             os.close(fd)
-        self.words = memoryview(self._mapped).cast("B")[: self._data].cast("q")
-        self.pages = self._rooms(self._data, 2, INLINE_BYTES)  # Inputs of small ops, as [rank][page].
+        self.words = memoryview(self._mapped).cast("B")[: self._pages_offset].cast("q")
+        # Inputs of small ops, as [rank][page].
+        self.pages = self._split_buffers(self._pages_offset, 2, INLINE_BYTES)
         # Chunks of large ops, as [rank][slot]. Call `allocate_slots` before writing to them.
-        self.places = self._rooms(self._chunks, PLACES, CHUNK_BYTES)
-        self._claimed: bool | None = None  # None until the allocation has been attempted.
+        self.slots = self._split_buffers(self._slots_offset, CHUNK_SLOTS, CHUNK_BYTES)
+        self._slots_allocated: bool | None = None  # None until the allocation has been attempted.
         self._lock = forks.lock()
         self._address = ctypes.addressof(self._mapped)
         self._futex = ctypes.CDLL(None).syscall
@@ -157,29 +159,29 @@ class SharedBuffer:
             ctypes.c_void_p,
         )
         self._futex.restype = ctypes.c_long
-        self._span = _Timespec()
+        self._timeout = _Timespec()
         if create:
             for rank in range(ranks):
-                self.words[rank * ROW + POSTED] = AWAY
+                self.words[rank * ROW_WORDS + POSTED] = ABSENT
 
-    def _rooms(self, start: int, count: int, size: int) -> list[list[Bytes]]:
+    def _split_buffers(self, start: int, count: int, size: int) -> list[list[Bytes]]:
         """Split the region at ``start`` into ``count`` buffers of ``size`` bytes for each rank."""
         flat = np.frombuffer(memoryview(self._mapped).cast("B"), np.uint8, self.size * count * size, start)
         return [list(rank_buffers) for rank_buffers in flat.reshape(self.size, count, size)]
 
-    def claim(self, rank: int) -> bool:
+    def allocate_slots(self, rank: int) -> bool:
         """Allocate the memory behind the slots of ``rank``, the calling rank. Return False if that fails."""
-        if self._claimed is None:
-            self._claimed = False
+        if self._slots_allocated is None:
+            self._slots_allocated = False
             with suppress(OSError):
                 fd = os.open(self.path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
                 try:
-                    size = PLACES * CHUNK_BYTES
-                    allocate(fd, self._chunks + rank * size, size)
-                    self._claimed = True
+                    size = CHUNK_SLOTS * CHUNK_BYTES
+                    allocate(fd, self._slots_offset + rank * size, size)
+                    self._slots_allocated = True
                 finally:
                     os.close(fd)
-        return self._claimed
+        return self._slots_allocated
 
     def fence(self) -> None:
         """Issue a memory barrier, so that this process's writes become visible before its next reads."""
@@ -189,32 +191,32 @@ class SharedBuffer:
     def wake(self, rank: int) -> None:
         """Wake all processes that are waiting for a change to the row of ``rank``."""
         words = self.words
-        index = rank * ROW + EVENT
+        index = rank * ROW_WORDS + EVENT
         words[index] = (words[index] + 1) & 0x7FFFFFFF
-        self._futex(_SYS_FUTEX, self._address + index * _WORD, _WAKE, _ALL, None)
+        self._futex(_SYS_FUTEX, self._address + index * _WORD_BYTES, _FUTEX_WAKE, _ALL_WAITERS, None)
 
     def wait(self, rank: int, event: int, timeout_s: float) -> None:
         """Sleep while the ``EVENT`` word of ``rank`` equals ``event``, for at most ``timeout_s``.
 
         A signal ends the wait early. Only one thread may call this at a time.
         """
-        timeout = self._span
+        timeout = self._timeout
         timeout.seconds, timeout.nanoseconds = divmod(int(max(timeout_s, 0.0) * 1e9), 10**9)
-        address = self._address + (rank * ROW + EVENT) * _WORD
-        self._futex(_SYS_FUTEX, address, _WAIT, event, ctypes.addressof(timeout))
+        address = self._address + (rank * ROW_WORDS + EVENT) * _WORD_BYTES
+        self._futex(_SYS_FUTEX, address, _FUTEX_WAIT, event, ctypes.addressof(timeout))
 
     # ----------------------------------------------------------------- used by the peer
-    def latest(self, rank: int) -> int:
+    def last_completed(self, rank: int) -> int:
         """Return the sequence number of the last op that ``rank`` completed without the peer."""
-        return self.words[rank * ROW + MET]
+        return self.words[rank * ROW_WORDS + COMPLETED]
 
-    def shown(self, rank: int, seq: int, nbytes: int, descriptor: Descriptor) -> bytes | None:
+    def published_input(self, rank: int, seq: int, nbytes: int, descriptor: Descriptor) -> bytes | None:
         """Return the input that ``rank`` published for op ``seq``.
 
         Returns None unless the rank has completed that op here with the same descriptor.
         """
-        row = rank * ROW
-        if self.words[row + MET] >= seq:
+        row = rank * ROW_WORDS
+        if self.words[row + COMPLETED] >= seq:
             for page in (0, 1):
                 if self.words[row + PAGES + 2 * page] == seq:
                     same = self.words[row + PAGES + 2 * page + 1] == tag_of(descriptor)
@@ -228,12 +230,12 @@ class SharedBuffer:
         unfinished large op does not.
         """
         words = self.words
-        row = rank * ROW
+        row = rank * ROW_WORDS
         last = max(words[row + PAGES], words[row + PAGES + 2])
-        if last == words[row + UNDER] > words[row + MET]:
+        if last == words[row + STARTED] > words[row + COMPLETED]:
             last -= 1
-        words[row + MET] = max(words[row + MET], last)
-        words[row + POSTED] = AWAY
+        words[row + COMPLETED] = max(words[row + COMPLETED], last)
+        words[row + POSTED] = ABSENT
         self.wake(rank)
         return last
 
@@ -242,7 +244,9 @@ class SharedBuffer:
 
     def progress(self) -> tuple[int, int]:
         """Return (last sequence number, count) of the ops that were completed without the peer."""
-        return max(self.words[MET::ROW].tolist()), max(self.words[COUNT::ROW].tolist())
+        return max(self.words[COMPLETED::ROW_WORDS].tolist()), max(
+            self.words[COMPLETED_COUNT::ROW_WORDS].tolist()
+        )
 
 
 def find(directories: Iterable[Path], gid: str, ranks: int) -> SharedBuffer | None:

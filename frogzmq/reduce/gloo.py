@@ -17,9 +17,9 @@ from typing import Any
 import numpy as np
 
 from frogzmq.reduce.kernels import (
-    BLOCK,
     BLOCK_BYTES,
-    NARROW,
+    BLOCK_ELEMENTS,
+    NARROW_DTYPES,
     Array,
     Bytes,
     Scratch,
@@ -29,7 +29,7 @@ from frogzmq.reduce.kernels import (
 )
 from frogzmq.types import DType, ReduceOp
 
-_COMPARED = (ReduceOp.MIN, ReduceOp.MAX)
+_COMPARISON_OPS = (ReduceOp.MIN, ReduceOp.MAX)
 
 
 def reduce_ring(
@@ -46,13 +46,13 @@ def reduce_ring(
             _reduce_floats(out, inputs, np.dtype(dtype.numpy), reduce, divide_by)
 
 
-def _pick(reduce: ReduceOp, local: Array, received: Array) -> Array:
+def _selects_received(reduce: ReduceOp, local: Array, received: Array) -> Array:
     """Return a mask of the elements for which MIN or MAX selects the received value."""
     picked: Array = local < received if reduce == ReduceOp.MAX else received < local
     return picked
 
 
-def _step(combine: np.ufunc, local: Array, acc: Array) -> None:
+def _ring_step(combine: np.ufunc, local: Array, acc: Array) -> None:
     """Combine ``local`` into ``acc``. If both elements are NaN, the result is the local NaN, made quiet."""
     both_nan = None
     if has_nan(acc) and has_nan(local):
@@ -76,14 +76,14 @@ def _reduce_floats(
         acc = xs[0][block].copy()  # Copy, because the output may alias an input that is needed later.
         for x in xs[1:]:
             local = x[block]
-            if reduce in _COMPARED:
-                acc = np.where(_pick(reduce, local, acc), acc, local)
+            if reduce in _COMPARISON_OPS:
+                acc = np.where(_selects_received(reduce, local, acc), acc, local)
             else:
                 combine(local, acc, out=acc)
-        if reduce not in _COMPARED and has_nan(acc):
+        if reduce not in _COMPARISON_OPS and has_nan(acc):
             acc = xs[0][block].copy()
             for x in xs[1:]:
-                _step(combine, x[block], acc)
+                _ring_step(combine, x[block], acc)
         if divide_by:
             np.divide(acc, acc.dtype.type(divide_by), out=acc)
         target[block] = acc
@@ -91,43 +91,45 @@ def _reduce_floats(
 
 def _reduce_halves(out: Bytes, inputs: Sequence[Bytes], name: str, reduce: ReduceOp, divide_by: int) -> None:
     """Reduce float16 or bfloat16. Each step is computed in float32 and rounded back to half precision."""
-    _, widen, narrow = NARROW[name]
+    _, widen, narrow = NARROW_DTYPES[name]
     target = out.view(np.uint16)
     xs = [x.view(np.uint16) for x in inputs]
-    size = min(BLOCK, target.size)
+    size = min(BLOCK_ELEMENTS, target.size)
     scratch = Scratch(size)
     wide_acc = np.empty(size, np.float32)
     wide_local = np.empty(size, np.float32)
     combine = np.multiply if reduce == ReduceOp.PRODUCT else np.add
-    for start in range(0, target.size, BLOCK):
-        block = slice(start, start + BLOCK)
+    for start in range(0, target.size, BLOCK_ELEMENTS):
+        block = slice(start, start + BLOCK_ELEMENTS)
         acc = xs[0][block].copy()
         left = wide_acc[: acc.size]
         right = wide_local[: acc.size]
         for x in xs[1:]:
             local = x[block]
-            if reduce in _COMPARED:
-                acc = np.where(_pick(reduce, _values(local, name), _values(acc, name)), acc, local)
+            if reduce in _COMPARISON_OPS:
+                acc = np.where(
+                    _selects_received(reduce, _as_floats(local, name), _as_floats(acc, name)), acc, local
+                )
                 continue
             widen(acc, left, scratch)
             widen(local, right, scratch)
-            _step(combine, right, left)
-            _round(left, acc, name, narrow, scratch)
+            _ring_step(combine, right, left)
+            _round_to_half(left, acc, name, narrow, scratch)
         if divide_by:
             widen(acc, left, scratch)
             divide(left, divide_by, left)
-            _round(left, acc, name, narrow, scratch)
+            _round_to_half(left, acc, name, narrow, scratch)
         target[block] = acc
 
 
-def _values(bits: Array, name: str) -> Array:
+def _as_floats(bits: Array, name: str) -> Array:
     """Return the values of half-precision bit patterns, in their original order, for comparisons."""
     if name == "float16":
         return bits.view(np.float16)
     return (bits.astype(np.uint32) << np.uint32(16)).view(np.float32)
 
 
-def _round(wide: Array, out: Array, name: str, narrow: Callable[..., None], scratch: Scratch) -> None:
+def _round_to_half(wide: Array, out: Array, name: str, narrow: Callable[..., None], scratch: Scratch) -> None:
     """Round float32 to half precision. float16 preserves the sign of a NaN, and bfloat16 does not."""
     if name != "float16" or not has_nan(wide):
         narrow(wide, out, scratch)

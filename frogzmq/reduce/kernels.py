@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from frogzmq.errors import WireError
-from frogzmq.types import DType, ReduceOp, dtype_of, reduce_refusal
+from frogzmq.types import DType, ReduceOp, dtype_of, unsupported_reduce_reason
 
 # Elementwise reduction steps on numpy arrays, made independent of the CPU and of an element's position.
 # In numpy, an element's position determines which of two NaNs an addition propagates and which of two zeros a
@@ -33,7 +33,7 @@ UFUNCS: dict[ReduceOp, np.ufunc] = {
     ReduceOp.BOR: np.bitwise_or,
     ReduceOp.BXOR: np.bitwise_xor,
 }
-LOGICAL: dict[ReduceOp, np.ufunc] = {
+LOGICAL_UFUNCS: dict[ReduceOp, np.ufunc] = {
     **dict.fromkeys((ReduceOp.SUM, ReduceOp.MAX, ReduceOp.BOR), np.logical_or),
     **dict.fromkeys((ReduceOp.PRODUCT, ReduceOp.MIN, ReduceOp.BAND), np.logical_and),
     ReduceOp.BXOR: np.logical_xor,
@@ -45,11 +45,11 @@ def combine_for(reduce: ReduceOp) -> Combine:
     op = UFUNCS[reduce]
     if reduce in (ReduceOp.MIN, ReduceOp.MAX):
         merge = np.bitwise_or if reduce == ReduceOp.MIN else np.bitwise_and
-        return lambda a, b, dest: _extreme(op, merge, a, b, dest)
+        return lambda a, b, dest: _signed_zero_min_max(op, merge, a, b, dest)
     return lambda a, b, dest: op(a, b, out=dest)
 
 
-def chain(xs: Sequence[Array], out: Array, acc: Array, combine: Combine) -> None:
+def fold_left(xs: Sequence[Array], out: Array, acc: Array, combine: Combine) -> None:
     """Fold one block of ``xs`` from left to right into ``out``.
 
     Intermediate values go to ``acc``, because ``out`` may alias an input that is still needed.
@@ -61,7 +61,7 @@ def chain(xs: Sequence[Array], out: Array, acc: Array, combine: Combine) -> None
     combine(value, xs[-1], out)
 
 
-def _extreme(op: np.ufunc, merge: np.ufunc, a: Array, b: Array, out: Array) -> None:
+def _signed_zero_min_max(op: np.ufunc, merge: np.ufunc, a: Array, b: Array, out: Array) -> None:
     """Compute a minimum or maximum with -0 < +0. If both elements are zero, ``merge`` combines the signs."""
     unsigned = np.dtype(f"u{a.itemsize}")
     left = a.view(unsigned)
@@ -97,7 +97,7 @@ def complex_multiply(a: Array, b: Array, out: Array) -> None:
 def divide(values: Array, divisor: int, out: Array) -> None:
     """Divide by an integer, in the dtype of ``values``. Integers round toward zero, as in C and NCCL."""
     if values.dtype.kind in "iu":
-        _divide_whole(values, divisor, out)
+        _divide_integers(values, divisor, out)
     elif divisor & (divisor - 1) == 0:
         # The reciprocal of a power of two is exact, so multiplying gives the same result and is faster.
         np.multiply(values, values.dtype.type(1 / divisor), out=out)
@@ -105,7 +105,7 @@ def divide(values: Array, divisor: int, out: Array) -> None:
         np.divide(values, values.dtype.type(divisor), out=out)
 
 
-def _divide_whole(values: Array, divisor: int, out: Array) -> None:
+def _divide_integers(values: Array, divisor: int, out: Array) -> None:
     if values.itemsize <= 2:
         values = values.astype(np.int32)  # The number of ranks may not fit in the dtype.
     if values.dtype.kind == "i":
@@ -122,7 +122,7 @@ def has_nan(values: Array) -> bool:
     return bool(maximum != maximum)  # noqa: PLR0124 - the IEEE 754 test for NaN, ten times faster than np.isnan
 
 
-def settle(values: Array) -> None:
+def canonicalize_nans(values: Array) -> None:
     """Replace every NaN with the positive quiet NaN, in place."""
     if has_nan(values):
         values[np.isnan(values)] = np.nan
@@ -146,23 +146,26 @@ def settle(values: Array) -> None:
 U16 = NDArray[np.uint16]
 F32 = NDArray[np.float32]
 
-BLOCK = 1 << 16  # Elements processed at a time. This is enough to amortize the overhead of a numpy call.
+# Elements processed at a time. This is enough to amortize the overhead of a numpy call.
+BLOCK_ELEMENTS = 1 << 16
 
 # This constant is an array because numpy's minimum and maximum are four times slower with a scalar operand.
-_SMALLEST_NORMAL: F32 = np.full(BLOCK, 2.0**-14, np.float32)
-_INFINITE = np.float32(2.0**16)  # Larger values can be clamped to this one, which also rounds to infinity.
-_INFINITE_BITS = 0x47800000
+_SMALLEST_NORMAL: F32 = np.full(BLOCK_ELEMENTS, 2.0**-14, np.float32)
+_OVERFLOW16 = np.float32(2.0**16)  # Larger values can be clamped to this one, which also rounds to infinity.
+_OVERFLOW16_BITS = 0x47800000
 _REBIAS = np.float32(2.0**112)  # The exponent bias is 127 in float32 and 15 in float16.
 
 _ABS = np.uint32(0x7FFFFFFF)
 _EXPONENT = np.uint32(0x7F800000)
-_ABOVE = np.uint32(13 << 23)  # Adds 13 to the exponent. float32 has 23 fraction bits and float16 has 10.
+# Adds 13 to the exponent. float32 has 23 fraction bits and float16 has 10.
+_EXPONENT_PLUS_13 = np.uint32(13 << 23)
 _BIAS16 = np.uint16((13 + 127 - 15 + 1) << 10 & 0xFFFF)
 _SIGN16 = np.uint16(0x8000)
 _NAN16 = np.uint16(0x7E00)
 _UPPER = np.uint32(0xFFFF0000)
-_HALF_PLACE = np.uint32(0x7FFF)
-_SIGN_AND_HALF = np.int32(-0x70002000)  # Masks the sign bit and a float16 magnitude shifted left by 13.
+_ROUNDING_BIAS = np.uint32(0x7FFF)
+# Masks the sign bit and a float16 magnitude shifted left by 13.
+_SHIFTED_FLOAT16_MASK = np.int32(-0x70002000)
 _NOT_FINITE16 = np.uint16(0xF800)
 _ONE16 = np.uint16(1)
 _ONE = np.uint32(1)
@@ -190,7 +193,7 @@ def widen_float16(source: U16, out: F32, scratch: Scratch) -> None:
     magnitude = scratch.halves[: source.size]
     np.copyto(bits, source.view(np.int16))  # Sign extension fills the upper 16 bits.
     np.left_shift(bits, _13I, out=bits)
-    np.bitwise_and(bits, _SIGN_AND_HALF, out=bits)
+    np.bitwise_and(bits, _SHIFTED_FLOAT16_MASK, out=bits)
     np.multiply(out, _REBIAS, out=out)
     np.left_shift(source, _ONE16, out=magnitude)
     if magnitude.size and magnitude.max() >= _NOT_FINITE16:
@@ -210,14 +213,14 @@ def narrow_float16(source: F32, out: U16, scratch: Scratch) -> None:
     np.bitwise_and(sign, _SIGN16, out=sign)
     np.bitwise_and(bits, _ABS, out=bits)
     is_nan = None
-    if bits.max() >= _INFINITE_BITS:
+    if bits.max() >= _OVERFLOW16_BITS:
         is_nan = np.isnan(source)
-        np.minimum(source, _INFINITE, out=source)
+        np.minimum(source, _OVERFLOW16, out=source)
     power_as_float = power.view(np.float32)
     # Subnormals have the same spacing as 2**-14.
     np.maximum(source, _SMALLEST_NORMAL[:size], out=power_as_float)
     np.bitwise_and(power, _EXPONENT, out=power)
-    np.add(power, _ABOVE, out=power)
+    np.add(power, _EXPONENT_PLUS_13, out=power)
     np.add(source, power_as_float, out=source)
     # The low bits of the sum hold the rounded significand, including the hidden bit. Shift the exponent down
     # to its float16 position and add it. The cast to 16 bits then drops the original exponent.
@@ -246,12 +249,12 @@ def widen_bfloat16(source: U16, out: F32, scratch: Scratch) -> None:
 
 def narrow_bfloat16(source: F32, out: U16, scratch: Scratch) -> None:
     """Round float32 values in ``widen_bfloat16``'s order to bfloat16 bits. ``source`` is overwritten."""
-    settle(source)
+    canonicalize_nans(source)
     bits = source.view(np.uint32)
     last_kept_bit = scratch.words[: source.size]
     np.right_shift(bits, _16, out=last_kept_bit)
     np.bitwise_and(last_kept_bit, _ONE, out=last_kept_bit)
-    np.add(bits, _HALF_PLACE, out=bits)
+    np.add(bits, _ROUNDING_BIAS, out=bits)
     np.add(bits, last_kept_bit, out=bits)
     pairs = source.size // 2
     lower = bits[:pairs]
@@ -275,7 +278,7 @@ def narrow_bfloat16(source: F32, out: U16, scratch: Scratch) -> None:
 U8 = NDArray[np.uint8]
 
 
-class Format(NamedTuple):
+class Float8Format(NamedTuple):
     """The parameters of a float8 format. A *code* is the byte that encodes a value.
 
     Attributes:
@@ -287,29 +290,31 @@ class Format(NamedTuple):
         unsigned_zero: Whether the format lacks a negative zero.
     """
 
-    fraction: int
+    fraction_bits: int
     bias: int
-    end: int
-    beyond: int
-    nan: int
+    first_nonfinite: int
+    overflow_code: int
+    nan_code: int
     unsigned_zero: bool
 
 
-FORMATS = {
-    "float8_e4m3fn": Format(3, 7, 0x7F, 0x7E, 0x7F, False),
-    "float8_e5m2": Format(2, 15, 0x7C, 0x7C, 0x7F, False),
-    "float8_e4m3fnuz": Format(3, 8, 0x80, 0x80, 0x80, True),
-    "float8_e5m2fnuz": Format(2, 16, 0x80, 0x80, 0x80, True),
+FLOAT8_FORMATS = {
+    "float8_e4m3fn": Float8Format(3, 7, 0x7F, 0x7E, 0x7F, False),
+    "float8_e5m2": Float8Format(2, 15, 0x7C, 0x7C, 0x7F, False),
+    "float8_e4m3fnuz": Float8Format(3, 8, 0x80, 0x80, 0x80, True),
+    "float8_e5m2fnuz": Float8Format(2, 16, 0x80, 0x80, 0x80, True),
 }
 
 _LOWER = np.uint32(0xFFFF)
 
 
-def converters(name: str) -> tuple[Callable[[U8, F32, Scratch], None], Callable[[F32, U8, Scratch], None]]:
+def float8_converters(
+    name: str,
+) -> tuple[Callable[[U8, F32, Scratch], None], Callable[[F32, U8, Scratch], None]]:
     """Return the (widen, narrow) functions for the float8 format ``name``."""
 
     def widen(source: U8, out: F32, scratch: Scratch) -> None:
-        _look_up(_values(name), source, out, scratch)
+        _look_up(_decode_table(name), source, out, scratch)
 
     def narrow(source: F32, out: U8, scratch: Scratch) -> None:
         bits = source.view(np.uint32)
@@ -318,7 +323,7 @@ def converters(name: str) -> tuple[Callable[[U8, F32, Scratch], None], Callable[
         np.minimum(sticky, _ONE, out=sticky)
         np.right_shift(bits, _16, out=bits)
         np.bitwise_or(bits, sticky, out=bits)
-        _look_up(_codes(name), bits, out, scratch)
+        _look_up(_encode_table(name), bits, out, scratch)
 
     return widen, narrow
 
@@ -329,37 +334,37 @@ def _look_up(table: NDArray[Any], indices: NDArray[Any], out: NDArray[Any], scra
     np.take(table, index, out=out, mode="wrap")  # The other modes copy or check bounds first.
 
 
-def _magnitudes(fmt: Format) -> NDArray[np.float64]:
+def _magnitudes(fmt: Float8Format) -> NDArray[np.float64]:
     """Return the values of codes 0 to ``first_nonfinite`` inclusive, decoding the last as if finite."""
-    codes = np.arange(fmt.end + 1)
-    exponent = codes >> fmt.fraction
-    fraction = codes & ((1 << fmt.fraction) - 1)
-    hidden = np.where(exponent > 0, 1 << fmt.fraction, 0)
+    codes = np.arange(fmt.first_nonfinite + 1)
+    exponent = codes >> fmt.fraction_bits
+    fraction = codes & ((1 << fmt.fraction_bits) - 1)
+    hidden = np.where(exponent > 0, 1 << fmt.fraction_bits, 0)
     values: NDArray[np.float64] = np.ldexp(
-        (hidden + fraction).astype(np.float64), np.maximum(exponent, 1) - fmt.bias - fmt.fraction
+        (hidden + fraction).astype(np.float64), np.maximum(exponent, 1) - fmt.bias - fmt.fraction_bits
     )
     return values
 
 
 @cache
-def _values(name: str) -> F32:
+def _decode_table(name: str) -> F32:
     """Return the table that maps each of the 256 codes to its float32 value."""
-    fmt = FORMATS[name]
-    finite = _magnitudes(fmt)[: fmt.end]
+    fmt = FLOAT8_FORMATS[name]
+    finite = _magnitudes(fmt)[: fmt.first_nonfinite]
     positive = np.full(128, np.nan)
-    positive[: fmt.end] = finite
-    if fmt.nan > fmt.end:
-        positive[fmt.end] = np.inf
+    positive[: fmt.first_nonfinite] = finite
+    if fmt.nan_code > fmt.first_nonfinite:
+        positive[fmt.first_nonfinite] = np.inf
     table = np.concatenate([positive, -positive]).astype(np.float32)
     if fmt.unsigned_zero:
-        table[fmt.nan] = np.nan
+        table[fmt.nan_code] = np.nan
     return table
 
 
 @cache
-def _codes(name: str) -> U8:
+def _encode_table(name: str) -> U8:
     """Return the table that maps a float32's upper 16 bits, with the lowest as sticky bit, to a code."""
-    fmt = FORMATS[name]
+    fmt = FLOAT8_FORMATS[name]
     magnitudes = _magnitudes(fmt)
     upper = np.arange(1 << 15, dtype=np.uint32)
     with np.errstate(invalid="ignore"):  # Signaling NaNs would trigger a warning.
@@ -370,9 +375,9 @@ def _codes(name: str) -> U8:
     low = np.searchsorted(midpoints, values, "left")
     high = np.searchsorted(midpoints, values, "right")
     code = np.where(low % 2 == 0, low, high)
-    code = np.where(code >= fmt.end, fmt.beyond, code)
-    code[np.isnan(values)] = fmt.nan
-    is_nan = code == fmt.nan
+    code = np.where(code >= fmt.first_nonfinite, fmt.overflow_code, code)
+    code[np.isnan(values)] = fmt.nan_code
+    is_nan = code == fmt.nan_code
     negative = np.where(is_nan | (fmt.unsigned_zero & (code == 0)), code, code | 0x80)
     return np.concatenate([code, negative]).astype(np.uint8)
 
@@ -382,11 +387,11 @@ def _codes(name: str) -> U8:
 
 Convert = Callable[[Any, Any, Scratch], None]  # (source, out, scratch). Narrowing may overwrite its source.
 # Maps a dtype name to (integer storage type, widen, narrow).
-NARROW: dict[str, tuple[Any, Convert, Convert]] = {
+NARROW_DTYPES: dict[str, tuple[Any, Convert, Convert]] = {
     "float16": (np.uint16, widen_float16, narrow_float16),
     "complex32": (np.uint16, widen_float16, narrow_float16),
     "bfloat16": (np.uint16, widen_bfloat16, narrow_bfloat16),
-    **{name: (np.uint8, *converters(name)) for name in FORMATS},
+    **{name: (np.uint8, *float8_converters(name)) for name in FLOAT8_FORMATS},
 }
 
 
@@ -394,17 +399,17 @@ def reduce_narrow(
     out: Bytes, inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_by: int
 ) -> None:
     """Reduce a dtype narrower than float32, block by block, accumulating in float32."""
-    storage_type, widen, narrow = NARROW[dtype.name]
+    storage_type, widen, narrow = NARROW_DTYPES[dtype.name]
     target = out.view(storage_type)
     xs = [x.view(storage_type) for x in inputs]
     is_complex_product = dtype.kind == "complex" and reduce == ReduceOp.PRODUCT
     combine = complex_multiply if is_complex_product else combine_for(reduce)
-    size = min(BLOCK, target.size)
+    size = min(BLOCK_ELEMENTS, target.size)
     scratch = Scratch(size)
     acc = np.empty(size, np.float32)
     operand = np.empty(size, np.float32)
-    for start in range(0, target.size, BLOCK):
-        block = slice(start, start + BLOCK)
+    for start in range(0, target.size, BLOCK_ELEMENTS):
+        block = slice(start, start + BLOCK_ELEMENTS)
         dest = target[block]
         left = acc[: dest.size]
         right = operand[: dest.size]
@@ -423,7 +428,7 @@ BLOCK_BYTES = 1 << 20
 Blocks are sized for the L3 cache rather than L2. Every numpy call releases and reacquires the GIL, which
 costs a busy peer more than L2-sized blocks would save.
 """
-FEW = 1024  # Results with up to this many elements are checked for NaN with a dot product.
+MAX_DOT_CHECK_ELEMENTS = 1024  # Results with up to this many elements are checked for NaN with a dot product.
 
 
 def reduce_into(
@@ -447,32 +452,32 @@ def reduce_into(
     _check_lengths(out, inputs, dtype)
     if not out.nbytes:
         return  # This includes barriers, which have several empty inputs and no reduce op.
-    _check_cell(inputs, dtype, reduce, divide_by)
+    _check_supported(inputs, dtype, reduce, divide_by)
     if len(inputs) == 1 and not divide_by:
         if out.__array_interface__["data"] != inputs[0].__array_interface__["data"]:
             np.copyto(out, inputs[0])
         return
     # Infinities and NaNs are valid values here, so suppress numpy's warnings.
     with np.errstate(all="ignore"):
-        if dtype.name in NARROW:
+        if dtype.name in NARROW_DTYPES:
             reduce_narrow(out, inputs, dtype, reduce, divide_by)
         elif dtype.kind == "int":
             op = UFUNCS[reduce]
             np_dtype = np.dtype(dtype.numpy)
             _reduce_arrays(
-                out, inputs, np_dtype, lambda a, b, dest: op(a, b, out=dest), divide_by, exact=True
+                out, inputs, np_dtype, lambda a, b, dest: op(a, b, out=dest), divide_by, nan_free=True
             )
         elif dtype.kind == "bool":  # Any nonzero byte is true. The result is 0 or 1.
-            op = LOGICAL[reduce]
+            op = LOGICAL_UFUNCS[reduce]
             np_dtype = np.dtype(np.uint8)
             _reduce_arrays(
-                out, inputs, np_dtype, lambda a, b, dest: op(a, b, out=dest.view(np.bool_)), 0, exact=True
+                out, inputs, np_dtype, lambda a, b, dest: op(a, b, out=dest.view(np.bool_)), 0, nan_free=True
             )
         else:
             real = np.dtype(np.float32 if dtype.name in ("float32", "complex64") else np.float64)
             product = dtype.kind == "complex" and reduce == ReduceOp.PRODUCT
             combine = complex_multiply if product else combine_for(reduce)
-            _reduce_arrays(out, inputs, real, combine, divide_by, exact=False)
+            _reduce_arrays(out, inputs, real, combine, divide_by, nan_free=False)
 
 
 def _check_lengths(out: Bytes, inputs: Sequence[Bytes], dtype: DType) -> None:
@@ -486,9 +491,9 @@ def _check_lengths(out: Bytes, inputs: Sequence[Bytes], dtype: DType) -> None:
         )
 
 
-def _check_cell(inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_by: int) -> None:
+def _check_supported(inputs: Sequence[Bytes], dtype: DType, reduce: ReduceOp, divide_by: int) -> None:
     if len(inputs) > 1 or divide_by:
-        reason = reduce_refusal(ReduceOp.AVG if divide_by else reduce, dtype)
+        reason = unsupported_reduce_reason(ReduceOp.AVG if divide_by else reduce, dtype)
         if reason:
             raise WireError(reason)
     if divide_by and reduce not in (ReduceOp.SUM, ReduceOp.AVG):
@@ -502,12 +507,12 @@ def _reduce_arrays(
     combine: Combine,
     divide_by: int,
     *,
-    exact: bool,
+    nan_free: bool,
 ) -> None:
     """Reduce arrays of ``np_dtype``, block by block. ``nan_free`` means that the dtype has no NaNs."""
     target = out.view(np_dtype)
     xs = [x.view(np_dtype) for x in inputs]
-    step = target.size if exact and len(xs) == 2 and not divide_by else BLOCK_BYTES // np_dtype.itemsize
+    step = target.size if nan_free and len(xs) == 2 and not divide_by else BLOCK_BYTES // np_dtype.itemsize
     acc = np.empty(min(step, target.size) if len(xs) > 2 else 0, np_dtype)
     for start in range(0, target.size, step):
         dest = target
@@ -519,11 +524,11 @@ def _reduce_arrays(
         if len(blocks) == 1:
             divide(blocks[0], divide_by, dest)
         else:
-            chain(blocks, dest, acc[: dest.size], combine)
+            fold_left(blocks, dest, acc[: dest.size], combine)
             if divide_by:
                 divide(dest, divide_by, dest)
-        if not exact:
-            settle(dest)
+        if not nan_free:
+            canonicalize_nans(dest)
 
 
 PartKernel: TypeAlias = Callable[[Bytes, Sequence[Bytes]], object]
@@ -549,7 +554,7 @@ def part_kernel(
     is_single_call = is_integer or (
         dtype in ("float32", "float64") and reduce not in (ReduceOp.MIN, ReduceOp.MAX)
     )
-    if not is_single_call or reduce_refusal(reduce, dtype_info):
+    if not is_single_call or unsupported_reduce_reason(reduce, dtype_info):
         return None
     np_dtype: np.dtype[Any] = np.dtype(dtype_info.numpy)
     op = UFUNCS[reduce]
@@ -564,8 +569,10 @@ def part_kernel(
             divide(value, divide_by, value)
         # Squares are never negative, so their sum is NaN only if an element is. For small arrays, this is
         # faster than the check in `canonicalize_nans`.
-        if not is_integer and (value.size > FEW or (sum_of_squares := value.dot(value)) != sum_of_squares):
-            settle(value)
+        if not is_integer and (
+            value.size > MAX_DOT_CHECK_ELEMENTS or (sum_of_squares := value.dot(value)) != sum_of_squares
+        ):
+            canonicalize_nans(value)
         return value
 
     return kernel

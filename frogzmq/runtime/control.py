@@ -22,7 +22,7 @@ from frogzmq.runtime import beacon, directories, last_failure, process
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages import PROTOCOL, Identity
 
-ReplyT = TypeVar("ReplyT", local.LocalWelcome, local.Peeked, local.Examined, local.StopAnswer)
+ReplyT = TypeVar("ReplyT", local.LocalWelcome, local.PeekReply, local.PathCheckReply, local.StopAnswer)
 
 ANSWER_TIMEOUT_S = 5.0  # a peer answers within milliseconds, but an overloaded machine may need seconds
 STOP_TIMEOUT_S = 10.0
@@ -55,7 +55,7 @@ class ControlConnection:
         self._env = env
         self._timeout_s = timeout_s
         self.protocol = PROTOCOL
-        self._ends_with_its_job = False
+        self._is_ephemeral = False
         try:
             self.welcome = self._open()
         except VersionMismatch as mismatch:
@@ -67,7 +67,7 @@ class ControlConnection:
                 raise
             self.protocol = others.pop()
             self.welcome = self._open()
-        self._ends_with_its_job = self.welcome.ephemeral
+        self._is_ephemeral = self.welcome.ephemeral
 
     def __enter__(self) -> Self:
         return self
@@ -76,11 +76,11 @@ class ControlConnection:
         self.close()
 
     def close(self) -> None:
-        self._link.close()
+        self._socket.close()
 
     def usage(self) -> PeerUsage:
         """What is using the peer."""
-        snapshot: dict[str, Any] = self._ask(local.Peek(), local.Peeked).snapshot
+        snapshot: dict[str, Any] = self._request(local.Peek(), local.PeekReply).snapshot
         pids = sorted({row["pid"] for row in snapshot["processes"] if row["rank"]})
         return PeerUsage(pids, bool(snapshot["groups"] or snapshot.get("stores")))
 
@@ -97,7 +97,7 @@ class ControlConnection:
         """
         if self.protocol != PROTOCOL:
             self._send(local.Stop())
-        elif not self._ask(local.StopIfIdle(req=1), local.StopAnswer).stopping:
+        elif not self._request(local.StopIfIdle(req=1), local.StopAnswer).stopping:
             return False
         self._await_exit(STOP_TIMEOUT_S)
         return True
@@ -115,7 +115,7 @@ class ControlConnection:
 
     def _open(self) -> local.LocalWelcome:
         self._assembler = local.Assembler(local.FROM_PEER)
-        self._link = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         hello = local.LocalHello.model_construct(
             protocol=self.protocol,
             pid=os.getpid(),
@@ -124,18 +124,18 @@ class ControlConnection:
             python=platform.python_version(),
         )
         try:
-            self._link.settimeout(self._timeout_s)
+            self._socket.settimeout(self._timeout_s)
             self._connect()
-            self.pid = beacon.credentials(self._link)[0]
-            return self._ask(hello, local.LocalWelcome)
+            self.pid = beacon.credentials(self._socket)[0]
+            return self._request(hello, local.LocalWelcome)
         except BaseException:
-            self._link.close()
+            self._socket.close()
             raise
 
     def _connect(self) -> None:
         path = self.directory / directories.SOCKET_NAME
         try:
-            self._link.connect(os.fspath(path))
+            self._socket.connect(os.fspath(path))
         except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
             failure = last_failure.read(directories.state_dir(self.directory, self._env))
             advice = (
@@ -150,32 +150,34 @@ class ControlConnection:
     def _send(self, message: local.Json) -> None:
         try:
             for datagram in local.encode_json(message):
-                self._link.send(datagram)
+                self._socket.send(datagram)
         except OSError as error:
-            raise self._gone(local.stop_reason(unread_datagrams(self._link)) or error.strerror) from None
+            raise self._exit_error(
+                local.stop_reason(unread_datagrams(self._socket)) or error.strerror
+            ) from None
 
-    def _ask(self, message: local.Json, reply_type: type[ReplyT]) -> ReplyT:
+    def _request(self, message: local.Json, reply_type: type[ReplyT]) -> ReplyT:
         """Send a request and return the first reply of type ``reply_type``."""
         self._send(message)
         deadline = time.monotonic() + self._timeout_s
         while time.monotonic() < deadline:
             try:
-                datagram = self._link.recv(limits.DATAGRAM_BYTES + 1)
+                datagram = self._socket.recv(limits.DATAGRAM_BYTES + 1)
             except TimeoutError:
                 break
             except ConnectionResetError:
                 continue  # reported once, before the datagrams that the peer sent last
             except OSError as error:
-                raise self._gone(error.strerror) from None
+                raise self._exit_error(error.strerror) from None
             if not datagram:
-                raise self._gone("it closed the connection")
+                raise self._exit_error("it closed the connection")
             answer = self._decode(datagram)
             if isinstance(answer, reply_type):
                 return answer
             if isinstance(answer, local.Error):
                 raise from_code(answer.code, answer.text)
             if isinstance(answer, local.PeerStopping):
-                raise self._gone(answer.reason)
+                raise self._exit_error(answer.reason)
         raise DeadlineExceeded(
             f"The peer in {self.directory} has not responded for {self._timeout_s:g} s. It may be suspended "
             "(SIGSTOP), or the machine may be overloaded."
@@ -199,11 +201,9 @@ class ControlConnection:
         except (ValueError, KeyError, TypeError) as error:
             raise WireError(f"The peer in {self.directory} sent an unreadable greeting: {error}") from None
 
-    def _gone(self, reason: str | None) -> PeerUnreachable:
+    def _exit_error(self, reason: str | None) -> PeerUnreachable:
         """Return the error to raise after the peer has closed the connection."""
-        if self._ends_with_its_job and not last_failure.read(
-            directories.state_dir(self.directory, self._env)
-        ):
+        if self._is_ephemeral and not last_failure.read(directories.state_dir(self.directory, self._env)):
             reason = "it was started by a job and exits when its last job ends"
         return PeerUnreachable(f"The peer in {self.directory} has exited: {reason}")
 

@@ -22,14 +22,14 @@ from contextlib import suppress
 from pathlib import Path
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import follow, home, read_json, reason
+from frogzmq.files import describe_os_error, expand_path, home_dir, read_json
 from frogzmq.runtime import beacon, process
 
 SOCKET_NAME = "peer.sock"
 LOCK_NAME = "peer.lock"  # holds the pid of the running peer
 LOG_NAME = "peer.log"
 STATE_LINK = "state"  # in a runtime directory of the default identity: a link to the state directory in use
-INNER = "frogzmq-private"  # used inside a runtime directory that other users can enter
+PRIVATE_SUBDIR = "frogzmq-private"  # used inside a runtime directory that other users can enter
 MAX_SOCKET_PATH = 107  # bytes that fit into `sockaddr_un.sun_path` on Linux, without the closing zero
 LOGIN_RUNTIME_ROOT = Path("/run/user")  # systemd-logind sets XDG_RUNTIME_DIR to a subdirectory of this
 
@@ -69,10 +69,10 @@ def create(path: Path, source: str) -> Path:
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         # In a world-writable parent, another user could have planted a symbolic link.
-        info = path.lstat() if path == _temporary_default() or path.name == INNER else path.stat()
+        info = path.lstat() if path == _temporary_default() or path.name == PRIVATE_SUBDIR else path.stat()
     except OSError as error:
         raise ConfigError(
-            f"{source}: Cannot create the directory {path}: {reason(error, path)}. "
+            f"{source}: Cannot create the directory {path}: {describe_os_error(error, path)}. "
             "Set FROGZMQ_RUNTIME_DIR to a writable directory."
         ) from None
     _check_private(path, info, source)
@@ -113,11 +113,11 @@ def locking_pid(directory: Path) -> int | None:
 
 def _configured(env: Mapping[str, str], explicit: Path | None) -> tuple[Path, str]:
     if explicit is not None:
-        path = follow(explicit, env, "runtime dir").absolute()
+        path = expand_path(explicit, env, "runtime dir").absolute()
         source = "runtime dir"
     elif env.get("FROGZMQ_RUNTIME_DIR"):
         source = "FROGZMQ_RUNTIME_DIR"
-        path = follow(env[source], env, source).absolute()
+        path = expand_path(env[source], env, source).absolute()
     else:
         return _session_default(env)
     return _private_part(path), source
@@ -156,7 +156,7 @@ def _peer_without_beacon(env: Mapping[str, str]) -> Path | None:
 
 def _outer(path: Path) -> Path:
     """The directory that was configured: the parent if ``path`` is the private subdirectory."""
-    return path.parent if path.name == INNER else path
+    return path.parent if path.name == PRIVATE_SUBDIR else path
 
 
 def _private_part(path: Path) -> Path:
@@ -166,7 +166,11 @@ def _private_part(path: Path) -> Path:
     except OSError:
         return path
     owned = stat.S_ISDIR(info.st_mode) and info.st_uid == os.getuid()
-    return path / INNER if owned and (info.st_mode & 0o077 or (path / INNER).is_dir()) else path
+    return (
+        path / PRIVATE_SUBDIR
+        if owned and (info.st_mode & 0o077 or (path / PRIVATE_SUBDIR).is_dir())
+        else path
+    )
 
 
 def _check_private(path: Path, info: os.stat_result, source: str) -> None:
@@ -198,7 +202,7 @@ def is_default(runtime: Path, env: Mapping[str, str]) -> bool:
 def beacon_name(runtime: Path, env: Mapping[str, str]) -> bytes:
     """The name of the beacon of the identity that ``runtime`` belongs to."""
     if is_default(runtime, env):
-        return beacon.name_for(f"default {_state_root(env)} {_machine()}")
+        return beacon.name_for(f"default {_state_root(env)} {_machine_id()}")
     return beacon.name_for(os.path.realpath(_outer(runtime)))
 
 
@@ -226,7 +230,7 @@ def default_state_dirs(env: Mapping[str, str]) -> list[Path]:
     second key in the ``-tmp`` directory when ``XDG_RUNTIME_DIR`` was not set.
     """
     root = _state_root(env)
-    return [] if root is None else [root / _machine(), root / f"{_machine()}-tmp"]
+    return [] if root is None else [root / _machine_id(), root / f"{_machine_id()}-tmp"]
 
 
 def is_paired(state: Path) -> bool:
@@ -241,18 +245,18 @@ def is_paired(state: Path) -> bool:
 
 
 def xdg_dir(variable: str, fallback: str, env: Mapping[str, str]) -> Path | None:
-    """An XDG base directory: the value of ``variable``, else ``usual`` in the home directory.
+    """An XDG base directory: the value of ``variable``, else ``fallback`` in the home directory.
 
     It may not exist yet. None if it could not be written.
     """
     configured = env.get(variable, "")
-    home_dir = home(env)
+    home = home_dir(env)
     if os.path.isabs(configured):
         existing = Path(configured)
         while not os.path.exists(existing):  # also False inside a directory that this user may not enter
             existing = existing.parent
         return Path(configured) if existing.is_dir() and os.access(existing, os.W_OK) else None
-    return Path(home_dir) / fallback if os.path.isabs(home_dir) and os.access(home_dir, os.W_OK) else None
+    return Path(home) / fallback if os.path.isabs(home) and os.access(home, os.W_OK) else None
 
 
 def _state_root(env: Mapping[str, str]) -> Path | None:
@@ -262,14 +266,14 @@ def _state_root(env: Mapping[str, str]) -> Path | None:
 
 def _own_state(runtime: Path) -> Path:
     """The state directory of a runtime directory that has its own identity."""
-    return runtime.parent if runtime.name == INNER and _has_keys(runtime.parent) else runtime
+    return runtime.parent if runtime.name == PRIVATE_SUBDIR and _has_keys(runtime.parent) else runtime
 
 
 def _has_keys(state: Path) -> bool:
     return os.path.isdir(state / "keys")
 
 
-def _machine() -> str:
+def _machine_id() -> str:
     """A stable identifier of this machine: a hash of its machine id, or of its host name if it has none."""
     try:
         machine_id = Path("/etc/machine-id").read_text("ascii").strip()

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import make_private, read_json, write_whole
+from frogzmq.files import make_private_dir, read_json, write_atomic
 
 FILE_NAME = "last_failure.json"
-_WHAT = "record of the peer's last failure"
+_FILE_DESCRIPTION = "record of the peer's last failure"
 
 
 class PeerFailure(NamedTuple):
@@ -32,8 +32,13 @@ class PeerFailure(NamedTuple):
 def record(state: Path, reason: str) -> None:
     """Record a failure. Errors are ignored, because a full disk may be the reason."""
     with suppress(OSError, ConfigError):
-        make_private(state)
-        write_whole(state / FILE_NAME, json.dumps({"at": time.time(), "reason": reason}), _WHAT, private=True)
+        make_private_dir(state)
+        write_atomic(
+            state / FILE_NAME,
+            json.dumps({"at": time.time(), "reason": reason}),
+            _FILE_DESCRIPTION,
+            private=True,
+        )
 
 
 def clear(state: Path) -> None:
@@ -44,7 +49,7 @@ def clear(state: Path) -> None:
 def read(state: Path) -> PeerFailure | None:
     """The recorded failure; None if there is none or it cannot be read."""
     try:
-        fields = read_json(state / FILE_NAME, _WHAT)
+        fields = read_json(state / FILE_NAME, _FILE_DESCRIPTION)
         return PeerFailure(float(fields["at"]), str(fields["reason"]))
     except (ConfigError, KeyError, TypeError, ValueError):
         return None

@@ -20,7 +20,7 @@ from frogzmq.backend.errors import untraced
 from frogzmq.backend.tensors import Bytes, as_bytes, dtype_name
 from frogzmq.client.group import GroupHandle, OpHandle, Series
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.quantize import BLOCK, blocks_of, decode, decode_into, encode, row_bytes, runs
+from frogzmq.quantize import BLOCK, block_count, block_slices, decode, decode_into, encode, row_bytes
 from frogzmq.team.state.content import host_copy
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 
@@ -290,7 +290,7 @@ class RoundedSum:
 
     def __init__(self, count: int, bits: int) -> None:
         self.bits = bits
-        self._owed = torch.zeros(blocks_of(count), BLOCK, dtype=torch.float32, device="cpu")
+        self._owed = torch.zeros(block_count(count), BLOCK, dtype=torch.float32, device="cpu")
         self.owed = self._owed.view(-1)[:count]
         self._share = slice(0, 0)
         self._summed = self._owed[:0]
@@ -320,7 +320,7 @@ class RoundedSum:
             ]
         for message in messages:
             message.wait()
-        for run in runs(self._summed):
+        for run in block_slices(self._summed):
             for rank, weight in weights.items():
                 self._summed[run].add_(decode(given[rank][run], self.bits).mul_(weight))
         splits = tuple((share.stop - share.start) * width for share in shares)

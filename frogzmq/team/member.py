@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from frogzmq.client.group import GroupHandle
-from frogzmq.client.lifecycle import reason_of
+from frogzmq.client.lifecycle import summarize_error
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, IntegrityError, InternalError, Mismatch
 from frogzmq.team import schedule
 from frogzmq.team.membership import AllDone, CatchUp, KeepWaiting, TeamMembership, TeamView, dropped_text
@@ -27,7 +27,7 @@ from frogzmq.team.state.content import Content
 from frogzmq.team.state.transfer import Donor, Fetcher
 from frogzmq.wire.limits import NAME_CHARS, clip
 from frogzmq.wire.messages import TeamPhase
-from frogzmq.wire.team import ENDLESS, Position
+from frogzmq.wire.team import UNBOUNDED_END, Position
 
 GAINING = 0.75  # whose backlog does not shrink below this part from fetch to fetch has the team wait for it
 # when a member first says what it waits for, and how often then
@@ -82,7 +82,7 @@ class TeamMember(ABC):
         self._fetched_from: dict[str, Any] = {}  # what its donor's heartbeat says of its last step
         self._damaged: IntegrityError | None = None  # its own checkpoint: it can join, but not begin
         self._imported = False  # its checkpoint was written by torch, to begin with
-        self._backlog = ENDLESS  # steps in the last fetch
+        self._backlog = UNBOUNDED_END  # steps in the last fetch
         self._exchange_s = self._stuck_at = 0.0
         self._trouble = ""  # how the last view broke
         self._met: set[str] = set()  # the members of that view
@@ -150,7 +150,7 @@ class TeamMember(ABC):
                 self._settings.checkpoint.save_behind(self._donor.copy())
         except (Exception, KeyboardInterrupt) as error:
             clean = False
-            why = reason_of(error)
+            why = summarize_error(error)
             raise
         finally:
             if os.getpid() == pid:
@@ -285,7 +285,7 @@ class TeamMember(ABC):
         steps = self._fetcher.steps(self.position)
         if steps is None:
             away = session.membership.me.beat.since >= 0
-            self._backlog = ENDLESS
+            self._backlog = UNBOUNDED_END
             session.announce(phase=TeamPhase.JOINING, since=-1)
             if not away:  # else it first hears who is there now, as a newcomer does
                 at_hand = [checkpoint.chunk] if checkpoint else []

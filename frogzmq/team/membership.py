@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from frogzmq.errors import Mismatch, RankLost
 from frogzmq.team.schedule import name_of
 from frogzmq.wire.limits import NAME_CHARS, TEAM_DONORS, TEAM_LOSSES, TEAM_MEMBERS, clip
-from frogzmq.wire.messages import GONE, Heartbeat, Identity, TeamPhase
+from frogzmq.wire.messages import GONE_PHASES, Heartbeat, Identity, TeamPhase
 
 BEAT_S = 0.5
 SILENT_S = 10.0  # then the others go on; sooner than for a fixed job, as a mistake costs only a catching up
@@ -110,9 +110,12 @@ class TeamMembership:
         beat = mate.beat
         before = self.others.get(mate.beat.id)
         if before is not None:
-            if (beat.serial, beat.phase in GONE) <= (before.beat.serial, before.beat.phase in GONE):
+            if (beat.serial, beat.phase in GONE_PHASES) <= (
+                before.beat.serial,
+                before.beat.phase in GONE_PHASES,
+            ):
                 return
-            if beat.phase in GONE and before.beat.phase not in GONE and not beat.done:
+            if beat.phase in GONE_PHASES and before.beat.phase not in GONE_PHASES and not beat.done:
                 how = "left" if beat.phase == TeamPhase.LEFT else "was lost"
                 self.news.append(f"{mate} {how} at step {self.me.beat.step}: {beat.text}")
             if beat.dropped > before.beat.dropped:
@@ -160,7 +163,7 @@ class TeamMembership:
         self.heard(Mate(mate.who, mate.beat.model_copy(update={"phase": TeamPhase.LOST, "text": why})), now)
 
     def _living(self) -> list[Mate]:
-        return [mate for mate in self.others.values() if mate.beat.phase not in GONE]
+        return [mate for mate in self.others.values() if mate.beat.phase not in GONE_PHASES]
 
     def mates(self, *phases: TeamPhase) -> list[Mate]:
         """The others that train the same, and are in one of these phases."""
@@ -287,7 +290,7 @@ class TeamMembership:
         return TeamView(view, mates)
 
     def _ranks_lack(self, mates: list[Mate], needed: int, size: int) -> str:
-        gone = [mate for mate in self.others.values() if mate.beat.phase in GONE]
+        gone = [mate for mate in self.others.values() if mate.beat.phase in GONE_PHASES]
         if any(mate.beat.done and mate.beat.phase == TeamPhase.LEFT for mate in gone):
             raise RankLost(
                 "DiLoCo: The other ranks finished while this rank was unreachable. Use the model from one "

@@ -8,7 +8,7 @@ from typing import TypeAlias
 from blake3 import blake3
 
 from frogzmq.wire.limits import TEAM_VIEWS
-from frogzmq.wire.team import ENDLESS, Position
+from frogzmq.wire.team import UNBOUNDED_END, Position
 
 Spans: TypeAlias = list[tuple[int, int]]  # places in an epoch's order: (first, behind the last), ascending
 
@@ -104,7 +104,7 @@ def advance(position: Position, view: str, given: Sequence[Spans], samples: int)
     return Position(
         step=step,
         epoch=position.epoch + ended,
-        pool=[(0, ENDLESS)] if ended else pool,
+        pool=[(0, UNBOUNDED_END)] if ended else pool,
         lineage=name_of(position.lineage, view, given),
         views=views[-TEAM_VIEWS:],
         data=position.data,

@@ -110,9 +110,9 @@ class TeamSession:
                 self.membership.update(serial=self._said.serial + 1)
                 self._said = self.membership.me.beat
                 self._say_at = now + BEAT_S
-                self.control.say(local.TeamSay(beat=self._said))
+                self.control.say(local.SendHeartbeat(beat=self._said))
 
-    def _heard(self, heard: local.TeamHeard) -> None:
+    def _heard(self, heard: local.HeartbeatReceived) -> None:
         if heard.beat.id == self.id:
             self.uplink = heard.who.uplink
             return
@@ -124,7 +124,7 @@ class TeamSession:
             self.changed.notify_all()
         self._arrived.resolve()
 
-    def _compare_scripts(self, heard: local.TeamHeard) -> None:
+    def _compare_scripts(self, heard: local.HeartbeatReceived) -> None:
         """Warn about a member with a different script, once for each machine and version."""
         version = heard.who.peer, heard.beat.script
         text = describe_difference(self._said.script, [(heard.who.name, heard.beat.script)])

@@ -23,7 +23,7 @@ from frogzmq.team.gradients import Exchanged, Replica, RoundedGradients, StepExc
 from frogzmq.team.member import Crew, TeamMember, TeamSettings
 from frogzmq.team.schedule import Spans, count
 from frogzmq.team.state.content import Content, SharedState
-from frogzmq.wire.team import ENDLESS, Position
+from frogzmq.wire.team import UNBOUNDED_END, Position
 
 TIMED_STEPS = 3  # a speed is the median of so many: one slow step moves no share, two do
 PROBE_STEPS = 10  # how often members compare a few numbers of their parameters
@@ -105,7 +105,7 @@ class GradientSteps(TeamMember):
 
     @property
     def _over(self) -> bool:
-        return self.position.epoch >= self._epochs or self.position.step >= (self._steps or ENDLESS)
+        return self.position.epoch >= self._epochs or self.position.step >= (self._steps or UNBOUNDED_END)
 
     @property
     def _done(self) -> float:
@@ -132,7 +132,7 @@ class GradientSteps(TeamMember):
         return self.source.samples(position, position.pool[-1][0] + self._batch + self._least)
 
     def _pool(self, position: Position) -> Spans:
-        pool = schedule.without(position.pool, [(self._samples(position), ENDLESS)])
+        pool = schedule.without(position.pool, [(self._samples(position), UNBOUNDED_END)])
         if not pool:
             raise ConfigError(
                 f"The dataset has no sample at position {position.pool[0][0]} in epoch {position.epoch}. It "
@@ -232,7 +232,7 @@ class GradientSteps(TeamMember):
         crew.weights = schedule.reweigh(self._batch, crew.weights, reports[:, 0].tolist(), self._least)
         crew.held = []
         self._tell_shares(crew)
-        progress.stepped(self._session.steps, self._session.job, after.step, self._done)
+        progress.record_step(self._session.steps, self._session.job, after.step, self._done)
         astray = strays(reports[:, 2:]) if reports.shape[1] > 2 else []
         for rank in astray:
             self._session.tell(

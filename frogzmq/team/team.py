@@ -12,7 +12,7 @@ from weakref import WeakSet
 
 from torch import nn
 
-from frogzmq.client.jobs import job_of
+from frogzmq.client.jobs import derive_job_name
 from frogzmq.config import as_range, environment
 from frogzmq.errors import ConfigError
 from frogzmq.hooks import QuantizedState, Report
@@ -142,7 +142,7 @@ class Team:
         self._state = SharedState(model, others | named)
         machines = env.get("FROGZMQ_NNODES") or f"1:{TEAM_MEMBERS}" if nnodes is None else str(nnodes)
         self._settings = TeamSettings(
-            job=job_of("team", str(job or env.get("TORCHELASTIC_RUN_ID") or Path(sys.argv[0]).name)),
+            job=derive_job_name("team", str(job or env.get("TORCHELASTIC_RUN_ID") or Path(sys.argv[0]).name)),
             machines=as_range(machines, "FROGZMQ_NNODES" if nnodes is None else "Team: nnodes"),
             checkpoint=Checkpoint(checkpoint) if isinstance(checkpoint, str | os.PathLike) else checkpoint,
             majority=alone == "wait",

@@ -52,7 +52,7 @@ CHUNK_LAYOUT: tuple[tuple[str, str], ...] = (
 _CHUNK = struct.Struct("<" + "".join(code for _, code in CHUNK_LAYOUT))
 CHUNK_HEADER_BYTES = _CHUNK.size
 _WIDTH_AT = struct.calcsize("<2sBB16sQB")
-CHUNK_NAME = slice(4, struct.calcsize("<2sBB16sQBBHI"))  #: The header bytes that identify a chunk.
+CHUNK_ID_SLICE = slice(4, struct.calcsize("<2sBB16sQBBHI"))  #: The header bytes that identify a chunk.
 
 _HEADS: dict[int, bytes] = {cls.KIND: MAGIC + bytes((PROTOCOL, cls.KIND)) for cls in CONTROL}
 CHUNK_HEAD = MAGIC + bytes((PROTOCOL, CHUNK_KIND))  #: The prefix of every chunk's first frame.
@@ -86,13 +86,15 @@ def encode_chunk(header: ChunkHeader, width: int = 0) -> bytes:
     )
 
 
-def encode_whole(header: ChunkHeader, payload: Buffer) -> bytes:
+def encode_single_frame(header: ChunkHeader, payload: Buffer) -> bytes:
     """Encode a small chunk's header and payload as one frame."""
-    assert header.size <= limits.WHOLE_BYTES, f"A chunk of {header.size} bytes does not fit in one frame."
+    assert header.size <= limits.SINGLE_FRAME_BYTES, (
+        f"A chunk of {header.size} bytes does not fit in one frame."
+    )
     return b"".join((encode_chunk(header), payload))
 
 
-def is_packed(head: Buffer) -> bool:
+def is_compressed(head: Buffer) -> bool:
     """Whether a chunk's first frame marks the payload as compressed. Accepts arbitrary bytes."""
     return bool(len(head) > _WIDTH_AT and head[_WIDTH_AT])
 
@@ -135,10 +137,10 @@ def _decode_chunk(frames: Sequence[Buffer]) -> ChunkFrame:
             raise WireError(f"The chunk header has {len(head)} bytes; expected {CHUNK_HEADER_BYTES}.")
     else:
         payload = memoryview(head)[CHUNK_HEADER_BYTES:]
-        if not CHUNK_HEADER_BYTES <= len(head) <= CHUNK_HEADER_BYTES + limits.WHOLE_BYTES:
+        if not CHUNK_HEADER_BYTES <= len(head) <= CHUNK_HEADER_BYTES + limits.SINGLE_FRAME_BYTES:
             raise WireError(
                 f"A single-frame chunk has {len(head)} bytes; expected a header and at most "
-                f"{limits.WHOLE_BYTES} bytes of payload."
+                f"{limits.SINGLE_FRAME_BYTES} bytes of payload."
             )
     (_, _, _, gid, seq, role, width, part, index, size, done, descriptor, digest) = _CHUNK.unpack_from(head)
     if size > limits.CHUNK_BYTES or (len(payload) >= size if width else len(payload) != size):
@@ -151,7 +153,7 @@ def _decode_chunk(frames: Sequence[Buffer]) -> ChunkFrame:
     if seq >= _SEQ_END or done >= _SEQ_END:
         raise WireError(f"The chunk has operation number {max(seq, done)}, which does not fit in 63 bits.")
     if width:
-        payload = memoryview(unpack(payload, width, size))
+        payload = memoryview(decompress_floats(payload, width, size))
     fields = (gid, seq, _ROLES[role], part, index, size, digest, descriptor, done)
     return _new(ChunkFrame, (_new(ChunkHeader, fields), payload))
 
@@ -161,10 +163,10 @@ def parse_json(model: type[BaseModel], body: bytes) -> BaseModel:
     try:
         return model.__pydantic_validator__.validate_json(body)  # type: ignore[no-any-return]
     except ValidationError as error:
-        raise WireError(_explain(model.__name__, error)) from None
+        raise WireError(_describe_validation_error(model.__name__, error)) from None
 
 
-def _explain(model_name: str, error: ValidationError) -> str:
+def _describe_validation_error(model_name: str, error: ValidationError) -> str:
     count = error.error_count()
     if count > 64:  # do not let a sender of garbage make this process format every error
         return f"{model_name} has {count} invalid fields."
@@ -179,7 +181,7 @@ def _explain(model_name: str, error: ValidationError) -> str:
 # collectives.
 MESSAGE_SEQ = 1 << 62
 _SHIFT = MESSAGE_NUMBER.bit_length() - 1
-_ADDRESS = struct.Struct("<I4s")
+_TAG_AND_DTYPE = struct.Struct("<I4s")
 
 
 def message_seq(rank: int, number: int) -> int:
@@ -193,27 +195,27 @@ def split_seq(seq: int) -> tuple[int, int]:
 
 
 @lru_cache(maxsize=256)
-def mark_of(dtype: str) -> bytes:
+def dtype_hash(dtype: str) -> bytes:
     """Return a four-byte hash of a dtype's name."""
     return blake3(dtype.encode()).digest(4)
 
 
 @lru_cache(maxsize=4096)
-def address(tag: int, dtype: str) -> bytes:
+def encode_tag_and_dtype(tag: int, dtype: str) -> bytes:
     """Return the eight bytes of ``ChunkHeader.descriptor`` for a point-to-point message."""
-    return _ADDRESS.pack(tag, mark_of(dtype))
+    return _TAG_AND_DTYPE.pack(tag, dtype_hash(dtype))
 
 
 @lru_cache(maxsize=4096)
-def read_address(raw: bytes) -> tuple[int, str]:
+def decode_tag_and_dtype(raw: bytes) -> tuple[int, str]:
     """Return ``(tag, dtype name)``. A dtype that this release does not know is named by its hash."""
-    tag, name_hash = _ADDRESS.unpack(raw)
-    return tag, next((name for name in DTYPES if mark_of(name) == name_hash), f"dtype #{name_hash.hex()}")
+    tag, name_hash = _TAG_AND_DTYPE.unpack(raw)
+    return tag, next((name for name in DTYPES if dtype_hash(name) == name_hash), f"dtype #{name_hash.hex()}")
 
 
 # ------------------------------------------------- chunks sent to the bulk port
 ANNOUNCE_KIND = 34
-SEALED_KIND = 35
+ANNOUNCE_ENCRYPTED_KIND = 35
 NAME_BYTES = 16
 KEY_BYTES = 32
 
@@ -239,7 +241,7 @@ def announce(head: bytes) -> bytes:
     return head[:3] + bytes((ANNOUNCE_KIND,)) + head[4:]
 
 
-def announce_sealed(name: bytes, key: bytes, head: bytes) -> bytes:
+def announce_encrypted(name: bytes, key: bytes, head: bytes) -> bytes:
     """Announce a chunk that is sent to the receiver's ``bulk_port`` encrypted, and deliver its key.
 
     The announcement is one frame on the encrypted connection: the prefix with this kind, ``name`` (16 bytes),
@@ -250,12 +252,12 @@ def announce_sealed(name: bytes, key: bytes, head: bytes) -> bytes:
     (NIST SP 800-38D), followed by the 16-byte tag. The cipher uses ``key``, a nonce of twelve zero bytes, and
     the chunk's frame 1 as associated data.
     """
-    return head[:3] + bytes((SEALED_KIND,)) + name + key + head[HEAD_BYTES:]
+    return head[:3] + bytes((ANNOUNCE_ENCRYPTED_KIND,)) + name + key + head[HEAD_BYTES:]
 
 
-def announced(frame: bytes) -> ChunkAnnouncement:
+def decode_announcement(frame: bytes) -> ChunkAnnouncement:
     """Decode an announcement of either kind. Raises ``WireError`` if ``frame`` is not one."""
-    secret_bytes = NAME_BYTES + KEY_BYTES if frame[3:4] == bytes((SEALED_KIND,)) else 0
+    secret_bytes = NAME_BYTES + KEY_BYTES if frame[3:4] == bytes((ANNOUNCE_ENCRYPTED_KIND,)) else 0
     if len(frame) != CHUNK_HEADER_BYTES + secret_bytes or not frame.startswith(MAGIC):
         raise WireError(
             f"The chunk announcement is invalid: it has {len(frame)} bytes; "
@@ -280,16 +282,16 @@ class RelayAction(IntEnum):
     CLOSE = 2
 
 
-class RelayPiece(NamedTuple):
+class RelayHeader(NamedTuple):
     """Header of a message on a connection that a third machine relays. Frame 2 holds the relayed bytes."""
 
-    passed: int  #: 0: the relay should forward this to ``peer``. 1: the relay forwarded it from ``peer``.
-    what: int  #: 0: open the connection. 1: data, or only an update of ``acked``. 2: close the connection.
-    opener: int  #: 1 if the sender opened the connection and therefore chose ``stream``.
+    forwarded: int  #: 0: the relay should forward this to ``peer``. 1: the relay forwarded it from ``peer``.
+    action: int  #: 0: open the connection. 1: data, or only an update of ``acked``. 2: close the connection.
+    from_opener: int  #: 1 if the sender opened the connection and therefore chose ``stream``.
     peer: str  #: Peer ID of the other end, as 8 bytes.
     stream: int  #: Connection number, chosen by the side that opened it.
     offset: int  #: Bytes sent in this direction before this message. A gap closes the connection.
-    taken: int
+    acked: int
     """Bytes delivered in the opposite direction. The other end may send ``RELAY_WINDOW_BYTES`` beyond this.
     """
 
@@ -308,12 +310,12 @@ RELAY_LAYOUT: tuple[tuple[str, str], ...] = (
     ("acked", "Q"),
 )
 """Field names and ``struct`` codes of frame 1; ``reserved`` is 0."""
-_PIECE = struct.Struct("<" + "".join(code for _, code in RELAY_LAYOUT))
+_RELAY_HEADER = struct.Struct("<" + "".join(code for _, code in RELAY_LAYOUT))
 
 
-def encode_piece(header: RelayPiece) -> bytes:
+def encode_relay_header(header: RelayHeader) -> bytes:
     forwarded, action, from_opener, peer, stream, offset, acked = header
-    return _PIECE.pack(
+    return _RELAY_HEADER.pack(
         MAGIC,
         PROTOCOL,
         RELAY_KIND,
@@ -328,18 +330,18 @@ def encode_piece(header: RelayPiece) -> bytes:
     )
 
 
-def decode_piece(head: bytes, size: int) -> RelayPiece:
+def decode_relay_header(head: bytes, size: int) -> RelayHeader:
     """Decode frame 1 of a relay message whose frame 2 has ``size`` bytes. Raises ``WireError`` if invalid."""
-    if len(head) != _PIECE.size or size > limits.PIECE_BYTES:
+    if len(head) != _RELAY_HEADER.size or size > limits.RELAY_PAYLOAD_BYTES:
         raise WireError(f"The relay message has invalid sizes: header {len(head)} bytes, payload {size}.")
     magic, version, kind, forwarded, action, from_opener, reserved, peer, stream, offset, acked = (
-        _PIECE.unpack(head)
+        _RELAY_HEADER.unpack(head)
     )
     if version != PROTOCOL:
         raise VersionMismatch(PROTOCOL, version)
     if magic != MAGIC or kind != RELAY_KIND or max(forwarded, from_opener) > 1 or action > 2 or reserved:
         raise WireError("The header of the relay message has invalid values.")
-    return RelayPiece(forwarded, action, from_opener, peer.hex(), stream, offset, acked)
+    return RelayHeader(forwarded, action, from_opener, peer.hex(), stream, offset, acked)
 
 
 # ----------------------------------------------- lossless compression of floats
@@ -356,15 +358,15 @@ def decode_piece(head: bytes, size: int) -> RelayPiece:
 # plane that has its full length is uncompressed. A shorter one is a single Zstandard frame that includes its
 # content size (RFC 8878).
 
-PLACES = {2: ((0, 1), (1, 1)), 4: ((0, 2), (2, 1), (3, 1)), 8: ((0, 4), (4, 2), (6, 1), (7, 1))}
+BYTE_PLANES = {2: ((0, 1), (1, 1)), 4: ((0, 2), (2, 1), (3, 1)), 8: ((0, 4), (4, 2), (6, 1), (7, 1))}
 """Maps an element size to the ``(offset, size)`` of each of its planes, in bytes."""
-WIDTHS = tuple(PLACES)
-WORTH = 0.95  #: A chunk that does not shrink below this ratio is sent uncompressed.
+WIDTHS = tuple(BYTE_PLANES)
+MAX_COMPRESSED_RATIO = 0.95  #: A chunk that does not shrink below this ratio is sent uncompressed.
 # All planes are compressed if the lowest plane is zero in more than one in SPARSE_ONE_IN elements. This is
 # estimated from every SAMPLE_STRIDE-th element.
-ZEROS = 4
-SAMPLE = 16
-CODED = zstandard.ZstdCompressionParameters(
+SPARSE_ONE_IN = 4
+SAMPLE_STRIDE = 16
+DENSE_PARAMS = zstandard.ZstdCompressionParameters(
     strategy=zstandard.STRATEGY_FAST,
     window_log=16,
     chain_log=6,
@@ -378,35 +380,37 @@ CODED = zstandard.ZstdCompressionParameters(
 """Zstandard with almost no match search, because exponents do not form repeated sequences. This is three
 times as fast as level 1, and the output is smaller.
 """
-REPEATED = zstandard.ZstdCompressionParameters.from_level(1, write_content_size=1, write_checksum=0)
+SPARSE_PARAMS = zstandard.ZstdCompressionParameters.from_level(1, write_content_size=1, write_checksum=0)
 
 
-def pack(data: bytes | memoryview, width: int) -> bytes | None:
+def compress_floats(data: bytes | memoryview, width: int) -> bytes | None:
     """Compress little-endian elements of ``width`` bytes. Returns None if the saving is negligible."""
     import numpy as np  # imported lazily: a peer does not need numpy until ranks connect
 
     count, remainder = divmod(len(data), width)
     if remainder or not count:
         return None
-    planes = [np.ndarray((count,), f"<u{size}", data, offset, (width,)) for offset, size in PLACES[width]]
-    sample = planes[0][::SAMPLE]
-    is_sparse = ZEROS * (len(sample) - np.count_nonzero(sample)) > len(sample)
-    compressor = zstandard.ZstdCompressor(compression_params=REPEATED if is_sparse else CODED)
+    planes = [
+        np.ndarray((count,), f"<u{size}", data, offset, (width,)) for offset, size in BYTE_PLANES[width]
+    ]
+    sample = planes[0][::SAMPLE_STRIDE]
+    is_sparse = SPARSE_ONE_IN * (len(sample) - np.count_nonzero(sample)) > len(sample)
+    compressor = zstandard.ZstdCompressor(compression_params=SPARSE_PARAMS if is_sparse else DENSE_PARAMS)
     parts = [plane.tobytes() for plane in planes]
     for index in range(0 if is_sparse else len(parts) - 1, len(parts)):
         compressed = compressor.compress(parts[index])
         if len(compressed) < len(parts[index]):
             parts[index] = compressed
     out = b"".join((struct.pack(f"<{len(parts)}I", *map(len, parts)), *parts))
-    return out if len(out) < WORTH * len(data) else None
+    return out if len(out) < MAX_COMPRESSED_RATIO * len(data) else None
 
 
-def unpack(compressed: bytes | memoryview, width: int, size: int) -> bytearray:
+def decompress_floats(compressed: bytes | memoryview, width: int, size: int) -> bytearray:
     """Invert ``compress_floats`` and return ``size`` bytes. Raises ``WireError`` if the input is invalid."""
     import numpy as np
 
     view = memoryview(compressed)
-    planes = PLACES.get(width, ())
+    planes = BYTE_PLANES.get(width, ())
     position = 4 * len(planes)
     if not planes or size <= 0 or size % width or len(view) < position:
         raise WireError(
@@ -420,7 +424,7 @@ def unpack(compressed: bytes | memoryview, width: int, size: int) -> bytearray:
     for (offset, plane_width), length in zip(planes, lengths, strict=True):
         plane: bytes | memoryview = view[position : position + length]
         if length != count * plane_width:
-            plane = _opened(plane, count * plane_width)
+            plane = _decompress_plane(plane, count * plane_width)
         np.ndarray((count,), f"<u{plane_width}", out, offset, (width,))[:] = np.frombuffer(
             plane, f"<u{plane_width}"
         )
@@ -428,7 +432,7 @@ def unpack(compressed: bytes | memoryview, width: int, size: int) -> bytearray:
     return out
 
 
-def _opened(plane: bytes | memoryview, size: int) -> bytes:
+def _decompress_plane(plane: bytes | memoryview, size: int) -> bytes:
     try:
         # checked first: the decompressor allocates this much
         declared_size = zstandard.frame_content_size(plane)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 HEAD_BYTES = 4  #: Size of the prefix of every peer-to-peer message: magic, protocol version and kind.
 FRAMES = 2  #: Frames in one peer-to-peer message. A control message or a small chunk has one.
-WHOLE_BYTES = 1 << 10  #: Largest chunk payload that may share a frame with its header.
+SINGLE_FRAME_BYTES = 1 << 10  #: Largest chunk payload that may share a frame with its header.
 CHUNK_BYTES = 4 << 20  #: Largest chunk payload, regardless of the configured chunk size.
 CONTROL_BYTES = 256 << 10  #: Largest control message, including its prefix. Every valid message fits.
 CURVE_BYTES = 33  #: Overhead of CURVE encryption per frame: command name, nonce, tag and flags (RFC 26).
@@ -20,19 +20,19 @@ DATAGRAM_BYTES = 64 << 10
 """Largest datagram between a rank and its peer. Receivers read one extra byte to detect oversized datagrams.
 """
 INLINE_BYTES = 32 << 10  #: Largest contribution or result inside a datagram. Larger ones use the arena.
-RUNS = 1 << 10
+RESULT_EXTENTS = 1 << 10
 """Arena extents that one result may consist of. A result has several if the rank reads the contributions of
 other local ranks in place.
 """
-JSON_PIECE_BYTES = 48 << 10  #: JSON in one datagram. Longer messages are fragmented.
+JSON_FRAGMENT_BYTES = 48 << 10  #: JSON in one datagram. Longer messages are fragmented.
 JSON_BYTES = 16 << 20  #: Largest JSON message on the local socket, after reassembly.
 DESCRIPTOR_BYTES = 48 << 10  #: Largest encoded operation descriptor, including uneven split sizes.
-POST_ROOM = DATAGRAM_BYTES - 64
+POST_BODY_BYTES = DATAGRAM_BYTES - 64
 """Combined size of the descriptor and the inline payload of a ``Post``."""
 DIMS = 64  #: Dimensions of one tensor.
 TENSOR_BYTES = 1 << 48  #: Largest contribution, result or lease.
-WINDOW = 64  #: Posted but unfinished operations per rank and group.
-MEMBERS = 4096  #: Ranks listed in one message, which is also the largest group size.
+OPS_IN_FLIGHT = 64  #: Posted but unfinished operations per rank and group.
+GROUP_RANKS = 4096  #: Ranks listed in one message, which is also the largest group size.
 RANKS = 1 << 16  #: Exclusive upper bound on rank numbers and part numbers.
 ENDPOINTS = 32  #: Endpoints in each endpoint list of an ``Identity``.
 ENDPOINT_CHARS = 128  #: Length of an endpoint.
@@ -50,8 +50,8 @@ pending receives per rank.
 MESSAGES_UNREAD = 64  #: Inline messages sent to a rank that it has not yet acknowledged.
 MESSAGE_NUMBER = 1 << 40  #: Exclusive upper bound on the numbers of point-to-point messages.
 DTYPE_CHARS = 24  #: Length of the dtype name of a point-to-point message.
-PIECE_BYTES = 64 << 10  #: Payload of one relay message.
-PIECE_WINDOW = 2 << 20  #: Bytes in flight per relayed connection and direction.
+RELAY_PAYLOAD_BYTES = 64 << 10  #: Payload of one relay message.
+RELAY_WINDOW_BYTES = 2 << 20  #: Bytes in flight per relayed connection and direction.
 FILLER_CHARS = 96 << 10  #: Length of the test data in one ``Filler``.
 FILLER_BYTES = 8 << 20  #: Test data that one path check sends in each direction.
 HOSTS = 4096  #: Known hosts in a peer's table, including revoked and forgotten ones.
@@ -59,17 +59,17 @@ HOST_ROWS = 16  #: Host records in one ``HostRecords``.
 HOST_ENDPOINTS = 8  #: Addresses in one host record.
 HOST_NAMES = 8  #: Former names in one host record.
 HOST_NAME_CHARS = 96  #: Length of a name in a host record, including its suffix.
-LINE_ROWS = 1024  #: Machines in a bandwidth table. Larger groups use the declared bandwidths.
+BANDWIDTH_ROWS = 1024  #: Machines in a bandwidth table. Larger groups use the declared bandwidths.
 RECEIPT_ROWS = 1024  #: Entries in each list of an ``OpReceipt``.
 SYNC_BUCKETS = 64  #: Buckets of a replicated table; each has its own digest.
 SYNC_ROWS = 512  #: Records sent in one step of anti-entropy, unless a single bucket has more.
-MEMBERS_KNOWN = 1 << 15  #: Members in a peer's member list.
+CLUSTER_MEMBERS = 1 << 15  #: Members in a peer's member list.
 MEMBER_ROWS = 512  #: Membership updates in one ``News`` or ``Share``.
-MEMBER_RIDERS = 16  #: Membership updates piggybacked on one probe or ack.
-MEMBER_CARDS = 64  #: Members whose identity is requested in one ``AskCards``.
-WHY_CHARS = 160  #: Length of the reason in a membership update.
-DOUBT = 8  #: Highest (worst) local health score of a peer, as defined by Lifeguard.
-DELAY_S = 100  #: Largest magnitude of a Vivaldi network coordinate, in seconds.
+PIGGYBACKED_UPDATES = 16  #: Membership updates piggybacked on one probe or ack.
+REQUESTED_IDENTITIES = 64  #: Members whose identity is requested in one ``AskCards``.
+MEMBER_REASON_CHARS = 160  #: Length of the reason in a membership update.
+WORST_HEALTH_SCORE = 8  #: Highest (worst) local health score of a peer, as defined by Lifeguard.
+COORDINATE_S = 100  #: Largest magnitude of a Vivaldi network coordinate, in seconds.
 KEY_CHARS = 1024  #: Length of a key in a job's key-value store.
 VALUE_BYTES = 64 << 10  #: Size of a value in a job's key-value store.
 STORE_KEYS = 1 << 16  #: Keys, blocked reads and queue entries that one machine holds for one round.
@@ -77,7 +77,7 @@ STORE_BYTES = 64 << 20  #: Total size of the values that one machine holds for o
 STORE_KEYS_PAGE = 16  #: Keys listed in one store reply.
 STORE_CALLS = 256  #: Pending store calls per local process.
 PARTICIPANTS = 128  #: Participants per machine and job: launchers, or ranks that run without one.
-PLACES = 8  #: Addresses of other machines that a participant may list when it joins a job.
+JOB_ADDRESSES = 8  #: Addresses of other machines that a participant may list when it joins a job.
 PARTICIPANT_CHARS = 160  #: Length of the reason why a participant left.
 ROUND_PEERS = 1024  #: Machines in one rendezvous round.
 JOB_ROWS = 1024  #: Job records (one per job and machine) in a peer's table.
@@ -92,10 +92,10 @@ TEAM_VIEWS = 64
 partition diverged.
 """
 TEAM_OFFER_BYTES = 64 << 20  #: Total size of the manifests in one reply from a donor.
-WATCHED = 64  #: Other machines that a peer polls for reports while it is being monitored.
-NEWS_BYTES = 128 << 10  #: Compressed size of one machine's report and events.
-NEWS_JSON_BYTES = 1 << 20  #: Uncompressed size of one machine's report and events.
-EVENTS_TOLD = 200  #: Most recent event log entries that a machine sends with its report.
+MONITORED_MACHINES = 64  #: Other machines that a peer polls for reports while it is being monitored.
+MACHINE_UPDATE_BYTES = 128 << 10  #: Compressed size of one machine's report and events.
+MACHINE_UPDATE_JSON_BYTES = 1 << 20  #: Uncompressed size of one machine's report and events.
+REPORTED_EVENTS = 200  #: Most recent event log entries that a machine sends with its report.
 EVENT_CHARS = 400  #: Length of any text in a report or an event.
 
 
@@ -104,6 +104,6 @@ def clip(text: str, limit: int = TEXT_CHARS) -> str:
     return text if len(text) <= limit else text[: limit - 3] + "..."
 
 
-def goes_inline(nbytes: int, descriptor_bytes: int) -> bool:
+def fits_inline(nbytes: int, descriptor_bytes: int) -> bool:
     """Whether a contribution fits inside its ``Post`` datagram. Otherwise it is passed through the arena."""
-    return nbytes <= INLINE_BYTES and nbytes + descriptor_bytes <= POST_ROOM
+    return nbytes <= INLINE_BYTES and nbytes + descriptor_bytes <= POST_BODY_BYTES

@@ -23,7 +23,7 @@ from pydantic_core import PydanticSerializationError
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.wire import limits
 from frogzmq.wire.frames import parse_json
-from frogzmq.wire.limits import DESCRIPTOR_BYTES, INLINE_BYTES, RANKS, RUNS, TENSOR_BYTES
+from frogzmq.wire.limits import DESCRIPTOR_BYTES, INLINE_BYTES, RANKS, RESULT_EXTENTS, TENSOR_BYTES
 from frogzmq.wire.messages import (
     PROTOCOL,
     U32,
@@ -55,32 +55,33 @@ FINAL = 4  #: Flag of ``Result`` and ``MessageArrived``: the data is complete.
 MAPPED = 8
 """Flag of ``Result``: the data is in several arena extents, which the payload lists (see ``encode_extents``).
 """
-ANY = RANKS - 1  #: Source rank of a receive that accepts a message from any rank.
+ANY_SOURCE = RANKS - 1  #: Source rank of a receive that accepts a message from any rank.
 
 
-class Packed(NamedTuple):
+class PackedField(NamedTuple):
     """Describes a field of a packed datagram: its ``struct`` code, its valid range and its error text."""
 
     code: str
-    least: int = 0
-    most: int = 0  #: 0 disables the range check.
-    shown: str = ""  #: Format string that shows the field's value in an error message.
+    minimum: int = 0
+    maximum: int = 0  #: 0 disables the range check.
+    error_format: str = ""  #: Format string that shows the field's value in an error message.
 
 
-Flags = Annotated[int, Packed("B")]
-GroupNumber = Annotated[int, Packed("I")]  #: The handle that the rank chose when it joined the group.
-RequestNumber = Annotated[int, Packed("I")]
-OpNumber = Annotated[int, Packed("Q", 1, (1 << 63) - 1, " of op {}")]
-MessageNumber = Annotated[int, Packed("Q", 1, limits.MESSAGE_NUMBER - 1, " {}")]
-RankNumber = Annotated[int, Packed("H")]
-SegmentNumber = Annotated[int, Packed("H")]
-Offset = Annotated[int, Packed("Q", 0, (1 << 63) - 1, " at {}")]
-Size = Annotated[int, Packed("Q", 0, TENSOR_BYTES, " of {} bytes")]
-Readable = Annotated[int, Packed("Q", 0, TENSOR_BYTES, " with {} bytes")]  #: Length of the readable prefix.
-TagNumber = Annotated[int, Packed("I")]
-DtypeText = Annotated[str, Packed(f"{limits.DTYPE_CHARS}s")]
-Root = Annotated[bytes, Packed("32s")]
-DescriptorBytes = Annotated[bytes, Packed("H")]
+Flags = Annotated[int, PackedField("B")]
+GroupNumber = Annotated[int, PackedField("I")]  #: The handle that the rank chose when it joined the group.
+RequestNumber = Annotated[int, PackedField("I")]
+OpNumber = Annotated[int, PackedField("Q", 1, (1 << 63) - 1, " of op {}")]
+MessageNumber = Annotated[int, PackedField("Q", 1, limits.MESSAGE_NUMBER - 1, " {}")]
+RankNumber = Annotated[int, PackedField("H")]
+SegmentNumber = Annotated[int, PackedField("H")]
+Offset = Annotated[int, PackedField("Q", 0, (1 << 63) - 1, " at {}")]
+Size = Annotated[int, PackedField("Q", 0, TENSOR_BYTES, " of {} bytes")]
+#: Length of the readable prefix.
+ReadyBytes = Annotated[int, PackedField("Q", 0, TENSOR_BYTES, " with {} bytes")]
+TagNumber = Annotated[int, PackedField("I")]
+DtypeText = Annotated[str, PackedField(f"{limits.DTYPE_CHARS}s")]
+Root = Annotated[bytes, PackedField("32s")]
+DescriptorBytes = Annotated[bytes, PackedField("H")]
 """The struct holds the descriptor's length, and its bytes follow the struct."""
 
 
@@ -98,7 +99,7 @@ class _Versioned(RankJson):
 
     @field_validator("protocol")
     @classmethod
-    def _same(cls, version: int) -> int:
+    def _check_protocol(cls, version: int) -> int:
         if version != PROTOCOL:
             sender = "this machine's peer" if issubclass(cls, LocalWelcome) else "the rank or command"
             raise VersionMismatch(PROTOCOL, version, sender)
@@ -153,7 +154,7 @@ class Peek(RankJson):
     gid: Name = ""  #: Restricts the receipts to one group; empty for all groups.
 
 
-class Peeked(RankJson):
+class PeekReply(RankJson):
     """Reply to ``Peek``."""
 
     snapshot: dict[str, JsonValue]
@@ -218,7 +219,7 @@ class StopAnswer(QueryAnswer):
     stopping: bool
 
 
-class Stepped(RankJson):
+class ProgressReport(RankJson):
     """The training progress of a process, for monitoring. Sent at most once per second."""
 
     steps: U63
@@ -228,14 +229,14 @@ class Stepped(RankJson):
     waiting_share: Seconds  #: Fraction of recent time spent waiting for other ranks.
 
 
-class Examine(RankJson):
+class PathCheckRequest(RankJson):
     """Asks the peer to send ``size`` bytes of test data to another peer and back."""
 
     peer: HexId
     size: Annotated[int, Field(ge=1, le=limits.FILLER_BYTES)]
 
 
-class Examined(RankJson):
+class PathCheckReply(RankJson):
     """Reply to ``PathCheckRequest``."""
 
     report: dict[str, JsonValue]
@@ -294,7 +295,7 @@ class Explain(NamedTuple):
     seq: OpNumber
 
 
-class Explained(RankJson):
+class ExplainReply(RankJson):
     """Reply to ``Explain``."""
 
     handle: U32
@@ -310,7 +311,7 @@ class Lease(NamedTuple):
     size: Size
 
 
-class Leased(NamedTuple):
+class LeaseReply(NamedTuple):
     """Reply to ``Lease`` with the allocated extent."""
 
     req: RequestNumber
@@ -319,7 +320,7 @@ class Leased(NamedTuple):
     size: Size
 
 
-class Unlease(NamedTuple):
+class ReleaseLease(NamedTuple):
     """Returns the extent at (``seg``, ``off``) to the arena."""
 
     seg: SegmentNumber
@@ -339,7 +340,7 @@ class Post(NamedTuple):
     seg: SegmentNumber
     off: Offset
     nbytes: Size
-    ready: Readable
+    ready: ReadyBytes
     descriptor: DescriptorBytes
     payload: Buffer = b""
 
@@ -349,7 +350,7 @@ class Ready(NamedTuple):
 
     handle: GroupNumber
     seq: OpNumber
-    ready: Readable
+    ready: ReadyBytes
 
 
 class Freed(NamedTuple):
@@ -372,7 +373,7 @@ class Result(NamedTuple):
     flags: Flags
     seg: SegmentNumber
     off: Offset
-    ready: Readable
+    ready: ReadyBytes
     total: Size
     payload: Buffer = b""
 
@@ -384,7 +385,7 @@ class Consumed(NamedTuple):
     seq: OpNumber
 
 
-class Got(NamedTuple):
+class ConsumedWithDigest(NamedTuple):
     """Like ``Consumed``, but includes the root digest of the rank's result for the receipt."""
 
     handle: GroupNumber
@@ -399,7 +400,7 @@ class LocalVerified(NamedTuple):
     seq: OpNumber
 
 
-class Met(NamedTuple):
+class IntranodeDone(NamedTuple):
     """The local ranks completed operation ``seq`` without the peer, except for any that posted it."""
 
     handle: GroupNumber
@@ -436,11 +437,11 @@ class MessageBytes(NamedTuple):
     dst: RankNumber
     seg: SegmentNumber
     off: Offset
-    ready: Readable
+    ready: ReadyBytes
     payload: Buffer = b""
 
 
-class MessageAsked(NamedTuple):
+class MessageBytesRequest(NamedTuple):
     """A receive has matched message ``n`` to ``dst``, so the rank should provide the payload."""
 
     handle: GroupNumber
@@ -479,19 +480,19 @@ class MessageArrived(NamedTuple):
     src: RankNumber
     seg: SegmentNumber
     off: Offset
-    ready: Readable
+    ready: ReadyBytes
     total: Size
     payload: Buffer = b""
 
 
-class MessageTaken(NamedTuple):
+class MessageConsumed(NamedTuple):
     """The rank has copied the data of receive ``n`` out of the arena."""
 
     handle: GroupNumber
     n: MessageNumber
 
 
-class MessagesCounted(NamedTuple):
+class InlineMessagesRead(NamedTuple):
     """Flow control: the rank has read a total of ``n`` inline messages."""
 
     handle: GroupNumber
@@ -516,16 +517,16 @@ class JobJoin(JobJson):
     """Joins a job as a ``Participant``. A connection can take part in only one job at a time."""
 
     job: JobName
-    slots: Annotated[int, Field(ge=1, le=limits.MEMBERS)]
+    slots: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]
     """Number of ranks that the participant provides."""
-    place: Annotated[int, Field(ge=-1, lt=limits.MEMBERS)]
+    place: Annotated[int, Field(ge=-1, lt=limits.GROUP_RANKS)]
     """The position that it requires among the participants; -1 for any."""
-    low: Annotated[int, Field(ge=1, le=limits.MEMBERS)]  #: Minimum number of participants.
-    high: Annotated[int, Field(ge=1, le=limits.MEMBERS)]  #: Maximum number of participants.
+    low: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]  #: Minimum number of participants.
+    high: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]  #: Maximum number of participants.
     last_call_s: Seconds
     """How long to wait for another participant once ``low`` have joined and more are allowed."""
     timeout_s: Seconds
-    at: Annotated[list[Endpoint], Field(max_length=limits.PLACES)] = Field(default=[])
+    at: Annotated[list[Endpoint], Field(max_length=limits.JOB_ADDRESSES)] = Field(default=[])
     """Additional ``tcp://address:port`` addresses at which machines of the job may be found."""
     stays: bool = False
     """Whether to wait for a free slot without a timeout while ``high`` participants are running."""
@@ -552,7 +553,7 @@ class JobFormed(JobJson):
 
     round: HexGroup
     here: Count  #: Index of this participant in ``seats``.
-    seats: Annotated[list[RoundParticipant], Field(max_length=limits.MEMBERS)]
+    seats: Annotated[list[RoundParticipant], Field(max_length=limits.GROUP_RANKS)]
     """All participants, in rank order."""
 
 
@@ -569,7 +570,7 @@ class JobFailed(JobJson):
     text: LongText
 
 
-class JobNews(JobJson):
+class ParticipantGone(JobJson):
     """Another participant of the round has left or failed."""
 
     seat: Count  #: Index of that participant in the ``seats`` of ``JobFormed``.
@@ -577,7 +578,7 @@ class JobNews(JobJson):
     text: LongText
 
 
-class JobOver(JobJson):
+class JobCloseNotice(JobJson):
     """The job was closed."""
 
     job: JobName
@@ -599,13 +600,13 @@ class JobClose(JobJson):
     reason: Text
 
 
-class JobLook(JobJson):
+class JobStatusRequest(JobJson):
     """Asks how many participants are waiting to join the job."""
 
     req: U32
 
 
-class JobSeen(JobJson):
+class JobStatusReply(JobJson):
     """Reply to ``JobStatusRequest``."""
 
     req: U32
@@ -613,13 +614,13 @@ class JobSeen(JobJson):
     team: bool = False  #: Whether the team named in this participant's ``JobJoin`` is running.
 
 
-class TeamSay(JobJson):
+class SendHeartbeat(JobJson):
     """A member sends its heartbeat to its team."""
 
     beat: Heartbeat
 
 
-class TeamHeard(JobJson):
+class HeartbeatReceived(JobJson):
     """Delivers a member's heartbeat. Members also receive their own heartbeats."""
 
     who: Identity  #: Identity of the peer on that member's machine.
@@ -653,10 +654,10 @@ DATAGRAMS: dict[int, type] = {
     9: LocalBye,
     10: Peek,
     11: Stop,
-    12: Unlease,
-    13: Got,
-    14: Met,
-    15: Stepped,
+    12: ReleaseLease,
+    13: ConsumedWithDigest,
+    14: IntranodeDone,
+    15: ProgressReport,
     16: GroupQuery,
     17: ProcessQuery,
     18: RoundQuery,
@@ -664,23 +665,23 @@ DATAGRAMS: dict[int, type] = {
     20: SendMessage,
     21: MessageBytes,
     22: ReceiveMessage,
-    23: MessageTaken,
-    24: MessagesCounted,
-    30: Examine,
+    23: MessageConsumed,
+    24: InlineMessagesRead,
+    30: PathCheckRequest,
     40: JobJoin,
     41: JobLeave,
-    42: JobLook,
+    42: JobStatusRequest,
     43: StoreRequest,
     44: JobClose,
-    45: TeamSay,
+    45: SendHeartbeat,
     64: LocalWelcome,
     65: LocalJoined,
-    66: Leased,
+    66: LeaseReply,
     67: Result,
     68: Failed,
     69: Freed,
-    70: Explained,
-    71: Peeked,
+    70: ExplainReply,
+    71: PeekReply,
     72: Error,
     73: LocalNote,
     74: LocalVerified,
@@ -690,18 +691,18 @@ DATAGRAMS: dict[int, type] = {
     78: PeerStopping,
     79: StopAnswer,
     84: MessageArrived,
-    85: MessageAsked,
+    85: MessageBytesRequest,
     86: MessageDone,
     87: MessageFailed,
-    90: Examined,
+    90: PathCheckReply,
     110: JobFormed,
     111: JobNote,
     112: JobFailed,
-    113: JobNews,
-    114: JobSeen,
+    113: ParticipantGone,
+    114: JobStatusReply,
     115: StoreReply,
-    116: JobOver,
-    117: TeamHeard,
+    116: JobCloseNotice,
+    117: HeartbeatReceived,
 }
 """Datagram classes by kind byte. Ranks send kinds 1 to 63, and the peer sends 64 and above. Append-only."""
 KINDS = {cls: kind for kind, cls in DATAGRAMS.items()}
@@ -712,7 +713,7 @@ Json: TypeAlias = RankJson | LocalJoin
 Datagram: TypeAlias = Json | tuple[Any, ...]
 
 
-def packed_fields(cls: type) -> dict[str, Packed]:
+def packed_fields(cls: type) -> dict[str, PackedField]:
     """Return the struct fields of a packed datagram by name, in order. Empty for a JSON datagram."""
     if not issubclass(cls, tuple):
         return {}
@@ -724,7 +725,7 @@ _CODES = {cls: "".join(field.code for field in packed_fields(cls).values()) for 
 _STRUCTS = {cls: struct.Struct("<B" + codes) for cls, codes in _CODES.items() if codes}
 _POST_BYTES = _STRUCTS[Post].size
 _RESULT_BYTES = _STRUCTS[Result].size
-_run = struct.Struct("<HQQ")
+_extent = struct.Struct("<HQQ")
 
 # ------------------------------------------------------------------------------ encode
 P = ParamSpec("P")
@@ -747,23 +748,23 @@ def _encoder(cls: Callable[P, object]) -> Callable[P, bytes]:
 
 
 encode_lease = _encoder(Lease)
-encode_leased = _encoder(Leased)
-encode_unlease = _encoder(Unlease)
+encode_lease_reply = _encoder(LeaseReply)
+encode_release_lease = _encoder(ReleaseLease)
 encode_ready = _encoder(Ready)
 encode_freed = _encoder(Freed)
 encode_consumed = _encoder(Consumed)
-encode_got = _encoder(Got)
-encode_met = _encoder(Met)
+encode_consumed_with_digest = _encoder(ConsumedWithDigest)
+encode_intranode_done = _encoder(IntranodeDone)
 encode_verified = _encoder(LocalVerified)
 encode_explain = _encoder(Explain)
 encode_send_message = _encoder(SendMessage)
 encode_message_bytes = _encoder(MessageBytes)
 encode_message_arrived = _encoder(MessageArrived)
-encode_message_asked = _encoder(MessageAsked)
+encode_message_bytes_request = _encoder(MessageBytesRequest)
 encode_message_done = _encoder(MessageDone)
 encode_receive_message = _encoder(ReceiveMessage)
-encode_message_taken = _encoder(MessageTaken)
-encode_messages_counted = _encoder(MessagesCounted)
+encode_message_consumed = _encoder(MessageConsumed)
+encode_inline_messages_read = _encoder(InlineMessagesRead)
 _pack_post = _STRUCTS[Post].pack
 _pack_result = _STRUCTS[Result].pack
 
@@ -790,15 +791,15 @@ def encode_result(
     return b"".join((head, payload)) if payload else head
 
 
-def encode_runs(extents: Sequence[tuple[int, int, int]]) -> bytes:
+def encode_extents(extents: Sequence[tuple[int, int, int]]) -> bytes:
     """Encode the ``(segment, offset, size)`` extents of a ``MAPPED`` result."""
-    return b"".join(starmap(_run.pack, extents))
+    return b"".join(starmap(_extent.pack, extents))
 
 
 def encode_json(message: Json) -> list[bytes]:
     """Encode a JSON message as datagrams. Raises ``WireError`` if it is too long or not valid UTF-8."""
     name = type(message).__name__
-    step = limits.JSON_PIECE_BYTES
+    step = limits.JSON_FRAGMENT_BYTES
     try:
         body: bytes = message.__pydantic_serializer__.to_json(message)
     except PydanticSerializationError as error:
@@ -814,11 +815,14 @@ def encode_json(message: Json) -> list[bytes]:
 
 
 # ------------------------------------------------------------------------------ decode
-_BOUNDS = (
+_RANGE_RULES = (
     "Operation numbers must be 1 to 2**63 - 1, message numbers 1 to 2**40 - 1, sizes at most "
     f"{TENSOR_BYTES} and offsets below 2**63. The ready bytes must not exceed the size."
 )
-_RUNS = f"Expected at most {RUNS} entries of {_run.size} bytes each, whose sizes add up to the result's size."
+_EXTENT_RULES = (
+    f"Expected at most {RESULT_EXTENTS} entries of "
+    f"{_extent.size} bytes each, whose sizes add up to the result's size."
+)
 _new = tuple.__new__  #: Twice as fast as a named tuple's constructor, which costs as much as the decoding.
 
 
@@ -827,14 +831,16 @@ def _decoder(cls: type[T]) -> Callable[[Buffer], T]:
     fields = list(packed_fields(cls).values())
     body = struct.Struct("<x" + _CODES[cls])
     unpack = body.unpack_from if "payload" in cls._fields else body.unpack  # type: ignore[attr-defined]
-    bounds = [(index, field.least, field.most) for index, field in enumerate(fields) if field.most]
+    bounds = [(index, field.minimum, field.maximum) for index, field in enumerate(fields) if field.maximum]
 
     def decode_packed(datagram: Buffer) -> T:
         values = unpack(datagram)
         for index, minimum, maximum in bounds:
             if not minimum <= values[index] <= maximum:
-                details = [field.shown.format(value) for field, value in zip(fields, values, strict=True)]
-                raise WireError(f"{cls.__name__}{''.join(details)} is out of range. {_BOUNDS}")
+                details = [
+                    field.error_format.format(value) for field, value in zip(fields, values, strict=True)
+                ]
+                raise WireError(f"{cls.__name__}{''.join(details)} is out of range. {_RANGE_RULES}")
         return _new(cls, values)  # type: ignore[type-var]
 
     return decode_packed
@@ -853,7 +859,7 @@ def _decode_post(datagram: Buffer) -> Post:
     if not 0 < seq < 1 << 63 or not ready <= nbytes <= TENSOR_BYTES or off >= 1 << 63:
         raise WireError(
             f"Post of operation {seq} with {ready} of {nbytes} bytes ready at offset {off} is out of range. "
-            f"{_BOUNDS}"
+            f"{_RANGE_RULES}"
         )
     descriptor = bytes(datagram[_POST_BYTES:end])
     if flags == INLINE:
@@ -879,7 +885,7 @@ def _decode_result(datagram: Buffer) -> Result:
     if not 0 < seq < 1 << 63 or not ready <= total <= TENSOR_BYTES or off >= 1 << 63:
         raise WireError(
             f"Result of operation {seq} with {ready} of {total} bytes ready at offset {off} is out of range. "
-            f"{_BOUNDS}"
+            f"{_RANGE_RULES}"
         )
     if flags == INLINE | FINAL:
         if not trailing_bytes == total == ready <= INLINE_BYTES:
@@ -891,7 +897,7 @@ def _decode_result(datagram: Buffer) -> Result:
         return _new(Result, (*fields, memoryview(datagram)[_RESULT_BYTES:]))
     if flags & ~FINAL == MAPPED:
         payload = memoryview(datagram)[_RESULT_BYTES:]
-        _check_runs(seq, flags, ready, total, payload)
+        _check_extents(seq, flags, ready, total, payload)
         return _new(Result, (*fields, payload))
     if trailing_bytes or flags not in (0, FINAL, NODATA | FINAL) or (flags == FINAL and ready != total):
         raise WireError(
@@ -901,19 +907,23 @@ def _decode_result(datagram: Buffer) -> Result:
     return _new(Result, (*fields, b""))
 
 
-def _check_runs(seq: int, flags: int, ready: int, total: int, payload: memoryview) -> None:
-    if len(payload) % _run.size or len(payload) > RUNS * _run.size:
-        raise WireError(f"Result of operation {seq} has an extent list of {len(payload)} bytes. {_RUNS}")
-    extents = decode_runs(payload)
+def _check_extents(seq: int, flags: int, ready: int, total: int, payload: memoryview) -> None:
+    if len(payload) % _extent.size or len(payload) > RESULT_EXTENTS * _extent.size:
+        raise WireError(
+            f"Result of operation {seq} has an extent list of {len(payload)} bytes. {_EXTENT_RULES}"
+        )
+    extents = decode_extents(payload)
     if any(off >= 1 << 63 for _, off, _ in extents) or sum(size for _, _, size in extents) != total:
-        raise WireError(f"Result of operation {seq} has invalid extents for its {total} bytes. {_RUNS}")
+        raise WireError(
+            f"Result of operation {seq} has invalid extents for its {total} bytes. {_EXTENT_RULES}"
+        )
     if flags & FINAL and ready != total:
         raise WireError(f"The final Result of operation {seq} has only {ready} of {total} bytes ready.")
 
 
-def decode_runs(payload: Buffer) -> list[tuple[int, int, int]]:
+def decode_extents(payload: Buffer) -> list[tuple[int, int, int]]:
     """Return the ``(segment, offset, size)`` extents of a ``MAPPED`` result, in order."""
-    return list(_run.iter_unpack(payload))
+    return list(_extent.iter_unpack(payload))
 
 
 _send_head = _decoder(SendMessage)
@@ -924,21 +934,23 @@ _arrived_head = _decoder(MessageArrived)
 
 def _decode_send_message(datagram: Buffer) -> SendMessage:
     head = _send_head(datagram)
-    if head.flags not in (0, INLINE) or head.dst == ANY:
+    if head.flags not in (0, INLINE) or head.dst == ANY_SOURCE:
         raise WireError(f"SendMessage is invalid: it has flags {head.flags} and destination {head.dst}.")
-    return _new(SendMessage, (*head[:-1], _dtype(head.dtype), _payload(head, datagram, head.size)))
+    return _new(
+        SendMessage, (*head[:-1], _decode_dtype(head.dtype), _inline_payload(head, datagram, head.size))
+    )
 
 
 def _decode_message_bytes(datagram: Buffer) -> MessageBytes:
     head = _bytes_head(datagram)
     if head.flags not in (0, INLINE):
         raise WireError(f"MessageBytes has invalid flags {head.flags}.")
-    return _new(MessageBytes, (*head, _payload(head, datagram, head.ready)))
+    return _new(MessageBytes, (*head, _inline_payload(head, datagram, head.ready)))
 
 
 def _decode_receive_message(datagram: Buffer) -> ReceiveMessage:
     head = _receive_head(datagram)
-    return _new(ReceiveMessage, (*head[:-1], _dtype(head.dtype)))
+    return _new(ReceiveMessage, (*head[:-1], _decode_dtype(head.dtype)))
 
 
 def _decode_message_arrived(datagram: Buffer) -> MessageArrived:
@@ -948,10 +960,10 @@ def _decode_message_arrived(datagram: Buffer) -> MessageArrived:
     total = head.total
     if flags not in (0, FINAL, FINAL | INLINE) or ready > total or (flags and ready != total):
         raise WireError(f"MessageArrived is invalid: flags {flags} with {ready} of {total} bytes ready.")
-    return _new(MessageArrived, (*head, _payload(head, datagram, total)))
+    return _new(MessageArrived, (*head, _inline_payload(head, datagram, total)))
 
 
-def _dtype(raw: str | bytes) -> str:
+def _decode_dtype(raw: str | bytes) -> str:
     assert isinstance(raw, bytes)
     try:
         return raw.rstrip(b"\0").decode("ascii")
@@ -959,7 +971,7 @@ def _dtype(raw: str | bytes) -> str:
         raise WireError(f"The message's dtype name {raw!r} is not ASCII.") from None
 
 
-def _payload(head: SendMessage | MessageBytes | MessageArrived, datagram: Buffer, size: int) -> Buffer:
+def _inline_payload(head: SendMessage | MessageBytes | MessageArrived, datagram: Buffer, size: int) -> Buffer:
     """Return a view of the ``size`` inline bytes after the struct, or ``b""`` if the data is not inline."""
     start = _STRUCTS[type(head)].size
     name = type(head).__name__
@@ -1007,7 +1019,7 @@ def decode(datagram: Buffer) -> Datagram:
             raise WireError(
                 f"A datagram of kind {kind} has {len(datagram)} bytes, but its struct has {size}."
             ) from None
-    body, more = _piece(datagram)
+    body, more = _split_fragment(datagram)
     if more:
         raise WireError(f"The datagram of kind {kind} is a fragment of a longer message.")
     return _parse(kind, body)
@@ -1031,14 +1043,14 @@ class Assembler:
 
     def __init__(self, accept: frozenset[int] = FROM_RANK | FROM_PEER) -> None:
         self._accept = accept
-        self._packed = {kind: unpack for kind, unpack in _DECODERS.items() if kind in accept}
+        self._packed_decoders = {kind: unpack for kind, unpack in _DECODERS.items() if kind in accept}
         self._kind = 0  #: kind of the partly received JSON message; 0 if there is none
         self._body = bytearray()
 
     def feed(self, datagram: Buffer) -> Datagram | None:
         """Return the message that this datagram completes, or None if more fragments are needed."""
         kind = datagram[0] if datagram else 0
-        decode_packed = self._packed.get(kind)
+        decode_packed = self._packed_decoders.get(kind)
         if decode_packed is not None:
             try:
                 if len(datagram) <= limits.DATAGRAM_BYTES:
@@ -1047,16 +1059,16 @@ class Assembler:
                 pass
             return decode(datagram)  # raises the appropriate error
         if kind not in self._accept:
-            self._drop()
+            self._reset()
             raise WireError(f"A datagram of {len(datagram)} bytes has unexpected kind {kind}.")
         try:
-            return self._gather(kind, datagram)
+            return self._add_fragment(kind, datagram)
         except WireError:
-            self._drop()
+            self._reset()
             raise
 
-    def _gather(self, kind: int, datagram: Buffer) -> Json | None:
-        body, more = _piece(datagram)
+    def _add_fragment(self, kind: int, datagram: Buffer) -> Json | None:
+        body, more = _split_fragment(datagram)
         if self._kind not in (0, kind):
             raise WireError(f"A JSON message of kind {kind} interrupted a message of kind {self._kind}.")
         if len(self._body) + len(body) > limits.JSON_BYTES:
@@ -1068,21 +1080,21 @@ class Assembler:
         if more:
             return None
         complete_body = bytes(self._body)
-        self._drop()
+        self._reset()
         return _parse(kind, complete_body)
 
-    def _drop(self) -> None:
+    def _reset(self) -> None:
         self._kind = 0
         self._body = bytearray()
 
 
-def _piece(datagram: Buffer) -> tuple[bytes, bool]:
+def _split_fragment(datagram: Buffer) -> tuple[bytes, bool]:
     """Return ``(JSON fragment, whether more fragments follow)`` for a JSON datagram."""
     kind = datagram[0]
     size = len(datagram) - 2
     if kind not in DATAGRAMS:
         raise WireError(f"The datagram has unknown kind {kind}.")
-    if size < 0 or size > limits.JSON_PIECE_BYTES or datagram[1] > 1:
+    if size < 0 or size > limits.JSON_FRAGMENT_BYTES or datagram[1] > 1:
         raise WireError(f"A JSON datagram of kind {kind} is malformed ({len(datagram)} bytes).")
     return bytes(datagram[2:]), datagram[1] == 1
 

@@ -176,7 +176,7 @@ class MessageControl(PairControl):
 class GroupReady(GroupControl, kind=7):
     """All ranks on the sender's machine have joined the group."""
 
-    ranks: Annotated[list[Rank], Field(max_length=limits.MEMBERS)]
+    ranks: Annotated[list[Rank], Field(max_length=limits.GROUP_RANKS)]
     members: HexDigest  #: Digest of the member table that the sender's ranks provided.
     options: Text  #: The group's options as text. They must be equal on all machines.
     settled: bool  #: Whether the sender has received ``GroupReady`` from every other machine.
@@ -197,7 +197,7 @@ class RankGone(GroupControl, kind=9):
     """The last operation that has the rank's contribution."""
     clean: bool  #: Whether the rank left deliberately.
     reason: Text
-    mail: Annotated[list[tuple[Rank, U63]], Field(max_length=limits.MEMBERS)] = []
+    mail: Annotated[list[tuple[Rank, U63]], Field(max_length=limits.GROUP_RANKS)] = []
     """``(destination rank, count)`` for each rank to which it sent point-to-point messages."""
 
 
@@ -216,7 +216,7 @@ class Manifest(OpControl, kind=11):
 
     part: Rank  #: Index of the contribution.
     root: HexDigest  #: Root digest over the contribution's chunk digests.
-    observed: Annotated[list[tuple[Rank, float]], Field(max_length=limits.MEMBERS)]
+    observed: Annotated[list[tuple[Rank, float]], Field(max_length=limits.GROUP_RANKS)]
     """``(rank, seconds)`` for each contributing rank: how long after the first call on that machine the rank
     called the operation.
     """
@@ -230,14 +230,14 @@ class Want(OpControl, kind=12):
     arrived: bool = False  #: The chunks arrived but were unusable, so they must be sent again.
 
 
-class Coming(OpControl, kind=25):
+class ChunksInFlight(OpControl, kind=25):
     """Reply to ``Want`` if nothing was retransmitted because some of the chunks are still in flight."""
 
 
-class Late(OpControl, kind=36):
+class RanksLate(OpControl, kind=36):
     """Reply to ``Want`` if the sender is still waiting for the contributions of these local ranks."""
 
-    ranks: Annotated[list[Rank], Field(max_length=limits.MEMBERS)]
+    ranks: Annotated[list[Rank], Field(max_length=limits.GROUP_RANKS)]
 
 
 class Have(Control, kind=13):
@@ -246,7 +246,7 @@ class Have(Control, kind=13):
     peer: HexId  #: The sender.
     gid: HexGroup
     seq: U63
-    parts: Annotated[list[Rank], Field(max_length=limits.MEMBERS)]
+    parts: Annotated[list[Rank], Field(max_length=limits.GROUP_RANKS)]
     """Parts of which the sender holds every chunk that the plan assigns to it."""
     results: bool = False  #: Whether the sender also holds every result chunk that the plan assigns to it.
 
@@ -270,11 +270,11 @@ class BandwidthReport(GroupControl, kind=26):
     rate: PerSecond  #: Bits per second.
 
 
-class BandwidthOffer(GroupControl, kind=27):
+class BandwidthProposal(GroupControl, kind=27):
     """The group's first machine proposes a bandwidth table. The others reply with ``BandwidthHold``."""
 
     version: U32
-    rates: Annotated[list[PerSecond], Field(max_length=limits.LINE_ROWS)]
+    rates: Annotated[list[PerSecond], Field(max_length=limits.BANDWIDTH_ROWS)]
     """Bits per second for each machine in the group."""
 
 
@@ -328,7 +328,7 @@ class MessageWant(MessageControl, kind=21):
     arrived: bool = False  #: The chunks arrived but were unusable, so they must be sent again.
 
 
-class MessageSeen(PairControl, kind=22):
+class MessageAck(PairControl, kind=22):
     """Acknowledges point-to-point messages."""
 
     known: U63  #: The sender knows of every message up to this number.
@@ -337,7 +337,7 @@ class MessageSeen(PairControl, kind=22):
     answers: U63  #: The ``upto`` of the ``MessageAckRequest`` that this replies to; 0 if it is unsolicited.
 
 
-class MessageAsk(PairControl, kind=23):
+class MessageAckRequest(PairControl, kind=23):
     """Requests a ``MessageAck``."""
 
     upto: U63  #: Number of messages sent so far.
@@ -371,12 +371,13 @@ class ChunkHeader(NamedTuple):
     done: int  #: All operations of the group below this number are complete on the sender's machine.
 
 
-CACHED_BYTES = 1024  #: Thousands of descriptors up to this size are cached, but only 32 longer ones.
+#: Thousands of descriptors up to this size are cached, but only 32 longer ones.
+SMALL_DESCRIPTOR_BYTES = 1024
 
 
 def decode_descriptor(encoded: bytes) -> Descriptor:
     """Decode and cache a canonically encoded descriptor. Raises ``WireError`` for any other input."""
-    return _decode_small(encoded) if len(encoded) <= CACHED_BYTES else _decode_large(encoded)
+    return _decode_small(encoded) if len(encoded) <= SMALL_DESCRIPTOR_BYTES else _decode_large(encoded)
 
 
 def _decode(encoded: bytes) -> Descriptor:
@@ -385,16 +386,16 @@ def _decode(encoded: bytes) -> Descriptor:
     try:
         kind, reduce, dtype, shape, root, *rest = json.loads(encoded)
         splits, segment = [*rest, [], []][: max(2, len(rest))]
-        if not isinstance(dtype, str) or not all(map(_sizes, (shape, splits, segment))):
+        if not isinstance(dtype, str) or not all(map(_is_size_list, (shape, splits, segment))):
             raise WireError("The descriptor's fields have the wrong types.")
         if type(root) is not int or len(shape) > limits.DIMS:
             raise WireError(f"A descriptor must have an integer root and at most {limits.DIMS} dimensions.")
         if not -1 <= root < limits.RANKS:
             raise WireError(f"The descriptor has root rank {root}; expected -1 to {limits.RANKS - 1}.")
         descriptor = Descriptor(
-            OpKind(kind), ReduceOp(reduce), dtype, tuple(shape), root, tuple(splits), _segment(segment)
+            OpKind(kind), ReduceOp(reduce), dtype, tuple(shape), root, tuple(splits), _parse_segment(segment)
         )
-        _check_whole(descriptor)
+        _check_consistency(descriptor)
     except WireError:
         raise
     except (ValueError, TypeError, RecursionError) as error:
@@ -404,7 +405,7 @@ def _decode(encoded: bytes) -> Descriptor:
     return descriptor
 
 
-def _check_whole(descriptor: Descriptor) -> None:
+def _check_consistency(descriptor: Descriptor) -> None:
     """Check the tensor's size, and that the splits and the segment fit the operation's kind and shape."""
     kind = descriptor.kind
     numel = prod(descriptor.shape)
@@ -420,13 +421,13 @@ def _check_whole(descriptor: Descriptor) -> None:
         raise WireError(f"The segment of {descriptor.describe()} is invalid for its kind or shape.")
 
 
-def _segment(value: list[int]) -> tuple[int, int] | tuple[()]:
+def _parse_segment(value: list[int]) -> tuple[int, int] | tuple[()]:
     if len(value) not in (0, 2) or (value and not value[1]):
         raise WireError(f"A descriptor's segment must be a start index and a nonzero count, not {value}.")
     return (value[0], value[1]) if value else ()
 
 
-def _sizes(value: object) -> bool:
+def _is_size_list(value: object) -> bool:
     return isinstance(value, list) and all(type(n) is int and n >= 0 for n in value)
 
 
@@ -467,7 +468,7 @@ class JoinGroup(WireModel):
     size: Annotated[int, Field(ge=1, lt=limits.RANKS)]
     timeout_s: float
     options: GroupOptions
-    members: Annotated[list[Member], Field(max_length=limits.MEMBERS)]
+    members: Annotated[list[Member], Field(max_length=limits.GROUP_RANKS)]
 
 
 # ------------------------------------------ pairing, path checks and monitoring
@@ -500,7 +501,7 @@ class HostRecord(WireModel):
     endpoints: Annotated[list[Endpoint], Field(max_length=limits.HOST_ENDPOINTS)]
 
 
-class HostRows(Control, kind=80):
+class HostRecords(Control, kind=80):
     """Records of the known-hosts table, sent by anti-entropy."""
 
     rows: Annotated[list[HostRecord], Field(max_length=limits.HOST_ROWS)]
@@ -519,7 +520,7 @@ class Filler(Control, kind=43):
     filler: Annotated[str, Field(max_length=limits.FILLER_CHARS, pattern=r"^[a-z]+$")]
 
 
-class Filled(Control, kind=44):
+class FillerReceived(Control, kind=44):
     """All ``Filler`` data has arrived. The same amount follows in the opposite direction."""
 
     nonce: U63
@@ -532,17 +533,17 @@ class Filled(Control, kind=44):
     endpoint: Endpoint  #: The address at which the sender reaches the receiver.
 
 
-class ReportAsk(Control, kind=45):
+class ReportRequest(Control, kind=45):
     """Requests the receiver's status report and recent events. Sent while the sender is being monitored."""
 
     after: float  #: Request only events after this Unix time on the receiver's clock.
 
 
-class ReportAnswer(Control, kind=46):
+class ReportReply(Control, kind=46):
     """Reply to the ``ReportRequest`` with the same ``after``."""
 
     after: float
-    news: Annotated[bytes, Field(max_length=limits.NEWS_BYTES)]
+    news: Annotated[bytes, Field(max_length=limits.MACHINE_UPDATE_BYTES)]
     """A ``wire.reports.MachineUpdate`` as JSON, compressed with zlib."""
 
 
@@ -555,7 +556,7 @@ MaybeRound = Annotated[str, Field(pattern=r"^([0-9a-f]{32})?$")]  #: A round ID,
 Key = Annotated[str, Field(max_length=limits.KEY_CHARS)]
 Value = Annotated[bytes, Field(max_length=limits.VALUE_BYTES)]
 Seconds = Annotated[float, Field(ge=0, le=1e9)]
-Count = Annotated[int, Field(ge=0, le=limits.MEMBERS)]
+Count = Annotated[int, Field(ge=0, le=limits.GROUP_RANKS)]
 Signed = Annotated[int, Field(ge=-(1 << 63), lt=1 << 63)]
 
 
@@ -574,8 +575,8 @@ class Participant(WireModel):
 
     id: U32  #: Number of the participant on its machine.
     pid: U32
-    slots: Annotated[int, Field(ge=1, le=limits.MEMBERS)]  #: Number of ranks that it provides.
-    place: Annotated[int, Field(ge=-1, lt=limits.MEMBERS)]
+    slots: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]  #: Number of ranks that it provides.
+    place: Annotated[int, Field(ge=-1, lt=limits.GROUP_RANKS)]
     """The position that it requires among the participants; -1 for any."""
     low: Count  #: Minimum number of participants that it accepts for the job.
     high: Count  #: Maximum number of participants that it accepts for the job.
@@ -587,7 +588,7 @@ class Participant(WireModel):
     closed: bool = False  #: Its job was closed while it was taking part, so it starts no further round.
 
 
-class JobRow(Control, kind=48):
+class JobRecordMessage(Control, kind=48):
     """A job record, which lists the processes of one machine in one job.
 
     That machine pushes the record, and anti-entropy replicates it further.
@@ -611,7 +612,7 @@ class RoundPropose(Control, kind=50):
     round: HexGroup
     peers: Annotated[list[HexId], Field(max_length=limits.ROUND_PEERS)]
     """The machines in the round."""
-    seats: Annotated[list[tuple[Count, U32, Count]], Field(max_length=limits.MEMBERS)]
+    seats: Annotated[list[tuple[Count, U32, Count]], Field(max_length=limits.GROUP_RANKS)]
     """The participants in rank order, each as ``(index into peers, participant ID, number of ranks)``."""
 
 
@@ -673,7 +674,7 @@ class StoreOutcome(WireModel):
     keys: Annotated[list[Key], Field(max_length=limits.STORE_KEYS_PAGE)] = []
 
 
-class StoreAsk(Control, kind=53):
+class RemoteStoreRequest(Control, kind=53):
     """Sends a store call to the machine that owns the key. Retransmitted if no reply arrives."""
 
     round: HexGroup
@@ -683,7 +684,7 @@ class StoreAsk(Control, kind=53):
     call: StoreCall
 
 
-class StoreAnswer(Control, kind=54):
+class RemoteStoreReply(Control, kind=54):
     """Reply to the ``RemoteStoreRequest`` with the same ``n``."""
 
     round: HexGroup
@@ -710,7 +711,7 @@ class TeamPhase(StrEnum):
     LOST = "lost"
 
 
-GONE = (TeamPhase.LEFT, TeamPhase.LOST)
+GONE_PHASES = (TeamPhase.LEFT, TeamPhase.LOST)
 
 
 class Heartbeat(WireModel):
@@ -748,7 +749,7 @@ class Heartbeat(WireModel):
     text: Name = ""  #: Why the member has left or failed, or why it is on standby.
 
 
-class TeamBeat(Control, kind=55):
+class TeamHeartbeat(Control, kind=55):
     """Forwards the heartbeat of a member on the sender's machine."""
 
     job: JobName
@@ -760,14 +761,14 @@ class TeamBeat(Control, kind=55):
 # A membership update is (peer, incarnation, status, reporting peer, reason). The status is 0 for alive, 1 for
 # suspect, 2 for dead and 3 for left.
 
-Why = Annotated[str, Field(max_length=limits.WHY_CHARS, pattern=r"^[ !#-\[\]-~]*$")]
-Claim: TypeAlias = tuple[HexId, U63, Annotated[int, Field(ge=0, le=3)], HexId, Why]
-Rows = Annotated[list[Claim], Field(max_length=limits.MEMBER_ROWS)]
-Length = Annotated[float, Field(ge=-limits.DELAY_S, le=limits.DELAY_S)]
-Height = Annotated[float, Field(ge=0, le=limits.DELAY_S)]
-Coordinates: TypeAlias = tuple[Length, Length, Height, Annotated[float, Field(ge=0, le=2)]]
+MemberReason = Annotated[str, Field(max_length=limits.MEMBER_REASON_CHARS, pattern=r"^[ !#-\[\]-~]*$")]
+MemberUpdate: TypeAlias = tuple[HexId, U63, Annotated[int, Field(ge=0, le=3)], HexId, MemberReason]
+MemberUpdates = Annotated[list[MemberUpdate], Field(max_length=limits.MEMBER_ROWS)]
+PlaneCoordinate = Annotated[float, Field(ge=-limits.COORDINATE_S, le=limits.COORDINATE_S)]
+Height = Annotated[float, Field(ge=0, le=limits.COORDINATE_S)]
+Coordinates: TypeAlias = tuple[PlaneCoordinate, PlaneCoordinate, Height, Annotated[float, Field(ge=0, le=2)]]
 """Vivaldi network coordinates: x, y and height in seconds, followed by the relative error."""
-Located: TypeAlias = tuple[HexId, Annotated[float, Field(ge=0, le=1e9)], Coordinates]
+MemberCoordinates: TypeAlias = tuple[HexId, Annotated[float, Field(ge=0, le=1e9)], Coordinates]
 """``(peer, age in seconds, coordinates)`` of a member."""
 
 
@@ -785,23 +786,23 @@ BucketDigests = Annotated[list[U63], Field(min_length=limits.SYNC_BUCKETS, max_l
 Bucket = Annotated[int, Field(ge=0, le=limits.SYNC_BUCKETS)]
 
 
-class SwarmControl(Control):
+class GossipControl(Control):
     """Base class of the membership and anti-entropy messages.
 
     The class names of these messages are keys in the JSON output of ``frogzmq sim``.
     """
 
 
-class ProbeBase(SwarmControl):
+class ProbeBase(GossipControl):
     """The fields that probes and their acks share, including piggybacked updates and table digests."""
 
     nonce: U63  #: Matches an ack to its probe.
     digests: TableDigests  #: Digests of the sender's tables, as in ``Digests``.
     spot: Coordinates
     """The sender's Vivaldi coordinates: x, y and height in seconds, followed by the relative error."""
-    others: Annotated[list[Located], Field(max_length=4)]
+    others: Annotated[list[MemberCoordinates], Field(max_length=4)]
     """``(peer, age in seconds, coordinates)`` of other members."""
-    rows: Annotated[list[Claim], Field(max_length=limits.MEMBER_RIDERS)]
+    rows: Annotated[list[MemberUpdate], Field(max_length=limits.PIGGYBACKED_UPDATES)]
     """Piggybacked membership updates, as in ``News``."""
 
 
@@ -813,14 +814,14 @@ class Alive(ProbeBase, kind=65):
     """Acknowledges a ``Probe``."""
 
 
-class ProbeFor(SwarmControl, kind=66):
+class ProbeFor(GossipControl, kind=66):
     """Requests an indirect probe of ``target``, which has not answered the sender."""
 
     nonce: U63
     target: HexId
 
 
-class ProbedFor(SwarmControl, kind=67):
+class ProbedFor(GossipControl, kind=67):
     """Reply to ``ProbeFor``. It is sent whether or not ``target`` answered."""
 
     nonce: U63
@@ -828,16 +829,16 @@ class ProbedFor(SwarmControl, kind=67):
     alive: bool  #: Whether ``target`` answered.
 
 
-class News(SwarmControl, kind=68):
+class News(GossipControl, kind=68):
     """Membership updates that are pushed on their own instead of being piggybacked."""
 
-    rows: Rows
+    rows: MemberUpdates
     """Each update is ``(peer, incarnation, status, reporting peer, reason)``. The status is 0 for alive, 1
     for suspect, 2 for dead and 3 for left.
     """
 
 
-class Digests(SwarmControl, kind=78):
+class Digests(GossipControl, kind=78):
     """The digests of the sender's tables, sent when a link comes up or a table changes."""
 
     digests: TableDigests
@@ -846,7 +847,7 @@ class Digests(SwarmControl, kind=78):
     """
 
 
-class Compare(SwarmControl, kind=69):
+class Compare(GossipControl, kind=69):
     """Starts an anti-entropy exchange by requesting the receiver's records in the buckets that differ."""
 
     table: TableId = Field(strict=False)
@@ -854,7 +855,7 @@ class Compare(SwarmControl, kind=69):
     start: Bucket  #: The first bucket to compare.
 
 
-class Compared(SwarmControl, kind=79):
+class Compared(GossipControl, kind=79):
     """Follows the records sent in reply to ``Compare``.
 
     It requests the receiver's records in the buckets from ``start`` up to ``stop`` that still differ.
@@ -867,29 +868,29 @@ class Compared(SwarmControl, kind=79):
     """The first bucket that was not covered. The receiver continues there with a new ``Compare``."""
 
 
-class Share(SwarmControl, kind=70):
+class Share(GossipControl, kind=70):
     """Records of the member table, sent by anti-entropy. A peer ID's first byte determines its bucket."""
 
     living: U32  #: Number of live members that the sender knows of.
-    doubt: Annotated[int, Field(ge=0, le=limits.DOUBT)]
+    doubt: Annotated[int, Field(ge=0, le=limits.WORST_HEALTH_SCORE)]
     """The sender's Lifeguard health score. It rises when the sender misses expected replies."""
-    rows: Rows  #: Membership updates, as in ``News``.
+    rows: MemberUpdates  #: Membership updates, as in ``News``.
 
 
-class AskCards(SwarmControl, kind=71):
+class AskCards(GossipControl, kind=71):
     """Requests the identities and addresses of these members."""
 
-    peers: Annotated[list[HexId], Field(max_length=limits.MEMBER_CARDS)]
+    peers: Annotated[list[HexId], Field(max_length=limits.REQUESTED_IDENTITIES)]
 
 
-class Card(SwarmControl, kind=72):
+class Card(GossipControl, kind=72):
     """The identity of one member. A reply to ``AskCards`` consists of one ``Card`` per known member."""
 
     incarnation: U63
     who: Identity
 
 
-class CloseLink(SwarmControl, kind=77):
+class CloseLink(GossipControl, kind=77):
     """The sender no longer needs its link to the receiver."""
 
     agreed: bool

@@ -96,7 +96,7 @@ class JobChanged(Published):
     """The `pid`, `ranks` (a count) and `state` of each process; empty if none remain."""
 
 
-class CountersRead(Published):
+class CountersSnapshot(Published):
     """A snapshot of the peer's counters and gauges, published about once per second."""
 
     TOPIC = "counters"

@@ -20,70 +20,72 @@ def printable(text: str) -> str:
     return text if text.isprintable() else "".join(char if char.isprintable() else " " for char in text)
 
 
-Words = Annotated[str, AfterValidator(lambda text: printable(limits.clip(text, limits.EVENT_CHARS)))]
-Amount = Annotated[float, Field(ge=-1e19, le=1e19), AfterValidator(lambda value: max(round(value, 5), 0.0))]
+PrintableText = Annotated[str, AfterValidator(lambda text: printable(limits.clip(text, limits.EVENT_CHARS)))]
+NonNegativeFloat = Annotated[
+    float, Field(ge=-1e19, le=1e19), AfterValidator(lambda value: max(round(value, 5), 0.0))
+]
 
 
-class Reported(BaseModel):
+class ReportModel(BaseModel):
     """Base class of the report models. They are built from status snapshot rows and ignore extra keys."""
 
     model_config = ConfigDict(frozen=True, extra="ignore", allow_inf_nan=False, defer_build=True)
 
 
-class GpuLoad(Reported):
+class GpuLoad(ReportModel):
     """Utilization and memory use of one GPU."""
 
-    name: Words
-    busy: Amount  #: Utilization, from 0 to 1.
+    name: PrintableText
+    busy: NonNegativeFloat  #: Utilization, from 0 to 1.
     memory_bytes: U63
     memory_total_bytes: U63
 
 
-class MachineLoad(Reported):
+class MachineLoad(ReportModel):
     """CPU, memory, GPU and network use of one machine."""
 
-    cpu: Amount | None  #: Utilization of all cores, from 0 to 1; None in the first sample.
+    cpu: NonNegativeFloat | None  #: Utilization of all cores, from 0 to 1; None in the first sample.
     memory_bytes: U63
     memory_total_bytes: U63
     gpus: list[GpuLoad]
     sent_bytes: U63  #: Sent over the peer's connections, including headers.
     received_bytes: U63
-    sent_bytes_per_s: Amount
-    received_bytes_per_s: Amount
-    uplink: Amount  #: Declared or measured bandwidth in bits per second; 0 if unknown.
-    downlink: Amount
+    sent_bytes_per_s: NonNegativeFloat
+    received_bytes_per_s: NonNegativeFloat
+    uplink: NonNegativeFloat  #: Declared or measured bandwidth in bits per second; 0 if unknown.
+    downlink: NonNegativeFloat
 
 
-class LinkReport(Reported):
+class LinkReport(ReportModel):
     """The state of the link from the reporting machine to another machine."""
 
-    peer: Words
-    name: Words
-    state: Words
-    reason: Words
-    way: Words = ""
+    peer: PrintableText
+    name: PrintableText
+    state: PrintableText
+    reason: PrintableText
+    way: PrintableText = ""
     """Route type: ``direct``, ``relayed`` or ``called`` (over the other machine's outbound connection). Empty
     for a cluster member to which there is no link.
     """
-    rtt_s: Amount | None
-    sent_bytes_per_s: Amount = 0.0
+    rtt_s: NonNegativeFloat | None
+    sent_bytes_per_s: NonNegativeFloat = 0.0
 
 
-class ProcessReport(Reported):
+class ProcessReport(ReportModel):
     """The training progress of one local process. See ``local.ProgressReport`` for the rate fields."""
 
     pid: U63
-    job: Words
-    state: Words  #: ``stopped``, or the state of the process in its team or job.
+    job: PrintableText
+    state: PrintableText  #: ``stopped``, or the state of the process in its team or job.
     steps: U63 = 0
-    steps_per_s: Amount = 0.0
-    elapsed_s: Amount = 0.0
-    left_s: Amount = 0.0
-    waiting_share: Amount = 0.0
-    told_s_ago: Amount = 0.0  #: Seconds since the process last reported its progress.
+    steps_per_s: NonNegativeFloat = 0.0
+    elapsed_s: NonNegativeFloat = 0.0
+    left_s: NonNegativeFloat = 0.0
+    waiting_share: NonNegativeFloat = 0.0
+    told_s_ago: NonNegativeFloat = 0.0  #: Seconds since the process last reported its progress.
 
 
-class RankReport(Reported):
+class RankReport(ReportModel):
     """One local rank of a group."""
 
     rank: Rank
@@ -91,91 +93,94 @@ class RankReport(Reported):
     called: U63  #: Number of the latest operation that the rank called.
 
 
-class HostRanks(Reported):
+class HostRanks(ReportModel):
     """The ranks of a group that run on one machine."""
 
-    peer: Words
-    name: Words
+    peer: PrintableText
+    name: PrintableText
     ranks: list[Rank]
 
 
-class PartArrival(Reported):
+class PartArrival(ReportModel):
     """The arrival of one part of an operation, ``at_s`` seconds after the operation began."""
 
-    peer: Words
+    peer: PrintableText
     ranks: list[Rank]
-    at_s: Amount
+    at_s: NonNegativeFloat
 
 
-class OpReport(Reported):
+class OpReport(ReportModel):
     """One completed or pending operation."""
 
     seq: U63  #: Number of the operation; 0 for a point-to-point receive.
-    what: Words  #: Description of the operation.
+    what: PrintableText  #: Description of the operation.
     complete: bool = True
-    age_s: Amount = 0.0
+    age_s: NonNegativeFloat = 0.0
     observed: list[PartArrival] = []
     missing: list[Rank] = []  #: Ranks whose contributions have not arrived.
 
 
-class GroupReport(Reported):
+class GroupReport(ReportModel):
     """One process group, as seen from the reporting machine."""
 
-    gid: Words
-    job: Words
-    name: Words
-    error: Words
+    gid: PrintableText
+    job: PrintableText
+    name: PrintableText
+    error: PrintableText
     ops_done: U63
-    elapsed_s: Amount
+    elapsed_s: NonNegativeFloat
     hosts: list[HostRanks]
     ranks: list[RankReport]  #: The ranks on the reporting machine.
-    waited_for_s: dict[Rank, Amount]
+    waited_for_s: dict[Rank, NonNegativeFloat]
     """Seconds that each rank kept the others waiting. See ``core.collectives.stragglers``."""
     ops: list[OpReport]  #: The most recent completed operations, followed by the oldest pending ones.
 
 
-class MachineReport(Reported):
+class MachineReport(ReportModel):
     """The complete status of one machine."""
 
     load: MachineLoad
-    counters: dict[Words, U63]
+    counters: dict[PrintableText, U63]
     links: list[LinkReport]
     processes: list[ProcessReport]
     groups: list[GroupReport]
 
 
-class LogEntry(Reported):
+class LogEntry(ReportModel):
     """An entry in the event log."""
 
     at: Annotated[float, Field(ge=0, le=1e11)]  #: Unix time; increases with every entry.
-    machine: Words  #: Name of the machine that wrote the entry.
-    kind: Words
-    text: Words
+    machine: PrintableText  #: Name of the machine that wrote the entry.
+    kind: PrintableText
+    text: PrintableText
 
 
-class MachineNews(Reported):
+class MachineUpdate(ReportModel):
     """A machine's report and its recent events: the payload of ``ReportReply``."""
 
     report: MachineReport
-    events: Annotated[list[LogEntry], Field(max_length=limits.EVENTS_TOLD)]
+    events: Annotated[list[LogEntry], Field(max_length=limits.REPORTED_EVENTS)]
 
-    def packed(self) -> bytes:
+    def to_bytes(self) -> bytes:
         """Serialize and compress. To fit in one message, groups are dropped first, then the older events."""
         serialized = self.model_dump_json().encode()
         compressed = zlib.compress(serialized, 1)
         groups = self.report.groups
-        if len(compressed) <= limits.NEWS_BYTES and len(serialized) <= limits.NEWS_JSON_BYTES:
+        if (
+            len(compressed) <= limits.MACHINE_UPDATE_BYTES
+            and len(serialized) <= limits.MACHINE_UPDATE_JSON_BYTES
+        ):
             return compressed
         report = self.report.model_copy(update={"groups": groups[: len(groups) // 2]})
         events = self.events if groups else self.events[len(self.events) // 2 + 1 :]
-        return MachineNews(report=report, events=events).packed()
+        return MachineUpdate(report=report, events=events).to_bytes()
 
     @classmethod
-    def unpack(cls, compressed: bytes) -> MachineNews:
+    def from_bytes(cls, compressed: bytes) -> MachineUpdate:
         """Invert ``to_bytes``. Raises ``WireError`` if the data is invalid."""
         try:
             return cls.model_validate_json(
-                zlib.decompressobj().decompress(compressed, limits.NEWS_JSON_BYTES)
+                zlib.decompressobj().decompress(compressed, limits.MACHINE_UPDATE_JSON_BYTES)
             )
         except (zlib.error, ValidationError) as error:
             raise WireError(f"A machine's report is malformed: {printable(str(error)[:200])}") from None

@@ -32,7 +32,7 @@ LEASE_SPANS = 16
 """Most ranges of batches that a member may lease. This many leased ranges and this many trained ranges
 together fit in ``REPORT_BYTES``.
 """
-ENDLESS = 1 << 62  #: End of an epoch's initial sample pool, because a stream has no known length.
+UNBOUNDED_END = 1 << 62  #: End of an epoch's initial sample pool, because a stream has no known length.
 
 
 class Position(WireModel):
@@ -40,7 +40,8 @@ class Position(WireModel):
 
     step: U63 = 0
     epoch: U63 = 0
-    pool: SampleSpans = Field(default=[(0, ENDLESS)], min_length=1)  #: The remaining samples of the epoch.
+    #: The remaining samples of the epoch.
+    pool: SampleSpans = Field(default=[(0, UNBOUNDED_END)], min_length=1)
     lineage: MaybeRound = ""  #: Digest of the steps that led to this state.
     origin: MaybeRound = ""  #: The lineage before the first step.
     sealed: bool = False
@@ -59,7 +60,7 @@ class TensorEntry(WireModel):
     chunks: list[HexDigest]
 
     @model_validator(mode="after")
-    def _is_covered(self) -> Self:
+    def _check_chunk_count(self) -> Self:
         if self.dtype not in DTYPES:
             raise ValueError(f"The dtype {self.dtype!r} is unknown.")
         if -(-prod(self.shape) * DTYPES[self.dtype].itemsize // STATE_CHUNK_BYTES) != len(self.chunks):
@@ -102,10 +103,10 @@ class StateOffer(WireModel):
 class Readiness(IntEnum):
     """The state of a DiLoCo member with respect to the current fragment exchange."""
 
-    TRAINS = 0  #: The member is still running inner steps.
+    TRAINING = 0  #: The member is still running inner steps.
     DUE = 1  #: The member has completed its inner steps.
     IDLE = 2  #: The member has no batches to train on.
-    ASKS = 3  #: Used only in notices: the member wants the reports to be gathered now.
+    REQUESTS_REPORTS = 3  #: Used only in notices: the member wants the reports to be gathered now.
 
 
 class OuterReport(WireModel):

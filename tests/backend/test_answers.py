@@ -14,8 +14,8 @@ import torch.distributed as dist
 from support.pool import Pool
 from torch._C._distributed_c10d import Backend, ProcessGroup, Work
 
-from frogzmq.backend.process_group import REFUSED, FrogProcessGroup
-from frogzmq.backend.work import FrogWork, JointWork
+from frogzmq.backend.process_group import UNSUPPORTED_METHODS, FrogProcessGroup
+from frogzmq.backend.work import CompositeWork, FrogWork
 
 pytestmark = pytest.mark.torch
 
@@ -69,7 +69,7 @@ def test_every_name_of_a_group_is_settled():
 
 
 def test_every_name_of_a_work_is_settled():
-    for cls in (FrogWork, JointWork):
+    for cls in (FrogWork, CompositeWork):
         assert not public(Work) - ours(cls) - WORK_INHERITED, cls
 
 
@@ -92,7 +92,7 @@ def asked(rank: int, size: int) -> dict[str, Any]:
     cpu = torch.device("cpu")
     backend = world._get_backend(cpu)
     refusals = []
-    for name in REFUSED:
+    for name in UNSUPPORTED_METHODS:
         with pytest.raises(NotImplementedError, match=f"{name}: not supported by frogzmq: .+"):
             getattr(backend, name)()
         refusals.append(name)

@@ -93,8 +93,8 @@ def futures(rank: int, size: int) -> None:
     other = FrogFuture()
     chained = failed.then(lambda f: f.value()[0] + 1).then(lambda f: f.wait() + 1)
     all_of_them = torch.futures.collect_all([other, failed])
-    failed.settle(fail)
-    other.settle(lambda: 5)
+    failed.complete_with(fail)
+    other.complete_with(lambda: 5)
     for ask in (failed.wait, failed.value, chained.wait, chained.value, all_of_them.wait):
         with pytest.raises(frogzmq.RankLost, match="rank 7 died"):
             ask()
@@ -115,7 +115,7 @@ def test_a_value_that_torch_refuses_fails_the_future() -> None:
             super().set_result(result)
 
     future = OfOneGpu()
-    future.settle(lambda: "on another one")
+    future.complete_with(lambda: "on another one")
     assert future.done()
     with pytest.raises(ValueError, match="expected devices"):
         future.wait()

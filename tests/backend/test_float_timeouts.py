@@ -73,7 +73,7 @@ def test_the_store_accepts_float_seconds(fleet: Fleet) -> None:
     client = Client(fleet.start().runtime_dir)
     try:
         join = JobJoin(job="one", slots=1, place=0, low=1, high=1, last_call_s=0.0, timeout_s=60.0)
-        store = FrogStore.of(client, client.jobs.join(join), timedelta(seconds=600))
+        store = FrogStore.from_round(client, client.jobs.join(join), timedelta(seconds=600))
         with pytest.raises(dist.DistStoreError):
             store.wait(["missing"], 0.05)
     finally:

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from support.ranks import run_ranks
 
 import frogzmq
-from frogzmq.backend.work import Completer
+from frogzmq.backend.work import FutureCompleter
 
 pytestmark = pytest.mark.torch
 Machines = Callable[[int], list[Path]]
@@ -210,7 +210,7 @@ class SlowJobs(queue.SimpleQueue[Callable[[], None] | None]):
 
 
 def test_a_thread_that_is_told_to_end_ends_while_another_takes_a_job() -> None:
-    completer = Completer()
+    completer = FutureCompleter()
     done = Semaphore(0)
     completer._jobs = SlowJobs()
     for _ in range(2):

@@ -67,7 +67,7 @@ class StandIn:
             elif isinstance(message, local.LocalHello):
                 self._send(link, self._welcome())
             elif isinstance(message, local.Peek):
-                self._send(link, local.Peeked(snapshot=full_snapshot()))
+                self._send(link, local.PeekReply(snapshot=full_snapshot()))
             elif isinstance(message, local.Stop):
                 os.kill(self.pid, signal.SIGTERM)
 
@@ -275,9 +275,9 @@ def test_commands_for_peers_load_neither_torch_nor_zmq() -> None:
 def test_a_token_may_be_in_a_file_or_come_through_a_pipe(tmp_path: Path, monkeypatch) -> None:
     for encoding in ("utf-8", "utf-16"):  # as a shell of Windows redirects it
         (tmp_path / "token.txt").write_bytes("frog-abc\r\n".encode(encoding))
-        assert hosts._pasted(str(tmp_path / "token.txt")) == "frog-abc\n"
+        assert hosts._read_token_argument(str(tmp_path / "token.txt")) == "frog-abc\n"
         with open(tmp_path / "token.txt") as file:
             monkeypatch.setattr(sys, "stdin", file)
-            assert hosts._pasted("-") == "frog-abc\n"
+            assert hosts._read_token_argument("-") == "frog-abc\n"
     for text in ("frog-abc", "abc" * 100):  # the second has lost its beginning, and is too long for a file
-        assert hosts._pasted(text) == text
+        assert hosts._read_token_argument(text) == text

@@ -46,7 +46,7 @@ def test_what_follows_the_script_belongs_to_it(monkeypatch: pytest.MonkeyPatch) 
     orders = []
 
     class Launcher:
-        def __init__(self, order: run.LaunchOrder, runtime: object) -> None:
+        def __init__(self, order: run.LaunchSpec, runtime: object) -> None:
             orders.append(order)
 
         def run(self) -> int:

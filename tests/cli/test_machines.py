@@ -8,9 +8,9 @@ from pathlib import Path
 import zmq
 from support.commands import frogzmq
 
-from frogzmq.cli.monitor.text import _short
+from frogzmq.cli.monitor.text import _shorten
 from frogzmq.core.names import announced_name, distinct_names
-from frogzmq.keys.keys import peer_id_of, show_key
+from frogzmq.keys.keys import format_key, peer_id_of
 from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.types import PeerId
 
@@ -42,7 +42,7 @@ def test_a_machine_is_named_by_name_alias_id_or_key(tmp_path: Path) -> None:
     key = known(tmp_path, "Trainer-Number-One", "other")[0]
     peer = peer_id_of(key)
     frogzmq(tmp_path, "allow", peer, "--name", "desk")
-    ids = (peer, peer[:12], show_key(key), show_key(key)[:12], key)
+    ids = (peer, peer[:12], format_key(key), format_key(key)[:12], key)
     for text in ("desk", "trainer-number-one", *ids):
         assert peer in frogzmq(tmp_path, "deny", "--", text)
     assert "Known machines: desk (" in frogzmq(tmp_path, "deny", "nobody", code=2)
@@ -52,7 +52,7 @@ def test_a_machine_is_named_by_name_alias_id_or_key(tmp_path: Path) -> None:
 def test_a_name_that_peek_shortened_is_accepted(tmp_path: Path) -> None:
     names = [f"a-very-long-host-name-{number}" for number in range(2)]
     keys = known(tmp_path, *names)
-    assert peer_id_of(keys[1]) in frogzmq(tmp_path, "deny", _short(names[1], 9))
+    assert peer_id_of(keys[1]) in frogzmq(tmp_path, "deny", _shorten(names[1], 9))
 
 
 def test_an_ambiguous_name_changes_nothing(tmp_path: Path) -> None:
@@ -68,7 +68,7 @@ def test_forgetting_a_denied_machine_keeps_it_denied(tmp_path: Path) -> None:
     frogzmq(tmp_path, "deny", "gpu")
     assert "stays denied" in frogzmq(tmp_path, "forget", "gpu")
     assert listed(tmp_path) == {}
-    assert KnownHosts(tmp_path).read().machines[0].barred
+    assert KnownHosts(tmp_path).read().machines[0].blocked
     frogzmq(tmp_path, "allow", "gpu")
     assert listed(tmp_path) == {peer_id_of(key): "gpu"}
 

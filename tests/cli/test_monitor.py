@@ -26,13 +26,13 @@ from support.light import LightJob, LightRank
 from support.pool import Pool
 from support.screens import Terminal, serving
 
-from frogzmq.cli.monitor.feed import look_once
+from frogzmq.cli.monitor.feed import read_state_once
 from frogzmq.cli.monitor.text import ViewChoice, draw
-from frogzmq.daemon.watch import event_log
-from frogzmq.daemon.watch.status import ComputeLoad
+from frogzmq.daemon.monitoring import event_log
+from frogzmq.daemon.monitoring.status import ComputeLoad
 from frogzmq.errors import WireError
 from frogzmq.wire import limits
-from frogzmq.wire.reports import LogEntry, MachineNews
+from frogzmq.wire.reports import LogEntry, MachineUpdate
 
 BETA = "[red]<b>"
 
@@ -125,7 +125,7 @@ def test_the_page_answers_to_its_own_names_and_changes_nothing(stuck: Any) -> No
 
 
 def test_the_widest_row_fits_80_columns(stuck: Any) -> None:
-    overview = look_once(stuck[0][0].runtime_dir).overview()
+    overview = read_state_once(stuck[0][0].runtime_dir).overview()
     overview["machines"][0] |= {
         "name": "workstation-of-the-second-floor-07",
         "cpu": 1.0,
@@ -153,11 +153,15 @@ def test_the_log_is_bounded_and_outlives_a_torn_line(tmp_path: Path, monkeypatch
     *_, before, last = entries = event_log.read_log(tmp_path)
     assert (before.text, last.text[:7], len(last.text)) == ("99", " [2J  x", limits.EVENT_CHARS)
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 4600
-    assert (log.after(0), log.after(before.at), log.after(last.at)) == (entries, [last], [])
+    assert (log.entries_after(0), log.entries_after(before.at), log.entries_after(last.at)) == (
+        entries,
+        [last],
+        [],
+    )
 
 
 def test_news_fit_one_message_and_others_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "NEWS_BYTES", 5000)
+    monkeypatch.setattr(limits, "MACHINE_UPDATE_BYTES", 5000)
     rates = ("sent_bytes", "received_bytes", "sent_bytes_per_s", "received_bytes_per_s", "uplink", "downlink")
     report = {
         "load": ComputeLoad().read(0) | dict.fromkeys(rates, 0),
@@ -167,12 +171,16 @@ def test_news_fit_one_message_and_others_are_refused(monkeypatch: pytest.MonkeyP
         "groups": [],
     }
     events = [LogEntry(at=n, machine="a", kind="line", text=secrets.token_hex(100)) for n in range(200)]
-    packed = MachineNews(report=report, events=events).packed()
+    packed = MachineUpdate(report=report, events=events).to_bytes()
     assert len(packed) <= 5000
-    assert MachineNews.unpack(packed).events[-9:] == events[-9:]
-    for wrong in (b"", packed[:99], zlib.compress(b" " * limits.NEWS_JSON_BYTES + zlib.decompress(packed))):
+    assert MachineUpdate.from_bytes(packed).events[-9:] == events[-9:]
+    for wrong in (
+        b"",
+        packed[:99],
+        zlib.compress(b" " * limits.MACHINE_UPDATE_JSON_BYTES + zlib.decompress(packed)),
+    ):
         with pytest.raises(WireError):
-            MachineNews.unpack(wrong)
+            MachineUpdate.from_bytes(wrong)
 
 
 def test_gpus_are_read_from_their_driver(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -227,5 +235,5 @@ def test_a_machine_without_a_job_keeps_its_round_trips_current(tmp_path: Path) -
         address = fleet.start().peek()["me"]["local_endpoint"]
         peer = fleet.start(config=f'peers = ["{address}"]')
         first = peer.wait_for(lambda now: now["peers"][0].get("rtt_s"))["peers"][0]["rtt_s"]
-        look_once(peer.runtime_dir)
+        read_state_once(peer.runtime_dir)
         peer.wait_for(lambda now: now["peers"][0]["rtt_s"] != first)

@@ -7,11 +7,13 @@ from pathlib import Path
 import pytest
 from support.commands import frogzmq
 
-from frogzmq.cli.plan import MachineLine, ways
+from frogzmq.cli.plan import MachineLink, estimate_costs
 
 
 def test_it_says_what_is_measured_on_homes() -> None:
-    gloo, plain, *_ = ways(64_000_000, [MachineLine("", up * 1e6, up * 5e6) for up in (20, 30, 40, 50)], 1.0)
+    gloo, plain, *_ = estimate_costs(
+        64_000_000, [MachineLink("", up * 1e6, up * 5e6) for up in (20, 30, 40, 50)], 1.0
+    )
     assert (gloo.line_s, plain.line_s) == pytest.approx((41.5, 22.7), rel=0.05)
 
 

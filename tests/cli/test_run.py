@@ -177,12 +177,12 @@ def test_a_launcher_that_slept_does_not_read_that_it_is_gone_itself(
     launcher._formed = SimpleNamespace(
         here=1, seats=[SimpleNamespace(name="alpha"), SimpleNamespace(name="beta")]
     )
-    launcher._here = "beta"
-    launcher._gone = {}
+    launcher._machine_name = "beta"
+    launcher._departed = {}
     launcher._cause = ""
-    launcher._give_up_at = math.inf
-    launcher._heard = lambda: b"beta is gone: silent for 10 s"
-    assert launcher._failed_elsewhere()
+    launcher._outcome_deadline = math.inf
+    launcher._poll_failure = lambda: b"beta is gone: silent for 10 s"
+    assert launcher._check_remote_failure()
     assert "the others went on without this machine: silent for 10 s: the job ends" in capfd.readouterr().err
 
 

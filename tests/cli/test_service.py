@@ -26,7 +26,7 @@ from frogzmq.cli.query import PeerQuery
 from frogzmq.client import Client
 from frogzmq.config import locate_runtime_dir, runtime_dir
 from frogzmq.errors import PeerUnreachable
-from frogzmq.keys.keys import show_key
+from frogzmq.keys.keys import format_key
 from frogzmq.wire.local import JobJoin, LocalWelcome
 
 LOOPBACK = 'bind = "127.0.0.1"\nport = 0\nbulk_port = 0\ndiscover = false\n'
@@ -118,7 +118,7 @@ def test_the_service_replaces_the_peer_left_by_join_and_is_the_same_machine(
     assert login.peer() is None
     assert not login.unit.exists()
     assert not (login.state / "enabled").exists()
-    assert show_key(key) in login.run("keygen")
+    assert format_key(key) in login.run("keygen")
     assert "not installed" in login.run("service", "uninstall")
 
 

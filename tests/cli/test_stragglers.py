@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from support.peek_samples import full_snapshot
 
-from frogzmq.cli.run import Straggler, own_shares, slowest
+from frogzmq.cli.run import Straggler, describe_stragglers, local_wait_shares
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ from frogzmq.cli.run import Straggler, own_shares, slowest
     ids=str,
 )
 def test_ranks_that_stand_out_are_named(shares: list[float], text: str) -> None:
-    said = slowest([Straggler(rank, "ab"[rank % 2], share) for rank, share in enumerate(shares)])
+    said = describe_stragglers([Straggler(rank, "ab"[rank % 2], share) for rank, share in enumerate(shares)])
     assert said.endswith(text)
     assert bool(said) == bool(text)
 
@@ -30,7 +30,7 @@ def test_a_launcher_speaks_for_its_own_ranks_and_its_own_job() -> None:
     snapshot = full_snapshot() | {"past_groups": []}
 
     def shares(job: str = "run-7", world: int = 4, since: float = 5.0) -> dict[int, float]:
-        return own_shares(snapshot, job, range(2), world, since)
+        return local_wait_shares(snapshot, job, range(2), world, since)
 
     assert shares() == {1: 0.71}  # rank 0 was waited for for a moment only, 2 and 3 are elsewhere
     assert shares("run-8") == shares(world=2) == {}

@@ -142,14 +142,14 @@ def test_every_width_can_be_drawn_on(width: int) -> None:
     [(None, "-"), (0.00035, "0.35ms"), (0.031, "31ms"), (2.44, "2.4s"), (192, "3m 12s"), (18180, "5h 03m")],
 )
 def test_durations(value: float | None, text: str) -> None:
-    assert view.seconds(value) == text
+    assert view.format_duration(value) == text
 
 
 @pytest.mark.parametrize(
     ("value", "text"), [(None, "-"), (0, "0 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (3 << 40, "3.0 TiB")]
 )
 def test_sizes(value: int | None, text: str) -> None:
-    assert view.size(value) == text
+    assert view.format_bytes(value) == text
 
 
 def test_the_peers_own_bugs_and_the_reason_of_a_way_are_shown_where_they_are_told() -> None:

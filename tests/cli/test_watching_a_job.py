@@ -29,8 +29,8 @@ from support.labs import lab_name
 from support.screens import Terminal, serving
 from support.torchrun import free_port
 
-from frogzmq.memory.arena import SHARED_MEMORY, arena_directory, clear
-from frogzmq.workbench.lab.lab import Lab, refusal
+from frogzmq.memory.arena import SHARED_MEMORY, arena_directory, remove_stale_arena
+from frogzmq.workbench.lab.lab import Lab, unavailable_reason
 from frogzmq.workbench.lab.layout import load_layout
 from frogzmq.workbench.lab.run import common_environment
 
@@ -57,8 +57,8 @@ class Job(NamedTuple):
 
 @pytest.fixture(scope="module")
 def job() -> Iterator[Job]:
-    if refusal():
-        pytest.skip(refusal())
+    if unavailable_reason():
+        pytest.skip(unavailable_reason())
     with ExitStack() as stack:
         base = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         job = Job(stack.enter_context(Lab(load_layout("homes"), lab_name())), [], [])
@@ -74,7 +74,7 @@ def job() -> Iterator[Job]:
 
         for host in range(4):
             job.folders.append(base / str(host))
-            stack.callback(clear, arena_directory(job.folders[host], Path(SHARED_MEMORY)), 1.0)
+            stack.callback(remove_stale_arena, arena_directory(job.folders[host], Path(SHARED_MEMORY)), 1.0)
             start(host, "-m", "frogzmq", "peer")
             job.ranks.append(start(host, ROOT / "examples" / "stats.py", "--steps", "100000"))
         while not (job.folders[0] / "pub.sock").exists():

@@ -12,7 +12,7 @@ from support.plans import descriptors
 from support.reference import results
 
 from frogzmq.client import intranode
-from frogzmq.client.intranode import algorithm_of, share_kernel
+from frogzmq.client.intranode import make_algorithm, shard_kernel
 from frogzmq.core.plan import Machine, make_plan
 from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 
@@ -32,25 +32,25 @@ def run(descriptor: Descriptor, inputs: list[np.ndarray], parted: bool) -> list[
     world = len(inputs)
     host = Machine(PeerId(""), tuple(range(world)))
     plan = make_plan(descriptor, (host,), Mode.AUTO, Order.MACHINE, chunk_bytes=1 << 18, small_bytes=1 << 16)
-    each = [algorithm_of(descriptor, rank, world, share_kernel(plan)) for rank in range(world)]
-    gets = [descriptor.gets(rank, world) for rank in range(world)]
+    each = [make_algorithm(descriptor, rank, world, shard_kernel(plan)) for rank in range(world)]
+    gets = [descriptor.output_bytes(rank, world) for rank in range(world)]
     sinks = [[np.zeros(size, np.uint8)] if size >= 0 else [] for size in gets]
     if parted:
         total = descriptor.nbytes * (1 if descriptor.splits else world)
-        cuts = list(accumulate(descriptor.gives(rank, world) for rank in range(world)))[:-1]
+        cuts = list(accumulate(descriptor.input_bytes(rank, world) for rank in range(world)))[:-1]
         sinks = [np.split(np.zeros(total, np.uint8), cuts) if size >= 0 else [] for size in gets]
-    rooms = [algorithm.rooms(sink) for algorithm, sink in zip(each, sinks, strict=True)]
+    rooms = [algorithm.output_views(sink) for algorithm, sink in zip(each, sinks, strict=True)]
     assert len({algorithm.steps for algorithm in each}) == 1
     places = np.zeros((2, world, CHUNK), np.uint8)
     for step in range(-1, each[0].steps):
         for algorithm, src, place in zip(each, inputs, places[(step + 1) % 2], strict=True):
-            algorithm.put(src, step + 1, place)
+            algorithm.write_chunk(src, step + 1, place)
         if step >= 0:
             chunks = list(places[step % 2])
             for algorithm, src in zip(each, inputs, strict=True):
                 algorithm.reduce(src, step, chunks)
             for algorithm, src, room in zip(each, inputs, rooms, strict=True):
-                algorithm.take(src, step, chunks, room)
+                algorithm.read_chunk(src, step, chunks, room)
     return [b"".join(part.tobytes() for part in sink) if sink else None for sink in sinks]
 
 
@@ -60,7 +60,9 @@ def test_every_rank_gets_its_result(data: st.DataObject) -> None:
     kinds = [kind for kind in OpKind if kind != OpKind.BARRIER]
     descriptor = data.draw(descriptors(data.draw(st.sampled_from(kinds)), world))
     inputs = [
-        np.random.default_rng(rank).integers(0, 99, descriptor.gives(rank, world) // 4).astype(np.float32)
+        np.random.default_rng(rank)
+        .integers(0, 99, descriptor.input_bytes(rank, world) // 4)
+        .astype(np.float32)
         for rank in range(world)
     ]
     parted = descriptor.kind in (OpKind.ALL_GATHER, OpKind.GATHER) and data.draw(st.booleans())
@@ -70,18 +72,18 @@ def test_every_rank_gets_its_result(data: st.DataObject) -> None:
 
 def test_a_result_that_does_not_fit_is_refused() -> None:
     descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (5,))
-    algorithm = algorithm_of(descriptor, 0, 2, lambda out, inputs: None)
-    assert algorithm.rooms([np.zeros(9, np.uint8)]) is None
-    assert algorithm.rooms([np.zeros(4, np.uint8), np.zeros(6, np.uint8)]) is None
-    assert algorithm.rooms([np.zeros(10, np.uint8)]) is not None
+    algorithm = make_algorithm(descriptor, 0, 2, lambda out, inputs: None)
+    assert algorithm.output_views([np.zeros(9, np.uint8)]) is None
+    assert algorithm.output_views([np.zeros(4, np.uint8), np.zeros(6, np.uint8)]) is None
+    assert algorithm.output_views([np.zeros(10, np.uint8)]) is not None
 
 
 def test_who_reads_nothing_has_no_room() -> None:
     for kind, reader in ((OpKind.REDUCE, 1), (OpKind.GATHER, 1), (OpKind.BROADCAST, 0)):
         for rank in (0, 1):
-            algorithm = algorithm_of(
+            algorithm = make_algorithm(
                 Descriptor(kind, ReduceOp.NONE, "uint8", (9,), 1), rank, 2, lambda out, inputs: None
             )
             room = np.zeros(18 if kind == OpKind.GATHER else 9, np.uint8)
-            assert (algorithm.rooms([room]) is not None) == (rank == reader)
-            assert (algorithm.rooms([]) is not None) == (rank != reader)
+            assert (algorithm.output_views([room]) is not None) == (rank == reader)
+            assert (algorithm.output_views([]) is not None) == (rank != reader)

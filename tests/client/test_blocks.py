@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from frogzmq.memory.client import BlocksInUse, LeasedBlock, LeasePool
-from frogzmq.wire.local import Leased
+from frogzmq.wire.local import LeaseReply
 
 
 def pool_with(count: int) -> tuple[LeasePool, list[LeasedBlock]]:
     pool = LeasePool(lambda datagram: None)
     for number in range(count):
-        pool.on_leased(Leased(number, 0, number << 20, 1 << 20))
+        pool.on_leased(LeaseReply(number, 0, number << 20, 1 << 20))
     blocks = [pool.take(100) for _ in range(count)]
     assert pool.take(100) is None
     return pool, [block for block in blocks if block is not None]
@@ -28,7 +28,7 @@ def test_a_block_comes_back_when_it_is_written_and_not_needed(first: str) -> Non
     for step in (first, "done" if first == "written" else "written"):
         assert pool.take(100) is None
         assert not freed
-        blocks.written(9, key) if step == "written" else blocks.done(9, key)
+        blocks.mark_written(9, key) if step == "written" else blocks.mark_consumed(9, key)
     assert pool.take(100) is block
     assert blocks.held(9) == (0, 0)
     assert freed == [1]
@@ -40,12 +40,12 @@ def test_what_is_not_held_is_ignored() -> None:
     blocks = BlocksInUse(pool, lambda: freed.append(1))
     blocks.hold(1, (0, 1), one)
     blocks.hold(2, 1, two)
-    blocks.written(1, (0, 1))
-    blocks.written(2, 1)
-    blocks.done(1, (0, 2))
-    blocks.done(3, (0, 1))
+    blocks.mark_written(1, (0, 1))
+    blocks.mark_written(2, 1)
+    blocks.mark_consumed(1, (0, 2))
+    blocks.mark_consumed(3, (0, 1))
     assert not freed
-    blocks.done(1, (0, 1))
-    blocks.done(1, (0, 1))
+    blocks.mark_consumed(1, (0, 1))
+    blocks.mark_consumed(1, (0, 1))
     assert freed == [1], "twice is once"
     assert (blocks.held(1), blocks.held(2)) == ((0, 0), (1, 1 << 20))

@@ -23,7 +23,7 @@ from support.ranks import ROOT, machine_dirs
 from frogzmq.client import Client, GroupHandle
 from frogzmq.client import group as series
 from frogzmq.client.connection import PeerConnection
-from frogzmq.client.group import COPY_BYTES
+from frogzmq.client.group import COPY_STEP_BYTES
 from frogzmq.client.options import Options, options_from
 from frogzmq.errors import (
     ConfigError,
@@ -36,7 +36,7 @@ from frogzmq.errors import (
 )
 from frogzmq.types import Descriptor, OpKind, Order, ReduceOp
 from frogzmq.wire import local as w
-from frogzmq.wire.limits import WINDOW
+from frogzmq.wire.limits import OPS_IN_FLIGHT
 
 
 @pytest.fixture
@@ -98,8 +98,8 @@ def test_large_contribution_is_announced_while_it_is_copied(folder: Path, peer: 
     op, _ = give(groups[0], 5_000_000, 1.0)
     op.wait(20)
     post = peer.said(w.Post)[0]
-    assert (post.nbytes, post.ready) == (20_000_000, COPY_BYTES)
-    steps = [*range(2 * COPY_BYTES, 20_000_000, COPY_BYTES), 20_000_000]
+    assert (post.nbytes, post.ready) == (20_000_000, COPY_STEP_BYTES)
+    steps = [*range(2 * COPY_STEP_BYTES, 20_000_000, COPY_STEP_BYTES), 20_000_000]
     assert [m.ready for m in peer.said(w.Ready)] == steps
     assert peer.said(w.Consumed) == [w.Consumed(1, 1)]
     close_all(groups)
@@ -118,16 +118,16 @@ def test_result_goes_to_several_sinks_in_order(folder: Path, peer: FakePeer) -> 
 def test_ops_beyond_the_window_queue_and_complete(folder: Path, peer: FakePeer) -> None:
     peer.hold = True
     groups = join_all(folder, 1)
-    ops = [give(groups[0], 10, float(i)) for i in range(3 * WINDOW)]
+    ops = [give(groups[0], 10, float(i)) for i in range(3 * OPS_IN_FLIGHT)]
     deadline = time.monotonic() + 10
-    while len(peer.held) < WINDOW and time.monotonic() < deadline:
+    while len(peer.held) < OPS_IN_FLIGHT and time.monotonic() < deadline:
         time.sleep(0.01)
-    assert len(peer.said(w.Post)) == WINDOW
+    assert len(peer.said(w.Post)) == OPS_IN_FLIGHT
     peer.release()
     for i, (op, out) in enumerate(ops):
         op.wait(20)
         assert out[0] == i
-    assert [m.seq for m in peer.said(w.Post)] == list(range(1, 3 * WINDOW + 1))
+    assert [m.seq for m in peer.said(w.Post)] == list(range(1, 3 * OPS_IN_FLIGHT + 1))
     close_all(groups)
 
 

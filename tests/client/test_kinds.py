@@ -45,8 +45,8 @@ def exchange(me: LightRank, count: int) -> list[str]:
     def call(kind: OpKind, numel: int, root: int, splits: tuple[int, ...], give: Any, want: Any) -> None:
         reduce = ReduceOp.SUM if kind == OpKind.REDUCE_SCATTER else ReduceOp.NONE
         called = Descriptor(kind, reduce, "int64", (numel,), root, splits)
-        got = np.full(max(called.gets(rank, world), 0) // 8, -1)
-        src = np.ascontiguousarray(give).view(np.uint8) if called.gives(rank, world) else None
+        got = np.full(max(called.output_bytes(rank, world), 0) // 8, -1)
+        src = np.ascontiguousarray(give).view(np.uint8) if called.input_bytes(rank, world) else None
         group.post(called, src, [got.view(np.uint8)] if want is not None else []).wait()
         if want is not None and not np.array_equal(got, want):
             wrong.append(called.describe())

@@ -16,7 +16,7 @@ def test_the_peer_finds_the_settings_that_were_meant(
 ) -> None:
     """It runs in another folder, and no shell may have read the variable."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(lifecycle, "_started", [])
+    monkeypatch.setattr(lifecycle, "_started_peers", [])
     env = {"HOME": str(tmp_path), "FROGZMQ_CONFIG": written.format(home=tmp_path)}
     with mock.patch("subprocess.Popen") as popen:
         lifecycle._spawn(tmp_path, env, False)

@@ -27,11 +27,11 @@ def all_reduce(*shape: int, dtype: str = "uint8") -> Descriptor:
 )
 def test_segments_cover_the_tensor_once_and_are_about_equal(nbytes: int, rows: int, dtype: str) -> None:
     whole = all_reduce(rows, nbytes // rows // dtype_of(dtype).itemsize + 1, dtype=dtype)
-    cut = list(group.segments(whole))
+    cut = list(group.split_descriptor(whole))
     at = 0
     for each in cut:
         assert each.segment[0] == at
-        assert each.nbytes == each.gives(0, 2) == each.gets(1, 2) <= LIMIT
+        assert each.nbytes == each.input_bytes(0, 2) == each.output_bytes(1, 2) <= LIMIT
         assert decode_descriptor(each.encoded) == each
         at += each.numel
     assert at == whole.numel
@@ -42,12 +42,14 @@ def test_segments_cover_the_tensor_once_and_are_about_equal(nbytes: int, rows: i
 
 def test_which_ops_are_cut() -> None:
     large = all_reduce(LIMIT + 1)
-    assert group.is_cut(large, Order.MACHINE)
-    assert group.is_cut(large, Order.RANK)
-    assert not group.is_cut(large, Order.GLOO)
-    assert not group.is_cut(all_reduce(LIMIT), Order.MACHINE)
-    assert not group.is_cut(next(group.segments(large)), Order.MACHINE)
-    assert not group.is_cut(Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (LIMIT + 1,)), Order.RANK)
+    assert group.needs_segments(large, Order.MACHINE)
+    assert group.needs_segments(large, Order.RANK)
+    assert not group.needs_segments(large, Order.GLOO)
+    assert not group.needs_segments(all_reduce(LIMIT), Order.MACHINE)
+    assert not group.needs_segments(next(group.split_descriptor(large)), Order.MACHINE)
+    assert not group.needs_segments(
+        Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (LIMIT + 1,)), Order.RANK
+    )
 
 
 @given(st.lists(st.integers(0, 9), max_size=6), st.data())
@@ -58,7 +60,7 @@ def test_sinks_are_cut_into_views_of_themselves(lengths: list[int], data: st.Dat
     while sum(sizes) < total:
         sizes.append(data.draw(st.integers(1, total - sum(sizes))))
     number = 0
-    for views, size in zip(group.cut_sinks(sinks, sizes), sizes, strict=True):
+    for views, size in zip(group.split_sinks(sinks, sizes), sizes, strict=True):
         assert sum(map(len, views)) == size
         for view in views:
             view[:] = np.arange(number, number + len(view))

@@ -6,12 +6,12 @@ import threading
 
 import pytest
 
-from frogzmq.client.connection import Starter
+from frogzmq.client.connection import QueueDrainer
 
 
 def test_what_comes_free_while_a_thread_gives_up_is_used() -> None:
     """A block is granted between the question for it and the end of the thread's turn."""
-    starter = Starter()
+    starter = QueueDrainer()
     waiting = ["op"]
     blocks = list[str]()
 
@@ -34,7 +34,7 @@ def test_what_comes_free_while_a_thread_gives_up_is_used() -> None:
 
 
 def test_without_news_a_thread_that_is_stuck_ends_its_turn() -> None:
-    starter = Starter()
+    starter = QueueDrainer()
     tries = list[int]()
 
     def start(op: str) -> bool:
@@ -47,7 +47,7 @@ def test_without_news_a_thread_that_is_stuck_ends_its_turn() -> None:
 
 
 def test_an_error_leaves_the_turn_free() -> None:
-    starter = Starter()
+    starter = QueueDrainer()
 
     def start(op: str) -> bool:
         raise ValueError("no block")

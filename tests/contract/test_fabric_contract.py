@@ -120,7 +120,7 @@ def test_every_rank_is_dealt_its_own(make: Make, placement: list[int], mode: Mod
             uneven(OpKind.REDUCE_SCATTER, world, count, -1),
             uneven(OpKind.ALL_TO_ALL, world, count, -1),
         ):
-            data = [values(rank, call.gives(rank, world) // 4).tobytes() for rank in range(world)]
+            data = [values(rank, call.input_bytes(rank, world) // 4).tobytes() for rank in range(world)]
             want = results(call, data, [host.ranks for host in hosts])
             assert fabric.run([(call, mine) for mine in data]) == want, call.describe()
 

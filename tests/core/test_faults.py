@@ -8,9 +8,18 @@ from typing import Any
 import pytest
 from support.peernet import identity
 
-from frogzmq.core.effects import CloseGroup, Fail, Fault, TellJoined
-from frogzmq.core.events import JobAsked, JobClosed, LinkDown, PeerDown, RankJoined, RankLeft, Received, Tick
-from frogzmq.core.peer import REST_S, PeerCore
+from frogzmq.core.effects import CloseGroup, Fail, Fault, NotifyJoined
+from frogzmq.core.events import (
+    JobClosed,
+    JobRequestReceived,
+    LinkDown,
+    PeerDown,
+    RankJoined,
+    RankLeft,
+    Received,
+    Tick,
+)
+from frogzmq.core.peer import ERROR_BACKOFF_S, PeerCore
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import ConnId, GroupId, PeerId
 from frogzmq.wire.local import JobJoin
@@ -36,7 +45,7 @@ def alone(core: PeerCore, gid: str, name: str) -> GroupId:
     join = JoinGroup(
         gid=gid, job="", name=name, rank=0, size=1, timeout_s=30.0, options=GroupOptions(), members=members
     )
-    assert any(isinstance(effect, TellJoined) for effect in core.handle(RankJoined(ConnId(1), join), 0.0))
+    assert any(isinstance(effect, NotifyJoined) for effect in core.handle(RankJoined(ConnId(1), join), 0.0))
     return GroupId(bytes.fromhex(gid))
 
 
@@ -45,13 +54,15 @@ def test_a_bug_about_a_job_disconnects_who_takes_part_in_it_and_nobody_else(
 ) -> None:
     for conn, job in ((1, "bad"), (2, "bad"), (3, "good")):
         join = JobJoin(job=job, slots=1, place=-1, low=5, high=5, last_call_s=0.0, timeout_s=60.0)
-        assert not faults(core.handle(JobAsked(ConnId(conn), 100 + conn, join), 0.0))
+        assert not faults(core.handle(JobRequestReceived(ConnId(conn), 100 + conn, join), 0.0))
     monkeypatch.setattr(core.jobs, "_depart", bug)
     (fault,) = faults(core.handle(JobClosed(ConnId(1), False, "killed"), 0.1))
     assert fault.conns == (1,)
     assert [place.conn for place in core.jobs.participants.values()] == [2, 3]
     message = type("Odd", (), {"job": "bad"})()
-    (fault,) = faults(core.fault(Received(PeerId("b"), "1", b"", message), KeyError("bug"), 0.2))
+    (fault,) = faults(
+        core.handle_internal_error(Received(PeerId("b"), "1", b"", message), KeyError("bug"), 0.2)
+    )
     assert fault.conns == (2,)
     assert core.stats.internal_errors == 2
 
@@ -65,7 +76,7 @@ def test_a_deadline_that_always_fails_is_met_now_and_then_and_delays_no_group(
     while core.deadline < 11.0:
         now = max(now, core.deadline)
         met += len(faults(core.handle(Tick(), now)))
-    assert 5 <= met <= 10 / REST_S + 1
+    assert 5 <= met <= 10 / ERROR_BACKOFF_S + 1
     alone(core, "ab" * 16, "well")
 
 
@@ -90,7 +101,7 @@ def test_what_a_rank_may_be_reading_stays_until_it_has_left(
     bad = alone(core, "ab" * 16, "bad")
     well = alone(core, "cd" * 16, "well")
     monkeypatch.setattr(core.groups[bad], "left", bug)
-    effects = core.fault(JoinGroup.model_construct(gid=bad.hex()), KeyError("bug"), 0.0)
+    effects = core.handle_internal_error(JoinGroup.model_construct(gid=bad.hex()), KeyError("bug"), 0.0)
     (failed,) = [effect for effect in effects if isinstance(effect, Fail)]
     assert (failed.gid, failed.code) == (bad, "InternalError")
     assert "machine a" in failed.text

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from frogzmq.core.collectives.group import Group
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.effects import (
-    AskBytes,
     CloseMessage,
     DeliverMessage,
     Effect,
@@ -21,6 +20,7 @@ from frogzmq.core.effects import (
     FailReceive,
     HashMessage,
     OpenMessage,
+    RequestPayload,
     Send,
     SendChunk,
 )
@@ -36,10 +36,10 @@ from frogzmq.core.events import (
     ReceivePosted,
 )
 from frogzmq.core.messages.matching import MatchingQueue, PostedReceive, RankMessage
-from frogzmq.core.messages.transfer import EARLY_BYTES, PAIR_BYTES, early_room
+from frogzmq.core.messages.transfer import EAGER_BUFFER_BYTES, MAX_PAIR_EAGER_BYTES, eager_limit
 from frogzmq.core.settings import CoreSettings, Counters
 from frogzmq.types import Digest, GroupId, PeerId, Role
-from frogzmq.wire.frames import address, mark_of, message_seq, read_address, split_seq
+from frogzmq.wire.frames import decode_tag_and_dtype, dtype_hash, encode_tag_and_dtype, message_seq, split_seq
 from frogzmq.wire.limits import DTYPE_CHARS, INLINE_BYTES
 from frogzmq.wire.messages import ChunkHeader, GroupFailed, GroupOptions, Identity, JoinGroup, Member
 
@@ -68,7 +68,7 @@ def group_of(hosts: list[int], here: int) -> Group:
         members=members,
     )
     group = Group(join, PeerId(f"{here:016x}"), SETTINGS, FlowControl(1 << 40), Counters(), {})
-    group.local = dict.fromkeys(group.hosts[group.here].ranks, True)
+    group.local_ranks = dict.fromkeys(group.hosts[group.my_host].ranks, True)
     return group
 
 
@@ -125,7 +125,7 @@ class Net:
                     assert stop <= self.given[key]
                     digest = Digest(hashlib.sha256(repr((key, index)).encode()).digest())
                     events.append(MessageHashed(key, index, digest))
-                case AskBytes(key):
+                case RequestPayload(key):
                     events.append(MessageReady(key, self.given[key]))
                 case OpenMessage(key):
                     assert (host, key) not in self.open
@@ -156,11 +156,11 @@ class Net:
         out = []
         peer = PeerId(f"{source:016x}")
         if isinstance(what, GroupFailed):
-            group.fail(what.seq, what.code, what.text, self.now, out, tell=False)
+            group.fail(what.seq, what.code, what.text, self.now, out, notify_peers=False)
         elif not isinstance(what, ChunkHeader):
-            group.messages.heard(peer, what, self.now, out)
+            group.messages.on_control(peer, what, self.now, out)
         elif group.accepts(peer, what):
-            group.chunk(ChunkReceived(peer, what), self.now, out)
+            group.on_chunk(ChunkReceived(peer, what), self.now, out)
         for event in self.carry_out(target, out):
             self.event(target, event)
 
@@ -178,7 +178,7 @@ class Net:
             while self.under_way:
                 self.hear(0)
             self.tick(1.0)
-        assert not self.under_way or all(not g.messages.waiting() for g in self.groups)
+        assert not self.under_way or all(not g.messages.pending() for g in self.groups)
 
 
 def chaos(net: Net, data: st.DataObject) -> None:
@@ -229,11 +229,11 @@ def test_every_message_arrives_once_and_in_order_whatever_is_lost(data: st.DataO
         else:
             assert [net.got[one] for one in wanted[src, dst, tag]] == keys
     for group in net.groups:
-        assert not group.messages.waiting()
-        assert not group.messages.sender.owes
-        assert group.messages.receiver.open_bytes == 0
-        assert all(pair.early == 0 for pair in group.messages.receiver.pairs.values())
-        assert all(pair.early == 0 for pair in group.messages.sender.pairs.values())
+        assert not group.messages.pending()
+        assert not group.messages.sender.has_undelivered
+        assert group.messages.receiver.fetching_bytes == 0
+        assert all(pair.eager_bytes == 0 for pair in group.messages.receiver.pairs.values())
+        assert all(pair.eager_bytes == 0 for pair in group.messages.sender.pairs.values())
     assert not net.open
 
 
@@ -263,7 +263,7 @@ def test_what_a_stranger_says_changes_nothing() -> None:
     net = Net([1, 1, 1])
     group = net.groups[1]
     header = ChunkHeader(
-        GID, message_seq(1, 1), Role.MESSAGE, 0, 0, 4, Digest(bytes(32)), address(0, "uint8"), 0
+        GID, message_seq(1, 1), Role.MESSAGE, 0, 0, 4, Digest(bytes(32)), encode_tag_and_dtype(0, "uint8"), 0
     )
     cases = {
         "the peer of another rank": (2, header),
@@ -287,7 +287,7 @@ def test_damage_is_repaired_twice_and_then_named() -> None:
         places = [i for i, (_, _, what) in enumerate(net.under_way) if isinstance(what, ChunkHeader)]
         source, _, header = net.under_way.pop(places[0])
         out: list[Effect] = []
-        net.groups[1].rejected(PeerId(f"{source:016x}"), header, net.now, out)
+        net.groups[1].on_chunk_rejected(PeerId(f"{source:016x}"), header, net.now, out)
         net.carry_out(1, out)
         while any(to == 0 for _, to, _ in net.under_way):
             net.hear(next(i for i, (_, to, _) in enumerate(net.under_way) if to == 0))
@@ -310,18 +310,18 @@ def test_the_matching_queue_matches_in_the_order_of_calls() -> None:
     first = message(1, 5, 1)
     second = message(2, 5, 1)
     other = message(1, 6, 2)
-    assert [box.arrive(one) for one in (first, second, other)] == [None] * 3
+    assert [box.add_message(one) for one in (first, second, other)] == [None] * 3
     assert box.messages() == [first, second, other]
-    assert box.post(receive(1, 2, 5)) is second
-    assert box.post(receive(2, ANY_RANK, 5)) is first
-    assert box.post(receive(3, ANY_RANK, 5)) is None
-    assert box.post(receive(4, 1, 5)) is None
-    assert box.waiting == 2
-    met = [box.arrive(message(1, 5, n)) for n in (3, 4)]
-    assert [one.n for one in met if one is not None] == [3, 4], "the earlier call first"
-    assert box.post(receive(5, 7, 1)) is None
-    assert [one.n for one in box.drop_receives(7)] == [5]
-    assert box.waiting == 0
+    assert box.add_receive(receive(1, 2, 5)) is second
+    assert box.add_receive(receive(2, ANY_RANK, 5)) is first
+    assert box.add_receive(receive(3, ANY_RANK, 5)) is None
+    assert box.add_receive(receive(4, 1, 5)) is None
+    assert box.num_receives == 2
+    met = [box.add_message(message(1, 5, n)) for n in (3, 4)]
+    assert [one.receive_number for one in met if one is not None] == [3, 4], "the earlier call first"
+    assert box.add_receive(receive(5, 7, 1)) is None
+    assert [one.receive_number for one in box.drop_receives(7)] == [5]
+    assert box.num_receives == 0
     assert box.messages() == [other]
 
 
@@ -335,18 +335,18 @@ def test_names_in_chunk_headers(rank: int, n: int) -> None:
 def test_dtypes_have_different_marks() -> None:
     from frogzmq.types import DTYPES
 
-    assert len({mark_of(name) for name in DTYPES}) == len(DTYPES)
+    assert len({dtype_hash(name) for name in DTYPES}) == len(DTYPES)
     assert max(map(len, DTYPES)) <= DTYPE_CHARS
     for name in DTYPES:
-        assert read_address(address(7, name)) == (7, name)
-    assert read_address(bytes(8))[1] == "dtype #00000000"
+        assert decode_tag_and_dtype(encode_tag_and_dtype(7, name)) == (7, name)
+    assert decode_tag_and_dtype(bytes(8))[1] == "dtype #00000000"
 
 
 @pytest.mark.parametrize("hosts", [[1, 1], [8, 8], [1] * 64, [64, 512]])
 def test_unasked_messages_fit_into_the_room_for_them(hosts: list[int]) -> None:
     group = group_of(hosts, 0)
     for host, there in enumerate(hosts):
-        room = early_room(group, host)
-        assert room * there * (sum(hosts) - there) <= EARLY_BYTES
-        assert 0 < room <= PAIR_BYTES
-    assert early_room(group_of([1, 1], 0), 1) >= 32 * INLINE_BYTES
+        room = eager_limit(group, host)
+        assert room * there * (sum(hosts) - there) <= EAGER_BUFFER_BYTES
+        assert 0 < room <= MAX_PAIR_EAGER_BYTES
+    assert eager_limit(group_of([1, 1], 0), 1) >= 32 * INLINE_BYTES

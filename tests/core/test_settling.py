@@ -6,11 +6,11 @@ import random
 
 from support.peernet import identity
 
-from frogzmq.core.collectives.forming import agreed, members_digests
-from frogzmq.core.effects import Fail, TellJoined
+from frogzmq.core.collectives.forming import member_prefix_digests, shared_config
+from frogzmq.core.effects import Fail, NotifyJoined
 from frogzmq.core.events import LinkReceived, LinkUp, RankJoined, Received
 from frogzmq.core.peer import PeerCore
-from frogzmq.core.plan import RULES
+from frogzmq.core.plan import PLAN_VERSION
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire.messages import GroupOptions, GroupReady, Hello, Identity, JoinGroup, Member, Welcome
@@ -36,8 +36,8 @@ def joining() -> tuple[Identity, PeerCore, JoinGroup, GroupReady]:
     ready = GroupReady(
         gid=join.gid,
         ranks=[1],
-        members=members_digests(join)[-1],
-        options=agreed(join, settings),
+        members=member_prefix_digests(join)[-1],
+        options=shared_config(join, settings),
         settled=False,
     )
     return b, core, join, ready
@@ -45,7 +45,7 @@ def joining() -> tuple[Identity, PeerCore, JoinGroup, GroupReady]:
 
 def test_a_machine_that_cuts_tensors_by_other_rules_is_refused_at_once() -> None:
     b, core, join, ready = joining()
-    theirs = ready.options.replace(f"rules={RULES}", f"rules={RULES + 1}")
+    theirs = ready.options.replace(f"rules={PLAN_VERSION}", f"rules={PLAN_VERSION + 1}")
     ready = ready.model_copy(update={"options": theirs})
     effects = core.handle(RankJoined(ConnId(1), join), 0.0)
     for message in (Hello(who=b), ready):
@@ -61,7 +61,7 @@ def test_who_is_heard_before_it_can_be_reached_does_not_settle_the_group() -> No
     effects = core.handle(RankJoined(ConnId(1), join), 0.0)
     for message in (Hello(who=b), ready):  # b reaches us first
         effects += core.handle(Received(PeerId(b.peer), b.instance, b"route", message), 0.1)
-    assert not any(isinstance(effect, TellJoined) for effect in effects)
+    assert not any(isinstance(effect, NotifyJoined) for effect in effects)
     effects = core.handle(LinkUp(endpoint), 0.2)
     effects += core.handle(LinkReceived(endpoint, Welcome(who=b)), 0.3)
-    assert [effect.rank for effect in effects if isinstance(effect, TellJoined)] == [0]
+    assert [effect.rank for effect in effects if isinstance(effect, NotifyJoined)] == [0]

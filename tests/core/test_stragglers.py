@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from frogzmq.core.collectives.stragglers import STEP_OPS
+from frogzmq.core.collectives.stragglers import MAX_OPS_PER_STEP
 from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
@@ -100,10 +100,10 @@ def test_nobody_is_waited_for_longer_than_time_passed(data: st.DataObject) -> No
 def test_a_program_that_never_repeats_itself_takes_no_more_memory() -> None:
     cluster = Cluster([2])
     cluster.join()
-    for count in range(1, 2 * STEP_OPS + 10):
+    for count in range(1, 2 * MAX_OPS_PER_STEP + 10):
         cluster.run(cluster.post_all(sums(count), [bytes(4 * count)] * 2, [0.0, 0.01]))
     waits = cluster.peers["A"].core.groups[cluster.gid].stragglers
-    assert len(waits._step) <= STEP_OPS
+    assert len(waits._step_plans) <= MAX_OPS_PER_STEP
     assert account(cluster, "A")[1] == {1: pytest.approx(0.03)}
 
 

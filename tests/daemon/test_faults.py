@@ -76,7 +76,7 @@ def post(local: Local, seq: int, count: int) -> None:
         local.post(seq, op(count), data)
         return
     local.send(ranks.encode_lease(seq, len(data)))
-    lease = local.expect(ranks.Leased)
+    lease = local.expect(ranks.LeaseReply)
     local.send(ranks.encode_post(1, seq, 0, lease.seg, lease.off, len(data), len(data), op(count).encoded))
 
 

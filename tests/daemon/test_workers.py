@@ -11,7 +11,13 @@ import pytest
 from support.fabrics import ZmqFabric
 from support.fleet import Fleet
 
-from frogzmq.daemon.driver import AT_ONCE, CROWDED_BYTES, WORTH_BYTES, Outcome, WorkerThreads
+from frogzmq.daemon.driver import (
+    FEW_CORES_OFFLOAD_THRESHOLD_BYTES,
+    MAX_OUTCOMES_PER_POLL,
+    OFFLOAD_THRESHOLD_BYTES,
+    Outcome,
+    WorkerThreads,
+)
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 WAIT_S = 10.0
@@ -30,13 +36,15 @@ def collect(workers: WorkerThreads, count: int) -> list[Outcome]:
 
 def test_what_is_done_is_handed_over_in_small_numbers() -> None:
     workers = WorkerThreads(1)
-    for number in range(3 * AT_ONCE):
-        workers.hand_in(number, None)
+    for number in range(3 * MAX_OUTCOMES_PER_POLL):
+        workers.post_result(number, None)
     poller = select.poll()
     poller.register(workers.fd, select.POLLIN)
     for turn in range(3):
         assert poller.poll(0), "what is left wakes the loop again"
-        assert [o.tag for o in workers.finished()] == list(range(turn * AT_ONCE, (turn + 1) * AT_ONCE))
+        assert [o.tag for o in workers.finished()] == list(
+            range(turn * MAX_OUTCOMES_PER_POLL, (turn + 1) * MAX_OUTCOMES_PER_POLL)
+        )
     assert workers.finished() == []
     assert workers.close()
 
@@ -63,7 +71,7 @@ def test_every_task_has_one_outcome() -> None:
 def test_lower_numbers_go_first_and_equal_ones_in_order(single: WorkerThreads) -> None:
     gate = threading.Event()
     single.submit(0, "first", gate.wait)
-    while single.waiting:
+    while single.num_queued:
         pass
     for priority, tag in [(5, "e"), (2, "b"), (5, "f"), (1, "a"), (2, "c")]:
         single.submit(priority, tag, lambda: None)
@@ -84,7 +92,7 @@ def test_close_drops_what_waits_and_tells_of_a_task_that_hangs() -> None:
     workers = WorkerThreads(1)
     ran: list[int] = []
     workers.submit(0, 0, gate.wait)
-    while workers.waiting:
+    while workers.num_queued:
         pass
     workers.submit(1, 1, lambda: ran.append(1))
     assert not workers.close(0.1)
@@ -96,18 +104,18 @@ def test_close_drops_what_waits_and_tells_of_a_task_that_hangs() -> None:
 @pytest.mark.parametrize(
     ("cores", "wanted", "threads", "worth"),
     [
-        (1, 0, 1, CROWDED_BYTES),
-        (2, 0, 2, CROWDED_BYTES),
-        (3, 0, 3, WORTH_BYTES),
-        (64, 0, 8, WORTH_BYTES),
-        (2, 5, 5, WORTH_BYTES),
+        (1, 0, 1, FEW_CORES_OFFLOAD_THRESHOLD_BYTES),
+        (2, 0, 2, FEW_CORES_OFFLOAD_THRESHOLD_BYTES),
+        (3, 0, 3, OFFLOAD_THRESHOLD_BYTES),
+        (64, 0, 8, OFFLOAD_THRESHOLD_BYTES),
+        (2, 5, 5, OFFLOAD_THRESHOLD_BYTES),
     ],
 )
 def test_where_all_cores_are_busy_only_large_work_is_handed_over(
     cores: int, wanted: int, threads: int, worth: int
 ) -> None:
-    workers = WorkerThreads.on(cores, wanted)
-    assert (workers.size, workers.worth) == (threads, worth)
+    workers = WorkerThreads.for_machine(cores, wanted)
+    assert (workers.size, workers.offload_threshold_bytes) == (threads, worth)
     assert workers.close()
 
 

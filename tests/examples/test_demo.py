@@ -73,10 +73,10 @@ def op(seq: int, *ranks: list[int], what: str = "all_reduce(SUM) of float32[9]")
 
 def test_orders_of_observation_are_collected_once_per_op(demo: ModuleType) -> None:
     observed = demo.Observed()
-    observed.look(0, snapshot(op(1, [0], [1]), key="ops"))  # not complete: counts nothing yet
-    observed.look(0, snapshot(op(1, [0], [1], [2, 3]), op(2, [2, 3], [1], [0])))
-    observed.look(0, snapshot(op(2, [2, 3], [1], [0]), op(3, [0], [1], [2, 3])))
-    observed.look(1, snapshot(op(1, [2], [3], [0, 1]), op(4, [0], what="broadcast of float32[9] root 0")))
+    observed.record(0, snapshot(op(1, [0], [1]), key="ops"))  # not complete: counts nothing yet
+    observed.record(0, snapshot(op(1, [0], [1], [2, 3]), op(2, [2, 3], [1], [0])))
+    observed.record(0, snapshot(op(2, [2, 3], [1], [0]), op(3, [0], [1], [2, 3])))
+    observed.record(1, snapshot(op(1, [2], [3], [0, 1]), op(4, [0], what="broadcast of float32[9] root 0")))
     assert observed.orders(0) == [("0 > 1 > 2+3", 2), ("2+3 > 1 > 0", 1)]
     assert observed.orders(1) == [("2 > 3 > 0+1", 1)]
     assert observed.mode == "auto, order machine"
@@ -84,7 +84,7 @@ def test_orders_of_observation_are_collected_once_per_op(demo: ModuleType) -> No
 
 def test_a_snapshot_without_groups_is_fine(demo: ModuleType) -> None:
     observed = demo.Observed()
-    observed.look(0, {})
+    observed.record(0, {})
     assert observed.orders(0) == []
 
 

@@ -19,7 +19,7 @@ import frogzmq
 from frogzmq.diloco import DiLoCo
 from frogzmq.team.outer import rules
 from frogzmq.team.outer.state import cut
-from frogzmq.wire.team import ENDLESS, LEASE_SPANS, REPORT_BYTES, OuterReport, Readiness
+from frogzmq.wire.team import LEASE_SPANS, REPORT_BYTES, UNBOUNDED_END, OuterReport, Readiness
 
 pytestmark = pytest.mark.torch
 COUNT = 1200
@@ -197,7 +197,13 @@ def test_fragments_hold_every_number_once_and_in_order(shapes: list[list[int]], 
 
 def _report(held: Any, wants: int) -> OuterReport:
     return OuterReport(
-        place=255, readiness=Readiness.DUE, steps=ENDLESS, speed=1 / 3, done=held, held=held, wants=wants
+        place=255,
+        readiness=Readiness.DUE,
+        steps=UNBOUNDED_END,
+        speed=1 / 3,
+        done=held,
+        held=held,
+        wants=wants,
     )
 
 
@@ -214,7 +220,10 @@ def test_no_batch_is_leased_twice(pool: Any, reports: list[OuterReport]) -> None
 
 
 def test_the_longest_report_fits() -> None:
-    assert len(_report([(ENDLESS, ENDLESS)] * (LEASE_SPANS + 2), ENDLESS).model_dump_json()) <= REPORT_BYTES
+    assert (
+        len(_report([(UNBOUNDED_END, UNBOUNDED_END)] * (LEASE_SPANS + 2), UNBOUNDED_END).model_dump_json())
+        <= REPORT_BYTES
+    )
 
 
 def one_diverges(rank: int, size: int) -> list[float] | str:

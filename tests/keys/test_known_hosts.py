@@ -11,8 +11,8 @@ import zmq
 from frogzmq.config import state_dir
 from frogzmq.errors import ConfigError
 from frogzmq.keys import known_hosts
-from frogzmq.keys.keys import peer_id_of, read_key, show_key
-from frogzmq.keys.known_hosts import Contents, KnownHosts
+from frogzmq.keys.keys import format_key, peer_id_of, read_key
+from frogzmq.keys.known_hosts import KnownHosts, KnownHostsData
 
 
 def key() -> str:
@@ -22,22 +22,22 @@ def key() -> str:
 def test_what_is_written_is_read_and_private(tmp_path: Path) -> None:
     book = KnownHosts(tmp_path)
     bob = key()
-    assert book.mark() is None
+    assert book.fingerprint() is None
     assert book.read().machines == []
     with book.edit() as contents:
         contents.allow(bob, "bob", ["tcp://10.0.0.2:29650"], "by hand")
-    first = book.mark()
+    first = book.fingerprint()
     assert book.path.stat().st_mode & 0o777 == 0o600
     with book.edit() as contents:
         contents.allow(bob)
-    assert book.mark() == first
+    assert book.fingerprint() == first
     (row,) = book.read().machines
     assert (row.key, row.peer, row.addresses) == (bob, peer_id_of(bob), ["tcp://10.0.0.2:29650"])
 
 
 def test_a_full_list_drops_a_forgotten_entry_but_no_denial(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(known_hosts, "MAX_MACHINES", 3)
-    contents = Contents()
+    contents = KnownHostsData()
     revoked, forgotten, kept = (contents.allow(key()) for _ in range(3))
     revoked.set_revoked(True)
     revoked.set_forgotten(True)
@@ -58,7 +58,7 @@ def test_an_edit_that_fails_changes_nothing(tmp_path: Path) -> None:
 
     with pytest.raises(ConfigError):
         half()
-    assert book.mark() is None
+    assert book.fingerprint() is None
 
 
 def test_edits_at_the_same_time_are_all_kept(tmp_path: Path) -> None:
@@ -96,8 +96,8 @@ def test_a_file_that_others_can_read_is_refused(tmp_path: Path) -> None:
 
 def test_keys_for_people_are_hex() -> None:
     one = key()
-    assert len(show_key(one)) == 64
-    assert read_key(show_key(one)) == read_key(one) == one
+    assert len(format_key(one)) == 64
+    assert read_key(format_key(one)) == read_key(one) == one
     with pytest.raises(ConfigError, match="64 hex digits"):
         read_key("abc")
 
@@ -114,7 +114,7 @@ def test_the_state_outlives_a_default_runtime_folder_only(tmp_path: Path) -> Non
 
 
 def test_an_edit_that_never_ends_holds_no_other_up_for_ever(tmp_path: Path) -> None:
-    second = KnownHosts(tmp_path, patience_s=0.05)
+    second = KnownHosts(tmp_path, lock_timeout_s=0.05)
     with KnownHosts(tmp_path).edit(), pytest.raises(ConfigError, match="another process"), second.edit():
         pass
     with second.edit() as contents:

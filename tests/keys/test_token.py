@@ -20,13 +20,13 @@ def test_what_was_written_is_read(count: int) -> None:
     text = write_token(token)
     assert read_token(text) == token
     assert read_token(f" {text[:30]}\n  {text[30:]}\n") == token
-    assert read_token(text).pair() == token.pair()
+    assert read_token(text).key_pair() == token.key_pair()
     assert len(text) < 150
     assert token.secret.hex() not in repr(token)
 
 
 def test_two_tokens_have_two_secrets() -> None:
-    assert make_token(KEY, []).pair() != make_token(KEY, []).pair()
+    assert make_token(KEY, []).key_pair() != make_token(KEY, []).key_pair()
 
 
 @settings(max_examples=50, deadline=None)

@@ -25,13 +25,13 @@ def claim(rank: int, size: int, url: str) -> dict[str, object]:
     from frogzmq.backend import create
 
     moments = {"begin": time.time()}
-    meet = create.meet
+    meet = create.rendezvous_group
 
     def claiming(*args: object) -> object:
         moments["claim"] = time.time()
         return meet(*args)
 
-    create.meet = claiming
+    create.rendezvous_group = claiming
     try:
         dist.init_process_group(
             "frogzmq",

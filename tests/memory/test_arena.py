@@ -14,8 +14,8 @@ import pytest
 
 from frogzmq.errors import DuplicateIdentity, PeerUnreachable, StoreFull, WireError
 from frogzmq.memory import arena as arena_module
-from frogzmq.memory.allocator import GRAIN, Extent
-from frogzmq.memory.arena import Arena, arena_directory, clear
+from frogzmq.memory.allocator import PAGE_BYTES, Extent
+from frogzmq.memory.arena import Arena, arena_directory, remove_stale_arena
 from frogzmq.memory.client import ArenaMap
 
 MIB = 1 << 20
@@ -61,8 +61,14 @@ def test_segments_that_appear_later_are_found(small: Setup) -> None:
 
 
 def test_only_leased_bytes_can_be_viewed(small: Setup) -> None:
-    extent = small.arena.lease("rank", GRAIN)
-    for seg, off, size in ((0, 0, GRAIN + 1), (0, GRAIN, 1), (7, 0, 1), (0, 1 << 50, 1), (0, -8, 4)):
+    extent = small.arena.lease("rank", PAGE_BYTES)
+    for seg, off, size in (
+        (0, 0, PAGE_BYTES + 1),
+        (0, PAGE_BYTES, 1),
+        (7, 0, 1),
+        (0, 1 << 50, 1),
+        (0, -8, 4),
+    ):
         with pytest.raises(WireError, match="leased to nobody"):
             small.arena.view(seg, off, size)
     with pytest.raises(WireError, match="the peer or another rank"):
@@ -85,7 +91,10 @@ def test_full_says_how_much_is_needed_and_where(small: Setup) -> None:
 def test_idle_bytes_make_way_for_other_sizes(small: Setup) -> None:
     for _ in range(3):
         for size in (3 * MIB, 5 * MIB, 8 * MIB, 100_000):
-            extents = [small.arena.lease("a", size) for _ in range(8 * MIB // -(-size // GRAIN * GRAIN) or 1)]
+            extents = [
+                small.arena.lease("a", size)
+                for _ in range(8 * MIB // -(-size // PAGE_BYTES * PAGE_BYTES) or 1)
+            ]
             assert len({(e.seg, e.off) for e in extents}) == len(extents)
             assert small.arena.reclaim("a") == sum(e.size for e in extents)
     assert small.arena.usage()["leased_bytes"] == 0
@@ -106,7 +115,7 @@ def test_a_dead_owner_frees_all_but_what_is_pinned(small: Setup) -> None:
 def test_idle_bytes_beyond_the_bound_go_back_to_the_system(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(arena_module, "IDLE_FLOOR_BYTES", 2 * MIB)
+    monkeypatch.setattr(arena_module, "MIN_IDLE_BYTES", 2 * MIB)
     setup = Setup(tmp_path, max_bytes=8 * MIB)
     extents = [setup.arena.lease("a", MIB) for _ in range(8)]
     for extent in extents:
@@ -190,7 +199,7 @@ def test_what_dead_peers_left_goes_wherever_the_next_one_starts(tmp_path: Path) 
     assert not dead.exists()
     assert (other / "notes").exists()
     assert Path(alive.paths[kept.seg]).exists()
-    assert not clear(living)
+    assert not remove_stale_arena(living)
     new.close()
     alive.close()
 
@@ -200,7 +209,7 @@ def test_who_clears_a_folder_does_not_keep_its_next_peer_from_starting(tmp_path:
 
     def clears() -> None:
         while not stop.is_set():
-            clear(tmp_path / "first")
+            remove_stale_arena(tmp_path / "first")
 
     others = [threading.Thread(target=clears) for _ in range(2)]
     for other in others:

@@ -14,7 +14,7 @@ from frogzmq.errors import StoreFull
 from frogzmq.memory.arena import Arena
 from frogzmq.memory.message_buffers import OWNER, MessageBuffers, key_of
 from frogzmq.types import Digest, GroupId, Role
-from frogzmq.wire.frames import address, message_seq
+from frogzmq.wire.frames import encode_tag_and_dtype, message_seq
 from frogzmq.wire.messages import ChunkHeader
 
 KEY = MessageKey(GroupId(bytes(16)), 3, 1, 7)
@@ -29,8 +29,8 @@ def arena(tmp_path: Path) -> Iterator[Arena]:
 
 
 def chunk(index: int, data: np.ndarray) -> ChunkHeader:
-    seq = message_seq(KEY.dst, KEY.n)
-    where = address(0, "uint8")
+    seq = message_seq(KEY.dst, KEY.number)
+    where = encode_tag_and_dtype(0, "uint8")
     return ChunkHeader(KEY.gid, seq, Role.MESSAGE, KEY.src, index, len(data), Digest(bytes(32)), where, 0)
 
 
@@ -44,8 +44,8 @@ def test_chunks_are_put_where_the_rank_reads(arena: Arena) -> None:
     buffers.open(KEY, len(data), STEP)
     for index in (2, 0, 1):
         part = data[index * STEP : (index + 1) * STEP]
-        buffers.place(chunk(index, part), part)
-    seg, off = buffers.where(KEY)
+        buffers.put_chunk(chunk(index, part), part)
+    seg, off = buffers.locate(KEY)
     assert (arena.view(seg, off, len(data), OWNER) == data).all()
     assert buffers.usage()["room_bytes"] >= len(data)
     buffers.close(KEY)
@@ -57,8 +57,8 @@ def test_chunks_are_put_where_the_rank_reads(arena: Arena) -> None:
 def test_a_message_that_comes_whole(arena: Arena, size: int) -> None:
     buffers = MessageBuffers(arena)
     data = np.arange(size).astype(np.uint8)
-    buffers.place(chunk(0, data), data)
-    assert (buffers.whole(KEY) == data).all()
+    buffers.put_chunk(chunk(0, data), data)
+    assert (buffers.message_bytes(KEY) == data).all()
     assert (arena.usage()["leased_bytes"] != 0) == (size > 32 << 10), "large ones stand where ranks read"
     buffers.close(KEY)
     assert arena.usage()["leased_bytes"] == 0
@@ -68,12 +68,12 @@ def test_a_message_that_comes_whole_waits_for_room(arena: Arena) -> None:
     buffers = MessageBuffers(arena)
     data = np.ones(300_000, np.uint8)
     full = arena.lease("others", 800_000)
-    buffers.place(chunk(0, data), data)
-    assert (buffers.whole(KEY) == 1).all()
+    buffers.put_chunk(chunk(0, data), data)
+    assert (buffers.message_bytes(KEY) == 1).all()
     with pytest.raises(StoreFull):
-        buffers.where(KEY)
+        buffers.locate(KEY)
     arena.release(full)
-    seg, off = buffers.where(KEY)
+    seg, off = buffers.locate(KEY)
     assert (arena.view(seg, off, len(data), OWNER) == 1).all()
 
 
@@ -81,18 +81,18 @@ def test_room_stays_while_a_thread_writes_there(arena: Arena) -> None:
     buffers = MessageBuffers(arena)
     part = np.ones(STEP, np.uint8)
     buffers.open(KEY, 2 * STEP, STEP)
-    first = buffers.target(chunk(0, part))
-    second = buffers.target(chunk(1, part))
+    first = buffers.begin_write(chunk(0, part))
+    second = buffers.begin_write(chunk(1, part))
     assert first is not None
     assert second is not None
     buffers.close(KEY)
     first[:] = part
-    buffers.settled(chunk(0, part))
+    buffers.end_write(chunk(0, part))
     assert arena.usage()["leased_bytes"] != 0
     second[:] = part
-    buffers.settled(chunk(1, part))
+    buffers.end_write(chunk(1, part))
     assert arena.usage()["leased_bytes"] == 0
-    assert buffers.target(chunk(0, part)) is None
+    assert buffers.begin_write(chunk(0, part)) is None
 
 
 def test_a_rank_s_message_is_read_from_where_it_stands(arena: Arena) -> None:
@@ -101,7 +101,7 @@ def test_a_rank_s_message_is_read_from_where_it_stands(arena: Arena) -> None:
     view = arena.view(lease.seg, lease.off, 100_000)
     buffers.put(KEY, view)
     view[:] = 9
-    assert buffers.where(KEY) == (lease.seg, lease.off)
+    assert buffers.locate(KEY) == (lease.seg, lease.off)
     assert buffers.digest(KEY, STEP, 100_000) == digest_chunk(view[STEP:])
     sent = buffers.payload(chunk(1, view[STEP:]), STEP)
     assert np.shares_memory(sent, view)

@@ -51,7 +51,7 @@ def test_on_one_machine_a_reduction_needs_no_room_of_its_own(arena: Arena) -> No
     where = {rank: contribute(arena, plane, 1, rank, rank + 1.0) for rank in (2, 0, 3, 1)}
     plane.open(GID, 1, LocalPlan(plan, 0))
     assert arena.usage()["leased_bytes"] == 4 * MIB
-    for piece in range(plan.pieces):
+    for piece in range(plan.num_pieces):
         assert plane.reduce(GID, 1, piece, False) is None
     result = plane.result(GID, 1, 1)
     assert (result.seg, result.off) == where[0]
@@ -66,7 +66,7 @@ def test_on_the_root_machine_a_broadcast_is_not_copied(arena: Arena) -> None:
         plane.open(GID, 1, LocalPlan(plan, plan.root_host))
         where = contribute(arena, plane, 1, 1, 7.0)
         before = arena.usage()["leased_bytes"]
-        for piece in range(plan.pieces):
+        for piece in range(plan.num_pieces):
             plane.reduce(GID, 1, piece, False)
         result = plane.result(GID, 1, 0)
         assert (result.seg, result.off) == where

@@ -61,7 +61,7 @@ def make_inputs(descriptor: Descriptor, size: int, seed: int) -> list[np.ndarray
     """One uint8 array for each rank, with values that show in which order they were added."""
     rng = np.random.default_rng(seed)
     dtype = dtype_of(descriptor.dtype)
-    counts = [descriptor.gives(rank, size) // dtype.itemsize for rank in range(size)]
+    counts = [descriptor.input_bytes(rank, size) // dtype.itemsize for rank in range(size)]
     if dtype.kind == "int":
         values = [rng.integers(-(1 << 40), 1 << 40, count) for count in counts]
         return [v.astype(dtype.numpy).view(np.uint8) for v in values]
@@ -113,11 +113,11 @@ class Machines:
         late = {early} if len(hosts) > 1 else set()
         for host in hosts:
             self.contribute_all(host, inputs, opens=host not in late)
-        parts = [(part, span.index) for part in plan.parts for span in plan.cuts[part.index]]
+        parts = [(part, span.index) for part in plan.parts for span in plan.part_spans[part.index]]
         self.random.shuffle(parts)
         # Parts of the machine that opens late are made and sent after those of the others have arrived.
         parts.sort(key=lambda item: item[0].host in late)
-        lacking = {piece: set(plan.sources(piece)) for piece in range(plan.pieces)}
+        lacking = {piece: set(plan.sources(piece)) for piece in range(plan.num_pieces)}
         for part, span in parts:
             if part.host in late:
                 for host in late:
@@ -171,7 +171,7 @@ class Machines:
         """Every rank's result stands where ``result`` says; a machine that needs none has none."""
         for host, (plane, arena) in enumerate(zip(self.planes, self.arenas, strict=True)):
             for rank in self.plan.hosts[host].ranks:
-                if not self.plan.needs(host):
+                if not self.plan.needs_result(host):
                     with pytest.raises(LookupError):
                         plane.result(GID, self.seq, rank)
                 elif self.plan.interval(rank) is not None:
@@ -191,7 +191,7 @@ class Machines:
             mapped = ArenaMap(arena.paths)
             runs = result.runs or [(result.seg, result.off, result.total)]
             assert b"".join(bytes(mapped.view(*run)) for run in runs) == expected
-            assert bool(result.runs) <= plane.stands(GID, self.seq)
+            assert bool(result.runs) <= plane.is_zero_copy(GID, self.seq)
 
     def close(self) -> None:
         """Everything is free again, and the ranks whose regions were used are named."""

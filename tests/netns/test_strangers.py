@@ -121,7 +121,7 @@ def test_strangers_with_noise_pickles_and_old_tokens_reach_no_handler(net: Net, 
         assert [row["name"] for row in now["peers"]] == ["b"]
         assert now["counters"]["rejected_frames"] == before["counters"]["rejected_frames"]
         assert now["process"]["rss_bytes"] < before["process"]["rss_bytes"] + (32 << 20)
-        assert read_token(token).pair().secret not in fleet.logs()
+        assert read_token(token).key_pair().secret not in fleet.logs()
 
 
 REPLAY = """

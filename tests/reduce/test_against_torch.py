@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from support.samples import cell_id, cells, sample
 
-from frogzmq.reduce.kernels import NARROW, reduce_into
+from frogzmq.reduce.kernels import NARROW_DTYPES, reduce_into
 from frogzmq.types import DType, ReduceOp, dtype_of
 
 torch = pytest.importorskip("torch")
@@ -29,7 +29,7 @@ def tensor(raw: np.ndarray, dtype: DType, op: ReduceOp):
         own = torch.view_as_real(own)  # as Gloo adds them: torch.add would multiply by 1+0j first
     if dtype.name == "complex32" and own.is_complex():
         return own.to(torch.complex64)
-    return own.float() if dtype.name in NARROW else own
+    return own.float() if dtype.name in NARROW_DTYPES else own
 
 
 def steps(op: ReduceOp, dtype: DType):
@@ -73,7 +73,7 @@ def torch_fold(inputs: list[np.ndarray], dtype: DType, op: ReduceOp):
         total = torch.div(total, len(inputs), rounding_mode="trunc") if whole else total / len(inputs)
     elif total.is_complex():
         total = torch.view_as_real(total)
-    if dtype.name not in NARROW:
+    if dtype.name not in NARROW_DTYPES:
         return total
     return total.to(torch.float16 if dtype.kind == "complex" else getattr(torch, dtype.name))
 

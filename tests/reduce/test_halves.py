@@ -13,13 +13,13 @@ ALL = np.arange(1 << 16, dtype=np.uint16)
 
 def blocks(size: int):
     """Slices of at most one block."""
-    return (slice(start, start + halves.BLOCK) for start in range(0, size, halves.BLOCK))
+    return (slice(start, start + halves.BLOCK_ELEMENTS) for start in range(0, size, halves.BLOCK_ELEMENTS))
 
 
 def narrow(function, values: np.ndarray) -> np.ndarray:
     """Narrow a copy block by block, as the kernels do."""
     out = np.empty(values.size, np.uint16)
-    scratch = halves.Scratch(halves.BLOCK)
+    scratch = halves.Scratch(halves.BLOCK_ELEMENTS)
     with np.errstate(all="ignore"):
         for block in blocks(values.size):
             function(values[block].copy(), out[block], scratch)
@@ -74,7 +74,7 @@ def test_every_bfloat16_comes_back(size):
     source = ALL[ALL.size - size :]
     wide = np.empty(size, np.float32)
     back = np.empty(size, np.uint16)
-    scratch = halves.Scratch(halves.BLOCK)
+    scratch = halves.Scratch(halves.BLOCK_ELEMENTS)
     halves.widen_bfloat16(source, wide, scratch)
     expected = (source.astype(np.uint32) << 16).view(np.float32)
     same = np.sort(wide.view(np.uint32)) == np.sort(expected.view(np.uint32))
@@ -92,7 +92,7 @@ def test_every_tie_of_bfloat16_rounds_to_even():
     ties = ((ALL.astype(np.uint32) << 16) | 0x8000).view(np.float32)
     values = neighbourhood(ties)
     out = np.empty(values.size, np.uint16)
-    scratch = halves.Scratch(halves.BLOCK)
+    scratch = halves.Scratch(halves.BLOCK_ELEMENTS)
     for block in blocks(values.size):
         halves.narrow_bfloat16(paired(values[block]), out[block], scratch)
     with np.errstate(all="ignore"):
@@ -102,7 +102,7 @@ def test_every_tie_of_bfloat16_rounds_to_even():
 def test_random_floats_narrow_to_the_nearest_bfloat16():
     values = random_bits(600_000)
     out = np.empty(values.size, np.uint16)
-    scratch = halves.Scratch(halves.BLOCK)
+    scratch = halves.Scratch(halves.BLOCK_ELEMENTS)
     for block in blocks(values.size):
         halves.narrow_bfloat16(paired(values[block]), out[block], scratch)
     with np.errstate(all="ignore"):

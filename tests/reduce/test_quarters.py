@@ -10,19 +10,19 @@ from frogzmq.reduce import kernels as quarters
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.torch
-FORMATS = sorted(quarters.FORMATS)
+FORMATS = sorted(quarters.FLOAT8_FORMATS)
 CODES = np.arange(256, dtype=np.uint8)
 
 
 def widen(name: str, codes: np.ndarray) -> np.ndarray:
     out = np.empty(codes.size, np.float32)
-    quarters.converters(name)[0](codes, out, halves.Scratch(codes.size))
+    quarters.float8_converters(name)[0](codes, out, halves.Scratch(codes.size))
     return out
 
 
 def narrow(name: str, values: np.ndarray) -> np.ndarray:
     out = np.empty(values.size, np.uint8)
-    quarters.converters(name)[1](values.copy(), out, halves.Scratch(values.size))
+    quarters.float8_converters(name)[1](values.copy(), out, halves.Scratch(values.size))
     return out
 
 
@@ -33,7 +33,7 @@ def torch_values(name: str, codes: np.ndarray) -> np.ndarray:
 def torch_codes(name: str, values: np.ndarray) -> np.ndarray:
     """torch's codes, its NaNs made positive."""
     codes = torch.from_numpy(values).to(getattr(torch, name)).view(torch.uint8).numpy()
-    nan = np.uint8(quarters.FORMATS[name].nan)
+    nan = np.uint8(quarters.FLOAT8_FORMATS[name].nan_code)
     return np.where(np.isnan(torch_values(name, codes)), nan, codes)
 
 
@@ -48,7 +48,9 @@ def test_every_code_has_torchs_value(name: str) -> None:
 @pytest.mark.parametrize("name", FORMATS)
 def test_every_code_comes_back(name: str) -> None:
     nan = np.isnan(torch_values(name, CODES))
-    assert np.array_equal(narrow(name, widen(name, CODES)), np.where(nan, quarters.FORMATS[name].nan, CODES))
+    assert np.array_equal(
+        narrow(name, widen(name, CODES)), np.where(nan, quarters.FLOAT8_FORMATS[name].nan_code, CODES)
+    )
 
 
 @pytest.mark.parametrize("name", FORMATS)

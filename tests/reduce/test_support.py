@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from frogzmq.types import CELLS, DTYPES, OpKind, ReduceOp, dtype_of, refusal
+from frogzmq.types import DTYPES, SUPPORTED_REDUCE_OPS, OpKind, ReduceOp, dtype_of, unsupported_reason
 
 
 @pytest.mark.parametrize("dtype", DTYPES.values(), ids=lambda dtype: dtype.name)
 @pytest.mark.parametrize("op", list(ReduceOp)[1:])
 @pytest.mark.parametrize("kind", [OpKind.ALL_REDUCE, OpKind.REDUCE])
 def test_refusal_names_dtype_and_op(kind, op, dtype):
-    text = refusal(kind, op, dtype)
-    if op in CELLS[dtype.kind]:
+    text = unsupported_reason(kind, op, dtype)
+    if op in SUPPORTED_REDUCE_OPS[dtype.kind]:
         assert text is None
     else:
         assert dtype.name in text
@@ -22,8 +22,8 @@ def test_refusal_names_dtype_and_op(kind, op, dtype):
 @pytest.mark.parametrize("dtype", DTYPES.values(), ids=lambda dtype: dtype.name)
 @pytest.mark.parametrize("kind", [OpKind.BROADCAST, OpKind.ALL_GATHER])
 def test_every_dtype_moves(kind, dtype):
-    assert refusal(kind, ReduceOp.NONE, dtype) is None
-    assert "SUM" in refusal(kind, ReduceOp.SUM, dtype)
+    assert unsupported_reason(kind, ReduceOp.NONE, dtype) is None
+    assert "SUM" in unsupported_reason(kind, ReduceOp.SUM, dtype)
 
 
 @pytest.mark.parametrize(
@@ -41,14 +41,14 @@ def test_every_dtype_moves(kind, dtype):
     ],
 )
 def test_the_table(name, ops):
-    assert {op.name for op in CELLS[dtype_of(name).kind]} == set(ops.split())
+    assert {op.name for op in SUPPORTED_REDUCE_OPS[dtype_of(name).kind]} == set(ops.split())
 
 
 def test_average_of_bools_says_what_to_do():
-    assert "convert to an integer or a float type" in refusal(
+    assert "convert to an integer or a float type" in unsupported_reason(
         OpKind.ALL_REDUCE, ReduceOp.AVG, dtype_of("bool")
     )
 
 
 def test_reducing_without_an_op_is_refused():
-    assert "NONE" in refusal(OpKind.ALL_REDUCE, ReduceOp.NONE, dtype_of("float32"))
+    assert "NONE" in unsupported_reason(OpKind.ALL_REDUCE, ReduceOp.NONE, dtype_of("float32"))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from frogzmq.workbench.campaign.record import DataShard, Record, Run, Versions
-from frogzmq.workbench.campaign.systems import Settings, Turn
+from frogzmq.workbench.campaign.record import RankResult, Record, Run, Versions
+from frogzmq.workbench.campaign.systems import RunSpec, Settings
 from frogzmq.workbench.lab.layout import Layout
 
 LAYOUT = Layout.model_validate(
@@ -39,11 +39,11 @@ def record(systems: str = "gloo,auto", **changes: Any) -> Record:
 
 
 def run(
-    turn: Turn, *elapsed_s: float, loss: float = 0.5, digest: str = "aa", error: str = "", used: int = 0
+    turn: RunSpec, *elapsed_s: float, loss: float = 0.5, digest: str = "aa", error: str = "", used: int = 0
 ) -> Run:
     """How a turn ended: seconds of each rank."""
     shards = [
-        DataShard(
+        RankResult(
             rank=rank,
             host=rank // turn.ranks_per_host,
             setup_s=1,

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from blake3 import blake3
 
-from frogzmq.types import DTYPES, Descriptor, OpKind, Order, ReduceOp, refusal
+from frogzmq.types import DTYPES, Descriptor, OpKind, Order, ReduceOp, unsupported_reason
 
 MODES = ("faithful", "shard", "auto")
 SPECIALS = (np.nan, np.inf, -np.inf, -0.0, 0.0, 1e-42, -1e-42, 65504.0, 3.3e38)
@@ -45,7 +45,7 @@ def cells(kind: OpKind = OpKind.ALL_REDUCE) -> Iterator[tuple[str, ReduceOp]]:
         for reduce in ReduceOp if name not in NEWER else ():
             if reduce == ReduceOp.NONE and kind in (OpKind.ALL_REDUCE, OpKind.REDUCE):
                 continue
-            if refusal(kind, reduce, dtype) is None:
+            if unsupported_reason(kind, reduce, dtype) is None:
                 yield name, reduce
 
 

@@ -16,10 +16,19 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import combinations
 
-from frogzmq.core.effects import TellProcess, Warn
-from frogzmq.core.events import JobAsked, JobClosed
+from frogzmq.core.effects import SendToProcess, Warn
+from frogzmq.core.events import JobClosed, JobRequestReceived
 from frogzmq.types import ConnId
-from frogzmq.wire.local import JobFailed, JobFormed, JobJoin, JobJson, JobNews, JobNote, TeamHeard, TeamSay
+from frogzmq.wire.local import (
+    HeartbeatReceived,
+    JobFailed,
+    JobFormed,
+    JobJoin,
+    JobJson,
+    JobNote,
+    ParticipantGone,
+    SendHeartbeat,
+)
 from frogzmq.wire.messages import Heartbeat
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 from frogzmq.workbench.simulator.network import LinkModel
@@ -56,7 +65,7 @@ class PairedCluster(Cluster):
         self.rng = self.world.rng("life")
         self.processes: dict[ConnId, Process] = {}
         self.warnings: dict[str, list[str]] = {name: [] for name in self.peers}
-        self.on_tell = self._told
+        self.on_process_message = self._told
         self._conn = self._serial = 0
         for peer in self.peers.values():
             self._pair(peer)
@@ -67,19 +76,20 @@ class PairedCluster(Cluster):
         peer.driver.effects[Warn] = lambda effect: self.warnings[peer.name].append(effect.text)
         for other in self.peers.values():
             who = other.me.model_copy(update={"instance": "", "endpoints": []})
-            self.call(peer.name, partial(peer.core.know, who, [other.endpoint]))
+            self.call(peer.name, partial(peer.core.add_known_host, who, [other.endpoint]))
 
     def call(self, name: str, method: Callable[[float], list]) -> None:
         """Call a method of a machine's core with the time, and carry out its effects."""
         peer = self.peers[name]
-        peer.do(lambda: peer.driver.carry_out(method(peer.now)))
+        peer.run_action(lambda: peer.driver.execute(method(peer.now)))
 
-    def _told(self, peer: SimPeer, effect: TellProcess) -> None:
+    def _told(self, peer: SimPeer, effect: SendToProcess) -> None:
         process = self.processes.get(effect.conn)
         if process is None:
             return
         process.told.append(effect.message)
-        if isinstance(effect.message, JobNews) and not effect.message.clean:  # a launcher ends its job
+        # a launcher ends its job
+        if isinstance(effect.message, ParticipantGone) and not effect.message.clean:
             self.world.after(self.rng.uniform(0.1, 4), partial(self.end, [process], clean=False))
 
     # ------------------------------------------------------------------------ processes
@@ -96,13 +106,15 @@ class PairedCluster(Cluster):
             started.append(process)
             if process.peer.alive:
                 self.processes[process.conn] = process
-                process.peer.event(JobAsked(process.conn, self._conn, JobJoin(job=job, **fields | options)))
+                process.peer.event(
+                    JobRequestReceived(process.conn, self._conn, JobJoin(job=job, **fields | options))
+                )
         return started
 
     def end(self, processes: Iterable[Process], *, clean: bool = True) -> None:
         for process in processes:
             if self.processes.get(process.conn) is process:
-                process.peer.do(partial(self._exit, process, clean))
+                process.peer.run_action(partial(self._exit, process, clean))
 
     def _exit(self, process: Process, clean: bool) -> None:
         self.processes.pop(process.conn, None)
@@ -121,14 +133,16 @@ class PairedCluster(Cluster):
         """Each member sends a heartbeat; by machine, the machines whose heartbeat arrived there."""
         self._serial += 1
         for member in members:
-            member.told = [message for message in member.told if not isinstance(message, TeamHeard)]
+            member.told = [message for message in member.told if not isinstance(message, HeartbeatReceived)]
         for member in members:
             beat = Heartbeat(id=f"{member.conn:016x}", pid=member.conn, setup="", serial=self._serial)
-            member.peer.event(JobAsked(member.conn, member.conn, TeamSay(beat=beat)))
+            member.peer.event(JobRequestReceived(member.conn, member.conn, SendHeartbeat(beat=beat)))
         self.world.advance(0.5)
         return {
             member.peer.name: {
-                heard.who.name for heard in member.received(TeamHeard) if heard.beat.serial == self._serial
+                heard.who.name
+                for heard in member.received(HeartbeatReceived)
+                if heard.beat.serial == self._serial
             }
             for member in members
         }
@@ -148,19 +162,19 @@ class PairedCluster(Cluster):
         peer.monotonic_offset_s = 20.0 - self.world.now
         peer.start()
         for other in self.peers.values():
-            other.lost(peer.endpoint, "connection reset")
+            other.close_connections(peer.endpoint, "connection reset")
         self._pair(peer)
 
     def disconnect(self, one: str, other: str) -> None:
         """Both ends see their connections close."""
-        self.peers[one].lost(self.peers[other].endpoint, "connection lost")
-        self.peers[other].lost(self.peers[one].endpoint, "connection lost")
+        self.peers[one].close_connections(self.peers[other].endpoint, "connection lost")
+        self.peers[other].close_connections(self.peers[one].endpoint, "connection lost")
 
     def table_sizes(self, name: str) -> dict[str, int]:
         """The size of every container of a peer's job state that is not empty or of a fixed size."""
         core = self.peers[name].core
         fixed = ("events", "messages", "_requests", "_handlers")
-        sizes = {"held links": len(core.swarm.held)}
+        sizes = {"held links": len(core.membership.job_peers)}
         for part in (core.jobs, core.jobs.directory, core.jobs.teams):
             for attribute, value in vars(part).items():
                 if isinstance(value, (dict, list, set, deque)) and attribute not in fixed:
@@ -322,7 +336,7 @@ class ClusterLife:
         pairs = [(a, b) for a, b in combinations(self.peers, 2) if self._side[a] != self._side[b]]
         silent = self.rng.random() < 0.5
         for pair in pairs:
-            self.cluster.network.cut(*pair)
+            self.cluster.network.partition(*pair)
             if not silent:
                 self.cluster.disconnect(*pair)
         return partial(self._heal, pairs)
@@ -344,11 +358,11 @@ class ClusterLife:
         for name, peer in self.peers.items():
             sizes = self.cluster.table_sizes(name)
             assert not sizes, f"at {self.world.now:.0f} s, {name} is idle but holds {sizes}"
-            assert peer.core.swarm.members.living == len(self.peers), f"{name} has lost members"
-            assert len(peer.core.swarm.members.records) == len(self.peers)
-            assert len(peer.core.swarm.swim.runtime._timers) < 100
+            assert peer.core.membership.members.live_count == len(self.peers), f"{name} has lost members"
+            assert len(peer.core.membership.members.records) == len(self.peers)
+            assert len(peer.core.membership.swim.runtime._timers) < 100
             assert len(peer.core.peers._timers) < 100
-            peer.core.swarm.swim.check()
+            peer.core.membership.swim.check()
             peer.core.peers.check()
 
     def _night(self, duration_s: float, nights: str) -> None:

@@ -59,9 +59,11 @@ class CrowdPeer(SimPeer):
 
     cluster: Any
 
-    def post(self, endpoint: str, message: Message, *, back: str = "") -> None:
-        self.cluster.said.append(lambda: super(CrowdPeer, self).post(endpoint, message, back=back))
-        super().post(endpoint, message, back=back)
+    def post(self, endpoint: str, message: Message, *, reply_link: str = "") -> None:
+        self.cluster.said.append(
+            lambda: super(CrowdPeer, self).post(endpoint, message, reply_link=reply_link)
+        )
+        super().post(endpoint, message, reply_link=reply_link)
 
 
 class CrowdMessages(SimMessages):
@@ -89,24 +91,26 @@ class CrowdMessages(SimMessages):
         n = self._next("received", gid, rank)
         seat.peer.event(events.ReceivePosted(gid, rank, n, src, 0, "uint8", size))
 
-    def give(self, key: events.MessageKey) -> None:
+    def supply_data(self, key: events.MessageKey) -> None:
         """A rank is asked for bytes that it withheld (always the same ones here)."""
         for seat in self.crowd.seats.values():
             if seat.runs and (GroupId(bytes.fromhex(seat.join.gid)), seat.join.rank) == key[:2]:
                 sent = seat.peer.core.groups[key.gid].messages if key.gid in seat.peer.core.groups else None
-                found = (sent.here.get(key) or sent.sender.message(key)) if sent is not None else None
-                if found is not None and found.ready < 0:
+                found = (
+                    (sent.local_messages.get(key) or sent.sender.message(key)) if sent is not None else None
+                )
+                if found is not None and found.ready_bytes < 0:
                     seat.peer.driver.messages.put(key, bytes(found.size))
                     seat.peer.event(events.MessageReady(key, found.size))
 
-    def _got(self, peer: SimPeer, effect: effects.DeliverMessage, data: bytes) -> None:
+    def _on_delivered(self, peer: SimPeer, effect: effects.DeliverMessage, data: bytes) -> None:
         gid = effect.key.gid
         rank = effect.key.dst
         if effect.inline:
             count = self._next("read", gid, rank)
-            peer.soon(1e-5, lambda: peer.event(events.MessagesRead(gid, rank, count)))
+            peer.schedule(1e-5, lambda: peer.event(events.MessagesRead(gid, rank, count)))
         else:
-            peer.soon(1e-5, lambda: peer.event(events.MessageCopied(gid, rank, effect.n)))
+            peer.schedule(1e-5, lambda: peer.event(events.MessageCopied(gid, rank, effect.receive_number)))
 
 
 class Crowd:
@@ -120,14 +124,14 @@ class Crowd:
         self.seats: dict[tuple[GroupId, int, str], Seat] = {}
         self.said: list[Callable[[], None]] = []
         """What machines have told each other: called again, it is repeated."""
-        self.on_tell: Callable[[SimPeer, effects.TellProcess], None] = lambda peer, effect: None
+        self.on_process_message: Callable[[SimPeer, effects.SendToProcess], None] = lambda peer, effect: None
         self.peers: dict[str, SimPeer] = {}
         self._parties = 0
         for name in names:
             peer = PeerId(blake3(name.encode()).hexdigest()[:16])
             self.peers[name] = CrowdPeer(self, name, peer, CoreSettings())  # type: ignore[arg-type]
 
-    def at(self, endpoint: str) -> SimPeer | None:
+    def peer_at(self, endpoint: str) -> SimPeer | None:
         """The peer that listens there."""
         return self.peers.get(endpoint.removeprefix("tcp://").partition(":")[0])
 
@@ -176,7 +180,11 @@ class Crowd:
         rank = seat.join.rank
         seq = seat.seq
         peer = seat.peer
-        size = 0 if descriptor.misfit(range(seat.join.size)) else descriptor.gives(rank, seat.join.size)
+        size = (
+            0
+            if descriptor.group_mismatch(range(seat.join.size))
+            else descriptor.input_bytes(rank, seat.join.size)
+        )
         seat.given[seq] = data[:size]
         if size:
             peer.plane.put_input(gid, seq, rank, np.frombuffer(bytearray(data[:size]), np.uint8))
@@ -188,19 +196,21 @@ class Crowd:
         self.world.run(lambda: all(done(seat) for seat in seats), limit_s)
 
     # ------------------------------------------------------------- what peers say
-    def delivered(self, peer: SimPeer, gid: GroupId, rank: int, seq: int, data: bytes | None) -> None:
+    def on_result(self, peer: SimPeer, gid: GroupId, rank: int, seq: int, data: bytes | None) -> None:
         """A rank has a result, perhaps one that it must copy out."""
         seat = self.seats[gid, rank, peer.name]
         assert seq not in seat.results, "a rank gets one result"
         seat.results[seq] = data
         if data is not None and len(data) > INLINE_BYTES:
-            peer.soon(1e-5, lambda: peer.event(events.RankConsumed(gid, rank, seq)))
+            peer.schedule(1e-5, lambda: peer.event(events.RankConsumed(gid, rank, seq)))
 
-    def told(self, peer: SimPeer, effect: effects.TellJoined | effects.Fail | effects.TellNote) -> None:
+    def on_rank_notification(
+        self, peer: SimPeer, effect: effects.NotifyJoined | effects.Fail | effects.SendNotice
+    ) -> None:
         """A rank is told that its group is complete, that it failed, or what is waited for."""
         seat = self.seats.get((effect.gid, effect.rank, peer.name))
         assert seat is not None, f"{effect} for nobody"
-        if isinstance(effect, effects.TellJoined):
+        if isinstance(effect, effects.NotifyJoined):
             assert not seat.errors, "a group that has failed is not complete"
             seat.joined = True
         elif isinstance(effect, effects.Fail):

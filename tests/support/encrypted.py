@@ -14,7 +14,7 @@ from frogzmq.addresses import tcp_endpoint
 from frogzmq.core.events import Event, LinkReceived, LinkUp, Received
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.driver import WorkerThreads
-from frogzmq.daemon.transport.link import Caller
+from frogzmq.daemon.transport.link import Credentials
 from frogzmq.daemon.transport.sockets import TransportSettings
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.keys.keys import peer_id_of
@@ -38,11 +38,11 @@ class End:
     def __init__(self, folder: Path, host: str = "127.0.0.1", port: int = 0) -> None:
         public, secret = zmq.curve_keypair()
         peer = peer_id_of(public.decode())
-        settings = TransportSettings(host, port, pub_port=free_port(host), sealed=False)
+        settings = TransportSettings(host, port, pub_port=free_port(host), aes_chunks=False)
         self.epoll = select.epoll()
         self.workers = WorkerThreads(1)
         folder.mkdir(exist_ok=True)
-        caller = Caller(peer, "1-x", public, secret)
+        caller = Credentials(peer, "1-x", public, secret)
         self.fabric = Transport(caller, settings, Counters(), self.epoll, folder, self.workers)
         self.fabric.frames.sink = self._sink
         self.fabric.frames.on_chunk = self._chunk
@@ -75,7 +75,7 @@ class End:
     def turn(self, timeout: float = 0.01) -> None:
         """Read what has come."""
         for fd, _ in self.epoll.poll(timeout):
-            self.fabric.sockets.touch(fd)
+            self.fabric.sockets.mark_ready(fd)
         self.fabric.sockets.drain()
         for (done, subject), value, _ in self.workers.finished():
             done(subject, value)

@@ -157,8 +157,8 @@ class ZmqFabric:
 
     def _call(self, rank: int, descriptor: Descriptor, data: bytes) -> Result:
         world = len(self.placement)
-        gives = descriptor.gives(rank, world)
-        gets = descriptor.gets(rank, world)
+        gives = descriptor.input_bytes(rank, world)
+        gets = descriptor.output_bytes(rank, world)
         sink = np.zeros(max(gets, 0), np.uint8)
         src = np.frombuffer(data, np.uint8) if gives else None
         op = self.groups[rank].post(descriptor, src, [sink] if gets >= 0 else [])

@@ -170,11 +170,11 @@ class FakePeer:
         self.joins.pop((conn, message.handle), None)
 
     def _on_peek(self, conn: socket.socket, message: w.Peek) -> None:
-        self._json(conn, w.Peeked(snapshot={"groups": len(self.groups), "filler": "x" * 100_000}))
+        self._json(conn, w.PeekReply(snapshot={"groups": len(self.groups), "filler": "x" * 100_000}))
 
     def _on_explain(self, conn: socket.socket, message: w.Explain) -> None:
         if self.explanation:
-            self._json(conn, w.Explained(handle=message.handle, seq=message.seq, text=self.explanation))
+            self._json(conn, w.ExplainReply(handle=message.handle, seq=message.seq, text=self.explanation))
 
     def _on_lease(self, conn: socket.socket, message: w.Lease) -> None:
         pool = self.free.setdefault(message.size, [])
@@ -187,9 +187,9 @@ class FakePeer:
             off, self.top = self.top, self.top + message.size
         self.leased += message.size
         self.sizes[off] = message.size
-        conn.send(w.encode_leased(message.req, 0, off, message.size))
+        conn.send(w.encode_lease_reply(message.req, 0, off, message.size))
 
-    def _on_unlease(self, conn: socket.socket, message: w.Unlease) -> None:
+    def _on_unlease(self, conn: socket.socket, message: w.ReleaseLease) -> None:
         size = self.sizes[message.off]
         self.leased -= size
         self.free.setdefault(size, []).append(message.off)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from frogzmq.core.effects import TellProcess
-from frogzmq.core.events import JobAsked, JobClosed
+from frogzmq.core.effects import SendToProcess
+from frogzmq.core.events import JobClosed, JobRequestReceived
 from frogzmq.types import ConnId
-from frogzmq.wire.local import JobClose, JobFormed, JobJoin, JobJson, JobOver, StoreReply, StoreRequest
+from frogzmq.wire.local import JobClose, JobCloseNotice, JobFormed, JobJoin, JobJson, StoreReply, StoreRequest
 from frogzmq.wire.messages import StoreCall, StoreOp, StoreOutcome
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 
@@ -21,12 +21,12 @@ class Gathered:
         self.peers = self.cluster.peers
         self.knows = list(knows)
         self.told: dict[tuple[str, int], list[JobJson]] = {}
-        self.cluster.on_tell = self._told
+        self.cluster.on_process_message = self._told
         self._req = 0
         for who, whom in knows:
             self.introduce(who, whom)
 
-    def _told(self, peer: SimPeer, effect: TellProcess) -> None:
+    def _told(self, peer: SimPeer, effect: SendToProcess) -> None:
         self.told.setdefault((peer.name, effect.conn), []).append(effect.message)
 
     def introduce(self, who: str, whom: str) -> None:
@@ -55,7 +55,7 @@ class Gathered:
             timeout_s=timeout_s,
             stays=stays,
         )
-        self.peers[name].event(JobAsked(ConnId(conn), 100 + conn, join))
+        self.peers[name].event(JobRequestReceived(ConnId(conn), 100 + conn, join))
 
     def leave(self, name: str, conn: int = 1, *, clean: bool = False) -> None:
         """A process ends."""
@@ -63,11 +63,13 @@ class Gathered:
 
     def close(self, name: str, conn: int = 1) -> None:
         """A process closes the job."""
-        self.peers[name].event(JobAsked(ConnId(conn), 100 + conn, JobClose(job="job", reason="done")))
+        self.peers[name].event(
+            JobRequestReceived(ConnId(conn), 100 + conn, JobClose(job="job", reason="done"))
+        )
 
-    def over(self, name: str, conn: int = 1) -> JobOver | None:
+    def over(self, name: str, conn: int = 1) -> JobCloseNotice | None:
         """What a process was told of the end of its job."""
-        return next((m for m in self.told.get((name, conn), []) if isinstance(m, JobOver)), None)
+        return next((m for m in self.told.get((name, conn), []) if isinstance(m, JobCloseNotice)), None)
 
     def restart(self, name: str) -> None:
         """A machine that was killed is started again, with its configuration."""
@@ -75,18 +77,18 @@ class Gathered:
         for key in [key for key in self.told if key[0] == name]:
             del self.told[key]
         for other in self.peers.values():
-            other.dial_again(self.peers[name].endpoint)
+            other.try_connect(self.peers[name].endpoint)
         for who, whom in self.knows:
             if who == name:
                 self.introduce(who, whom)
 
     def cut(self, one: str, other: str) -> None:
         """Break the links between two machines, until the network heals."""
-        self.cluster.network.cut(one, other)
+        self.cluster.network.partition(one, other)
         a = self.peers[one]
         b = self.peers[other]
-        a.lost(b.endpoint, "cut")
-        b.lost(a.endpoint, "cut")
+        a.close_connections(b.endpoint, "cut")
+        b.close_connections(a.endpoint, "cut")
 
     def formed(self, name: str, conn: int = 1) -> JobFormed | None:
         """The last round that a process was told of."""
@@ -108,7 +110,7 @@ class Gathered:
         self._req += 1
         call = StoreCall.model_validate({"op": op, "key": key, "wait_s": 60.0} | fields)
         request = StoreRequest(req=self._req, round=formed.round, call=call)
-        self.peers[name].event(JobAsked(ConnId(conn), 1, request))
+        self.peers[name].event(JobRequestReceived(ConnId(conn), 1, request))
         return self._req
 
     def outcome(self, name: str, req: int, conn: int = 1) -> StoreOutcome | None:

@@ -73,7 +73,7 @@ class Local:
     def peek(self) -> dict[str, Any]:
         """The peer's snapshot."""
         self.say(local.Peek())
-        snapshot: dict[str, Any] = self.expect(local.Peeked).snapshot
+        snapshot: dict[str, Any] = self.expect(local.PeekReply).snapshot
         return snapshot
 
     def join(

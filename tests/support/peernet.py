@@ -10,7 +10,7 @@ from random import Random
 
 from frogzmq.core.connections.contact import address_of
 from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.effects import Dial, Effect, Hangup, ReplyOn, SendLink
+from frogzmq.core.effects import Dial, Effect, Hangup, ReplyOn, SendOnLink
 from frogzmq.core.events import Event, LinkDown, LinkReceived, LinkUp, PeerDown, PeerUp, Received, Tick
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import PeerId
@@ -55,7 +55,7 @@ class Node:
                     self.net.connect(self, effect.endpoint)
                 case Hangup():
                     self.links.pop(effect.endpoint, None)
-                case SendLink():
+                case SendOnLink():
                     self.net.on_link(self, effect.endpoint, effect.message)
                 case ReplyOn():
                     self.net.on_route(self, effect.route, effect.message)

@@ -83,7 +83,7 @@ class Paper:
         host = next(i for i, host in enumerate(plan.hosts) if rank in host.ranks)
         assert interval is not None
         out = np.full(interval.stop - interval.start, 0xA5, np.uint8)
-        for piece in range(interval.first, interval.last):
+        for piece in range(interval.first_piece, interval.stop_piece):
             start, stop = plan.bounds(piece)
             out[start - interval.start : stop - interval.start] = self._results[host, piece]
         return out.tobytes()
@@ -94,7 +94,7 @@ class Paper:
 
     def _give_parts(self, inputs: Sequence[np.ndarray]) -> None:
         for part in self.plan.parts:
-            for span in self.plan.cuts[part.index]:
+            for span in self.plan.part_spans[part.index]:
                 chunks = [inputs[rank][span.start : span.stop] for rank in part.ranks]
                 data = self.fold(chunks, 0)
                 self._parts[part.host, part.index, span.index] = data
@@ -105,7 +105,7 @@ class Paper:
     def _fold_pieces(self) -> None:
         plan = self.plan
         divide_by = plan.size if plan.descriptor.reduce == ReduceOp.AVG else 0
-        for piece in range(plan.pieces):
+        for piece in range(plan.num_pieces):
             for host in plan.reducers(piece):
                 sources = [self._parts[host, part, span] for part, span in plan.sources(piece)]
                 self._results[host, piece] = self.fold(sources, divide_by)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from frogzmq.types import CELLS, DTYPES, DType, ReduceOp
+from frogzmq.types import DTYPES, SUPPORTED_REDUCE_OPS, DType, ReduceOp
 
 SPECIAL = (
     0.0,
@@ -56,7 +56,7 @@ def cells(*kinds: str) -> list[tuple[DType, ReduceOp]]:
         (dtype, op)
         for dtype in DTYPES.values()
         if not kinds or dtype.kind in kinds
-        for op in sorted(CELLS[dtype.kind])
+        for op in sorted(SUPPORTED_REDUCE_OPS[dtype.kind])
     ]
 
 

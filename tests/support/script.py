@@ -36,7 +36,7 @@ from random import Random
 from typing import Any
 
 from frogzmq.core import effects, events
-from frogzmq.core.connections.contact import RETURN, VIA, address_of
+from frogzmq.core.connections.contact import INBOUND_SCHEME, RELAY_SCHEME, address_of
 from frogzmq.core.peer import PeerCore
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import ConnId, Descriptor, Digest, GroupId, OpKind, PeerId, ReduceOp, Role
@@ -45,12 +45,12 @@ from frogzmq.wire.limits import INLINE_BYTES
 from frogzmq.wire.messages import (
     ChunkHeader,
     Credit,
+    GossipControl,
     GroupOptions,
     Identity,
     JoinGroup,
     Member,
     Message,
-    SwarmControl,
 )
 
 MAX_STEPS = 100_000
@@ -60,11 +60,11 @@ SAID: dict[type, str] = {
     effects.ReducePiece: "op {e.seq}: reduce piece {e.piece}",
     effects.Deliver: "rank {e.rank}: op {e.seq} {grows}",
     effects.CloseOp: "op {e.seq} closes",
-    effects.TellJoined: "rank {e.rank} joined",
-    effects.TellNote: "rank {e.rank} note: {e.text}",
+    effects.NotifyJoined: "rank {e.rank} joined",
+    effects.SendNotice: "rank {e.rank} note: {e.text}",
     effects.Fail: "rank {e.rank} fails from op {e.seq}: {e.code}: {e.text}",
     effects.CloseGroup: "group closes",
-    effects.AskBytes: "rank {e.key.src}: give message {e.key.n} to {e.key.dst}",
+    effects.RequestPayload: "rank {e.key.src}: give message {e.key.n} to {e.key.dst}",
     effects.OpenMessage: "room for message {e.key.n} from {e.key.src} to {e.key.dst}, {e.size} bytes",
     effects.DeliverMessage: "rank {e.key.dst}: receive {e.n} has {e.upto} of {e.size} bytes from {e.key.src}",
     effects.CloseMessage: "message {e.key.n} from {e.key.src} to {e.key.dst} is over",
@@ -143,7 +143,7 @@ class Script:
                 self.stopped[machine.name].append(event)
             elif machine.alive:
                 wanted = machine.core.handle(event, self.now)
-                machine.core.check()
+                machine.core.check_invariants()
                 machine.core.peers.check()
                 for effect in wanted:
                     self._effect(machine, effect)
@@ -164,7 +164,7 @@ class Script:
         match effect:
             case effects.Fault():  # real peers outlive a bug; here it is to be found
                 raise effect.error
-            case effects.Dial() if effect.endpoint.startswith((VIA, RETURN)):
+            case effects.Dial() if effect.endpoint.startswith((RELAY_SCHEME, INBOUND_SCHEME)):
                 self._event(m, events.LinkDown(effect.endpoint, "scripts have direct links only"))
             case effects.Dial():
                 there = self._at(effect.endpoint)
@@ -178,7 +178,7 @@ class Script:
                 m.attached[self._at(effect.endpoint).endpoint] = effect.endpoint
             case effects.Hangup():
                 m.attached = {at: link for at, link in m.attached.items() if link != effect.endpoint}
-            case effects.SendLink():
+            case effects.SendOnLink():
                 there = self._at(effect.endpoint)
                 if self._open(m, there):
                     route = f"{m.name} {effect.endpoint}".encode()
@@ -195,24 +195,26 @@ class Script:
                 digest = hashed(effect.gid, effect.seq, effect.part, effect.span)
                 self._event(m, events.PartReduced(effect.gid, effect.seq, effect.part, effect.span, digest))
             case effects.ReducePiece():
-                digest = hashed(effect.gid, effect.seq, "result", effect.piece) if effect.leaves else None
-                if not effect.at_once:
+                digest = hashed(effect.gid, effect.seq, "result", effect.piece) if effect.will_send else None
+                if not effect.synchronous:
                     self._event(m, events.PieceReduced(effect.gid, effect.seq, effect.piece, digest))
             case effects.HashMessage():
                 digest = hashed(effect.key, effect.index)
                 self._event(m, events.MessageHashed(effect.key, effect.index, digest))
-            case effects.AskBytes():
+            case effects.RequestPayload():
                 self._event(m, events.MessageReady(effect.key, self.withheld[effect.key]))
             case effects.DeliverMessage():
-                if effect.upto == effect.size and not effect.inline:
-                    self._event(m, events.MessageCopied(effect.key.gid, effect.key.dst, effect.n))
+                if effect.ready_bytes == effect.size and not effect.inline:
+                    self._event(
+                        m, events.MessageCopied(effect.key.gid, effect.key.dst, effect.receive_number)
+                    )
             case effects.Deliver():
-                if effect.final and effect.upto > INLINE_BYTES:
+                if effect.final and effect.ready_bytes > INLINE_BYTES:
                     self._event(m, events.RankConsumed(effect.gid, effect.rank, effect.seq))
 
     def _enqueue(self, m: Machine, peer: PeerId, what: Message | ChunkHeader) -> None:
         there = self.machines[self._name(peer)]
-        if isinstance(what, SwarmControl):
+        if isinstance(what, GossipControl):
             if self._open(m, there) and there.endpoint in m.attached:
                 route = f"{m.name} {m.attached[there.endpoint]}".encode()
                 self._event(there, events.Received(m.id, m.who.instance, route, what))
@@ -237,10 +239,11 @@ class Script:
     def _say(self, m: Machine, e: Any) -> None:
         text = SAID.get(type(e))
         if text is not None:
-            what = e.local.plan.descriptor.describe() if isinstance(e, effects.OpenOp) else ""
+            what = e.local_plan.plan.descriptor.describe() if isinstance(e, effects.OpenOp) else ""
             grows = ""
             if isinstance(e, effects.Deliver):
-                grows = f"{'done' if e.final else 'grows'}, {'no data' if e.upto < 0 else f'{e.upto} bytes'}"
+                size = "no data" if e.ready_bytes < 0 else f"{e.ready_bytes} bytes"
+                grows = f"{'done' if e.final else 'grows'}, {size}"
             peer = self._name(e.peer) if isinstance(e, (events.PeerUp, events.PeerDown)) else ""
             self.lines.append(f"{m.name} {text.format(e=e, what=what, grows=grows, peer=peer)}")
 
@@ -309,7 +312,7 @@ class Script:
             seq = self.next_seq[rank]
             self.next_seq[rank] += 1
             assert self.join is not None, "no group yet"
-            ready = int(options.get("ready", called.gives(rank, self.join.size)))
+            ready = int(options.get("ready", called.input_bytes(rank, self.join.size)))
             self._event(self.home[rank], events.RankPosted(self.gid, rank, seq, called, ready))
             self._drain()
 
@@ -412,7 +415,7 @@ class Script:
 
     def do_hole(self, way: str) -> None:
         here, there = (self.machines[name] for name in way.split("->"))
-        for effect in here.core.swallowed([there.id], self.now):
+        for effect in here.core.on_mtu_black_hole([there.id], self.now):
             self._effect(here, effect)
 
     def do_stop(self, name: str) -> None:

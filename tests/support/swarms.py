@@ -17,7 +17,7 @@ class Watched(Swarm):
         self.said: list[tuple[float, Node, Notice]] = []
         self.notify = lambda node, notice, now: self.said.append((now, node, notice))
         for node in self.nodes:
-            self.begin(node)
+            self.start_node(node)
         self.introduce_all()
 
     def told(self, kind: type, node: Node | None = None) -> list[Any]:
@@ -26,5 +26,5 @@ class Watched(Swarm):
 
     def check(self) -> None:
         """Invariants of every living peer."""
-        for node in self.living():
+        for node in self.live_nodes():
             node.swim.check()

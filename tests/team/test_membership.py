@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from frogzmq.team import schedule
 from frogzmq.team.membership import CatchUp, KeepWaiting, Mate, TeamMembership, TeamView
 from frogzmq.wire.messages import Heartbeat, Identity, TeamPhase
-from frogzmq.wire.team import ENDLESS, Position
+from frogzmq.wire.team import UNBOUNDED_END, Position
 
 NOW = 100.0
 
@@ -153,7 +153,7 @@ def test_each_sample_counts_once_whoever_dies(samples: int, batch: int, least: i
     seen = []
     rng = random.Random(seed)
     while not position.epoch:
-        pool = schedule.without(position.pool, [(samples, ENDLESS)])
+        pool = schedule.without(position.pool, [(samples, UNBOUNDED_END)])
         speeds = [rng.choice([0, 1, 3, 500]) for _ in range(rng.randint(1, 6))]
         dealt = schedule.assign(pool, batch, speeds, least)
         assert all(schedule.count(spans) >= min(least, schedule.count(pool)) for spans in dealt if spans)

@@ -212,10 +212,12 @@ MATRIX = (1, 2, 0, 3)
     ids=lambda value: value.describe() if isinstance(value, Descriptor) else "",
 )
 def test_what_each_rank_gives_and_gets(descriptor, gives, gets):
-    assert not descriptor.misfit(range(2))
-    assert [descriptor.gives(rank, 2) for rank in range(2)] == gives
-    assert [descriptor.gets(rank, 2) for rank in range(2)] == gets
-    assert [sum(descriptor.blocks(rank, 2)) for rank in range(2) if gives[rank]] == [n for n in gives if n]
+    assert not descriptor.group_mismatch(range(2))
+    assert [descriptor.input_bytes(rank, 2) for rank in range(2)] == gives
+    assert [descriptor.output_bytes(rank, 2) for rank in range(2)] == gets
+    assert [sum(descriptor.block_sizes(rank, 2)) for rank in range(2) if gives[rank]] == [
+        n for n in gives if n
+    ]
 
 
 @pytest.mark.parametrize(
@@ -230,7 +232,7 @@ def test_what_each_rank_gives_and_gets(descriptor, gives, gets):
     ],
 )
 def test_ops_that_no_group_of_two_can_run_say_why(descriptor, text):
-    assert re.search(text, descriptor.misfit(range(2)))
+    assert re.search(text, descriptor.group_mismatch(range(2)))
 
 
 def test_long_splits_are_described_briefly_and_told_apart():
@@ -252,14 +254,14 @@ def test_what_a_rank_deals_out_to_itself(world, data):
     descriptor = Descriptor(kind, ReduceOp.NONE, "int32", (count,), root, splits)
     # Every byte is named by who gives it, to whom, and which of those it is.
     given_by = [
-        [(rank, to, n) for to, size in enumerate(descriptor.blocks(rank, world)) for n in range(size)]
-        if descriptor.gives(rank, world)
+        [(rank, to, n) for to, size in enumerate(descriptor.block_sizes(rank, world)) for n in range(size)]
+        if descriptor.input_bytes(rank, world)
         else []
         for rank in range(world)
     ]
     for rank in range(world):
         got = [item for items in given_by for item in items if item[1] == rank]
-        start, stop, at = descriptor.own(rank, world)
+        start, stop, at = descriptor.self_send_range(rank, world)
         own = [item for item in got if item[0] == rank]
         assert given_by[rank][start:stop] == own == got[at : at + stop - start]
 
@@ -268,5 +270,5 @@ def test_what_others_need_too_is_not_ones_own():
     for kind in (OpKind.ALL_REDUCE, OpKind.ALL_GATHER, OpKind.REDUCE_SCATTER, OpKind.BROADCAST):
         reduce = ReduceOp.SUM if kind in (OpKind.ALL_REDUCE, OpKind.REDUCE_SCATTER) else ReduceOp.NONE
         root = 0 if kind == OpKind.BROADCAST else -1
-        assert Descriptor(kind, reduce, "int32", (4,), root).own(0, 2) == (0, 0, 0)
-    assert Descriptor(OpKind.SCATTER, ReduceOp.NONE, "int32", (4,), 1).own(0, 2) == (0, 0, 0)
+        assert Descriptor(kind, reduce, "int32", (4,), root).self_send_range(0, 2) == (0, 0, 0)
+    assert Descriptor(OpKind.SCATTER, ReduceOp.NONE, "int32", (4,), 1).self_send_range(0, 2) == (0, 0, 0)

@@ -56,8 +56,8 @@ def test_chunk_round_trip(chunk: tuple[ChunkHeader, bytes]) -> None:
 @given(ws.chunks())
 def test_small_chunk_in_one_frame(chunk: tuple[ChunkHeader, bytes]) -> None:
     header, payload = chunk
-    if header.size <= limits.WHOLE_BYTES:
-        frame = frames.encode_whole(header, payload)
+    if header.size <= limits.SINGLE_FRAME_BYTES:
+        frame = frames.encode_single_frame(header, payload)
         assert frames.decode([frame]) == frames.ChunkFrame(header, payload)
 
 
@@ -81,7 +81,7 @@ def test_other_versions_are_named_whatever_follows(kind: int, version: int) -> N
         ([frames.encode(CONTROLS[3]), b""], "Ping in 2 frames"),
         ([HEAD], "chunk says 32 bytes and has 0"),
         ([HEAD + PAYLOAD + b"x"], "chunk says 32 bytes and has 33"),
-        ([HEAD + bytes(limits.WHOLE_BYTES + 1)], "chunk in one frame of 1113 bytes"),
+        ([HEAD + bytes(limits.SINGLE_FRAME_BYTES + 1)], "chunk in one frame of 1113 bytes"),
         ([HEAD[:-1], PAYLOAD], "chunk header of 87 bytes"),
         ([HEAD + b"x", PAYLOAD], "chunk header of 89 bytes"),
         ([HEAD, PAYLOAD[:-1]], "chunk says 32 bytes and has 31"),
@@ -132,7 +132,7 @@ def longest(cls: type[messages.Control]) -> messages.Control:
     values = {
         "arrived": True,
         "after": number,
-        "news": b"x" * limits.NEWS_BYTES,
+        "news": b"x" * limits.MACHINE_UPDATE_BYTES,
         "who": messages.Identity(**who),
         "code": name,
         "text": text,
@@ -154,11 +154,11 @@ def longest(cls: type[messages.Control]) -> messages.Control:
         "members": DIGEST,
         "root": DIGEST,
         "peer": WHO.peer,
-        "ranks": [rank] * limits.MEMBERS,
-        "parts": [rank] * limits.MEMBERS,
-        "observed": [(rank, number)] * limits.MEMBERS,
+        "ranks": [rank] * limits.GROUP_RANKS,
+        "parts": [rank] * limits.GROUP_RANKS,
+        "observed": [(rank, number)] * limits.GROUP_RANKS,
         "items": [(1, rank, u32)] * limits.WANT_ITEMS,
-        "rates": [1e13 / 3] * limits.LINE_ROWS,
+        "rates": [1e13 / 3] * limits.BANDWIDTH_ROWS,
         "rate": 1e13 / 3,
         "version": u32,
         "first": u63,
@@ -173,7 +173,7 @@ def longest(cls: type[messages.Control]) -> messages.Control:
         "answers": u63,
         "numbers": [u63] * limits.MESSAGE_ITEMS,
         "chunks": [u32] * limits.WANT_ITEMS,
-        "mail": [(rank, u63)] * limits.MEMBERS,
+        "mail": [(rank, u63)] * limits.GROUP_RANKS,
         "given": [(rank, DIGEST)] * limits.RECEIPT_ROWS,
         "odd": [(rank, DIGEST)] * limits.RECEIPT_ROWS,
         "op": DIGEST,
@@ -188,9 +188,9 @@ def longest(cls: type[messages.Control]) -> messages.Control:
         "way": name,
         "endpoint": endpoints[0],
     }
-    if issubclass(cls, messages.SwarmControl):
+    if issubclass(cls, messages.GossipControl):
         values |= longest_of_members(cls)
-    if cls is messages.HostRows:
+    if cls is messages.HostRecords:
         host = "\0" * limits.HOST_NAME_CHARS
         record = messages.HostRecord(
             key="<" * 40,
@@ -201,7 +201,7 @@ def longest(cls: type[messages.Control]) -> messages.Control:
             other_names=[host] * limits.HOST_NAMES,
             endpoints=endpoints[: limits.HOST_ENDPOINTS],
         )
-        return messages.HostRows(rows=[record] * limits.HOST_ROWS)
+        return messages.HostRecords(rows=[record] * limits.HOST_ROWS)
     values |= longest_of_jobs(cls, text, values["who"])
     return cls(**{field: values[field] for field in cls.model_fields})
 
@@ -211,23 +211,23 @@ def longest_of_members(cls: type[messages.Control]) -> dict[str, object]:
     u63 = (1 << 63) - 1
     u32 = (1 << 32) - 1
     tiny = 1.2345678901234567e-300
-    row = (WHO.peer, u63, 3, WHO.peer, "x" * limits.WHY_CHARS)
+    row = (WHO.peer, u63, 3, WHO.peer, "x" * limits.MEMBER_REASON_CHARS)
     riding = cls in (swarm.Probe, swarm.Alive)
     return {
         "digests": [u63] * len(swarm.TableId),
         "spot": (tiny, tiny, tiny, tiny),
         "others": [(WHO.peer, tiny, (tiny, tiny, tiny, tiny))] * 4,
-        "rows": [row] * (limits.MEMBER_RIDERS if riding else limits.MEMBER_ROWS),
+        "rows": [row] * (limits.PIGGYBACKED_UPDATES if riding else limits.MEMBER_ROWS),
         "table": swarm.TableId.JOBS,
         "buckets": [u63] * limits.SYNC_BUCKETS,
         "start": limits.SYNC_BUCKETS,
         "stop": limits.SYNC_BUCKETS,
-        "peers": [WHO.peer] * limits.MEMBER_CARDS,
+        "peers": [WHO.peer] * limits.REQUESTED_IDENTITIES,
         "target": WHO.peer,
         "incarnation": u63,
         "alive": False,
         "living": u32,
-        "doubt": limits.DOUBT,
+        "doubt": limits.WORST_HEALTH_SCORE,
         "agreed": False,
     }
 
@@ -241,10 +241,10 @@ def longest_of_jobs(cls: type[messages.Control], text: str, who: object) -> dict
     party = jobs.Participant(
         id=u32,
         pid=u32,
-        slots=limits.MEMBERS,
-        place=limits.MEMBERS - 1,
-        low=limits.MEMBERS,
-        high=limits.MEMBERS,
+        slots=limits.GROUP_RANKS,
+        place=limits.GROUP_RANKS - 1,
+        low=limits.GROUP_RANKS,
+        high=limits.GROUP_RANKS,
         state=jobs.ParticipantState.WAITING,
         round=GID,
         waited_s=seconds,
@@ -265,7 +265,7 @@ def longest_of_jobs(cls: type[messages.Control], text: str, who: object) -> dict
     common: dict[str, object] = {"job": job, "round": GID, "call": call, "outcome": outcome, "n": u63}
     common |= {"who": who, "once": u63, "version": u63, "yes": False, "go": False}
     common |= {"parties": [party] * limits.PARTICIPANTS, "peers": [WHO.peer] * limits.ROUND_PEERS}
-    common |= {"seats": [(limits.ROUND_PEERS, u32, limits.MEMBERS)] * limits.MEMBERS}
+    common |= {"seats": [(limits.ROUND_PEERS, u32, limits.GROUP_RANKS)] * limits.GROUP_RANKS}
     common |= {"lifetime_s": 299.99999999999994, "denies": [WHO.peer] * limits.JOB_DENIALS}
     name = common["instance"] = "\0" * limits.NAME_CHARS
     common["beat"] = jobs.Heartbeat(
@@ -278,7 +278,7 @@ def longest_of_jobs(cls: type[messages.Control], text: str, who: object) -> dict
         attempt=u63,
         view=GID,
         last_view=GID,
-        size=limits.MEMBERS,
+        size=limits.GROUP_RANKS,
         since=u63,
         held=[(u63, u63)] * limits.TEAM_SPANS,
         share=u32,

@@ -20,7 +20,7 @@ F = local.INLINE
 D = local.NODATA
 L = local.FINAL
 M = local.MAPPED
-RUN = local.encode_runs([(0, 4096, 5)])
+RUN = local.encode_extents([(0, 4096, 5)])
 HUGE = limits.TENSOR_BYTES + 1
 BEYOND = 1 << 63
 
@@ -64,19 +64,19 @@ def test_heads_and_payloads_can_be_sent_apart() -> None:
 
 
 def test_places_of_a_result_follow_it() -> None:
-    runs = [(seg, seg << 40, seg) for seg in range(limits.RUNS)]
-    total = sum(range(limits.RUNS))
+    runs = [(seg, seg << 40, seg) for seg in range(limits.RESULT_EXTENTS)]
+    total = sum(range(limits.RESULT_EXTENTS))
     for flags, ready in ((M | L, total), (M, 7)):
-        datagram = local.encode_result(1, 1, flags, 0, 0, ready, total, local.encode_runs(runs))
+        datagram = local.encode_result(1, 1, flags, 0, 0, ready, total, local.encode_extents(runs))
         assert len(datagram) <= limits.DATAGRAM_BYTES
         result = local.decode(datagram)
         assert isinstance(result, local.Result)
-        assert (result.ready, local.decode_runs(result.payload)) == (ready, runs)
+        assert (result.ready, local.decode_extents(result.payload)) == (ready, runs)
 
 
 def test_the_largest_post_and_result_fit() -> None:
     size = limits.INLINE_BYTES
-    room = limits.POST_ROOM - size
+    room = limits.POST_BODY_BYTES - size
     post = local.encode_post(1, 1, F, 0, 0, size, size, bytes(room), bytes(size))
     result = local.encode_result(1, 1, F | L, 0, 0, size, size, bytes(size))
     assert max(len(post), len(result)) <= limits.DATAGRAM_BYTES
@@ -100,9 +100,9 @@ def test_the_largest_post_and_result_fit() -> None:
         (local.encode_freed(1, BEYOND), "Freed of op"),
         (local.encode_explain(1, 0), "Explain of op 0"),
         (local.encode_lease(1, HUGE), "Lease of"),
-        (local.encode_leased(1, 0, 0, HUGE), f"Leased at 0 of {HUGE} bytes"),
-        (local.encode_leased(1, 0, BEYOND, 1), f"Leased at {BEYOND}"),
-        (local.encode_unlease(0, BEYOND), "Unlease at"),
+        (local.encode_lease_reply(1, 0, 0, HUGE), f"Leased at 0 of {HUGE} bytes"),
+        (local.encode_lease_reply(1, 0, BEYOND, 1), f"Leased at {BEYOND}"),
+        (local.encode_release_lease(0, BEYOND), "Unlease at"),
         (local.encode_post(1, 0, 0, 0, 0, 1, 1, DESCRIPTOR), "Post of op 0"),
         (local.encode_post(1, 1, 0, 0, 0, HUGE, 1, DESCRIPTOR), "sizes at most"),
         (local.encode_post(1, 1, 0, 0, BEYOND, 1, 1, DESCRIPTOR), "offsets below"),
@@ -125,7 +125,7 @@ def test_the_largest_post_and_result_fit() -> None:
         (local.encode_result(1, 1, M, 0, 0, 5, 5 * 1025, RUN * 1025), "at most 1024, of 18 bytes"),
         (local.encode_result(1, 1, M, 0, 0, 5, 9, RUN * 2), "places for other bytes"),
         (local.encode_result(1, 1, M, 0, 0, 1, 1), "places for other bytes"),
-        (local.encode_result(1, 1, M, 0, 0, 1, 1, local.encode_runs([(0, BEYOND, 1)])), "sizes add up"),
+        (local.encode_result(1, 1, M, 0, 0, 1, 1, local.encode_extents([(0, BEYOND, 1)])), "sizes add up"),
         (local.encode_result(1, 1, M | L, 0, 0, 4, 5, RUN), "final Result of op 1 with 4 of 5"),
         (local.encode_result(1, 1, M | F | L, 0, 0, 5, 5, RUN), "flags 13"),
         (local.encode_result(1, 1, D, 0, 0, 0, 0), "flags 2"),
@@ -136,7 +136,7 @@ def test_the_largest_post_and_result_fit() -> None:
         (local.encode_send_message(1, 1, 0, 1, 0, HUGE, "int8"), "sizes at most"),
         (local.encode_send_message(1, limits.MESSAGE_NUMBER, 0, 1, 0, 1, "int8"), "numbers are 1 to"),
         (local.encode_send_message(1, 1, 2, 1, 0, 1, "int8"), "SendMessage with flags 2"),
-        (local.encode_send_message(1, 1, 0, local.ANY, 0, 1, "int8"), "to rank 65535"),
+        (local.encode_send_message(1, 1, 0, local.ANY_SOURCE, 0, 1, "int8"), "to rank 65535"),
         (local.encode_send_message(1, 1, F, 1, 0, N, "int8", PAYLOAD[1:]), "says 32 bytes and has 31"),
         (local.encode_send_message(1, 1, 0, 1, 0, N, "int8", PAYLOAD), "flags 0 and 32 bytes behind it"),
         (local.encode_send_message(1, 1, F, 1, 0, 40000, "int8", bytes(40000)), "limit 32768"),
@@ -147,9 +147,9 @@ def test_the_largest_post_and_result_fit() -> None:
         (local.encode_message_arrived(1, 1, 0, 1, 0, 0, 3, 2), "MessageArrived with flags 0, 3 of 2"),
         (local.encode_message_arrived(1, 1, L, 1, 0, 0, 1, 2), "MessageArrived with flags 4, 1 of 2"),
         (local.encode_message_arrived(1, 1, F, 1, 0, 0, N, N, PAYLOAD), "MessageArrived with flags 1"),
-        (local.encode_message_taken(1, 0), "MessageTaken 0"),
+        (local.encode_message_consumed(1, 0), "MessageTaken 0"),
         (local.encode_message_done(1, 0, 3), "MessageDone 0"),
-        (local.encode_message_asked(1, 1, 3) + b"x", "kind 85 has 16 bytes, its struct 15"),
+        (local.encode_message_bytes_request(1, 1, 3) + b"x", "kind 85 has 16 bytes, its struct 15"),
         (b"\x0a", "kind 10 is malformed (1 bytes)"),
         (b"\x0a\x02{}", "kind 10 is malformed"),
         (b"\x0a\x01{}", "kind 10 is a piece of a longer message"),
@@ -157,7 +157,7 @@ def test_the_largest_post_and_result_fit() -> None:
         (b"\x0a\x00[]", "Peek is malformed"),
         (b'\x0a\x00{"x":1}', "Peek is malformed at x"),
         (b"\x47\x00" + b'{"snapshot":' + b'{"a":' * 5000, "Peeked is malformed"),
-        (b"\x0a\x00" + bytes(limits.JSON_PIECE_BYTES + 1), "kind 10 is malformed"),
+        (b"\x0a\x00" + bytes(limits.JSON_FRAGMENT_BYTES + 1), "kind 10 is malformed"),
     ],
 )
 def test_refusals(datagram: bytes, complaint: str) -> None:
@@ -187,15 +187,15 @@ def test_join_without_its_handle_is_the_join_of_the_core() -> None:
 
 
 # ------------------------------------------------------------- split messages
-def big(chars: int) -> local.Peeked:
-    return local.Peeked(snapshot={"text": "x" * chars})
+def big(chars: int) -> local.PeekReply:
+    return local.PeekReply(snapshot={"text": "x" * chars})
 
 
 @pytest.mark.parametrize("extra", [-1, 0, 1])
 @pytest.mark.parametrize("pieces", [1, 2, 3])
 def test_json_is_split_at_the_piece_size(pieces: int, extra: int) -> None:
     overhead = len('{"snapshot":{"text":""}}')
-    message = big(pieces * limits.JSON_PIECE_BYTES - overhead + extra)
+    message = big(pieces * limits.JSON_FRAGMENT_BYTES - overhead + extra)
     datagrams = local.encode_json(message)
     assert len(datagrams) == pieces + (extra > 0)
     assert [datagram[1] for datagram in datagrams] == [1] * (len(datagrams) - 1) + [0]
@@ -239,7 +239,7 @@ def test_kinds_of_the_other_direction_are_refused(accept: str, wrong: frozenset[
 
 
 def test_the_sum_of_pieces_is_bounded() -> None:
-    piece = b"\x47\x01" + bytes(limits.JSON_PIECE_BYTES)
+    piece = b"\x47\x01" + bytes(limits.JSON_FRAGMENT_BYTES)
     assembler = local.Assembler()
     fed = 0
     tracemalloc.start()
@@ -247,7 +247,7 @@ def test_the_sum_of_pieces_is_bounded() -> None:
         with pytest.raises(WireError, match="longer than 16777216 bytes"):  # noqa: PT012
             while fed < 10 * limits.JSON_BYTES:
                 assert assembler.feed(piece) is None
-                fed += limits.JSON_PIECE_BYTES
+                fed += limits.JSON_FRAGMENT_BYTES
         assert fed <= limits.JSON_BYTES
         assert tracemalloc.get_traced_memory()[1] < 3 * limits.JSON_BYTES
         assert tracemalloc.get_traced_memory()[0] < 1 << 20, "what was held is let go"
@@ -282,11 +282,11 @@ def test_json_that_is_too_long_or_not_unicode_is_not_sent() -> None:
     with pytest.raises(WireError, match=r"Peeked of \d+ bytes, limit 16777216"):
         local.encode_json(big(limits.JSON_BYTES))
     with pytest.raises(WireError, match="cannot be written as JSON"):
-        local.encode_json(local.Peeked.model_construct(snapshot={"bad": "\ud800"}))
+        local.encode_json(local.PeekReply.model_construct(snapshot={"bad": "\ud800"}))
 
 
 def test_the_table_of_limits_is_consistent() -> None:
-    assert limits.JSON_PIECE_BYTES + 2 <= limits.DATAGRAM_BYTES
+    assert limits.JSON_FRAGMENT_BYTES + 2 <= limits.DATAGRAM_BYTES
     assert max(limits.CHUNK_BYTES, limits.CONTROL_BYTES) <= limits.FRAME_BYTES
     assert limits.clip("x" * limits.TEXT_CHARS) == "x" * limits.TEXT_CHARS
     assert limits.clip("abcdefgh", 6) == "abc..."

@@ -8,13 +8,13 @@ from support.wire_samples import CHUNK, CONTROLS, PAYLOAD, RANKS, VECTORS, encod
 from frogzmq.wire import frames, messages
 from frogzmq.wire import local as ranks
 from frogzmq.wire.frames import (
+    ANNOUNCE_ENCRYPTED_KIND,
     ANNOUNCE_KIND,
     RELAY_KIND,
-    SEALED_KIND,
     ChunkAnnouncement,
     announce,
-    announce_sealed,
-    announced,
+    announce_encrypted,
+    decode_announcement,
 )
 
 HINT = "the wire format changed; if on purpose: raise PROTOCOL and run tools/wirevectors.py"
@@ -48,11 +48,11 @@ def test_chunk() -> None:
 def test_announcement_of_a_chunk() -> None:
     head = frames.encode_chunk(CHUNK)
     assert announce(head) == b"FZ\x03\x22" + head[4:], HINT
-    assert announced(announce(head)) == ChunkAnnouncement(head, head)
+    assert decode_announcement(announce(head)) == ChunkAnnouncement(head, head)
     name = bytes(range(16))
     key = bytes(range(32))
-    assert announce_sealed(name, key, head) == b"FZ\x03\x23" + name + key + head[4:], HINT
-    assert announced(announce_sealed(name, key, head)) == ChunkAnnouncement(name, head, key)
+    assert announce_encrypted(name, key, head) == b"FZ\x03\x23" + name + key + head[4:], HINT
+    assert decode_announcement(announce_encrypted(name, key, head)) == ChunkAnnouncement(name, head, key)
 
 
 @pytest.mark.parametrize("message", RANKS, ids=name_of)
@@ -69,7 +69,7 @@ def test_kind_numbers_are_unique() -> None:
         messages.CHUNK_KIND,
         RELAY_KIND,
         ANNOUNCE_KIND,
-        SEALED_KIND,
+        ANNOUNCE_ENCRYPTED_KIND,
     ]
     assert len(set(peer)) == len(peer)
     assert len(ranks.KINDS) == len(ranks.DATAGRAMS) == len(ranks.FROM_RANK) + len(ranks.FROM_PEER)

@@ -8,23 +8,27 @@ import sys
 
 import pytest
 
-from frogzmq.workbench.drills.log import StepRecord, verify
+from frogzmq.workbench.faults.records import StepRecord, verify
 from frogzmq.workbench.lab.emulator import LabError
-from frogzmq.workbench.lab.lab import refusal
+from frogzmq.workbench.lab.lab import unavailable_reason
 
 
 def test_a_log_is_refused_for_a_sample_twice_or_never_and_for_other_bits() -> None:
     one = StepRecord(0, 1, 0.0, 1, 0, "start", "one", [0, 1], 0, 1, 2, "bits", 0)
-    two = one._replace(step=2, parent="one", lineage="two", entered=[2, 3], epoch_size=4)
+    two = one._replace(step=2, parent_lineage="one", lineage="two", global_indices=[2, 3], epoch_size=4)
     assert verify([one, one._replace(lineage="apart"), two]).startswith("2 steps, 1 more dropped")
-    for wrong in (two._replace(entered=[1, 2, 3]), two._replace(entered=[2]), one._replace(parameters="odd")):
+    for wrong in (
+        two._replace(global_indices=[1, 2, 3]),
+        two._replace(global_indices=[2]),
+        one._replace(parameter_hash="odd"),
+    ):
         with pytest.raises(LabError):
             verify([one, wrong])
 
 
 def drill(arguments: str) -> str:
-    if refusal():
-        pytest.skip(refusal())
+    if unavailable_reason():
+        pytest.skip(unavailable_reason())
     command = [sys.executable, "-m", "frogzmq", "lab", "team", *arguments.split(), "--training", "digits"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=800, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

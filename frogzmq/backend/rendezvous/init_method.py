@@ -23,14 +23,14 @@ from urllib.parse import parse_qs, unquote, urlparse
 
 from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
-from frogzmq.backend.errors import surface, surfaced
+from frogzmq.backend.errors import as_torch_errors, to_torch_error
 from frogzmq.backend.rendezvous.store import FrogStore
 from frogzmq.backend.timeouts import to_seconds
 from frogzmq.client.client import Client
-from frogzmq.client.jobs import job_name
+from frogzmq.client.jobs import validate_job_name
 from frogzmq.config import as_range, environment, store_from_environment
 from frogzmq.errors import ConfigError, PeerUnreachable
-from frogzmq.wire.limits import MEMBERS
+from frogzmq.wire.limits import GROUP_RANKS
 from frogzmq.wire.local import JobJoin
 
 logger = logging.getLogger("frogzmq")
@@ -38,35 +38,37 @@ logger = logging.getLogger("frogzmq")
 Rendezvous = Iterator[tuple[Store, int, int]]
 DEFAULT_TIMEOUT = timedelta(minutes=30)
 LAST_CALL_S = 3.0  # How long to wait for another process once the minimum size is reached.
-REPORT_S = 5.0  # Delay before the first warning about waiting for the master. Later ones are less frequent.
+# Delay before the first warning about waiting for the master. Later ones are less frequent.
+FIRST_WARNING_S = 5.0
 # Upper bound on the timeout of one connection attempt to the master. Early attempts use shorter timeouts,
 # which grow for the sake of congested links.
-ANSWER_S = 5.0
-NAME_S = 10.0  # How long to retry if the master's host name does not resolve. DNS can fail briefly.
+MAX_CONNECT_TIMEOUT_S = 5.0
+# How long to retry if the master's host name does not resolve. DNS can fail briefly.
+DNS_RETRY_TIMEOUT_S = 10.0
 
 _clients: dict[tuple[int, str], Client] = {}
 """The client behind the default group's store. The key is (PID, job name or the launcher's round ID)."""
-_gone: dict[tuple[int, str], dict[int, str]] = {}
+_departures: dict[tuple[int, str], dict[int, str]] = {}
 """The ranks that have left the job since it started, each with the reason. Keyed like ``_clients``."""
-_uses: dict[tuple[int, str], int] = {}
+_launcher_store_uses: dict[tuple[int, str], int] = {}
 """How many default groups this process has created with a launcher's store. Keyed like ``_clients``."""
 
 
-def meet_by_name(url: str, timeout: timedelta = DEFAULT_TIMEOUT, **_: Any) -> Rendezvous:
+def rendezvous_by_name(url: str, timeout: timedelta = DEFAULT_TIMEOUT, **_: Any) -> Rendezvous:
     """torch's rendezvous handler for ``frogzmq://``. Yields (store, rank, world size)."""
-    yield _meet(url, timeout)
+    yield _join_job(url, timeout)
     raise RuntimeError("The frogzmq:// handler cannot repeat a rendezvous. Call init_process_group again.")
 
 
-@surfaced()
-def _meet(url: str, timeout: timedelta) -> tuple[Store, int, int]:
+@as_torch_errors()
+def _join_job(url: str, timeout: timedelta) -> tuple[Store, int, int]:
     """Join the job that ``url`` names and block until a round forms. Returns (store, rank, world size)."""
     parts = urlparse(url)
     query = {name: values[-1] for name, values in parse_qs(parts.query, keep_blank_values=True).items()}
-    job = job_name(unquote(parts.netloc + parts.path).strip("/"))
-    low, high = _size(url, query)
-    rank = _number(url, "rank", query.pop("rank", "-1"), -1)
-    last_call_s = _last_call(url, query.pop("last_call", None), to_seconds(timeout))
+    job = validate_job_name(unquote(parts.netloc + parts.path).strip("/"))
+    low, high = _parse_size(url, query)
+    rank = _parse_int(url, "rank", query.pop("rank", "-1"), -1)
+    last_call_s = _parse_last_call(url, query.pop("last_call", None), to_seconds(timeout))
     if query:
         raise ConfigError(
             f"{url}: Unknown parameters: {', '.join(query)}. The supported ones are size, rank and last_call."
@@ -82,7 +84,7 @@ def _meet(url: str, timeout: timedelta) -> tuple[Store, int, int]:
     client = Client()
     client.jobs.on_note = lambda text: logger.warning("%s", text)
     departures: dict[int, str] = {}
-    client.jobs.on_news = lambda departure: departures.update({departure.seat: departure.text})
+    client.jobs.on_participant_left = lambda departure: departures.update({departure.seat: departure.text})
     request = JobJoin(
         job=job,
         slots=1,
@@ -98,8 +100,8 @@ def _meet(url: str, timeout: timedelta) -> tuple[Store, int, int]:
         client.close(False, "the rendezvous failed")
         raise
     _clients[key] = client
-    _gone[key] = departures
-    return FrogStore.of(client, formed, timeout), formed.here, len(formed.seats)
+    _departures[key] = departures
+    return FrogStore.from_round(client, formed, timeout), formed.here, len(formed.seats)
 
 
 def num_nodes_waiting() -> int:
@@ -136,40 +138,46 @@ def num_nodes_waiting() -> int:
         dist.destroy_process_group()  # The next init_process_group includes the waiting processes.
         ```
     """
-    with surfaced():
+    with as_torch_errors():
         for key, client in list(_clients.items()):
             if key[0] == os.getpid():
                 # Ranks started by a launcher are not participants of its job, so they query by round ID.
-                return client.queries.round(key[1]).waiting if key in _uses else client.jobs.waiting()
+                return (
+                    client.queries.round(key[1]).waiting
+                    if key in _launcher_store_uses
+                    else client.jobs.num_waiting()
+                )
     return 0
 
 
 waiting = num_nodes_waiting  # An alias that is part of the released API.
 
 
-def departed() -> dict[int, str]:
+def departed_job_ranks() -> dict[int, str]:
     """Return the ranks that have left the job behind this process's default group, each with the reason."""
-    jobs = [departures for key, departures in _gone.items() if key in _clients and key[0] == os.getpid()]
+    jobs = [
+        departures for key, departures in _departures.items() if key in _clients and key[0] == os.getpid()
+    ]
     return {rank: text for departures in jobs for rank, text in departures.items()}
 
 
-def world_failed(reason: str) -> None:
+def on_world_failed(reason: str) -> None:
     """Clean up after a failed ``init_process_group``, so that a retry uses the same store prefix."""
     for key in [key for key in _clients if key[0] == os.getpid()]:
         _clients.pop(key).close(False, reason)
-        _gone.pop(key, None)
-        if key in _uses:
-            _uses[key] -= 1
+        _departures.pop(key, None)
+        if key in _launcher_store_uses:
+            _launcher_store_uses[key] -= 1
 
 
-def world_ended() -> None:
+def on_world_destroyed() -> None:
     """Leave the job after the default group is destroyed. Disconnecting also allows the peer to exit."""
     for key in [key for key in _clients if key[0] == os.getpid()]:
         _clients.pop(key).close(True, "destroyed")
-        _gone.pop(key, None)
+        _departures.pop(key, None)
 
 
-def _size(url: str, query: dict[str, str]) -> tuple[int, int]:
+def _parse_size(url: str, query: dict[str, str]) -> tuple[int, int]:
     """Remove the size parameters from ``query`` and return the minimum and maximum number of ranks."""
     if ":" in query.get("size", ""):
         if query.pop("world_size", "-1") != "-1":
@@ -177,7 +185,7 @@ def _size(url: str, query: dict[str, str]) -> tuple[int, int]:
                 f"{url}: If size is a range, each round determines its world size. Do not specify world_size."
             )
         return as_range(query.pop("size"), f"{url}: size")
-    sizes = [_number(url, name, query.pop(name), 1) for name in ("size", "world_size") if name in query]
+    sizes = [_parse_int(url, name, query.pop(name), 1) for name in ("size", "world_size") if name in query]
     sizes = [size for size in sizes if size > 0]
     if len(set(sizes)) != 1:
         raise ConfigError(
@@ -187,7 +195,7 @@ def _size(url: str, query: dict[str, str]) -> tuple[int, int]:
     return sizes[0], sizes[0]
 
 
-def _last_call(url: str, text: str | None, timeout_s: float) -> float:
+def _parse_last_call(url: str, text: str | None, timeout_s: float) -> float:
     if text is None:
         return min(LAST_CALL_S, timeout_s / 2)
     try:
@@ -202,14 +210,14 @@ def _last_call(url: str, text: str | None, timeout_s: float) -> float:
     return seconds
 
 
-def _number(url: str, name: str, text: str, minimum: int) -> int:
+def _parse_int(url: str, name: str, text: str, minimum: int) -> int:
     """Parse an integer parameter of the URL. -1 is always accepted, because torch uses it for "unset"."""
     try:
         number = int(text)
     except ValueError:
         raise ConfigError(f"{url}: {name}={text} is not an integer.") from None
-    if number != -1 and not minimum <= number <= MEMBERS:
-        raise ConfigError(f"{url}: {name} must be between {max(0, minimum)} and {MEMBERS}.")
+    if number != -1 and not minimum <= number <= GROUP_RANKS:
+        raise ConfigError(f"{url}: {name} must be between {max(0, minimum)} and {GROUP_RANKS}.")
     return number
 
 
@@ -234,7 +242,7 @@ def open_store(
     )
     is_server = rank == 0 and not launcher_is_server
     if not is_server:
-        with surfaced():
+        with as_torch_errors():
             _await_master(host, port, to_seconds(timeout))
     return TCPStore(
         host,
@@ -252,17 +260,17 @@ def _await_master(host: str, port: int, timeout_s: float) -> None:
     """Block until ``host:port`` accepts a TCP connection. Raises ``PeerUnreachable`` on timeout."""
     start = time.monotonic()
     retry_delay_s = 0.01
-    next_warning_s = REPORT_S
+    next_warning_s = FIRST_WARNING_S
     while True:
         try:
-            connect_timeout_s = max(1.0, min(0.5 * (time.monotonic() - start), ANSWER_S))
+            connect_timeout_s = max(1.0, min(0.5 * (time.monotonic() - start), MAX_CONNECT_TIMEOUT_S))
             socket.create_connection((host, port), timeout=connect_timeout_s).close()
             return
         except OSError as error:
             reason = error.strerror or str(error)
             dns_failed = isinstance(error, socket.gaierror)
         waited = time.monotonic() - start
-        if waited >= timeout_s or (dns_failed and waited >= NAME_S):
+        if waited >= timeout_s or (dns_failed and waited >= DNS_RETRY_TIMEOUT_S):
             raise PeerUnreachable(
                 f"Cannot connect to the store at {host}:{port} after {waited:.0f} s: {reason}. Check "
                 "MASTER_ADDR and MASTER_PORT, or init_method. Rank 0 or the launcher must be running and "
@@ -275,7 +283,7 @@ def _await_master(host: str, port: int, timeout_s: float) -> None:
         retry_delay_s = min(1.5 * retry_delay_s, 0.25)
 
 
-def meet_by_environment(
+def rendezvous_from_env(
     original: Callable[..., Rendezvous], url: str, timeout: timedelta = DEFAULT_TIMEOUT, **kwargs: Any
 ) -> Rendezvous:
     """torch's rendezvous handler for ``env://``. Under a frogzmq launcher, it uses that launcher's store."""
@@ -287,19 +295,20 @@ def meet_by_environment(
             "assign ranks, because a range is meant for scripts that use frogzmq.Team. Use frogzmq.Team "
             "instead of init_process_group, or pass a single number to --nnodes."
         )
-        raise surface(ConfigError(text))
+        raise to_torch_error(ConfigError(text))
     round_id, machines = store_from_environment()
     if not round_id:
         yield from original(url, timeout=timeout, **kwargs)
         return
     rank = int(query.get("rank") or env["RANK"])
     size = int(query.get("world_size") or env["WORLD_SIZE"])
-    with surfaced():
+    with as_torch_errors():
         client = Client()
     store: Store = FrogStore(client, round_id, machines, timeout)
     key = (os.getpid(), round_id)
     _clients[key] = client
-    _uses[key] = _uses.get(key, 0) + 1
-    if _uses[key] > 1:  # A later default group must not see the keys that an earlier one left behind.
-        store = PrefixStore(f"world {_uses[key]}", store)
+    _launcher_store_uses[key] = _launcher_store_uses.get(key, 0) + 1
+    # A later default group must not see the keys that an earlier one left behind.
+    if _launcher_store_uses[key] > 1:
+        store = PrefixStore(f"world {_launcher_store_uses[key]}", store)
     yield store, rank, size

@@ -56,37 +56,39 @@ from torch._C._distributed_c10d import PrefixStore, Store
 
 import frogzmq
 from frogzmq import errors, forks
-from frogzmq.client.lifecycle import reason_of
+from frogzmq.client.lifecycle import summarize_error
 from frogzmq.wire import messages
 from frogzmq.wire.messages import Identity, Member
 
 logger = logging.getLogger("frogzmq")
 
 # The delay between polls of the store grows by a factor of 1.5 from the minimum to the maximum.
-FIRST_PAUSE_S = 0.0005
-LONGEST_PAUSE_S = 0.2
-LOOK_S = 1.0  # How often a waiting rank writes its heartbeat and checks that the others are alive.
+MIN_POLL_INTERVAL_S = 0.0005
+MAX_POLL_INTERVAL_S = 0.2
+# How often a waiting rank writes its heartbeat and checks that the others are alive.
+HEARTBEAT_INTERVAL_S = 1.0
 # A process on another kernel counts as dead after this long without a heartbeat, like a silent machine.
-SILENT_S = 15.0
+HEARTBEAT_TIMEOUT_S = 15.0
 # After a failure, rank 0 (which usually hosts the store) lingers this long so that the other ranks can read
 # the error. The longer time applies to a mismatch, because some ranks may not have arrived yet.
-HEAR_S = 1.0
-MISMATCH_HEAR_S = 4.0
+ERROR_LINGER_S = 1.0
+MISMATCH_LINGER_S = 4.0
 # How long a second claimant of a rank waits for a heartbeat from a first claimant on another kernel.
-CLAIM_S = 4.0
+CLAIM_TIMEOUT_S = 4.0
 # The delay before the first warning about missing ranks, and the longest interval between later warnings.
-REPORT_S = 5.0
-LONGEST_REPORT_S = 30.0
+FIRST_WARNING_S = 5.0
+MAX_WARNING_INTERVAL_S = 30.0
 # When a waiting rank first checks whether the missing ranks are waiting elsewhere, and how often after that.
-FIRST_ASK_S = 2.0
-ASK_S = 5.0
-LOOKS_PER_S = 20_000  # Limits the store reads of all ranks together, so large groups check less often.
-_CONTEXT = "frogzmq 2026 v1 group id"
+FIRST_CHECK_S = 2.0
+CHECK_INTERVAL_S = 5.0
+# Limits the store reads of all ranks together, so large groups check less often.
+MAX_STORE_READS_PER_S = 20_000
+_GROUP_ID_CONTEXT = "frogzmq 2026 v1 group id"
 
 StoreRecord = dict[str, Any]
 
 
-class Meeting(NamedTuple):
+class FormedGroup(NamedTuple):
     """The outcome of a rendezvous: the group's ID in hex, and its members in rank order."""
 
     gid: str
@@ -96,16 +98,16 @@ class Meeting(NamedTuple):
 class Liveness:
     """The local peer's knowledge of other processes. This base class reports nothing."""
 
-    def gone(self) -> Mapping[int, str]:
+    def departed_ranks(self) -> Mapping[int, str]:
         """Return the members that have left the default group or its job, as {group rank: reason}."""
         return {}
 
-    def at_work(self, pid: int) -> bool:
+    def is_in_any_group(self, pid: int) -> bool:
         """Return whether the local process ``pid`` is a member of any group."""
         return False
 
 
-def meet(
+def rendezvous_group(
     store: Store,
     name: str,
     rank: int,
@@ -114,8 +116,8 @@ def meet(
     timeout_s: float,
     ranks: Sequence[int],
     liveness: Liveness | None,
-    offer: Callable[[Meeting], Any],
-) -> tuple[Meeting, Any]:
+    offer: Callable[[FormedGroup], Any],
+) -> tuple[FormedGroup, Any]:
     """Publish this rank in the store and wait until all other ranks have arrived.
 
     Args:
@@ -144,18 +146,20 @@ def meet(
     """
     process = ThisProcess()
     member = Member(rank=rank, pid=process.pid, host=process.host, who=identity)
-    record = {"member": member.model_dump(mode="json"), "software": own()}
-    offers: list[tuple[Meeting, Any]] = []
+    record = {"member": member.model_dump(mode="json"), "software": software_versions()}
+    offers: list[tuple[FormedGroup, Any]] = []
 
     def on_all_present(session: str, records: dict[int, StoreRecord]) -> Any:
-        compare(name, rank, records)
+        check_versions(name, rank, records)
         try:
             members = [Member.model_validate_json(json.dumps(records[r]["member"])) for r in range(size)]
         except (KeyError, ValueError) as error:
             raise errors.WireError(
                 f"The store holds a malformed member record for group {name!r}: {error}"
             ) from None
-        formed = Meeting(blake3(session.encode(), derive_key_context=_CONTEXT).hexdigest(16), members)
+        formed = FormedGroup(
+            blake3(session.encode(), derive_key_context=_GROUP_ID_CONTEXT).hexdigest(16), members
+        )
         offers.append((formed, offer(formed)))
         return offers[-1][1]
 
@@ -163,21 +167,21 @@ def meet(
     # ``use_local_synchronization``, torch derives the name from the members and from the number of groups
     # that the process has created, which can differ between ranks. Such groups are identified only by their
     # members and their order: the second group with the same members on one rank is the second on all ranks.
-    scope = f"{'group' if is_hashed(name) else name} of {_members(ranks)}" if ranks else "world"
+    scope = f"{'group' if is_hashed(name) else name} of {_members_key(ranks)}" if ranks else "world"
     group_store = PrefixStore(f"frogzmq {scope}", world_store(store, ranks) or store)
     with DeadlockCheck(store, name, ranks, rank, process.token) as deadlock:
-        checks = FirstReleaseCheck(store, name, ranks, rank, record), deadlock
-        RankMeeting(group_store, name, rank, size, record, process, on_all_present, checks, liveness).run(
+        checks = LegacyProtocolCheck(store, name, ranks, rank, record), deadlock
+        RankRendezvous(group_store, name, rank, size, record, process, on_all_present, checks, liveness).run(
             timeout_s
         )
     return offers[-1]
 
 
 # When this process last finished a rendezvous, in seconds since boot. Earlier failures are stale.
-_told_at = 0.0
+_last_rendezvous_at = 0.0
 
 
-class RankMeeting:
+class RankRendezvous:
     """Takes one rank through the generations of a group until one forms. See the module docstring."""
 
     def __init__(
@@ -189,104 +193,104 @@ class RankMeeting:
         record: StoreRecord,
         process: ThisProcess,
         on_all_present: Callable[[str, dict[int, StoreRecord]], Any],
-        checks: Sequence[DeadlockCheck | FirstReleaseCheck] = (),
+        checks: Sequence[DeadlockCheck | LegacyProtocolCheck] = (),
         liveness: Liveness | None = None,
     ) -> None:
-        self._keys = Keys(store)
+        self._store = JsonStore(store)
         self._name = name
         self._rank = rank
         self._size = size
         self._record = record
-        self._here = process
+        self._process = process
         self._checks = checks
         self._liveness = liveness or Liveness()
-        self._all_here = on_all_present  # Called with the session name and every rank's record.
-        self._offered: Any = None
-        self._since = max(process.begun, _told_at)
-        self._number = 0
-        self._claimed = self._agreed = self._looked = False
-        self._dead_here = 0  # How many of the ended generation's claimants are known to be dead.
-        self._lived = False  # This rank saw the generation open, so its outcome applies to this rank.
+        self._on_all_present = on_all_present  # Called with the session name and every rank's record.
+        self._pending_join: Any = None
+        self._stale_before = max(process.started_at, _last_rendezvous_at)
+        self._generation_number = 0
+        self._claimed = self._voted = self._checked_previous = False
+        self._dead_claimants = 0  # How many of the ended generation's claimants are known to be dead.
+        self._saw_open = False  # This rank saw the generation open, so its outcome applies to this rank.
         self._claims: dict[int, StoreRecord] = {}  # The claims read so far in this generation, by rank.
         # Ranks that were seen unclaimed in this generation. A later claim on one of them cannot be stale.
-        self._awaited: set[int] = set()
-        self._pulses: dict[tuple[int, int], tuple[str, float, bool]] = {}
+        self._seen_unclaimed: set[int] = set()
+        self._heartbeats: dict[tuple[int, int], tuple[str, float, bool]] = {}
         """Maps (generation, rank) to (last heartbeat, when it was first read, whether it ever changed)."""
-        self._met: set[int] = set()  # Ranks seen in any generation. They may be about to join this one.
-        self._quit: dict[int, StoreRecord] = {}
+        self._ever_seen: set[int] = set()  # Ranks seen in any generation. They may be about to join this one.
+        self._timed_out: dict[int, StoreRecord] = {}
         """The outcome written by each rank that timed out. Such a rank may retry while its process lives."""
 
     def run(self, timeout_s: float) -> None:
         """Block until a group forms with this rank. It is the last group passed to ``on_all_present``."""
-        global _told_at
-        now = self._here.clock()
+        global _last_rendezvous_at
+        now = self._process.clock()
         self._timeout_s = timeout_s
         self._deadline = now + timeout_s
-        self._beat_at = self._look_at = now + LOOK_S / 4
-        self._ask_at = now + FIRST_ASK_S
-        self._report_at = now + REPORT_S
-        self._report_s = REPORT_S
-        self._number = self._keys.add("generation", 0)
+        self._next_heartbeat_at = self._next_liveness_check_at = now + HEARTBEAT_INTERVAL_S / 4
+        self._next_check_at = now + FIRST_CHECK_S
+        self._next_warning_at = now + FIRST_WARNING_S
+        self._warning_interval_s = FIRST_WARNING_S
+        self._generation_number = self._store.add("generation", 0)
         try:
-            while not self._generation():
-                self._number += 1
+            while not self._run_generation():
+                self._generation_number += 1
         except errors.FrogError as error:
             if not isinstance(error, errors.DeadlineExceeded):
-                self._let_hear(to_come=isinstance(error, errors.Mismatch))
+                self._linger(await_all_ranks=isinstance(error, errors.Mismatch))
             raise
         finally:
-            _told_at = self._here.uptime()
+            _last_rendezvous_at = self._process.uptime()
 
-    def _let_hear(self, *, to_come: bool) -> None:
+    def _linger(self, *, await_all_ranks: bool) -> None:
         """Acknowledge the failure and, on rank 0, wait briefly until the other ranks have read it too.
 
         The store disappears with the process that hosts it, which is usually rank 0. With
         ``await_all_ranks``, rank 0 also waits for ranks that have not arrived yet.
         """
         try:
-            acks = self._keys.add(self._key("heard"), 1)
-            deadline = self._here.clock() + (MISMATCH_HEAR_S if to_come else HEAR_S)
-            while self._rank == 0 and self._claimed and self._here.clock() < deadline:
-                live_claims = self._keys.add(self._key("here"), 0) - self._dead_here
-                if acks >= (self._size if to_come else live_claims):
+            acks = self._store.add(self._key("heard"), 1)
+            deadline = self._process.clock() + (MISMATCH_LINGER_S if await_all_ranks else ERROR_LINGER_S)
+            while self._rank == 0 and self._claimed and self._process.clock() < deadline:
+                live_claims = self._store.add(self._key("here"), 0) - self._dead_claimants
+                if acks >= (self._size if await_all_ranks else live_claims):
                     return
-                self._here.sleep(LONGEST_PAUSE_S / 10)
-                acks = self._keys.add(self._key("heard"), 0)
+                self._process.sleep(MAX_POLL_INTERVAL_S / 10)
+                acks = self._store.add(self._key("heard"), 0)
         except RuntimeError as store_error:  # The store is already gone.
             logger.debug("The store of group %r is no longer reachable: %s", self._name, store_error)
 
     def _key(self, *parts: object) -> str:
-        return "/".join(map(str, (self._number, *parts)))
+        return "/".join(map(str, (self._generation_number, *parts)))
 
     # ------------------------------------------------------------------ one generation
-    def _generation(self) -> bool:
+    def _run_generation(self) -> bool:
         """Take part in the current generation. Return True if the group formed."""
         self._claims = {}
-        self._awaited = set()
-        self._claimed = self._agreed = self._lived = formed = False
+        self._seen_unclaimed = set()
+        self._claimed = self._voted = self._saw_open = formed = False
         reason = "the rendezvous failed"
         try:
-            formed = self._claim() and self._wait()
+            formed = self._claim() and self._await_outcome()
         except BaseException as error:
-            reason = reason_of(error)
+            reason = summarize_error(error)
             if not isinstance(error, RuntimeError) or isinstance(error, errors.FrogError):
                 formed = self._claimed and self._leave(error)
                 if not formed:
                     raise
             # The store is gone, but this rank has voted. The store's host may have finished with the group
             # before this rank polled again, so the peers decide the outcome.
-            elif self._agreed:
+            elif self._voted:
                 formed = True
             else:
-                master = f"rank 0 ({_process(self._claims[0])})" if 0 in self._claims else "rank 0"
+                master = f"rank 0 ({_format_process(self._claims[0])})" if 0 in self._claims else "rank 0"
                 raise errors.RankLost(
                     f"Lost the rendezvous store of group {self._name!r}. The process that hosts it, either "
                     f"the launcher or {master}, has exited: {str(error).partition(chr(10))[0]}"
                 ) from None
         finally:
-            if self._offered is not None and not formed:
-                self._offered.leave(False, reason)
-            self._offered = None
+            if self._pending_join is not None and not formed:
+                self._pending_join.leave(False, reason)
+            self._pending_join = None
         return formed
 
     def _claim(self) -> bool:
@@ -294,117 +298,134 @@ class RankMeeting:
 
         Raises ``DuplicateIdentity`` if another live process holds the rank.
         """
-        own_claim = self._record | {"token": self._here.token, "life": self._here.life(), "size": self._size}
-        holder = self._keys.put(self._key(self._rank), own_claim)
+        own_claim = self._record | {
+            "token": self._process.token,
+            "life": self._process.process_info(),
+            "size": self._size,
+        }
+        holder = self._store.set_if_absent(self._key(self._rank), own_claim)
         self._claimed = holder == own_claim
         if self._claimed:
             # The count can exceed the size if an earlier, larger launch left claims behind.
-            if self._keys.add(self._key("here"), 1) >= self._size:
-                self._keys.put(self._key("all"), secrets.token_hex(16))
+            if self._store.add(self._key("here"), 1) >= self._size:
+                self._store.set_if_absent(self._key("all"), secrets.token_hex(16))
             return True
-        deadline = self._here.clock() + CLAIM_S
-        poll_interval_s = FIRST_PAUSE_S
-        while self._keys.look(self._key("end")) is None:
-            alive = holder["token"] != self._here.token and self._lives(self._rank, holder)
+        deadline = self._process.clock() + CLAIM_TIMEOUT_S
+        poll_interval_s = MIN_POLL_INTERVAL_S
+        while self._store.get(self._key("end")) is None:
+            alive = holder["token"] != self._process.token and self._is_alive(self._rank, holder)
             if alive:
-                raise self._taken(holder)
-            if alive is False or self._here.clock() >= deadline:
-                self._end({"text": f"The {_process(holder)} held rank {self._rank} and has exited."})
+                raise self._duplicate_rank_error(holder)
+            if alive is False or self._process.clock() >= deadline:
+                self._end_generation(
+                    {"text": f"The {_format_process(holder)} held rank {self._rank} and has exited."}
+                )
                 break
-            self._here.sleep(poll_interval_s)
-            poll_interval_s = min(1.5 * poll_interval_s, LONGEST_PAUSE_S)
+            self._process.sleep(poll_interval_s)
+            poll_interval_s = min(1.5 * poll_interval_s, MAX_POLL_INTERVAL_S)
         return False
 
-    def _taken(self, holder: StoreRecord) -> errors.DuplicateIdentity:
+    def _duplicate_rank_error(self, holder: StoreRecord) -> errors.DuplicateIdentity:
         return errors.DuplicateIdentity(
-            f"Rank {self._rank} of group {self._name!r} belongs to {_process(holder)}, but process "
-            f"{self._here.pid} on machine {_machine(self._record)} also claims it. Give each process a "
-            "different rank, using RANK or the rank argument."
+            f"Rank {self._rank} of group {self._name!r} belongs to {_format_process(holder)}, but process "
+            f"{self._process.pid} on machine {_machine_name(self._record)} also claims it. Give each process "
+            "a different rank, using RANK or the rank argument."
         )
 
-    def _wait(self) -> bool:
+    def _await_outcome(self) -> bool:
         """Poll until the generation ends, voting once all ranks are present. Return True if it formed."""
-        poll_interval_s = FIRST_PAUSE_S
+        poll_interval_s = MIN_POLL_INTERVAL_S
         while True:
-            session = None if self._agreed else self._keys.look(self._key("all"))
-            if session is not None and self._everybody():
-                self._offered = self._all_here(session, self._claims)
-                self._agreed = True
-                poll_interval_s = FIRST_PAUSE_S
-                if self._keys.add(self._key("yes"), 1) == self._size:
-                    return self._ended(self._end({"formed": True}))
-            end = self._keys.look(self._key("end"))
+            session = None if self._voted else self._store.get(self._key("all"))
+            if session is not None and self._read_all_claims():
+                self._pending_join = self._on_all_present(session, self._claims)
+                self._voted = True
+                poll_interval_s = MIN_POLL_INTERVAL_S
+                if self._store.add(self._key("yes"), 1) == self._size:
+                    return self._handle_outcome(self._end_generation({"formed": True}))
+            end = self._store.get(self._key("end"))
             if end is not None:
-                return self._ended(end)
-            self._lived = True
-            now = self._here.clock()
+                return self._handle_outcome(end)
+            self._saw_open = True
+            now = self._process.clock()
             if now >= self._deadline:
                 self._read_claims()
-                raise self._late()
-            if now >= self._beat_at:
-                self._keys.set(self._key(self._rank, "beat"), str(self._here.uptime()))
-                self._beat_at = now + LOOK_S
-            if now >= self._look_at:
-                self._look()
-            self._here.sleep(max(0.0, min(poll_interval_s, self._deadline - now)))
+                raise self._timeout_error()
+            if now >= self._next_heartbeat_at:
+                self._store.set(self._key(self._rank, "beat"), str(self._process.uptime()))
+                self._next_heartbeat_at = now + HEARTBEAT_INTERVAL_S
+            if now >= self._next_liveness_check_at:
+                self._check_ranks()
+            self._process.sleep(max(0.0, min(poll_interval_s, self._deadline - now)))
             poll_interval_s = min(
-                1.5 * poll_interval_s, LONGEST_PAUSE_S / 10 if self._agreed else LONGEST_PAUSE_S
+                1.5 * poll_interval_s, MAX_POLL_INTERVAL_S / 10 if self._voted else MAX_POLL_INTERVAL_S
             )
 
-    def _everybody(self) -> bool:
+    def _read_all_claims(self) -> bool:
         """Read every rank's claim. Return False if one is missing or has a different world size.
 
         A claim can be missing despite a full count if a launch with a different size also incremented it.
         """
         keys = [self._key(rank) for rank in range(self._size)]
-        if not self._keys.has(keys):
+        if not self._store.has(keys):
             return False
-        self._claims = dict(enumerate(self._keys.read(keys)))
+        self._claims = dict(enumerate(self._store.get_many(keys)))
         self._compare_sizes()
         return all(claim["size"] == self._size for claim in self._claims.values())
 
     def _compare_sizes(self) -> None:
         """Raise ``Mismatch`` if a live process claims a different world size. A dead one's claim is stale."""
         for rank, record in self._claims.items():
-            if record["size"] != self._size and self._lives(rank, record):
-                raise self._sizes(f"{record['size']} for rank {rank} ({_process(record)})")
+            if record["size"] != self._size and self._is_alive(rank, record):
+                raise self._size_mismatch_error(
+                    f"{record['size']} for rank {rank} ({_format_process(record)})"
+                )
 
-    def _sizes(self, other_size_text: str) -> errors.Mismatch:
+    def _size_mismatch_error(self, other_size_text: str) -> errors.Mismatch:
         return errors.Mismatch(
             f"The ranks of group {self._name!r} disagree about the world size: it is {self._size} for "
-            f"{self._me()} and {other_size_text}. Set the same WORLD_SIZE or world_size argument on all "
-            "ranks."
+            f"{self._describe_self()} and {other_size_text}. Set the same WORLD_SIZE or world_size argument "
+            "on all ranks."
         )
 
-    def _me(self) -> str:
-        return f"rank {self._rank} (process {self._here.pid} on machine {_machine(self._record)})"
+    def _describe_self(self) -> str:
+        return f"rank {self._rank} (process {self._process.pid} on machine {_machine_name(self._record)})"
 
     # ---------------------------------------------------------------------- the generation's outcome
-    def _end(self, outcome: StoreRecord) -> StoreRecord:
+    def _end_generation(self, outcome: StoreRecord) -> StoreRecord:
         """End the generation with ``outcome`` unless it has already ended. Return the outcome that won."""
-        proposed = {"kernel": self._here.kernel, "at": self._here.uptime(), "by": self._here.token, **outcome}
-        end: StoreRecord = self._keys.put(self._key("end"), proposed)
+        proposed = {
+            "kernel": self._process.kernel,
+            "at": self._process.uptime(),
+            "by": self._process.token,
+            **outcome,
+        }
+        end: StoreRecord = self._store.set_if_absent(self._key("end"), proposed)
         if end == proposed:
-            self._keys.add("generation", 1)  # Processes that arrive later can skip this generation.
+            self._store.add("generation", 1)  # Processes that arrive later can skip this generation.
         return end
 
-    def _ended(self, end: StoreRecord) -> bool:
+    def _handle_outcome(self, end: StoreRecord) -> bool:
         """Return whether the group formed, or raise the outcome's error if it applies to this rank."""
         if end.get("formed"):
-            if self._claimed and not self._agreed:  # The others formed a smaller group without this rank.
-                raise self._sizes("different for other ranks")
+            if self._claimed and not self._voted:  # The others formed a smaller group without this rank.
+                raise self._size_mismatch_error("different for other ranks")
             return self._claimed
-        self._dead_here = int("dead" in end)
-        if end.get("code") and (self._lived or self._is_news(end)):
+        self._dead_claimants = int("dead" in end)
+        if end.get("code") and (self._saw_open or self._is_recent(end)):
             if "quit" not in end:
                 raise errors.from_code(end["code"], end["text"])
-            self._quit[end["quit"]] = end
-            self._met.add(end["quit"])
+            self._timed_out[end["quit"]] = end
+            self._ever_seen.add(end["quit"])
         return False
 
-    def _is_news(self, event: Mapping[str, Any]) -> bool:
+    def _is_recent(self, event: Mapping[str, Any]) -> bool:
         """Return whether an event happened on this kernel since this process's start or last rendezvous."""
-        return bool(event["kernel"]) and event["kernel"] == self._here.kernel and event["at"] >= self._since
+        return (
+            bool(event["kernel"])
+            and event["kernel"] == self._process.kernel
+            and event["at"] >= self._stale_before
+        )
 
     def _leave(self, error: BaseException) -> bool:
         """Record in the store that this rank is giving up because of ``error``.
@@ -414,136 +435,143 @@ class RankMeeting:
         if isinstance(error, errors.FrogError):
             outcome: StoreRecord = {"code": type(error).__name__, "text": str(error)}
             if isinstance(error, errors.DeadlineExceeded):  # A rank that timed out may retry.
-                outcome |= {"quit": self._rank, "life": self._here.life()}
+                outcome |= {"quit": self._rank, "life": self._process.process_info()}
         else:
             text = (
-                f"The rendezvous failed because {self._me()} stopped while group {self._name!r} was "
-                f"forming: {reason_of(error)}"
+                f"The rendezvous failed because {self._describe_self()} stopped while group {self._name!r} "
+                f"was forming: {summarize_error(error)}"
             )
             outcome = {"code": "RankLost", "text": text}
         try:
-            end = self._end(outcome)
+            end = self._end_generation(outcome)
         except Exception as store_error:  # If the store is gone, that is already the error being handled.
             logger.debug("Cannot tell group %r why this rank is leaving: %s", self._name, store_error)
             return False
-        return bool(end.get("formed")) and self._agreed and isinstance(error, errors.FrogError)
+        return bool(end.get("formed")) and self._voted and isinstance(error, errors.FrogError)
 
     # ------------------------------------------------------------------------ the other ranks
-    def _look(self) -> None:
+    def _check_ranks(self) -> None:
         """Check that the other ranks are alive, and periodically log which ones are missing."""
-        if self._number and not self._looked:
-            self._look_back()
-        self._looked = True
+        if self._generation_number and not self._checked_previous:
+            self._check_previous_generation()
+        self._checked_previous = True
         self._read_claims()
         self._compare_sizes()
-        departed = {rank: text for rank, text in self._liveness.gone().items() if rank != self._rank}
-        if departed or self._here.clock() >= self._ask_at:
-            self._ask_at = self._here.clock() + ASK_S
+        departed = {
+            rank: text for rank, text in self._liveness.departed_ranks().items() if rank != self._rank
+        }
+        if departed or self._process.clock() >= self._next_check_at:
+            self._next_check_at = self._process.clock() + CHECK_INTERVAL_S
             for check in self._checks:  # Run these first, because they may explain why a rank left.
-                check.look(self._missing())
+                check.run(self._missing())
         for rank, text in departed.items():
             raise errors.RankLost(f"Rank {rank} can no longer join group {self._name!r}: {text}")
         for rank, record in self._claims.items():
-            if rank != self._rank and self._lives(rank, record) is False:
-                self._dead(rank, record)
+            if rank != self._rank and self._is_alive(rank, record) is False:
+                self._on_dead_claimant(rank, record)
                 return
-        for rank, end in self._quit.items():
-            if rank not in self._claims and self._here.lives(end["life"]) is False:
+        for rank, end in self._timed_out.items():
+            if rank not in self._claims and self._process.is_alive(end["life"]) is False:
                 raise errors.from_code(
                     end["code"], f"{end['text']} This was reported by rank {rank}, whose process has exited."
                 )
-        now = self._here.clock()
-        self._look_at = now + max(LOOK_S, self._size * self._size / LOOKS_PER_S)
-        if now >= self._report_at:
-            self._report_s = min(2 * self._report_s, LONGEST_REPORT_S)
-            self._report_at = now + self._report_s
+        now = self._process.clock()
+        self._next_liveness_check_at = now + max(
+            HEARTBEAT_INTERVAL_S, self._size * self._size / MAX_STORE_READS_PER_S
+        )
+        if now >= self._next_warning_at:
+            self._warning_interval_s = min(2 * self._warning_interval_s, MAX_WARNING_INTERVAL_S)
+            self._next_warning_at = now + self._warning_interval_s
             logger.warning(
                 "Group %r is waiting for %s (%d of %d ranks have joined).%s",
                 self._name,
-                _ranks(self._missing()),
+                _format_ranks(self._missing()),
                 len(self._claims),
                 self._size,
-                self._quitters(),
+                self._describe_timed_out(),
             )
 
     def _read_claims(self) -> None:
         for rank in range(self._size):
-            record = self._claims.get(rank) or self._keys.look(self._key(rank))
+            record = self._claims.get(rank) or self._store.get(self._key(rank))
             if record is None:
-                self._awaited.add(rank)
+                self._seen_unclaimed.add(rank)
             else:
                 self._claims[rank] = record
-                self._met.add(rank)
+                self._ever_seen.add(rank)
 
-    def _lives(self, rank: int, record: StoreRecord) -> bool | None:
+    def _is_alive(self, rank: int, record: StoreRecord) -> bool | None:
         """Return whether the claimant of ``rank`` is alive, or None if that is not known yet."""
-        alive = self._here.lives(record["life"])
+        alive = self._process.is_alive(record["life"])
         if alive is not None:
             return alive
-        now = self._here.clock()
-        key = (self._number, rank)
-        beat = self._keys.look(self._key(rank, "beat")) or ""
-        last_beat, changed_at, has_changed = self._pulses.get(key, (beat, now, False))
+        now = self._process.clock()
+        key = (self._generation_number, rank)
+        beat = self._store.get(self._key(rank, "beat")) or ""
+        last_beat, changed_at, has_changed = self._heartbeats.get(key, (beat, now, False))
         if beat != last_beat:
             last_beat = beat
             changed_at = now
             has_changed = True
-        self._pulses[key] = last_beat, changed_at, has_changed
-        return False if now - changed_at >= SILENT_S else has_changed or None
+        self._heartbeats[key] = last_beat, changed_at, has_changed
+        return False if now - changed_at >= HEARTBEAT_TIMEOUT_S else has_changed or None
 
-    def _dead(self, rank: int, record: StoreRecord) -> None:
+    def _on_dead_claimant(self, rank: int, record: StoreRecord) -> None:
         """End the generation because the claimant of ``rank`` is dead, with an error if it died recently."""
         process_info = dict(record["life"])
-        if self._here.lives(process_info) is None:
-            is_recent = self._pulses[self._number, rank][2] or rank in self._awaited
+        if self._process.is_alive(process_info) is None:
+            is_recent = self._heartbeats[self._generation_number, rank][2] or rank in self._seen_unclaimed
         else:
-            process_info["at"] = max(process_info["at"], float(self._keys.look(self._key(rank, "beat")) or 0))
-            is_recent = self._is_news(process_info)
-        text = f"Rank {rank} ({_process(record)}) died while group {self._name!r} was forming."
+            process_info["at"] = max(process_info["at"], float(self._store.get(self._key(rank, "beat")) or 0))
+            is_recent = self._is_recent(process_info)
+        text = f"Rank {rank} ({_format_process(record)}) died while group {self._name!r} was forming."
         outcome = (
             {"code": "RankLost", "text": text} if is_recent else {"text": f"{text} Its claim was stale."}
         )
-        self._end(outcome | {"dead": rank})
-        self._met.discard(rank)
+        self._end_generation(outcome | {"dead": rank})
+        self._ever_seen.discard(rank)
 
-    def _look_back(self) -> None:
+    def _check_previous_generation(self) -> None:
         """Check the previous generation, which a late process has missed.
 
         Raises that generation's error if it is recent. If it formed a group in which another live process
         still holds this rank, raises ``DuplicateIdentity``.
         """
-        prefix = f"{self._number - 1}/"
-        end = self._keys.look(f"{prefix}end") or {}
+        prefix = f"{self._generation_number - 1}/"
+        end = self._store.get(f"{prefix}end") or {}
         if not end.get("formed"):
-            if end.get("code") and "quit" not in end and self._is_news(end):
+            if end.get("code") and "quit" not in end and self._is_recent(end):
                 raise errors.from_code(end["code"], end["text"])
             return
-        holder = self._keys.look(f"{prefix}{self._rank}")
-        if holder is None or holder["token"] == self._here.token:
+        holder = self._store.get(f"{prefix}{self._rank}")
+        if holder is None or holder["token"] == self._process.token:
             return
-        if self._here.lives(holder["life"]) and self._liveness.at_work(int(holder["life"]["pid"])):
-            raise self._taken(holder)
+        if self._process.is_alive(holder["life"]) and self._liveness.is_in_any_group(
+            int(holder["life"]["pid"])
+        ):
+            raise self._duplicate_rank_error(holder)
 
     def _missing(self) -> list[int]:
         """Return the ranks that never arrived or, if there are none, those absent from this generation."""
         ranks = range(self._size)
-        return [r for r in ranks if r not in self._met] or [r for r in ranks if r not in self._claims]
+        return [r for r in ranks if r not in self._ever_seen] or [r for r in ranks if r not in self._claims]
 
-    def _quitters(self) -> str:
-        ranks = [rank for rank in self._quit if rank not in self._claims]
-        return f" Earlier, {_ranks(ranks)} joined but timed out." if ranks else ""
+    def _describe_timed_out(self) -> str:
+        ranks = [rank for rank in self._timed_out if rank not in self._claims]
+        return f" Earlier, {_format_ranks(ranks)} joined but timed out." if ranks else ""
 
-    def _late(self) -> errors.DeadlineExceeded:
+    def _timeout_error(self) -> errors.DeadlineExceeded:
         missing = self._missing()
-        details = "".join(check.others(missing) for check in self._checks)
+        details = "".join(check.describe_missing(missing) for check in self._checks)
         return errors.DeadlineExceeded(
             f"Group {self._name!r} of {self._size} ranks did not form within the timeout of "
-            f"{self._timeout_s:g} s. It is missing {_ranks(missing)}. Every rank must be able to reach this "
-            f"store and must call init_process_group or new_group with it.{self._quitters()}{details}"
+            f"{self._timeout_s:g} s. It is missing {_format_ranks(missing)}. Every rank must be able to "
+            "reach this store and must call init_process_group or new_group with "
+            f"it.{self._describe_timed_out()}{details}"
         )
 
 
-class Keys:
+class JsonStore:
     """Stores JSON values in any torch ``Store``. No method blocks until another rank has arrived."""
 
     def __init__(self, store: Store) -> None:
@@ -555,7 +583,7 @@ class Keys:
     def set(self, key: str, value: object) -> None:
         self._store.set(key, json.dumps(value))
 
-    def put(self, key: str, value: Any) -> Any:
+    def set_if_absent(self, key: str, value: Any) -> Any:
         """Write ``value`` if the key is absent, and return the value that the key now holds."""
         text = json.dumps(value)
         try:
@@ -567,14 +595,14 @@ class Keys:
             self._store.set(key, text)
         return json.loads(self._store.get(key))
 
-    def look(self, key: str) -> Any:
+    def get(self, key: str) -> Any:
         """Return the key's value, or None if the key is absent."""
         return json.loads(self._store.get(key)) if self.has([key]) else None
 
     def has(self, keys: list[str]) -> bool:
         return bool(self._store.check(keys))
 
-    def read(self, keys: list[str]) -> list[Any]:
+    def get_many(self, keys: list[str]) -> list[Any]:
         has_multi_get = self._store.has_extended_api()
         return [
             *map(json.loads, self._store.multi_get(keys) if has_multi_get else map(self._store.get, keys))
@@ -599,24 +627,24 @@ class ThisProcess:
         if _token[1] != self.pid:
             _token = (secrets.token_hex(8), self.pid)
         self.token = _token[0]  # Distinguishes this process from an earlier one with the same PID.
-        self.kernel = _kernel()
-        self.started = _started(self.pid)
+        self.kernel = _kernel_id()
+        self.start_ticks = _start_ticks(self.pid)
 
-    def life(self) -> dict[str, Any]:
+    def process_info(self) -> dict[str, Any]:
         """Return the record with which others check this process. ``at`` is its creation time since boot."""
-        return {"pid": self.pid, "started": self.started, "kernel": self.kernel, "at": self.uptime()}
+        return {"pid": self.pid, "started": self.start_ticks, "kernel": self.kernel, "at": self.uptime()}
 
-    def lives(self, process_info: Mapping[str, Any]) -> bool | None:
+    def is_alive(self, process_info: Mapping[str, Any]) -> bool | None:
         """Return whether the process is alive, or None if it runs on another kernel or is hidden."""
         if not self.kernel or process_info.get("kernel") != self.kernel:
             return None
-        started = _started(int(process_info["pid"]))
+        started = _start_ticks(int(process_info["pid"]))
         return None if started < 0 else started == process_info["started"]
 
     @property
-    def begun(self) -> float:
+    def started_at(self) -> float:
         """The start time of this process, in seconds since boot."""
-        return max(0, self.started) / os.sysconf("SC_CLK_TCK")
+        return max(0, self.start_ticks) / os.sysconf("SC_CLK_TCK")
 
     def uptime(self) -> float:
         """Return the seconds since boot. All processes on a kernel share this clock."""
@@ -632,7 +660,7 @@ class ThisProcess:
 
 
 @cache
-def _kernel() -> str:
+def _kernel_id() -> str:
     """Return a string that identifies this boot and PID namespace, or "" if they cannot be read."""
     try:
         with open("/proc/sys/kernel/random/boot_id") as file:
@@ -641,7 +669,7 @@ def _kernel() -> str:
         return ""
 
 
-def _started(pid: int) -> int:
+def _start_ticks(pid: int) -> int:
     """Return a process's start time in ticks since boot, 0 if it does not exist, or -1 if it is hidden."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
@@ -661,10 +689,10 @@ def _started(pid: int) -> int:
 
 
 # --------------------------------------------------------------------------- version checks
-_told: set[str] = set()  # The combinations of versions that have already been logged.
+_logged_versions: set[str] = set()  # The combinations of versions that have already been logged.
 
 
-def own() -> dict[str, Any]:
+def software_versions() -> dict[str, Any]:
     """Return this rank's software versions. Other ranks read them from the store before any peer connects."""
     return {
         "protocol": messages.PROTOCOL,
@@ -674,7 +702,7 @@ def own() -> dict[str, Any]:
     }
 
 
-def compare(name: str, rank: int, records: Mapping[int, Mapping[str, object]]) -> None:
+def check_versions(name: str, rank: int, records: Mapping[int, Mapping[str, object]]) -> None:
     """Compare the versions that the ranks have published under ``software`` with those of ``rank``.
 
     Different torch or Python versions are compatible. Rank 0 logs each such combination once.
@@ -683,7 +711,7 @@ def compare(name: str, rank: int, records: Mapping[int, Mapping[str, object]]) -
         VersionMismatch: If a rank uses a different protocol version. The message names the rank, its machine
             and its versions.
     """
-    versions = {r: _dict(records[r].get("software")) for r in sorted(records)}
+    versions = {r: _as_dict(records[r].get("software")) for r in sorted(records)}
     texts = {
         r: ", ".join(
             f"{package} {str(software.get(package, '?'))[:40]}" for package in ("frogzmq", "torch", "python")
@@ -695,7 +723,7 @@ def compare(name: str, rank: int, records: Mapping[int, Mapping[str, object]]) -
         other_protocol = software.get("protocol")
         if other_protocol != own_protocol:
             other_side = (
-                f"rank {r} of group {name!r} on machine {_machine(records[r])} "
+                f"rank {r} of group {name!r} on machine {_machine_name(records[r])} "
                 f"(running {texts[r]}; this rank runs {texts[rank]})"
             )
             raise errors.VersionMismatch(
@@ -703,60 +731,62 @@ def compare(name: str, rank: int, records: Mapping[int, Mapping[str, object]]) -
             )
     if rank == 0 and len(set(texts.values())) > 1:
         ranks_by_version = {text: [r for r in texts if texts[r] == text] for text in texts.values()}
-        combination = "; ".join(f"{text} on {_ranks(ranks)}" for text, ranks in ranks_by_version.items())
-        if combination not in _told:
-            _told.add(combination)
+        combination = "; ".join(
+            f"{text} on {_format_ranks(ranks)}" for text, ranks in ranks_by_version.items()
+        )
+        if combination not in _logged_versions:
+            _logged_versions.add(combination)
             logger.warning(
                 "The ranks of group %r run different but compatible versions: %s.", name, combination
             )
 
 
-def _dict(value: object) -> dict[str, Any]:
+def _as_dict(value: object) -> dict[str, Any]:
     return value if isinstance(value, dict) else {}
 
 
-class FirstReleaseCheck:
+class LegacyProtocolCheck:
     """Detects ranks that run protocol version 1, which uses different keys, so both sides get an error."""
 
     def __init__(self, store: Store, name: str, ranks: Sequence[int], rank: int, record: StoreRecord) -> None:
-        self._keys = Keys(PrefixStore(f"of {_members(ranks)}", store) if ranks else store)
+        self._store = JsonStore(PrefixStore(f"of {_members_key(ranks)}", store) if ranks else store)
         self._name = name
         self._rank = rank
-        self._mine = dict(record, software=dict(record["software"], protocol=max(2, messages.PROTOCOL)))
-        self._told = False
+        self._own_record = dict(record, software=dict(record["software"], protocol=max(2, messages.PROTOCOL)))
+        self._published = False
 
-    def look(self, missing: Iterable[int]) -> None:
+    def run(self, missing: Iterable[int]) -> None:
         """Raise ``VersionMismatch`` if a missing rank is waiting under the keys of protocol version 1.
 
         This rank also publishes its own record under those keys, with a version that the old ranks reject.
         """
-        if not self._told:
-            self._told = True
-            self._keys.set(f"rank/{self._rank}/1", self._mine)
+        if not self._published:
+            self._published = True
+            self._store.set(f"rank/{self._rank}/1", self._own_record)
         for rank in missing:
-            record = self._keys.look(f"rank/{rank}/1") or {}
-            member = _dict(record.get("member"))
-            same_host = member.get("host") == self._mine["member"]["host"]
+            record = self._store.get(f"rank/{rank}/1") or {}
+            member = _as_dict(record.get("member"))
+            same_host = member.get("host") == self._own_record["member"]["host"]
             is_stale = same_host and not os.path.exists(f"/proc/{member.get('pid')}")
-            if _dict(record.get("software")).get("protocol") == 1 and not is_stale:
-                compare(self._name, self._rank, {self._rank: self._mine, rank: record})
+            if _as_dict(record.get("software")).get("protocol") == 1 and not is_stale:
+                check_versions(self._name, self._rank, {self._rank: self._own_record, rank: record})
 
-    def others(self, missing: Iterable[int]) -> str:
+    def describe_missing(self, missing: Iterable[int]) -> str:
         return ""
 
 
 # --------------------------------------------------------- ranks that wait for each other in different groups
 # torch wraps the default group's store in two PrefixStores, for the name and the device. A subgroup adds one.
-_LAYERS = 2
+_PREFIX_LAYERS = 2
 
 _lock = forks.lock()
-_waiting = 0  # The number of groups that this process is currently waiting for.
+_pending_groups = 0  # The number of groups that this process is currently waiting for.
 
 
 @forks.in_child
-def _wait_for_none() -> None:
-    global _waiting
-    _waiting = 0
+def _reset_pending_groups() -> None:
+    global _pending_groups
+    _pending_groups = 0
 
 
 class DeadlockCheck:
@@ -771,58 +801,61 @@ class DeadlockCheck:
 
     def __init__(self, store: Store, name: str, ranks: Sequence[int], rank: int, token: str) -> None:
         world = world_store(store, ranks) if ranks else None
-        self._keys = Keys(world) if world is not None else None
+        self._store = JsonStore(world) if world is not None else None
         # With use_local_synchronization, torch's name for the group can differ between ranks.
-        self._alone = is_hashed(name)
-        self._group = f"{'group' if self._alone else f'group {name!r}'} of ranks {list(ranks)}"
+        self._local_sync = is_hashed(name)
+        self._group_text = f"{'group' if self._local_sync else f'group {name!r}'} of ranks {list(ranks)}"
         self._ranks = ranks
-        self._me = ranks[rank] if ranks else rank
+        self._global_rank = ranks[rank] if ranks else rank
         self._token = token
         self._beat = 0
-        self._seen: dict[int, int] = {}
+        self._last_beats: dict[int, int] = {}
 
     def __enter__(self) -> DeadlockCheck:
-        global _waiting
+        global _pending_groups
         with _lock:
-            _waiting += 1
+            _pending_groups += 1
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
-        global _waiting
+        global _pending_groups
         with _lock:
-            _waiting -= 1
+            _pending_groups -= 1
         if self._beat and kind is None:
             self._write([])
 
-    def look(self, missing: Iterable[int]) -> None:
+    def run(self, missing: Iterable[int]) -> None:
         """Publish the missing ranks. Raise ``Mismatch`` if one is waiting for this rank in another group."""
-        if self._keys is None:
+        if self._store is None:
             return
         awaited = [self._ranks[rank] for rank in missing]
         self._beat += 1
         self._write(awaited)
         for rank, wait_record in self._read(awaited):
-            if self._me not in wait_record["missing"]:
+            if self._global_rank not in wait_record["missing"]:
                 continue
             # It is a deadlock if the other rank is still waiting, shown by a new heartbeat since the last
             # check, or if that rank has already detected the deadlock.
-            still_waiting = self._seen.get(rank, wait_record["beat"]) != wait_record["beat"]
-            self._seen[rank] = wait_record["beat"]
+            still_waiting = self._last_beats.get(rank, wait_record["beat"]) != wait_record["beat"]
+            self._last_beats[rank] = wait_record["beat"]
             # Multiple threads may create groups in any order.
-            single_threaded = _waiting == 1 and wait_record["open"] == 1
-            if (still_waiting and single_threaded) or wait_record["against"] == [self._token, self._group]:
+            single_threaded = _pending_groups == 1 and wait_record["open"] == 1
+            if (still_waiting and single_threaded) or wait_record["against"] == [
+                self._token,
+                self._group_text,
+            ]:
                 self._write(awaited, [wait_record["token"], wait_record["group"]])
-                advice = "" if self._alone else ", or pass use_local_synchronization=True"
+                advice = "" if self._local_sync else ", or pass use_local_synchronization=True"
                 raise errors.Mismatch(
-                    f"Ranks are creating groups in different orders. Rank {self._me} is waiting in "
-                    f"{self._group} for rank {rank}, which is waiting in {wait_record['group']} for rank "
-                    f"{self._me}. All ranks must call new_group for the same groups in the same "
-                    f"order{advice}."
+                    f"Ranks are creating groups in different orders. Rank {self._global_rank} is waiting in "
+                    f"{self._group_text} for rank {rank}, which is waiting in {wait_record['group']} for "
+                    f"rank {self._global_rank}. All ranks must call new_group for the same groups in the "
+                    f"same order{advice}."
                 )
 
-    def others(self, missing: Iterable[int]) -> str:
+    def describe_missing(self, missing: Iterable[int]) -> str:
         """Return sentences, each with a leading space, that say where the missing ranks are waiting."""
-        wait_records = self._read([self._ranks[rank] for rank in missing] if self._keys is not None else [])
+        wait_records = self._read([self._ranks[rank] for rank in missing] if self._store is not None else [])
         return "".join(
             f" Global rank {rank} is waiting in {wait_record['group']} for ranks {wait_record['missing']}."
             for rank, wait_record in wait_records
@@ -834,26 +867,26 @@ class DeadlockCheck:
         ``beat`` is a heartbeat counter, and ``open`` is the number of groups that this process is waiting
         for. ``against`` is the [token, group] of the other rank in a detected deadlock.
         """
-        assert self._keys is not None
+        assert self._store is not None
         record = {
-            "group": self._group,
+            "group": self._group_text,
             "missing": missing,
             "beat": self._beat,
-            "open": _waiting,
+            "open": _pending_groups,
             "token": self._token,
             "against": against,
         }
-        self._keys.set(f"frogzmq asks/{self._me}", record)
+        self._store.set(f"frogzmq asks/{self._global_rank}", record)
 
     def _read(self, ranks: Iterable[int]) -> list[tuple[int, StoreRecord]]:
         """Return the wait records of those ``ranks`` that are waiting in a different group."""
         wait_records = [
-            (rank, self._keys.look(f"frogzmq asks/{rank}")) for rank in ranks if self._keys is not None
+            (rank, self._store.get(f"frogzmq asks/{rank}")) for rank in ranks if self._store is not None
         ]
         return [
             (rank, wait_record)
             for rank, wait_record in wait_records
-            if wait_record and wait_record["missing"] and wait_record["group"] != self._group
+            if wait_record and wait_record["missing"] and wait_record["group"] != self._group_text
         ]
 
 
@@ -867,7 +900,7 @@ def world_store(store: Store, ranks: Sequence[int]) -> Store | None:
 
     ``ranks`` is empty if ``store`` belongs to the default group itself.
     """
-    for _ in range(_LAYERS + bool(ranks)):
+    for _ in range(_PREFIX_LAYERS + bool(ranks)):
         inner = getattr(store, "underlying_store", None)
         if inner is None:
             return None
@@ -875,23 +908,23 @@ def world_store(store: Store, ranks: Sequence[int]) -> Store | None:
     return store
 
 
-def _members(ranks: Sequence[int]) -> str:
+def _members_key(ranks: Sequence[int]) -> str:
     """Format ranks for use in a store key. A long list is replaced by its digest."""
     members = ",".join(map(str, ranks))
     return members if len(members) <= 60 else blake3(members.encode()).hexdigest(16)
 
 
-def _process(record: StoreRecord) -> str:
-    return f"process {record.get('member', {}).get('pid')} on machine {_machine(record)}"
+def _format_process(record: StoreRecord) -> str:
+    return f"process {record.get('member', {}).get('pid')} on machine {_machine_name(record)}"
 
 
-def _machine(record: Mapping[str, object]) -> str:
+def _machine_name(record: Mapping[str, object]) -> str:
     """Return the name that the CLI uses for a rank's machine, falling back to the host name."""
-    member = _dict(record.get("member"))
-    return str(_dict(member.get("who")).get("name") or member.get("host", "?"))
+    member = _as_dict(record.get("member"))
+    return str(_as_dict(member.get("who")).get("name") or member.get("host", "?"))
 
 
-def _ranks(ranks: Iterable[int]) -> str:
+def _format_ranks(ranks: Iterable[int]) -> str:
     """Format ranks as ``rank 2`` or ``ranks 2, 3``. A list of more than 20 is truncated."""
     numbers = sorted(ranks)
     suffix = f" and {len(numbers) - 20} more" if len(numbers) > 20 else ""

@@ -15,7 +15,7 @@ from torch._C._distributed_c10d import Store
 from torch.distributed import DistNetworkError, DistStoreError, QueueEmptyError
 
 from frogzmq import errors
-from frogzmq.backend.errors import DeadlineExceeded, PeerUnreachable, surface
+from frogzmq.backend.errors import DeadlineExceeded, PeerUnreachable, to_torch_error
 from frogzmq.backend.timeouts import Duration, to_seconds
 from frogzmq.client.client import Client
 from frogzmq.wire.limits import KEY_CHARS, VALUE_BYTES
@@ -32,7 +32,7 @@ class StoreLost(PeerUnreachable, DistNetworkError):
 
 
 # torch holds only the C++ half of a store, so this list keeps the Python objects alive.
-_kept: list[FrogStore] = []
+_live_stores: list[FrogStore] = []
 
 
 class FrogStore(Store):
@@ -46,74 +46,74 @@ class FrogStore(Store):
         self.round = round_id
         self.machines = machines
         self.set_timeout(timeout)
-        _kept.append(self)
+        _live_stores.append(self)
 
     @classmethod
-    def of(cls, client: Client, formed: JobFormed, timeout: timedelta) -> FrogStore:
+    def from_round(cls, client: Client, formed: JobFormed, timeout: timedelta) -> FrogStore:
         return cls(client, formed.round, len({seat.peer for seat in formed.seats}), timeout)
 
     # ------------------------------------------------------------------------- keys
     def set(self, key: str, value: str | bytes) -> None:
-        self._one(StoreOp.SET, key, value=_encoded(value))
+        self._run_one(StoreOp.SET, key, value=_encoded(value))
 
     def get(self, key: str) -> bytes:
-        return self._one(StoreOp.GET, key).value
+        return self._run_one(StoreOp.GET, key).value
 
     def add(self, key: str, amount: int) -> int:
-        return self._one(StoreOp.ADD, key, amount=amount).number
+        return self._run_one(StoreOp.ADD, key, amount=amount).number
 
     def compare_set(self, key: str, expected: str | bytes, desired: str | bytes) -> bytes:
         value = _encoded(desired)
         expected = _encoded(expected)
-        return self._one(StoreOp.COMPARE_SET, key, value=value, expected=expected).value
+        return self._run_one(StoreOp.COMPARE_SET, key, value=value, expected=expected).value
 
     def append(self, key: str, value: str | bytes) -> None:
-        self._one(StoreOp.APPEND, key, value=_encoded(value))
+        self._run_one(StoreOp.APPEND, key, value=_encoded(value))
 
     def check(self, keys: Sequence[str]) -> bool:
-        return all(outcome.number for outcome in self._all(StoreOp.CHECK, keys))
+        return all(outcome.number for outcome in self._run_for_keys(StoreOp.CHECK, keys))
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
-        self._all(StoreOp.WAIT, keys, timeout)
+        self._run_for_keys(StoreOp.WAIT, keys, timeout)
 
     def delete_key(self, key: str) -> bool:
-        return bool(self._one(StoreOp.DELETE, key).number)
+        return bool(self._run_one(StoreOp.DELETE, key).number)
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
-        return [outcome.value for outcome in self._all(StoreOp.GET, keys)]
+        return [outcome.value for outcome in self._run_for_keys(StoreOp.GET, keys)]
 
     def multi_set(self, keys: Sequence[str], values: Sequence[str | bytes]) -> None:
         pairs = zip(keys, values, strict=True)
-        self._run([self._call(StoreOp.SET, key, value=_encoded(value)) for key, value in pairs])
+        self._run([self._build_call(StoreOp.SET, key, value=_encoded(value)) for key, value in pairs])
 
     def num_keys(self) -> int:
-        calls = [self._call(StoreOp.COUNT, "", amount=machine) for machine in range(self.machines)]
+        calls = [self._build_call(StoreOp.COUNT, "", amount=machine) for machine in range(self.machines)]
         return sum(outcome.number for outcome in self._run(calls))
 
     def list_keys(self) -> list[str]:
         keys: list[str] = []
         for machine in range(self.machines):
             last_key = ""
-            while page := self._one(StoreOp.KEYS, last_key, amount=machine).keys:
+            while page := self._run_one(StoreOp.KEYS, last_key, amount=machine).keys:
                 keys += page
                 last_key = page[-1]
         return keys
 
     # ----------------------------------------------------------------------- queues
     def queue_push(self, key: str, value: str | bytes) -> None:
-        self._one(StoreOp.PUSH, key, value=_encoded(value))
+        self._run_one(StoreOp.PUSH, key, value=_encoded(value))
 
     def queue_pop(self, key: str, block: bool = True) -> bytes:
         while True:
-            outcome = self._one(StoreOp.POP, key)
+            outcome = self._run_one(StoreOp.POP, key)
             if outcome.number:
                 return outcome.value
             if not block:
                 raise QueueEmptyError(f"The queue {key!r} is empty.")
-            self._one(StoreOp.READY, key)  # Wait for an item. Another process may pop it first, so retry.
+            self._run_one(StoreOp.READY, key)  # Wait for an item. Another process may pop it first, so retry.
 
     def queue_len(self, key: str) -> int:
-        return self._one(StoreOp.LENGTH, key).number
+        return self._run_one(StoreOp.LENGTH, key).number
 
     # ------------------------------------------------------- other methods that C++ calls
     deleteKey = delete_key
@@ -123,15 +123,15 @@ class FrogStore(Store):
         return True
 
     def clone(self) -> FrogStore:
-        return FrogStore(self.client, self.round, self.machines, self._patience())
+        return FrogStore(self.client, self.round, self.machines, self._get_timeout())
 
     # ------------------------------------------------------------------------ calls
-    def _patience(self) -> timedelta:
+    def _get_timeout(self) -> timedelta:
         timeout = getattr(self, "timeout")  # noqa: B009  # a property that torch's stubs lack
         assert isinstance(timeout, timedelta)
         return timeout
 
-    def _call(
+    def _build_call(
         self,
         op: StoreOp,
         key: str,
@@ -142,7 +142,7 @@ class FrogStore(Store):
     ) -> StoreCall:
         """Validate the arguments and build a request, without sending it."""
         if len(key) > KEY_CHARS or max(len(value), len(expected)) > VALUE_BYTES:
-            raise surface(
+            raise to_torch_error(
                 errors.ConfigError(
                     f"The store cannot perform {op} on key {key[:80]!r}. The limits are {KEY_CHARS} "
                     f"characters per key and {VALUE_BYTES} bytes per value, but got {len(key)} and "
@@ -153,7 +153,7 @@ class FrogStore(Store):
             raise OverflowError(
                 f"The store cannot perform {op} on key {key!r}, because {amount} does not fit in 64 bits."
             )
-        wait_s = max(0.0, to_seconds(self._patience() if timeout is None else timeout))
+        wait_s = max(0.0, to_seconds(self._get_timeout() if timeout is None else timeout))
         return StoreCall(
             op=op, key=key, value=value, expected=expected, amount=amount, wait_s=min(wait_s, 1e9)
         )
@@ -166,15 +166,17 @@ class FrogStore(Store):
         except errors.PeerUnreachable as error:
             raise StoreLost(str(error)) from None
         except errors.FrogError as error:
-            raise surface(error) from None
+            raise to_torch_error(error) from None
 
-    def _one(
+    def _run_one(
         self, op: StoreOp, key: str, value: bytes = b"", expected: bytes = b"", amount: int = 0
     ) -> StoreOutcome:
-        return self._run([self._call(op, key, value, expected, amount)])[0]
+        return self._run([self._build_call(op, key, value, expected, amount)])[0]
 
-    def _all(self, op: StoreOp, keys: Sequence[str], timeout: Duration | None = None) -> list[StoreOutcome]:
-        return self._run([self._call(op, key, timeout=timeout) for key in keys])
+    def _run_for_keys(
+        self, op: StoreOp, keys: Sequence[str], timeout: Duration | None = None
+    ) -> list[StoreOutcome]:
+        return self._run([self._build_call(op, key, timeout=timeout) for key in keys])
 
 
 def _encoded(value: str | bytes) -> bytes:

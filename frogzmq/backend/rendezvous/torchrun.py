@@ -50,7 +50,7 @@ from frogzmq.wire.local import JobJoin
 logger = logging.getLogger("frogzmq")
 
 LAST_CALL_S = 5
-JOIN_S = 600
+JOIN_TIMEOUT_S = 600
 EXIT_BARRIER = "torchelastic/agent/terminal_state"
 
 
@@ -58,7 +58,7 @@ def job_of(run_id: str) -> str:
     """Return the job name for a torchrun run ID. Different run IDs get different names."""
     if not run_id:
         raise ValueError("The run ID (--rdzv-id) must not be empty.")
-    return jobs.job_of("torchrun", run_id)
+    return jobs.derive_job_name("torchrun", run_id)
 
 
 class LauncherStore(FrogStore):
@@ -68,13 +68,13 @@ class LauncherStore(FrogStore):
     """
 
     def add(self, key: str, amount: int) -> int:
-        return 0 if self._passes(key) else super().add(key, amount)
+        return 0 if self._skips_key(key) else super().add(key, amount)
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
-        if not all(map(self._passes, keys)):
+        if not all(map(self._skips_key, keys)):
             super().wait(keys, timeout)
 
-    def _passes(self, key: str) -> bool:
+    def _skips_key(self, key: str) -> bool:
         return self.client.jobs.has_team and key.startswith(EXIT_BARRIER)
 
 
@@ -84,21 +84,21 @@ class FrogRendezvous(RendezvousHandler):
     def __init__(self, parameters: RendezvousParameters) -> None:
         self._parameters = parameters
         self._job = job_of(parameters.run_id)
-        self._last_call_s = self._seconds("last_call_timeout", LAST_CALL_S)
-        self._join_s = self._seconds("join_timeout", JOIN_S) or JOIN_S
+        self._last_call_s = self._timeout_option("last_call_timeout", LAST_CALL_S)
+        self._join_timeout_s = self._timeout_option("join_timeout", JOIN_TIMEOUT_S) or JOIN_TIMEOUT_S
         self._client: Client | None = None
         self._closed = False
-        self._silent = False  # Whether the warning about an unresponsive peer has been logged.
-        self._at: list[str] = []
+        self._warned_unresponsive = False  # Whether the warning about an unresponsive peer has been logged.
+        self._endpoints: list[str] = []
         if parameters.endpoint:  # Paired machines do not need an endpoint.
             try:
-                self._at = jobs.places(parameters.endpoint)
+                self._endpoints = jobs.resolve_rendezvous_endpoints(parameters.endpoint)
             except errors.FrogError as error:
                 raise RendezvousConnectionError(
                     f"Cannot use --rdzv-endpoint {parameters.endpoint}: {error}"
                 ) from None
 
-    def _seconds(self, name: str, default: int) -> float:
+    def _timeout_option(self, name: str, default: int) -> float:
         seconds = self._parameters.get_as_int(name, default)
         if seconds is not None and seconds < 0:
             raise ValueError(f"--rdzv-conf {name}={seconds} is invalid. A timeout must not be negative.")
@@ -110,7 +110,7 @@ class FrogRendezvous(RendezvousHandler):
     def next_rendezvous(self) -> RendezvousInfo:
         if self._closed:
             raise RendezvousClosedError(f"Job {self._job!r} was closed by this launcher.")
-        client = self._connected()
+        client = self._ensure_connected()
         request = JobJoin(
             job=self._job,
             slots=1,
@@ -118,10 +118,10 @@ class FrogRendezvous(RendezvousHandler):
             low=self._parameters.min_nodes,
             high=self._parameters.max_nodes,
             last_call_s=self._last_call_s,
-            timeout_s=self._join_s,
-            at=self._at,
+            timeout_s=self._join_timeout_s,
+            at=self._endpoints,
             stays=True,
-            team=jobs.job_of("team", self._parameters.run_id),
+            team=jobs.derive_job_name("team", self._parameters.run_id),
         )
         try:
             formed = client.jobs.join(request)
@@ -130,13 +130,13 @@ class FrogRendezvous(RendezvousHandler):
         except errors.PeerUnreachable as error:
             raise RendezvousConnectionError(str(error)) from None
         except errors.FrogError as error:
-            closure = client.jobs.over.get(self._job)
+            closure = client.jobs.closed_jobs.get(self._job)
             if closure is None:
                 raise RendezvousError(str(error)) from None
             # With a graceful exit, torch treats a launcher that was only on standby as having succeeded.
             error_class = RendezvousGracefulExitError if closure.spare else RendezvousClosedError
             raise error_class(closure.text) from None
-        store = LauncherStore.of(client, formed, timedelta(seconds=self._join_s))
+        store = LauncherStore.from_round(client, formed, timedelta(seconds=self._join_timeout_s))
         master_host = host_of(formed.seats[0].address)
         # No server listens at this address. It is for scripts that read MASTER_ADDR or open their own store.
         master = RendezvousStoreInfo.build(formed.here, PrefixStore("launcher", store), master_host)
@@ -153,21 +153,21 @@ class FrogRendezvous(RendezvousHandler):
         )
         return RendezvousInfo(store, formed.here, len(formed.seats), master)
 
-    def _connected(self) -> Client:
+    def _ensure_connected(self) -> Client:
         if self._client is None or self._client.connection.lost is not None:
             try:
                 self._client = Client()
             except errors.FrogError as error:
                 raise RendezvousConnectionError(str(error)) from None
             self._client.jobs.on_note = lambda text: logger.warning("%s", text)
-            self._silent = False
+            self._warned_unresponsive = False
         return self._client
 
     def is_closed(self) -> bool:
         client = self._client
         if client is not None and client.connection.lost is None:
             client.connection.pump()
-        return self._closed or (client is not None and self._job in client.jobs.over)
+        return self._closed or (client is not None and self._job in client.jobs.closed_jobs)
 
     def set_closed(self) -> None:
         """Close the job, so that no current participant starts another round. Running workers continue."""
@@ -175,7 +175,7 @@ class FrogRendezvous(RendezvousHandler):
             try:
                 if self._client is not None and self._client.connection.lost is not None:
                     raise self._client.connection.lost  # A new peer would not know the other launchers.
-                self._connected().jobs.close(self._job, "its launcher has finished")
+                self._ensure_connected().jobs.close(self._job, "its launcher has finished")
             except errors.FrogError as error:
                 raise RendezvousConnectionError(f"Cannot close job {self._job!r}: {error}") from None
         self._closed = True
@@ -183,13 +183,13 @@ class FrogRendezvous(RendezvousHandler):
     def num_nodes_waiting(self) -> int:
         """Return how many launchers are waiting to join. If any are, torchrun restarts all workers."""
         try:
-            return self._client.jobs.waiting() if self._client is not None else 0
+            return self._client.jobs.num_waiting() if self._client is not None else 0
         except errors.FrogError as error:
             # Warn only once, because torchrun polls many times per second. The workers will fail by
             # themselves, so there is no need to raise.
-            if not self._silent:
+            if not self._warned_unresponsive:
                 logger.warning("Cannot query the local peer for waiting launchers: %s", error)
-            self._silent = True
+            self._warned_unresponsive = True
             return 0
 
     def get_run_id(self) -> str:

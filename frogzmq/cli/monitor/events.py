@@ -15,13 +15,13 @@ from frogzmq.cli.monitor.text import event_line
 from frogzmq.cli.query import PeerQuery
 from frogzmq.commands import console
 from frogzmq.config import state_dir
-from frogzmq.daemon.watch.event_log import NEWER, OLDER, read_log
+from frogzmq.daemon.monitoring.event_log import CURRENT_FILE, ROTATED_FILE, read_log
 from frogzmq.errors import ConfigError
-from frogzmq.files import reason
+from frogzmq.files import describe_os_error
 from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.wire.reports import LogEntry, printable
 
-FOLLOW_S = 0.3
+POLL_INTERVAL_S = 0.3
 
 
 def show_events(directory: Path, *, follow: bool, everywhere: bool, machine: str, as_json: bool) -> None:
@@ -29,7 +29,9 @@ def show_events(directory: Path, *, follow: bool, everywhere: bool, machine: str
     out = console()
     shown = set[LogEntry]()
     batches = (
-        _of_fabric(directory, machine) if everywhere or machine else _of_file(state_dir(directory), follow)
+        _poll_cluster(directory, machine)
+        if everywhere or machine
+        else _poll_log_file(state_dir(directory), follow)
     )
     for entries in batches:
         for entry in sorted(entries - shown, key=lambda entry: entry.at):
@@ -42,51 +44,55 @@ def show_events(directory: Path, *, follow: bool, everywhere: bool, machine: str
         shown = entries
 
 
-def _read(directory: Path) -> set[LogEntry]:
+def _read_entries(directory: Path) -> set[LogEntry]:
     try:
         return set(read_log(directory))
     except OSError as error:
         raise ConfigError(
-            f"Cannot read the event log {directory / NEWER}: {reason(error, directory)}."
+            f"Cannot read the event log {directory / CURRENT_FILE}: {describe_os_error(error, directory)}."
         ) from None
 
 
-def _of_file(directory: Path, follow: bool) -> Iterator[set[LogEntry]]:
+def _poll_log_file(directory: Path, follow: bool) -> Iterator[set[LogEntry]]:
     """Yield all entries of the local log, and again whenever the file's size changes.
 
     This needs no running peer, so it also works after a crash.
     """
-    entries = _read(directory)
+    entries = _read_entries(directory)
     size = -1  # differs from every real size, so the first poll reads the log again
-    if not entries and not follow and not any((directory / name).exists() for name in (NEWER, OLDER)):
+    if (
+        not entries
+        and not follow
+        and not any((directory / name).exists() for name in (CURRENT_FILE, ROTATED_FILE))
+    ):
         raise ConfigError(
             f"There is no event log in {directory}. If the peer uses another runtime directory, select it "
             "with --runtime-dir or FROGZMQ_RUNTIME_DIR."
         )
     yield entries
     while True:
-        time.sleep(FOLLOW_S)
+        time.sleep(POLL_INTERVAL_S)
         previous_size, size = size, 0
         with suppress(OSError):
-            size = (directory / NEWER).stat().st_size
+            size = (directory / CURRENT_FILE).stat().st_size
         if size != previous_size:
-            yield _read(directory)
+            yield _read_entries(directory)
 
 
-def _of_fabric(directory: Path, name: str) -> Iterator[set[LogEntry]]:
+def _poll_cluster(directory: Path, name: str) -> Iterator[set[LogEntry]]:
     """Repeatedly yield the known events of all machines, or of the machine ``name`` if it is not empty.
 
     Each event is labeled with its machine's current name, even if it was logged before a rename.
     """
     with PeerQuery(directory) as peer, closing(FabricFeed(directory)) as feed:
-        rows = {row["peer"]: row for row in feed.read_whole().overview()["machines"]}
-        local_entries = _read(state_dir(directory))
+        rows = {row["peer"]: row for row in feed.read_until_complete().overview()["machines"]}
+        local_entries = _read_entries(state_dir(directory))
         machines = list_machines(KnownHosts(state_dir(directory)).read().machines, peer.snapshot())
         local = next(machine for machine in machines if machine.is_local)
         local.other_names += {entry.machine for entry in local_entries}
         chosen = find_machine(machines, name) if name else None
         if chosen is not None:
-            _check_answers(chosen, rows.get(chosen.peer, {}))
+            _require_responding(chosen, rows.get(chosen.peer, {}))
         for row in rows.values() if chosen is None else ():
             if not row["answers"]:
                 print(
@@ -102,15 +108,15 @@ def _of_fabric(directory: Path, name: str) -> Iterator[set[LogEntry]]:
                 ).items()
                 if chosen is None or source == chosen.peer
             }
-            feed.read(FOLLOW_S)
+            feed.read(POLL_INTERVAL_S)
             if peer.pause(0):
                 peer.snapshot()  # the peer has exited, so this raises an error with the reason
 
 
-def _check_answers(machine: NamedMachine, row: dict[str, Any]) -> None:
+def _require_responding(machine: NamedMachine, row: dict[str, Any]) -> None:
     """Raise ``ConfigError`` if the machine's overview row shows that it is not sending reports."""
     if not row.get("answers"):
-        state = "denied" if machine.host and machine.host.barred else row.get("state", "not connected")
+        state = "denied" if machine.host and machine.host.blocked else row.get("state", "not connected")
         raise ConfigError(
             f"--machine: {machine.name} is {state}, so its events are not available. "
             "Use --all to see what the other machines logged."

@@ -13,16 +13,16 @@ from frogzmq.wire.reports import GroupReport, LinkReport, LogEntry, MachineRepor
 
 Row = dict[str, Any]
 
-SILENT_S = 4.0  # a machine whose latest report is older than this counts as not responding
-WAITING_S = 1.0  # an operation is reported as blocked once it has been in flight this long
-HISTORY = 60  # number of reports per machine whose transfer rates are kept
+REPORT_TIMEOUT_S = 4.0  # a machine whose latest report is older than this counts as not responding
+MIN_BLOCKED_S = 1.0  # an operation is reported as blocked once it has been in flight this long
+HISTORY_LENGTH = 60  # number of reports per machine whose transfer rates are kept
 SHOWN_EVENTS = 50
-KEPT_EVENTS = limits.EVENTS_TOLD * (limits.WATCHED + 1)
-GONE = ("lost", "down", "dead", "left")
+KEPT_EVENTS = limits.REPORTED_EVENTS * (limits.MONITORED_MACHINES + 1)
+UNREACHABLE_STATES = ("lost", "down", "dead", "left")
 
 
 @dataclass
-class HeardMachine:
+class MachineState:
     """A machine's latest report.
 
     ``rates`` holds ``(sent, received)`` in bytes per second for its recent reports, oldest first.
@@ -30,8 +30,8 @@ class HeardMachine:
 
     name: str
     report: MachineReport
-    at: float
-    rates: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=HISTORY))
+    received_at: float
+    rates: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=HISTORY_LENGTH))
 
 
 class FabricState:
@@ -41,12 +41,12 @@ class FabricState:
     """
 
     def __init__(self) -> None:
-        self.here = ""  # id of the local peer; empty until its first report
+        self.local_peer = ""  # id of the local peer; empty until its first report
         self.now = 0.0
         self.events: dict[LogEntry, str] = {}  # entry -> id of the peer that logged it, in order of arrival
-        self._machines: dict[str, HeardMachine] = {}
+        self._machines: dict[str, MachineState] = {}
 
-    def take(self, topic: str, message: Row) -> None:
+    def apply(self, topic: str, message: Row) -> None:
         """Apply an ``event`` or ``machine`` message, using ``now`` as its time of arrival."""
         if topic == "event":
             self.events[LogEntry.model_validate(message)] = message["peer"]
@@ -55,38 +55,44 @@ class FabricState:
             return
         peer = message["peer"]
         report = MachineReport.model_validate(message["report"])
-        machine = self._machines.setdefault(peer, HeardMachine(message["name"], report, self.now))
+        machine = self._machines.setdefault(peer, MachineState(message["name"], report, self.now))
         machine.name = message["name"]
         machine.report = report
-        machine.at = self.now
+        machine.received_at = self.now
         machine.rates.append((round(report.load.sent_bytes_per_s), round(report.load.received_bytes_per_s)))
         if message["local"]:
-            self.here = peer
-            known = {peer, *self._links, *self._answering}
+            self.local_peer = peer
+            known = {peer, *self._links, *self._responding}
             self._machines = {peer: state for peer, state in self._machines.items() if peer in known}
 
     @property
     def _links(self) -> dict[str, LinkReport]:
         """The local peer's view of the other machines, by peer id."""
-        return {link.peer: link for link in self._machines[self.here].report.links} if self.here else {}
+        return (
+            {link.peer: link for link in self._machines[self.local_peer].report.links}
+            if self.local_peer
+            else {}
+        )
 
     @property
-    def _answering(self) -> dict[str, HeardMachine]:
+    def _responding(self) -> dict[str, MachineState]:
         """The machines that have reported recently and that the local peer does not consider gone."""
-        gone = {peer for peer, link in self._links.items() if link.state in GONE}
+        gone = {peer for peer, link in self._links.items() if link.state in UNREACHABLE_STATES}
         fresh = (
-            (peer, machine) for peer, machine in self._machines.items() if self.now - machine.at < SILENT_S
+            (peer, machine)
+            for peer, machine in self._machines.items()
+            if self.now - machine.received_at < REPORT_TIMEOUT_S
         )
         return {peer: machine for peer, machine in fresh if peer not in gone}
 
     @property
-    def whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether every machine that is believed to be alive has reported.
 
         A machine with process groups must have reported twice, because rates need two samples.
         """
         alive = [peer for peer, link in self._links.items() if link.state in ("up", "alive")]
-        reported = [self._machines.get(peer) for peer in (self.here, *alive)]
+        reported = [self._machines.get(peer) for peer in (self.local_peer, *alive)]
         return all(
             machine and (machine.report.load.cpu is not None or not machine.report.groups)
             for machine in reported
@@ -94,27 +100,28 @@ class FabricState:
 
     def overview(self) -> Row:
         """Return the overview as JSON values. docs/guides/monitoring.md describes the keys."""
-        responding_machines = self._answering
+        responding_machines = self._responding
         links = self._links
         machines = [
-            self._machine(peer, responding_machines, links.get(peer)) for peer in {**self._machines, **links}
+            self._machine_row(peer, responding_machines, links.get(peer))
+            for peer in {**self._machines, **links}
         ]
         groups = defaultdict[str, dict[str, GroupReport]](dict)
         for peer, machine in responding_machines.items():
             for group in machine.report.groups:
                 groups[group.gid][peer] = group
-        waiting = [row for views in groups.values() for row in self._waiting(views)]
+        waiting = [row for views in groups.values() for row in self._waiting_rows(views)]
         latest = sorted(self.events, key=lambda event: event.at)[-SHOWN_EVENTS:]
         return {
-            "jobs": self._jobs(responding_machines, groups),
+            "jobs": self._job_rows(responding_machines, groups),
             "waiting": sorted(waiting, key=lambda row: -row["for_s"]),
             "machines": sorted(machines, key=lambda row: (row["name"], row["peer"])),
-            "ops": [row for views in groups.values() for row in self._ops(views)],
+            "ops": [row for views in groups.values() for row in self._op_rows(views)],
             "events": [event.model_dump() | {"peer": self.events[event]} for event in latest],
         }
 
-    def _machine(
-        self, peer: str, responding_machines: dict[str, HeardMachine], link: LinkReport | None
+    def _machine_row(
+        self, peer: str, responding_machines: dict[str, MachineState], link: LinkReport | None
     ) -> Row:
         """Return a machine's overview row. It has load figures only if the machine is responding."""
         known = self._machines.get(peer)
@@ -123,7 +130,7 @@ class FabricState:
             "peer": peer,
             "name": known.name if known else (link and link.name) or peer,
             "state": "up",
-            "here": peer == self.here,
+            "here": peer == self.local_peer,
             "answers": responding,
             "reason": "",
             "links": [],
@@ -143,17 +150,17 @@ class FabricState:
             )
         if link is not None and link.state not in ("up", "alive", "slow"):
             return row | {"state": link.state, "reason": link.reason}
-        reason = f"no report for {self.now - known.at:.0f} s" if known else "no report yet"
+        reason = f"no report for {self.now - known.received_at:.0f} s" if known else "no report yet"
         return row | {"state": "silent", "reason": reason}
 
-    def _jobs(
-        self, responding_machines: dict[str, HeardMachine], groups: dict[str, dict[str, GroupReport]]
+    def _job_rows(
+        self, responding_machines: dict[str, MachineState], groups: dict[str, dict[str, GroupReport]]
     ) -> list[Row]:
         """Return one overview row per job. ``groups`` maps group id, then peer id, to that peer's report."""
         processes = defaultdict[str, list[Row]](list)
         for peer, machine in responding_machines.items():
             for process in machine.report.processes:
-                processes[process.job].append(_process(peer, machine, process, groups))
+                processes[process.job].append(_process_row(peer, machine, process, groups))
         jobs = []
         for name, rows in sorted(processes.items()):
             job_groups = [group for views in groups.values() for group in views.values() if group.job == name]
@@ -177,7 +184,7 @@ class FabricState:
             jobs.append(job)
         return jobs
 
-    def _waiting(self, views: dict[str, GroupReport]) -> Iterator[Row]:
+    def _waiting_rows(self, views: dict[str, GroupReport]) -> Iterator[Row]:
         """Yield a row for each rank that blocks the group's earliest incomplete operation.
 
         ``views`` holds each machine's report of the group, by peer id. The reason comes from the rank's own
@@ -185,10 +192,10 @@ class FabricState:
         """
         # Each entry is the operation, its start time, and the peer that is waiting in it.
         waits = [
-            (op, self._machines[peer].at - op.age_s, peer)
+            (op, self._machines[peer].received_at - op.age_s, peer)
             for peer, group in views.items()
             for op in group.ops
-            if not op.complete and op.age_s >= WAITING_S
+            if not op.complete and op.age_s >= MIN_BLOCKED_S
         ]
         if not waits:
             return
@@ -198,7 +205,7 @@ class FabricState:
         group = views[peer]
         missing_ranks = {rank for wait in same_op for rank in wait[0].missing}
         reasons = [
-            (rank, host, self._why(views, host.peer, rank, op, started_at))
+            (rank, host, self._absence_reason(views, host.peer, rank, op, started_at))
             for host in group.hosts
             for rank in host.ranks
             if op.seq or rank in missing_ranks
@@ -219,15 +226,15 @@ class FabricState:
                 "waiters": sorted(self._machines[wait[2]].name for wait in same_op),
             }
 
-    def _why(
+    def _absence_reason(
         self, views: dict[str, GroupReport], peer: str, rank: int, op: OpReport, started_at: float
     ) -> str:
         """Return why ``rank`` on ``peer`` has not contributed to ``op``. Empty if it has, or if unknown."""
         if peer not in views:
-            return "" if peer in self._answering else "machine is not responding"
+            return "" if peer in self._responding else "machine is not responding"
         machine = self._machines[peer]
         rank_report = next((item for item in views[peer].ranks if item.rank == rank), None)
-        if rank_report is None or machine.at < started_at:
+        if rank_report is None or machine.received_at < started_at:
             return ""
         partly_submitted = any(item.seq == op.seq and rank in item.missing for item in views[peer].ops)
         if op.seq and rank_report.called >= op.seq and not partly_submitted:
@@ -236,7 +243,7 @@ class FabricState:
             return f"process {rank_report.pid} is stopped"
         return "operation not called yet" if op.seq else "message not sent yet"
 
-    def _ops(self, views: dict[str, GroupReport]) -> Iterator[Row]:
+    def _op_rows(self, views: dict[str, GroupReport]) -> Iterator[Row]:
         """Yield each machine's view of the group's recent operations, latest first."""
         for peer, group in views.items():
             names = {host.peer: host.name for host in group.hosts}
@@ -252,8 +259,8 @@ class FabricState:
                 }
 
 
-def _process(
-    peer: str, machine: HeardMachine, process: ProcessReport, groups: dict[str, dict[str, GroupReport]]
+def _process_row(
+    peer: str, machine: MachineState, process: ProcessReport, groups: dict[str, dict[str, GroupReport]]
 ) -> Row:
     """Return a process's overview row. Its rank is the one in the largest group that it belongs to."""
     memberships = [

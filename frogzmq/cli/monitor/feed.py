@@ -7,9 +7,9 @@ from contextlib import closing
 from pathlib import Path
 
 from frogzmq.cli.monitor.fabric import FabricState
-from frogzmq.daemon.watch.subscriber import PUB_SOCKET, Subscriber
+from frogzmq.daemon.monitoring.subscriber import PUB_SOCKET, Subscriber
 
-WHOLE_S = 3.0  # how long to wait for every machine's first reports
+FIRST_REPORTS_TIMEOUT_S = 3.0  # how long to wait for every machine's first reports
 
 
 class FabricFeed:
@@ -28,19 +28,19 @@ class FabricFeed:
         deadline = time.monotonic() + seconds
         while True:
             self.state.now = time.monotonic()
-            for topic, message in self._subscriber.news():
-                self.state.take(topic, message)
+            for topic, message in self._subscriber.pending_events():
+                self.state.apply(topic, message)
             if self.state.now >= deadline:
                 return self.state
             self._subscriber.socket.poll(1 + round(1000 * (deadline - self.state.now)))
 
-    def read_whole(self) -> FabricState:
+    def read_until_complete(self) -> FabricState:
         """Read until every live machine has reported or the timeout expires.
 
         There is no wait if the peer has no publishing socket.
         """
-        deadline = time.monotonic() + WHOLE_S * (self._directory / PUB_SOCKET).exists()
-        while not self.read().whole and time.monotonic() < deadline:
+        deadline = time.monotonic() + FIRST_REPORTS_TIMEOUT_S * (self._directory / PUB_SOCKET).exists()
+        while not self.read().is_complete and time.monotonic() < deadline:
             self._subscriber.socket.poll(100)
         return self.state
 
@@ -48,7 +48,7 @@ class FabricFeed:
         self._subscriber.close()
 
 
-def look_once(directory: Path) -> FabricState:
+def read_state_once(directory: Path) -> FabricState:
     """Subscribe, wait for one complete set of reports, and unsubscribe."""
     with closing(FabricFeed(directory)) as feed:
-        return feed.read_whole()
+        return feed.read_until_complete()

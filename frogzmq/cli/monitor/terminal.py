@@ -12,7 +12,7 @@ from textual.containers import VerticalScroll
 from textual.widgets import Footer, Static
 
 from frogzmq.cli.monitor.feed import FabricFeed
-from frogzmq.cli.monitor.text import SORTS, ViewChoice, draw
+from frogzmq.cli.monitor.text import SORT_KEYS, ViewChoice, draw
 from frogzmq.cli.query import PeerQuery
 from frogzmq.cli.view import render
 from frogzmq.errors import FrogError
@@ -94,17 +94,17 @@ class PeekApp(App[FrogError]):
         self._show()
 
     def action_sort(self) -> None:
-        self._choice.sort = _after(self._choice.sort, list(SORTS))
+        self._choice.sort = _next_choice(self._choice.sort, list(SORT_KEYS))
         self.action_page()
 
     def action_job(self) -> None:
         jobs = self._feed.state.overview()["jobs"]
-        self._choice.job = _after(self._choice.job, ["", *(job["name"] for job in jobs)])
+        self._choice.job = _next_choice(self._choice.job, ["", *(job["name"] for job in jobs)])
         self.action_page()
 
     def action_machine(self) -> None:
         machines = self._feed.state.overview()["machines"]
-        self._choice.peer = _after(self._choice.peer, ["", *(row["peer"] for row in machines)])
+        self._choice.peer = _next_choice(self._choice.peer, ["", *(row["peer"] for row in machines)])
         self.action_page()
 
     def action_overview(self) -> None:
@@ -112,6 +112,6 @@ class PeekApp(App[FrogError]):
         self.action_page()
 
 
-def _after(current: str, choices: list[str]) -> str:
+def _next_choice(current: str, choices: list[str]) -> str:
     """Return the choice after ``current``, wrapping around. Return the first if ``current`` is not listed."""
     return choices[(choices.index(current) + 1) % len(choices) if current in choices else 0]

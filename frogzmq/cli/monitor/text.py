@@ -15,12 +15,12 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from frogzmq.cli.view import BUGS, Columns, Row, ranks_text, seconds, state_text
+from frogzmq.cli.view import INTERNAL_ERRORS, Columns, Row, format_duration, ranks_text, state_text
 
 BARS = "▁▂▃▄▅▆"
-MOST_OPS = 6
-MOST_EVENTS = 20
-SORTS: dict[str, Callable[[Row], Any]] = {
+MAX_OPS = 6
+MAX_EVENTS = 20
+SORT_KEYS: dict[str, Callable[[Row], Any]] = {
     "name": lambda row: row["name"],
     "CPU": lambda row: -(row.get("cpu") or 0),
     "memory": lambda row: -row.get("memory_bytes", 0) / (row.get("memory_total_bytes") or 1),
@@ -50,7 +50,7 @@ def draw(overview: Row, choice: ViewChoice, width: int) -> RenderableType:
     if not overview["machines"]:
         return Text("Waiting for the first report from this machine's peer.", "dim")
     jobs = [job for job in overview["jobs"] if job["name"] == choice.job] or overview["jobs"]
-    machines = sorted(overview["machines"], key=SORTS[choice.sort])
+    machines = sorted(overview["machines"], key=SORT_KEYS[choice.sort])
     ops = [op for op in overview["ops"] if any(op["job"] == job["name"] for job in jobs)]
     observers = {op["seen_by"] for op in ops}
     chosen = max(
@@ -70,9 +70,9 @@ def draw(overview: Row, choice: ViewChoice, width: int) -> RenderableType:
         blocks.append(_title(f"Operations (ranks in order of arrival at {chosen['name']})"))
         blocks += _ops([op for op in ops if op["seen_by"] == chosen["peer"]])
     for job in jobs:
-        blocks += [_title(f"Processes of {job['name']}"), _table(PROCESSES, job["processes"])]
+        blocks += [_title(f"Processes of {job['name']}"), _table(PROCESS_COLUMNS, job["processes"])]
     events = [event for event in overview["events"] if not choice.peer or event["peer"] == chosen["peer"]]
-    return Group(*blocks, _title("Events (latest first)"), *map(event_line, events[: -MOST_EVENTS - 1 : -1]))
+    return Group(*blocks, _title("Events (latest first)"), *map(event_line, events[: -MAX_EVENTS - 1 : -1]))
 
 
 def _title(text: str) -> Text:
@@ -83,12 +83,15 @@ def _job(job: Row, waiting: list[Row]) -> Iterator[Text]:
     """Yield a job's summary line, then its error and the ranks that block or delay it."""
     rate = job["steps_per_s"]
     machine_count = len(job["peers"])
-    pace = f"{seconds(1 / rate)} per step" if 0 < rate < 0.1 else f"{rate:.2f} steps/s"
+    pace = f"{format_duration(1 / rate)} per step" if 0 < rate < 0.1 else f"{rate:.2f} steps/s"
     facts = [f"step {job['steps']}", pace] if job["steps"] else [f"{job['ops_done']} ops done"]
-    facts += [f"{machine_count} machine{'s' * (machine_count != 1)}", f"{seconds(job['elapsed_s'])} elapsed"]
+    facts += [
+        f"{machine_count} machine{'s' * (machine_count != 1)}",
+        f"{format_duration(job['elapsed_s'])} elapsed",
+    ]
     if all(row["state"] == "waiting" for row in job["processes"]):
         facts = [f"waiting for more machines ({facts[-2]} so far)"]
-    remaining = f" · {seconds(job['left_s'])} left" if job["left_s"] else ""
+    remaining = f" · {format_duration(job['left_s'])} left" if job["left_s"] else ""
     yield Text.assemble((f"job {job['name']}", "bold"), f": {' · '.join(facts)}{remaining}")
     if job["error"]:
         yield Text(f"  {job['error']}", "red")
@@ -98,14 +101,16 @@ def _job(job: Row, waiting: list[Row]) -> Iterator[Text]:
         row, names = rows[0], ", ".join(dict.fromkeys(row["machine"] for row in rows))
         blocking_ranks = f"rank{'s' * (len(rows) > 1)} {ranks_text(row['rank'] for row in rows)} on {names}"
         yield Text(
-            f"  waiting {seconds(row['for_s'])} for {blocking_ranks}: {row['why']}", "yellow" * row["absent"]
+            f"  waiting {format_duration(row['for_s'])} for {blocking_ranks}: {row['why']}",
+            "yellow" * row["absent"],
         )
         yield Text(f"    blocking {_op_name(row['op'], row['what'])} on {', '.join(row['waiters'])}")
     slowest = max(job["processes"], key=lambda row: row["waited_for_s"])
     if not blockers and slowest["waited_for_s"] > 0.05 * slowest["grouped_s"]:
         straggler = f"rank {slowest['rank']} on {slowest['machine']}"
         yield Text(
-            f"  slowest: {straggler} delayed the others by {seconds(slowest['waited_for_s'])} in total"
+            f"  slowest: {straggler} delayed the others by {format_duration(slowest['waited_for_s'])} in "
+            "total"
         )
 
 
@@ -130,12 +135,12 @@ def _machines(machines: list[Row], width: int) -> Iterator[RenderableType]:
         "sent": lambda row: _mbit(row["sent_bytes_per_s"]),
         "received": lambda row: _mbit(row["received_bytes_per_s"]),
         "uplink": lambda row: _mbit(row["uplink"] / 8) if row["uplink"] else "-",
-        "RTT": lambda row: seconds(row["rtt_s"]),
+        "RTT": lambda row: format_duration(row["rtt_s"]),
         "history": lambda row: _sparkline([sent for sent, _ in row["history"][-history_width:]]),
     }
     shown = {"GPU": has_gpus, "history": history_width >= len("history")}
     columns: Columns = {
-        "machine": lambda row: _short(row["name"], name_width - 1) + "*" * row["here"],
+        "machine": lambda row: _shorten(row["name"], name_width - 1) + "*" * row["here"],
         "state": state_text,
         **{title: if_responding(cell) for title, cell in load_columns.items() if shown.get(title, True)},
     }
@@ -145,8 +150,11 @@ def _machines(machines: list[Row], width: int) -> Iterator[RenderableType]:
             yield Text(
                 row["reason"] if row["name"] in row["reason"] else f"{row['name']}: {row['reason']}", "yellow"
             )
-        if row.get("counters", {}).get(BUGS):
-            yield Text(f"{row['name']}: {row['counters'][BUGS]} internal error(s). See its peer.log.", "red")
+        if row.get("counters", {}).get(INTERNAL_ERRORS):
+            yield Text(
+                f"{row['name']}: {row['counters'][INTERNAL_ERRORS]} internal error(s). See its peer.log.",
+                "red",
+            )
 
 
 def _links(machine: Row) -> Iterator[RenderableType]:
@@ -156,7 +164,7 @@ def _links(machine: Row) -> Iterator[RenderableType]:
         "state": state_text,
         "route": lambda row: "inbound" if row["way"] == "called" else row["way"],
         "sent": lambda row: _mbit(row["sent_bytes_per_s"]),
-        "RTT": lambda row: seconds(row["rtt_s"]),
+        "RTT": lambda row: format_duration(row["rtt_s"]),
     }
     yield _table(columns, machine["links"])
     for gpu in machine.get("gpus", ()):
@@ -165,12 +173,12 @@ def _links(machine: Row) -> Iterator[RenderableType]:
 
 
 def _ops(ops: list[Row]) -> Iterator[Text]:
-    for op in sorted(ops, key=lambda op: op["complete"])[:MOST_OPS]:
-        state = "done" if op["complete"] else f"in flight for {seconds(op['age_s'])}"
+    for op in sorted(ops, key=lambda op: op["complete"])[:MAX_OPS]:
+        state = "done" if op["complete"] else f"in flight for {format_duration(op['age_s'])}"
         missing = f", missing rank {ranks_text(op['missing'])}" if op["missing"] else ""
         yield Text.assemble(f"{_op_name(op['seq'], op['what'])}: {state}", (missing, "yellow"))
         arrivals = (
-            f"{ranks_text(part['ranks'])} {part['machine']} +{seconds(part['at_s'])}"
+            f"{ranks_text(part['ranks'])} {part['machine']} +{format_duration(part['at_s'])}"
             for part in op["observed"]
         )
         yield Text(f"  {' > '.join(arrivals) or 'nothing yet'}", "dim")
@@ -178,13 +186,13 @@ def _ops(ops: list[Row]) -> Iterator[Text]:
         yield Text("No operation of the current process groups has gone through its peer.", "dim")
 
 
-PROCESSES: Columns = {
-    "machine": lambda row: _short(row["machine"], 20),
+PROCESS_COLUMNS: Columns = {
+    "machine": lambda row: _shorten(row["machine"], 20),
     "state": state_text,
     "rank": lambda row: "-" if row["rank"] is None else row["rank"],
     "pid": lambda row: row["pid"],
     "time waiting": lambda row: f"{row['waiting_share']:.0%}" if row["steps_per_s"] else "-",
-    "delayed others": lambda row: seconds(row["waited_for_s"] or None),
+    "delayed others": lambda row: format_duration(row["waited_for_s"] or None),
 }
 
 
@@ -208,7 +216,7 @@ def _table(columns: Columns, rows: list[Row]) -> Table:
     return table
 
 
-def _short(name: str, max_chars: int) -> str:
+def _shorten(name: str, max_chars: int) -> str:
     """Shorten a name by cutting out the middle, because related machine names usually differ at one end."""
     return name if len(name) <= max_chars else f"{name[: (max_chars - 1) // 2]}…{name[-(max_chars // 2) :]}"
 

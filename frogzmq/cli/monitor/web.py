@@ -22,17 +22,17 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from frogzmq.cli.monitor.fabric import FabricState, Row
-from frogzmq.cli.monitor.feed import WHOLE_S, FabricFeed
+from frogzmq.cli.monitor.feed import FIRST_REPORTS_TIMEOUT_S, FabricFeed
 from frogzmq.cli.query import PeerQuery
 from frogzmq.errors import ConfigError, PeerUnreachable
 
-PORT = 29660
-LOCAL = ("localhost", "127.0.0.1", "::1")
-EVERY_S = 1.0  # machines report once a second
+DEFAULT_WEB_PORT = 29660
+LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
+UPDATE_INTERVAL_S = 1.0  # machines report once a second
 LINGER_S = 30.0  # polling of the peers stops this long after the last request
-CALLERS = 32  # concurrent HTTP connections
-CALLER_S = 10.0  # socket timeout for reading a request or writing a response
-PAGE = {
+MAX_CONNECTIONS = 32  # concurrent HTTP connections
+SOCKET_TIMEOUT_S = 10.0  # socket timeout for reading a request or writing a response
+STATIC_FILES = {
     "/": ("index.html", "text/html"),
     "/page.css": ("page.css", "text/css"),
     "/page.js": ("page.js", "text/javascript"),
@@ -52,7 +52,7 @@ class LatestOverview:
         self._overview: Row | None = None
         self._wanted_until = -math.inf
 
-    def after(self, last: Row | None) -> Row:
+    def wait_for_next(self, last: Row | None) -> Row:
         """Wait for an overview other than ``last``, and keep the subscription open for another ``LINGER_S``.
 
         On timeout, return the current overview, or an empty one if there is none.
@@ -60,7 +60,9 @@ class LatestOverview:
         with self._changed:
             self._wanted_until = time.monotonic() + LINGER_S
             self._changed.notify_all()
-            self._changed.wait_for(lambda: self._overview and self._overview is not last, 2 * WHOLE_S)
+            self._changed.wait_for(
+                lambda: self._overview and self._overview is not last, 2 * FIRST_REPORTS_TIMEOUT_S
+            )
             return self._overview or FabricState().overview()
 
     def follow(self, directory: Path) -> None:
@@ -70,66 +72,67 @@ class LatestOverview:
                 self._overview = None
                 self._changed.wait_for(lambda: time.monotonic() < self._wanted_until)
             with closing(FabricFeed(directory)) as feed:
-                feed.read_whole()
+                feed.read_until_complete()
                 while time.monotonic() < self._wanted_until:
                     with self._changed:
                         self._overview = feed.state.overview()
                         self._changed.notify_all()
-                    feed.read(EVERY_S)
+                    feed.read(UPDATE_INTERVAL_S)
 
 
 class PageServer(ThreadingTCPServer):
     """An HTTP server with a connection limit. ``hosts`` are additional names allowed in the Host header."""
 
     allow_reuse_address = daemon_threads = True
-    request_queue_size = CALLERS
+    request_queue_size = MAX_CONNECTIONS
 
     def __init__(self, bind: str, port: int, hosts: Sequence[str]) -> None:
         self.address_family = socket.AF_INET6 if ":" in bind else socket.AF_INET
-        self.hosts = {*LOCAL, socket.gethostname().lower(), *hosts}
+        self.hosts = {*LOOPBACK_HOSTS, socket.gethostname().lower(), *hosts}
         self.latest = LatestOverview()
-        self._places = threading.Semaphore(CALLERS)
+        self._connection_slots = threading.Semaphore(MAX_CONNECTIONS)
         super().__init__((bind, port), PageRequest)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        return self._places.acquire(blocking=False)
+        return self._connection_slots.acquire(blocking=False)
 
     def finish_request(self, request: Any, client_address: Any) -> None:
         try:
             with suppress(OSError):  # the client disconnected
                 super().finish_request(request, client_address)
         finally:
-            self._places.release()
+            self._connection_slots.release()
 
 
 class PageRequest(BaseHTTPRequestHandler):
     """Serves the page's static files, ``/metrics``, and ``/live`` (overviews as server-sent events)."""
 
     server: PageServer
-    timeout = CALLER_S
+    timeout = SOCKET_TIMEOUT_S
 
     def do_GET(self) -> None:
         path = self.path.partition("?")[0]
         # Prevents DNS rebinding: another site can point its name at this server, but cannot forge Host.
         if _host_of(self.headers.get("Host", "")) not in self.server.hosts:
             text = b"This host name is not allowed. To allow it, run: frogzmq peek --web --host NAME\n"
-            self._answer("text/plain", text, HTTPStatus.FORBIDDEN)
-        elif path in PAGE:
-            name, content_type = PAGE[path]
-            self._answer(f"{content_type}; charset=utf-8", (files(__package__) / "page" / name).read_bytes())
+            self._respond("text/plain", text, HTTPStatus.FORBIDDEN)
+        elif path in STATIC_FILES:
+            name, content_type = STATIC_FILES[path]
+            self._respond(f"{content_type}; charset=utf-8", (files(__package__) / "page" / name).read_bytes())
         elif path == "/metrics":
-            self._answer(
-                CONTENT_TYPE_PLAIN_0_0_4, generate_latest(FabricMetrics(self.server.latest.after(None)))
+            self._respond(
+                CONTENT_TYPE_PLAIN_0_0_4,
+                generate_latest(FabricMetrics(self.server.latest.wait_for_next(None))),
             )
         elif path == "/live":
-            self._answer("text/event-stream", b"retry: 1000\n\n")
+            self._respond("text/event-stream", b"retry: 1000\n\n")
             overview = None
-            while overview := self.server.latest.after(overview):
+            while overview := self.server.latest.wait_for_next(overview):
                 self.wfile.write(f"data: {json.dumps(overview)}\n\n".encode())
         else:
-            self._answer("text/plain", b"Not found. Use /, /live or /metrics.\n", HTTPStatus.NOT_FOUND)
+            self._respond("text/plain", b"Not found. Use /, /live or /metrics.\n", HTTPStatus.NOT_FOUND)
 
-    def _answer(self, content_type: str, body: bytes, status: HTTPStatus = HTTPStatus.OK) -> None:
+    def _respond(self, content_type: str, body: bytes, status: HTTPStatus = HTTPStatus.OK) -> None:
         self.send_response(status)
         for name, value in (HEADERS | {"Content-Type": content_type}).items():
             self.send_header(name, value)
@@ -158,9 +161,9 @@ def serve(directory: Path, bind: str, port: int | None, hosts: Sequence[str]) ->
                 f"Invalid --host value {host!r}. Use a host name or an address, such as 192.168.1.7."
             )
     names = list(map(_host_of, hosts))
-    port = PORT if port is None else port
+    port = DEFAULT_WEB_PORT if port is None else port
     wildcard = "::" if any(":" in name for name in names) else "0.0.0.0"
-    bind = bind.strip("[]") or (wildcard if set(names) - set(LOCAL) else "127.0.0.1")
+    bind = bind.strip("[]") or (wildcard if set(names) - set(LOOPBACK_HOSTS) else "127.0.0.1")
     names = ["127.0.0.1" if bind in ("0.0.0.0", "::") else bind.lower(), *names]
     try:
         server = PageServer(bind, port, names)
@@ -172,7 +175,7 @@ def serve(directory: Path, bind: str, port: int | None, hosts: Sequence[str]) ->
     for name in dict.fromkeys(names):
         address = f"http://{f'[{name}]' if ':' in name else name}:{server.server_address[1]}/"
         print(f"{address} (metrics: {address}metrics)", flush=True)
-    if bind not in LOCAL:
+    if bind not in LOOPBACK_HOSTS:
         print(
             f"Listening on {bind}. Anyone who can reach this address can read the dashboard without a "
             "password.",
@@ -195,9 +198,10 @@ def serve(directory: Path, bind: str, port: int | None, hosts: Sequence[str]) ->
 # ----------------------------------------------------------------------------------------------------
 # Prometheus metrics. Prometheus reserves the label ``job``, so the job name is in the label ``training``.
 
-Table = dict[str, tuple[str, str]]  # metric name without `frogzmq_` -> (key in an overview row, help text)
+# metric name without `frogzmq_` -> (key in an overview row, help text)
+MetricTable = dict[str, tuple[str, str]]
 
-MACHINES: Table = {
+MACHINE_METRICS: MetricTable = {
     "machine_up": ("answers", "1 if the machine's peer is responding, else 0."),
     "machine_cpu_ratio": ("cpu", "CPU utilization across all cores, from 0 to 1."),
     "machine_memory_used_bytes": ("memory_bytes", "Memory in use (total minus available)."),
@@ -211,19 +215,21 @@ MACHINES: Table = {
     "rejected_chunks_total": ("rejected_chunks", "Chunks that did not match their digest."),
     "internal_errors_total": ("internal_errors", "Internal errors (bugs) that the peer recovered from."),
 }
-GPUS: Table = {
+GPU_METRICS: MetricTable = {
     "gpu_busy_ratio": ("busy", "GPU utilization, from 0 to 1."),
     "gpu_memory_used_bytes": ("memory_bytes", "GPU memory in use."),
 }
-LINKS: Table = {"link_round_trip_seconds": ("rtt_s", "Smoothed round-trip time to another machine.")}
-JOBS: Table = {
+LINK_METRICS: MetricTable = {
+    "link_round_trip_seconds": ("rtt_s", "Smoothed round-trip time to another machine.")
+}
+JOB_METRICS: MetricTable = {
     "training_steps_total": ("steps", "Completed training steps."),
     "training_steps_per_second": ("steps_per_s", "Training speed over the most recent steps."),
     "training_elapsed_seconds": ("elapsed_s", "Time since the job's first operation."),
     "training_remaining_seconds": ("left_s", "Estimated time remaining at the current speed (Team only)."),
     "training_blocked_seconds": ("blocked_s", "How long an operation has been blocked by a missing rank."),
 }
-PROCESSES: Table = {
+RANK_METRICS: MetricTable = {
     "rank_waiting_ratio": ("waiting_share", "Fraction of its time that the rank waits for other ranks."),
     "rank_waited_for_seconds_total": ("waited_for_s", "Total time that other ranks waited for this rank."),
 }
@@ -259,14 +265,14 @@ class FabricMetrics(Collector):
                 job | name | {"blocked_s": max(blocked_times, default=0), "left_s": job["left_s"] or None}
             )
             ranks += [row | name for row in job["processes"] if row["rank"] is not None]
-        yield from _families(MACHINES, machines, "machine", "peer")
-        yield from _families(GPUS, gpus, "machine", "peer", "gpu")
-        yield from _families(LINKS, links, "machine", "peer", "to", "to_peer")
-        yield from _families(JOBS, jobs, "training")
-        yield from _families(PROCESSES, ranks, "training", "machine", "rank")
+        yield from _families(MACHINE_METRICS, machines, "machine", "peer")
+        yield from _families(GPU_METRICS, gpus, "machine", "peer", "gpu")
+        yield from _families(LINK_METRICS, links, "machine", "peer", "to", "to_peer")
+        yield from _families(JOB_METRICS, jobs, "training")
+        yield from _families(RANK_METRICS, ranks, "training", "machine", "rank")
 
 
-def _families(table: Table, rows: Iterable[Row], *labels: str) -> Iterator[Metric]:
+def _families(table: MetricTable, rows: Iterable[Row], *labels: str) -> Iterator[Metric]:
     """Yield one metric family per entry of ``table``, with a sample for each row that has a value."""
     series = {tuple(str(row[label]) for label in labels): row for row in rows}
     for name, (key, help_text) in table.items():

@@ -4,7 +4,7 @@ Every machine must make the same plan, so measured bandwidths take effect throug
 group's first machine (host 0) coordinates each change:
 
 1. Every machine sends its measured bandwidth to the coordinator (`BandwidthReport`).
-2. The coordinator proposes a new table if the gain is large enough (`BandwidthOffer`).
+2. The coordinator proposes a new table if the gain is large enough (`BandwidthProposal`).
 3. Every machine holds back new sharded operations and reports the first one held (`BandwidthHold`).
 4. The coordinator announces the first operation that uses the new table (`BandwidthStart`).
 """
@@ -15,52 +15,55 @@ import math
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from frogzmq.core.connections.contact import PLENTY_BPS, PLENTY_LEAST_BPS
+from frogzmq.core.connections.contact import AMPLE_BPS, AMPLE_MIN_BPS
 from frogzmq.core.effects import Effect, Send
-from frogzmq.core.group_state import PAST_ALL, GroupState
+from frogzmq.core.group_state import FINAL_WATERMARK, GroupState
 from frogzmq.core.plan import (
     LocalPlan,
-    has_owners,
+    bottleneck_time,
+    is_sharded,
     make_plan,
+    min_turn_bytes,
     owner_shares,
-    passing_shares,
-    slowest,
-    turn_bytes,
+    rooted_shares,
 )
 from frogzmq.types import Descriptor, OpKind
 from frogzmq.wire import limits
-from frogzmq.wire.messages import BandwidthHold, BandwidthOffer, BandwidthReport, BandwidthStart
+from frogzmq.wire.messages import BandwidthHold, BandwidthProposal, BandwidthReport, BandwidthStart
 
-AboutBandwidth: TypeAlias = BandwidthReport | BandwidthOffer | BandwidthHold | BandwidthStart
+BandwidthMessage: TypeAlias = BandwidthReport | BandwidthProposal | BandwidthHold | BandwidthStart
 
-WORTH = 0.8
+MIN_GAIN_FRACTION = 0.8
 """A new table is proposed if it achieves this fraction of the maximum gain from unequal shares.
 Measurements are not accurate enough to justify a lower threshold."""
-EVEN = 1.05
+MAX_SLOWDOWN_FACTOR = 1.05
 """A new table is also proposed if the current shares are slower than equal shares by this factor."""
-REFUTED = 2
+WRONG_RATE_FACTOR = 2
 """A rate is considered wrong if the measurement differs from it by this factor. The current shares are then
 compared with the best new shares instead of with equal shares."""
-COARSER = 4
+TURN_CHANGE_FACTOR = 4
 """A new table is also proposed if the minimum turn size would change by this factor."""
 # A machine reports its bandwidth immediately if it differs from its last report by this factor.
-CHANGED = 1.1
-REPEAT_S = 1.0  # Unanswered messages are retransmitted at this interval, since a connection may have broken.
-REST_S = 2.0  # Minimum time between two tables.
-GATHER_S = 0.3  # Delay after a report, so that the reports of the other machines are evaluated with it.
-FIRST_S = 4.0
+REPORT_CHANGE_FACTOR = 1.1
+# Unanswered messages are retransmitted at this interval, since a connection may have broken.
+RETRANSMIT_INTERVAL_S = 1.0
+MIN_TABLE_INTERVAL_S = 2.0  # Minimum time between two tables.
+REPORT_BATCH_S = 0.3  # Delay after a report, so that the reports of the other machines are evaluated with it.
+INITIAL_PERIOD_S = 4.0
 """For this long after a link is first measured, a clearly better table is proposed immediately."""
-PERSIST_S = 3.0
+CONFIRMATION_PERIOD_S = 3.0
 """In all other cases, a new table must remain worthwhile for this long before it is proposed.
 
 Measurements are occasionally too low during a job. The first ones can be too low by up to half while
 connections ramp up, so the delay also applies to early unequal shares for links that differ by less than
 that.
 """
-BETTER = 1.25  # A link with spare capacity is assumed to be this many times the fastest measured link.
-GUESSED = 1.5  # An assumed rate may be too high by this factor, so early decisions discount it.
-MAX_PLANS = 256  # Cached plans per table.
-MAX_PIECES = 1 << 16  # Pieces in all cached plans. Plans with uneven splits rarely repeat and may be large.
+# A link with spare capacity is assumed to be this many times the fastest measured link.
+SPARE_CAPACITY_FACTOR = 1.25
+ASSUMED_RATE_DISCOUNT = 1.5  # An assumed rate may be too high by this factor, so early decisions discount it.
+MAX_CACHED_PLANS = 256  # Cached plans per table.
+# Pieces in all cached plans. Plans with uneven splits rarely repeat and may be large.
+MAX_CACHED_PIECES = 1 << 16
 
 
 @dataclass(slots=True)
@@ -71,32 +74,34 @@ class BandwidthTable:
     """
 
     version: int
-    first: int
+    first_seq: int
     rates: list[float]
     shares: list[int] | None = field(init=False)  # Shard sizes for all_reduce, or None for equal shards.
-    passing: list[int] | None = field(init=False)  # Shard sizes for broadcast and reduce.
+    rooted_shares: list[int] | None = field(init=False)  # Shard sizes for broadcast and reduce.
     turn_bytes: int | None = field(init=False)
     plans: dict[Descriptor, LocalPlan] = field(default_factory=dict)  # Training repeats a handful of plans.
-    pieces: int = 0  # Total number of pieces in `plans`.
+    cached_pieces: int = 0  # Total number of pieces in `plans`.
 
     def __post_init__(self) -> None:
         declared = self.version == 0
-        self.shares = owner_shares(self.rates) if declared else worthy_shares(self.rates)
-        self.passing = passing_shares(self.rates)
-        self.turn_bytes = turn_bytes(self.rates)
+        self.shares = owner_shares(self.rates) if declared else shares_if_worthwhile(self.rates)
+        self.rooted_shares = rooted_shares(self.rates)
+        self.turn_bytes = min_turn_bytes(self.rates)
 
 
-def frees(rates: list[float], shares: list[int] | None, new_shares: list[int] | None) -> bool:
+def gains_enough(rates: list[float], shares: list[int] | None, new_shares: list[int] | None) -> bool:
     """Return whether `new_shares` speeds up the slowest machine enough compared with `shares`."""
     # The maximum speedup, reached if one link is slow and the other machines can take over its whole share.
     max_speedup = 1 + (len(rates) - 2) / len(rates)
-    return slowest(rates, shares) > (1 + WORTH * (max_speedup - 1)) * slowest(rates, new_shares)
+    return bottleneck_time(rates, shares) > (1 + MIN_GAIN_FRACTION * (max_speedup - 1)) * bottleneck_time(
+        rates, new_shares
+    )
 
 
-def worthy_shares(rates: list[float]) -> list[int] | None:
+def shares_if_worthwhile(rates: list[float]) -> list[int] | None:
     """Return bandwidth-based shares if the rates clearly differ, or else None for equal shares."""
     shares = owner_shares(rates)
-    return shares if frees(rates, None, shares) else None
+    return shares if gains_enough(rates, None, shares) else None
 
 
 def _slower(uplink: float, downlink: float) -> float:
@@ -127,18 +132,19 @@ class GroupPlans:
         declared = [_slower(identity.uplink, identity.downlink) for identity in identities]
         # Oldest first. An older table is kept while operations may still use it.
         self.tables = [BandwidthTable(0, 0, declared)]
-        self.known = list(declared)  # On the coordinator, the latest rate of each machine.
-        self.used = 2 < len(declared) <= limits.LINE_ROWS
+        self.latest_rates = list(declared)  # On the coordinator, the latest rate of each machine.
+        self.adaptive = 2 < len(declared) <= limits.BANDWIDTH_ROWS
         self.hold_from: float = math.inf  # The first operation that must wait for the next table.
         self.deadline = math.inf
         self._offer: TableOffer | None = None  # On the coordinator, the proposal in progress.
-        self._held: BandwidthOffer | None = None  # On the other machines, the proposal in progress.
-        self._told = 0.0
-        self._told_at = -math.inf
-        self._rest_until = -math.inf
-        self._new_line_at = math.inf  # The last time that a link was measured for the first time.
-        self._worth_at = math.inf  # The time since which a new table has been worthwhile.
-        self._last_at = -math.inf  # The time of the latest report from any machine.
+        # On the other machines, the proposal in progress.
+        self._received_offer: BandwidthProposal | None = None
+        self._reported_rate = 0.0
+        self._reported_at = -math.inf
+        self._next_table_at = -math.inf
+        self._new_link_at = math.inf  # The last time that a link was measured for the first time.
+        self._worthwhile_since = math.inf  # The time since which a new table has been worthwhile.
+        self._last_report_at = -math.inf  # The time of the latest report from any machine.
 
     def local_plan(self, seq: int, descriptor: Descriptor) -> LocalPlan:
         """Return this machine's view of the plan for operation `seq`.
@@ -147,8 +153,8 @@ class GroupPlans:
             Mismatch: If this group cannot run the operation.
         """
         table = self.tables[-1]
-        if seq < table.first:
-            table = next((table for table in reversed(self.tables) if seq >= table.first), self.tables[0])
+        if seq < table.first_seq:
+            table = next((table for table in reversed(self.tables) if seq >= table.first_seq), self.tables[0])
         local = table.plans.get(descriptor)
         if local is None:
             group = self.group
@@ -160,62 +166,65 @@ class GroupPlans:
                 group.options.order,
                 chunk_bytes=settings.chunk_bytes,
                 small_bytes=settings.small_bytes,
-                shares=table.shares if descriptor.kind == OpKind.ALL_REDUCE else table.passing,
+                shares=table.shares if descriptor.kind == OpKind.ALL_REDUCE else table.rooted_shares,
                 turn_bytes=table.turn_bytes,
             )
-            if len(table.plans) >= MAX_PLANS or table.pieces >= MAX_PIECES:
+            if len(table.plans) >= MAX_CACHED_PLANS or table.cached_pieces >= MAX_CACHED_PIECES:
                 table.plans.clear()
-                table.pieces = 0
-            local = table.plans[descriptor] = LocalPlan(plan, group.here)
-            table.pieces += plan.pieces
+                table.cached_pieces = 0
+            local = table.plans[descriptor] = LocalPlan(plan, group.my_host)
+            table.cached_pieces += plan.num_pieces
         return local
 
-    def holds(self, seq: int, descriptor: Descriptor) -> bool:
+    def must_hold(self, seq: int, descriptor: Descriptor) -> bool:
         """Return whether an operation must wait until the next table takes effect."""
         if seq < self.hold_from:
             return False
         settings = self.group.settings
         group = self.group
-        return has_owners(descriptor, len(group.hosts), group.options.mode, settings.small_bytes)
+        return is_sharded(descriptor, len(group.hosts), group.options.mode, settings.small_bytes)
 
-    def measured(self, rate: float, now: float, out: list[Effect]) -> None:
+    def on_measurement(self, rate: float, now: float, out: list[Effect]) -> None:
         """Handle a measurement of this machine's bandwidth, in bits per second."""
-        if not self.used:
+        if not self.adaptive:
             return
-        if self.group.here == 0:
-            self._learn(0, rate, now)
-        elif not self._told / CHANGED < rate < self._told * CHANGED or now - self._told_at > 3 * REPEAT_S:
-            self._told = rate
-            self._told_at = now
-            out.append(Send(self.group.hosts[0].peer, BandwidthReport(gid=self.group.hex, rate=rate)))
+        if self.group.my_host == 0:
+            self._record_rate(0, rate, now)
+        elif (
+            not self._reported_rate / REPORT_CHANGE_FACTOR < rate < self._reported_rate * REPORT_CHANGE_FACTOR
+            or now - self._reported_at > 3 * RETRANSMIT_INTERVAL_S
+        ):
+            self._reported_rate = rate
+            self._reported_at = now
+            out.append(Send(self.group.hosts[0].peer, BandwidthReport(gid=self.group.gid_hex, rate=rate)))
 
-    def handle(self, host: int, message: AboutBandwidth, now: float, out: list[Effect]) -> bool:
+    def handle(self, host: int, message: BandwidthMessage, now: float, out: list[Effect]) -> bool:
         """Handle a bandwidth message from another machine. Returns True if held operations can resume."""
-        if not self.used:
+        if not self.adaptive:
             return False
         if isinstance(message, BandwidthReport):
-            if self.group.here == 0:
-                self._learn(host, message.rate, now)
+            if self.group.my_host == 0:
+                self._record_rate(host, message.rate, now)
             return False
         if isinstance(message, BandwidthHold):
-            return self.group.here == 0 and self._held_there(host, message, now, out)
+            return self.group.my_host == 0 and self._on_hold(host, message, now, out)
         if host != 0:
             return False  # Only the coordinator proposes and activates tables.
-        if isinstance(message, BandwidthOffer):
-            self._offered(message, now, out)
+        if isinstance(message, BandwidthProposal):
+            self._on_offer(message, now, out)
             return False
-        return self._started(message)
+        return self._on_start(message)
 
-    def _learn(self, host: int, rate: float, now: float) -> None:
+    def _record_rate(self, host: int, rate: float, now: float) -> None:
         """Record a measured uplink. Downlinks cannot be measured, so a declared one still applies."""
         group = self.group
-        self._new_line_at = min(self._new_line_at, now) if self.known[host] else now
-        self._last_at = now
-        self.known[host] = _slower(rate, group.members[group.hosts[host].ranks[0]].who.downlink)
+        self._new_link_at = min(self._new_link_at, now) if self.latest_rates[host] else now
+        self._last_report_at = now
+        self.latest_rates[host] = _slower(rate, group.members[group.hosts[host].ranks[0]].who.downlink)
         if self._offer is None:  # Otherwise `_activate` schedules the next evaluation.
-            self.deadline = min(self.deadline, max(now + GATHER_S, self._rest_until))
+            self.deadline = min(self.deadline, max(now + REPORT_BATCH_S, self._next_table_at))
 
-    def _consider(self, now: float, out: list[Effect]) -> None:
+    def _maybe_propose(self, now: float, out: list[Effect]) -> None:
         """Propose a table with the current rates if it would improve the plans enough.
 
         A link is not necessarily slow just because it was measured first. It is treated as slow if it keeps
@@ -223,131 +232,151 @@ class GroupPlans:
         quickly to yield a measurement.
         """
         self.deadline = math.inf
-        if not all(self.known) and self._last_at < self._new_line_at + FIRST_S:
+        if not all(self.latest_rates) and self._last_report_at < self._new_link_at + INITIAL_PERIOD_S:
             return
-        rates = self._comparable()
-        if self.group.limit is not None or not self._is_worth(rates):
-            self._worth_at = math.inf
+        rates = self._normalized_rates()
+        if self.group.first_failure is not None or not self._is_worthwhile(rates):
+            self._worthwhile_since = math.inf
             return
-        self._worth_at = min(self._worth_at, now)
-        pairs = zip(rates, self.known, strict=True)
-        fastest_lower_bound = max(rate if rate == measured else rate / GUESSED for rate, measured in pairs)
-        is_clear_cut = fastest_lower_bound >= REFUTED * min(rates) or worthy_shares(rates) is None
-        if (is_clear_cut and now < self._new_line_at + FIRST_S) or now >= self._worth_at + PERSIST_S:
-            self._worth_at = math.inf
-            self._offer = TableOffer(self.tables[-1].version + 1, rates, {0: self._hold()})
-            self._repeat(now, out)
+        self._worthwhile_since = min(self._worthwhile_since, now)
+        pairs = zip(rates, self.latest_rates, strict=True)
+        fastest_lower_bound = max(
+            rate if rate == measured else rate / ASSUMED_RATE_DISCOUNT for rate, measured in pairs
+        )
+        is_clear_cut = (
+            fastest_lower_bound >= WRONG_RATE_FACTOR * min(rates) or shares_if_worthwhile(rates) is None
+        )
+        if (
+            is_clear_cut and now < self._new_link_at + INITIAL_PERIOD_S
+        ) or now >= self._worthwhile_since + CONFIRMATION_PERIOD_S:
+            self._worthwhile_since = math.inf
+            self._offer = TableOffer(self.tables[-1].version + 1, rates, {0: self._start_hold()})
+            self._send_pending(now, out)
         else:
-            self.deadline = self._worth_at + PERSIST_S
+            self.deadline = self._worthwhile_since + CONFIRMATION_PERIOD_S
 
-    def _comparable(self) -> list[float]:
+    def _normalized_rates(self) -> list[float]:
         """Return the latest rates, with very fast or never saturated links set slightly above the others."""
-        measured = [rate for rate in self.known if 0 < rate < PLENTY_BPS]
-        ceiling = max(PLENTY_LEAST_BPS, BETTER * max(measured, default=PLENTY_BPS))
-        return [min(rate or ceiling, ceiling) for rate in self.known]
+        measured = [rate for rate in self.latest_rates if 0 < rate < AMPLE_BPS]
+        ceiling = max(AMPLE_MIN_BPS, SPARE_CAPACITY_FACTOR * max(measured, default=AMPLE_BPS))
+        return [min(rate or ceiling, ceiling) for rate in self.latest_rates]
 
-    def _is_worth(self, rates: list[float]) -> bool:
+    def _is_worthwhile(self, rates: list[float]) -> bool:
         """Return whether `rates` differs enough from the current table to justify a new one."""
         current = self.tables[-1]
         current_turn = current.turn_bytes or 1
-        best_turn = turn_bytes(rates) or 1
-        if not current_turn / COARSER < best_turn < current_turn * COARSER:
+        best_turn = min_turn_bytes(rates) or 1
+        if not current_turn / TURN_CHANGE_FACTOR < best_turn < current_turn * TURN_CHANGE_FACTOR:
             return True
-        shares = worthy_shares(rates)
+        shares = shares_if_worthwhile(rates)
         pairs = zip(current.rates, rates, strict=True)
         has_wrong_rate = any(
-            old_rate and not old_rate / REFUTED < rate < old_rate * REFUTED for old_rate, rate in pairs
+            old_rate and not old_rate / WRONG_RATE_FACTOR < rate < old_rate * WRONG_RATE_FACTOR
+            for old_rate, rate in pairs
         )
-        if slowest(rates, current.shares) > EVEN * slowest(rates, shares if has_wrong_rate else None):
+        if bottleneck_time(rates, current.shares) > MAX_SLOWDOWN_FACTOR * bottleneck_time(
+            rates, shares if has_wrong_rate else None
+        ):
             return True
-        return frees(rates, current.shares, shares)
+        return gains_enough(rates, current.shares, shares)
 
-    def _hold(self) -> int:
+    def _start_hold(self) -> int:
         """Start holding back new sharded operations, and return the first sequence number affected."""
-        self.hold_from = first_seq = max(self.group.next_post.values(), default=1)
+        self.hold_from = first_seq = max(self.group.next_seq_by_rank.values(), default=1)
         return first_seq
 
-    def _repeat(self, now: float, out: list[Effect]) -> None:
+    def _send_pending(self, now: float, out: list[Effect]) -> None:
         """Send or retransmit the coordinator's proposal, or this machine's response to it."""
-        self.deadline = now + REPEAT_S
+        self.deadline = now + RETRANSMIT_INTERVAL_S
         group = self.group
         if self._offer is not None:
-            message = BandwidthOffer(gid=group.hex, version=self._offer.version, rates=self._offer.rates)
+            message = BandwidthProposal(
+                gid=group.gid_hex, version=self._offer.version, rates=self._offer.rates
+            )
             for index, host in enumerate(group.hosts):
                 if index not in self._offer.holds:
                     out.append(Send(host.peer, message))
-        elif self._held is not None:
-            response = BandwidthHold(gid=group.hex, version=self._held.version, first=int(self.hold_from))
+        elif self._received_offer is not None:
+            response = BandwidthHold(
+                gid=group.gid_hex, version=self._received_offer.version, first=int(self.hold_from)
+            )
             out.append(Send(group.hosts[0].peer, response))
 
-    def _offered(self, message: BandwidthOffer, now: float, out: list[Effect]) -> None:
+    def _on_offer(self, message: BandwidthProposal, now: float, out: list[Effect]) -> None:
         if len(message.rates) != len(self.group.hosts):
             return
-        if self._held is None and message.version > self.tables[-1].version:
-            self._held = message
-            self._hold()
+        if self._received_offer is None and message.version > self.tables[-1].version:
+            self._received_offer = message
+            self._start_hold()
         # If the hold is for an older table whose `BandwidthStart` was lost, that table is activated first.
-        self._repeat(now, out)
+        self._send_pending(now, out)
 
-    def _held_there(self, host: int, message: BandwidthHold, now: float, out: list[Effect]) -> bool:
+    def _on_hold(self, host: int, message: BandwidthHold, now: float, out: list[Effect]) -> bool:
         """Handle a `BandwidthHold` on the coordinator. Returns True if the proposed table took effect."""
         offer = self._offer
         current = self.tables[-1]
         if offer is not None and message.version == offer.version:
             offer.holds[host] = message.first
-            return self._settle(offer, now, out)
+            return self._try_commit(offer, now, out)
         if message.version == current.version:  # The sender missed the `BandwidthStart`.
-            start = BandwidthStart(gid=self.group.hex, version=current.version, first=current.first)
+            start = BandwidthStart(gid=self.group.gid_hex, version=current.version, first=current.first_seq)
             out.append(Send(self.group.hosts[host].peer, start))
         return False
 
-    def _settle(self, offer: TableOffer, now: float, out: list[Effect]) -> bool:
+    def _try_commit(self, offer: TableOffer, now: float, out: list[Effect]) -> bool:
         """Activate the proposed table if every machine has responded, and return whether it was activated.
 
         Machines that have closed the group do not need to respond.
         """
         group = self.group
-        if any(i not in offer.holds and group.done_there[i] < PAST_ALL for i in range(len(group.hosts))):
+        if any(
+            i not in offer.holds and group.host_watermarks[i] < FINAL_WATERMARK
+            for i in range(len(group.hosts))
+        ):
             return False
         first_seq = max(offer.holds.values())
-        start = BandwidthStart(gid=group.hex, version=offer.version, first=first_seq)
+        start = BandwidthStart(gid=group.gid_hex, version=offer.version, first=first_seq)
         out.extend(Send(other.peer, start) for other in group.hosts[1:])
-        self._rest_until = now + REST_S
-        self._begin(BandwidthTable(offer.version, first_seq, offer.rates))
+        self._next_table_at = now + MIN_TABLE_INTERVAL_S
+        self._activate(BandwidthTable(offer.version, first_seq, offer.rates))
         return True
 
-    def _started(self, message: BandwidthStart) -> bool:
+    def _on_start(self, message: BandwidthStart) -> bool:
         """Handle a `BandwidthStart` from the coordinator. Returns True if the table took effect."""
-        offer = self._held
+        offer = self._received_offer
         if offer is None or offer.version != message.version or message.first < self.hold_from:
             return False
-        self._begin(BandwidthTable(offer.version, message.first, offer.rates))
+        self._activate(BandwidthTable(offer.version, message.first, offer.rates))
         return True
 
-    def _begin(self, table: BandwidthTable) -> None:
+    def _activate(self, table: BandwidthTable) -> None:
         """Make `table` the current table, and drop the tables that no operation can still use."""
         successors = [*self.tables[1:], table]
-        kept = [old for old, new in zip(self.tables, successors, strict=True) if new.first > self.group.done]
+        kept = [
+            old
+            for old, new in zip(self.tables, successors, strict=True)
+            if new.first_seq > self.group.watermark
+        ]
         self.tables = [*kept, table]
-        self._release()
-        if self.group.here == 0 and self._comparable() != table.rates:
-            self.deadline = self._rest_until
+        self._release_hold()
+        if self.group.my_host == 0 and self._normalized_rates() != table.rates:
+            self.deadline = self._next_table_at
 
-    def _release(self) -> None:
+    def _release_hold(self) -> None:
         self.hold_from = self.deadline = math.inf
-        self._offer = self._held = None
+        self._offer = self._received_offer = None
 
     def tick(self, now: float, out: list[Effect]) -> bool:
         """Evaluate new rates or retransmit pending messages. Returns True if held operations can resume."""
         if now < self.deadline:
             return False
-        if self._offer is not None and self._settle(self._offer, now, out):
+        if self._offer is not None and self._try_commit(self._offer, now, out):
             return True
-        if self._held is not None and self.group.done_there[0] >= PAST_ALL:
-            self._release()
+        if self._received_offer is not None and self.group.host_watermarks[0] >= FINAL_WATERMARK:
+            self._release_hold()
             return True
-        if self._offer is None and self._held is None:
-            self._consider(now, out)
+        if self._offer is None and self._received_offer is None:
+            self._maybe_propose(now, out)
         else:
-            self._repeat(now, out)
+            self._send_pending(now, out)
         return False

@@ -28,20 +28,20 @@ from typing import Any, TypeAlias
 from blake3 import blake3
 
 from frogzmq.core.collectives.op import Op
-from frogzmq.core.effects import Effect, HashResult, Send, TellNote, TellVerified
+from frogzmq.core.effects import Effect, HashResult, NotifyVerified, Send, SendNotice
 from frogzmq.core.group_state import GroupState, machine_text
 from frogzmq.core.plan import Plan
 from frogzmq.types import Digest, OpKind
 from frogzmq.wire.limits import RECEIPT_ROWS
 from frogzmq.wire.messages import OpReceipt
 
-_RECEIPT = blake3(derive_key_context="frogzmq 2026 v1 receipt")
-_PARTS = blake3(derive_key_context="frogzmq 2026 v1 parts")
+_RECEIPT_HASHER = blake3(derive_key_context="frogzmq 2026 v1 receipt")
+_PARTS_HASHER = blake3(derive_key_context="frogzmq 2026 v1 parts")
 
 
 def receipt_digest(seq: int, descriptor: Digest, parts: Sequence[Digest], result: Digest) -> Digest:
     """Hash an operation's sequence number, descriptor, part roots (in reduction order) and result root."""
-    hasher = _RECEIPT.copy()
+    hasher = _RECEIPT_HASHER.copy()
     hasher.update(seq.to_bytes(8, "little") + len(parts).to_bytes(8, "little"))
     hasher.update(b"".join((descriptor, *parts, result)))
     return Digest(hasher.digest())
@@ -49,7 +49,7 @@ def receipt_digest(seq: int, descriptor: Digest, parts: Sequence[Digest], result
 
 def digest_parts(roots: Iterable[Digest]) -> Digest:
     """Combine the root digests of an operation's parts into one digest."""
-    hasher = _PARTS.copy()
+    hasher = _PARTS_HASHER.copy()
     hasher.update(b"".join(roots))
     return Digest(hasher.digest())
 
@@ -59,23 +59,25 @@ class OpDigests:
     """The digests that one machine reports for one operation. They stay small for any group size."""
 
     descriptor: Digest
-    given: tuple[tuple[int, Digest], ...] = ()  # (part index, root) of each part that it contributed.
-    held: Digest | None = None  # `digest_parts` of all parts as it saw them, or None if it did not see all.
+    contributed: tuple[tuple[int, Digest], ...] = ()  # (part index, root) of each part that it contributed.
+    # `digest_parts` of all parts as it saw them, or None if it did not see all.
+    all_parts: Digest | None = None
     result: Digest | None = None  # The root of its result, or None if it has no result that others share.
-    odd: tuple[tuple[int, Digest], ...] = ()  # (rank, root) of its ranks whose bytes differ from its own.
+    # (rank, root) of its ranks whose bytes differ from its own.
+    deviating_ranks: tuple[tuple[int, Digest], ...] = ()
 
-    def plain(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Convert to JSON-compatible values. The keys are the field names of the `OpReceipt` message."""
         return {
             "op": self.descriptor.hex(),
-            "given": [(part, root.hex()) for part, root in self.given],
-            "held": (self.held or b"").hex(),
+            "given": [(part, root.hex()) for part, root in self.contributed],
+            "held": (self.all_parts or b"").hex(),
             "result": (self.result or b"").hex(),
-            "odd": [(rank, root.hex()) for rank, root in self.odd],
+            "odd": [(rank, root.hex()) for rank, root in self.deviating_ranks],
         }
 
     @classmethod
-    def read(cls, fields: Mapping[str, Any]) -> OpDigests:
+    def from_dict(cls, fields: Mapping[str, Any]) -> OpDigests:
         """Parse the output of `to_dict`, or the fields of an `OpReceipt`."""
         return cls(
             _digest(fields["op"]),
@@ -94,7 +96,7 @@ def _digest(text: str) -> Digest:
 class Divergence:
     """The first aspect of an operation in which machines or ranks differ, and which of them deviate."""
 
-    what: str  # `descriptor`, `parts`, `result` or `rank`.
+    aspect: str  # `descriptor`, `parts`, `result` or `rank`.
     hosts: tuple[int, ...]  # The deviating machines, or all compared machines if `certain` is False.
     ranks: tuple[int, ...]  # Ranks that received different bytes or that run on a deviating machine.
     certain: bool = True  # Whether a majority or a broadcast source determines the correct value.
@@ -123,17 +125,17 @@ def compare(
             aspect, outliers, tuple(sorted(rank for host in outliers for rank in ranks[host])), certain
         )
 
-    outliers, certain = _odd({host: report.descriptor for host, report in reports.items()})
+    outliers, certain = _find_outliers({host: report.descriptor for host, report in reports.items()})
     if outliers:
         return host_divergence("descriptor", outliers, certain=certain)
-    part_roots = {part: root for report in reports.values() for part, root in report.given}
+    part_roots = {part: root for report in reports.values() for part, root in report.contributed}
     if len(part_roots) == num_parts:
         expected = digest_parts(part_roots[part] for part in sorted(part_roots))
-        outliers = [host for host, report in reports.items() if report.held not in (None, expected)]
+        outliers = [host for host, report in reports.items() if report.all_parts not in (None, expected)]
         if outliers:
             return host_divergence("parts", outliers)
     source_host = next((host for host, host_ranks in enumerate(ranks) if source in host_ranks), -1)
-    outliers, certain = _odd(
+    outliers, certain = _find_outliers(
         {host: report.result for host, report in reports.items() if report.result is not None}, source_host
     )
     reader_counts = [sum(rank != source for rank in host_ranks) for host_ranks in ranks]
@@ -142,22 +144,22 @@ def compare(
         return host_divergence("result", {*outliers, *outvoted})
     if outliers:
         return host_divergence("result", outliers, certain=certain)
-    deviating_ranks = tuple(sorted(rank for report in reports.values() for rank, _ in report.odd))
+    deviating_ranks = tuple(sorted(rank for report in reports.values() for rank, _ in report.deviating_ranks))
     return Divergence("rank", (), deviating_ranks) if deviating_ranks else None
 
 
 def _is_outvoted(report: OpDigests, num_readers: int) -> bool:
     """Return whether a machine's ranks, of which there are several, agree with each other but not with it."""
-    rank_roots = {root for _, root in report.odd}
+    rank_roots = {root for _, root in report.deviating_ranks}
     return (
         report.result is not None
         and num_readers > 1
-        and len(report.odd) == num_readers
+        and len(report.deviating_ranks) == num_readers
         and len(rank_roots) == 1
     )
 
 
-def _odd(values: Mapping[int, Digest], source: int = -1) -> tuple[list[int], bool]:
+def _find_outliers(values: Mapping[int, Digest], source: int = -1) -> tuple[list[int], bool]:
     """Return (hosts that differ from the reference value, whether a reference value exists).
 
     The reference is the value of host `source` if present, or else the most common value. If there is a tie,
@@ -176,28 +178,29 @@ def _odd(values: Mapping[int, Digest], source: int = -1) -> tuple[list[int], boo
 def describe(divergence: Divergence, machines: Sequence[str]) -> str:
     """Describe a divergence as a message fragment. `machines` holds the `machine_text` of each host."""
     names = " and ".join(machines[host] for host in divergence.hosts)
-    several = len(divergence.ranks if divergence.what == "rank" else divergence.hosts) > 1
-    if divergence.what == "rank":
+    several = len(divergence.ranks if divergence.aspect == "rank" else divergence.hosts) > 1
+    if divergence.aspect == "rank":
         rank_list = ", ".join(map(str, divergence.ranks))
         pronoun = "their" if several else "its"
         return (
             f"the bytes received by rank{'s' * several} {rank_list} differ from the result "
             f"on {pronoun} machine"
         )
-    noun, predicate = _WORDS[divergence.what]
+    noun, predicate = _PHRASES[divergence.aspect]
     if not divergence.certain:
         return f"{names} have different {noun}, and there is no majority to determine which is correct"
     return f"{names} {'have' if several else 'has'} {predicate}"
 
 
 # For each `Divergence.aspect`: (a plural noun for what differs, a predicate that follows "has" or "have").
-_WORDS = {
+_PHRASES = {
     "descriptor": ("operations", "called a different operation than the majority"),
     "parts": ("contributions", "reduced contributions that differ from those that were sent"),
     "result": ("results", "an incorrect result"),
 }
 
-Row: TypeAlias = Mapping[str, Any]  # One machine's receipt for one operation. See `status.receipts_of`.
+# One machine's receipt for one operation. See `status.receipts_of`.
+ReceiptRow: TypeAlias = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,13 +237,13 @@ class Difference:
         return self.text
 
 
-def first_difference(logs: Iterable[Sequence[Row]]) -> Difference | None:
+def first_difference(logs: Iterable[Sequence[ReceiptRow]]) -> Difference | None:
     """Find the first difference in the receipt logs of several machines, or return None if there is none.
 
     Groups are searched in order of their names. Logs are bounded, so machines can be compared only on
     operations whose receipts they still keep. A single machine's receipt is enough to check its own ranks.
     """
-    ops: dict[tuple[str, str, int], dict[int, Row]] = {}
+    ops: dict[tuple[str, str, int], dict[int, ReceiptRow]] = {}
     for row in (row for log in logs for row in log):
         if row.get("said"):
             ops.setdefault((str(row["group"]), str(row["gid"]), int(row["seq"])), {})[int(row["host"])] = row
@@ -249,7 +252,7 @@ def first_difference(logs: Iterable[Sequence[Row]]) -> Difference | None:
         row = next(iter(rows.values()))
         machines = row["machines"]
         op_text = str(row["what"])
-        reports = {host: OpDigests.read(host_row["said"]) for host, host_row in rows.items()}
+        reports = {host: OpDigests.from_dict(host_row["said"]) for host, host_row in rows.items()}
         source = int(row["root"]) if row["kind"] == "broadcast" else -1
         divergence = compare([machine["ranks"] for machine in machines], len(row["parts"]), reports, source)
         if divergence is not None:
@@ -262,10 +265,10 @@ def first_difference(logs: Iterable[Sequence[Row]]) -> Difference | None:
     return None
 
 
-KEPT = 1024  # The number of operations per group whose receipts are kept.
-KEPT_DIGESTS = 1 << 15  # The total number of digests kept. This bounds the log for thousands of ranks.
+MAX_RECORDS = 1024  # The number of operations per group whose receipts are kept.
+MAX_DIGESTS = 1 << 15  # The total number of digests kept. This bounds the log for thousands of ranks.
 # Kinds in which all machines have the same result.
-SHARED = (OpKind.ALL_REDUCE, OpKind.BROADCAST, OpKind.ALL_GATHER)
+SHARED_RESULT_KINDS = (OpKind.ALL_REDUCE, OpKind.BROADCAST, OpKind.ALL_GATHER)
 
 
 @dataclass(slots=True, eq=False)
@@ -276,20 +279,21 @@ class OpRecord:
     plan: Plan | None = None  # None until the operation has completed on this machine.
     parts: dict[int, Digest] = field(default_factory=dict)  # Part roots, computed here or by their sender.
     result: Digest | None = None
-    got: dict[int, Digest] = field(default_factory=dict)  # The root of each local rank's copy of the result.
-    heard: dict[int, OpDigests] = field(default_factory=dict)  # By host index, including this machine.
-    weight: int = 0  # The approximate number of digests in this record when it was last counted.
+    # The root of each local rank's copy of the result.
+    rank_roots: dict[int, Digest] = field(default_factory=dict)
+    reports: dict[int, OpDigests] = field(default_factory=dict)  # By host index, including this machine.
+    num_digests: int = 0  # The approximate number of digests in this record when it was last counted.
     state: str = "open"  # `open`, `kept` (the local digests are computed), `agreed` or `differs`.
     text: str = ""  # Describes the difference if `state` is `differs`.
 
 
 @dataclass(slots=True, eq=False)
-class Watch:
+class PendingReceipt:
     """A complete operation that is waiting for its digests or for the result of their comparison."""
 
     op: Op
     intervals: dict[int, tuple[int, int]]  # Each reading rank's (start, stop) in the machine's result buffer.
-    waits: set[int]  # Local ranks that have not reported the digest of their result yet.
+    pending_ranks: set[int]  # Local ranks that have not reported the digest of their result yet.
     roots: dict[tuple[int, int], Digest] | None = None  # By interval. None until the driver has hashed them.
 
 
@@ -300,205 +304,213 @@ class ReceiptLog:
         self.group = group
         self.verify = group.options.verify
         self.records: OrderedDict[int, OpRecord] = OrderedDict()
-        self.watches: dict[int, Watch] = {}
-        self.noted = False
-        self._digests = 0
-        self._completing = 0  # The operation that is being completed. The group closes it after the call.
+        self.pending: dict[int, PendingReceipt] = {}
+        self.difference_reported = False
+        self._num_digests = 0
+        self._completing_seq = 0  # The operation that is being completed. The group closes it after the call.
 
-    def completed(self, op: Op, now: float, out: list[Effect]) -> None:
+    def on_op_completed(self, op: Op, now: float, out: list[Effect]) -> None:
         """Start computing the receipt of an operation that has completed on this machine."""
-        local_plan = op.local
-        plan = op.local.plan
+        local_plan = op.local_plan
+        plan = op.local_plan.plan
         group = self.group
-        record = self._record(op.seq)
+        record = self._get_or_create_record(op.seq)
         if record is None:
             return
         record.plan = plan
         if plan.descriptor.kind == OpKind.BARRIER:
             record.state = "agreed"
-            self._bound(record)
+            self._enforce_limits(record)
             return
-        op.watched = True
-        readers = [rank for rank in sorted(local_plan.reads) if group.local.get(rank)]
-        intervals = {rank: (local_plan.reads[rank].start, local_plan.reads[rank].stop) for rank in readers}
-        if not intervals and plan.descriptor.kind in SHARED:
-            intervals[-1] = (0, plan.result_nbytes(group.here))  # No rank reads it, as at a broadcast source.
-        pending_ranks = {rank for rank in readers if rank not in record.got}
-        pending = self.watches[op.seq] = Watch(op, intervals, pending_ranks)
+        op.receipt_pending = True
+        readers = [rank for rank in sorted(local_plan.result_intervals) if group.local_ranks.get(rank)]
+        intervals = {
+            rank: (local_plan.result_intervals[rank].start, local_plan.result_intervals[rank].stop)
+            for rank in readers
+        }
+        if not intervals and plan.descriptor.kind in SHARED_RESULT_KINDS:
+            # No rank reads it, as at a broadcast source.
+            intervals[-1] = (0, plan.result_nbytes(group.my_host))
+        pending_ranks = {rank for rank in readers if rank not in record.rank_roots}
+        pending = self.pending[op.seq] = PendingReceipt(op, intervals, pending_ranks)
         if intervals:
             unique_intervals = tuple(sorted(set(intervals.values())))
             out.append(HashResult(op.gid, op.seq, unique_intervals, self.verify))
         else:
             pending.roots = {}
-        self._completing = op.seq
-        self._look(op.seq, now, out)
-        self._completing = 0
+        self._completing_seq = op.seq
+        self._try_publish(op.seq, now, out)
+        self._completing_seq = 0
 
-    def got(self, rank: int, seq: int, root: Digest, now: float, out: list[Effect]) -> None:
+    def on_rank_digest(self, rank: int, seq: int, root: Digest, now: float, out: list[Effect]) -> None:
         """Record the digest of the result as a local rank received it."""
-        record = self._record(seq)
+        record = self._get_or_create_record(seq)
         if record is not None:
-            record.got[rank] = root
-        if seq in self.watches:
-            self.watches[seq].waits.discard(rank)
-            self._look(seq, now, out)
+            record.rank_roots[rank] = root
+        if seq in self.pending:
+            self.pending[seq].pending_ranks.discard(rank)
+            self._try_publish(seq, now, out)
 
-    def hashed(self, seq: int, roots: list[Digest], now: float, out: list[Effect]) -> None:
+    def on_result_hashed(self, seq: int, roots: list[Digest], now: float, out: list[Effect]) -> None:
         """Record the digests that the driver computed for this machine's result."""
-        pending = self.watches.get(seq)
+        pending = self.pending.get(seq)
         if pending is not None:
             pending.roots = dict(zip(sorted(set(pending.intervals.values())), roots, strict=True))
-            self._look(seq, now, out)
+            self._try_publish(seq, now, out)
 
-    def ranks_left(self, now: float, out: list[Effect]) -> None:
+    def on_rank_left(self, now: float, out: list[Effect]) -> None:
         """Stop waiting for digests from local ranks that have left."""
-        for seq in list(self.watches):
-            self._look(seq, now, out)
+        for seq in list(self.pending):
+            self._try_publish(seq, now, out)
 
-    def machine_left(self, host: int, reason: str, now: float, out: list[Effect]) -> None:
+    def on_host_failed(self, host: int, reason: str, now: float, out: list[Effect]) -> None:
         """Fail the group if verification is still waiting for a receipt from a machine that has failed."""
-        unverified = [seq for seq in sorted(self.watches) if host in self.awaited(seq)]
+        unverified = [seq for seq in sorted(self.pending) if host in self.missing_hosts(seq)]
         if unverified:
             text = (
                 f"Operation {unverified[0]} could not be verified because "
-                f"{self.group.machine(host)} failed before its receipt arrived: {reason}"
+                f"{self.group.machine_text(host)} failed before its receipt arrived: {reason}"
             )
             self.group.fail(unverified[0], "RankLost", text, now, out)
 
-    def _look(self, seq: int, now: float, out: list[Effect]) -> None:
+    def _try_publish(self, seq: int, now: float, out: list[Effect]) -> None:
         """Publish the local digests of a pending receipt if all of them are available."""
-        pending = self.watches[seq]
+        pending = self.pending[seq]
         if seq not in self.group.ops:
-            del self.watches[seq]  # The operation failed.
+            del self.pending[seq]  # The operation failed.
             return
-        pending.waits = {rank for rank in pending.waits if self.group.local.get(rank)}
-        if pending.roots is not None and not pending.waits:
-            self._say(pending, now, out)
+        pending.pending_ranks = {rank for rank in pending.pending_ranks if self.group.local_ranks.get(rank)}
+        if pending.roots is not None and not pending.pending_ranks:
+            self._publish(pending, now, out)
 
-    def _say(self, pending: Watch, now: float, out: list[Effect]) -> None:
+    def _publish(self, pending: PendingReceipt, now: float, out: list[Effect]) -> None:
         """Record this machine's digests, send them to the other machines, and compare them if possible."""
         op = pending.op
-        plan = pending.op.local.plan
-        my_host = self.group.here
+        plan = pending.op.local_plan.plan
+        my_host = self.group.my_host
         record = self.records.get(op.seq)
         assert pending.roots is not None
-        if record is not None and my_host not in record.heard:
-            roots = {part.index: root for part in plan.parts if (root := op.root(part.index))}
+        if record is not None and my_host not in record.reports:
+            roots = {part.index: root for part in plan.parts if (root := op.part_root(part.index))}
             record.parts |= roots
             record.result = pending.roots.get((0, plan.result_nbytes(my_host)))
             deviating_ranks = [
-                (rank, record.got[rank])
+                (rank, record.rank_roots[rank])
                 for rank, interval in sorted(pending.intervals.items())
-                if rank in record.got and record.got[rank] != pending.roots[interval]
+                if rank in record.rank_roots and record.rank_roots[rank] != pending.roots[interval]
             ]
             local_parts = [part.index for part in plan.parts if part.host == my_host and part.index in roots]
             has_all_parts = len(roots) == len(plan.parts)
-            record.heard[my_host] = OpDigests(
+            record.reports[my_host] = OpDigests(
                 plan.descriptor.digest(op.seq),
                 tuple((part, roots[part]) for part in local_parts[:RECEIPT_ROWS]),
                 digest_parts(roots[part] for part in sorted(roots)) if has_all_parts else None,
-                record.result if plan.descriptor.kind in SHARED else None,
+                record.result if plan.descriptor.kind in SHARED_RESULT_KINDS else None,
                 tuple(deviating_ranks[:RECEIPT_ROWS]),
             )
             record.state = "kept"
-            self._bound(record)
+            self._enforce_limits(record)
             for host in range(len(self.group.hosts)):
                 if host != my_host:
-                    self.answer(host, op.seq, out)
-        if not self.verify or not self.group.living:
+                    self.send_digests(host, op.seq, out)
+        if not self.verify or not self.group.live_ranks:
             self._release(op.seq, now, out)
         if record is not None:
-            self._judge(record, now, out)
+            self._compare_reports(record, now, out)
 
     def _release(self, seq: int, now: float, out: list[Effect]) -> None:
         """Remove a pending receipt, which allows its operation to be closed."""
-        pending = self.watches.pop(seq, None)
+        pending = self.pending.pop(seq, None)
         if pending is not None:
-            pending.op.watched = False
-            if seq != self._completing:
-                self.group.settle(pending.op, now, out)
+            pending.op.receipt_pending = False
+            if seq != self._completing_seq:
+                self.group.update_op(pending.op, now, out)
 
-    def heard(self, host: int, message: OpReceipt, now: float, out: list[Effect]) -> None:
+    def on_receipt(self, host: int, message: OpReceipt, now: float, out: list[Effect]) -> None:
         """Record another machine's digests, and reply with the local ones if it asks for them."""
-        record = self._record(message.seq)
+        record = self._get_or_create_record(message.seq)
         if record is None:
             return
         if message.ask:
-            self.answer(host, message.seq, out)
-        if host in record.heard:
+            self.send_digests(host, message.seq, out)
+        if host in record.reports:
             return
-        report = record.heard[host] = OpDigests.read(vars(message))
-        for part, root in report.given:
+        report = record.reports[host] = OpDigests.from_dict(vars(message))
+        for part, root in report.contributed:
             record.parts.setdefault(part, root)
-        self._bound(record)
-        self._judge(record, now, out)
+        self._enforce_limits(record)
+        self._compare_reports(record, now, out)
 
-    def _judge(self, record: OpRecord, now: float, out: list[Effect]) -> None:
+    def _compare_reports(self, record: OpRecord, now: float, out: list[Effect]) -> None:
         """Compare the digests once every machine has reported, and act on the result."""
         plan = record.plan
         group = self.group
-        if plan is None or record.state != "kept" or len(record.heard) < len(group.hosts):
+        if plan is None or record.state != "kept" or len(record.reports) < len(group.hosts):
             return
         source = plan.descriptor.root if plan.descriptor.kind == OpKind.BROADCAST else -1
-        divergence = compare([host.ranks for host in group.hosts], len(plan.parts), record.heard, source)
+        divergence = compare([host.ranks for host in group.hosts], len(plan.parts), record.reports, source)
         if divergence is None:
             record.state = "agreed"
-            if self.verify and record.seq in self.watches:
-                out.extend(TellVerified(group.gid, record.seq, rank) for rank in group.living)
+            if self.verify and record.seq in self.pending:
+                out.extend(NotifyVerified(group.gid, record.seq, rank) for rank in group.live_ranks)
                 self._release(record.seq, now, out)
             return
-        description = describe(divergence, [group.machine(host) for host in range(len(group.hosts))])
+        description = describe(divergence, [group.machine_text(host) for host in range(len(group.hosts))])
         record.state = "differs"
         record.text = (
             f"Operation {record.seq} {plan.descriptor.describe()} of group {group.name!r}: {description}."
         )
         if self.verify:
             group.fail(record.seq, "IntegrityError", record.text, now, out)
-        elif not self.noted:
-            self.noted = True
+        elif not self.difference_reported:
+            self.difference_reported = True
             text = f"Receipts differ. {record.text}"[:4000]
-            out.extend(TellNote(group.gid, rank, text) for rank in group.living)
+            out.extend(SendNotice(group.gid, rank, text) for rank in group.live_ranks)
 
-    def answer(self, host: int, seq: int, out: list[Effect], *, ask: bool = False) -> None:
+    def send_digests(self, host: int, seq: int, out: list[Effect], *, ask: bool = False) -> None:
         """Send the local digests to a machine if they are ready. With `ask`, also request its digests."""
         record = self.records.get(seq)
         group = self.group
-        if record is not None and group.here in record.heard:
-            message = OpReceipt(gid=group.hex, seq=seq, ask=ask, **record.heard[group.here].plain())
+        if record is not None and group.my_host in record.reports:
+            message = OpReceipt(
+                gid=group.gid_hex, seq=seq, ask=ask, **record.reports[group.my_host].to_dict()
+            )
             out.append(Send(group.hosts[host].peer, message))
 
-    def ask(self, seq: int, out: list[Effect]) -> None:
+    def request_missing(self, seq: int, out: list[Effect]) -> None:
         """Request the digests of a complete operation from the machines that have not reported them."""
         record = self.records.get(seq)
         for host in range(len(self.group.hosts)):
-            if record is not None and host not in record.heard:
-                self.answer(host, seq, out, ask=True)
+            if record is not None and host not in record.reports:
+                self.send_digests(host, seq, out, ask=True)
 
-    def awaited(self, seq: int) -> list[int]:
+    def missing_hosts(self, seq: int) -> list[int]:
         """Return the machines whose digests are still needed to verify an operation."""
         record = self.records.get(seq)
-        if record is None or not self.verify or seq not in self.watches:
+        if record is None or not self.verify or seq not in self.pending:
             return []
-        return [host for host in range(len(self.group.hosts)) if host not in record.heard]
+        return [host for host in range(len(self.group.hosts)) if host not in record.reports]
 
-    def _record(self, seq: int) -> OpRecord | None:
+    def _get_or_create_record(self, seq: int) -> OpRecord | None:
         """Return an operation's record, creating it if needed. None if `seq` is too old or far ahead."""
         record = self.records.get(seq)
         if record is None:
-            if not self.group.done - KEPT <= seq < self.group.done + KEPT:
+            if not self.group.watermark - MAX_RECORDS <= seq < self.group.watermark + MAX_RECORDS:
                 return None
             record = self.records[seq] = OpRecord(seq)
         return record
 
-    def _bound(self, record: OpRecord) -> None:
+    def _enforce_limits(self, record: OpRecord) -> None:
         """Recount a record's digests, and evict the oldest unused records if a limit is exceeded."""
-        self._digests -= record.weight
-        reported = sum(3 + len(report.given) + len(report.odd) for report in record.heard.values())
-        record.weight = 2 + len(record.parts) + len(record.got) + reported
-        self._digests += record.weight
-        while len(self.records) > KEPT or (self._digests > KEPT_DIGESTS and len(self.records) > 64):
+        self._num_digests -= record.num_digests
+        reported = sum(
+            3 + len(report.contributed) + len(report.deviating_ranks) for report in record.reports.values()
+        )
+        record.num_digests = 2 + len(record.parts) + len(record.rank_roots) + reported
+        self._num_digests += record.num_digests
+        while len(self.records) > MAX_RECORDS or (self._num_digests > MAX_DIGESTS and len(self.records) > 64):
             seq, oldest = next(iter(self.records.items()))
-            if seq in self.watches or seq in self.group.ops:
+            if seq in self.pending or seq in self.group.ops:
                 return
-            self._digests -= oldest.weight
+            self._num_digests -= oldest.num_digests
             del self.records[seq]

@@ -12,7 +12,7 @@ from frogzmq.core.plan import Plan
 from frogzmq.wire.frames import MESSAGE_SEQ, split_seq
 
 MAX_OPS_SHOWN = 64
-MAX_WAITS_SHOWN = 16  # Limits the stragglers listed from other machines. Local ranks are always listed.
+MAX_STRAGGLERS_SHOWN = 16  # Limits the stragglers listed from other machines. Local ranks are always listed.
 
 
 def explain(group: Group, seq: int, peers: PeerTable) -> str:
@@ -20,42 +20,47 @@ def explain(group: Group, seq: int, peers: PeerTable) -> str:
 
     The result is a fragment that the client appends to its timeout error.
     """
-    if group.limit is not None and seq >= group.limit[0] and (seq < MESSAGE_SEQ or group.broken):
-        return group.limit[2]
+    if (
+        group.first_failure is not None
+        and seq >= group.first_failure[0]
+        and (seq < MESSAGE_SEQ or group.broken)
+    ):
+        return group.first_failure[2]
     if seq >= MESSAGE_SEQ:
         return group.messages.explain(*split_seq(seq))
     op = group.ops.get(seq)
     if op is None:
-        return f"operation {seq} {'has completed' if seq < group.done else 'has not started'} on this machine"
-    if op.complete and op.watched:
-        missing_hosts = group.receipts.awaited(seq) if group.receipts is not None else []
-        names = ", ".join(group.machine(host) for host in missing_hosts) or "its ranks"
+        state = "has completed" if seq < group.watermark else "has not started"
+        return f"operation {seq} {state} on this machine"
+    if op.complete and op.receipt_pending:
+        missing_hosts = group.receipts.missing_hosts(seq) if group.receipts is not None else []
+        names = ", ".join(group.machine_text(host) for host in missing_hosts) or "its ranks"
         return f"operation {seq} has completed on this machine and is waiting for receipts from {names}"
     reasons = [
         f"rank {rank} is alive but "
         + (
-            f"has contributed only {op.ready[rank]} bytes so far"
+            f"has contributed only {op.ready_bytes[rank]} bytes so far"
             if rank in op.posted
             else "has not called the operation"
         )
-        for rank, alive in group.local.items()
-        if not op.handed_over(rank) and alive
+        for rank, alive in group.local_ranks.items()
+        if not op.has_contributed(rank) and alive
     ]
-    reasons += _elsewhere(group, op, peers) if op.plan is not None else []
+    reasons += _explain_remote(group, op, peers) if op.plan is not None else []
     return "; ".join(reasons) or f"operation {seq} has all contributions and is being reduced"
 
 
-def _elsewhere(group: Group, op: Op, peers: PeerTable) -> list[str]:
+def _explain_remote(group: Group, op: Op, peers: PeerTable) -> list[str]:
     """Describe what is missing from other machines.
 
     If some machines have reported late ranks, those ranks are the cause, and the other reachable machines are
     not listed.
     """
-    missing_hosts = sorted(op.lacking())
-    cause_known = any(op.awaited.get(host) for host in missing_hosts)
+    missing_hosts = sorted(op.missing_chunks())
+    cause_known = any(op.late_remote_ranks.get(host) for host in missing_hosts)
     reasons = []
     for host in missing_hosts:
-        late_ranks = op.awaited.get(host)
+        late_ranks = op.late_remote_ranks.get(host)
         is_up = peers.is_up(group.hosts[host].peer)
         if late_ranks and is_up:
             name = group.members[group.hosts[host].ranks[0]].who.name
@@ -65,46 +70,50 @@ def _elsewhere(group: Group, op: Op, peers: PeerTable) -> list[str]:
             reasons.append(f"waiting for {ranks} on machine {name} (alive) to contribute")
         elif not is_up or not cause_known:
             state = "alive" if is_up else "not reachable"
-            reasons.append(f"{group.machine(host)} is {state} and its contribution has not fully arrived")
+            reasons.append(
+                f"{group.machine_text(host)} is {state} and its contribution has not fully arrived"
+            )
     return reasons
 
 
 def group_snapshot(group: Group, now: float) -> dict[str, Any]:
     """Return the state of an active group for `peek`, as JSON-compatible values."""
-    is_forming = group.forming is not None and not group.forming.settled
+    is_forming = group.formation is not None and not group.formation.settled
     state = "broken" if group.broken else "forming" if is_forming else "running"
     # Leave out operations that are open only because closing them is deferred (`LocalPlan.can_defer_close`).
     in_flight = [
         op
         for _, op in sorted(group.ops.items())
-        if not op.complete or op.unconsumed or op.watched or group.needed(op)
+        if not op.complete or op.unconsumed or op.receipt_pending or group.is_needed(op)
     ]
     return {
-        **past_snapshot(group),
+        **summary_snapshot(group),
         "mode": str(group.options.mode),
         "order": str(group.options.order),
         "state": state,
-        "error": group.limit[2] if group.limit is not None else "",
-        "gone": sorted({*group.gone, *(r for host in group.given_up for r in group.hosts[host].ranks)}),
+        "error": group.first_failure[2] if group.first_failure is not None else "",
+        "gone": sorted(
+            {*group.departed_ranks, *(r for host in group.failed_hosts for r in group.hosts[host].ranks)}
+        ),
         "ranks": [
             {
                 "rank": rank,
                 "pid": group.members[rank].pid,
                 "alive": alive,
-                "called": group.next_post.get(rank, 1) - 1,
+                "called": group.next_seq_by_rank.get(rank, 1) - 1,
             }
-            for rank, alive in sorted(group.local.items())
+            for rank, alive in sorted(group.local_ranks.items())
         ],
         "lines": {
             "bits_per_s": group.plans.tables[-1].rates,
             "shares": group.plans.tables[-1].shares,
-            "from_op": group.plans.tables[-1].first,
+            "from_op": group.plans.tables[-1].first_seq,
         },
         "ops": [_op_snapshot(group, op, now) for op in in_flight[:MAX_OPS_SHOWN]],
         "ops_in_flight": len(in_flight),
         "mail": group.messages.snapshot(now),
         "recent": [
-            {"seq": seq, "what": op.plan.descriptor.describe(), "observed": observed(group, op)}
+            {"seq": seq, "what": op.plan.descriptor.describe(), "observed": arrival_order(group, op)}
             for seq, op in group.recent
             if op.plan is not None
         ],
@@ -120,26 +129,26 @@ def waits_snapshot(group: Group) -> dict[str, Any]:
     stragglers = group.stragglers
     host_of = {rank: index for index, host in enumerate(group.hosts) for rank in host.ranks}
     return {
-        "began_at": stragglers.began,
-        "time_s": stragglers.seconds,
+        "began_at": stragglers.began_at,
+        "time_s": stragglers.elapsed_s,
         "for": [
             {
                 "ranks": row.ranks,
                 "peer": group.hosts[row.host].peer,
-                "local": row.host == group.here,
+                "local": row.host == group.my_host,
                 "waited_s": row.seconds,
-                "share": min(row.seconds / stragglers.seconds, 1.0),  # Rounding can push the ratio above 1.
+                "share": min(row.seconds / stragglers.elapsed_s, 1.0),  # Rounding can push the ratio above 1.
             }
-            for index, row in enumerate(stragglers.most(host_of))
-            if index < MAX_WAITS_SHOWN or row.host == group.here
+            for index, row in enumerate(stragglers.longest_waits(host_of))
+            if index < MAX_STRAGGLERS_SHOWN or row.host == group.my_host
         ],
     }
 
 
-def past_snapshot(group: Group) -> dict[str, Any]:
+def summary_snapshot(group: Group) -> dict[str, Any]:
     """Return the part of a group's snapshot that is kept after the group has closed."""
     return {
-        "gid": group.hex,
+        "gid": group.gid_hex,
         "job": group.job,
         "name": group.name,
         "size": group.size,
@@ -170,11 +179,11 @@ def _receipt(group: Group, record: OpRecord, plan: Plan) -> dict[str, Any]:
         if result and len(known_roots) == len(roots)
         else None
     )
-    report = record.heard.get(group.here)
+    report = record.reports.get(group.my_host)
     names = [group.members[host.ranks[0]].who.name for host in group.hosts]
     return {
         "group": group.name,
-        "gid": group.hex,
+        "gid": group.gid_hex,
         "seq": record.seq,
         "kind": descriptor.kind.name.lower(),
         "what": descriptor.describe(),
@@ -187,15 +196,16 @@ def _receipt(group: Group, record: OpRecord, plan: Plan) -> dict[str, Any]:
         ],
         "result": result.hex() if result else None,
         "receipt": receipt.hex() if receipt else None,
-        "got": {str(rank): root.hex() for rank, root in sorted(record.got.items())},
+        "got": {str(rank): root.hex() for rank, root in sorted(record.rank_roots.items())},
         "root": descriptor.root,
-        "host": group.here,
+        "host": group.my_host,
         "machines": [
             {"name": name, "ranks": list(host.ranks)} for name, host in zip(names, group.hosts, strict=True)
         ],
         "said": report
         and {
-            key: list(map(list, row)) if isinstance(row, list) else row for key, row in report.plain().items()
+            key: list(map(list, row)) if isinstance(row, list) else row
+            for key, row in report.to_dict().items()
         },
     }
 
@@ -206,7 +216,9 @@ def _op_snapshot(group: Group, op: Op, now: float) -> dict[str, Any]:
     if plan is not None:
         seen = {rank for ranks, _, _ in op.observed for rank in ranks}
         expected_parts = [
-            part for part in plan.parts if part.host == group.here or part.index in op.local.part_left
+            part
+            for part in plan.parts
+            if part.host == group.my_host or part.index in op.local_plan.chunks_per_part
         ]
         missing = [rank for part in expected_parts for rank in part.ranks if rank not in seen]
     return {
@@ -214,17 +226,22 @@ def _op_snapshot(group: Group, op: Op, now: float) -> dict[str, Any]:
         "what": plan.descriptor.describe() if plan is not None else "not called on this machine yet",
         "mode": str(plan.mode) if plan is not None else "",
         "age_s": now - op.opened_at,
-        "pieces": op.local.pieces_left if plan is not None else 0,
+        "pieces": op.local_plan.num_local_pieces if plan is not None else 0,
         "pieces_done": sum(op.piece_done),
         "complete": op.complete,
-        "observed": observed(group, op),
+        "observed": arrival_order(group, op),
         "missing": missing,
     }
 
 
-def observed(group: Group, op: Op) -> list[dict[str, Any]]:
+def arrival_order(group: Group, op: Op) -> list[dict[str, Any]]:
     """Return an operation's contributions in the order in which they arrived on this machine."""
     return [
-        {"ranks": list(ranks), "peer": group.hosts[host].peer, "local": host == group.here, "at_s": elapsed_s}
+        {
+            "ranks": list(ranks),
+            "peer": group.hosts[host].peer,
+            "local": host == group.my_host,
+            "at_s": elapsed_s,
+        }
         for ranks, host, elapsed_s in op.observed
     ]

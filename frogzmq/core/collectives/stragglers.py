@@ -20,13 +20,13 @@ from itertools import groupby
 from typing import NamedTuple
 
 from frogzmq.core.collectives.op import Op
-from frogzmq.core.plan import EVERYONE_WAITS
+from frogzmq.core.plan import SYNCHRONIZING_KINDS
 
-TOGETHER = 32  # Small operations are processed in batches of this size, which is much cheaper.
-STEP_OPS = 256  # If no operation recurs, a step ends after this many operations.
+BATCH_SIZE = 32  # Small operations are processed in batches of this size, which is much cheaper.
+MAX_OPS_PER_STEP = 256  # If no operation recurs, a step ends after this many operations.
 
 
-class Waited(NamedTuple):
+class StragglerWait(NamedTuple):
     """The group waited `seconds` for each of `ranks`, which run on the machine with index `host`."""
 
     ranks: list[int]
@@ -34,47 +34,56 @@ class Waited(NamedTuple):
     seconds: float
 
 
-class Stragglers:
+class StragglerTracker:
     """Accumulates the time that one group waited for each rank, using a few numbers per rank."""
 
-    __slots__ = ("_ended", "_late", "_longest", "_step", "_sum", "_turned", "began")
+    __slots__ = (
+        "_last_op_at",
+        "_last_step_at",
+        "_pending",
+        "_step_plans",
+        "_step_waits",
+        "_total_waits",
+        "began_at",
+    )
 
     def __init__(self) -> None:
-        self.began: float | None = None  # When the first operation completed.
-        self._ended = self._turned = 0.0  # When the latest operation and the latest step completed.
-        self._late: list[Op] = []  # Completed operations that have not been processed yet.
-        self._step: set[int] = set()  # The `id()` of each plan in this step, since plans can be large.
-        self._longest: dict[int, float] = {}  # Each rank's longest wait in the current step.
-        self._sum: dict[int, float] = {}  # Each rank's total wait over all earlier steps.
+        self.began_at: float | None = None  # When the first operation completed.
+        # When the latest operation and the latest step completed.
+        self._last_op_at = self._last_step_at = 0.0
+        self._pending: list[Op] = []  # Completed operations that have not been processed yet.
+        self._step_plans: set[int] = set()  # The `id()` of each plan in this step, since plans can be large.
+        self._step_waits: dict[int, float] = {}  # Each rank's longest wait in the current step.
+        self._total_waits: dict[int, float] = {}  # Each rank's total wait over all earlier steps.
 
-    def completed(self, op: Op, now: float) -> None:
+    def on_op_completed(self, op: Op, now: float) -> None:
         """Record a completed operation."""
-        if self.began is None:
-            self.began = now
-        self._late.append(op)
+        if self.began_at is None:
+            self.began_at = now
+        self._pending.append(op)
         # Other kinds are processed immediately, because late calls could still change their waits.
-        is_synchronizing = op.local.plan.descriptor.kind in EVERYONE_WAITS
-        if len(self._late) >= TOGETHER or len(op.piece_done) > 1 or not is_synchronizing:
-            self._catch_up()
+        is_synchronizing = op.local_plan.plan.descriptor.kind in SYNCHRONIZING_KINDS
+        if len(self._pending) >= BATCH_SIZE or len(op.piece_done) > 1 or not is_synchronizing:
+            self._process_pending()
 
-    def _catch_up(self) -> None:
-        batch = self._late
-        self._late = []
+    def _process_pending(self) -> None:
+        batch = self._pending
+        self._pending = []
         for op in batch:
-            self._look(op)
+            self._process_op(op)
 
-    def _look(self, op: Op) -> None:
+    def _process_op(self, op: Op) -> None:
         """Add an operation's waits to the current step, after starting a new step if its plan recurred."""
-        step = self._step
-        key = id(op.local)
+        step = self._step_plans
+        key = id(op.local_plan)
         if not step:
-            self._ended = op.done_at  # This is the group's first operation.
-        if key in step or not step or len(step) >= STEP_OPS:
-            self._turn()
+            self._last_op_at = op.done_at  # This is the group's first operation.
+        if key in step or not step or len(step) >= MAX_OPS_PER_STEP:
+            self._end_step()
         step.add(key)
-        self._ended = op.done_at
-        since = max(op.opened_at + _half(op), self._turned)
-        longest = self._longest
+        self._last_op_at = op.done_at
+        since = max(op.opened_at + _median_arrival(op), self._last_step_at)
+        longest = self._step_waits
         for ranks, _, elapsed_s in op.observed:
             waited = op.opened_at + elapsed_s - since
             if waited > 1e-6:  # Anything smaller is floating-point error.
@@ -82,38 +91,38 @@ class Stragglers:
                     if waited > longest.get(rank, 0.0):
                         longest[rank] = waited
 
-    def _turn(self) -> None:
+    def _end_step(self) -> None:
         """Add the current step's longest waits to the totals, and start a new step."""
-        self._turned = self._ended
-        for rank, seconds in self._longest.items():
-            self._sum[rank] = self._sum.get(rank, 0.0) + seconds
-        self._longest.clear()
-        self._step.clear()
+        self._last_step_at = self._last_op_at
+        for rank, seconds in self._step_waits.items():
+            self._total_waits[rank] = self._total_waits.get(rank, 0.0) + seconds
+        self._step_waits.clear()
+        self._step_plans.clear()
 
     @property
-    def seconds(self) -> float:
+    def elapsed_s(self) -> float:
         """The time from the end of the first operation to the end of the latest one."""
-        self._catch_up()
-        return self._ended - self.began if self.began is not None else 0.0
+        self._process_pending()
+        return self._last_op_at - self.began_at if self.began_at is not None else 0.0
 
-    def most(self, host_of: dict[int, int]) -> list[Waited]:
+    def longest_waits(self, host_of: dict[int, int]) -> list[StragglerWait]:
         """Return the waits, longest first. `host_of` maps each rank to its host index."""
-        self._catch_up()
-        total = {rank: self._sum.get(rank, 0.0) + self._longest.get(rank, 0.0) for rank in host_of}
+        self._process_pending()
+        total = {rank: self._total_waits.get(rank, 0.0) + self._step_waits.get(rank, 0.0) for rank in host_of}
         rows = sorted((-seconds, host_of[rank], rank) for rank, seconds in total.items() if seconds > 0.0)
         # Remote ranks that arrive as one contribution have identical waits, so they share a row.
         return [
-            Waited([rank for _, _, rank in same_wait], host, -negated_seconds)
+            StragglerWait([rank for _, _, rank in same_wait], host, -negated_seconds)
             for (negated_seconds, host), same_wait in groupby(rows, key=lambda row: row[:2])
         ]
 
 
-def _half(op: Op) -> float:
+def _median_arrival(op: Op) -> float:
     """Return the time, relative to `op.opened_at`, at which half of the other ranks had contributed.
 
     For a rank that has no input, the time of its call is used.
     """
     times = [elapsed_s for ranks, _, elapsed_s in op.observed for _ in ranks]
-    times += [elapsed_s for rank, elapsed_s in op.posted.items() if rank not in op.local.part_of]
+    times += [elapsed_s for rank, elapsed_s in op.posted.items() if rank not in op.local_plan.part_of]
     times.sort()
     return times[max(len(times) // 2 - 1, 0)] if times else 0.0

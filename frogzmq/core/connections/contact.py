@@ -17,52 +17,56 @@ class RttEstimate:
     """Round-trip time in seconds, smoothed as in RFC 6298 (alpha = 1/8)."""
 
     smoothed: float = -1.0  # negative until the first sample
-    least: float = math.inf
+    minimum: float = math.inf
 
     def sample(self, rtt: float) -> None:
         """Add a measurement. Negative values, caused by a clock that went backward, are ignored."""
         if rtt < 0.0:
             return
-        self.least = min(self.least, rtt)
+        self.minimum = min(self.minimum, rtt)
         self.smoothed = rtt if self.smoothed < 0.0 else self.smoothed + (rtt - self.smoothed) / 8
 
 
-TOGETHER_S = 0.005  # bytes within this interval count as simultaneous; keeps small operations cheap
+COALESCE_S = 0.005  # bytes within this interval count as simultaneous; keeps small operations cheap
 
 
 @dataclass(slots=True)
 class RateMeter:
     """Exponentially weighted throughput in bytes per second, and its peak."""
 
-    memory_s: float = 2.0
+    time_constant_s: float = 2.0
     total: int = 0
     _peak: float = 0.0
-    _held: float = 0.0
-    _at: float = -math.inf
+    _weighted_bytes: float = 0.0
+    _decayed_at: float = -math.inf
 
     def add(self, nbytes: int, now: float) -> None:
-        if now - self._at >= TOGETHER_S:
+        if now - self._decayed_at >= COALESCE_S:
             self._peak = self.peak
-            self._held = self._decayed(now)
-            self._at = now
-        self._held += nbytes
+            self._weighted_bytes = self._decayed(now)
+            self._decayed_at = now
+        self._weighted_bytes += nbytes
         self.total += nbytes
 
     @property
     def peak(self) -> float:
-        return max(self._peak, self._held / self.memory_s)
+        return max(self._peak, self._weighted_bytes / self.time_constant_s)
 
     def rate(self, now: float) -> float:
-        return self._decayed(now) / self.memory_s
+        return self._decayed(now) / self.time_constant_s
 
     def _decayed(self, now: float) -> float:
-        return self._held * math.exp(-max(0.0, now - self._at) / self.memory_s) if self._held else 0.0
+        return (
+            self._weighted_bytes * math.exp(-max(0.0, now - self._decayed_at) / self.time_constant_s)
+            if self._weighted_bytes
+            else 0.0
+        )
 
 
-PLENTY_LEAST_BPS = 120e6  # minimum bandwidth assumed for a link that was never the bottleneck
-PLENTY_BPS = 2e9  # cap on bandwidth estimates; above it, the machines themselves are the bottleneck
-DROPPED = 0.7  # a saturated link below this fraction of its estimate has lost bandwidth
-KEPT = 0.8
+AMPLE_MIN_BPS = 120e6  # minimum bandwidth assumed for a link that was never the bottleneck
+AMPLE_BPS = 2e9  # cap on bandwidth estimates; above it, the machines themselves are the bottleneck
+DROP_RATIO = 0.7  # a saturated link below this fraction of its estimate has lost bandwidth
+PACED_MIN_RATIO = 0.8
 """Lower bound on a sample that was limited by pacing, as a fraction of the highest sample so far.
 
 Such a sample says little about the link. Without the bound, a path whose latency grows would make the machine
@@ -78,13 +82,13 @@ class BandwidthEstimate:
     for the same reason (Cardwell et al. 2016).
     """
 
-    memory_s: float = 5.0
+    window_s: float = 5.0
     _samples: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=9))
     """``(time, rate)`` pairs. Only a new sample expires old ones, so an idle link keeps its estimate."""
-    _slack: bool = False  # a sample showed that the link was not the bottleneck
-    _most: float = 0.0  # the highest sample since the bandwidth last dropped
+    _has_spare_capacity: bool = False  # a sample showed that the link was not the bottleneck
+    _highest: float = 0.0  # the highest sample since the bandwidth last dropped
 
-    def sample(self, rate: float, now: float, *, full: bool = False, own: bool = False) -> None:
+    def sample(self, rate: float, now: float, *, saturated: bool = False, paced: bool = False) -> None:
         """Add a measurement.
 
         Args:
@@ -95,36 +99,38 @@ class BandwidthEstimate:
             paced: The sender's own pacing limited the rate, so the link may be faster.
         """
         if rate == math.inf:
-            self._slack = True
+            self._has_spare_capacity = True
             return
-        if own:
+        if paced:
             if not self._samples:
                 return
-            rate = max(rate, KEPT * self._most)
-        elif full and rate < DROPPED * self.rate:
+            rate = max(rate, PACED_MIN_RATIO * self._highest)
+        elif saturated and rate < DROP_RATIO * self.rate:
             self._samples.clear()
-            self._most = 0.0
-        self._most = max(self._most, min(rate, PLENTY_BPS))
-        self._samples.append((now, min(rate, PLENTY_BPS)))
-        while self._samples[0][0] < now - self.memory_s:
+            self._highest = 0.0
+        self._highest = max(self._highest, min(rate, AMPLE_BPS))
+        self._samples.append((now, min(rate, AMPLE_BPS)))
+        while self._samples[0][0] < now - self.window_s:
             self._samples.popleft()
 
     @property
     def rate(self) -> float:
         """The estimate. Without samples: ``AMPLE_BPS`` if the link had spare capacity, otherwise 0."""
-        return max((rate for _, rate in self._samples), default=PLENTY_BPS if self._slack else 0.0)
+        return max(
+            (rate for _, rate in self._samples), default=AMPLE_BPS if self._has_spare_capacity else 0.0
+        )
 
 
 MAX_ENDPOINTS = 32
-VIA = "via://"  # ``via://RELAY/PEER`` reaches a peer through a relay that both can reach
-RETURN = "from://"  # ``from://PEER`` reaches a peer over the connection that it opened
+RELAY_SCHEME = "via://"  # ``via://RELAY/PEER`` reaches a peer through a relay that both can reach
+INBOUND_SCHEME = "from://"  # ``from://PEER`` reaches a peer over the connection that it opened
 MAX_PINGS = 16  # unanswered pings that are tracked per link; older ones are dropped
 
 
 class State(StrEnum):
     """The state of the link to another peer."""
 
-    DIALLING = "dialling"  # its addresses are being tried; neither PeerUp nor PeerDown was reported yet
+    DIALING = "dialling"  # its addresses are being tried; neither PeerUp nor PeerDown was reported yet
     UP = "up"
     SLOW = "slow"  # connected, but silent for a while; this causes no failures
     LOST = "lost"  # the connection has just closed and may be reestablished
@@ -150,7 +156,7 @@ class Attempt:
 
     deadline: float
     connected: bool = False  # the transport is connected, but the Hello is not answered yet
-    greeted: bool = False  # only used while a link exists; see ``Dialer.greet_replacement``
+    hello_sent: bool = False  # only used while a link exists; see ``Dialer.greet_replacement``
 
 
 @dataclass(slots=True)
@@ -160,9 +166,9 @@ class PathTrial:
     deadline: float
     ping_at: float = math.inf
     pings: dict[int, float] = field(default_factory=dict)  # send time by nonce
-    answers: int = 0
+    pongs: int = 0
     rtt_s: float = math.inf  # minimum round-trip time
-    why: str = ""  # set once this path is chosen; its Welcome then makes it the link
+    switch_reason: str = ""  # set once this path is chosen; its Welcome then makes it the link
 
 
 @dataclass(slots=True)
@@ -173,50 +179,50 @@ class Contact:
     state: State = State.DOWN
     epoch: int = 0
     endpoint: str = ""  # the link in use; empty if there is none
-    trying: dict[str, Attempt] = field(default_factory=dict)
+    attempts: dict[str, Attempt] = field(default_factory=dict)
     """Connection attempts that are racing, by endpoint. The first to receive a Welcome becomes the link,
     replacing a silent link if there is one.
     """
     trials: dict[str, PathTrial] = field(default_factory=dict)  # paths that may be better
-    look_at: float = math.inf  # time of the next search for a better path
-    pause_s: float = 0.0  # delay from that search to the following one
+    search_at: float = math.inf  # time of the next search for a better path
+    search_interval_s: float = 0.0  # delay from that search to the following one
     linked_at: float = -math.inf  # when the current link was established
-    gain: str = ""  # why the current path was preferred over others
-    dead: set[str] = field(default_factory=set)  # addresses that failed in a path search
-    measured: dict[str, BandwidthEstimate] = field(default_factory=dict)
+    path_reason: str = ""  # why the current path was preferred over others
+    unresponsive: set[str] = field(default_factory=set)  # addresses that failed in a path search
+    bandwidths: dict[str, BandwidthEstimate] = field(default_factory=dict)
     """Throughput while saturated, by address."""
-    next_at: float = math.inf  # when to dial the next address, even if attempts are still pending
+    next_attempt_at: float = math.inf  # when to dial the next address, even if attempts are still pending
     deadline: float = math.inf  # when the wait of the current state ends
     idle: bool = False  # no job needs the peer, so it is not pinged and SWIM decides whether it is alive
-    lent: bool = False  # only relayed connections need the peer; it is monitored as if a job did
-    lent_at: float = -math.inf  # time of the last relayed traffic
-    greeting: bool = False
+    relaying: bool = False  # only relayed connections need the peer; it is monitored as if a job did
+    relayed_at: float = -math.inf  # time of the last relayed traffic
+    rehello_pending: bool = False
     """Whether a Hello sent after a reconnect is unanswered. The next Welcome then starts a new epoch."""
     queue: list[str] = field(default_factory=list)  # addresses left in this round, best first
-    spare: list[str] = field(default_factory=list)
+    fallbacks: list[str] = field(default_factory=list)
     """Inbound and relayed routes, which are tried after all addresses have failed."""
     rounds: int = 0  # dialing rounds that have failed so far
-    refusals: int = 0  # consecutive rounds in which authentication failed
-    tried: dict[str, str] = field(default_factory=dict)  # the error at each address since ``since``
+    auth_failures: int = 0  # consecutive rounds in which authentication failed
+    dial_errors: dict[str, str] = field(default_factory=dict)  # the error at each address since ``since``
     seeds: dict[str, str] = field(default_factory=dict)
     """Configured addresses that lead to this peer, each with its key."""
-    kept: bool = False  # a known host, which keeps a link whether or not a job needs it
+    persistent: bool = False  # a known host, which keeps a link whether or not a job needs it
     since: float = 0.0  # when the current dialing or downtime began
     round_at: float = -math.inf  # when the last dialing round began
     reason: str = ""  # why the peer is lost or down
     lost_at: float = -math.inf  # when its connection closed
-    resting: bool = True  # down and not redialed, because it sent Bye or nothing needs it
-    heard_at: float = -math.inf  # when anything last arrived from it
-    answered_at: float = -math.inf  # when the outbound link last delivered a reply or chunk data
-    again_at: float = -math.inf  # earliest time to dial another replacement for a silent link
+    dormant: bool = True  # down and not redialed, because it sent Bye or nothing needs it
+    last_seen: float = -math.inf  # when anything last arrived from it
+    link_active_at: float = -math.inf  # when the outbound link last delivered a reply or chunk data
+    replace_at: float = -math.inf  # earliest time to dial another replacement for a silent link
     stale: bool = False  # the link was silent for so long that it will be replaced even if it recovers
-    calling: int = 0  # consecutive replacement rounds with inbound traffic from the peer
-    called_at: float = -math.inf  # when it last sent anything over its own outbound connection
+    inbound_streak: int = 0  # consecutive replacement rounds with inbound traffic from the peer
+    inbound_at: float = -math.inf  # when it last sent anything over its own outbound connection
     ping_at: float = math.inf
     pings: dict[int, float] = field(default_factory=dict)  # send time by nonce
     clock: tuple[float, float] | None = None  # (its Unix time, this peer's clock at that moment)
     challenger: Challenger | None = None
-    armed: float = math.inf  # time of its current entry in the timer heap
+    timer_at: float = math.inf  # time of its current entry in the timer heap
     rtt: RttEstimate = field(default_factory=RttEstimate)
     received: RateMeter = field(default_factory=RateMeter)
     sent: RateMeter = field(default_factory=RateMeter)
@@ -226,27 +232,27 @@ class Contact:
         return PeerId(self.who.peer)
 
     @property
-    def unlinked(self) -> bool:
+    def is_disconnected(self) -> bool:
         """Whether there is neither a link nor a connection attempt."""
-        return not self.endpoint and not self.trying
+        return not self.endpoint and not self.attempts
 
     @property
-    def soonest(self) -> float:
+    def next_deadline(self) -> float:
         """The next time at which an attempt expires or starts, or the current wait ends."""
-        deadlines = [attempt.deadline for attempt in self.trying.values()]
-        return min(self.deadline, self.next_at, *deadlines)
+        deadlines = [attempt.deadline for attempt in self.attempts.values()]
+        return min(self.deadline, self.next_attempt_at, *deadlines)
 
-    def calls(self, now: float, timeout_s: float) -> bool:
+    def has_inbound(self, now: float, timeout_s: float) -> bool:
         """Whether the peer's own outbound connection was active within ``timeout_s``, so it can be used."""
-        return now - self.called_at < timeout_s
+        return now - self.inbound_at < timeout_s
 
     @property
-    def wanted(self) -> bool:
+    def is_configured(self) -> bool:
         """Whether the peer is a known host or has a configured address, and is therefore redialed forever."""
-        return self.kept or bool(self.seeds)
+        return self.persistent or bool(self.seeds)
 
     @property
-    def unmet(self) -> bool:
+    def is_unidentified(self) -> bool:
         """Whether only the peer's key is known, because it has never sent its identity."""
         return not self.who.instance
 
@@ -263,7 +269,7 @@ class Contact:
         """Return the announcement socket that corresponds to ``endpoint``; empty if there is none."""
         pubs = self.who.pub_endpoints
         endpoint = address_of(endpoint)
-        if not pubs or way_of(endpoint) != "direct":
+        if not pubs or route_type_of(endpoint) != "direct":
             return ""
         if endpoint == self.who.local_endpoint:
             return pubs[-1]
@@ -274,9 +280,9 @@ class Contact:
         return endpoint.rpartition(":")[0] + ":" + pubs[0].rpartition(":")[2]
 
     @property
-    def why(self) -> str:
+    def route_explanation(self) -> str:
         """A human-readable reason why the current route was chosen."""
-        route_type = way_of(self.endpoint)
+        route_type = route_type_of(self.endpoint)
         current_address = address_of(self.endpoint)
         if route_type == "called":
             return "it accepts no connections from this machine, so its own connection is used"
@@ -285,9 +291,13 @@ class Contact:
         if not route_type or current_address == self.who.local_endpoint:
             return "on this machine" if route_type else ""
         others = {address for address in (*self.who.endpoints, *self.seeds) if address != current_address}
-        if self.gain or not others:
-            return self.gain or "its only address"
-        return "the only address that responds" if others <= self.dead else "the first address that responded"
+        if self.path_reason or not others:
+            return self.path_reason or "its only address"
+        return (
+            "the only address that responds"
+            if others <= self.unresponsive
+            else "the first address that responded"
+        )
 
     def row(self, now: float) -> dict[str, object]:
         """Return this peer's row in the status snapshot."""
@@ -299,15 +309,15 @@ class Contact:
             "python": self.who.python,
             "state": str(self.state),
             "epoch": self.epoch,
-            "endpoint": address_of(self.endpoint or next(iter(self.trying), "")),
-            "way": way_of(self.endpoint),
-            "why": self.why,
+            "endpoint": address_of(self.endpoint or next(iter(self.attempts), "")),
+            "way": route_type_of(self.endpoint),
+            "why": self.route_explanation,
             "rtt_s": self.rtt.smoothed if self.rtt.smoothed >= 0 else None,
-            "rtt_min_s": self.rtt.least if self.rtt.smoothed >= 0 else None,
+            "rtt_min_s": self.rtt.minimum if self.rtt.smoothed >= 0 else None,
             "clock": self.clock,
-            "heard_s_ago": now - self.heard_at if self.heard_at > -math.inf else None,
+            "heard_s_ago": now - self.last_seen if self.last_seen > -math.inf else None,
             "reason": self.reason,
-            "tried": dict(self.tried),
+            "tried": dict(self.dial_errors),
             "sent_bytes_per_s": self.sent.rate(now),
             "received_bytes_per_s": self.received.rate(now),
             "sent_peak_bytes_per_s": self.sent.peak,
@@ -323,17 +333,17 @@ class Seed:
 
     endpoint: str
     peer: PeerId | None = None  # the peer that responded; its ``Contact`` does the dialing from then on
-    dialled: bool = False
+    dialed: bool = False
     connected: bool = False
     deadline: float = math.inf
     failures: int = 0
     error: str = ""
-    own: bool = False  # the address leads back to this peer, so it is not dialed again
-    armed: float = math.inf  # time of its current entry in the timer heap
+    is_self: bool = False  # the address leads back to this peer, so it is not dialed again
+    timer_at: float = math.inf  # time of its current entry in the timer heap
 
     def row(self) -> dict[str, object]:
         """Return this address's row in the status snapshot."""
-        state = "self" if self.own else "known" if self.peer else "dialling"
+        state = "self" if self.is_self else "known" if self.peer else "dialling"
         return {
             "peer": self.peer or "",
             "name": "",
@@ -353,21 +363,21 @@ def host_of(endpoint: str) -> str:
     return endpoint.removeprefix("tcp://").rpartition(":")[0].strip("[]")
 
 
-def way_of(endpoint: str) -> str:
+def route_type_of(endpoint: str) -> str:
     """Return ``direct``, ``relayed`` or ``called`` (the peer's own connection); empty for no endpoint."""
     if not endpoint:
         return ""
-    if endpoint.startswith(VIA):
+    if endpoint.startswith(RELAY_SCHEME):
         return "relayed"
-    return "called" if endpoint.startswith(RETURN) else "direct"
+    return "called" if endpoint.startswith(INBOUND_SCHEME) else "direct"
 
 
-def called(who: Identity) -> str:
+def describe_peer(who: Identity) -> str:
     """Format a peer for messages, as in ``alice (0123456789abcdef)``."""
     return f"{who.name} ({who.peer})"
 
 
-def _families(endpoints: Iterable[str]) -> set[str]:
+def _ip_versions(endpoints: Iterable[str]) -> set[str]:
     """Return the IP versions of these endpoints. Host names are ignored."""
     hosts = [host_of(endpoint) for endpoint in endpoints]
     return {"IPv6" if ":" in host else "IPv4" for host in hosts if not host[-1:].isalpha()}
@@ -379,34 +389,39 @@ def unreachable_text(contact: Contact, me: Identity, now: float) -> str:
     waited = f"{now - contact.since:.1f} s"
     outbound = f"{me.name} -> {who.name}"
     inbound = f"{who.name} -> {me.name}"
-    if not contact.tried:
+    if not contact.dial_errors:
         return (
-            f"peer {called(who)} has no address that {me.name} can connect to ({outbound}), and no "
+            f"peer {describe_peer(who)} has no address that {me.name} can connect to ({outbound}), and no "
             f"connection from it arrived in {waited} ({inbound}): set `advertise` in its configuration"
         )
-    errors = "; ".join(f"{endpoint}: {error}" for endpoint, error in contact.tried.items())
+    errors = "; ".join(f"{endpoint}: {error}" for endpoint, error in contact.dial_errors.items())
     diagnosis = (
-        f"It was last seen on its own connection {now - contact.called_at:.1f} s ago, so only the outbound "
+        f"It was last seen on its own connection {now - contact.inbound_at:.1f} s ago, so only the outbound "
         "direction is blocked"
-        if contact.called_at > -math.inf
+        if contact.inbound_at > -math.inf
         else f"No connection arrived from it either ({inbound}). "
         "A known host that both machines can reach could relay between them"
     )
-    local_versions = _families(me.endpoints)
-    remote_versions = _families(who.endpoints)
+    local_versions = _ip_versions(me.endpoints)
+    remote_versions = _ip_versions(who.endpoints)
     if local_versions and remote_versions and not local_versions & remote_versions:
         diagnosis += (
             f". {me.name} has only {local_versions.pop()} addresses "
             f"and {who.name} has only {remote_versions.pop()} addresses, "
             "so they need a common IP version or a relay that has both"
         )
-    return f"cannot reach peer {called(who)} from {me.name} in {waited} ({outbound}): {errors}. {diagnosis}"
+    return (
+        f"cannot reach peer {describe_peer(who)} from {me.name} in "
+        f"{waited} ({outbound}): {errors}. {diagnosis}"
+    )
 
 
-DENIED_THERE = "this machine is denied on the remote machine; run `frogzmq allow` there to authorize it again"
+DENIED_REMOTELY_TEXT = (
+    "this machine is denied on the remote machine; run `frogzmq allow` there to authorize it again"
+)
 
 
-def silence_text(connected: bool) -> str:
+def attempt_timeout_text(connected: bool) -> str:
     """Explain why an attempt timed out. ``frogzmq doctor`` looks for the words "no connection in time"."""
     return (
         "connected, but the handshake was not answered (the peer is suspended, or this is another program)"
@@ -416,13 +431,13 @@ def silence_text(connected: bool) -> str:
 
 
 def restarted_text(old: Identity) -> str:
-    return f"peer {called(old)} restarted: the state of its previous instance {old.instance} is lost"
+    return f"peer {describe_peer(old)} restarted: the state of its previous instance {old.instance} is lost"
 
 
 def denied_text(who: Identity, me: Identity) -> str:
     return (
-        f"peer {called(who)} is denied on {me.name}; to undo this, run `frogzmq allow {who.peer}` there "
-        "(with --everywhere if it was denied everywhere)"
+        f"peer {describe_peer(who)} is denied on {me.name}; to undo this, run `frogzmq allow {who.peer}` "
+        "there (with --everywhere if it was denied everywhere)"
     )
 
 

@@ -12,35 +12,35 @@ from collections.abc import Callable, Iterable
 from random import Random
 
 from frogzmq.core.connections.contact import (
+    INBOUND_SCHEME,
     REACHABLE,
-    RETURN,
-    VIA,
+    RELAY_SCHEME,
     Attempt,
     Contact,
     PathTrial,
     Seed,
     State,
     address_of,
-    called,
+    describe_peer,
     host_of,
-    way_of,
+    route_type_of,
 )
-from frogzmq.core.connections.routes import NetworkPath, Route, better, promises
-from frogzmq.core.effects import Dial, Effect, Hangup, SendLink
+from frogzmq.core.connections.routes import NetworkPath, Route, is_worth_trying, reason_to_switch
+from frogzmq.core.effects import Dial, Effect, Hangup, SendOnLink
 from frogzmq.core.events import AUTH_FAILED
 from frogzmq.core.settings import CoreSettings
 from frogzmq.wire.messages import Hello, Identity, Message, Ping, Pong, Welcome
 
 STAGGER_S = 0.25  # delay before the next address is dialed in parallel (RFC 8305, section 5)
-REFUSED_REDIAL_S = 0.5
-REFUSED_GROWTH = 2.7  # delays after failed authentication: 0.5, 1.4, 3.6, 10, 27, 30 s
-RELAYS = 2  # other peers that are tried as relays in one round
+AUTH_REDIAL_S = 0.5
+AUTH_BACKOFF_FACTOR = 2.7  # delays after failed authentication: 0.5, 1.4, 3.6, 10, 27, 30 s
+RELAYS_PER_ROUND = 2  # other peers that are tried as relays in one round
 EAGER_REDIAL_S = 0.25
 EAGER_REDIAL_MAX_S = 2.0  # longest delay between rounds while something is waiting for the peer
-MAX_PATIENCE = 4  # ``hello_timeout_s`` is multiplied by the round number, up to this
-AGAIN_S = 1.0  # initial interval between attempts to replace a silent link
-RENEWALS = 20  # after this many failed rounds, a link that has recovered is kept
-IN_TURN = 3  # all other addresses of the peer are tried within this many replacement rounds
+MAX_TIMEOUT_FACTOR = 4  # ``hello_timeout_s`` is multiplied by the round number, up to this
+REPLACE_INTERVAL_S = 1.0  # initial interval between attempts to replace a silent link
+MAX_REPLACE_ROUNDS = 20  # after this many failed rounds, a link that has recovered is kept
+ROTATION_ROUNDS = 3  # all other addresses of the peer are tried within this many replacement rounds
 
 
 class Dialer:
@@ -54,26 +54,26 @@ class Dialer:
         # Looks up the kernel's route to an endpoint.
         self.route: Callable[[str], Route] = lambda endpoint: Route()
         self._rng = rng
-        self._others = 0
+        self._parallel_count = 0
 
     def dial(self, owner: Contact | Seed, endpoint: str, key: str) -> None:
         """Start connecting to ``endpoint``. ``key`` is the expected public key; empty if there is none."""
         self.links[endpoint] = owner
         self.out.append(Dial(endpoint, key))
 
-    def dial_beside(self, contact: Contact, address: str, key: str) -> str:
+    def dial_parallel(self, contact: Contact, address: str, key: str) -> str:
         """Dial an address while a link exists, possibly to the same address. Returns the new endpoint."""
-        self._others += 1
-        endpoint = f"{address}#{self._others}"
+        self._parallel_count += 1
+        endpoint = f"{address}#{self._parallel_count}"
         self.dial(contact, endpoint, key)
         return endpoint
 
-    def hang_up(self, endpoint: str) -> None:
+    def disconnect(self, endpoint: str) -> None:
         del self.links[endpoint]
         self.out.append(Hangup(endpoint))
 
-    def greet(self, endpoint: str) -> None:
-        self.out.append(SendLink(endpoint, Hello(who=self.me)))
+    def send_hello(self, endpoint: str) -> None:
+        self.out.append(SendOnLink(endpoint, Hello(who=self.me)))
 
     # ------------------------------------------------------------------- rounds
     def begin_round(self, contact: Contact, others: Iterable[Contact], now: float) -> bool:
@@ -87,42 +87,44 @@ class Dialer:
         contact.queue.sort(key=lambda endpoint: not self.route(endpoint).direct)
         contact.round_at = now
         contact.deadline = math.inf
-        contact.spare = [RETURN + contact.peer, *self._relays(contact, others)]
+        contact.fallbacks = [INBOUND_SCHEME + contact.peer, *self._relay_endpoints(contact, others)]
         # If all connections were refused, the peer may just have started late, and retrying costs no time.
-        all_refused = all("refused" in contact.tried.get(endpoint, "").lower() for endpoint in contact.queue)
-        addresses_failed = contact.rounds and not contact.refusals and not all_refused
-        if addresses_failed and contact.calls(now, self.settings.slow_after_s):
-            contact.queue.insert(0, contact.spare.pop(0))
-        return self.next(contact, now)
+        all_refused = all(
+            "refused" in contact.dial_errors.get(endpoint, "").lower() for endpoint in contact.queue
+        )
+        addresses_failed = contact.rounds and not contact.auth_failures and not all_refused
+        if addresses_failed and contact.has_inbound(now, self.settings.slow_after_s):
+            contact.queue.insert(0, contact.fallbacks.pop(0))
+        return self.dial_next(contact, now)
 
-    def next(self, contact: Contact, now: float) -> bool:
+    def dial_next(self, contact: Contact, now: float) -> bool:
         """Dial the next address, even if attempts are pending. Returns False if the round has failed."""
         keys = dict(contact.candidates(self.me))
-        while contact.queue or (contact.spare and not contact.trying):
+        while contact.queue or (contact.fallbacks and not contact.attempts):
             if not contact.queue:
-                contact.queue = contact.spare
-                contact.spare = []
+                contact.queue = contact.fallbacks
+                contact.fallbacks = []
             endpoint = contact.queue.pop(0)
             owner = self.links.get(endpoint)
-            if endpoint.startswith(RETURN):
-                if not contact.calls(now, self.settings.silent_dead_after_s):
+            if endpoint.startswith(INBOUND_SCHEME):
+                if not contact.has_inbound(now, self.settings.silent_dead_after_s):
                     continue
-            elif endpoint.startswith(VIA):
+            elif endpoint.startswith(RELAY_SCHEME):
                 keys[endpoint] = contact.who.key
             elif owner is not None or endpoint not in keys:
-                owner_name = called(owner.who) if isinstance(owner, Contact) else "a configured peer"
-                contact.tried[endpoint] = f"already in use for {owner_name}"
+                owner_name = describe_peer(owner.who) if isinstance(owner, Contact) else "a configured peer"
+                contact.dial_errors[endpoint] = f"already in use for {owner_name}"
                 continue
-            timeout_factor = min(contact.rounds + 1, MAX_PATIENCE)
-            contact.trying[endpoint] = Attempt(now + self.settings.hello_timeout_s * timeout_factor)
-            contact.next_at = now + STAGGER_S if contact.queue else math.inf
+            timeout_factor = min(contact.rounds + 1, MAX_TIMEOUT_FACTOR)
+            contact.attempts[endpoint] = Attempt(now + self.settings.hello_timeout_s * timeout_factor)
+            contact.next_attempt_at = now + STAGGER_S if contact.queue else math.inf
             self.dial(contact, endpoint, keys.get(endpoint, ""))
             return True
-        contact.next_at = math.inf
-        return bool(contact.trying)
+        contact.next_attempt_at = math.inf
+        return bool(contact.attempts)
 
     @staticmethod
-    def _relays(contact: Contact, others: Iterable[Contact]) -> list[str]:
+    def _relay_endpoints(contact: Contact, others: Iterable[Contact]) -> list[str]:
         """Return the relayed endpoints for this round, rotating through the other peers in order of RTT.
 
         The first round uses no relay, so that a slow direct path gets a second chance before a detour is
@@ -133,23 +135,28 @@ class Dialer:
         relays = [
             other
             for other in others
-            if other.state in REACHABLE and other is not contact and not other.endpoint.startswith(VIA)
+            if other.state in REACHABLE
+            and other is not contact
+            and not other.endpoint.startswith(RELAY_SCHEME)
         ]
         relays.sort(key=lambda other: other.rtt.smoothed)
-        first = contact.rounds * RELAYS % max(len(relays), 1)
-        return [f"{VIA}{other.peer}/{contact.peer}" for other in (relays[first:] + relays[:first])[:RELAYS]]
+        first = contact.rounds * RELAYS_PER_ROUND % max(len(relays), 1)
+        return [
+            f"{RELAY_SCHEME}{other.peer}/{contact.peer}"
+            for other in (relays[first:] + relays[:first])[:RELAYS_PER_ROUND]
+        ]
 
-    def pause_after(self, contact: Contact) -> float:
+    def backoff_after_round(self, contact: Contact) -> float:
         """Return the delay in seconds before redialing a peer after a failed round."""
-        if any(error.startswith(AUTH_FAILED) for error in contact.tried.values()):
+        if any(error.startswith(AUTH_FAILED) for error in contact.dial_errors.values()):
             # Only a user, or a job that also starts on that machine, can fix this. Make at most 6 attempts
             # per minute.
-            contact.refusals += 1
-            delay = REFUSED_REDIAL_S * REFUSED_GROWTH ** min(contact.refusals - 1, 16)
+            contact.auth_failures += 1
+            delay = AUTH_REDIAL_S * AUTH_BACKOFF_FACTOR ** min(contact.auth_failures - 1, 16)
             return min(delay, self.settings.redial_max_s) * self._rng.uniform(0.9, 1.0)
-        return self.pause(contact.rounds, eager=contact.state == State.DIALLING)
+        return self.backoff(contact.rounds, eager=contact.state == State.DIALING)
 
-    def pause(self, rounds: int, *, eager: bool = False) -> float:
+    def backoff(self, rounds: int, *, eager: bool = False) -> float:
         """Return an exponential backoff in seconds, with jitter so that peers do not dial in lockstep."""
         first = self.settings.redial_min_s
         longest = self.settings.redial_max_s
@@ -159,72 +166,72 @@ class Dialer:
         return min(longest, first * float(2 ** min(rounds, 16))) * self._rng.uniform(0.8, 1.0)
 
     def drop_attempts(self, contact: Contact) -> None:
-        for endpoint in contact.trying:
-            self.hang_up(endpoint)
-        contact.trying.clear()
+        for endpoint in contact.attempts:
+            self.disconnect(endpoint)
+        contact.attempts.clear()
         contact.queue = []
-        contact.spare = []
-        contact.next_at = math.inf
+        contact.fallbacks = []
+        contact.next_attempt_at = math.inf
 
     # ------------------------------------------------------ replacing a silent link
     # After an outage, TCP waits about as long as the outage lasted before it retransmits. New connections are
     # therefore dialed every second while a link is silent. The first to receive a Welcome replaces the link,
     # even if the link recovers, because its chunk lanes may still be waiting to retransmit.
 
-    def keep(self, contact: Contact) -> None:
+    def cancel_replacement(self, contact: Contact) -> None:
         """Keep the contact's current link and cancel any attempts to replace it."""
         contact.stale = False
-        if contact.trying:
+        if contact.attempts:
             self.drop_attempts(contact)
-            contact.tried.clear()
+            contact.dial_errors.clear()
         contact.rounds = 0
 
-    def again_at(self, contact: Contact) -> float:
+    def replacement_due(self, contact: Contact) -> float:
         """Return when to dial the next replacement for the link."""
         if address_of(contact.endpoint) == contact.who.local_endpoint:
             return math.inf  # a loopback connection cannot have an outage
-        silent_at = contact.answered_at + self.settings.slow_after_s
-        return contact.again_at if contact.stale else max(silent_at, contact.again_at)
+        silent_at = contact.link_active_at + self.settings.slow_after_s
+        return contact.replace_at if contact.stale else max(silent_at, contact.replace_at)
 
-    def begin_beside(self, contact: Contact, now: float) -> None:
+    def dial_replacements(self, contact: Contact, now: float) -> None:
         """Dial the silent link's address and a rotating subset of the other addresses.
 
         If none of them responds but the peer keeps sending on its own connection, that connection is tried
         too.
         """
-        contact.again_at = now + AGAIN_S * (1 + contact.rounds // RENEWALS)
+        contact.replace_at = now + REPLACE_INTERVAL_S * (1 + contact.rounds // MAX_REPLACE_ROUNDS)
         contact.stale = True
-        if contact.rounds >= RENEWALS and now < contact.answered_at + self.settings.slow_after_s:
-            self.keep(contact)
+        if contact.rounds >= MAX_REPLACE_ROUNDS and now < contact.link_active_at + self.settings.slow_after_s:
+            self.cancel_replacement(contact)
             return
         current_address = address_of(contact.endpoint)
         keys = dict(contact.candidates(self.me))
         others = [address for address in keys if address != current_address]
         # an inbound connection cannot be redialed
-        addresses = [current_address] if way_of(current_address) != "called" else []
-        addresses += others[contact.rounds % IN_TURN :: IN_TURN]
-        has_inbound = contact.rounds > 0 and contact.calls(now, self.settings.slow_after_s)
-        contact.calling = contact.calling + 1 if has_inbound else 0
+        addresses = [current_address] if route_type_of(current_address) != "called" else []
+        addresses += others[contact.rounds % ROTATION_ROUNDS :: ROTATION_ROUNDS]
+        has_inbound = contact.rounds > 0 and contact.has_inbound(now, self.settings.slow_after_s)
+        contact.inbound_streak = contact.inbound_streak + 1 if has_inbound else 0
         contact.rounds += 1
         deadline = now + 2 * self.settings.hello_timeout_s
         for address in addresses:
-            endpoint = self.dial_beside(contact, address, keys.get(address, contact.who.key))
-            contact.trying[endpoint] = Attempt(deadline)
-        inbound = RETURN + contact.peer
-        if contact.calling >= IN_TURN and inbound not in self.links:
-            contact.trying[inbound] = Attempt(deadline)
+            endpoint = self.dial_parallel(contact, address, keys.get(address, contact.who.key))
+            contact.attempts[endpoint] = Attempt(deadline)
+        inbound = INBOUND_SCHEME + contact.peer
+        if contact.inbound_streak >= ROTATION_ROUNDS and inbound not in self.links:
+            contact.attempts[inbound] = Attempt(deadline)
             self.dial(contact, inbound, "")
 
-    def greet_beside(self, contact: Contact) -> None:
+    def greet_replacement(self, contact: Contact) -> None:
         """Send Hello on one connected replacement, unless a Hello is already pending.
 
         Only one Hello may be pending. A peer that relies on this machine's outbound connection switches to
         every connection that sends a Hello, and all but one of them would then be closed.
         """
-        ready = [endpoint for endpoint, attempt in contact.trying.items() if attempt.connected]
-        if ready and not any(attempt.greeted for attempt in contact.trying.values()):
-            contact.trying[ready[-1]].greeted = True
-            self.greet(ready[-1])
+        ready = [endpoint for endpoint, attempt in contact.attempts.items() if attempt.connected]
+        if ready and not any(attempt.hello_sent for attempt in contact.attempts.values()):
+            contact.attempts[ready[-1]].hello_sent = True
+            self.send_hello(ready[-1])
 
 
 # ----------------------------------------------------------------------------------------------------
@@ -234,16 +241,16 @@ class Dialer:
 # round-trip times are measured. If the best one is a clear gain, it becomes the link. The interval grows
 # after every search, whether or not it changed the link, which prevents flapping.
 
-FIRST_LOOK_S = 1.0  # delay from a job's first link to the first search
+FIRST_SEARCH_DELAY_S = 1.0  # delay from a job's first link to the first search
 # The delay from a search or a link change to the next search doubles each time, within this range.
-PAUSE_S = 5.0
-LONGEST_PAUSE_S = 120.0
-CALM_S = 600.0  # a link that lasted this long was not flapping, so the search interval is reset
-AT_ONCE = 4  # concurrent trial connections to one peer
-MOST = 32  # no search starts while this many trial connections are open in total
-PATIENCE_S = 5.0  # time allowed for a connected trial
-EVERY_S = 0.3  # interval between the pings of a trial
-ANSWERS = 6  # pongs required per trial, so that a gain must last about two seconds
+MIN_SEARCH_INTERVAL_S = 5.0
+MAX_SEARCH_INTERVAL_S = 120.0
+STABLE_LINK_S = 600.0  # a link that lasted this long was not flapping, so the search interval is reset
+MAX_TRIALS_PER_PEER = 4  # concurrent trial connections to one peer
+MAX_OPEN_TRIALS = 32  # no search starts while this many trial connections are open in total
+TRIAL_TIMEOUT_S = 5.0  # time allowed for a connected trial
+TRIAL_PING_INTERVAL_S = 0.3  # interval between the pings of a trial
+TRIAL_PONGS = 6  # pongs required per trial, so that a gain must last about two seconds
 
 
 class PathSearch:
@@ -251,138 +258,141 @@ class PathSearch:
 
     def __init__(self, dialer: Dialer) -> None:
         self._dialer = dialer
-        self._nonce = self._open = 0
+        self._nonce = self._open_trials = 0
 
     def due(self, contact: Contact) -> float:
         """Return when ``tick`` must next be called for ``contact``."""
         if not contact.trials:
-            return contact.look_at
-        pending = [trial for trial in contact.trials.values() if trial.why or trial.answers < ANSWERS]
+            return contact.search_at
+        pending = [
+            trial for trial in contact.trials.values() if trial.switch_reason or trial.pongs < TRIAL_PONGS
+        ]
         return min(min(trial.deadline, trial.ping_at) for trial in pending)
 
-    def linked(self, contact: Contact, now: float, *, first: bool) -> None:
+    def on_linked(self, contact: Contact, now: float, *, first: bool) -> None:
         """Schedule a search after connecting. ``first`` means that there was no link before."""
-        if first or now - contact.linked_at > CALM_S:
-            contact.pause_s = PAUSE_S
-        contact.look_at = now + (FIRST_LOOK_S if first else contact.pause_s)
+        if first or now - contact.linked_at > STABLE_LINK_S:
+            contact.search_interval_s = MIN_SEARCH_INTERVAL_S
+        contact.search_at = now + (FIRST_SEARCH_DELAY_S if first else contact.search_interval_s)
         contact.linked_at = now
 
-    def changed(self, contact: Contact, now: float) -> None:
+    def on_addresses_changed(self, contact: Contact, now: float) -> None:
         """Schedule an early search, because the addresses of either machine have changed."""
         if not contact.trials:
-            contact.look_at = min(contact.look_at, now + FIRST_LOOK_S)
+            contact.search_at = min(contact.search_at, now + FIRST_SEARCH_DELAY_S)
 
     def stop(self, contact: Contact) -> None:
         for endpoint in list(contact.trials):
             self._drop(contact, endpoint)
 
     def _drop(self, contact: Contact, endpoint: str) -> None:
-        self.take(contact, endpoint)
-        self._dialer.hang_up(endpoint)
+        self.detach(contact, endpoint)
+        self._dialer.disconnect(endpoint)
 
-    def take(self, contact: Contact, endpoint: str) -> None:
+    def detach(self, contact: Contact, endpoint: str) -> None:
         """Remove ``endpoint`` from the trials, if it is one, without closing its connection."""
-        self._open -= contact.trials.pop(endpoint, None) is not None
+        self._open_trials -= contact.trials.pop(endpoint, None) is not None
 
-    def failed(self, contact: Contact, endpoint: str, now: float) -> None:
-        self._give_up(contact, endpoint)
-        self._judge(contact, now)
+    def on_trial_failed(self, contact: Contact, endpoint: str, now: float) -> None:
+        self._abandon(contact, endpoint)
+        self._choose_best(contact, now)
 
-    def _give_up(self, contact: Contact, endpoint: str) -> None:
-        contact.dead.add(address_of(endpoint))
+    def _abandon(self, contact: Contact, endpoint: str) -> None:
+        contact.unresponsive.add(address_of(endpoint))
         self._drop(contact, endpoint)
 
     def _path(self, contact: Contact, endpoint: str, rtt_s: float) -> NetworkPath:
         address = address_of(endpoint)
-        measured = contact.measured[address].rate if address in contact.measured else 0.0
+        measured = contact.bandwidths[address].rate if address in contact.bandwidths else 0.0
         route = self._dialer.route(endpoint)
-        return NetworkPath(host_of(address), route, rtt_s, measured, way_of(address) == "relayed")
+        return NetworkPath(host_of(address), route, rtt_s, measured, route_type_of(address) == "relayed")
 
     def tick(self, contact: Contact, now: float) -> None:
         """Start a search if one is due, or send the pings and enforce the timeouts of the running search."""
         if not contact.trials:
-            if now >= contact.look_at:
-                self._look(contact, now)
+            if now >= contact.search_at:
+                self._start_search(contact, now)
             return
         for endpoint, trial in list(contact.trials.items()):
-            if not trial.why and trial.answers >= ANSWERS:
+            if not trial.switch_reason and trial.pongs >= TRIAL_PONGS:
                 continue  # finished; waiting for the other trials
             if now >= trial.deadline:
-                self._give_up(contact, endpoint)
+                self._abandon(contact, endpoint)
             elif now >= trial.ping_at:
                 self._nonce += 1
                 trial.pings[self._nonce] = now
-                trial.ping_at = now + EVERY_S
-                self._dialer.out.append(SendLink(endpoint, Ping(nonce=self._nonce, sent=now)))
+                trial.ping_at = now + TRIAL_PING_INTERVAL_S
+                self._dialer.out.append(SendOnLink(endpoint, Ping(nonce=self._nonce, sent=now)))
                 contact.ping_at = min(contact.ping_at, now)  # measure the current link at the same time
-        self._judge(contact, now)
+        self._choose_best(contact, now)
 
-    def _look(self, contact: Contact, now: float) -> None:
+    def _start_search(self, contact: Contact, now: float) -> None:
         """Open trial connections to the most promising addresses, and schedule the next search."""
-        if contact.rtt.least == math.inf or self._open >= MOST:
-            contact.look_at = now + FIRST_LOOK_S
+        if contact.rtt.minimum == math.inf or self._open_trials >= MAX_OPEN_TRIALS:
+            contact.search_at = now + FIRST_SEARCH_DELAY_S
             return
-        contact.look_at = now + contact.pause_s
-        contact.pause_s = min(2 * contact.pause_s, LONGEST_PAUSE_S)
+        contact.search_at = now + contact.search_interval_s
+        contact.search_interval_s = min(2 * contact.search_interval_s, MAX_SEARCH_INTERVAL_S)
         current_address = address_of(contact.endpoint)
         dialer = self._dialer
         if current_address == contact.who.local_endpoint:
-            contact.look_at = math.inf
+            contact.search_at = math.inf
             return
-        old = self._path(contact, contact.endpoint, contact.rtt.least)
+        old = self._path(contact, contact.endpoint, contact.rtt.minimum)
         keys = dict(contact.candidates(dialer.me))
         promising = [
             candidate
             for candidate in keys
-            if candidate != current_address and promises(host_of(candidate), dialer.route(candidate), old)
+            if candidate != current_address
+            and is_worth_trying(host_of(candidate), dialer.route(candidate), old)
         ]
-        promising.sort(key=lambda address: -dialer.route(address).carries)
-        for address in promising[:AT_ONCE]:
-            endpoint = dialer.dial_beside(contact, address, keys[address])
+        promising.sort(key=lambda address: -dialer.route(address).estimated_bps)
+        for address in promising[:MAX_TRIALS_PER_PEER]:
+            endpoint = dialer.dial_parallel(contact, address, keys[address])
             contact.trials[endpoint] = PathTrial(now + dialer.settings.hello_timeout_s)
-            self._open += 1
+            self._open_trials += 1
 
-    def up(self, contact: Contact, endpoint: str, now: float) -> None:
+    def on_trial_connected(self, contact: Contact, endpoint: str, now: float) -> None:
         trial = contact.trials[endpoint]
-        trial.deadline = now + PATIENCE_S
-        contact.dead.discard(address_of(endpoint))
+        trial.deadline = now + TRIAL_TIMEOUT_S
+        contact.unresponsive.discard(address_of(endpoint))
         # the peer has never received a Hello from this machine
-        if way_of(contact.endpoint) == "called":
-            self._dialer.greet(endpoint)
+        if route_type_of(contact.endpoint) == "called":
+            self._dialer.send_hello(endpoint)
         else:
             trial.ping_at = now
 
-    def heard(self, contact: Contact, endpoint: str, message: Message, now: float) -> bool:
+    def on_trial_message(self, contact: Contact, endpoint: str, message: Message, now: float) -> bool:
         """Handle a message on a trial connection. Returns True if the connection should become the link."""
         trial = contact.trials[endpoint]
         if isinstance(message, Pong):
             sent = trial.pings.pop(message.nonce, None)
             if sent is not None:
-                trial.answers += 1
+                trial.pongs += 1
                 trial.rtt_s = min(trial.rtt_s, now - sent)
-                self._judge(contact, now)
+                self._choose_best(contact, now)
         elif isinstance(message, Welcome) and message.who.peer == contact.peer:
-            if trial.why:
+            if trial.switch_reason:
                 return True
             trial.ping_at = now
         else:
-            self.failed(contact, endpoint, now)
+            self.on_trial_failed(contact, endpoint, now)
         return False
 
-    def _judge(self, contact: Contact, now: float) -> None:
+    def _choose_best(self, contact: Contact, now: float) -> None:
         """Once every trial has finished or failed, switch to the best path if it is a clear gain."""
         trials = contact.trials
-        if not trials or any(trial.why or trial.answers < ANSWERS for trial in trials.values()):
+        if not trials or any(trial.switch_reason or trial.pongs < TRIAL_PONGS for trial in trials.values()):
             return
-        old = self._path(contact, contact.endpoint, contact.rtt.least)
+        old = self._path(contact, contact.endpoint, contact.rtt.minimum)
         paths = {endpoint: self._path(contact, endpoint, trial.rtt_s) for endpoint, trial in trials.items()}
-        best = min(paths, key=lambda endpoint: paths[endpoint].seconds(measured=False))
-        reason = better(paths[best], old)
+        best = min(paths, key=lambda endpoint: paths[endpoint].cost_s(measured=False))
+        reason = reason_to_switch(paths[best], old)
         for endpoint in list(trials):
             if endpoint != best or not reason:
                 self._drop(contact, endpoint)
         if reason:
-            trials[best].why = reason
+            trials[best].switch_reason = reason
             trials[best].ping_at = math.inf
-            trials[best].deadline = now + PATIENCE_S
-            self._dialer.greet(best)
+            trials[best].deadline = now + TRIAL_TIMEOUT_S
+            self._dialer.send_hello(best)

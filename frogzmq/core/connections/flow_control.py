@@ -27,7 +27,7 @@ from frogzmq.types import PeerId
 from frogzmq.wire.messages import ChunkHeader, Credit
 
 MIN_COST = 4096  # minimum cost of a chunk, so that the window limits messages as well as bytes
-STUCK_S = 3.0  # chunks in flight count as lost after this long without progress
+STALL_TIMEOUT_S = 3.0  # chunks in flight count as lost after this long without progress
 
 
 def cost_of(header: ChunkHeader) -> int:
@@ -35,10 +35,10 @@ def cost_of(header: ChunkHeader) -> int:
     return max(header.size, MIN_COST)
 
 
-Name: TypeAlias = tuple[bytes, int, int, int, int]  # (group ID, operation, role, part, index)
+ChunkId: TypeAlias = tuple[bytes, int, int, int, int]  # (group ID, operation, role, part, index)
 
 
-def _name(header: ChunkHeader) -> Name:
+def _chunk_id(header: ChunkHeader) -> ChunkId:
     return header[:5]
 
 
@@ -48,41 +48,41 @@ class _Flow:
 
     queue: list[tuple[int, int, SendChunk]] = field(default_factory=list)
     """Heap of ``(operation number, insertion order, effect)`` for the chunks that wait for credit."""
-    flying: dict[Name, int] = field(default_factory=dict)
+    in_flight_chunks: dict[ChunkId, int] = field(default_factory=dict)
     """Chunks that may be in flight, in send order, each with the value of ``sent`` just after it was sent."""
     instance: str = ""  # the instance of the peer that the counters refer to
     sent: int = 0
-    forgiven: int = 0  # no longer counted as in flight, although it was not acknowledged
-    taken_there: int = 0  # the peer's cumulative credit
-    moved_to: int = -1  # ``acked`` at the last progress; -1 if stall detection is not running
-    moved_at: float = 0.0  # time of the last progress
-    taken_here: int = 0  # total received from the peer
-    said: int = 0  # the value of ``received`` in the last credit sent
+    written_off: int = 0  # no longer counted as in flight, although it was not acknowledged
+    acked: int = 0  # the peer's cumulative credit
+    acked_at_progress: int = -1  # ``acked`` at the last progress; -1 if stall detection is not running
+    progress_at: float = 0.0  # time of the last progress
+    received: int = 0  # total received from the peer
+    credit_sent: int = 0  # the value of ``received`` in the last credit sent
 
     @property
-    def under_way(self) -> int:
-        return self.sent - self.forgiven - self.taken_there
+    def in_flight(self) -> int:
+        return self.sent - self.written_off - self.acked
 
-    def leaves(self, header: ChunkHeader) -> None:
-        if self.sent - self.forgiven <= self.taken_there:
-            self.moved_to = -1  # the link was idle, so restart stall detection
+    def record_sent(self, header: ChunkHeader) -> None:
+        if self.sent - self.written_off <= self.acked:
+            self.acked_at_progress = -1  # the link was idle, so restart stall detection
         self.sent += cost_of(header)
         chunk_id = header[:5]
-        self.flying.pop(chunk_id, None)  # move a retransmitted chunk to the end of the order
-        self.flying[chunk_id] = self.sent
+        self.in_flight_chunks.pop(chunk_id, None)  # move a retransmitted chunk to the end of the order
+        self.in_flight_chunks[chunk_id] = self.sent
 
-    def forgive(self) -> None:
+    def write_off(self) -> None:
         """Stop counting the unacknowledged chunks as in flight. They have either arrived or been lost."""
-        self.forgiven += max(self.under_way, 0)
-        self.flying.clear()
-        self.moved_to = -1
+        self.written_off += max(self.in_flight, 0)
+        self.in_flight_chunks.clear()
+        self.acked_at_progress = -1
 
-    def is_stuck(self, now: float) -> bool:
+    def is_stalled(self, now: float) -> bool:
         """Whether there was no progress for ``STALL_TIMEOUT_S``. The first call starts the timer."""
-        if self.taken_there != self.moved_to:
-            self.moved_to = self.taken_there
-            self.moved_at = now
-        return now - self.moved_at >= STUCK_S
+        if self.acked != self.acked_at_progress:
+            self.acked_at_progress = self.acked
+            self.progress_at = now
+        return now - self.progress_at >= STALL_TIMEOUT_S
 
 
 class FlowControl:
@@ -95,79 +95,79 @@ class FlowControl:
         self, window: int, finalize: Callable[[SendChunk], SendChunk] = lambda effect: effect
     ) -> None:
         self.window = window
-        self._leaves = finalize
+        self._finalize = finalize
         self._flows: defaultdict[PeerId, _Flow] = defaultdict(_Flow)
-        self._count = 0
+        self._insertion_count = 0
 
     def send(self, effect: SendChunk, out: list[Effect]) -> None:
         """Send a chunk now if the window allows. Otherwise queue it by operation number."""
         flow = self._flows[effect.peer]
-        if not flow.queue and flow.under_way < self.window:
-            flow.leaves(effect.header)
-            out.append(self._leaves(effect))
+        if not flow.queue and flow.in_flight < self.window:
+            flow.record_sent(effect.header)
+            out.append(self._finalize(effect))
             return
-        self._count += 1
-        heappush(flow.queue, (effect.header.seq, self._count, effect))
+        self._insertion_count += 1
+        heappush(flow.queue, (effect.header.seq, self._insertion_count, effect))
         self._drain(flow, out)  # a write-off may have opened the window since the last drain
 
     def _drain(self, flow: _Flow, out: list[Effect]) -> None:
-        while flow.queue and flow.under_way < self.window:
+        while flow.queue and flow.in_flight < self.window:
             effect = heappop(flow.queue)[2]
-            flow.leaves(effect.header)
-            out.append(self._leaves(effect))
+            flow.record_sent(effect.header)
+            out.append(self._finalize(effect))
 
-    def credited(self, peer: PeerId, acked: int, out: list[Effect]) -> None:
+    def on_credit(self, peer: PeerId, acked: int, out: list[Effect]) -> None:
         """Handle a credit: ``peer`` has received ``acked`` units in total."""
         flow = self._flows[peer]
-        flow.taken_there = min(max(flow.taken_there, acked), flow.sent)
-        if flow.under_way <= 0:
-            flow.flying.clear()
+        flow.acked = min(max(flow.acked, acked), flow.sent)
+        if flow.in_flight <= 0:
+            flow.in_flight_chunks.clear()
         else:
             # A link has several lanes, so chunks may arrive out of order. Allow a quarter of the window.
-            delivered = flow.forgiven + flow.taken_there - self.window // 4
-            while flow.flying and next(iter(flow.flying.values())) <= delivered:
-                del flow.flying[next(iter(flow.flying))]
+            delivered = flow.written_off + flow.acked - self.window // 4
+            while flow.in_flight_chunks and next(iter(flow.in_flight_chunks.values())) <= delivered:
+                del flow.in_flight_chunks[next(iter(flow.in_flight_chunks))]
         self._drain(flow, out)
 
-    def took(self, peer: PeerId, header: ChunkHeader, out: list[Effect]) -> None:
+    def on_chunk_received(self, peer: PeerId, header: ChunkHeader, out: list[Effect]) -> None:
         """Count a chunk from ``peer``, and send a credit after every eighth of the window."""
         flow = self._flows[peer]
-        flow.taken_here += cost_of(header)
-        if flow.taken_here - flow.said >= self.window // 8:
-            self.tell(peer, out)
+        flow.received += cost_of(header)
+        if flow.received - flow.credit_sent >= self.window // 8:
+            self.send_credit(peer, out)
 
-    def tell(self, peer: PeerId, out: list[Effect], *, again: bool = False) -> None:
+    def send_credit(self, peer: PeerId, out: list[Effect], *, resend: bool = False) -> None:
         """Send any outstanding credit to ``peer``. Call this before requesting a repair.
 
         With ``resend``, the credit is sent even if it has not changed.
         """
         flow = self._flows[peer]
-        if flow.taken_here > (0 if again else flow.said):
-            flow.said = flow.taken_here
-            out.append(Send(peer, Credit(cost=flow.taken_here)))
+        if flow.received > (0 if resend else flow.credit_sent):
+            flow.credit_sent = flow.received
+            out.append(Send(peer, Credit(cost=flow.received)))
 
-    def reconnected(self, peer: PeerId, out: list[Effect]) -> None:
+    def on_reconnected(self, peer: PeerId, out: list[Effect]) -> None:
         """Handle a new link to ``peer``. Chunks in flight on the old link have arrived or been lost."""
-        self._flows[peer].forgive()
-        self.tell(peer, out, again=True)
+        self._flows[peer].write_off()
+        self.send_credit(peer, out, resend=True)
         self._drain(self._flows[peer], out)
 
-    def unsent(self, peer: PeerId, cost: int, out: list[Effect]) -> None:
+    def on_unsent(self, peer: PeerId, cost: int, out: list[Effect]) -> None:
         """Reopen the window for chunks of total ``cost`` that were passed to the driver but never sent."""
         flow = self._flows[peer]
-        flow.forgiven += min(cost, max(flow.under_way, 0))
+        flow.written_off += min(cost, max(flow.in_flight, 0))
         self._drain(flow, out)
 
-    def forget(self, peer: PeerId) -> None:
+    def on_peer_down(self, peer: PeerId) -> None:
         """Drop the chunks for a failed peer. The counters stay, because a suspended peer resumes with its
         own.
         """
         flow = self._flows.get(peer)
         if flow is not None:
             flow.queue.clear()
-            flow.forgive()
+            flow.write_off()
 
-    def met(self, peer: PeerId, instance: str) -> None:
+    def on_peer_up(self, peer: PeerId, instance: str) -> None:
         """Handle ``peer`` coming up. The counters are reset if it is a new instance."""
         if self._flows[peer].instance not in ("", instance):
             del self._flows[peer]
@@ -184,24 +184,24 @@ class FlowControl:
                 flow.queue = [row for row in flow.queue if is_kept(row[2].header)]
                 heapify(flow.queue)
 
-    def wanted(self, peer: PeerId, now: float, out: list[Effect]) -> None:
+    def on_want(self, peer: PeerId, now: float, out: list[Effect]) -> None:
         """Handle a repair request. If the link is stalled, write off its chunks and send the queued ones.
 
         Otherwise the queue would wait forever behind lost chunks that are no longer requested.
         """
         flow = self._flows[peer]
-        if flow.under_way > 0 and flow.is_stuck(now):
-            flow.forgive()
+        if flow.in_flight > 0 and flow.is_stalled(now):
+            flow.write_off()
             self._drain(flow, out)
 
-    def moving(self, peer: PeerId, now: float) -> None:
+    def on_progress(self, peer: PeerId, now: float) -> None:
         """Record that the driver sees chunk data reaching ``peer``, even if no chunk is complete yet."""
         flow = self._flows.get(peer)
         if flow is not None:
-            flow.moved_to = flow.taken_there
-            flow.moved_at = now
+            flow.acked_at_progress = flow.acked
+            flow.progress_at = now
 
-    def coming(
+    def is_pending(
         self, peer: PeerId, gid: bytes, seq: int, key: tuple[int, int, int], now: float, *, arrived: bool
     ) -> bool:
         """Whether a chunk is in flight to ``peer`` or queued for it, so that a repair would be a duplicate.
@@ -213,23 +213,23 @@ class FlowControl:
         if flow is None:
             return False
         chunk_id = (gid, seq, *key)
-        if not arrived and chunk_id in flow.flying:
-            if not flow.is_stuck(now):
+        if not arrived and chunk_id in flow.in_flight_chunks:
+            if not flow.is_stalled(now):
                 return True
-            flow.forgive()
-        return any(row[0] == seq and _name(row[2].header) == chunk_id for row in flow.queue)
+            flow.write_off()
+        return any(row[0] == seq and _chunk_id(row[2].header) == chunk_id for row in flow.queue)
 
-    def owed(self) -> dict[PeerId, int]:
+    def undelivered(self) -> dict[PeerId, int]:
         """Return the queued and unacknowledged units for each peer that has any."""
         return {
-            peer: max(flow.under_way, 0) + sum(cost_of(row[2].header) for row in flow.queue)
+            peer: max(flow.in_flight, 0) + sum(cost_of(row[2].header) for row in flow.queue)
             for peer, flow in self._flows.items()
             # A smaller amount may have arrived without triggering a credit.
-            if flow.queue or flow.under_way >= self.window // 8
+            if flow.queue or flow.in_flight >= self.window // 8
         }
 
     def snapshot(self) -> dict[str, dict[str, int]]:
         return {
-            str(peer): {"under_way": max(flow.under_way, 0), "queued": len(flow.queue)}
+            str(peer): {"under_way": max(flow.in_flight, 0), "queued": len(flow.queue)}
             for peer, flow in self._flows.items()
         }

@@ -28,7 +28,7 @@ from frogzmq.types import PeerId
 from frogzmq.wire.limits import SYNC_BUCKETS, SYNC_ROWS
 from frogzmq.wire.messages import Compare, Compared, Control, Digests, TableId
 
-MARK_MASK = (1 << 53) - 1  # any JSON reader represents 53-bit integers exactly
+HASH_MASK = (1 << 53) - 1  # any JSON reader represents 53-bit integers exactly
 ANNOUNCE_DELAY_S = 0.2  # changes within this time are announced together
 # backoff while the same two digests keep differing
 RETRY_MIN_S = 2.0
@@ -40,7 +40,7 @@ RowT = TypeVar("RowT")
 
 def hash_of(*parts: object) -> int:
     """Return a hash that is equal on all machines, for use in a ``TableDigest``."""
-    return int.from_bytes(blake3("\0".join(map(str, parts)).encode()).digest(8)) & MARK_MASK
+    return int.from_bytes(blake3("\0".join(map(str, parts)).encode()).digest(8)) & HASH_MASK
 
 
 def bucket_for(*key: object) -> int:
@@ -144,9 +144,9 @@ class AntiEntropy:
 
     # -------------------------------------------------------------- finding differences
     def on_digests(self, source: PeerId, message: Digests, now: float) -> None:
-        self.seen(source, message.digests, now)
+        self.check_digests(source, message.digests, now)
 
-    def seen(self, source: PeerId, digests: Sequence[int], now: float) -> None:
+    def check_digests(self, source: PeerId, digests: Sequence[int], now: float) -> None:
         """Compare the digests of ``source`` with the local ones, and start an exchange if they keep
         differing.
         """

@@ -16,38 +16,38 @@ from dataclasses import dataclass, field
 from frogzmq.core.gossip.members import (
     ALIVE,
     DEAD,
+    INCARNATIONS_PER_START,
     LEFT,
-    RESTARTS,
+    MONITOR_RINGS,
     SUSPECT,
-    WATCH_RINGS,
     Departure,
     MemberList,
     MemberState,
     same_process,
 )
-from frogzmq.core.gossip.runtime import Arrived, Departed, Doubted, Runtime
+from frogzmq.core.gossip.runtime import MemberDeparted, MemberJoined, MemberSuspected, Runtime
 from frogzmq.types import PeerId
-from frogzmq.wire.limits import MEMBER_CARDS, WHY_CHARS
-from frogzmq.wire.messages import AskCards, Card, Claim, Identity, News
+from frogzmq.wire.limits import MEMBER_REASON_CHARS, REQUESTED_IDENTITIES
+from frogzmq.wire.messages import AskCards, Card, Identity, MemberUpdate, News
 
 FANOUT = 4  # members that a new update is pushed to; this reaches 98%, and probes reach the rest
-RETELL = 4.0  # an update is sent this many times log10(members) times (SWIM's lambda)
-RIDERS = 6  # updates piggybacked on a probe or an ack
-BATCH = 128  # updates in one ``News`` message
+RETRANSMIT_FACTOR = 4.0  # an update is sent this many times log10(members) times (SWIM's lambda)
+PIGGYBACK_COUNT = 6  # updates piggybacked on a probe or an ack
+PUSH_BATCH_SIZE = 128  # updates in one ``News`` message
 CONFIRMATIONS = 3  # independent confirmations that minimize the suspicion timeout (Lifeguard's K)
 IDENTITY_TRIES = 12  # a member whose identity is still unknown after this many requests is declared dead
-LAST_INCARNATION = (1 << 63) - 1
-_ODD = re.compile(r"[^ !#-\[\]-~]")
+MAX_INCARNATION = (1 << 63) - 1
+_UNSAFE_CHARS = re.compile(r"[^ !#-\[\]-~]")
 
 
-def plain(text: str) -> str:
+def sanitize_reason(text: str) -> str:
     """Truncate a reason, and replace characters that are not printable ASCII or that JSON would escape."""
-    return _ODD.sub("'", text[:WHY_CHARS])
+    return _UNSAFE_CHARS.sub("'", text[:MEMBER_REASON_CHARS])
 
 
-def retell_limit(members: int) -> int:
+def retransmit_limit(members: int) -> int:
     """Return how many times an update is sent in a cluster of this size."""
-    return max(2 * WATCH_RINGS, math.ceil(RETELL * math.log10(members + 1)))
+    return max(2 * MONITOR_RINGS, math.ceil(RETRANSMIT_FACTOR * math.log10(members + 1)))
 
 
 @dataclass(slots=True)
@@ -79,52 +79,56 @@ class Suspicion:
 
 
 @dataclass(slots=True, eq=False)
-class Rumour:
+class PendingUpdate:
     """An update that is being spread."""
 
-    claim: Claim
+    update: MemberUpdate
     source: PeerId  # the member that it came from, to which it is not sent back
-    told: int = 0
+    times_sent: int = 0
 
 
-def _key(update: Claim) -> tuple[PeerId, PeerId | None]:
+def _key(update: MemberUpdate) -> tuple[PeerId, PeerId | None]:
     """Return an update's queue key. There is one update per member, plus one suspicion per accuser."""
     return update[0], update[3] if update[2] == SUSPECT else None
 
 
-class Rumours:
+class UpdateQueue:
     """The updates that this peer is spreading. A new update replaces an older one with the same key."""
 
     def __init__(self) -> None:
-        self.active: dict[tuple[PeerId, PeerId | None], Rumour] = {}
-        self.fresh: list[Rumour] = []
+        self.active: dict[tuple[PeerId, PeerId | None], PendingUpdate] = {}
+        self.unpushed: list[PendingUpdate] = []
 
-    def add(self, update: Claim, source: PeerId) -> None:
-        pending = self.active[_key(update)] = Rumour(update, source)
-        self.fresh.append(pending)
+    def add(self, update: MemberUpdate, source: PeerId) -> None:
+        pending = self.active[_key(update)] = PendingUpdate(update, source)
+        self.unpushed.append(pending)
 
-    def riders(self, to: PeerId, limit: int, first: Claim | None = None) -> list[Claim]:
+    def take_piggyback(self, to: PeerId, limit: int, first: MemberUpdate | None = None) -> list[MemberUpdate]:
         """Return the updates to piggyback on a message to ``to``. ``first`` is always included."""
         updates = [first] if first is not None else []
-        for pending in sorted(self.active.values(), key=lambda pending: pending.told)[:RIDERS]:
-            if pending.source != to and pending.claim != first:
-                updates.append(pending.claim)
-                self._count(pending, 1, limit)
+        for pending in sorted(self.active.values(), key=lambda pending: pending.times_sent)[:PIGGYBACK_COUNT]:
+            if pending.source != to and pending.update != first:
+                updates.append(pending.update)
+                self._count_sent(pending, 1, limit)
         return updates
 
-    def flush(self, to: tuple[PeerId, ...], limit: int) -> list[tuple[PeerId, list[Claim]]]:
+    def flush(self, to: tuple[PeerId, ...], limit: int) -> list[tuple[PeerId, list[MemberUpdate]]]:
         """Return one batch of new updates for each peer in ``to``. The rest is left for the next call."""
-        batch = [pending for pending in self.fresh[:BATCH] if self.active.get(_key(pending.claim)) is pending]
-        self.fresh = self.fresh[BATCH:]
+        batch = [
+            pending
+            for pending in self.unpushed[:PUSH_BATCH_SIZE]
+            if self.active.get(_key(pending.update)) is pending
+        ]
+        self.unpushed = self.unpushed[PUSH_BATCH_SIZE:]
         for pending in batch:
-            self._count(pending, len(to), limit)
-        per_peer = [(peer, [pending.claim for pending in batch if pending.source != peer]) for peer in to]
+            self._count_sent(pending, len(to), limit)
+        per_peer = [(peer, [pending.update for pending in batch if pending.source != peer]) for peer in to]
         return [(peer, updates) for peer, updates in per_peer if updates]
 
-    def _count(self, pending: Rumour, times: int, limit: int) -> None:
-        pending.told += times
-        if pending.told >= limit:
-            self.active.pop(_key(pending.claim), None)
+    def _count_sent(self, pending: PendingUpdate, times: int, limit: int) -> None:
+        pending.times_sent += times
+        if pending.times_sent >= limit:
+            self.active.pop(_key(pending.update), None)
 
 
 class Dissemination:
@@ -134,13 +138,13 @@ class Dissemination:
         self.runtime = runtime
         self.members = members
         self.me = members.me
-        self.rumours = Rumours()
+        self.updates = UpdateQueue()
         self.suspects: dict[PeerId, Suspicion] = {}
         # Live members without a known identity, mapped to (member to ask next, requests sent).
-        self.unknown: dict[PeerId, tuple[PeerId, int]] = {}
+        self.unidentified: dict[PeerId, tuple[PeerId, int]] = {}
         self.leaving = False
         self._flush_at = -1.0
-        self._flushing = self._asking = False
+        self._flushing = self._requesting_identities = False
 
     @property
     def incarnation(self) -> int:
@@ -149,33 +153,33 @@ class Dissemination:
     @property
     def limit(self) -> int:
         """The number of times that an update is sent at the current cluster size."""
-        return retell_limit(self.members.living)
+        return retransmit_limit(self.members.live_count)
 
     # ---------------------------------------------------------------------- updates
-    def take(self, updates: Iterable[Claim], source: PeerId, now: float) -> None:
+    def apply_all(self, updates: Iterable[MemberUpdate], source: PeerId, now: float) -> None:
         """Apply the updates received from ``source``, skipping those that are already known."""
         known = self.members.records
         for update in updates:
             member = known.get(update[0])
             if member is None or update[1:3] > member[:2] or update[0] == self.me:
-                self.hear(update, source, now)
+                self.apply(update, source, now)
 
-    def hear(self, update: Claim, source: PeerId, now: float, *, spread: bool = True) -> None:
+    def apply(self, update: MemberUpdate, source: PeerId, now: float, *, spread: bool = True) -> None:
         """Apply one update and, if it is new, spread it. A suspicion or failure of this peer is refuted."""
         peer, incarnation, status = update[:3]
         if peer == self.me:
             if incarnation > self.incarnation or (status > ALIVE and incarnation == self.incarnation):
-                self.runtime.judge(1)
-                self.renew(incarnation, now)
+                self.runtime.adjust_health(1)
+                self.refute(incarnation, now)
             return
-        if not self.members.is_news(peer, (incarnation, status)):
+        if not self.members.accepts(peer, (incarnation, status)):
             return
         if status == ALIVE:
-            self._alive(peer, incarnation, source, now)
+            self._mark_alive(peer, incarnation, source, now)
         elif status == SUSPECT:
-            self._suspect(update, source, now)
+            self._mark_suspect(update, source, now)
         elif peer in self.members.records:
-            self._gone(update, now)
+            self._mark_gone(update, now)
         else:
             return  # the departure of a member that this peer never knew
         if spread:
@@ -185,108 +189,110 @@ class Dissemination:
         """Suspect ``peer`` because it did not answer this peer or the indirect probes sent by ``others``."""
         # The suspicion is not spread. A member has links only to its monitors, so no other member could help.
         member = self.members.records.get(peer)
-        if member is None or member.standing >= DEAD:
+        if member is None or member.status >= DEAD:
             return
         if peer not in self.suspects:
-            self._suspect((peer, member.incarnation, SUSPECT, self.me, plain(reason)), self.me, now)
-            self.runtime.notices.append(Doubted(peer, reason))
+            self._mark_suspect(
+                (peer, member.incarnation, SUSPECT, self.me, sanitize_reason(reason)), self.me, now
+            )
+            self.runtime.notices.append(MemberSuspected(peer, reason))
         suspicion = self.suspects[peer]
         if any([suspicion.confirm(reporter, "") for reporter in (self.me, *others)]):
-            self.runtime.call_at(suspicion.deadline, self._on_suspicion, peer)
+            self.runtime.call_at(suspicion.deadline, self._on_suspicion_timeout, peer)
 
-    def cleared(self, peer: PeerId) -> None:
+    def clear_suspicion(self, peer: PeerId) -> None:
         """End this peer's own suspicion of ``peer``, which has turned out to be alive."""
         if self.me in self.suspects[peer].accusers:
             del self.suspects[peer]
-            self.members.put(peer, self.members.records[peer]._replace(standing=ALIVE))
+            self.members.put(peer, self.members.records[peer]._replace(status=ALIVE))
 
-    def take_back(self, update: Claim, source: PeerId, now: float) -> None:
+    def revive(self, update: MemberUpdate, source: PeerId, now: float) -> None:
         """Revive a member that this peer declared dead while it was itself isolated, if the update allows."""
         peer, incarnation, status = update[:3]
         member = self.members.records.get(peer)
         if status <= SUSPECT and member is not None and member[:2] == (incarnation, DEAD):
-            self._alive(peer, incarnation, source, now)
+            self._mark_alive(peer, incarnation, source, now)
 
     def leave(self, reason: str) -> None:
         """Announce that this peer is leaving. The driver then sends the messages in ``out`` and stops."""
         self.leaving = True
-        update = (self.me, self.incarnation, LEFT, self.me, plain(reason))
-        for peer in self.members.watched:
+        update = (self.me, self.incarnation, LEFT, self.me, sanitize_reason(reason))
+        for peer in self.members.monitored:
             self.runtime.send(peer, News(rows=[update]))
 
-    def renew(self, incarnation: int, now: float) -> None:
+    def refute(self, incarnation: int, now: float) -> None:
         """Increase this peer's incarnation beyond ``incarnation`` and announce that it is alive."""
         own_state = self.members.records[self.me]
         if incarnation > own_state.incarnation and not same_process(incarnation, own_state.incarnation):
             # The incarnation belongs to an earlier process on this machine, from before the clock was set
             # back. Skip to the first incarnation of a later start, so that other members request this
             # process's identity.
-            incarnation |= RESTARTS - 1
-        raised = min(LAST_INCARNATION, max(incarnation, own_state.incarnation) + 1)
+            incarnation |= INCARNATIONS_PER_START - 1
+        raised = min(MAX_INCARNATION, max(incarnation, own_state.incarnation) + 1)
         if self.leaving or raised == own_state.incarnation:
             return
         self.members.put(self.me, own_state._replace(incarnation=raised))
         self.spread((self.me, raised, ALIVE, self.me, ""), self.me, now)
 
-    def _who(self, peer: PeerId, incarnation: int) -> Identity | None:
+    def _identity_of(self, peer: PeerId, incarnation: int) -> Identity | None:
         """Return the member's identity, if it is known and belongs to the same process as ``incarnation``."""
         old = self.members.records.get(peer)
         return old.who if old is not None and same_process(old.incarnation, incarnation) else None
 
-    def _alive(self, peer: PeerId, incarnation: int, source: PeerId, now: float) -> None:
+    def _mark_alive(self, peer: PeerId, incarnation: int, source: PeerId, now: float) -> None:
         old = self.members.records.get(peer)
-        who = self._who(peer, incarnation)
+        who = self._identity_of(peer, incarnation)
         self.suspects.pop(peer, None)
         self.members.put(peer, MemberState(incarnation, ALIVE, who))
-        if old is not None and old.standing <= SUSPECT and not same_process(old.incarnation, incarnation):
-            self.runtime.notices.append(Departed(peer, "it restarted", LEFT))
+        if old is not None and old.status <= SUSPECT and not same_process(old.incarnation, incarnation):
+            self.runtime.notices.append(MemberDeparted(peer, "it restarted", LEFT))
         if who is None:
-            self._ask(peer, source, now)
-        elif old is not None and old.standing >= DEAD:
-            self._welcome(peer, who, now)
+            self._request_identity(peer, source, now)
+        elif old is not None and old.status >= DEAD:
+            self._notify_joined(peer, who, now)
 
-    def _welcome(self, peer: PeerId, who: Identity, now: float) -> None:
+    def _notify_joined(self, peer: PeerId, who: Identity, now: float) -> None:
         """Notify the driver that a member has joined. For a flapping member, the notice is delayed."""
         departure = self.members.gone.get(peer)
-        timing = self.runtime.pace
+        timing = self.runtime.timing
         flaps = departure.flaps_at(now, timing) if departure is not None else 0.0
         if flaps > 2:
-            delay = min(timing.hold_most_s, timing.hold_s * 2 ** (flaps - 2))
-            self.runtime.call_at(now + delay, self._stayed, (peer, departure))
+            delay = min(timing.max_flap_delay_s, timing.flap_delay_s * 2 ** (flaps - 2))
+            self.runtime.call_at(now + delay, self._on_flap_delay_over, (peer, departure))
         else:
-            self.runtime.notices.append(Arrived(peer, who))
+            self.runtime.notices.append(MemberJoined(peer, who))
 
-    def _stayed(self, subject: tuple[PeerId, Departure], now: float) -> None:
+    def _on_flap_delay_over(self, subject: tuple[PeerId, Departure], now: float) -> None:
         peer, departure = subject
         member = self.members.records.get(peer)
-        if member is not None and member.standing <= SUSPECT and self.members.gone.get(peer) is departure:
+        if member is not None and member.status <= SUSPECT and self.members.gone.get(peer) is departure:
             assert member.who is not None
-            self.runtime.notices.append(Arrived(peer, member.who))
+            self.runtime.notices.append(MemberJoined(peer, member.who))
 
-    def _suspect(self, update: Claim, source: PeerId, now: float) -> None:
+    def _mark_suspect(self, update: MemberUpdate, source: PeerId, now: float) -> None:
         peer, incarnation, _, reporter, reason = update
-        who = self._who(peer, incarnation)
+        who = self._identity_of(peer, incarnation)
         self.members.put(peer, MemberState(incarnation, SUSPECT, who))
         if who is None:
-            self._ask(peer, source, now)
-        shortest = self.runtime.pace.suspect_s
-        needed = max(0, min(CONFIRMATIONS, self.members.living - 3))
-        longest = shortest * self.runtime.pace.patience
+            self._request_identity(peer, source, now)
+        shortest = self.runtime.timing.min_suspicion_s
+        needed = max(0, min(CONFIRMATIONS, self.members.live_count - 3))
+        longest = shortest * self.runtime.timing.max_suspicion_factor
         suspicion = self.suspects[peer] = Suspicion(incarnation, now, shortest, longest, needed)
         suspicion.confirm(reporter, reason)
-        self.runtime.call_at(suspicion.deadline, self._on_suspicion, peer)
+        self.runtime.call_at(suspicion.deadline, self._on_suspicion_timeout, peer)
 
-    def _on_suspicion(self, peer: PeerId, now: float) -> None:
+    def _on_suspicion_timeout(self, peer: PeerId, now: float) -> None:
         suspicion = self.suspects.get(peer)
         if suspicion is None or now < suspicion.deadline:
             return
         reason = next((text for text in suspicion.accusers.values() if text), "")
-        self.hear((peer, suspicion.incarnation, DEAD, self.me, reason), self.me, now)
+        self.apply((peer, suspicion.incarnation, DEAD, self.me, reason), self.me, now)
 
-    def _gone(self, update: Claim, now: float) -> None:
+    def _mark_gone(self, update: MemberUpdate, now: float) -> None:
         peer, incarnation, status, reporter, cause = update
         suspicion = self.suspects.pop(peer, None)
-        self.unknown.pop(peer, None)
+        self.unidentified.pop(peer, None)
         if status == LEFT:
             reason = f"it left: {cause}" if cause else "it left"
         else:
@@ -301,36 +307,36 @@ class Dissemination:
                 f" and {other_accusers} more)" if other_accusers > 0 else ")"
             )
         was_live = not self.members.is_gone(peer)
-        member = MemberState(incarnation, status, self._who(peer, incarnation))
-        self.members.depart(peer, member, reason, self.runtime.pace, now)
+        member = MemberState(incarnation, status, self._identity_of(peer, incarnation))
+        self.members.depart(peer, member, reason, self.runtime.timing, now)
         if was_live:
-            self.runtime.notices.append(Departed(peer, reason, status))
+            self.runtime.notices.append(MemberDeparted(peer, reason, status))
 
     # -------------------------------------------------------------------------- spreading
-    def spread(self, update: Claim, source: PeerId, now: float) -> None:
+    def spread(self, update: MemberUpdate, source: PeerId, now: float) -> None:
         """Queue an update. It is pushed immediately after a quiet period, otherwise with the next batch."""
-        self.rumours.add(update, source)
+        self.updates.add(update, source)
         if not self._flushing:
             self._flushing = True
             self.runtime.call_at(max(now, self._flush_at), self._flush)
 
     def _flush(self, _: None, now: float) -> None:
-        self._flush_at = now + self.runtime.pace.rumour_s
-        targets = self.members.watched
+        self._flush_at = now + self.runtime.timing.batch_interval_s
+        targets = self.members.monitored
         if len(targets) > FANOUT:
             targets = tuple(self.runtime.rng.sample(targets, FANOUT))
-        for peer, updates in self.rumours.flush(targets, self.limit):
+        for peer, updates in self.updates.flush(targets, self.limit):
             self.runtime.send(peer, News(rows=updates))
-        self._flushing = bool(self.rumours.fresh)
+        self._flushing = bool(self.updates.unpushed)
         if self._flushing:
             self.runtime.call_at(self._flush_at, self._flush)
 
     # ------------------------------------------------------------ member identities
-    def met(self, who: Identity, incarnation: int, now: float) -> None:
+    def on_connected(self, who: Identity, incarnation: int, now: float) -> None:
         """Record a member that has sent its own identity and is therefore alive."""
         member = self.members.records.get(who.peer)
         if member is None or incarnation > member.incarnation:
-            self.hear((who.peer, incarnation, ALIVE, who.peer, ""), who.peer, now)
+            self.apply((who.peer, incarnation, ALIVE, who.peer, ""), who.peer, now)
         self.on_card(who.peer, Card(incarnation=incarnation, who=who), now)
 
     def on_card(self, source: PeerId, message: Card, now: float) -> None:
@@ -339,9 +345,9 @@ class Dissemination:
         if member is None or member.who or not same_process(message.incarnation, member.incarnation):
             return
         self.members.records[peer] = member._replace(who=message.who)
-        self.unknown.pop(peer, None)
-        if member.standing <= SUSPECT:
-            self._welcome(peer, message.who, now)
+        self.unidentified.pop(peer, None)
+        if member.status <= SUSPECT:
+            self._notify_joined(peer, message.who, now)
 
     def on_ask_cards(self, source: PeerId, message: AskCards, now: float) -> None:
         for peer in message.peers:
@@ -349,32 +355,32 @@ class Dissemination:
             if member is not None and member.who is not None:
                 self.runtime.send(source, Card(incarnation=member.incarnation, who=member.who))
 
-    def _ask(self, peer: PeerId, source: PeerId, now: float) -> None:
-        self.unknown[peer] = (source, 0)
-        if not self._asking:
-            self._asking = True
-            self.runtime.call_at(now, self._on_ask)
+    def _request_identity(self, peer: PeerId, source: PeerId, now: float) -> None:
+        self.unidentified[peer] = (source, 0)
+        if not self._requesting_identities:
+            self._requesting_identities = True
+            self.runtime.call_at(now, self._send_identity_requests)
 
-    def _on_ask(self, _: None, now: float) -> None:
+    def _send_identity_requests(self, _: None, now: float) -> None:
         """Request the unknown identities. Each retry goes to a randomly chosen member."""
-        self._asking = bool(self.unknown)
-        if not self._asking:
+        self._requesting_identities = bool(self.unidentified)
+        if not self._requesting_identities:
             return
         members = self.members
         batches = dict[PeerId, list[PeerId]]()
-        for peer, (source, tries) in list(self.unknown.items()):
+        for peer, (source, tries) in list(self.unidentified.items()):
             if tries >= IDENTITY_TRIES:
                 incarnation = members.records[peer].incarnation
-                self.hear((peer, incarnation, DEAD, self.me, "no member knows its identity"), self.me, now)
-            elif len(batches.setdefault(source, [])) < MEMBER_CARDS:
+                self.apply((peer, incarnation, DEAD, self.me, "no member knows its identity"), self.me, now)
+            elif len(batches.setdefault(source, [])) < REQUESTED_IDENTITIES:
                 batches[source].append(peer)
-        others = [other for other in members.watched if members.can_reach(other)]
+        others = [other for other in members.monitored if members.has_identity(other)]
         # most monitored members have just started and are unidentified too
-        if 2 * len(others) < len(members.watched):
-            others = [peer for peer in members if members.can_reach(peer) and peer != self.me]
+        if 2 * len(others) < len(members.monitored):
+            others = [peer for peer in members if members.has_identity(peer) and peer != self.me]
         for source, peers in batches.items():
             self.runtime.send(source, AskCards(peers=peers))
             next_source = self.runtime.rng.choice(others) if others else source
             for peer in peers:
-                self.unknown[peer] = (next_source, self.unknown[peer][1] + 1)
-        self.runtime.call_at(now + 2 * self.runtime.pace.answer_s, self._on_ask)
+                self.unidentified[peer] = (next_source, self.unidentified[peer][1] + 1)
+        self.runtime.call_at(now + 2 * self.runtime.timing.ack_timeout_s, self._send_identity_requests)

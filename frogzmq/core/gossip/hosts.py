@@ -17,7 +17,7 @@ from frogzmq.core.effects import Effect, StoreHosts
 from frogzmq.core.gossip.anti_entropy import AntiEntropy, ReplicatedTable, TableDigest, bucket_for, hash_of
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.messages import HostRecord, HostRows, Identity, TableId
+from frogzmq.wire.messages import HostRecord, HostRecords, Identity, TableId
 
 MAX_VERSION = (1 << 63) - 1
 
@@ -60,7 +60,7 @@ def _other_names(current: str, local: HostRecord, remote: HostRecord) -> list[st
     return [name for name in names if name not in ("", current)][: limits.HOST_NAMES]
 
 
-def _mark(record: HostRecord) -> int:
+def _record_hash(record: HostRecord) -> int:
     """Hash the fields that converge. Addresses and names without a version are only hints."""
     name = record.name if record.name_version else ""
     return hash_of(record.key, record.name_version, name, record.revocations, record.removals)
@@ -110,7 +110,7 @@ class HostTable(ReplicatedTable[HostRecord]):
         self._trusted = trusted
         self._rehash(now)
 
-    def moved(self, me: Identity, now: float) -> None:
+    def on_identity_changed(self, me: Identity, now: float) -> None:
         """Update this peer's own record after its name or addresses have changed."""
         self._update_own(me)
         self._rehash(now)
@@ -139,7 +139,7 @@ class HostTable(ReplicatedTable[HostRecord]):
         before = self.digest
         self.digest = TableDigest()
         for record in self._shared():
-            self.digest.toggle(bucket_for(record.key), _mark(record))
+            self.digest.toggle(bucket_for(record.key), _record_hash(record))
         if self._trusted and self.digest.total != before.total:
             self._sync.changed(now)
 
@@ -152,11 +152,11 @@ class HostTable(ReplicatedTable[HostRecord]):
             if (bucket := bucket_for(record.key)) in buckets:
                 yield bucket, record
 
-    def pack(self, rows: list[HostRecord]) -> Iterator[HostRows]:
+    def pack(self, rows: list[HostRecord]) -> Iterator[HostRecords]:
         for start in range(0, len(rows), limits.HOST_ROWS):
-            yield HostRows(rows=rows[start : start + limits.HOST_ROWS])
+            yield HostRecords(rows=rows[start : start + limits.HOST_ROWS])
 
-    def on_rows(self, peer: PeerId, message: HostRows, now: float, out: list[Effect]) -> None:
+    def on_rows(self, peer: PeerId, message: HostRecords, now: float, out: list[Effect]) -> None:
         """Merge the records that ``peer`` sent."""
         if not self.shared_with(peer):
             return
@@ -189,7 +189,7 @@ class HostTable(ReplicatedTable[HostRecord]):
                 return False
             del self.records[tombstone]
         merged = remote if local is None else merge_records(local, remote)
-        if local is not None and _mark(merged) == _mark(local):
+        if local is not None and _record_hash(merged) == _record_hash(local):
             return False
         self.records[merged.key] = merged
         return True

@@ -15,13 +15,13 @@ from frogzmq.core.gossip.members import ALIVE, DEAD, SUSPECT, bucket_of
 from frogzmq.core.gossip.runtime import Runtime
 from frogzmq.types import PeerId
 from frogzmq.wire.limits import MEMBER_ROWS
-from frogzmq.wire.messages import Claim, Probe, Share, TableId
+from frogzmq.wire.messages import MemberUpdate, Probe, Share, TableId
 
-CLEARLY = 4  # a peer whose health score is this much worse than another's defers to that peer
-RECALL = 0  # nonce of a probe to a member that was declared dead
+HEALTH_MARGIN = 4  # a peer whose health score is this much worse than another's defers to that peer
+RECONNECT_NONCE = 0  # nonce of a probe to a member that was declared dead
 
 
-class MemberTable(ReplicatedTable[Claim]):
+class MemberTable(ReplicatedTable[MemberUpdate]):
     """Synchronizes the member list by anti-entropy, and probes dead members to heal partitions."""
 
     TABLE = TableId.MEMBERS
@@ -31,27 +31,27 @@ class MemberTable(ReplicatedTable[Claim]):
         self.dissemination = dissemination
         self.members = dissemination.members
         self.digest = self.members.digest
-        self._yields_until = -math.inf
-        self.resting = True  # no member is gone, so no reconnect timer is running
+        self._defers_until = -math.inf
+        self.idle = True  # no member is gone, so no reconnect timer is running
 
-    def rows(self, buckets: Container[int], now: float) -> Iterator[tuple[int, Claim]]:
+    def rows(self, buckets: Container[int], now: float) -> Iterator[tuple[int, MemberUpdate]]:
         me = self.members.me
         for peer, member in self.members.records.items():
             bucket = bucket_of(peer)
             if bucket in buckets:
                 # suspicions stay local
-                status = member.standing if member.standing >= DEAD else ALIVE
+                status = member.status if member.status >= DEAD else ALIVE
                 yield bucket, (peer, member.incarnation, status, me, "")
 
-    def pack(self, rows: list[Claim]) -> Iterator[Share]:
-        live_count = self.members.living
-        health_score = self.runtime.doubt
+    def pack(self, rows: list[MemberUpdate]) -> Iterator[Share]:
+        live_count = self.members.live_count
+        health_score = self.runtime.health_score
         for start in range(0, len(rows), MEMBER_ROWS):
             yield Share(living=live_count, doubt=health_score, rows=rows[start : start + MEMBER_ROWS])
 
     def settle_s(self, peer: PeerId) -> float:
         """Gossip usually resolves a difference, but a member that was declared dead has missed it."""
-        return 0.0 if self.members.is_gone(peer) else self.runtime.pace.settle_s
+        return 0.0 if self.members.is_gone(peer) else self.runtime.timing.settle_s
 
     def on_share(self, source: PeerId, message: Share, now: float) -> None:
         """Merge another peer's rows. A failure that only that peer knows of becomes a refutable suspicion.
@@ -61,51 +61,55 @@ class MemberTable(ReplicatedTable[Claim]):
         disconnected for a while would force every member to refute its own failure.
         """
         me = self.members.me
-        live_count = self.members.living
-        health_score = self.runtime.doubt
-        if 2 * live_count <= message.living or health_score >= message.doubt + CLEARLY:
-            self._yields_until = now + 10 * self.runtime.pace.settle_s
-        if now < self._yields_until:
+        live_count = self.members.live_count
+        health_score = self.runtime.health_score
+        if 2 * live_count <= message.living or health_score >= message.doubt + HEALTH_MARGIN:
+            self._defers_until = now + 10 * self.runtime.timing.settle_s
+        if now < self._defers_until:
             for update in message.rows:
-                self.dissemination.take_back(update, source, now)
-        updates: list[Claim] = []
-        sender_was_isolated = 2 * message.living <= live_count or message.doubt >= health_score + CLEARLY
+                self.dissemination.revive(update, source, now)
+        updates: list[MemberUpdate] = []
+        sender_was_isolated = (
+            2 * message.living <= live_count or message.doubt >= health_score + HEALTH_MARGIN
+        )
         for update in message.rows:
             peer, incarnation, status = update[:3]
             dead_remotely = status == DEAD and peer in self.members.records and not self.members.is_gone(peer)
             if dead_remotely and sender_was_isolated and peer != me:
                 continue
-            if peer == me or self.members.is_news(peer, (incarnation, SUSPECT if dead_remotely else status)):
+            if peer == me or self.members.accepts(peer, (incarnation, SUSPECT if dead_remotely else status)):
                 suspicion = (peer, incarnation, SUSPECT, peer, "declared dead by another member")
                 updates.append(suspicion if dead_remotely else update)
         # Do not spread a large batch: what a joining member learns is already known to all other members.
         # What the larger side of a healed partition learns is new to that side, so it is spread.
-        should_spread = len(updates) <= self.members.living
+        should_spread = len(updates) <= self.members.live_count
         for update in updates:
-            self.dissemination.hear(update, source, now, spread=should_spread)
+            self.dissemination.apply(update, source, now, spread=should_spread)
 
     def start(self, now: float) -> None:
         """Start probing dead members periodically."""
-        self.resting = False
-        wait = self.runtime.rng.random() * self.runtime.pace.recall_least_s
-        self.runtime.call_at(now + wait, self._on_recall)
+        self.idle = False
+        wait = self.runtime.rng.random() * self.runtime.timing.min_reconnect_interval_s
+        self.runtime.call_at(now + wait, self._on_reconnect_timer)
 
-    def _on_recall(self, _: None, now: float) -> None:
+    def _on_reconnect_timer(self, _: None, now: float) -> None:
         """Probe a dead member, so that a cluster of any size sends one such probe per
         ``reconnect_interval_s``.
         """
-        timing = self.runtime.pace
+        timing = self.runtime.timing
         rng = self.runtime.rng
         members = self.members
         if not members.gone:
-            self.resting = True
+            self.idle = True
             return
-        self.runtime.call_at(now + timing.recall_least_s * rng.uniform(0.8, 1.2), self._on_recall)
+        self.runtime.call_at(
+            now + timing.min_reconnect_interval_s * rng.uniform(0.8, 1.2), self._on_reconnect_timer
+        )
         members.forget(timing, now)
-        if rng.random() * members.living * timing.recall_s < timing.recall_least_s:
-            dead = [p for p in members.gone if members.records[p].standing == DEAD and members.can_reach(p)]
+        if rng.random() * members.live_count * timing.reconnect_interval_s < timing.min_reconnect_interval_s:
+            dead = [p for p in members.gone if members.records[p].status == DEAD and members.has_identity(p)]
             if dead:
                 coordinates = (0.0, 0.0, 0.0, 1.5)
                 digests = [self.digest.total] + [0] * (len(TableId) - 1)
-                probe = Probe(nonce=RECALL, digests=digests, spot=coordinates, others=[], rows=[])
+                probe = Probe(nonce=RECONNECT_NONCE, digests=digests, spot=coordinates, others=[], rows=[])
                 self.runtime.send(rng.choice(dead), probe)

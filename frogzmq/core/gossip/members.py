@@ -20,24 +20,24 @@ from functools import lru_cache
 from heapq import nsmallest
 from typing import NamedTuple, TypeAlias
 
-from frogzmq.core.gossip.anti_entropy import MARK_MASK, TableDigest
-from frogzmq.core.gossip.runtime import Pace
+from frogzmq.core.gossip.anti_entropy import HASH_MASK, TableDigest
+from frogzmq.core.gossip.runtime import TimingProfile
 from frogzmq.types import PeerId
-from frogzmq.wire.limits import MEMBERS_KNOWN, SYNC_BUCKETS
+from frogzmq.wire.limits import CLUSTER_MEMBERS, SYNC_BUCKETS
 from frogzmq.wire.messages import Identity
 
 ALIVE, SUSPECT, DEAD, LEFT = range(4)  # the status values on the wire; a suspect has some time to refute
-RESTARTS = 1 << 16
+INCARNATIONS_PER_START = 1 << 16
 """An incarnation is the start time in Unix milliseconds times this value, plus the number of refutations."""
-WATCH_RINGS = 4
+MONITOR_RINGS = 4
 """Each member is monitored by two neighbors on each ring, which makes 8 links.
 
 A random graph of that degree stays connected if a quarter of the members fail, and spans 1,000 members in 4
 or 5 hops.
 """
-SPARE = 8  # neighbors tracked on each side of a ring, so that a failed one is replaced at once
+NEIGHBORS_PER_SIDE = 8  # neighbors tracked on each side of a ring, so that a failed one is replaced at once
 MAX_GONE = 4096  # departures that are kept; the oldest are evicted
-Near: TypeAlias = list[tuple[int, PeerId]]  # (distance, member) on one side of a ring, nearest first
+RingNeighbors: TypeAlias = list[tuple[int, PeerId]]  # (distance, member) on one side of a ring, nearest first
 _MASK = (1 << 64) - 1
 
 
@@ -45,7 +45,7 @@ class MemberState(NamedTuple):
     """One entry of the member list."""
 
     incarnation: int
-    standing: int  # ALIVE, SUSPECT, DEAD or LEFT
+    status: int  # ALIVE, SUSPECT, DEAD or LEFT
     who: Identity | None  # None until the member's identity has been received
 
 
@@ -56,9 +56,9 @@ class Departure(NamedTuple):
     reason: str
     flaps: float  # flap count: one per departure, halved every ``TimingProfile.flap_half_life_s``
 
-    def flaps_at(self, now: float, timing: Pace) -> float:
+    def flaps_at(self, now: float, timing: TimingProfile) -> float:
         """Return the flap count, decayed to time ``now``."""
-        return float(self.flaps * 0.5 ** ((now - self.at) / timing.forgive_s))
+        return float(self.flaps * 0.5 ** ((now - self.at) / timing.flap_half_life_s))
 
 
 def start_ms(who: Identity) -> int:
@@ -71,12 +71,12 @@ def start_ms(who: Identity) -> int:
 
 
 def first_incarnation(started_ms: int) -> int:
-    return started_ms * RESTARTS
+    return started_ms * INCARNATIONS_PER_START
 
 
 def same_process(first: int, second: int) -> bool:
     """Whether two incarnations belong to the same start of a peer."""
-    return first // RESTARTS == second // RESTARTS
+    return first // INCARNATIONS_PER_START == second // INCARNATIONS_PER_START
 
 
 def _mix(number: int) -> int:
@@ -90,13 +90,13 @@ def _mix(number: int) -> int:
 def positions(peer: PeerId) -> tuple[int, ...]:
     """Return the position of ``peer`` on each ring."""
     number = int(peer, 16)
-    return tuple(_mix(number + ring * 0x9E3779B97F4A7C15 & _MASK) for ring in range(1, WATCH_RINGS + 1))
+    return tuple(_mix(number + ring * 0x9E3779B97F4A7C15 & _MASK) for ring in range(1, MONITOR_RINGS + 1))
 
 
 @lru_cache(maxsize=1 << 17)
-def mark(peer: PeerId, incarnation: int) -> int:
+def member_hash(peer: PeerId, incarnation: int) -> int:
     """Return the hash that a live member contributes to its bucket's digest."""
-    return _mix(int(peer, 16) ^ _mix(incarnation)) & MARK_MASK
+    return _mix(int(peer, 16) ^ _mix(incarnation)) & HASH_MASK
 
 
 def bucket_of(peer: PeerId) -> int:
@@ -111,41 +111,43 @@ class MemberList:
         self.records = {me: MemberState(incarnation, ALIVE, who)}
         # Each member's last departure, most recent last. Some of these members have since returned.
         self.gone: dict[PeerId, Departure] = {}
-        self.living = 1
+        self.live_count = 1
         self.digest = TableDigest()  # covers only live members
         # The nearest members clockwise on each ring, followed by those counterclockwise on each ring.
-        self.beside: list[Near] = [[] for _ in range(2 * WATCH_RINGS)]
-        self._watched: tuple[PeerId, ...] | None = ()
-        self._count(me, incarnation)
+        self.neighbors: list[RingNeighbors] = [[] for _ in range(2 * MONITOR_RINGS)]
+        self._monitored: tuple[PeerId, ...] | None = ()
+        self._toggle_digest(me, incarnation)
 
     # ------------------------------------------------------------------------ changes
     def put(self, peer: PeerId, member: MemberState) -> None:
         """Add or update a member that is alive or suspect."""
         old = self.records.get(peer)
         self.records[peer] = member
-        if old is None or old.standing >= DEAD:
-            self.living += 1
+        if old is None or old.status >= DEAD:
+            self.live_count += 1
             self._join_rings(peer)
         else:
-            self._count(peer, old.incarnation)
-        self._count(peer, member.incarnation)
+            self._toggle_digest(peer, old.incarnation)
+        self._toggle_digest(peer, member.incarnation)
 
-    def depart(self, peer: PeerId, member: MemberState, reason: str, timing: Pace, now: float) -> None:
+    def depart(
+        self, peer: PeerId, member: MemberState, reason: str, timing: TimingProfile, now: float
+    ) -> None:
         """Record that a member has failed or left."""
         old = self.records.get(peer)
         previous = self.gone.pop(peer, None)
         flaps = previous.flaps_at(now, timing) if previous is not None else 0.0
-        if old is not None and old.standing <= SUSPECT:
+        if old is not None and old.status <= SUSPECT:
             flaps += 1.0
-            self.living -= 1
-            self._count(peer, old.incarnation)
+            self.live_count -= 1
+            self._toggle_digest(peer, old.incarnation)
         self.records[peer] = member
         self.gone[peer] = Departure(now, reason, flaps)
         self._leave_rings(peer)
         if len(self.gone) > MAX_GONE:
             self._forget(next(iter(self.gone)))
 
-    def forget(self, timing: Pace, now: float) -> None:
+    def forget(self, timing: TimingProfile, now: float) -> None:
         """Remove the departures that are older than ``timing.forget_s``."""
         while self.gone:
             peer, departure = next(iter(self.gone.items()))
@@ -153,83 +155,88 @@ class MemberList:
                 return
             self._forget(peer)
 
-    def adopt(self, members: dict[PeerId, MemberState], digest: TableDigest, neighbors: list[Near]) -> None:
+    def adopt(
+        self, members: dict[PeerId, MemberState], digest: TableDigest, neighbors: list[RingNeighbors]
+    ) -> None:
         """Replace the list with a precomputed list of live members. The simulator uses this to start a
         cluster.
         """
         self.records = members
-        self.living = len(members)
+        self.live_count = len(members)
         self.digest.buckets = list(digest.buckets)
         self.digest.total = digest.total
-        self.beside = neighbors
-        self._watched = None
+        self.neighbors = neighbors
+        self._monitored = None
 
     def _forget(self, peer: PeerId) -> None:
         del self.gone[peer]
-        if self.records[peer].standing >= DEAD:
+        if self.records[peer].status >= DEAD:
             del self.records[peer]
 
-    def _count(self, peer: PeerId, incarnation: int) -> None:
-        self.digest.toggle(bucket_of(peer), mark(peer, incarnation))
+    def _toggle_digest(self, peer: PeerId, incarnation: int) -> None:
+        self.digest.toggle(bucket_of(peer), member_hash(peer, incarnation))
 
     # ---------------------------------------------------------------------- queries
     def __iter__(self) -> Iterator[PeerId]:
         """Iterate over the live members, including suspects and this peer."""
-        return (peer for peer, member in self.records.items() if member.standing <= SUSPECT)
+        return (peer for peer, member in self.records.items() if member.status <= SUSPECT)
 
-    def is_news(self, peer: PeerId, update: tuple[int, int]) -> bool:
+    def accepts(self, peer: PeerId, update: tuple[int, int]) -> bool:
         """Whether an ``(incarnation, status)`` update is newer than the entry, or a new entry would fit."""
         member = self.records.get(peer)
-        return update > member[:2] if member is not None else len(self.records) < MEMBERS_KNOWN
+        return update > member[:2] if member is not None else len(self.records) < CLUSTER_MEMBERS
 
     def is_gone(self, peer: PeerId) -> bool:
         member = self.records.get(peer)
-        return member is not None and member.standing >= DEAD
+        return member is not None and member.status >= DEAD
 
-    def can_reach(self, peer: PeerId) -> bool:
+    def has_identity(self, peer: PeerId) -> bool:
         """Whether the member's identity and addresses are known."""
         return self.records[peer].who is not None
 
     # -------------------------------------------------------------------------- rings
     @property
-    def watched(self) -> tuple[PeerId, ...]:
+    def monitored(self) -> tuple[PeerId, ...]:
         """The members that this peer monitors, and that monitor it. In a small cluster, these are all
         members.
         """
-        if self._watched is None:
-            if self.living - 1 <= 2 * WATCH_RINGS:
+        if self._monitored is None:
+            if self.live_count - 1 <= 2 * MONITOR_RINGS:
                 members = [peer for peer in self if peer != self.me]
             else:
-                members = [neighbors[0][1] for neighbors in self.beside]
-            self._watched = tuple(sorted(set(members)))
-        return self._watched
+                members = [neighbors[0][1] for neighbors in self.neighbors]
+            self._monitored = tuple(sorted(set(members)))
+        return self._monitored
 
-    def watchers(self, peer: PeerId) -> list[PeerId]:
+    def monitors_of(self, peer: PeerId) -> list[PeerId]:
         """Return the other members that monitor ``peer``."""
-        if self.living - 1 <= 2 * WATCH_RINGS:
+        if self.live_count - 1 <= 2 * MONITOR_RINGS:
             members = list(self)
         else:
-            members = [self._nearest(peer, side, 1)[0][1] for side in range(2 * WATCH_RINGS)]
+            members = [self._nearest(peer, side, 1)[0][1] for side in range(2 * MONITOR_RINGS)]
         return sorted({other for other in members if other not in (peer, self.me)})
 
     def _join_rings(self, peer: PeerId) -> None:
-        self._watched = None
-        for side, neighbors in enumerate(self.beside):
+        self._monitored = None
+        for side, neighbors in enumerate(self.neighbors):
             gap = distance(positions(self.me), positions(peer), side)
             if not neighbors or gap < neighbors[-1][0]:
                 insort(neighbors, (gap, peer))
-                del neighbors[SPARE:]
-        if self.living <= SPARE:  # in a cluster this small, every member is among the nearest
-            self.beside = [self._nearest(self.me, side, SPARE) for side in range(2 * WATCH_RINGS)]
+                del neighbors[NEIGHBORS_PER_SIDE:]
+        # in a cluster this small, every member is among the nearest
+        if self.live_count <= NEIGHBORS_PER_SIDE:
+            self.neighbors = [
+                self._nearest(self.me, side, NEIGHBORS_PER_SIDE) for side in range(2 * MONITOR_RINGS)
+            ]
 
     def _leave_rings(self, peer: PeerId) -> None:
-        self._watched = None
-        for side, neighbors in enumerate(self.beside):
+        self._monitored = None
+        for side, neighbors in enumerate(self.neighbors):
             neighbors[:] = [item for item in neighbors if item[1] != peer]
             if not neighbors:
-                self.beside[side] = self._nearest(self.me, side, SPARE)
+                self.neighbors[side] = self._nearest(self.me, side, NEIGHBORS_PER_SIDE)
 
-    def _nearest(self, peer: PeerId, side: int, count: int) -> Near:
+    def _nearest(self, peer: PeerId, side: int, count: int) -> RingNeighbors:
         origin = positions(peer)
         distances = [(distance(origin, positions(other), side), other) for other in self if other != peer]
         return nsmallest(count, distances)
@@ -237,14 +244,14 @@ class MemberList:
     def check(self) -> None:
         """Assert the invariants. Used by tests and the simulator."""
         live_members = list(self)
-        assert self.living == len(live_members)
+        assert self.live_count == len(live_members)
         assert self.me in live_members
         hashes = [0] * SYNC_BUCKETS
         for peer in live_members:
-            hashes[bucket_of(peer)] ^= mark(peer, self.records[peer].incarnation)
+            hashes[bucket_of(peer)] ^= member_hash(peer, self.records[peer].incarnation)
         assert hashes == self.digest.buckets
-        assert all(peer in self.gone for peer, member in self.records.items() if member.standing >= DEAD)
-        assert set(self.watched) <= set(live_members) - {self.me}
+        assert all(peer in self.gone for peer, member in self.records.items() if member.status >= DEAD)
+        assert set(self.monitored) <= set(live_members) - {self.me}
         assert len(self.gone) <= MAX_GONE
 
 
@@ -252,5 +259,5 @@ def distance(origin: tuple[int, ...], other: tuple[int, ...], side: int) -> int:
     """Return the ring distance between two members: clockwise for the first half of the sides,
     counterclockwise for the second.
     """
-    ring = side % WATCH_RINGS
-    return ((other[ring] - origin[ring]) if side < WATCH_RINGS else (origin[ring] - other[ring])) & _MASK
+    ring = side % MONITOR_RINGS
+    return ((other[ring] - origin[ring]) if side < MONITOR_RINGS else (origin[ring] - other[ring])) & _MASK

@@ -10,67 +10,75 @@ from random import Random
 from typing import Any, NamedTuple, TypeAlias
 
 from frogzmq.types import PeerId
-from frogzmq.wire.limits import DOUBT
+from frogzmq.wire.limits import WORST_HEALTH_SCORE
 from frogzmq.wire.messages import Control, Identity
 
 # The WAN profile is selected above the first median RTT, and the LAN profile below the second.
-FAR_S = 0.015
-NEAR_S = 0.008
+WAN_RTT_S = 0.015
+LAN_RTT_S = 0.008
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
+class TimingProfile:
     """The protocol's timing parameters for one type of network. Times are in seconds."""
 
     name: str = "lan"
-    probe_s: float = 1.4  # one monitored member is probed per interval
-    answer_s: float = 0.25  # or four RTTs, if longer; then a second probe and indirect probes follow
-    suspect_s: float = 2.6  # minimum time for a suspect to refute the suspicion
-    patience: float = 3.0  # multiplies that time if no other member confirms the suspicion
-    rumour_s: float = 0.1  # updates that arrive within this interval are pushed together
+    probe_interval_s: float = 1.4  # one monitored member is probed per interval
+    ack_timeout_s: float = 0.25  # or four RTTs, if longer; then a second probe and indirect probes follow
+    min_suspicion_s: float = 2.6  # minimum time for a suspect to refute the suspicion
+    max_suspicion_factor: float = 3.0  # multiplies that time if no other member confirms the suspicion
+    batch_interval_s: float = 0.1  # updates that arrive within this interval are pushed together
     settle_s: float = 2.0  # member lists that differ for this long are compared
-    recall_s: float = 5.0  # the cluster as a whole probes one dead member about this often
-    recall_least_s: float = 15.0  # a single member does so at most about this often
+    reconnect_interval_s: float = 5.0  # the cluster as a whole probes one dead member about this often
+    min_reconnect_interval_s: float = 15.0  # a single member does so at most about this often
     forget_s: float = 3600.0  # members that have been gone for this long are removed from the list
-    forgive_s: float = 120.0  # half-life of a member's flap count
-    hold_s: float = 5.0  # delay before a flapping member is announced; doubles per flap beyond two
-    hold_most_s: float = 120.0
+    flap_half_life_s: float = 120.0  # half-life of a member's flap count
+    flap_delay_s: float = 5.0  # delay before a flapping member is announced; doubles per flap beyond two
+    max_flap_delay_s: float = 120.0
 
 
-LAN = Pace()
+LAN = TimingProfile()
 # The WAN profile allows for RTTs of 300 ms and for TCP retransmissions after one second. Being about three
 # times as slow overall cuts the traffic to a third, and a failure is still detected within half a minute.
-WAN = replace(LAN, name="wan", probe_s=2.8, answer_s=1.0, suspect_s=6.0, rumour_s=0.2, settle_s=4.0)
+WAN = replace(
+    LAN,
+    name="wan",
+    probe_interval_s=2.8,
+    ack_timeout_s=1.0,
+    min_suspicion_s=6.0,
+    batch_interval_s=0.2,
+    settle_s=4.0,
+)
 
 
-def pace_for(rtt_s: float, current: Pace) -> Pace:
+def timing_for(rtt_s: float, current: TimingProfile) -> TimingProfile:
     """Return the profile for a median RTT. Between the two thresholds, the current profile is kept."""
-    return WAN if rtt_s > FAR_S else LAN if rtt_s < NEAR_S else current
+    return WAN if rtt_s > WAN_RTT_S else LAN if rtt_s < LAN_RTT_S else current
 
 
-class Arrived(NamedTuple):
+class MemberJoined(NamedTuple):
     """Notice that a member is alive and its identity is known. It is repeated after each restart."""
 
     peer: PeerId
     who: Identity
 
 
-class Departed(NamedTuple):
+class MemberDeparted(NamedTuple):
     """Notice that a member has failed, left or restarted."""
 
     peer: PeerId
     reason: str
-    standing: int  # DEAD or LEFT
+    status: int  # DEAD or LEFT
 
 
-class Doubted(NamedTuple):
+class MemberSuspected(NamedTuple):
     """Notice that this peer has started to suspect a member that did not respond to it."""
 
     peer: PeerId
-    why: str
+    reason: str
 
 
-Notice: TypeAlias = Arrived | Departed | Doubted
+Notice: TypeAlias = MemberJoined | MemberDeparted | MemberSuspected
 
 
 class Runtime:
@@ -78,26 +86,26 @@ class Runtime:
 
     def __init__(self, rng: Random) -> None:
         self.rng = rng
-        self.pace: Pace = LAN
+        self.timing: TimingProfile = LAN
         # Lifeguard's local health score. 0 is healthy, and timeouts are multiplied by one plus the score.
-        self.doubt = 0
+        self.health_score = 0
         self.out: list[tuple[PeerId, Control]] = []
         self.notices: list[Notice] = []
         self._timers: list[tuple[float, int, list[Any]]] = []
-        self._count = 0
+        self._timer_count = 0
 
     def send(self, to: PeerId, message: Control) -> None:
         self.out.append((to, message))
 
-    def judge(self, change: int) -> None:
+    def adjust_health(self, change: int) -> None:
         """Change the health score. Timely acks lower it; missed replies and refuted suspicions raise it."""
-        self.doubt = max(0, min(DOUBT, self.doubt + change))
+        self.health_score = max(0, min(WORST_HEALTH_SCORE, self.health_score + change))
 
     def call_at(self, when: float, action: Callable[[Any, float], None], subject: Any = None) -> list[Any]:
         """Schedule ``action(subject, now)`` for time ``when``. Returns a handle for ``cancel``."""
         timer = [action, subject]
-        self._count += 1
-        heappush(self._timers, (when, self._count, timer))
+        self._timer_count += 1
+        heappush(self._timers, (when, self._timer_count, timer))
         return timer
 
     @staticmethod

@@ -18,17 +18,24 @@ from random import Random
 from typing import Any
 
 from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.effects import AuthoriseKey, Effect, ReplyOn, Send, SendLink
+from frogzmq.core.effects import AuthorizeKey, Effect, ReplyOn, Send, SendOnLink
 from frogzmq.core.events import LinkReceived, PeerDown, PeerUp, Received
 from frogzmq.core.gossip.anti_entropy import AntiEntropy
-from frogzmq.core.gossip.dissemination import Dissemination, plain
+from frogzmq.core.gossip.dissemination import Dissemination, sanitize_reason
 from frogzmq.core.gossip.failure_detector import FailureDetector
-from frogzmq.core.gossip.member_table import RECALL, MemberTable
-from frogzmq.core.gossip.members import LEFT, RESTARTS, SUSPECT, MemberList, first_incarnation, start_ms
-from frogzmq.core.gossip.runtime import Arrived, Departed, Notice, Runtime
+from frogzmq.core.gossip.member_table import RECONNECT_NONCE, MemberTable
+from frogzmq.core.gossip.members import (
+    INCARNATIONS_PER_START,
+    LEFT,
+    SUSPECT,
+    MemberList,
+    first_incarnation,
+    start_ms,
+)
+from frogzmq.core.gossip.runtime import MemberDeparted, MemberJoined, Notice, Runtime
 from frogzmq.types import PeerId
 from frogzmq.wire import messages
-from frogzmq.wire.messages import CloseLink, Control, Hello, Identity, SwarmControl, TableId
+from frogzmq.wire.messages import CloseLink, Control, GossipControl, Hello, Identity, TableId
 
 
 class Swim:
@@ -40,10 +47,10 @@ class Swim:
         self.members = MemberList(self.me, incarnation, who)
         self.dissemination = Dissemination(self.runtime, self.members)
         self.table = MemberTable(self.runtime, self.dissemination)
-        self.anti_entropy = AntiEntropy(self.runtime, lambda: self.members.watched)
+        self.anti_entropy = AntiEntropy(self.runtime, lambda: self.members.monitored)
         self.anti_entropy.add(self.table)
         self.detector = FailureDetector(self.runtime, self.dissemination, self.anti_entropy)
-        self._handlers: dict[type[messages.SwarmControl], Callable[[PeerId, Any, float], None]] = {
+        self._handlers: dict[type[messages.GossipControl], Callable[[PeerId, Any, float], None]] = {
             messages.Probe: self._on_probe,
             messages.Alive: self._on_alive,
             messages.News: self._on_news,
@@ -59,50 +66,52 @@ class Swim:
 
     def start(self, now: float) -> None:
         """Start the timers that are needed. A peer without other members needs none and is never woken."""
-        if self.detector.resting and self.members.living > 1:
+        if self.detector.idle and self.members.live_count > 1:
             self.detector.start(now)
-        if self.table.resting and self.members.gone:
+        if self.table.idle and self.members.gone:
             self.table.start(now)
 
-    def hear(self, source: PeerId, message: messages.SwarmControl, now: float) -> None:
+    def receive(self, source: PeerId, message: messages.GossipControl, now: float) -> None:
         """Handle a message from another member."""
         self._handlers[type(message)](source, message, now)
-        self.detector.heard(source, now)
+        self.detector.on_message(source, now)
         if source in self.dissemination.suspects:
-            self.dissemination.cleared(source)
+            self.dissemination.clear_suspicion(source)
         if isinstance(message, messages.Probe):
             # last, so that this message does not count as the answer to the new probe
-            self.detector.awake(now)
-        if self.detector.resting or self.table.resting:
+            self.detector.probe_early(now)
+        if self.detector.idle or self.table.idle:
             self.start(now)
 
     def tick(self, now: float) -> None:
         self.runtime.run(now)
-        if self.table.resting:
+        if self.table.idle:
             self.start(now)
 
-    def met(self, who: messages.Identity, incarnation: int, now: float) -> None:
+    def on_connected(self, who: messages.Identity, incarnation: int, now: float) -> None:
         """Add a member to which the driver has a direct connection, either a seed or an inbound peer."""
         is_new = who.peer not in self.members.records or self.members.is_gone(who.peer)
-        self.dissemination.met(who, incarnation, now)
+        self.dissemination.on_connected(who, incarnation, now)
         if is_new:
             self.anti_entropy.compare(who.peer, TableId.MEMBERS, now)
         self.start(now)
 
-    def lost(self, peer: PeerId, reason: str, now: float) -> None:
+    def on_link_lost(self, peer: PeerId, reason: str, now: float) -> None:
         """Suspect a member immediately, because it cannot be reached or its connection has closed."""
         self.dissemination.accuse(peer, reason, now)
         if peer in self.dissemination.suspects:
-            self.detector.ask(peer, now)
+            self.detector.probe(peer, now)
 
-    def left(self, peer: PeerId, reason: str, now: float) -> None:
+    def on_left(self, peer: PeerId, reason: str, now: float) -> None:
         """Record that a member has shut down cleanly."""
         member = self.members.records.get(peer)
         if member is not None:
-            self.dissemination.hear((peer, member.incarnation, LEFT, peer, plain(reason)), peer, now)
+            self.dissemination.apply(
+                (peer, member.incarnation, LEFT, peer, sanitize_reason(reason)), peer, now
+            )
         self.start(now)
 
-    def take(self) -> tuple[list[tuple[PeerId, Control]], list[Notice]]:
+    def drain(self) -> tuple[list[tuple[PeerId, Control]], list[Notice]]:
         """Return and clear the outgoing ``(recipient, message)`` pairs and the notices."""
         runtime = self.runtime
         out = runtime.out
@@ -114,22 +123,22 @@ class Swim:
     def _on_probe(self, source: PeerId, message: messages.Probe, now: float) -> None:
         self._on_news(source, message, now)
         self.detector.on_probe(source, message, now)
-        self.anti_entropy.seen(source, message.digests, now)
+        self.anti_entropy.check_digests(source, message.digests, now)
 
     def _on_alive(self, source: PeerId, message: messages.Alive, now: float) -> None:
         self._on_news(source, message, now)
         self.detector.on_alive(source, message, now)
-        if message.nonce == RECALL:
+        if message.nonce == RECONNECT_NONCE:
             self.anti_entropy.compare(source, TableId.MEMBERS, now)
-        self.anti_entropy.seen(source, message.digests, now)
+        self.anti_entropy.check_digests(source, message.digests, now)
 
     def _on_news(self, source: PeerId, message: messages.News | messages.ProbeBase, now: float) -> None:
-        self.dissemination.take(message.rows, source, now)
+        self.dissemination.apply_all(message.rows, source, now)
         for peer, _, status, _, _ in message.rows:
             # A suspect's monitors notify it of the suspicion, so that it can refute it.
             suspected = status == SUSPECT and peer in self.dissemination.suspects
-            if suspected and peer in self.members.watched and self.members.can_reach(peer):
-                self.detector.ask(peer, now)
+            if suspected and peer in self.members.monitored and self.members.has_identity(peer):
+                self.detector.probe(peer, now)
 
     def snapshot(self, now: float) -> list[dict[str, Any]]:
         """Return one row per member for the status snapshot."""
@@ -138,23 +147,25 @@ class Swim:
         for peer, member in self.members.records.items():
             departure = self.members.gone.get(peer)
             coordinates = (
-                self.detector.here if peer == self.me else self.detector.located.get(peer, (None,))[0]
+                self.detector.coordinates
+                if peer == self.me
+                else self.detector.member_coordinates.get(peer, (None,))[0]
             )
             suspicion = self.dissemination.suspects.get(peer)
             row = {
                 "peer": peer,
                 "name": member.who.name if member.who is not None else "",
-                "state": "self" if peer == self.me else states[member.standing],
+                "state": "self" if peer == self.me else states[member.status],
                 "incarnation": member.incarnation,
-                "started_s": member.incarnation // RESTARTS / 1000,
-                "refuted": member.incarnation % RESTARTS,
-                "watched": peer in self.members.watched,
+                "started_s": member.incarnation // INCARNATIONS_PER_START / 1000,
+                "refuted": member.incarnation % INCARNATIONS_PER_START,
+                "watched": peer in self.members.monitored,
                 "rtt_s": self.detector.rtts.get(peer),
                 "estimated_rtt_s": self.detector.estimate(peer) if peer != self.me else None,
                 "spot": list(coordinates) if coordinates is not None else None,
                 "reason": "",
             }
-            if member.standing > SUSPECT and departure is not None:
+            if member.status > SUSPECT and departure is not None:
                 row |= {"reason": departure.reason, "gone_s": now - departure.at}
             elif suspicion is not None:
                 row["reason"] = f"suspected by {', '.join(suspicion.accusers)}"
@@ -166,9 +177,9 @@ class Swim:
         self.members.check()
         for peer, suspicion in self.dissemination.suspects.items():
             assert self.members.records[peer][:2] == (suspicion.incarnation, SUSPECT)
-        updates = self.dissemination.rumours.active.values()
+        updates = self.dissemination.updates.active.values()
         limit = self.dissemination.limit
-        assert all(update.told < limit + 8 for update in updates)
+        assert all(update.times_sent < limit + 8 for update in updates)
 
 
 # ----------------------------------------------------------------------------------------------------
@@ -180,13 +191,13 @@ class Swim:
 # so that neither side mistakes it for a failure. Only ``core.connections.table`` decides whether the machines
 # of a job are alive, and it reports its verdicts here.
 
-SWEEP_S = 10.0  # interval between checks for unneeded links
-SPARE_S = 30.0  # a link stays open at least this long, in case it is needed again
-FEW = 5  # below this size, configured addresses are redialed and their links are kept
-WAITING = 8  # per member, while its link is being established
-WAIT_S = 5.0  # queued messages are dropped after this long
+SWEEP_INTERVAL_S = 10.0  # interval between checks for unneeded links
+LINGER_S = 30.0  # a link stays open at least this long, in case it is needed again
+SMALL_CLUSTER_SIZE = 5  # below this size, configured addresses are redialed and their links are kept
+MAX_QUEUED_MESSAGES = 8  # per member, while its link is being established
+QUEUE_TIMEOUT_S = 5.0  # queued messages are dropped after this long
 
-TakeEffects = Callable[[list[Effect], float, list[Effect]], None]
+EffectHandler = Callable[[list[Effect], float, list[Effect]], None]
 
 
 class Membership:
@@ -194,21 +205,21 @@ class Membership:
     core.
     """
 
-    def __init__(self, me: Identity, peers: PeerTable, rng: Random, dispatch: TakeEffects) -> None:
+    def __init__(self, me: Identity, peers: PeerTable, rng: Random, dispatch: EffectHandler) -> None:
         self.me = me
         self.peers = peers
-        self._relay = dispatch
+        self._dispatch = dispatch
         self.swim = Swim(me, first_incarnation(start_ms(me)), rng)
         self.members = self.swim.members
         self.anti_entropy = self.swim.anti_entropy
         self.on_departed: Callable[[PeerId, float, list[Effect]], None] = lambda peer, now, out: None
         # Machines that a job needs. They stay in the set while any job is running on this machine.
-        self.held: set[PeerId] = set()
+        self.job_peers: set[PeerId] = set()
         # Messages for members without a link: peer -> (time of the first message, messages).
-        self._waiting: dict[PeerId, tuple[float, deque[Control]]] = {}
-        self._opened: dict[PeerId, float] = {}
+        self._queued: dict[PeerId, tuple[float, deque[Control]]] = {}
+        self._opened_at: dict[PeerId, float] = {}
         # Inbound connections of members that cannot be dialed, such as those behind NAT.
-        self._routes: dict[PeerId, bytes] = {}
+        self._inbound_routes: dict[PeerId, bytes] = {}
         self._sweep_at = math.inf
 
     @property
@@ -218,60 +229,60 @@ class Membership:
     def tick(self, now: float, out: list[Effect], *, busy: bool) -> None:
         """Run the timers that are due. ``busy`` is whether any job is running on this machine."""
         self.swim.tick(now)
-        self._carry(now, out)
+        self._flush(now, out)
         if now >= self._sweep_at:
             self._sweep(now, out, busy=busy)
 
     def received(self, event: Received | LinkReceived, now: float, out: list[Effect]) -> None:
         """Handle a message from another member, received on either an inbound or an outbound connection."""
         message = event.message
-        assert isinstance(message, SwarmControl)
-        peer = event.peer if isinstance(event, Received) else self.peers.at(event.endpoint)
+        assert isinstance(message, GossipControl)
+        peer = event.peer if isinstance(event, Received) else self.peers.peer_at(event.endpoint)
         if peer is None:
             return
         if isinstance(message, CloseLink):
             self._on_close_link(peer, event, out)
             return
         if isinstance(event, Received) and not self.peers.is_up(peer):
-            self._routes[peer] = event.route
-        self.swim.hear(peer, message, now)
-        self._carry(now, out)
+            self._inbound_routes[peer] = event.route
+        self.swim.receive(peer, message, now)
+        self._flush(now, out)
 
     def peer_up(self, event: PeerUp, now: float, out: list[Effect]) -> None:
-        who = self.peers.who(event.peer)
+        who = self.peers.identity_of(event.peer)
         assert who is not None
-        self._opened[event.peer] = now
-        self._routes.pop(event.peer, None)
-        self._sweep_at = min(self._sweep_at, now + SWEEP_S)
-        since, queued = self._waiting.pop(event.peer, (0.0, deque()))
-        if now - since <= WAIT_S:
+        self._opened_at[event.peer] = now
+        self._inbound_routes.pop(event.peer, None)
+        self._sweep_at = min(self._sweep_at, now + SWEEP_INTERVAL_S)
+        since, queued = self._queued.pop(event.peer, (0.0, deque()))
+        if now - since <= QUEUE_TIMEOUT_S:
             out.extend(Send(event.peer, message) for message in queued)
-        self.swim.met(who, first_incarnation(start_ms(who)), now)
+        self.swim.on_connected(who, first_incarnation(start_ms(who)), now)
         self.anti_entropy.link_up(event.peer)
-        self._carry(now, out)
+        self._flush(now, out)
 
     def peer_down(self, event: PeerDown, now: float, out: list[Effect]) -> None:
-        self._opened.pop(event.peer, None)
-        self._waiting.pop(event.peer, None)
-        self.swim.lost(event.peer, event.reason.partition(": ")[2] or event.reason, now)
-        self._carry(now, out)
+        self._opened_at.pop(event.peer, None)
+        self._queued.pop(event.peer, None)
+        self.swim.on_link_lost(event.peer, event.reason.partition(": ")[2] or event.reason, now)
+        self._flush(now, out)
 
-    def said_bye(self, peer: PeerId, reason: str, now: float, out: list[Effect]) -> None:
-        self.swim.left(peer, reason, now)
-        self._carry(now, out)
+    def on_bye(self, peer: PeerId, reason: str, now: float, out: list[Effect]) -> None:
+        self.swim.on_left(peer, reason, now)
+        self._flush(now, out)
 
-    def moved(self, me: Identity) -> None:
+    def on_identity_changed(self, me: Identity) -> None:
         self.me = me
         self.members.records[me.peer] = self.members.records[me.peer]._replace(who=me)
 
-    def _carry(self, now: float, out: list[Effect]) -> None:
+    def _flush(self, now: float, out: list[Effect]) -> None:
         """Process the notices and send the messages that ``Swim`` has produced, until none are left."""
         while True:
-            outgoing, notices = self.swim.take()
+            outgoing, notices = self.swim.drain()
             if not outgoing and not notices:
                 return
             for notice in notices:
-                self._notice(notice, now, out)
+                self._on_notice(notice, now, out)
             for peer, message in outgoing:
                 self._send(peer, message, now, out)
 
@@ -279,85 +290,89 @@ class Membership:
         if self.peers.is_up(peer):
             out.append(Send(peer, message))
             return
-        if peer in self._routes:
-            out.append(ReplyOn(self._routes[peer], message))
+        if peer in self._inbound_routes:
+            out.append(ReplyOn(self._inbound_routes[peer], message))
             return
-        since, queued = self._waiting.get(peer, (-math.inf, deque()))
-        if now - since > WAIT_S:
-            since, queued = self._waiting[peer] = (now, deque(maxlen=WAITING))
+        since, queued = self._queued.get(peer, (-math.inf, deque()))
+        if now - since > QUEUE_TIMEOUT_S:
+            since, queued = self._queued[peer] = (now, deque(maxlen=MAX_QUEUED_MESSAGES))
         queued.append(message)
-        self._reach(peer, now, out)
+        self._connect(peer, now, out)
 
-    def _reach(self, peer: PeerId, now: float, out: list[Effect]) -> None:
+    def _connect(self, peer: PeerId, now: float, out: list[Effect]) -> None:
         member = self.members.records.get(peer)
-        if member is None or member.who is None or self.peers.is_tried(peer):
+        if member is None or member.who is None or self.peers.is_up_or_connecting(peer):
             return
-        latest = self.peers.who(peer)  # may have newer addresses for the same process
+        latest = self.peers.identity_of(peer)  # may have newer addresses for the same process
         same_instance = latest is not None and latest.instance == member.who.instance
-        self._relay(
-            self.peers.reach(latest if latest is not None and same_instance else member.who, now), now, out
+        self._dispatch(
+            self.peers.connect_for_gossip(
+                latest if latest is not None and same_instance else member.who, now
+            ),
+            now,
+            out,
         )
 
-    def _notice(self, notice: Notice, now: float, out: list[Effect]) -> None:
-        if isinstance(notice, Arrived):
-            out.append(AuthoriseKey(notice.who.key))
+    def _on_notice(self, notice: Notice, now: float, out: list[Effect]) -> None:
+        if isinstance(notice, MemberJoined):
+            out.append(AuthorizeKey(notice.who.key))
             self.anti_entropy.retry(TableId.JOBS)  # its records were rejected while it was unknown or dead
-            if notice.peer in self.members.watched:
-                self._reach(notice.peer, now, out)
-        elif isinstance(notice, Departed):
-            self._routes.pop(notice.peer, None)
+            if notice.peer in self.members.monitored:
+                self._connect(notice.peer, now, out)
+        elif isinstance(notice, MemberDeparted):
+            self._inbound_routes.pop(notice.peer, None)
             # A member that only restarted is not gone.
-            if self.members.is_gone(notice.peer) and notice.peer not in self.held:
-                self._relay(self.peers.give_up(notice.peer, notice.reason, now), now, out)
+            if self.members.is_gone(notice.peer) and notice.peer not in self.job_peers:
+                self._dispatch(self.peers.mark_failed(notice.peer, notice.reason, now), now, out)
             self.on_departed(notice.peer, now, out)
-            if self.members.living < FEW:
-                self._relay(self.peers.call_seeds(now), now, out)
+            if self.members.live_count < SMALL_CLUSTER_SIZE:
+                self._dispatch(self.peers.redial_seeds(now), now, out)
 
     # ---------------------------------------------------- opening and closing links
-    def link_up(self, limit: int, now: float, out: list[Effect]) -> None:
+    def keep_links(self, limit: int, now: float, out: list[Effect]) -> None:
         """Open or keep links to the first ``limit`` members, in order to collect their status reports."""
         others = (peer for peer in self.members.records if peer != self.me.peer)
         for peer in list(islice(filterfalse(self.members.is_gone, others), limit)):
-            if peer in self._opened:
-                self._opened[peer] = now
+            if peer in self._opened_at:
+                self._opened_at[peer] = now
             else:
-                self._reach(peer, now, out)
+                self._connect(peer, now, out)
 
     def _sweep(self, now: float, out: list[Effect], *, busy: bool) -> None:
         """Open the links that membership needs, and offer to close those that this machine does not need."""
         if not busy:
-            for peer in self.held:
-                self._relay(self.peers.rest(peer, now), now, out)
-            self.held.clear()
-        for peer in self.members.watched:
-            if not self.peers.is_up(peer) and peer not in self._routes:
-                self._reach(peer, now, out)
-        self._waiting = {peer: item for peer, item in self._waiting.items() if now - item[0] <= WAIT_S}
-        for peer, opened in self._opened.items():
-            if self._spare(peer) and now - opened > SPARE_S:
+            for peer in self.job_peers:
+                self._dispatch(self.peers.mark_idle(peer, now), now, out)
+            self.job_peers.clear()
+        for peer in self.members.monitored:
+            if not self.peers.is_up(peer) and peer not in self._inbound_routes:
+                self._connect(peer, now, out)
+        self._queued = {peer: item for peer, item in self._queued.items() if now - item[0] <= QUEUE_TIMEOUT_S}
+        for peer, opened in self._opened_at.items():
+            if self._is_link_unneeded(peer) and now - opened > LINGER_S:
                 out.append(Send(peer, CloseLink(agreed=False)))
-        self._sweep_at = now + SWEEP_S if self._opened or self.members.watched else math.inf
+        self._sweep_at = now + SWEEP_INTERVAL_S if self._opened_at or self.members.monitored else math.inf
 
-    def _spare(self, peer: PeerId) -> bool:
-        if peer in self.held or peer in self.members.watched or self.peers.is_lent(peer):
+    def _is_link_unneeded(self, peer: PeerId) -> bool:
+        if peer in self.job_peers or peer in self.members.monitored or self.peers.is_relaying(peer):
             return False
-        return self.members.living >= FEW or not self.peers.is_wanted(peer)
+        return self.members.live_count >= SMALL_CLUSTER_SIZE or not self.peers.is_configured(peer)
 
     def _on_close_link(self, peer: PeerId, event: Received | LinkReceived, out: list[Effect]) -> None:
-        if self._spare(peer):
+        if self._is_link_unneeded(peer):
             if isinstance(event, Received):
                 out.append(ReplyOn(event.route, CloseLink(agreed=True)))
-            self._opened.pop(peer, None)
+            self._opened_at.pop(peer, None)
             out.extend(self.peers.release(peer))
         elif isinstance(event, LinkReceived):
             # The link became needed after the request, but the other side has already dropped this peer.
-            out.append(SendLink(event.endpoint, Hello(who=self.me)))
+            out.append(SendOnLink(event.endpoint, Hello(who=self.me)))
 
     def snapshot(self, now: float) -> dict[str, Any]:
         return {
-            "living": self.members.living,
-            "pace": self.swim.runtime.pace.name,
-            "health": self.swim.runtime.doubt,
+            "living": self.members.live_count,
+            "pace": self.swim.runtime.timing.name,
+            "health": self.swim.runtime.health_score,
             "members": self.swim.snapshot(now),
             "announcements": [],  # always empty; kept because scripts may read it
         }

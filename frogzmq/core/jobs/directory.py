@@ -26,32 +26,32 @@ from frogzmq.core.gossip.anti_entropy import AntiEntropy, ReplicatedTable, Table
 from frogzmq.core.gossip.members import MemberList, start_ms
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.messages import Identity, JobRow, Participant, ParticipantState, TableId
+from frogzmq.wire.messages import Identity, JobRecordMessage, Participant, ParticipantState, TableId
 
 ACTIVE_LIFETIME_S = float(limits.JOB_LIFETIME_S)
 FINISHED_LIFETIME_S = 60.0  # long enough to replace every copy of the job's earlier records
-REFRESHES = 3  # how many times per lifetime the owner republishes a record that is in use
-HOP_S = 1.0  # subtracted from the lifetime at each hop, as an upper estimate of the transit time
+REFRESHES_PER_LIFETIME = 3  # how many times per lifetime the owner republishes a record that is in use
+HOP_COST_S = 1.0  # subtracted from the lifetime at each hop, as an upper estimate of the transit time
 EXPIRY_INTERVAL_S = 1.0  # records that expire within this time are removed together
 VERSIONS_PER_MS = 1000  # far more than a peer can publish, so a restarted peer begins above its old versions
-LAST_VERSION = (1 << 63) - 1
-LIVE = (ParticipantState.WAITING, ParticipantState.RUNNING, ParticipantState.MEMBER)
+MAX_VERSION = (1 << 63) - 1
+ACTIVE_STATES = (ParticipantState.WAITING, ParticipantState.RUNNING, ParticipantState.MEMBER)
 
 RecordKey = tuple[str, PeerId]  # (job name, owner)
 
 
-def is_active(row: JobRow) -> bool:
+def is_active(row: JobRecordMessage) -> bool:
     """Return whether any process on the record's machine is still in the job."""
-    return any(participant.state in LIVE for participant in row.parties)
+    return any(participant.state in ACTIVE_STATES for participant in row.parties)
 
 
 @dataclass(slots=True)
 class JobRecord:
     """A stored job record, with its anti-entropy hash and its local timers."""
 
-    row: JobRow
+    row: JobRecordMessage
     bucket: int  # the anti-entropy bucket
-    mark: int  # this version's contribution to the bucket's digest
+    record_hash: int  # this version's contribution to the bucket's digest
     received_at: float
     expires_at: float
     refresh_at: float = math.inf  # finite only for this machine's own records that are in use
@@ -61,7 +61,7 @@ class JobRecord:
     def due_at(self) -> float:
         return min(self.expires_at, self.refresh_at)
 
-    def aged(self, now: float) -> JobRow:
+    def aged(self, now: float) -> JobRecordMessage:
         """Return the record with its lifetime and waiting times adjusted to ``now``."""
         age_s = now - self.received_at
         lifetime_s = min(self.expires_at - now, ACTIVE_LIFETIME_S)
@@ -72,7 +72,7 @@ class JobRecord:
         return self.row.model_copy(update={"lifetime_s": lifetime_s, "parties": participants})
 
 
-class Merge(Enum):
+class MergeResult(Enum):
     """The outcome of merging a received record."""
 
     IGNORED = auto()
@@ -80,7 +80,7 @@ class Merge(Enum):
     REFUTE = auto()  # a stale record of this machine, so the caller must publish the job's current state
 
 
-class JobDirectory(ReplicatedTable[JobRow]):
+class JobDirectory(ReplicatedTable[JobRecordMessage]):
     """This peer's replica of the job table.
 
     ``is_awaited(job, peer)`` returns whether a local round still has a participant on that machine. Such a
@@ -107,30 +107,34 @@ class JobDirectory(ReplicatedTable[JobRow]):
         self._peers = peers
         self._members = members
         self._anti_entropy = anti_entropy
-        self._awaited = is_awaited
+        self._is_awaited = is_awaited
         self._by_job: dict[str, dict[PeerId, JobRecord]] = {}
         self._version = start_ms(me) * VERSIONS_PER_MS
         anti_entropy.add(self)
 
     # ------------------------------------------------------------------------ reading
-    def known(self, job: str) -> dict[PeerId, JobRow]:
+    def all_records(self, job: str) -> dict[PeerId, JobRecordMessage]:
         """Return all records of a job, including those of unreachable and excluded machines."""
         return {peer: record.row for peer, record in self._by_job.get(job, {}).items()}
 
-    def get(self, job: str, peer: PeerId) -> JobRow | None:
+    def get(self, job: str, peer: PeerId) -> JobRecordMessage | None:
         """Return one machine's record, or None if there is none or the link to that machine was lost."""
         record = self.records.get((job, peer))
         return record.row if record is not None and not record.link_lost else None
 
-    def of(self, job: str) -> dict[PeerId, JobRow]:
+    def eligible_records(self, job: str) -> dict[PeerId, JobRecordMessage]:
         """Return this machine's record of a job, and those of machines that are neither lost nor excluded."""
         excluded = self.excluded(job).keys() - {self.me.peer}
         records = self._by_job.get(job, {}).items()
         return {peer: record.row for peer, record in records if not record.link_lost and peer not in excluded}
 
-    def listed(self, job: str) -> list[tuple[Identity, Participant]]:
+    def participants(self, job: str) -> list[tuple[Identity, Participant]]:
         """Return ``(machine, participant)`` for every participant in the job's eligible records."""
-        return [(row.who, participant) for row in self.of(job).values() for participant in row.parties]
+        return [
+            (row.who, participant)
+            for row in self.eligible_records(job).values()
+            for participant in row.parties
+        ]
 
     def excluded(self, job: str) -> dict[PeerId, Identity]:
         """Map each machine that is excluded from a job to the machine that has denied it.
@@ -151,12 +155,14 @@ class JobDirectory(ReplicatedTable[JobRow]):
         return now - self.records[job, peer].received_at
 
     # ------------------------------------------------------------------------ writing
-    def publish(self, job: str, participants: list[Participant], now: float, *, in_use: bool) -> JobRow:
+    def publish(
+        self, job: str, participants: list[Participant], now: float, *, in_use: bool
+    ) -> JobRecordMessage:
         """Replace this machine's record of a job. If ``in_use`` is set, it is refreshed periodically."""
-        self._version = min(self._version + 1, LAST_VERSION)
-        active = any(participant.state in LIVE for participant in participants)
+        self._version = min(self._version + 1, MAX_VERSION)
+        active = any(participant.state in ACTIVE_STATES for participant in participants)
         lifetime_s = ACTIVE_LIFETIME_S if active else FINISHED_LIFETIME_S
-        row = JobRow(
+        row = JobRecordMessage(
             job=job,
             who=self.me,
             version=self._version,
@@ -164,8 +170,8 @@ class JobDirectory(ReplicatedTable[JobRow]):
             parties=participants,
             denies=self._denied() if active else [],
         )
-        self._make_room(row, now)  # this machine's records are stored even if the table stays full
-        self._store(row, now, refresh_at=now + lifetime_s / REFRESHES if in_use else math.inf)
+        self._ensure_capacity(row, now)  # this machine's records are stored even if the table stays full
+        self._store(row, now, refresh_at=now + lifetime_s / REFRESHES_PER_LIFETIME if in_use else math.inf)
         return row
 
     def _denied(self) -> list[PeerId]:
@@ -173,34 +179,34 @@ class JobDirectory(ReplicatedTable[JobRow]):
         ordered = sorted(self._peers.denied, key=lambda peer: (not self._is_alive(peer), peer))
         return ordered[: limits.JOB_DENIALS]
 
-    def merge(self, row: JobRow, now: float) -> Merge:
+    def merge(self, row: JobRecordMessage, now: float) -> MergeResult:
         """Merge a record received from another peer."""
-        row = row.model_copy(update={"lifetime_s": row.lifetime_s - HOP_S})
+        row = row.model_copy(update={"lifetime_s": row.lifetime_s - HOP_COST_S})
         old = self.records.get((row.job, row.who.peer))
         if old is not None and row.version < old.row.version:
-            return Merge.IGNORED
+            return MergeResult.IGNORED
         if row.who.peer == self.me.peer:
             self._version = max(self._version, row.version)
             if old is not None and (row.version, row.who.instance) == (old.row.version, old.row.who.instance):
-                return Merge.IGNORED
+                return MergeResult.IGNORED
             if old is not None or row.parties:
-                return Merge.REFUTE
+                return MergeResult.REFUTE
         elif (old is not None and row.version == old.row.version) or not self._is_alive(row.who.peer):
-            return Merge.IGNORED
-        if row.lifetime_s <= 0 or not self._make_room(row, now):
-            return Merge.IGNORED
+            return MergeResult.IGNORED
+        if row.lifetime_s <= 0 or not self._ensure_capacity(row, now):
+            return MergeResult.IGNORED
         self._store(row, now)
-        return Merge.STORED
+        return MergeResult.STORED
 
-    def _store(self, row: JobRow, now: float, refresh_at: float = math.inf) -> None:
+    def _store(self, row: JobRecordMessage, now: float, refresh_at: float = math.inf) -> None:
         key = (row.job, row.who.peer)
         old = self.records.get(key)
         if old is not None:
-            self.digest.toggle(old.bucket, old.mark)
+            self.digest.toggle(old.bucket, old.record_hash)
         record_hash = hash_of(*key, row.version, row.who.instance)
         record = JobRecord(row, bucket_for(*key), record_hash, now, now + row.lifetime_s, refresh_at)
         self.records[key] = self._by_job.setdefault(row.job, {})[row.who.peer] = record
-        self.digest.toggle(record.bucket, record.mark)
+        self.digest.toggle(record.bucket, record.record_hash)
         self.deadline = min(self.deadline, record.due_at)
         # A refresh with unchanged content is not announced, because probes spread it soon enough.
         if old is None or _content(old.row) != _content(row):
@@ -208,12 +214,12 @@ class JobDirectory(ReplicatedTable[JobRow]):
 
     def _remove(self, key: RecordKey) -> None:
         record = self.records.pop(key)
-        self.digest.toggle(record.bucket, record.mark)
+        self.digest.toggle(record.bucket, record.record_hash)
         del self._by_job[key[0]][key[1]]
         if not self._by_job[key[0]]:
             del self._by_job[key[0]]
 
-    def _make_room(self, row: JobRow, now: float) -> bool:
+    def _ensure_capacity(self, row: JobRecordMessage, now: float) -> bool:
         """Return whether ``row`` fits, after evicting a lower-priority record if the table is full."""
         if len(self.records) < self.capacity or (row.job, row.who.peer) in self.records:
             return True
@@ -234,7 +240,7 @@ class JobDirectory(ReplicatedTable[JobRow]):
         self.evicted += not is_active(discarded)
         return victim is not None
 
-    def full_text(self) -> str:
+    def overflow_warning(self) -> str:
         """Return the warning to log when the table has overflowed."""
         text = (
             f"The job table of {self.me.name} is full ({self.capacity} records, one per job and machine). "
@@ -247,7 +253,7 @@ class JobDirectory(ReplicatedTable[JobRow]):
             "run fewer of them at a time."
         )
 
-    def _priority(self, row: JobRow, expires_at: float) -> tuple[int, float]:
+    def _priority(self, row: JobRecordMessage, expires_at: float) -> tuple[int, float]:
         """Return the eviction sort key of a record. The lowest key is evicted first.
 
         Finished records come first, oldest first. Records of jobs that this machine is in come last.
@@ -276,7 +282,7 @@ class JobDirectory(ReplicatedTable[JobRow]):
 
     def remove_if_dead(self, peer: PeerId) -> None:
         if peer != self.me.peer and not self._is_alive(peer):
-            for key in [key for key in self.records if key[1] == peer and not self._awaited(*key)]:
+            for key in [key for key in self.records if key[1] == peer and not self._is_awaited(*key)]:
                 self._remove(key)
 
     def expire(self, now: float) -> list[str]:
@@ -285,7 +291,7 @@ class JobDirectory(ReplicatedTable[JobRow]):
         for key, record in list(self.records.items()):
             if now >= record.refresh_at:
                 refresh.append(key[0])
-            elif now >= record.expires_at and self._awaited(*key):
+            elif now >= record.expires_at and self._is_awaited(*key):
                 # This process was suspended. Keeping the record makes its owner confirm or refute it.
                 record.expires_at = now + FINISHED_LIFETIME_S
             elif now >= record.expires_at:
@@ -298,16 +304,16 @@ class JobDirectory(ReplicatedTable[JobRow]):
     def shared_with(self, peer: PeerId) -> bool:
         return self._peers.is_up(peer)
 
-    def rows(self, buckets: Container[int], now: float) -> Iterator[tuple[int, JobRow]]:
+    def rows(self, buckets: Container[int], now: float) -> Iterator[tuple[int, JobRecordMessage]]:
         for record in self.records.values():
-            if record.bucket in buckets and record.expires_at - now > HOP_S:
+            if record.bucket in buckets and record.expires_at - now > HOP_COST_S:
                 yield record.bucket, record.aged(now)
 
-    def pack(self, rows: list[JobRow]) -> list[JobRow]:
+    def pack(self, rows: list[JobRecordMessage]) -> list[JobRecordMessage]:
         return rows
 
 
-def _content(row: JobRow) -> object:
+def _content(row: JobRecordMessage) -> object:
     """Return the parts of a record that a plain refresh does not change."""
     return (
         row.who,

@@ -10,15 +10,23 @@ import math
 from collections.abc import Callable, Mapping
 
 from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.effects import Effect, Send, TellProcess, Warn
+from frogzmq.core.effects import Effect, Send, SendToProcess, Warn
 from frogzmq.core.jobs.directory import JobDirectory
 from frogzmq.core.jobs.participants import LocalParticipant, denial_text
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import limits, local
-from frogzmq.wire.messages import GONE, Heartbeat, Identity, JobRow, ParticipantState, TeamBeat, TeamPhase
+from frogzmq.wire.messages import (
+    GONE_PHASES,
+    Heartbeat,
+    Identity,
+    JobRecordMessage,
+    ParticipantState,
+    TeamHeartbeat,
+    TeamPhase,
+)
 
 CHECK_INTERVAL_S = 2.0  # how often a team's job records are compared with the heartbeats that arrive
-SILENT_CHECKS = 4  # consecutive checks without a heartbeat after which a machine is reported
+MAX_MISSED_CHECKS = 4  # consecutive checks without a heartbeat after which a machine is reported
 
 
 class HeartbeatRelay:
@@ -41,77 +49,82 @@ class HeartbeatRelay:
         self._directory = directory
         self._peers = peers
         self._participants = participants
-        self._measured = measured_identity
-        self._own: dict[ConnId, Heartbeat] = {}
-        self._latest: dict[str, dict[str, tuple[local.TeamHeard, float]]] = {}
+        self._measured_identity = measured_identity
+        self._local_heartbeats: dict[ConnId, Heartbeat] = {}
+        self._latest: dict[str, dict[str, tuple[local.HeartbeatReceived, float]]] = {}
         """(latest heartbeat, arrival time) by team and member, least recent first. Only teams with a local
         member are tracked."""
         self.deadline = math.inf
-        self._silent: dict[tuple[ConnId, PeerId], tuple[int, str]] = {}
+        self._missed_checks: dict[tuple[ConnId, PeerId], tuple[int, str]] = {}
         """(checks without a heartbeat, reason last reported) by local member and remote machine."""
 
-    def runs(self, job: str) -> bool:
+    def is_running(self, job: str) -> bool:
         """Return whether the team has a member on any machine."""
         return any(
-            participant.state == ParticipantState.MEMBER for _, participant in self._directory.listed(job)
+            participant.state == ParticipantState.MEMBER
+            for _, participant in self._directory.participants(job)
         )
 
-    def said(self, participant: LocalParticipant, beat: Heartbeat, now: float, out: list[Effect]) -> None:
+    def on_local_heartbeat(
+        self, participant: LocalParticipant, beat: Heartbeat, now: float, out: list[Effect]
+    ) -> None:
         """Broadcast a local member's heartbeat to its team."""
-        self._own[participant.conn] = beat
+        self._local_heartbeats[participant.conn] = beat
         self.deadline = min(self.deadline, now + CHECK_INTERVAL_S)
-        self._spread(participant.join.job, beat, now, out)
+        self._broadcast(participant.join.job, beat, now, out)
 
-    def departed(
+    def on_local_departure(
         self, participant: LocalParticipant, clean: bool, reason: str, now: float, out: list[Effect]
     ) -> None:
         """Broadcast a final heartbeat on behalf of a local member that has left or failed."""
-        beat = self._own.pop(participant.conn, None)
+        beat = self._local_heartbeats.pop(participant.conn, None)
         if beat is not None:
-            self._spread(participant.join.job, _last_words(beat, clean, reason), now, out)
+            self._broadcast(participant.join.job, _final_heartbeat(beat, clean, reason), now, out)
 
-    def heard(self, peer: PeerId, message: TeamBeat, now: float, out: list[Effect]) -> None:
+    def on_remote_heartbeat(
+        self, peer: PeerId, message: TeamHeartbeat, now: float, out: list[Effect]
+    ) -> None:
         """Deliver a heartbeat from another machine, unless it is stale or either machine is excluded."""
-        machine = self._peers.who(peer)
+        machine = self._peers.identity_of(peer)
         if machine is None or machine.instance != message.instance or not self._peers.is_up(peer):
             return
         excluded = self._directory.excluded(message.job)
         if peer not in excluded and self._directory.me.peer not in excluded:
-            self._tell(message.job, machine, message.beat, now, out)
+            self._deliver(message.job, machine, message.beat, now, out)
 
-    def report_outsiders(self, now: float, out: list[Effect]) -> None:
+    def report_missing_heartbeats(self, now: float, out: list[Effect]) -> None:
         """Warn local members about machines that run the same job but whose heartbeats do not arrive."""
-        members = [self._participants[conn] for conn in self._own if conn in self._participants]
+        members = [self._participants[conn] for conn in self._local_heartbeats if conn in self._participants]
         self.deadline = now + CHECK_INTERVAL_S if members else math.inf
-        previous, self._silent = self._silent, {}
+        previous, self._missed_checks = self._missed_checks, {}
         warnings: dict[str, None] = {}  # an ordered set, so that the peer logs each warning once per team
         for participant in members:
-            for row in self._unheard(participant.join.job, now):
+            for row in self._records_without_heartbeat(participant.join.job, now):
                 checks, reported = previous.get((participant.conn, row.who.peer), (0, ""))
-                reason = self._reason(row) if checks + 1 >= SILENT_CHECKS else ""
-                self._silent[participant.conn, row.who.peer] = checks + 1, reason
+                reason = self._explain_missing(row) if checks + 1 >= MAX_MISSED_CHECKS else ""
+                self._missed_checks[participant.conn, row.who.peer] = checks + 1, reason
                 if reason != reported:
                     text = f"{row.who.name} runs the same job but is not in this team. {reason}"
-                    out.append(TellProcess(participant.conn, local.JobNote(text=text)))
+                    out.append(SendToProcess(participant.conn, local.JobNote(text=text)))
                     warnings[f"{participant.join.job}: {text}"] = None
         out.extend(map(Warn, warnings))
 
-    def _unheard(self, job: str, now: float) -> list[JobRow]:
+    def _records_without_heartbeat(self, job: str, now: float) -> list[JobRecordMessage]:
         """Return the records of other machines that list a member but have sent no recent heartbeat."""
         recent = {
             heartbeat.who.peer
             for heartbeat, received_at in self._latest.get(job, {}).values()
-            if now - received_at <= CHECK_INTERVAL_S and heartbeat.beat.phase not in GONE
+            if now - received_at <= CHECK_INTERVAL_S and heartbeat.beat.phase not in GONE_PHASES
         }
         return [
             row
-            for peer, row in self._directory.known(job).items()
+            for peer, row in self._directory.all_records(job).items()
             if peer != self._directory.me.peer
             and peer not in recent
             and any(participant.state == ParticipantState.MEMBER for participant in row.parties)
         ]
 
-    def _reason(self, row: JobRow) -> str:
+    def _explain_missing(self, row: JobRecordMessage) -> str:
         """Explain, in complete sentences, why no heartbeats arrive from the machine that owns ``row``."""
         me = self._directory.me
         excluded = self._directory.excluded(row.job)
@@ -127,17 +140,19 @@ class HeartbeatRelay:
         """Notify the local members that all members on an unreachable machine are lost."""
         for job, members in list(self._latest.items()):
             for heartbeat, _ in list(members.values()):
-                if heartbeat.who.peer == peer and heartbeat.beat.phase not in GONE:
-                    self._tell(job, heartbeat.who, _last_words(heartbeat.beat, False, reason), now, out)
+                if heartbeat.who.peer == peer and heartbeat.beat.phase not in GONE_PHASES:
+                    self._deliver(
+                        job, heartbeat.who, _final_heartbeat(heartbeat.beat, False, reason), now, out
+                    )
 
-    def _spread(self, job: str, beat: Heartbeat, now: float, out: list[Effect]) -> None:
-        me = self._measured()
-        message = TeamBeat(job=job, instance=me.instance, beat=beat)
-        rows = self._directory.of(job).items()
+    def _broadcast(self, job: str, beat: Heartbeat, now: float, out: list[Effect]) -> None:
+        me = self._measured_identity()
+        message = TeamHeartbeat(job=job, instance=me.instance, beat=beat)
+        rows = self._directory.eligible_records(job).items()
         out.extend(Send(peer, message) for peer, row in rows if row.parties and self._peers.is_up(peer))
-        self._tell(job, me, beat, now, out)
+        self._deliver(job, me, beat, now, out)
 
-    def _tell(self, job: str, machine: Identity, beat: Heartbeat, now: float, out: list[Effect]) -> None:
+    def _deliver(self, job: str, machine: Identity, beat: Heartbeat, now: float, out: list[Effect]) -> None:
         """Record a heartbeat and pass it to the team's local members."""
         local_members = [
             participant
@@ -147,13 +162,13 @@ class HeartbeatRelay:
         if not local_members:
             self._latest.pop(job, None)
             return
-        heartbeat = local.TeamHeard(who=machine, beat=beat)
+        heartbeat = local.HeartbeatReceived(who=machine, beat=beat)
         members = self._latest.setdefault(job, {})
         members.pop(beat.id, None)
         members[beat.id] = heartbeat, now
         if len(members) > limits.TEAM_MEMBERS:
             del members[next(iter(members))]
-        out.extend(TellProcess(participant.conn, heartbeat) for participant in local_members)
+        out.extend(SendToProcess(participant.conn, heartbeat) for participant in local_members)
 
     def snapshot(self, now: float) -> list[dict[str, object]]:
         fields = {"pid", "phase", "step", "share", "speed", "text"}
@@ -165,7 +180,7 @@ class HeartbeatRelay:
         ]
 
 
-def _last_words(beat: Heartbeat, clean: bool, reason: str) -> Heartbeat:
+def _final_heartbeat(beat: Heartbeat, clean: bool, reason: str) -> Heartbeat:
     """Return a copy of a member's last heartbeat that marks the member as left or lost."""
     phase = TeamPhase.LEFT if clean else TeamPhase.LOST
     return beat.model_copy(update={"phase": phase, "text": limits.clip(reason, limits.NAME_CHARS)})

@@ -25,24 +25,25 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
-from frogzmq.core.effects import Effect, Send, TellProcess
+from frogzmq.core.effects import Effect, Send, SendToProcess
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.local import StoreReply
-from frogzmq.wire.messages import StoreAnswer, StoreAsk, StoreCall, StoreOp, StoreOutcome
+from frogzmq.wire.messages import RemoteStoreReply, RemoteStoreRequest, StoreCall, StoreOp, StoreOutcome
 
 OK = StoreOutcome()
-WAITS = frozenset((StoreOp.GET, StoreOp.WAIT, StoreOp.READY))  # operations that block until their key exists
-CHANGES = frozenset(  # must not be executed twice
+# operations that block until their key exists
+BLOCKING_OPS = frozenset((StoreOp.GET, StoreOp.WAIT, StoreOp.READY))
+WRITE_OPS = frozenset(  # must not be executed twice
     (StoreOp.SET, StoreOp.ADD, StoreOp.COMPARE_SET, StoreOp.APPEND, StoreOp.DELETE, StoreOp.PUSH, StoreOp.POP)
 )
 # Bounds of the exponential backoff between retransmissions. They are long because requests are rarely lost.
-FIRST_REPEAT_S = 1.0
-LAST_REPEAT_S = 8.0
-GRACE_S = 3.0  # added to a call's timeout, so that the owner's own timeout reply can arrive
+INITIAL_RETRANSMIT_S = 1.0
+MAX_RETRANSMIT_S = 8.0
+REPLY_GRACE_S = 3.0  # added to a call's timeout, so that the owner's own timeout reply can arrive
 
 
-class Ticket(NamedTuple):
+class Requester(NamedTuple):
     """The destination of a reply: a local process or another machine."""
 
     peer: PeerId
@@ -50,16 +51,16 @@ class Ticket(NamedTuple):
     n: int  # the requester's number for the request
 
 
-Outcomes = list[tuple[Ticket, StoreOutcome]]
+Outcomes = list[tuple[Requester, StoreOutcome]]
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _BlockedRead:
     """A read that is blocked until its key exists or its deadline passes."""
 
-    ticket: Ticket
+    requester: Requester
     call: StoreCall
-    until: float
+    deadline: float
 
 
 class OwnedKeys:
@@ -71,12 +72,12 @@ class OwnedKeys:
     def __init__(self) -> None:
         self.values: dict[str, bytes] = {}
         self.queues: dict[str, deque[bytes]] = {}
-        self.size = 0  # of all values and queue entries
-        self.queued = 0  # in all queues
+        self.total_bytes = 0  # of all values and queue entries
+        self.num_queue_entries = 0  # in all queues
         self.deadline = math.inf
-        self._waiting: dict[str, list[_Waiting]] = {}
-        self._waiters = 0
-        self._do: dict[StoreOp, Callable[[StoreCall], StoreOutcome]] = {
+        self._blocked_reads: dict[str, list[_BlockedRead]] = {}
+        self._num_blocked = 0
+        self._handlers: dict[StoreOp, Callable[[StoreCall], StoreOutcome]] = {
             StoreOp.SET: lambda call: self._put(call.key, call.value),
             StoreOp.ADD: self._add,
             StoreOp.COMPARE_SET: self._compare_set,
@@ -92,60 +93,63 @@ class OwnedKeys:
             StoreOp.LENGTH: lambda call: StoreOutcome(number=len(self.queues.get(call.key, ()))),
         }
 
-    def call(self, call: StoreCall, requester: Ticket, now: float) -> Outcomes:
+    def execute(self, call: StoreCall, requester: Requester, now: float) -> Outcomes:
         """Execute an operation. Return its outcome, unless it blocks, and those of the reads it unblocks."""
-        if call.op not in WAITS:
-            outcomes = [(requester, self._do[call.op](call))]
-            if call.key in self._waiting:
-                outcomes += self._settle([call.key], lambda read: self._found(read.call))
+        if call.op not in BLOCKING_OPS:
+            outcomes = [(requester, self._handlers[call.op](call))]
+            if call.key in self._blocked_reads:
+                outcomes += self._complete_reads([call.key], lambda read: self._try_read(read.call))
             return outcomes
-        outcome = self._found(call)
+        outcome = self._try_read(call)
         if outcome is None and call.wait_s <= 0:
-            outcome = _late(call)
-        elif outcome is None and self._waiters >= limits.STORE_KEYS:
-            outcome = _full(f"{self._waiters} reads are already waiting")
+            outcome = _timeout_outcome(call)
+        elif outcome is None and self._num_blocked >= limits.STORE_KEYS:
+            outcome = _full_outcome(f"{self._num_blocked} reads are already waiting")
         if outcome is not None:
             return [(requester, outcome)]
-        read = _Waiting(requester, call, now + call.wait_s)
-        self._waiting.setdefault(call.key, []).append(read)
-        self._waiters += 1
-        self.deadline = min(self.deadline, read.until)
+        read = _BlockedRead(requester, call, now + call.wait_s)
+        self._blocked_reads.setdefault(call.key, []).append(read)
+        self._num_blocked += 1
+        self.deadline = min(self.deadline, read.deadline)
         return []
 
-    def _settle(self, keys: list[str], outcome_of: Callable[[_Waiting], StoreOutcome | None]) -> Outcomes:
+    def _complete_reads(
+        self, keys: list[str], outcome_of: Callable[[_BlockedRead], StoreOutcome | None]
+    ) -> Outcomes:
         """Complete the reads blocked on ``keys`` for which ``outcome_of`` returns an outcome."""
         outcomes: Outcomes = []
         for key in keys:
             still_blocked = []
-            for read in self._waiting.pop(key):
+            for read in self._blocked_reads.pop(key):
                 outcome = outcome_of(read)
                 if outcome is None:
                     still_blocked.append(read)
                 else:
-                    outcomes.append((read.ticket, outcome))
+                    outcomes.append((read.requester, outcome))
             if still_blocked:
-                self._waiting[key] = still_blocked
-        self._waiters -= len(outcomes)
+                self._blocked_reads[key] = still_blocked
+        self._num_blocked -= len(outcomes)
         return outcomes
 
     def tick(self, now: float) -> Outcomes:
         """Time out the blocked reads whose deadline has passed."""
         if now < self.deadline:
             return []
-        timed_out = self._settle(
-            list(self._waiting), lambda read: _late(read.call) if now >= read.until else None
+        timed_out = self._complete_reads(
+            list(self._blocked_reads),
+            lambda read: _timeout_outcome(read.call) if now >= read.deadline else None,
         )
         self.deadline = min(
-            (read.until for reads in self._waiting.values() for read in reads), default=math.inf
+            (read.deadline for reads in self._blocked_reads.values() for read in reads), default=math.inf
         )
         return timed_out
 
-    def forget(self, is_gone: Callable[[Ticket], bool]) -> None:
+    def drop_reads(self, is_gone: Callable[[Requester], bool]) -> None:
         """Drop the blocked reads whose requester is gone, without replying."""
-        self._settle(list(self._waiting), lambda read: OK if is_gone(read.ticket) else None)
+        self._complete_reads(list(self._blocked_reads), lambda read: OK if is_gone(read.requester) else None)
 
     # ----------------------------------------------------------------- operations
-    def _found(self, call: StoreCall) -> StoreOutcome | None:
+    def _try_read(self, call: StoreCall) -> StoreOutcome | None:
         """Return the outcome of a blocking read, or None if its key or queue does not exist yet."""
         if call.op == StoreOp.READY:
             return OK if call.key in self.queues else None
@@ -157,13 +161,15 @@ class OwnedKeys:
     def _put(self, key: str, value: bytes, success: StoreOutcome = OK) -> StoreOutcome:
         """Store a value and return ``success``, or return a ``StoreFull`` outcome if it exceeds a limit."""
         old = self.values.get(key)
-        size = self.size + len(value) - len(old or b"")
+        size = self.total_bytes + len(value) - len(old or b"")
         if old is None and len(self.values) >= limits.STORE_KEYS:
-            return _full(f"it has {len(self.values)} keys")
+            return _full_outcome(f"it has {len(self.values)} keys")
         if size > limits.STORE_BYTES or len(value) > limits.VALUE_BYTES:
-            return _full(f"key {key!r} would have {len(value)} bytes, and all values together {size} bytes")
+            return _full_outcome(
+                f"key {key!r} would have {len(value)} bytes, and all values together {size} bytes"
+            )
         self.values[key] = value
-        self.size = size
+        self.total_bytes = size
         return success
 
     def _add(self, call: StoreCall) -> StoreOutcome:
@@ -188,7 +194,7 @@ class OwnedKeys:
 
     def _delete(self, call: StoreCall) -> StoreOutcome:
         old = self.values.pop(call.key, None)
-        self.size -= len(old or b"")
+        self.total_bytes -= len(old or b"")
         return StoreOutcome(number=int(old is not None))
 
     def _keys(self, call: StoreCall) -> StoreOutcome:
@@ -198,11 +204,14 @@ class OwnedKeys:
         return StoreOutcome(keys=keys[start : start + limits.STORE_KEYS_PAGE])
 
     def _push(self, call: StoreCall) -> StoreOutcome:
-        if self.queued >= limits.STORE_KEYS or self.size + len(call.value) > limits.STORE_BYTES:
-            return _full(f"its queues have {self.queued} entries")
+        if (
+            self.num_queue_entries >= limits.STORE_KEYS
+            or self.total_bytes + len(call.value) > limits.STORE_BYTES
+        ):
+            return _full_outcome(f"its queues have {self.num_queue_entries} entries")
         self.queues.setdefault(call.key, deque()).append(call.value)
-        self.queued += 1
-        self.size += len(call.value)
+        self.num_queue_entries += 1
+        self.total_bytes += len(call.value)
         return OK
 
     def _pop(self, call: StoreCall) -> StoreOutcome:
@@ -212,42 +221,42 @@ class OwnedKeys:
         value = queue.popleft()
         if not queue:
             del self.queues[call.key]
-        self.queued -= 1
-        self.size -= len(value)
+        self.num_queue_entries -= 1
+        self.total_bytes -= len(value)
         return StoreOutcome(number=1, value=value)
 
 
-def _late(call: StoreCall) -> StoreOutcome:
+def _timeout_outcome(call: StoreCall) -> StoreOutcome:
     kind = "queue" if call.op == StoreOp.READY else "key"
     # The launcher (`cli/run.py`) recognizes this error by the word "timeout".
     text = f"The {kind} {call.key!r} did not appear in the store within the timeout of {call.wait_s:g} s."
     return StoreOutcome(code="DeadlineExceeded", text=text)
 
 
-def _full(reason: str) -> StoreOutcome:
+def _full_outcome(reason: str) -> StoreOutcome:
     return StoreOutcome(code="StoreFull", text=f"The job's store is full on the key's machine: {reason}.")
 
 
 @dataclass(slots=True)
-class _Question:
+class _PendingRequest:
     """A request to another machine that has not been answered yet."""
 
     conn: ConnId
     req: int
     owner: PeerId
-    ask: StoreAsk
-    until: float
-    repeat_at: float
-    pause_s: float = FIRST_REPEAT_S
+    request: RemoteStoreRequest
+    deadline: float
+    retransmit_at: float
+    backoff_s: float = INITIAL_RETRANSMIT_S
 
 
 @dataclass(slots=True)
-class _Asker:
+class _RequesterState:
     """The state that an owner keeps for each other machine, to detect duplicate requests."""
 
-    floor: int = 1  # the replies to all writes below this number have been acked
-    answers: dict[int, StoreAnswer] = field(default_factory=dict)  # by write number
-    reads: set[int] = field(default_factory=set)  # request numbers of the reads that are blocked here
+    acked_below: int = 1  # the replies to all writes below this number have been acked
+    cached_replies: dict[int, RemoteStoreReply] = field(default_factory=dict)  # by write number
+    blocked_reads: set[int] = field(default_factory=set)  # request numbers of the reads that are blocked here
 
 
 def owner_of(key: str, peers: Sequence[PeerId]) -> PeerId:
@@ -273,165 +282,181 @@ class RoundStore:
         self.me = me
         self.peers = list(peers)
         self._name_of = name_of
-        self.mine = OwnedKeys()
-        self.down: dict[PeerId, str] = {}  # machines that are currently unreachable, with the reason
-        self._questions: dict[int, _Question] = {}
-        self._askers = {peer: _Asker() for peer in peers if peer != me}
-        self._changes = dict.fromkeys(peers, 0)  # by owner
-        self._of_conn: dict[ConnId, int] = {}  # by local process
-        self._n = 0
-        self._repeat_at = math.inf
+        self.owned = OwnedKeys()
+        self.unreachable: dict[PeerId, str] = {}  # machines that are currently unreachable, with the reason
+        self._pending_requests: dict[int, _PendingRequest] = {}
+        self._requesters = {peer: _RequesterState() for peer in peers if peer != me}
+        self._last_write_numbers = dict.fromkeys(peers, 0)  # by owner
+        self._num_pending_calls: dict[ConnId, int] = {}  # by local process
+        self._last_request_number = 0
+        self._retransmit_at = math.inf
 
     @property
     def deadline(self) -> float:
-        return min(self.mine.deadline, self._repeat_at)
+        return min(self.owned.deadline, self._retransmit_at)
 
     # ------------------------------------------------------------- local processes
     def request(self, conn: ConnId, req: int, call: StoreCall, now: float, out: list[Effect]) -> None:
         """Handle a call from a local process, either here or by forwarding it to the key's owner."""
-        num_pending = self._of_conn[conn] = self._of_conn.get(conn, 0) + 1
+        num_pending = self._num_pending_calls[conn] = self._num_pending_calls.get(conn, 0) + 1
         if call.op not in (StoreOp.COUNT, StoreOp.KEYS):
             owner = owner_of(call.key, self.peers)
         elif 0 <= call.amount < len(self.peers):
             owner = self.peers[call.amount]
         else:
             text = f"Machine index {call.amount} is out of range: the round has {len(self.peers)} machines."
-            self._done(conn, req, StoreOutcome(code="ConfigError", text=text), out)
+            self._reply_to_process(conn, req, StoreOutcome(code="ConfigError", text=text), out)
             return
         if num_pending > limits.STORE_CALLS:
             text = f"This process already has {limits.STORE_CALLS} pending store calls, which is the limit."
-            self._done(conn, req, StoreOutcome(code="StoreFull", text=text), out)
-        elif owner in self.down:
-            self._done(conn, req, self._lost(owner, call, self.down[owner], asked=False), out)
+            self._reply_to_process(conn, req, StoreOutcome(code="StoreFull", text=text), out)
+        elif owner in self.unreachable:
+            self._reply_to_process(
+                conn, req, self._unreachable_outcome(owner, call, self.unreachable[owner], sent=False), out
+            )
         elif owner == self.me:
-            self._answer(self.mine.call(call, Ticket(self.me, conn, req), now), out)
+            self._send_replies(self.owned.execute(call, Requester(self.me, conn, req), now), out)
         else:
-            self._ask(conn, req, owner, call, now, out)
+            self._forward(conn, req, owner, call, now, out)
 
-    def _ask(
+    def _forward(
         self, conn: ConnId, req: int, owner: PeerId, call: StoreCall, now: float, out: list[Effect]
     ) -> None:
-        self._n += 1
+        self._last_request_number += 1
         write_number = 0
-        if call.op in CHANGES:
-            write_number = self._changes[owner] = self._changes[owner] + 1
-        request = StoreAsk(round=self.round, n=self._n, once=write_number, upto=0, call=call)
-        pending = _Question(conn, req, owner, request, now + call.wait_s + GRACE_S, now + FIRST_REPEAT_S)
-        self._questions[self._n] = pending
-        self._repeat_at = min(self._repeat_at, pending.repeat_at)
-        self._say(pending, out)
+        if call.op in WRITE_OPS:
+            write_number = self._last_write_numbers[owner] = self._last_write_numbers[owner] + 1
+        request = RemoteStoreRequest(
+            round=self.round, n=self._last_request_number, once=write_number, upto=0, call=call
+        )
+        pending = _PendingRequest(
+            conn, req, owner, request, now + call.wait_s + REPLY_GRACE_S, now + INITIAL_RETRANSMIT_S
+        )
+        self._pending_requests[self._last_request_number] = pending
+        self._retransmit_at = min(self._retransmit_at, pending.retransmit_at)
+        self._send_request(pending, out)
 
-    def _say(self, pending: _Question, out: list[Effect]) -> None:
+    def _send_request(self, pending: _PendingRequest, out: list[Effect]) -> None:
         """Send or retransmit a request, with a cumulative ack of the replies to earlier writes."""
         owner = pending.owner
         pending_writes = [
-            other.ask.once for other in self._questions.values() if other.owner == owner and other.ask.once
+            other.request.once
+            for other in self._pending_requests.values()
+            if other.owner == owner and other.request.once
         ]
-        acked_below = min(pending_writes, default=self._changes[owner] + 1)
-        out.append(Send(owner, pending.ask.model_copy(update={"upto": acked_below})))
+        acked_below = min(pending_writes, default=self._last_write_numbers[owner] + 1)
+        out.append(Send(owner, pending.request.model_copy(update={"upto": acked_below})))
 
-    def _lost(self, owner: PeerId, call: StoreCall, reason: str, *, asked: bool) -> StoreOutcome:
+    def _unreachable_outcome(
+        self, owner: PeerId, call: StoreCall, reason: str, *, sent: bool
+    ) -> StoreOutcome:
         """Return the error for a call whose owner is unreachable. A ``sent`` call may have executed."""
-        caveat = " (the write may have been applied)" if asked and call.op in CHANGES else ""
+        caveat = " (the write may have been applied)" if sent and call.op in WRITE_OPS else ""
         text = (
             f"Store operation {call.op} on key {call.key!r} failed, because machine {self._name_of(owner)}, "
             f"which owns the key, is unreachable: {reason}"
         )
         return StoreOutcome(code="PeerUnreachable", text=limits.clip(text + caveat))
 
-    def _done(self, conn: ConnId, req: int, outcome: StoreOutcome, out: list[Effect]) -> None:
-        if conn in self._of_conn:
-            self._of_conn[conn] -= 1
-        out.append(TellProcess(conn, StoreReply(req=req, outcome=outcome)))
+    def _reply_to_process(self, conn: ConnId, req: int, outcome: StoreOutcome, out: list[Effect]) -> None:
+        if conn in self._num_pending_calls:
+            self._num_pending_calls[conn] -= 1
+        out.append(SendToProcess(conn, StoreReply(req=req, outcome=outcome)))
 
-    def _end(self, n: int, outcome: StoreOutcome, out: list[Effect]) -> None:
-        pending = self._questions.pop(n)
-        self._done(pending.conn, pending.req, outcome, out)
+    def _complete_request(self, n: int, outcome: StoreOutcome, out: list[Effect]) -> None:
+        pending = self._pending_requests.pop(n)
+        self._reply_to_process(pending.conn, pending.req, outcome, out)
 
-    def closed(self, conn: ConnId) -> None:
+    def on_disconnect(self, conn: ConnId) -> None:
         """Drop the reads of a local process that has disconnected. Its writes are retried until answered."""
-        self._of_conn.pop(conn, None)
-        self.mine.forget(lambda requester: requester.peer == self.me and requester.conn == conn)
-        self._questions = {
-            n: other for n, other in self._questions.items() if other.conn != conn or other.ask.once
+        self._num_pending_calls.pop(conn, None)
+        self.owned.drop_reads(lambda requester: requester.peer == self.me and requester.conn == conn)
+        self._pending_requests = {
+            n: other
+            for n, other in self._pending_requests.items()
+            if other.conn != conn or other.request.once
         }
 
     # -------------------------------------------------------------- other machines
-    def asked(self, peer: PeerId, request: StoreAsk, now: float, out: list[Effect]) -> None:
+    def on_request(self, peer: PeerId, request: RemoteStoreRequest, now: float, out: list[Effect]) -> None:
         """Handle a request from another machine. A duplicate write gets the cached reply."""
-        state = self._askers.get(peer)
+        state = self._requesters.get(peer)
         if state is None:
             return
-        if request.upto > state.floor:
-            state.answers = {
+        if request.upto > state.acked_below:
+            state.cached_replies = {
                 write_number: answer
-                for write_number, answer in state.answers.items()
+                for write_number, answer in state.cached_replies.items()
                 if write_number >= request.upto
             }
-            state.floor = request.upto
-        requester = Ticket(peer, ConnId(0), request.n)
+            state.acked_below = request.upto
+        requester = Requester(peer, ConnId(0), request.n)
         if not request.once:
-            if request.n not in state.reads:
-                if request.call.op in WAITS:
-                    state.reads.add(request.n)
-                self._answer(self.mine.call(request.call, requester, now), out)
-        elif request.once in state.answers:
-            out.append(Send(peer, state.answers[request.once]))
-        elif request.once >= state.floor and len(state.answers) < limits.STORE_KEYS:
+            if request.n not in state.blocked_reads:
+                if request.call.op in BLOCKING_OPS:
+                    state.blocked_reads.add(request.n)
+                self._send_replies(self.owned.execute(request.call, requester, now), out)
+        elif request.once in state.cached_replies:
+            out.append(Send(peer, state.cached_replies[request.once]))
+        elif request.once >= state.acked_below and len(state.cached_replies) < limits.STORE_KEYS:
             # A peer with more cached replies than the limit is not acking them, so its writes are ignored.
-            outcomes = self.mine.call(request.call, requester, now)
-            state.answers[request.once] = StoreAnswer(round=self.round, n=request.n, outcome=outcomes[0][1])
-            self._answer(outcomes, out)
+            outcomes = self.owned.execute(request.call, requester, now)
+            state.cached_replies[request.once] = RemoteStoreReply(
+                round=self.round, n=request.n, outcome=outcomes[0][1]
+            )
+            self._send_replies(outcomes, out)
 
-    def _answer(self, outcomes: Outcomes, out: list[Effect]) -> None:
+    def _send_replies(self, outcomes: Outcomes, out: list[Effect]) -> None:
         for (peer, conn, n), outcome in outcomes:
             if peer == self.me:
-                self._done(conn, n, outcome, out)
+                self._reply_to_process(conn, n, outcome, out)
             else:
-                self._askers[peer].reads.discard(n)
-                out.append(Send(peer, StoreAnswer(round=self.round, n=n, outcome=outcome)))
+                self._requesters[peer].blocked_reads.discard(n)
+                out.append(Send(peer, RemoteStoreReply(round=self.round, n=n, outcome=outcome)))
 
-    def answered(self, peer: PeerId, answer: StoreAnswer, out: list[Effect]) -> None:
-        pending = self._questions.get(answer.n)
+    def on_reply(self, peer: PeerId, answer: RemoteStoreReply, out: list[Effect]) -> None:
+        pending = self._pending_requests.get(answer.n)
         if pending is not None and pending.owner == peer:
-            self._end(answer.n, answer.outcome, out)
+            self._complete_request(answer.n, answer.outcome, out)
 
     def peer_up(self, peer: PeerId, now: float, out: list[Effect]) -> None:
         """Mark a machine as reachable, and retransmit the requests to it, which may have been lost."""
-        self.down.pop(peer, None)
-        for pending in self._questions.values():
+        self.unreachable.pop(peer, None)
+        for pending in self._pending_requests.values():
             if pending.owner == peer:
-                pending.repeat_at = self._repeat_at = now
+                pending.retransmit_at = self._retransmit_at = now
         self.tick(now, out)
 
     def peer_down(self, peer: PeerId, reason: str, out: list[Effect]) -> None:
         """Fail the requests to an unreachable machine, and drop its blocked reads."""
-        if peer not in self._askers:
+        if peer not in self._requesters:
             return
-        self.down[peer] = reason
-        self.mine.forget(lambda requester: requester.peer == peer)
-        self._askers[peer].reads.clear()
-        for n, pending in list(self._questions.items()):
+        self.unreachable[peer] = reason
+        self.owned.drop_reads(lambda requester: requester.peer == peer)
+        self._requesters[peer].blocked_reads.clear()
+        for n, pending in list(self._pending_requests.items()):
             if pending.owner == peer:
-                self._end(n, self._lost(peer, pending.ask.call, reason, asked=True), out)
+                self._complete_request(
+                    n, self._unreachable_outcome(peer, pending.request.call, reason, sent=True), out
+                )
 
     def tick(self, now: float, out: list[Effect]) -> None:
-        self._answer(self.mine.tick(now), out)
-        if now < self._repeat_at:
+        self._send_replies(self.owned.tick(now), out)
+        if now < self._retransmit_at:
             return
-        for n, pending in list(self._questions.items()):
-            if now >= pending.until:
-                caveat = " The write may have been applied." if pending.ask.once else ""
+        for n, pending in list(self._pending_requests.items()):
+            if now >= pending.deadline:
+                caveat = " The write may have been applied." if pending.request.once else ""
                 # The launcher (`cli/run.py`) recognizes this error by the word "timeout".
                 text = (
-                    f"Store operation {pending.ask.call.op} on key {pending.ask.call.key!r} reached its "
-                    f"timeout: machine {self._name_of(pending.owner)}, which owns the key, did not "
+                    f"Store operation {pending.request.call.op} on key {pending.request.call.key!r} reached "
+                    f"its timeout: machine {self._name_of(pending.owner)}, which owns the key, did not "
                     f"answer.{caveat}"
                 )
-                self._end(n, StoreOutcome(code="DeadlineExceeded", text=limits.clip(text)), out)
-            elif now >= pending.repeat_at:
-                self._say(pending, out)
-                pending.pause_s = min(LAST_REPEAT_S, 2 * pending.pause_s)
-                pending.repeat_at = now + pending.pause_s
-        times = [min(other.repeat_at, other.until) for other in self._questions.values()]
-        self._repeat_at = min(times, default=math.inf)
+                self._complete_request(n, StoreOutcome(code="DeadlineExceeded", text=limits.clip(text)), out)
+            elif now >= pending.retransmit_at:
+                self._send_request(pending, out)
+                pending.backoff_s = min(MAX_RETRANSMIT_S, 2 * pending.backoff_s)
+                pending.retransmit_at = now + pending.backoff_s
+        times = [min(other.retransmit_at, other.deadline) for other in self._pending_requests.values()]
+        self._retransmit_at = min(times, default=math.inf)

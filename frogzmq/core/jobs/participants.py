@@ -8,11 +8,11 @@ from dataclasses import dataclass
 
 from frogzmq.core.connections.contact import Contact
 from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.jobs.directory import LIVE, JobDirectory, is_active
+from frogzmq.core.jobs.directory import ACTIVE_STATES, JobDirectory, is_active
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import limits
 from frogzmq.wire.local import JobJoin
-from frogzmq.wire.messages import Identity, JobRow, Participant, ParticipantState
+from frogzmq.wire.messages import Identity, JobRecordMessage, Participant, ParticipantState
 
 
 @dataclass(slots=True)
@@ -26,25 +26,25 @@ class LocalParticipant:
     pid: int
     id: int
     join: JobJoin
-    since: float
-    note_at: float
+    joined_at: float
+    next_note_at: float
     state: ParticipantState = ParticipantState.WAITING
-    bound: str = ""  # the proposed round that this machine has voted for, or empty
+    promised_round: str = ""  # the proposed round that this machine has voted for, or empty
     round: str = ""  # the round that the process is in, or empty
     closed: bool = False  # the job was closed, so this process starts no further round
     # If the process joined a job that was already closed, it ignores closures until this time, because they
     # concern the previous run. Otherwise 0.
-    apart_until: float = 0.0
-    spare: bool = False  # the job is full, and this process waits for a free slot without a timeout
-    until: float = math.inf  # when waiting for a round times out
+    ignore_close_until: float = 0.0
+    on_standby: bool = False  # the job is full, and this process waits for a free slot without a timeout
+    deadline: float = math.inf  # when waiting for a round times out
     # (highest number of waiting participants so far, status text at the time)
-    most: tuple[int, str] = (0, "")
+    peak_status: tuple[int, str] = (0, "")
 
     def same_size(self, other: Participant) -> bool:
         """Return whether ``other`` requests the same minimum and maximum number of participants."""
         return (self.join.low, self.join.high) == (other.low, other.high)
 
-    def rival(self, me: PeerId, participants: list[tuple[Identity, Participant]]) -> str:
+    def conflicting_process(self, me: PeerId, participants: list[tuple[Identity, Participant]]) -> str:
         """Describe another process that claims the same node rank and wins it, or return "" if there is none.
 
         The claimant with the lowest ``(peer id, participant id)`` wins.
@@ -53,27 +53,27 @@ class LocalParticipant:
             if (
                 participant.place == self.join.place >= 0
                 and (machine.peer, participant.id) < (me, self.id)
-                and participant.state in LIVE
+                and participant.state in ACTIVE_STATES
             ):
                 return f"process {participant.pid} on {machine.name}"
         return ""
 
-    def record(self, now: float) -> Participant:
+    def to_record(self, now: float) -> Participant:
         """Return this participant's entry for the job record."""
         fields = self.join.model_dump(include={"slots", "place", "low", "high"})
         fields |= {"state": self.state, "round": self.round, "closed": self.closed, "text": ""}
-        waited_s = max(0.0, now - self.since)
+        waited_s = max(0.0, now - self.joined_at)
         return Participant(id=self.id, pid=self.pid, waited_s=waited_s, **fields)
 
-    def gone(self, clean: bool, reason: str, now: float) -> Participant:
+    def to_departed_record(self, clean: bool, reason: str, now: float) -> Participant:
         """Return the entry to publish after this participant has left or failed."""
         state = ParticipantState.LEFT if clean else ParticipantState.FAILED
         text = limits.clip(reason.partition("\n")[0], limits.PARTICIPANT_CHARS)
-        update = {"state": state, "round": self.round or self.bound, "text": text}
-        return self.record(now).model_copy(update=update)
+        update = {"state": state, "round": self.round or self.promised_round, "text": text}
+        return self.to_record(now).model_copy(update=update)
 
 
-def closed_in(row: JobRow) -> set[int]:
+def closed_participant_ids(row: JobRecordMessage) -> set[int]:
     """Return the ids of the participants in ``row`` for which the job was closed."""
     return {participant.id for participant in row.parties if participant.closed}
 
@@ -86,7 +86,9 @@ def denial_text(denied: Identity, denied_by: Identity) -> str:
     )
 
 
-def missing_text(local: LocalParticipant, directory: JobDirectory, peers: PeerTable, *, late: bool) -> str:
+def waiting_status_text(
+    local: LocalParticipant, directory: JobDirectory, peers: PeerTable, *, timed_out: bool
+) -> str:
     """Describe which participants have arrived, which are missing, and what the user can do about it.
 
     This also updates ``local.peak_status``. After a timeout, the text describes the moment at which the most
@@ -96,7 +98,7 @@ def missing_text(local: LocalParticipant, directory: JobDirectory, peers: PeerTa
     count = 0
     neighbors = peers.reachable()
     me = directory.me.peer
-    records = directory.known(join.job)
+    records = directory.all_records(join.job)
     excluded = directory.excluded(join.job)
     arrived: list[str] = []
     details = [
@@ -114,36 +116,39 @@ def missing_text(local: LocalParticipant, directory: JobDirectory, peers: PeerTa
             details.append(f"{row.who.name} has joined the job, but this machine cannot reach it yet.")
             continue
         other_sizes = [
-            _size(participant.low, participant.high)
+            _format_size(participant.low, participant.high)
             for participant in waiting
             if not local.same_size(participant)
         ]
         if other_sizes:
             details.append(
                 f"{row.who.name} was started with a job size of {other_sizes[0]}, but this machine with "
-                f"{_size(join.low, join.high)}."
+                f"{_format_size(join.low, join.high)}."
             )
         num_matching = len(waiting) - len(other_sizes)
         if num_matching:
             count += num_matching
             arrived.append(row.who.name + (f" ({num_matching})" if num_matching > 1 else ""))
-    rows = directory.of(join.job)
-    details += _elsewhere(rows, peers, [peer for peer in neighbors if peer not in excluded])
+    rows = directory.eligible_records(join.job)
+    details += _describe_other_machines(rows, peers, [peer for peer in neighbors if peer not in excluded])
     if join.low > count:
-        details += _not_connected(peers, records.keys())
+        details += _describe_disconnected(peers, records.keys())
     text = (
-        f"Job {join.job!r} has {count} of {_size(join.low, join.high)} participants: "
-        f"{_some(arrived) or 'none'}."
+        f"Job {join.job!r} has {count} of {_format_size(join.low, join.high)} participants: "
+        f"{_format_names(arrived) or 'none'}."
     )
-    text = " ".join([text + _free_places(join, rows), *details])
-    if count >= local.most[0]:
-        local.most = count, text
-    elif late:  # otherwise the last process to time out would report that the others never arrived
-        return f"{local.most[1]} Since then, {local.most[0] - count} of the participants gave up waiting."
+    text = " ".join([text + _describe_missing_ranks(join, rows), *details])
+    if count >= local.peak_status[0]:
+        local.peak_status = count, text
+    elif timed_out:  # otherwise the last process to time out would report that the others never arrived
+        peak_count, peak_text = local.peak_status
+        return f"{peak_text} Since then, {peak_count - count} of the participants gave up waiting."
     return text
 
 
-def _elsewhere(rows: Mapping[PeerId, JobRow], peers: PeerTable, neighbors: Sequence[PeerId]) -> list[str]:
+def _describe_other_machines(
+    rows: Mapping[PeerId, JobRecordMessage], peers: PeerTable, neighbors: Sequence[PeerId]
+) -> list[str]:
     """List the machines that already run the job or, if none do, the neighbors that have not started it."""
     states = {peer: {participant.state for participant in row.parties} for peer, row in rows.items()}
     running = [
@@ -152,51 +157,61 @@ def _elsewhere(rows: Mapping[PeerId, JobRow], peers: PeerTable, neighbors: Seque
         if ParticipantState.RUNNING in machine_states
     ]
     if running:
-        return [f"The job is already running on {_some(running)}. New participants wait until it restarts."]
-    idle = [peer for peer in neighbors if states.get(peer, set()).isdisjoint(LIVE)]
-    absent = [machine.name for machine in map(peers.who, idle) if machine is not None]
-    return [f"The job has not been started on {_some(absent)}."] if absent else []
+        return [
+            f"The job is already running on {_format_names(running)}. New participants wait until it "
+            "restarts."
+        ]
+    idle = [peer for peer in neighbors if states.get(peer, set()).isdisjoint(ACTIVE_STATES)]
+    absent = [machine.name for machine in map(peers.identity_of, idle) if machine is not None]
+    return [f"The job has not been started on {_format_names(absent)}."] if absent else []
 
 
-def _not_connected(peers: PeerTable, mentioned: Container[PeerId]) -> list[str]:
+def _describe_disconnected(peers: PeerTable, mentioned: Container[PeerId]) -> list[str]:
     """Report the known machines that cannot be reached, or explain how to pair one if none is known."""
-    if not peers.reachable() and not any(contact.wanted for contact in peers.contacts.values()):
+    if not peers.reachable() and not any(contact.is_configured for contact in peers.contacts.values()):
         denied = " except denied ones (see `frogzmq peers`)" if peers.denied else ""
         return [
             f"This machine is not paired with any other machines{denied}. To pair one, run `frogzmq invite` "
             "on it, and then `frogzmq join TOKEN` on this machine."
         ]
     contacts = [contact for peer, contact in peers.contacts.items() if peer not in mentioned]
-    disconnected = [contact for contact in contacts if contact.wanted and not peers.is_up(contact.peer)]
+    disconnected = [
+        contact for contact in contacts if contact.is_configured and not peers.is_up(contact.peer)
+    ]
     outdated = [contact.who.name for contact in disconnected if _has_other_protocol(contact)]
     unreachable = [contact.who.name for contact in disconnected if contact.who.name not in outdated]
     texts = (
-        [f"A different frogzmq release is running on {_some(outdated)}. Install the same release everywhere."]
+        [
+            f"A different frogzmq release is running on {_format_names(outdated)}. Install the same release "
+            "everywhere."
+        ]
         if outdated
         else []
     )
     if unreachable:
         texts.append(
-            f"This machine is not connected to {_some(unreachable)}. "
+            f"This machine is not connected to {_format_names(unreachable)}. "
             f"Run `frogzmq doctor {unreachable[0]}` to find out why."
         )
     return texts
 
 
 def _has_other_protocol(contact: Contact) -> bool:
-    return any("protocol version mismatch" in reason for reason in (contact.reason, *contact.tried.values()))
+    return any(
+        "protocol version mismatch" in reason for reason in (contact.reason, *contact.dial_errors.values())
+    )
 
 
-def _free_places(join: JobJoin, rows: Mapping[PeerId, JobRow]) -> str:
+def _describe_missing_ranks(join: JobJoin, rows: Mapping[PeerId, JobRecordMessage]) -> str:
     """List the unclaimed node ranks, if this process requested a specific one."""
     taken = {participant.place for row in rows.values() for participant in row.parties}
     free = [str(node_rank) for node_rank in range(join.high) if node_rank not in taken]
-    return f" Missing ranks or node ranks: {_some(free)}." if free and join.place >= 0 else ""
+    return f" Missing ranks or node ranks: {_format_names(free)}." if free and join.place >= 0 else ""
 
 
-def _size(min_size: int, max_size: int) -> str:
+def _format_size(min_size: int, max_size: int) -> str:
     return str(max_size) if min_size == max_size else f"{min_size} to {max_size}"
 
 
-def _some(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     return ", ".join(names[:20]) + (f" and {len(names) - 20} more" if len(names) > 20 else "")

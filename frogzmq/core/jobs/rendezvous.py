@@ -24,43 +24,44 @@ from typing import Any
 
 from blake3 import blake3
 
-from frogzmq.core.effects import AuthoriseKey, Effect, Send, TellProcess, Warn
-from frogzmq.core.events import JobAsked, JobClosed, PeerDown
+from frogzmq.core.effects import AuthorizeKey, Effect, Send, SendToProcess, Warn
+from frogzmq.core.events import JobClosed, JobRequestReceived, PeerDown
 from frogzmq.core.gossip.swim import Membership
-from frogzmq.core.jobs.directory import LIVE, JobDirectory, Merge
+from frogzmq.core.jobs.directory import ACTIVE_STATES, JobDirectory, MergeResult
 from frogzmq.core.jobs.heartbeats import HeartbeatRelay
 from frogzmq.core.jobs.kv_store import RoundStore
-from frogzmq.core.jobs.participants import LocalParticipant, closed_in, missing_text
+from frogzmq.core.jobs.participants import LocalParticipant, closed_participant_ids, waiting_status_text
 from frogzmq.types import ConnId, PeerId
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages import (
     Control,
     Identity,
-    JobRow,
+    JobRecordMessage,
     Participant,
     ParticipantState,
+    RemoteStoreReply,
+    RemoteStoreRequest,
     RoundDecide,
     RoundPropose,
     RoundVote,
-    StoreAnswer,
-    StoreAsk,
     StoreOutcome,
-    TeamBeat,
+    TeamHeartbeat,
 )
 
-REPEAT_S = 1.0  # for proposals and votes
-PATIENCE_S = 8.0  # how long the coordinator waits for all votes
-RETRY_S = (0.1, 0.6)  # bounds of the random delay before proposing again after an aborted round
-CLOSING_S = 5.0  # how long a process that joins a closed job waits for the job's old processes to exit
+RETRANSMIT_INTERVAL_S = 1.0  # for proposals and votes
+VOTE_TIMEOUT_S = 8.0  # how long the coordinator waits for all votes
+RETRY_DELAY_RANGE_S = (0.1, 0.6)  # bounds of the random delay before proposing again after an aborted round
+CLOSE_TIMEOUT_S = 5.0  # how long a process that joins a closed job waits for the job's old processes to exit
 # A waiting process periodically receives a note that says which machines are missing.
-FIRST_NOTE_S = 2.0
-NOTE_S = 5.0
-PUSHES = 32  # a changed record is pushed to this many random neighbors, and gossip carries it to the rest
+FIRST_NOTE_DELAY_S = 2.0
+NOTE_INTERVAL_S = 5.0
+# a changed record is pushed to this many random neighbors, and gossip carries it to the rest
+PUSH_FANOUT = 32
 FULL_WARNING_INTERVAL_S = 600.0  # a job table that stays full is reported again after this time
 
-Learn = Callable[[Identity, float, list[Effect]], None]
+AddPeer = Callable[[Identity, float, list[Effect]], None]
 # (machine, participant) for the participants that could start a round
-Waiting = list[tuple[PeerId, Participant]]
+Candidates = list[tuple[PeerId, Participant]]
 
 
 @dataclass(slots=True)
@@ -68,9 +69,9 @@ class Proposal:
     """A round that this machine has proposed as coordinator, and the yes votes received so far."""
 
     message: RoundPropose
-    until: float
-    repeat_at: float
-    agreed: set[PeerId] = field(default_factory=set)
+    deadline: float
+    retransmit_at: float
+    yes_votes: set[PeerId] = field(default_factory=set)
 
 
 @dataclass(slots=True)
@@ -78,8 +79,8 @@ class Promise:
     """A proposed round that this machine has voted for. The ``coordinator`` makes the decision."""
 
     message: RoundPropose
-    proposer: PeerId
-    repeat_at: float
+    coordinator: PeerId
+    retransmit_at: float
     # Captured at the time of the vote, because a participant may have left by the time that the round starts.
     participants: list[local.RoundParticipant]
 
@@ -91,19 +92,23 @@ class Round:
     message: RoundPropose
     store: RoundStore
     conns: dict[int, ConnId] = field(default_factory=dict)  # the local processes, by node rank
-    gone: dict[int, bool] = field(default_factory=dict)  # by node rank: whether the process left cleanly
+    departed: dict[int, bool] = field(default_factory=dict)  # by node rank: whether the process left cleanly
 
     @property
-    def over(self) -> bool:
-        return len(self.gone) == len(self.message.seats)
+    def is_finished(self) -> bool:
+        return len(self.departed) == len(self.message.seats)
 
-    def awaits(self, peer: PeerId) -> bool:
+    def has_participant_on(self, peer: PeerId) -> bool:
         """Return whether a process on that machine is still in the round."""
         seats = enumerate(self.message.seats)
         peers = self.message.peers
-        return any(peers[index] == peer and node_rank not in self.gone for node_rank, (index, _, _) in seats)
+        return any(
+            peers[index] == peer and node_rank not in self.departed for node_rank, (index, _, _) in seats
+        )
 
-    def leaves(self, peer: PeerId, row: JobRow | None, reason: str = "") -> list[local.JobNews]:
+    def record_departures(
+        self, peer: PeerId, row: JobRecordMessage | None, reason: str = ""
+    ) -> list[local.ParticipantGone]:
         """Record which of a machine's participants have left, and return a notification for each new one.
 
         ``row`` is the machine's job record, or None if the machine itself was lost because of ``reason``.
@@ -114,19 +119,19 @@ class Round:
             participant = participants.get(participant_id)
             if (
                 self.message.peers[index] != peer
-                or node_rank in self.gone
-                or (participant and participant.state in LIVE)
+                or node_rank in self.departed
+                or (participant and participant.state in ACTIVE_STATES)
             ):
                 continue
-            clean = self.gone[node_rank] = (
+            clean = self.departed[node_rank] = (
                 participant is not None and participant.state == ParticipantState.LEFT
             )
             text = participant.text if participant is not None else reason or "it has left the job"
-            notifications.append(local.JobNews(seat=node_rank, clean=clean, text=limits.clip(text)))
+            notifications.append(local.ParticipantGone(seat=node_rank, clean=clean, text=limits.clip(text)))
         return notifications
 
 
-def without_rivals(waiting: Waiting) -> Waiting:
+def drop_rank_conflicts(waiting: Candidates) -> Candidates:
     """Drop the processes that lose their node rank to another one
     (``LocalParticipant.conflicting_process``)."""
     ordered = sorted(waiting, key=lambda item: (item[0], item[1].id), reverse=True)
@@ -138,7 +143,7 @@ def without_rivals(waiting: Waiting) -> Waiting:
     ]
 
 
-def arrange(waiting: Waiting, names: dict[PeerId, str]) -> Waiting:
+def assign_node_ranks(waiting: Candidates, names: dict[PeerId, str]) -> Candidates:
     """Order the participants by node rank.
 
     Requested node ranks are honored. The rest are assigned by machine name, so the order is the same after a
@@ -174,101 +179,107 @@ class Jobs:
         me: Identity,
         membership: Membership,
         rng: Random,
-        add_peer: Learn,
+        add_peer: AddPeer,
         measured_identity: Callable[[], Identity],
     ) -> None:
         self.me = me
         self.id = me.peer
         self.peers = membership.peers
-        self.learn = add_peer
+        self.add_peer = add_peer
         self.directory = JobDirectory(
-            me, self.peers, membership.members, membership.anti_entropy, self._awaited
+            me, self.peers, membership.members, membership.anti_entropy, self._is_awaited
         )
         self.participants: dict[ConnId, LocalParticipant] = {}
         self.teams = HeartbeatRelay(self.directory, self.peers, self.participants, measured_identity)
         # By job: the local processes that have left a round that is still running or being decided.
-        self.past: dict[str, list[Participant]] = {}
+        self.departed: dict[str, list[Participant]] = {}
         self.proposals: dict[str, Proposal] = {}
         self.promises: dict[str, Promise] = {}
         self.rounds: dict[str, Round] = {}
         self.deadline = math.inf
         self._rng = rng
-        self._changed: dict[str, tuple[frozenset[tuple[PeerId, int]], float]] = {}
+        self._last_change: dict[str, tuple[frozenset[tuple[PeerId, int]], float]] = {}
         """By job: (the participants that are waiting or running, when that set last changed). Running ones
         are included because a process that leaves a round may rejoin."""
-        self._not_before: dict[str, float] = {}  # by job: the earliest time to propose after an aborted round
-        self._again: dict[str, float] = {}  # by job
+        # by job: the earliest time to propose after an aborted round
+        self._next_proposal_at: dict[str, float] = {}
+        self._recheck_at: dict[str, float] = {}  # by job
         self._rounds_proposed = 0
         self._overflow_reported = 0
         self._warn_at = -math.inf
         # Starts at a random value, so that the ids differ from those used before a restart of the peer.
-        self._numbers = rng.randrange(1 << 30)
-        self.events: dict[type, Callable[..., None]] = {JobAsked: self._asked, JobClosed: self._closed}
-        self._requests: dict[type, Callable[[JobAsked, Any, float, list[Effect]], None]] = {
-            local.JobJoin: self._join,
-            local.JobLeave: self._leave,
-            local.JobLook: self._look,
-            local.JobClose: self._close,
-            local.StoreRequest: self._store,
-            local.TeamSay: self._say,
+        self._last_participant_id = rng.randrange(1 << 30)
+        self.events: dict[type, Callable[..., None]] = {
+            JobRequestReceived: self._on_request,
+            JobClosed: self._on_disconnect,
+        }
+        self._requests: dict[type, Callable[[JobRequestReceived, Any, float, list[Effect]], None]] = {
+            local.JobJoin: self._on_join,
+            local.JobLeave: self._on_leave,
+            local.JobStatusRequest: self._on_waiting_query,
+            local.JobClose: self._on_close,
+            local.StoreRequest: self._on_local_store_request,
+            local.SendHeartbeat: self._on_local_heartbeat,
         }
         self._handlers: dict[type[Control], Callable[[PeerId, Any, float, list[Effect]], None]] = {
-            JobRow: self._on_row,
+            JobRecordMessage: self._on_row,
             RoundPropose: self._on_propose,
             RoundVote: self._on_vote,
             RoundDecide: self._on_decide,
-            StoreAsk: self._on_store_ask,
-            StoreAnswer: self._on_store_answer,
-            TeamBeat: self.teams.heard,
+            RemoteStoreRequest: self._on_remote_store_request,
+            RemoteStoreReply: self._on_store_reply,
+            TeamHeartbeat: self.teams.on_remote_heartbeat,
         }
-        self.messages = dict.fromkeys(self._handlers, self._received)
+        self.messages = dict.fromkeys(self._handlers, self._on_message)
 
     @property
     def busy(self) -> bool:
         """Whether a local process is in a job, or other machines may still need the keys stored here."""
         return bool(self.participants or self.rounds)
 
-    def _received(self, peer: PeerId, message: Control, now: float, out: list[Effect]) -> None:
+    def _on_message(self, peer: PeerId, message: Control, now: float, out: list[Effect]) -> None:
         self._handlers[type(message)](peer, message, now, out)
-        self._arm()
+        self._update_deadline()
 
-    def moved(self, me: Identity) -> None:
+    def update_identity(self, me: Identity) -> None:
         """Update this machine's identity, for example after its addresses have changed."""
         self.me = self.directory.me = me
 
     # ------------------------------------------------------- requests from local processes
-    def _asked(self, event: JobAsked, now: float, out: list[Effect]) -> None:
+    def _on_request(self, event: JobRequestReceived, now: float, out: list[Effect]) -> None:
         self._requests[type(event.message)](event, event.message, now, out)
-        self._arm()
+        self._update_deadline()
 
-    def _join(self, event: JobAsked, join: local.JobJoin, now: float, out: list[Effect]) -> None:
+    def _on_join(self, event: JobRequestReceived, join: local.JobJoin, now: float, out: list[Effect]) -> None:
         previous_job = self._remove(event.conn, False, "it is joining a new round", now, out)
         if previous_job not in ("", join.job):
             self._publish(previous_job, now, out)
-            self._consider(previous_job, now, out)
-        error_text = self._refusal(join)
+            self._maybe_propose(previous_job, now, out)
+        error_text = self._validate_join(join)
         if error_text:
-            out.append(TellProcess(event.conn, local.JobFailed(code="ConfigError", text=error_text)))
+            out.append(SendToProcess(event.conn, local.JobFailed(code="ConfigError", text=error_text)))
             if previous_job == join.job:
                 self._publish(join.job, now, out)
             return
-        self._numbers += 1
-        participant = LocalParticipant(event.conn, event.pid, self._numbers, join, now, now + FIRST_NOTE_S)
-        participant.until = now + join.timeout_s
+        self._last_participant_id += 1
+        participant = LocalParticipant(
+            event.conn, event.pid, self._last_participant_id, join, now, now + FIRST_NOTE_DELAY_S
+        )
+        participant.deadline = now + join.timeout_s
         if join.member:
             participant.state = ParticipantState.MEMBER
-        if any(map(closed_in, self.directory.of(join.job).values())):
-            participant.apart_until = now + CLOSING_S
+        if any(map(closed_participant_ids, self.directory.eligible_records(join.job).values())):
+            participant.ignore_close_until = now + CLOSE_TIMEOUT_S
         self.participants[event.conn] = participant
         self._publish(join.job, now, out)
-        for row in self.directory.known(join.job).values():
-            self._meet(row, now, out)
-        self._consider(join.job, now, out)
+        for row in self.directory.all_records(join.job).values():
+            self._connect_to_owner(row, now, out)
+        self._maybe_propose(join.job, now, out)
 
-    def _refusal(self, join: local.JobJoin) -> str:
+    def _validate_join(self, join: local.JobJoin) -> str:
         """Return an error message if a join request is invalid, or an empty string if it is valid."""
-        num_local = len(self._of(join.job))
-        if num_local + len(self.past.get(join.job, ())) >= limits.PARTICIPANTS:
+        num_local = len(self._local_participants(join.job))
+        if num_local + len(self.departed.get(join.job, ())) >= limits.PARTICIPANTS:
             return (
                 f"Job {join.job!r} already has {num_local} processes on this machine and cannot accept more."
             )
@@ -281,56 +292,73 @@ class Jobs:
             )
         return ""
 
-    def _leave(self, event: JobAsked, leave: local.JobLeave, now: float, out: list[Effect]) -> None:
+    def _on_leave(
+        self, event: JobRequestReceived, leave: local.JobLeave, now: float, out: list[Effect]
+    ) -> None:
         self._depart(event.conn, leave.clean, leave.reason, now, out)
 
-    def _closed(self, event: JobClosed, now: float, out: list[Effect]) -> None:
+    def _on_disconnect(self, event: JobClosed, now: float, out: list[Effect]) -> None:
         for round_ in self.rounds.values():
-            round_.store.closed(event.conn)
+            round_.store.on_disconnect(event.conn)
         self._depart(event.conn, event.clean, event.reason, now, out)
-        self._arm()
+        self._update_deadline()
 
     def _depart(self, conn: ConnId, clean: bool, reason: str, now: float, out: list[Effect]) -> None:
         job = self._remove(conn, clean, reason, now, out)
         if job:
             self._publish(job, now, out)
-            self._consider(job, now, out)
+            self._maybe_propose(job, now, out)
 
     def _remove(self, conn: ConnId, clean: bool, reason: str, now: float, out: list[Effect]) -> str:
         """Remove a local participant and return the name of its job, or "" if ``conn`` was not in a job."""
         participant = self.participants.pop(conn, None)
         if participant is None:
             return ""
-        self.teams.departed(participant, clean, reason, now, out)
-        if participant.round or participant.bound:
-            self.past.setdefault(participant.join.job, []).append(participant.gone(clean, reason, now))
+        self.teams.on_local_departure(participant, clean, reason, now, out)
+        if participant.round or participant.promised_round:
+            self.departed.setdefault(participant.join.job, []).append(
+                participant.to_departed_record(clean, reason, now)
+            )
         return participant.join.job
 
-    def _look(self, event: JobAsked, query: local.JobLook, now: float, out: list[Effect]) -> None:
+    def _on_waiting_query(
+        self, event: JobRequestReceived, query: local.JobStatusRequest, now: float, out: list[Effect]
+    ) -> None:
         """Reply with the number of waiting participants that would fit into the caller's job."""
         participant = self.participants.get(event.conn)
         round_ = self.rounds.get(participant.round) if participant is not None else None
         waiting = 0
-        team_running = participant is not None and self.teams.runs(participant.join.team)
+        team_running = participant is not None and self.teams.is_running(participant.join.team)
         if participant is not None and round_ is not None and not team_running:
-            free_slots = participant.join.high - len(round_.message.seats) + len(round_.gone)
-            waiting = min(max(0, free_slots), len(self._waiting(participant)))
-        out.append(TellProcess(event.conn, local.JobSeen(req=query.req, waiting=waiting, team=team_running)))
+            free_slots = participant.join.high - len(round_.message.seats) + len(round_.departed)
+            waiting = min(max(0, free_slots), len(self._candidates(participant)))
+        out.append(
+            SendToProcess(event.conn, local.JobStatusReply(req=query.req, waiting=waiting, team=team_running))
+        )
 
-    def _say(self, event: JobAsked, request: local.TeamSay, now: float, out: list[Effect]) -> None:
+    def _on_local_heartbeat(
+        self, event: JobRequestReceived, request: local.SendHeartbeat, now: float, out: list[Effect]
+    ) -> None:
         participant = self.participants.get(event.conn)
         if participant is not None and participant.join.member:
-            self.teams.said(participant, request.beat, now, out)
+            self.teams.on_local_heartbeat(participant, request.beat, now, out)
 
-    def _close(self, event: JobAsked, close: local.JobClose, now: float, out: list[Effect]) -> None:
+    def _on_close(
+        self, event: JobRequestReceived, close: local.JobClose, now: float, out: list[Effect]
+    ) -> None:
         """Close a job, so that none of its current participants, on any machine, starts another round."""
         job = close.job
         participant = self.participants.get(event.conn)
         placeholders = list[Participant]()
         # If the caller has already left the job, publish a placeholder for it, because others may still wait.
         if participant is None or participant.join.job != job:
-            self._numbers += 1
-            fields = {"id": self._numbers, "pid": event.pid, "state": ParticipantState.LEFT, "closed": True}
+            self._last_participant_id += 1
+            fields = {
+                "id": self._last_participant_id,
+                "pid": event.pid,
+                "state": ParticipantState.LEFT,
+                "closed": True,
+            }
             defaults = {
                 "slots": 1,
                 "place": -1,
@@ -342,47 +370,56 @@ class Jobs:
             }
             placeholders = [Participant.model_validate(fields | defaults)]
         text = f"Process {event.pid} on {self.me.name} closed job {job!r}: {close.reason}"
-        self._shut(job, text, now, out, event.conn, *placeholders)
+        self._close_job(job, text, now, out, event.conn, *placeholders)
 
-    def _store(self, event: JobAsked, request: local.StoreRequest, now: float, out: list[Effect]) -> None:
+    def _on_local_store_request(
+        self, event: JobRequestReceived, request: local.StoreRequest, now: float, out: list[Effect]
+    ) -> None:
         round_ = self.rounds.get(request.round)
         if round_ is None:
             text = f"Round {request.round[:8]} of the job has ended on {self.me.name}, or never ran there."
             outcome = StoreOutcome(code="PeerUnreachable", text=text)
-            out.append(TellProcess(event.conn, local.StoreReply(req=request.req, outcome=outcome)))
+            out.append(SendToProcess(event.conn, local.StoreReply(req=request.req, outcome=outcome)))
         else:
             round_.store.request(event.conn, request.req, request.call, now, out)
 
     # ------------------------------------------------------------------ participants and job records
-    def _of(self, job: str) -> list[LocalParticipant]:
+    def _local_participants(self, job: str) -> list[LocalParticipant]:
         return [participant for participant in self.participants.values() if participant.join.job == job]
 
     def _publish(self, job: str, now: float, out: list[Effect], *extra: Participant) -> None:
         """Publish this machine's record of a job to the neighbors. ``extra`` appears in this version only."""
-        participants = [*(participant.record(now) for participant in self._of(job)), *self.past.get(job, ())]
+        participants = [
+            *(participant.to_record(now) for participant in self._local_participants(job)),
+            *self.departed.get(job, ()),
+        ]
         row = self.directory.publish(job, [*participants, *extra], now, in_use=bool(participants))
         self._report_overflow(now, out)
         neighbors = self.peers.reachable()
-        if len(neighbors) > PUSHES:
-            job_peers = [peer for peer in self.directory.of(job) if self.peers.is_up(peer)]
-            neighbors = list(dict.fromkeys(job_peers + self._rng.sample(neighbors, PUSHES)))
+        if len(neighbors) > PUSH_FANOUT:
+            job_peers = [peer for peer in self.directory.eligible_records(job) if self.peers.is_up(peer)]
+            neighbors = list(dict.fromkeys(job_peers + self._rng.sample(neighbors, PUSH_FANOUT)))
         out.extend(Send(peer, row) for peer in neighbors)
-        self._review(job, self.id, now, out)
+        self._update_rounds(job, self.id, now, out)
 
-    def _on_row(self, peer: PeerId, row: JobRow, now: float, out: list[Effect]) -> None:
-        previous_row = self.directory.of(row.job).get(row.who.peer)
+    def _on_row(self, peer: PeerId, row: JobRecordMessage, now: float, out: list[Effect]) -> None:
+        previous_row = self.directory.eligible_records(row.job).get(row.who.peer)
         outcome = self.directory.merge(row, now)
         self._report_overflow(now, out)
-        if outcome == Merge.REFUTE:
+        if outcome == MergeResult.REFUTE:
             self._publish(row.job, now, out)
-        if outcome != Merge.STORED:
+        if outcome != MergeResult.STORED:
             return
-        self._meet(row, now, out)
+        self._connect_to_owner(row, now, out)
         # Only a new closure counts. One that was already in the first record seen concerns earlier processes.
-        if previous_row is not None and closed_in(row) - closed_in(previous_row) and self._open(row.job):
-            self._shut(row.job, f"Job {row.job!r} was closed on {row.who.name}.", now, out)
-        self._review(row.job, row.who.peer, now, out)
-        self._consider(row.job, now, out)
+        if (
+            previous_row is not None
+            and closed_participant_ids(row) - closed_participant_ids(previous_row)
+            and self._unclosed_participants(row.job)
+        ):
+            self._close_job(row.job, f"Job {row.job!r} was closed on {row.who.name}.", now, out)
+        self._update_rounds(row.job, row.who.peer, now, out)
+        self._maybe_propose(row.job, now, out)
 
     def _report_overflow(self, now: float, out: list[Effect]) -> None:
         table = self.directory
@@ -390,73 +427,75 @@ class Jobs:
             return
         self._overflow_reported = table.evicted + table.dropped
         self._warn_at = now + FULL_WARNING_INTERVAL_S
-        out.append(Warn(table.full_text()))
+        out.append(Warn(table.overflow_warning()))
 
-    def _awaited(self, job: str, peer: PeerId) -> bool:
-        return any(round_.message.job == job and round_.awaits(peer) for round_ in self.rounds.values())
+    def _is_awaited(self, job: str, peer: PeerId) -> bool:
+        return any(
+            round_.message.job == job and round_.has_participant_on(peer) for round_ in self.rounds.values()
+        )
 
-    def _meet(self, row: JobRow, now: float, out: list[Effect]) -> None:
+    def _connect_to_owner(self, row: JobRecordMessage, now: float, out: list[Effect]) -> None:
         """Authorize and connect to a record's machine if it is waiting for, or a member of, a local job."""
         denied = row.who.peer in self.peers.denied or self.id in row.denies
-        if row.who.peer == self.id or denied or not self._of(row.job):
+        if row.who.peer == self.id or denied or not self._local_participants(row.job):
             return
         if any(
             participant.state in (ParticipantState.WAITING, ParticipantState.MEMBER)
             for participant in row.parties
         ):
             if row.who.key:
-                out.append(AuthoriseKey(row.who.key))
-            self.learn(row.who, now, out)
+                out.append(AuthorizeKey(row.who.key))
+            self.add_peer(row.who, now, out)
 
-    def _review(self, job: str, peer: PeerId, now: float, out: list[Effect], why: str = "") -> None:
+    def _update_rounds(self, job: str, peer: PeerId, now: float, out: list[Effect], reason: str = "") -> None:
         """Record which of a machine's participants have left the job's rounds, and drop finished rounds.
 
         A non-empty ``reason`` means that the machine itself was lost.
         """
-        row = None if why else self.directory.get(job, peer)
-        if row is None and not why:
+        row = None if reason else self.directory.get(job, peer)
+        if row is None and not reason:
             return
         any_finished = False
         for round_ in [r for r in self.rounds.values() if r.message.job == job]:
-            for notification in round_.leaves(peer, row, why):
+            for notification in round_.record_departures(peer, row, reason):
                 conns = round_.conns.values()
-                out.extend(TellProcess(conn, notification) for conn in conns if conn in self.participants)
-            if round_.over:
+                out.extend(SendToProcess(conn, notification) for conn in conns if conn in self.participants)
+            if round_.is_finished:
                 del self.rounds[round_.message.round]
                 any_finished = True
-        if any_finished and self._forget_past(job):
+        if any_finished and self._prune_departed(job):
             self._publish(job, now, out)
 
-    def _forget_past(self, job: str) -> bool:
+    def _prune_departed(self, job: str) -> bool:
         """Forget the local processes that left rounds that have ended. Return whether there were any."""
-        departed = self.past.pop(job, [])
+        departed = self.departed.pop(job, [])
         kept = [
             participant
             for participant in departed
             if participant.round in self.rounds or participant.round in self.promises
         ]
         if kept:
-            self.past[job] = kept
+            self.departed[job] = kept
         return len(kept) < len(departed)
 
-    def _waiting(self, local_participant: LocalParticipant) -> Waiting:
+    def _candidates(self, local_participant: LocalParticipant) -> Candidates:
         """Return the participants that could start a round together with a local one, including itself."""
         if self.id in self.directory.excluded(local_participant.join.job):
             return []
-        participants = self.directory.listed(local_participant.join.job)
+        participants = self.directory.participants(local_participant.join.job)
         waiting = [
             (machine.peer, participant)
             for machine, participant in participants
             if participant.state == ParticipantState.WAITING
         ]
         compatible = [item for item in waiting if local_participant.same_size(item[1]) and not item[1].closed]
-        return without_rivals(
+        return drop_rank_conflicts(
             [item for item in compatible if item[0] == self.id or self.peers.is_up(item[0])]
         )
 
-    def _is_full(self, local_participant: LocalParticipant) -> bool:
+    def _is_on_standby(self, local_participant: LocalParticipant) -> bool:
         """Return whether a local participant is waiting on standby because the job has no free slot."""
-        participants = self.directory.listed(local_participant.join.job)
+        participants = self.directory.participants(local_participant.join.job)
         running = sum(participant.state == ParticipantState.RUNNING for _, participant in participants)
         return (
             local_participant.state == ParticipantState.WAITING
@@ -465,10 +504,10 @@ class Jobs:
         )
 
     # ------------------------------------------------------------------- closing a job
-    def _open(self, job: str) -> list[LocalParticipant]:
-        return [participant for participant in self._of(job) if not participant.closed]
+    def _unclosed_participants(self, job: str) -> list[LocalParticipant]:
+        return [participant for participant in self._local_participants(job) if not participant.closed]
 
-    def _shut(
+    def _close_job(
         self,
         job: str,
         reason: str,
@@ -478,49 +517,56 @@ class Jobs:
         *extra: Participant,
     ) -> None:
         """Close a job for its local participants and publish that. All but ``closed_by`` are notified."""
-        for participant in [participant for participant in self._open(job) if now >= participant.apart_until]:
+        for participant in [
+            participant
+            for participant in self._unclosed_participants(job)
+            if now >= participant.ignore_close_until
+        ]:
             participant.closed = True
-            on_standby = self._is_full(participant) and not participant.apart_until
+            on_standby = self._is_on_standby(participant) and not participant.ignore_close_until
             if participant.conn != closed_by:
                 out.append(
-                    TellProcess(
-                        participant.conn, local.JobOver(job=job, spare=on_standby, text=limits.clip(reason))
+                    SendToProcess(
+                        participant.conn,
+                        local.JobCloseNotice(job=job, spare=on_standby, text=limits.clip(reason)),
                     )
                 )
         self._publish(job, now, out, *extra)
 
-    def _refuse_late(self, job: str, now: float, out: list[Effect]) -> None:
+    def _reject_late_joiners(self, job: str, now: float, out: list[Effect]) -> None:
         """Reject the processes that joined a closed job if its old processes do not exit in time."""
         late_joiners = [
             participant
-            for participant in self._open(job)
-            if participant.state == ParticipantState.WAITING and not participant.bound
+            for participant in self._unclosed_participants(job)
+            if participant.state == ParticipantState.WAITING and not participant.promised_round
         ]
         closed = [
             (machine, participant)
-            for machine, participant in self.directory.listed(job)
-            if participant.closed and participant.state in LIVE
+            for machine, participant in self.directory.participants(job)
+            if participant.closed and participant.state in ACTIVE_STATES
         ]
         remaining = [f"process {participant.pid} on {machine.name}" for machine, participant in closed]
         if not late_joiners or not remaining:
             return
-        reject_at = max(participant.since for participant in late_joiners) + CLOSING_S
+        reject_at = max(participant.joined_at for participant in late_joiners) + CLOSE_TIMEOUT_S
         if now >= reject_at:
             text = (
                 f"Job {job!r} was closed, but {remaining[0]} is still in it. Wait for that process to exit, "
                 "or use a different job name."
             )
-            self._shut(job, text, now, out)
+            self._close_job(job, text, now, out)
         else:
-            self._again[job] = reject_at
+            self._recheck_at[job] = reject_at
 
-    def _refuse_rivals(self, job: str, now: float, out: list[Effect]) -> None:
+    def _reject_rank_conflicts(self, job: str, now: float, out: list[Effect]) -> None:
         """Reject the local participants whose requested node rank belongs to another process."""
-        participants = self.directory.listed(job)
+        participants = self.directory.participants(job)
         for participant in [
-            participant for participant in self._of(job) if not participant.round and not participant.bound
+            participant
+            for participant in self._local_participants(job)
+            if not participant.round and not participant.promised_round
         ]:
-            other = participant.rival(self.id, participants)
+            other = participant.conflicting_process(self.id, participants)
             if other:
                 text = (
                     f"Rank or node rank {participant.join.place} of job {job!r} belongs to {other}, "
@@ -528,32 +574,34 @@ class Jobs:
                     "a different one, or omit it to have it assigned automatically."
                 )
                 out.append(
-                    TellProcess(participant.conn, local.JobFailed(code="DuplicateIdentity", text=text))
+                    SendToProcess(participant.conn, local.JobFailed(code="DuplicateIdentity", text=text))
                 )
                 del self.participants[participant.conn]
                 self._publish(job, now, out)
 
     # ------------------------------------------------- two-phase commit: the coordinator
-    def _consider(self, job: str, now: float, out: list[Effect]) -> None:
+    def _maybe_propose(self, job: str, now: float, out: list[Effect]) -> None:
         """Propose a round if enough participants are waiting and this machine is the coordinator."""
         if self.id not in self.directory.excluded(job):  # otherwise the denial is the problem to report
-            self._refuse_rivals(job, now, out)
-        self._refuse_late(job, now, out)
+            self._reject_rank_conflicts(job, now, out)
+        self._reject_late_joiners(job, now, out)
         local_waiting = [
-            participant for participant in self._open(job) if participant.state == ParticipantState.WAITING
+            participant
+            for participant in self._unclosed_participants(job)
+            if participant.state == ParticipantState.WAITING
         ]
         if not local_waiting:
-            self._changed.pop(job, None)
-            self._not_before.pop(job, None)
+            self._last_change.pop(job, None)
+            self._next_proposal_at.pop(job, None)
             return
-        if any(participant.bound for participant in local_waiting):
+        if any(participant.promised_round for participant in local_waiting):
             return
         # start alone, because the workers join the running team
-        if self.teams.runs(local_waiting[0].join.team):
-            self._propose(job, [(self.id, local_waiting[0].record(now))], now, out)
+        if self.teams.is_running(local_waiting[0].join.team):
+            self._propose(job, [(self.id, local_waiting[0].to_record(now))], now, out)
             return
-        participants = self.directory.listed(job)
-        waiting = self._waiting(local_waiting[0])
+        participants = self.directory.participants(job)
+        waiting = self._candidates(local_waiting[0])
         join = local_waiting[0].join
         running = {
             (machine.peer, participant.id)
@@ -561,21 +609,21 @@ class Jobs:
             if participant.state == ParticipantState.RUNNING
         }
         present = frozenset(running | {(peer, participant.id) for peer, participant in waiting})
-        if self._changed.get(job, (None,))[0] != present:
-            self._changed[job] = (present, now)
+        if self._last_change.get(job, (None,))[0] != present:
+            self._last_change[job] = (present, now)
         if running or len(waiting) < join.low or min(peer for peer, _ in waiting) != self.id:
             return
         last_call_s = join.last_call_s if len(waiting) < join.high else 0.0
-        propose_at = max(self._not_before.get(job, 0.0), self._changed[job][1] + last_call_s)
+        propose_at = max(self._next_proposal_at.get(job, 0.0), self._last_change[job][1] + last_call_s)
         if now < propose_at:
-            self._again[job] = propose_at
+            self._recheck_at[job] = propose_at
             return
         ages = {peer: self.directory.age_s(job, peer, now) for peer, _ in waiting}
         waiting.sort(key=lambda item: (-item[1].waited_s - ages[item[0]], item[0], item[1].id))
         names = {machine.peer: machine.name for machine, _ in participants}
-        self._propose(job, arrange(waiting[: join.high], names), now, out)
+        self._propose(job, assign_node_ranks(waiting[: join.high], names), now, out)
 
-    def _propose(self, job: str, order: Waiting, now: float, out: list[Effect]) -> None:
+    def _propose(self, job: str, order: Candidates, now: float, out: list[Effect]) -> None:
         self._rounds_proposed += 1
         seed = f"{self.me.instance} {self._rounds_proposed}".encode()
         peers = list(dict.fromkeys(peer for peer, _ in order))
@@ -585,12 +633,12 @@ class Jobs:
         if len(peers) > limits.ROUND_PEERS or self._objection(message):
             self._postpone(job, now)
             return
-        self.proposals[message.round] = Proposal(message, now + PATIENCE_S, now + REPEAT_S)
+        self.proposals[message.round] = Proposal(message, now + VOTE_TIMEOUT_S, now + RETRANSMIT_INTERVAL_S)
         out.extend(Send(peer, message) for peer in peers if peer != self.id)
         self._on_propose(self.id, message, now, out)
 
     def _postpone(self, job: str, now: float) -> None:
-        self._not_before[job] = self._again[job] = now + self._rng.uniform(*RETRY_S)
+        self._next_proposal_at[job] = self._recheck_at[job] = now + self._rng.uniform(*RETRY_DELAY_RANGE_S)
 
     def _on_vote(self, voter: PeerId, vote: RoundVote, now: float, out: list[Effect]) -> None:
         """Count a vote. A yes vote that arrives after the decision is answered with that decision."""
@@ -602,8 +650,8 @@ class Jobs:
         elif not vote.yes:
             self._decide(proposal, False, now, out)
         elif voter in proposal.message.peers:
-            proposal.agreed.add(voter)
-            if len(proposal.agreed) == len(proposal.message.peers):
+            proposal.yes_votes.add(voter)
+            if len(proposal.yes_votes) == len(proposal.message.peers):
                 self._decide(proposal, True, now, out)
 
     def _decide(self, proposal: Proposal, commit: bool, now: float, out: list[Effect]) -> None:
@@ -620,15 +668,17 @@ class Jobs:
         reason = "" if message.round in self.rounds else self._objection(message)
         vote = RoundVote(job=message.job, round=message.round, yes=not reason, text=reason)
         if not reason and message.round not in self.rounds:
-            self.promises[message.round] = Promise(message, peer, now + REPEAT_S, self._listed(message))
-            for participant in self._named(message):
-                participant.bound = message.round
+            self.promises[message.round] = Promise(
+                message, peer, now + RETRANSMIT_INTERVAL_S, self._round_participants(message)
+            )
+            for participant in self._included_participants(message):
+                participant.promised_round = message.round
         if peer == self.id:
             self._on_vote(peer, vote, now, out)
         else:
             out.append(Send(peer, vote))
 
-    def _named(self, message: RoundPropose) -> list[LocalParticipant]:
+    def _included_participants(self, message: RoundPropose) -> list[LocalParticipant]:
         """Return the local participants that a proposal includes."""
         ids = {
             participant_id for index, participant_id, _ in message.seats if message.peers[index] == self.id
@@ -637,7 +687,7 @@ class Jobs:
 
     def _objection(self, message: RoundPropose) -> str:
         """Return the reason why this machine votes against a proposal, or an empty string to vote for it."""
-        rows = self.directory.of(message.job)
+        rows = self.directory.eligible_records(message.job)
         if self.id not in message.peers or any(n >= len(message.peers) for n, _, _ in message.seats):
             return f"{self.me.name} is not part of the proposed round"
         for index, participant_id, _ in message.seats:
@@ -652,21 +702,22 @@ class Jobs:
                 return f"{self.me.name} does not know yet that {self._name(peer)} is waiting"
             if peer != self.id and not self.peers.is_up(peer):
                 return f"{self.me.name} cannot reach {self._name(peer)} yet"
-        included = self._named(message)
+        included = self._included_participants(message)
         num_local = sum(message.peers[index] == self.id for index, _, _ in message.seats)
         if len(included) != num_local or any(
-            participant.round or participant.bound not in ("", message.round) for participant in included
+            participant.round or participant.promised_round not in ("", message.round)
+            for participant in included
         ):
             return f"{self.me.name} is already committed to another round"
         return ""
 
     def _name(self, peer: PeerId) -> str:
-        machine = self.peers.who(peer)
+        machine = self.peers.identity_of(peer)
         return machine.name if machine is not None else peer
 
-    def _listed(self, message: RoundPropose) -> list[local.RoundParticipant]:
+    def _round_participants(self, message: RoundPropose) -> list[local.RoundParticipant]:
         """Build the list of a round's participants that is sent to the local processes."""
-        rows = self.directory.of(message.job)
+        rows = self.directory.eligible_records(message.job)
         participants = []
         for index, participant_id, slots in message.seats:
             row = rows[message.peers[index]]
@@ -682,38 +733,39 @@ class Jobs:
 
     def _on_decide(self, peer: PeerId, decision: RoundDecide, now: float, out: list[Effect]) -> None:
         promise = self.promises.get(decision.round)
-        if promise is not None and promise.proposer == peer:
+        if promise is not None and promise.coordinator == peer:
             if decision.go:
-                self._begin(promise, now, out)
+                self._start_round(promise, now, out)
             else:
-                self._release(promise, now, out)
+                self._abort_round(promise, now, out)
 
-    def _release(self, promise: Promise, now: float, out: list[Effect]) -> None:
+    def _abort_round(self, promise: Promise, now: float, out: list[Effect]) -> None:
         """Abort a proposed round, so that its local participants wait for another one."""
         message = promise.message
         del self.promises[message.round]
-        for participant in self._named(message):
-            participant.bound = ""
-        self._forget_past(message.job)
-        self._consider(message.job, now, out)
+        for participant in self._included_participants(message):
+            participant.promised_round = ""
+        self._prune_departed(message.job)
+        self._maybe_propose(message.job, now, out)
 
-    def _begin(self, promise: Promise, now: float, out: list[Effect]) -> None:
+    def _start_round(self, promise: Promise, now: float, out: list[Effect]) -> None:
         """Commit a proposed round: create its store and notify its local participants."""
         message = promise.message
         del self.promises[message.round]
         round_ = Round(message, RoundStore(message.round, self.id, message.peers, self._name))
         self.rounds[message.round] = round_
-        included = {participant.id: participant for participant in self._named(message)}
+        included = {participant.id: participant for participant in self._included_participants(message)}
         for node_rank, (index, participant_id, _) in enumerate(message.seats):
             participant = included.get(participant_id) if message.peers[index] == self.id else None
             if participant is not None:
                 participant.state = ParticipantState.RUNNING
                 participant.round = message.round
-                participant.bound = ""
-                participant.apart_until = 0.0  # a round starts only after everyone has left the previous one
+                participant.promised_round = ""
+                # a round starts only after everyone has left the previous one
+                participant.ignore_close_until = 0.0
                 round_.conns[node_rank] = participant.conn
                 formed = local.JobFormed(round=message.round, here=node_rank, seats=promise.participants)
-                out.append(TellProcess(participant.conn, formed))
+                out.append(SendToProcess(participant.conn, formed))
         self._publish(message.job, now, out)
         for peer in message.peers:
             reason = (
@@ -721,58 +773,60 @@ class Jobs:
             )
             if reason:  # the machine failed after it had voted
                 round_.store.peer_down(peer, reason, out)
-            self._review(message.job, peer, now, out, reason)
+            self._update_rounds(message.job, peer, now, out, reason)
 
-    def _on_store_ask(self, peer: PeerId, request: StoreAsk, now: float, out: list[Effect]) -> None:
+    def _on_remote_store_request(
+        self, peer: PeerId, request: RemoteStoreRequest, now: float, out: list[Effect]
+    ) -> None:
         promise = self.promises.get(request.round)
         if promise is not None and peer in promise.message.peers:
-            self._begin(promise, now, out)  # a store request proves that the round was committed
+            self._start_round(promise, now, out)  # a store request proves that the round was committed
         round_ = self.rounds.get(request.round)
         if round_ is not None:
-            round_.store.asked(peer, request, now, out)
+            round_.store.on_request(peer, request, now, out)
         else:
             text = (
                 f"{self.me.name} no longer has this round's store. Either its peer has restarted, or all "
                 "participants have left the round."
             )
             outcome = StoreOutcome(code="PeerUnreachable", text=text)
-            out.append(Send(peer, StoreAnswer(round=request.round, n=request.n, outcome=outcome)))
+            out.append(Send(peer, RemoteStoreReply(round=request.round, n=request.n, outcome=outcome)))
 
-    def _on_store_answer(self, peer: PeerId, answer: StoreAnswer, now: float, out: list[Effect]) -> None:
+    def _on_store_reply(self, peer: PeerId, answer: RemoteStoreReply, now: float, out: list[Effect]) -> None:
         round_ = self.rounds.get(answer.round)
         if round_ is not None:
-            round_.store.answered(peer, answer, out)
+            round_.store.on_reply(peer, answer, out)
 
     # ------------------------------------------------------------------------- machines
     def peer_up(self, peer: PeerId, now: float, out: list[Effect]) -> None:
-        machine = self.peers.who(peer)
+        machine = self.peers.identity_of(peer)
         assert machine is not None
         self.directory.link_up(machine)
         for round_ in self.rounds.values():
             if peer in round_.message.peers:
                 round_.store.peer_up(peer, now, out)
-        self._consider_all(now, out)
+        self._maybe_propose_all(now, out)
 
     def member_departed(self, peer: PeerId, now: float, out: list[Effect]) -> None:
         """The failure detector has declared a machine dead, or the machine has left or restarted."""
         self.directory.remove_if_dead(peer)
-        self._consider_all(now, out)
+        self._maybe_propose_all(now, out)
 
     def denials_changed(self, now: float, out: list[Effect]) -> None:
         """Republish the local job records after this machine has denied or allowed another machine."""
         for job in self._local_jobs():
             self._publish(job, now, out)
-            for row in self.directory.known(job).values():
-                self._meet(row, now, out)
-        self._consider_all(now, out)
+            for row in self.directory.all_records(job).values():
+                self._connect_to_owner(row, now, out)
+        self._maybe_propose_all(now, out)
 
     def _local_jobs(self) -> list[str]:
         return list(dict.fromkeys(participant.join.job for participant in self.participants.values()))
 
-    def _consider_all(self, now: float, out: list[Effect]) -> None:
+    def _maybe_propose_all(self, now: float, out: list[Effect]) -> None:
         for job in self._local_jobs():
-            self._consider(job, now, out)
-        self._arm()
+            self._maybe_propose(job, now, out)
+        self._update_deadline()
 
     def peer_down(self, down: PeerDown, now: float, out: list[Effect]) -> None:
         peer = down.peer
@@ -780,12 +834,12 @@ class Jobs:
         self.teams.peer_down(peer, down.reason, now, out)
         for proposal in [p for p in self.proposals.values() if peer in p.message.peers]:
             self._decide(proposal, False, now, out)
-        for promise in [p for p in self.promises.values() if p.proposer == peer]:
-            self._release(promise, now, out)
+        for promise in [p for p in self.promises.values() if p.coordinator == peer]:
+            self._abort_round(promise, now, out)
         for round_ in [r for r in self.rounds.values() if peer in r.message.peers]:
             round_.store.peer_down(peer, down.reason, out)
         for job in dict.fromkeys(round_.message.job for round_ in self.rounds.values()):
-            self._review(job, peer, now, out, why=down.reason or "its machine is unreachable")
+            self._update_rounds(job, peer, now, out, reason=down.reason or "its machine is unreachable")
         self.member_departed(peer, now, out)
 
     # ----------------------------------------------------------------------------- timers
@@ -796,88 +850,101 @@ class Jobs:
         if now >= self.directory.deadline:
             for job in self.directory.expire(now):
                 self._publish(job, now, out)
-            self._consider_all(now, out)
+            self._maybe_propose_all(now, out)
         if now >= self.teams.deadline:
-            self.teams.report_outsiders(now, out)
+            self.teams.report_missing_heartbeats(now, out)
         self._tick_rounds(now, out)
-        for participant in self._unsettled():
-            if now >= min(participant.until, participant.note_at):
+        for participant in self._undecided_participants():
+            if now >= min(participant.deadline, participant.next_note_at):
                 self._tick_waiting(participant, now, out)
-        self._arm()
+        self._update_deadline()
 
     def _tick_rounds(self, now: float, out: list[Effect]) -> None:
         """Abort timed-out proposals, retransmit proposals and votes, and recheck the jobs that are due."""
         for proposal in list(self.proposals.values()):
-            if now >= proposal.until:
+            if now >= proposal.deadline:
                 self._decide(proposal, False, now, out)
-            elif now >= proposal.repeat_at:
-                proposal.repeat_at = now + REPEAT_S
-                not_voted = [p for p in proposal.message.peers if p not in proposal.agreed and p != self.id]
+            elif now >= proposal.retransmit_at:
+                proposal.retransmit_at = now + RETRANSMIT_INTERVAL_S
+                not_voted = [
+                    p for p in proposal.message.peers if p not in proposal.yes_votes and p != self.id
+                ]
                 out.extend(Send(peer, proposal.message) for peer in not_voted)
         for promise in self.promises.values():
-            if now >= promise.repeat_at and promise.proposer != self.id:
-                promise.repeat_at = now + REPEAT_S
+            if now >= promise.retransmit_at and promise.coordinator != self.id:
+                promise.retransmit_at = now + RETRANSMIT_INTERVAL_S
                 vote = RoundVote(job=promise.message.job, round=promise.message.round, yes=True, text="")
-                out.append(Send(promise.proposer, vote))
-        for job in [job for job, recheck_at in self._again.items() if now >= recheck_at]:
-            del self._again[job]
-            self._consider(job, now, out)
+                out.append(Send(promise.coordinator, vote))
+        for job in [job for job, recheck_at in self._recheck_at.items() if now >= recheck_at]:
+            del self._recheck_at[job]
+            self._maybe_propose(job, now, out)
 
-    def _unsettled(self) -> list[LocalParticipant]:
+    def _undecided_participants(self) -> list[LocalParticipant]:
         """Return the local participants that are waiting and are neither promised to a round nor closed."""
         waiting = [
             participant
             for participant in self.participants.values()
             if participant.state == ParticipantState.WAITING
         ]
-        return [participant for participant in waiting if not participant.bound and not participant.closed]
+        return [
+            participant
+            for participant in waiting
+            if not participant.promised_round and not participant.closed
+        ]
 
     def _tick_waiting(self, participant: LocalParticipant, now: float, out: list[Effect]) -> None:
         """Send a waiting participant a status note, or fail it if its timeout has expired."""
         old_run_active = any(
-            other.closed and other.state in LIVE for _, other in self.directory.listed(participant.join.job)
+            other.closed and other.state in ACTIVE_STATES
+            for _, other in self.directory.participants(participant.join.job)
         )
-        if now >= participant.apart_until and not old_run_active:
-            participant.apart_until = 0.0  # from now on, a closure concerns this process's own run of the job
-        full = self._is_full(participant)
+        if now >= participant.ignore_close_until and not old_run_active:
+            # from now on, a closure concerns this process's own run of the job
+            participant.ignore_close_until = 0.0
+        full = self._is_on_standby(participant)
         if full:
-            participant.until = math.inf
-        elif participant.spare:  # a slot has become free, so the timeout starts now
-            participant.until = now + participant.join.timeout_s
-        participant.spare = full
-        timed_out = now >= participant.until
-        text = missing_text(participant, self.directory, self.peers, late=timed_out)
+            participant.deadline = math.inf
+        elif participant.on_standby:  # a slot has become free, so the timeout starts now
+            participant.deadline = now + participant.join.timeout_s
+        participant.on_standby = full
+        timed_out = now >= participant.deadline
+        text = waiting_status_text(participant, self.directory, self.peers, timed_out=timed_out)
         if timed_out:
             text = f"The job did not start within {participant.join.timeout_s:g} s. {text}"
-            out.append(TellProcess(participant.conn, local.JobFailed(code="DeadlineExceeded", text=text)))
+            out.append(SendToProcess(participant.conn, local.JobFailed(code="DeadlineExceeded", text=text)))
             self._depart(participant.conn, False, "it timed out waiting for the job to start", now, out)
         # the team was discovered after this process began to wait
-        elif self.teams.runs(participant.join.team):
-            participant.note_at = now + FIRST_NOTE_S
-            self._again[participant.join.job] = now
+        elif self.teams.is_running(participant.join.team):
+            participant.next_note_at = now + FIRST_NOTE_DELAY_S
+            self._recheck_at[participant.join.job] = now
         else:
-            participant.note_at = now + NOTE_S
-            out.append(TellProcess(participant.conn, local.JobNote(text=text)))
+            participant.next_note_at = now + NOTE_INTERVAL_S
+            out.append(SendToProcess(participant.conn, local.JobNote(text=text)))
 
-    def _arm(self) -> None:
+    def _update_deadline(self) -> None:
         """Recompute ``deadline``. It is cached because the driver reads it after every event."""
-        times = [self.directory.deadline, self.teams.deadline, *self._again.values()]
+        times = [self.directory.deadline, self.teams.deadline, *self._recheck_at.values()]
         times += [round_.store.deadline for round_ in self.rounds.values()]
-        times += [min(proposal.until, proposal.repeat_at) for proposal in self.proposals.values()]
-        times += [promise.repeat_at for promise in self.promises.values() if promise.proposer != self.id]
-        times += [min(participant.note_at, participant.until) for participant in self._unsettled()]
+        times += [min(proposal.deadline, proposal.retransmit_at) for proposal in self.proposals.values()]
+        times += [
+            promise.retransmit_at for promise in self.promises.values() if promise.coordinator != self.id
+        ]
+        times += [
+            min(participant.next_note_at, participant.deadline)
+            for participant in self._undecided_participants()
+        ]
         self.deadline = min(times)
 
-    def stores(self) -> list[dict[str, object]]:
+    def store_snapshot(self) -> list[dict[str, object]]:
         """Return one status row per running round, with the size of this machine's part of its store."""
         return [
             {
                 "job": round_.message.job,
                 "round": round_.message.round[:8],
                 "machines": len(round_.message.peers),
-                "left": len(round_.gone),
-                "keys": len(round_.store.mine.values),
-                "bytes": round_.store.mine.size,
+                "left": len(round_.departed),
+                "keys": len(round_.store.owned.values),
+                "bytes": round_.store.owned.total_bytes,
             }
             for round_ in self.rounds.values()
         ]

@@ -20,12 +20,12 @@ class PostedReceive:
     """A receive that a local rank has posted."""
 
     rank: int
-    n: int  # Identifies the receive among those of `rank`.
+    receive_number: int  # Identifies the receive among those of `rank`.
     src: int  # May be `ANY_RANK`.
     tag: int
     dtype: str
     size: int
-    at: float
+    created_at: float
     order: int = 0  # Position in the matching queue. Lower values are matched first.
 
 
@@ -37,31 +37,36 @@ class RankMessage:
     tag: int
     dtype: str
     size: int
-    at: float
-    local: bool  # Whether the sending rank is on this machine.
-    ready: int = -1  # Length of the readable prefix, or -1 while even an empty payload is only announced.
+    created_at: float
+    sent_locally: bool  # Whether the sending rank is on this machine.
+    # Length of the readable prefix, or -1 while even an empty payload is only announced.
+    ready_bytes: int = -1
     order: int = 0  # Position in the matching queue. Lower values are matched first.
     receive: PostedReceive | None = None  # The receive that it was matched with.
-    delivered: int = -1  # The prefix length last reported to the receiving rank, or -1 if there was none.
-    lost: str = ""  # If not empty, the reason that the payload will never arrive.
+    # The prefix length last reported to the receiving rank, or -1 if there was none.
+    delivered_bytes: int = -1
+    lost_reason: str = ""  # If not empty, the reason that the payload will never arrive.
     reserved: bool = False  # Already counted in `MatchingQueue.inline_sent`, before its payload is here.
     # The remaining fields are for messages to or from another machine.
-    chunks: int = 1
-    next: int = 0  # Sender: the next chunk to submit for hashing.
+    num_chunks: int = 1
+    next_chunk: int = 0  # Sender: the next chunk to submit for hashing.
     digests: dict[int, Digest] = field(default_factory=dict)  # Sender: by chunk index.
     offered: bool = False  # Sender: a `MessageOffer` was sent.
-    wanted: bool = False  # Sender: chunks may be sent, either eagerly or because they were requested.
-    asked: bool = False  # `RequestPayload` was sent to the local sending rank.
-    cost: int = 0  # The bytes that it uses of the receiver's eager buffer, or 0 if it is not sent eagerly.
-    have: bytearray | None = None  # Receiver: one flag per chunk. None while no buffer is allocated.
-    left: int = 0  # Receiver: the number of missing chunks.
-    prefix: int = 0  # Receiver: the index of the first missing chunk.
+    # Sender: chunks may be sent, either eagerly or because they were requested.
+    cleared_to_send: bool = False
+    payload_requested: bool = False  # `RequestPayload` was sent to the local sending rank.
+    # The bytes that it uses of the receiver's eager buffer, or 0 if it is not sent eagerly.
+    eager_cost: int = 0
+    # Receiver: one flag per chunk. None while no buffer is allocated.
+    chunk_received: bytearray | None = None
+    chunks_left: int = 0  # Receiver: the number of missing chunks.
+    first_missing_chunk: int = 0  # Receiver: the index of the first missing chunk.
     repair_at: float = float("inf")
-    repair_wait: float = 0.0
+    repair_delay_s: float = 0.0
 
     @property
     def complete(self) -> bool:
-        return self.ready == self.size
+        return self.ready_bytes == self.size
 
 
 class MatchingQueue:
@@ -73,22 +78,24 @@ class MatchingQueue:
     def __init__(self) -> None:
         self._messages: dict[int, dict[int, deque[RankMessage]]] = {}
         self._receives: dict[tuple[int, int], deque[PostedReceive]] = {}
-        self._count = 0
-        self.waiting = 0  # The number of unmatched receives.
-        self.told = self.read = 0  # Inline messages sent to or reserved for the rank, and those it has read.
-        self.held: deque[RankMessage] = deque()  # Matched inline messages that wait for the rank to catch up.
+        self._last_order = 0
+        self.num_receives = 0  # The number of unmatched receives.
+        # Inline messages sent to or reserved for the rank, and those it has read.
+        self.inline_sent = self.inline_read = 0
+        # Matched inline messages that wait for the rank to catch up.
+        self.backlog: deque[RankMessage] = deque()
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the rank has read enough inline messages to be sent another one."""
-        return self.told - self.read < MESSAGES_UNREAD
+        return self.inline_sent - self.inline_read < MESSAGES_UNREAD
 
     @property
     def full(self) -> bool:
         """Whether a new inline message has to wait in `backlog`."""
-        return bool(self.held) or not self.has_room
+        return bool(self.backlog) or not self.has_capacity
 
-    def arrive(self, message: RankMessage) -> PostedReceive | None:
+    def add_message(self, message: RankMessage) -> PostedReceive | None:
         """Match a message with the earliest matching receive, or queue it and return None."""
         src = message.key.src
         tag = message.tag
@@ -102,15 +109,15 @@ class MatchingQueue:
             receive = queue.popleft()
             if not queue:
                 del self._receives[receive.src, tag]
-            self.waiting -= 1
+            self.num_receives -= 1
             message.receive = receive
             return receive
-        self._count += 1
-        message.order = self._count
+        self._last_order += 1
+        message.order = self._last_order
         self._messages.setdefault(tag, {}).setdefault(src, deque()).append(message)
         return None
 
-    def post(self, receive: PostedReceive) -> RankMessage | None:
+    def add_receive(self, receive: PostedReceive) -> RankMessage | None:
         """Match a receive with the earliest matching message, or queue it and return None."""
         sources = self._messages.get(receive.tag, {})
         if receive.src == ANY_RANK:
@@ -125,10 +132,10 @@ class MatchingQueue:
                     del self._messages[receive.tag]
             message.receive = receive
             return message
-        self._count += 1
-        receive.order = self._count
+        self._last_order += 1
+        receive.order = self._last_order
         self._receives.setdefault((receive.src, receive.tag), deque()).append(receive)
-        self.waiting += 1
+        self.num_receives += 1
         return None
 
     def messages(self) -> list[RankMessage]:
@@ -148,5 +155,5 @@ class MatchingQueue:
         dropped: list[PostedReceive] = []
         for key in [key for key in self._receives if key[0] == src]:
             dropped += self._receives.pop(key)
-        self.waiting -= len(dropped)
+        self.num_receives -= len(dropped)
         return sorted(dropped, key=lambda receive: receive.order)

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 
 from frogzmq.core.connections.flow_control import FlowControl
 from frogzmq.core.effects import (
-    AskBytes,
     CloseMessage,
     Effect,
     FailMessage,
     HashMessage,
     OpenMessage,
+    RequestPayload,
     Send,
     SendChunk,
 )
@@ -21,46 +21,50 @@ from frogzmq.core.events import MessageKey
 from frogzmq.core.group_state import GroupState
 from frogzmq.core.messages.matching import RankMessage
 from frogzmq.types import Digest, PeerId, Role
-from frogzmq.wire.frames import address, message_seq, read_address, split_seq
+from frogzmq.wire.frames import decode_tag_and_dtype, encode_tag_and_dtype, message_seq, split_seq
 from frogzmq.wire.limits import MESSAGE_ITEMS, MESSAGE_WINDOW
 from frogzmq.wire.messages import (
     ChunkHeader,
     Control,
-    MessageAsk,
+    MessageAck,
+    MessageAckRequest,
     MessageLost,
     MessageOffer,
-    MessageSeen,
     MessageWant,
 )
 
-EARLY_BYTES = 64 << 20  # The size of a machine's buffer for eagerly sent messages, per group.
-PAIR_BYTES = 2 << 20  # The maximum share of that buffer for one pair of ranks.
-MESSAGE_COST = 512  # Bytes charged against that buffer for each message, in addition to its payload.
-SLOWEST = 8  # The longest retry delay, as a multiple of `repair_after_s`.
+EAGER_BUFFER_BYTES = 64 << 20  # The size of a machine's buffer for eagerly sent messages, per group.
+MAX_PAIR_EAGER_BYTES = 2 << 20  # The maximum share of that buffer for one pair of ranks.
+# Bytes charged against that buffer for each message, in addition to its payload.
+MESSAGE_OVERHEAD_BYTES = 512
+MAX_BACKOFF_FACTOR = 8  # The longest retry delay, as a multiple of `repair_after_s`.
 
 
-def early_room(group: GroupState, host: int) -> int:
+def eager_limit(group: GroupState, host: int) -> int:
     """Return how many bytes each pair of ranks may send to machine `host` before a receive is posted."""
     num_ranks = len(group.hosts[host].ranks)
-    return min(PAIR_BYTES, EARLY_BYTES // max(1, num_ranks * (group.size - num_ranks)))
+    return min(MAX_PAIR_EAGER_BYTES, EAGER_BUFFER_BYTES // max(1, num_ranks * (group.size - num_ranks)))
 
 
 @dataclass(slots=True, eq=False)
-class Pair:
+class RankPair:
     """One machine's state for the messages from one rank to another. Both ends use this class."""
 
-    room: int  # May be sent before a matching receive is posted.
-    early: int = 0  # Sent eagerly and not yet consumed.
+    eager_limit_bytes: int  # May be sent before a matching receive is posted.
+    eager_bytes: int = 0  # Sent eagerly and not yet consumed.
     messages: dict[int, RankMessage] = field(default_factory=dict)  # Unfinished messages, by number.
-    known: int = 0  # The receiver's machine knows every message up to this number.
-    at: float = float("inf")  # When to send the next `MessageAsk` (sender) or `MessageSeen` (receiver).
-    wait: float = 0.0  # Sender: the current delay between two `MessageAsk`.
-    sent: int = 0  # Sender: the number of the latest message.
+    known_through: int = 0  # The receiver's machine knows every message up to this number.
+    deadline: float = float(
+        "inf"
+    )  # When to send the next `MessageAckRequest` (sender) or `MessageAck` (receiver).
+    retry_delay_s: float = 0.0  # Sender: the current delay between two `MessageAckRequest`.
+    last_sent: int = 0  # Sender: the number of the latest message.
     # The remaining fields are used only by the receiver.
-    open: int = 0  # Unfinished messages among those up to `known_through`.
-    taken: list[int] = field(default_factory=list)  # Finished messages that have not been acknowledged yet.
-    taken_bytes: int = 0
-    rejects: dict[tuple[int, int], int] = field(default_factory=dict)  # By (message number, chunk index).
+    num_open: int = 0  # Unfinished messages among those up to `known_through`.
+    unacked: list[int] = field(default_factory=list)  # Finished messages that have not been acknowledged yet.
+    unacked_bytes: int = 0
+    # By (message number, chunk index).
+    corrupt_copies: dict[tuple[int, int], int] = field(default_factory=dict)
 
 
 class MessagePairs:
@@ -68,30 +72,30 @@ class MessagePairs:
 
     def __init__(self, group: GroupState, flow_control: FlowControl) -> None:
         self.group = group
-        self.transfer = flow_control
-        self.pairs: dict[tuple[int, int], Pair] = {}
+        self.flow_control = flow_control
+        self.pairs: dict[tuple[int, int], RankPair] = {}
         self.deadline = float("inf")
         self.repairs = 0  # Chunks that were requested again (receiver) or retransmitted (sender).
 
     def peer(self, rank: int) -> PeerId:
         return PeerId(self.group.members[rank].who.peer)
 
-    def pair(self, src: int, dst: int) -> Pair:
+    def pair(self, src: int, dst: int) -> RankPair:
         """Return the state of a pair, creating it on first use. Both ends compute the same eager limit."""
         pair = self.pairs.get((src, dst))
         if pair is None:
-            limit_bytes = early_room(self.group, self.group.host_of[self.peer(dst)])
-            pair = self.pairs[src, dst] = Pair(limit_bytes)
+            limit_bytes = eager_limit(self.group, self.group.host_of[self.peer(dst)])
+            pair = self.pairs[src, dst] = RankPair(limit_bytes)
         return pair
 
     def message(self, key: MessageKey) -> RankMessage | None:
         pair = self.pairs.get((key.src, key.dst))
-        return pair.messages.get(key.n) if pair is not None else None
+        return pair.messages.get(key.number) if pair is not None else None
 
     def messages(self) -> list[RankMessage]:
         return [message for pair in self.pairs.values() for message in pair.messages.values()]
 
-    def tell(self, rank: int, control: Control, out: list[Effect]) -> None:
+    def send_control(self, rank: int, control: Control, out: list[Effect]) -> None:
         """Send a control message to the machine that hosts `rank`."""
         out.append(Send(self.peer(rank), control))
 
@@ -105,9 +109,11 @@ class MessagePairs:
 # the message order.
 #
 # A message is kept until the receiver acknowledges that it is no longer needed. If no acknowledgment arrives,
-# the sender requests one with `MessageAsk` and retransmits the messages that the receiver does not know.
+# the sender requests one with `MessageAckRequest` and retransmits the messages that the receiver does not
+# know.
 
-SAY_AGAIN = 64  # The maximum number of messages that are retransmitted in response to one acknowledgment.
+# The maximum number of messages that are retransmitted in response to one acknowledgment.
+MAX_RETRANSMIT_MESSAGES = 64
 
 
 class MessageSender(MessagePairs):
@@ -117,58 +123,63 @@ class MessageSender(MessagePairs):
         """Push a new message eagerly if possible, or else offer it to the receiver."""
         key = message.key
         pair = self.pair(key.src, key.dst)
-        pair.sent = key.n
-        pair.messages[key.n] = message
-        message.chunks = max(1, -(-message.size // self.group.settings.chunk_bytes))
-        if not self._unasked(message, pair, out):
+        pair.last_sent = key.number
+        pair.messages[key.number] = message
+        message.num_chunks = max(1, -(-message.size // self.group.settings.chunk_bytes))
+        if not self._try_send_eagerly(message, pair, out):
             message.offered = True
             self._offer(message, out)
-        if pair.at == float("inf"):
-            self._arm(pair, now)
+        if pair.deadline == float("inf"):
+            self._schedule_ask(pair, now)
 
-    def grown(self, message: RankMessage, out: list[Effect]) -> None:
+    def on_progress(self, message: RankMessage, out: list[Effect]) -> None:
         """Send what can be sent after the local rank has written more of a message."""
-        if message.wanted:
-            self._hash(message, out)
+        if message.cleared_to_send:
+            self._hash_ready_chunks(message, out)
         else:
-            self._unasked(message, self.pair(message.key.src, message.key.dst), out)
+            self._try_send_eagerly(message, self.pair(message.key.src, message.key.dst), out)
 
-    def _unasked(self, message: RankMessage, pair: Pair, out: list[Effect]) -> bool:
+    def _try_send_eagerly(self, message: RankMessage, pair: RankPair, out: list[Effect]) -> bool:
         """Push a complete single-chunk message if the receiver has buffer space. Returns whether it did."""
-        cost = message.size + MESSAGE_COST
-        if message.wanted or not message.complete or message.chunks > 1 or pair.early + cost > pair.room:
+        cost = message.size + MESSAGE_OVERHEAD_BYTES
+        if (
+            message.cleared_to_send
+            or not message.complete
+            or message.num_chunks > 1
+            or pair.eager_bytes + cost > pair.eager_limit_bytes
+        ):
             return False
-        message.cost = cost
-        message.wanted = True
-        pair.early += cost
-        self._hash(message, out)
+        message.eager_cost = cost
+        message.cleared_to_send = True
+        pair.eager_bytes += cost
+        self._hash_ready_chunks(message, out)
         return True
 
     def _offer(self, message: RankMessage, out: list[Effect]) -> None:
         key = message.key
         offer = MessageOffer(
-            gid=self.group.hex,
+            gid=self.group.gid_hex,
             src=key.src,
             dst=key.dst,
-            n=key.n,
+            n=key.number,
             tag=message.tag,
             size=message.size,
             dtype=message.dtype,
         )
-        self.tell(key.dst, offer, out)
+        self.send_control(key.dst, offer, out)
 
-    def _hash(self, message: RankMessage, out: list[Effect]) -> None:
+    def _hash_ready_chunks(self, message: RankMessage, out: list[Effect]) -> None:
         """Submit the chunks that are ready to be sent for hashing. `on_hashed` then sends each one."""
         chunk_bytes = self.group.settings.chunk_bytes
-        while message.wanted and message.next < message.chunks:
-            start = message.next * chunk_bytes
+        while message.cleared_to_send and message.next_chunk < message.num_chunks:
+            start = message.next_chunk * chunk_bytes
             stop = min(start + chunk_bytes, message.size)
-            if stop > message.ready:
+            if stop > message.ready_bytes:
                 return
-            out.append(HashMessage(message.key, message.next, start, stop))
-            message.next += 1
+            out.append(HashMessage(message.key, message.next_chunk, start, stop))
+            message.next_chunk += 1
 
-    def hashed(self, key: MessageKey, index: int, digest: Digest, out: list[Effect]) -> None:
+    def on_hashed(self, key: MessageKey, index: int, digest: Digest, out: list[Effect]) -> None:
         message = self.message(key)
         if message is not None:
             message.digests[index] = digest
@@ -180,73 +191,73 @@ class MessageSender(MessagePairs):
         size = min(chunk_bytes, message.size - index * chunk_bytes)
         header = ChunkHeader(
             key.gid,
-            message_seq(key.dst, key.n),
+            message_seq(key.dst, key.number),
             Role.MESSAGE,
             key.src,
             index,
             size,
             message.digests[index],
-            address(message.tag, message.dtype),
+            encode_tag_and_dtype(message.tag, message.dtype),
             0,
         )
         out.append(SendChunk(self.peer(key.dst), header))
 
-    def _push_again(
+    def _retransmit(
         self, message: RankMessage, index: int, arrived: bool, now: float, out: list[Effect]
     ) -> None:
         """Retransmit a chunk that was sent before, unless it is still in flight."""
         key = message.key
-        seq = message_seq(key.dst, key.n)
+        seq = message_seq(key.dst, key.number)
         chunk = (int(Role.MESSAGE), key.src, index)
-        if index in message.digests and not self.transfer.coming(
+        if index in message.digests and not self.flow_control.is_pending(
             self.peer(key.dst), key.gid, seq, chunk, now, arrived=arrived
         ):
             self.repairs += 1
             self._push(message, index, out)
 
-    def want(self, want: MessageWant, now: float, out: list[Effect]) -> None:
+    def on_want(self, want: MessageWant, now: float, out: list[Effect]) -> None:
         """Handle the receiver's request to start sending a message or to retransmit some of its chunks."""
         key = MessageKey(self.group.gid, want.src, want.dst, want.n)
         message = self.message(key)
         if message is None:
             text = f"{self.group.rank_text(key.src)} left before its message was fetched"
-            lost = MessageLost(gid=self.group.hex, src=key.src, dst=key.dst, n=key.n, text=text)
-            self.tell(key.dst, lost, out)
+            lost = MessageLost(gid=self.group.gid_hex, src=key.src, dst=key.dst, n=key.number, text=text)
+            self.send_control(key.dst, lost, out)
             return
-        message.wanted = True
-        if message.ready < 0 and not message.asked:
-            message.asked = True
-            out.append(AskBytes(key))
+        message.cleared_to_send = True
+        if message.ready_bytes < 0 and not message.payload_requested:
+            message.payload_requested = True
+            out.append(RequestPayload(key))
         for index in want.chunks:
-            self._push_again(message, index, want.arrived, now, out)
-        self._hash(message, out)
+            self._retransmit(message, index, want.arrived, now, out)
+        self._hash_ready_chunks(message, out)
 
-    def seen(self, seen: MessageSeen, now: float, out: list[Effect]) -> None:
+    def on_seen(self, seen: MessageAck, now: float, out: list[Effect]) -> None:
         """Handle an acknowledgment: free the finished messages and retransmit those that were lost."""
         pair = self.pairs.get((seen.src, seen.dst))
         if pair is None:
             return
-        pair.known = max(pair.known, min(seen.known, pair.sent))
+        pair.known_through = max(pair.known_through, min(seen.known, pair.last_sent))
         for number in seen.numbers:
             message = pair.messages.pop(number, None)
             if message is not None:
-                pair.early -= message.cost
+                pair.eager_bytes -= message.eager_cost
                 self._close(message, out)
         missing = [number for number in pair.messages if seen.known < number <= seen.answers]
-        for number in missing[:SAY_AGAIN]:
+        for number in missing[:MAX_RETRANSMIT_MESSAGES]:
             message = pair.messages[number]
             if message.offered:
                 self._offer(message, out)
-            if message.cost:
-                self._push_again(message, 0, False, now, out)
+            if message.eager_cost:
+                self._retransmit(message, 0, False, now, out)
         if pair.messages:
-            self._arm(pair, now, SLOWEST if pair.known == pair.sent else 1)
+            self._schedule_ask(pair, now, MAX_BACKOFF_FACTOR if pair.known_through == pair.last_sent else 1)
         else:
-            pair.at = float("inf")
+            pair.deadline = float("inf")
 
     def _close(self, message: RankMessage, out: list[Effect]) -> None:
         key = message.key
-        self.transfer.drop_op(key.gid, message_seq(key.dst, key.n), key.src)
+        self.flow_control.drop_op(key.gid, message_seq(key.dst, key.number), key.src)
         out.append(CloseMessage(key))
 
     def drop(self, dsts: tuple[int, ...], text: str, out: list[Effect]) -> None:
@@ -258,25 +269,25 @@ class MessageSender(MessagePairs):
                         out.append(FailMessage(message.key, "RankLost", text))
                     self._close(message, out)
                 pair.messages.clear()
-                pair.early = 0
-                pair.at = float("inf")
+                pair.eager_bytes = 0
+                pair.deadline = float("inf")
 
-    def rank_left(self, rank: int, out: list[Effect]) -> None:
+    def on_local_rank_left(self, rank: int, out: list[Effect]) -> None:
         """Discard the messages whose payload a departed local rank did not finish writing."""
         for message in self.messages():
             if message.key.src == rank and not message.complete:
-                del self.pair(rank, message.key.dst).messages[message.key.n]
+                del self.pair(rank, message.key.dst).messages[message.key.number]
                 self._close(message, out)
 
-    def sent_by(self, rank: int) -> list[tuple[int, int]]:
+    def sent_counts(self, rank: int) -> list[tuple[int, int]]:
         """Return (destination rank, message count) for each remote rank that a local rank has sent to."""
-        return [(dst, pair.sent) for (src, dst), pair in self.pairs.items() if src == rank]
+        return [(dst, pair.last_sent) for (src, dst), pair in self.pairs.items() if src == rank]
 
     @property
-    def owes(self) -> bool:
+    def has_undelivered(self) -> bool:
         """Whether another machine may still need a payload that exists only on this machine."""
         return any(
-            message.offered or number > pair.known
+            message.offered or number > pair.known_through
             for pair in self.pairs.values()
             for number, message in pair.messages.items()
         )
@@ -286,27 +297,32 @@ class MessageSender(MessagePairs):
             self._close(message, out)
         for pair in self.pairs.values():
             pair.messages.clear()
-            pair.at = float("inf")
+            pair.deadline = float("inf")
         self.deadline = float("inf")
 
-    def _arm(self, pair: Pair, now: float, delay_factor: int = 1) -> None:
-        """Schedule the next `MessageAsk` for a pair, `delay_factor` times `repair_after_s` from now."""
-        pair.wait = delay_factor * self.group.settings.repair_after_s
-        pair.at = now + pair.wait
-        self.deadline = min(self.deadline, pair.at)
+    def _schedule_ask(self, pair: RankPair, now: float, delay_factor: int = 1) -> None:
+        """Schedule the next `MessageAckRequest` for a pair, `delay_factor` times `repair_after_s` from "
+        "now."""
+        pair.retry_delay_s = delay_factor * self.group.settings.repair_after_s
+        pair.deadline = now + pair.retry_delay_s
+        self.deadline = min(self.deadline, pair.deadline)
 
     def tick(self, now: float, out: list[Effect]) -> None:
         """Request acknowledgments that are overdue, with exponential backoff."""
         if now < self.deadline:
             return
         for (src, dst), pair in self.pairs.items():
-            if now >= pair.at:
-                numbers = [number for number in pair.messages if number <= pair.known][:MESSAGE_ITEMS]
-                ask = MessageAsk(gid=self.group.hex, src=src, dst=dst, upto=pair.sent, numbers=numbers)
-                self.tell(dst, ask, out)
-                pair.wait = min(pair.wait * 2, SLOWEST * self.group.settings.repair_after_s)
-                pair.at = now + pair.wait
-        self.deadline = min((pair.at for pair in self.pairs.values()), default=float("inf"))
+            if now >= pair.deadline:
+                numbers = [number for number in pair.messages if number <= pair.known_through][:MESSAGE_ITEMS]
+                ask = MessageAckRequest(
+                    gid=self.group.gid_hex, src=src, dst=dst, upto=pair.last_sent, numbers=numbers
+                )
+                self.send_control(dst, ask, out)
+                pair.retry_delay_s = min(
+                    pair.retry_delay_s * 2, MAX_BACKOFF_FACTOR * self.group.settings.repair_after_s
+                )
+                pair.deadline = now + pair.retry_delay_s
+        self.deadline = min((pair.deadline for pair in self.pairs.values()), default=float("inf"))
 
 
 # ----------------------------------------------------------------------------------------------------
@@ -316,13 +332,14 @@ class MessageSender(MessagePairs):
 # payload of an offered message is requested when a receive matches it, and is written directly to the buffer
 # that the receiving rank reads.
 
-OPEN_BYTES = 256 << 20  # Limits the messages being fetched per group. A larger message is fetched alone.
-MAX_AHEAD = 4096  # Out-of-order messages kept per pair. Further ones are dropped and retransmitted later.
-SAY_DELAY_S = 0.02  # Acknowledgments are delayed this long, unless one of the next two limits is reached.
-SAY_COUNT = 16
-SAY_BYTES = 256 << 10
-PATIENCE_REJECTS = 3  # The group fails after this many corrupted copies of a chunk, and names the sender.
-WANT_AT_ONCE = 64  # The maximum number of chunks in one repair request.
+MAX_FETCH_BYTES = 256 << 20  # Limits the messages being fetched per group. A larger message is fetched alone.
+# Out-of-order messages kept per pair. Further ones are dropped and retransmitted later.
+MAX_OUT_OF_ORDER = 4096
+ACK_DELAY_S = 0.02  # Acknowledgments are delayed this long, unless one of the next two limits is reached.
+ACK_BATCH_MESSAGES = 16
+ACK_BATCH_BYTES = 256 << 10
+MAX_CORRUPT_COPIES = 3  # The group fails after this many corrupted copies of a chunk, and names the sender.
+MAX_REPAIR_CHUNKS = 64  # The maximum number of chunks in one repair request.
 
 
 class MessageReceiver(MessagePairs):
@@ -338,47 +355,58 @@ class MessageReceiver(MessagePairs):
         on_message: Callable[[RankMessage, float, list[Effect]], None],
     ) -> None:
         super().__init__(group, flow_control)
-        self.visible = on_message
-        self.open_bytes = 0
+        self.on_message = on_message
+        self.fetching_bytes = 0
         self.fetching: dict[MessageKey, RankMessage] = {}  # Requested and not yet complete.
         self.queue: deque[RankMessage] = deque()  # Matched, but waiting for capacity under `MAX_FETCH_BYTES`.
 
-    def _sent_by(self, peer: PeerId, src: int, dst: int) -> bool:
+    def _is_valid_pair(self, peer: PeerId, src: int, dst: int) -> bool:
         """Return whether `peer` hosts rank `src` and this machine hosts rank `dst`."""
         group = self.group
-        return src in group.members and self.peer(src) == peer and dst in group.hosts[group.here].ranks
+        return src in group.members and self.peer(src) == peer and dst in group.hosts[group.my_host].ranks
 
-    def offer(self, peer: PeerId, offer: MessageOffer, now: float, out: list[Effect]) -> None:
-        if self._sent_by(peer, offer.src, offer.dst) and offer.n >= 1:
+    def on_offer(self, peer: PeerId, offer: MessageOffer, now: float, out: list[Effect]) -> None:
+        if self._is_valid_pair(peer, offer.src, offer.dst) and offer.n >= 1:
             key = MessageKey(self.group.gid, offer.src, offer.dst, offer.n)
-            self._learn(RankMessage(key, offer.tag, offer.dtype, offer.size, now, False), now, out)
+            self._register(RankMessage(key, offer.tag, offer.dtype, offer.size, now, False), now, out)
 
     def accepts(self, peer: PeerId, header: ChunkHeader) -> bool:
         """Return whether a chunk's payload should be stored. False for duplicates and unexpected chunks."""
         dst, number = split_seq(header.seq)
-        if not self._sent_by(peer, header.part, dst) or number < 1:
+        if not self._is_valid_pair(peer, header.part, dst) or number < 1:
             return False
         pair = self.pair(header.part, dst)
         message = pair.messages.get(number)
         if message is None:
-            return pair.known < number <= pair.known + MESSAGE_WINDOW and self._fits(header, pair)
-        if message.complete or read_address(header.descriptor) != (message.tag, message.dtype):
+            return (
+                pair.known_through < number <= pair.known_through + MESSAGE_WINDOW
+                and self._fits_eager_buffer(header, pair)
+            )
+        if message.complete or decode_tag_and_dtype(header.descriptor) != (message.tag, message.dtype):
             return False
-        if message.have is None:
-            return header.size == message.size and not message.lost and self._fits(header, pair)
+        if message.chunk_received is None:
+            return (
+                header.size == message.size
+                and not message.lost_reason
+                and self._fits_eager_buffer(header, pair)
+            )
         chunk_bytes = self.group.settings.chunk_bytes
         return (
-            header.index < message.chunks
+            header.index < message.num_chunks
             and header.size == min(chunk_bytes, message.size - header.index * chunk_bytes)
-            and not message.have[header.index]
+            and not message.chunk_received[header.index]
         )
 
-    def _fits(self, header: ChunkHeader, pair: Pair) -> bool:
+    def _fits_eager_buffer(self, header: ChunkHeader, pair: RankPair) -> bool:
         """Return whether a chunk can be a whole eager message that fits into the pair's buffer."""
         is_single_chunk = header.size <= self.group.settings.chunk_bytes
-        return header.index == 0 and is_single_chunk and pair.early + header.size + MESSAGE_COST <= pair.room
+        return (
+            header.index == 0
+            and is_single_chunk
+            and pair.eager_bytes + header.size + MESSAGE_OVERHEAD_BYTES <= pair.eager_limit_bytes
+        )
 
-    def chunk(self, header: ChunkHeader, now: float, out: list[Effect]) -> RankMessage | None:
+    def on_chunk(self, header: ChunkHeader, now: float, out: list[Effect]) -> RankMessage | None:
         """Record a verified and accepted chunk. Returns the message if its readable prefix has grown.
 
         The result is None for a new eager message, which is passed to `on_message` instead.
@@ -387,61 +415,66 @@ class MessageReceiver(MessagePairs):
         key = MessageKey(self.group.gid, header.part, dst, number)
         message = self.message(key)
         if message is None:
-            tag, dtype = read_address(header.descriptor)
-            message = RankMessage(key, tag, dtype, header.size, now, False, ready=header.size)
-            message.cost = header.size + MESSAGE_COST
-            self._learn(message, now, out)
+            tag, dtype = decode_tag_and_dtype(header.descriptor)
+            message = RankMessage(key, tag, dtype, header.size, now, False, ready_bytes=header.size)
+            message.eager_cost = header.size + MESSAGE_OVERHEAD_BYTES
+            self._register(message, now, out)
             return None
-        if message.have is None:  # The message was offered, and then pushed eagerly before it was requested.
-            message.ready = message.size
-            message.cost = message.size + MESSAGE_COST
-            self.pair(key.src, key.dst).early += message.cost
+        # The message was offered, and then pushed eagerly before it was requested.
+        if message.chunk_received is None:
+            message.ready_bytes = message.size
+            message.eager_cost = message.size + MESSAGE_OVERHEAD_BYTES
+            self.pair(key.src, key.dst).eager_bytes += message.eager_cost
             if message in self.queue:
                 self.queue.remove(message)
             return message
-        message.have[header.index] = 1
-        message.left -= 1
+        message.chunk_received[header.index] = 1
+        message.chunks_left -= 1
         message.repair_at = now + self.group.settings.repair_after_s
-        if header.index != message.prefix:
+        if header.index != message.first_missing_chunk:
             return None
-        gap = message.have.find(0, header.index)
-        message.prefix = message.chunks if gap < 0 else gap
-        message.ready = min(message.prefix * self.group.settings.chunk_bytes, message.size)
-        if message.left == 0:
-            self._took(message, now, out)
+        gap = message.chunk_received.find(0, header.index)
+        message.first_missing_chunk = message.num_chunks if gap < 0 else gap
+        message.ready_bytes = min(message.first_missing_chunk * self.group.settings.chunk_bytes, message.size)
+        if message.chunks_left == 0:
+            self._finish(message, now, out)
         return message
 
-    def _learn(self, message: RankMessage, now: float, out: list[Effect]) -> None:
+    def _register(self, message: RankMessage, now: float, out: list[Effect]) -> None:
         """Register a newly arrived message, and pass on every message whose predecessors are all known."""
-        number = message.key.n
+        number = message.key.number
         pair = self.pair(message.key.src, message.key.dst)
-        self._say_soon(pair, now)
-        too_far_ahead = number > pair.known + 1 and len(pair.messages) - pair.open >= MAX_AHEAD
-        if number <= pair.known or number in pair.messages or too_far_ahead:
-            if message.cost and number not in pair.messages:
+        self._schedule_ack(pair, now)
+        too_far_ahead = (
+            number > pair.known_through + 1 and len(pair.messages) - pair.num_open >= MAX_OUT_OF_ORDER
+        )
+        if number <= pair.known_through or number in pair.messages or too_far_ahead:
+            if message.eager_cost and number not in pair.messages:
                 out.append(CloseMessage(message.key))
             return
-        pair.early += message.cost
+        pair.eager_bytes += message.eager_cost
         pair.messages[number] = message
-        while pair.known + 1 in pair.messages and pair.open < MESSAGE_WINDOW:
-            pair.known += 1
-            pair.open += 1
-            self.visible(pair.messages[pair.known], now, out)
+        while pair.known_through + 1 in pair.messages and pair.num_open < MESSAGE_WINDOW:
+            pair.known_through += 1
+            pair.num_open += 1
+            self.on_message(pair.messages[pair.known_through], now, out)
 
-    def rejected(self, peer: PeerId, header: ChunkHeader, now: float, out: list[Effect]) -> str:
+    def on_chunk_rejected(self, peer: PeerId, header: ChunkHeader, now: float, out: list[Effect]) -> str:
         """Request a corrupted chunk again. Returns an error message, which is empty while retries remain."""
         if not self.accepts(peer, header):
             return ""
         dst, number = split_seq(header.seq)
-        rejects = self.pair(header.part, dst).rejects
+        rejects = self.pair(header.part, dst).corrupt_copies
         count = rejects[number, header.index] = rejects.get((number, header.index), 0) + 1
-        if count >= PATIENCE_REJECTS:
-            host = self.group.machine(self.group.host_of[peer])
+        if count >= MAX_CORRUPT_COPIES:
+            host = self.group.machine_text(self.group.host_of[peer])
             return (
                 f"A chunk of message {number} from rank {header.part} to rank {dst} arrived corrupted "
-                f"{PATIENCE_REJECTS} times from {host}. Check that machine's memory, disk and network."
+                f"{MAX_CORRUPT_COPIES} times from {host}. Check that machine's memory, disk and network."
             )
-        self._want(MessageKey(self.group.gid, header.part, dst, number), [header.index], out, arrived=True)
+        self._send_want(
+            MessageKey(self.group.gid, header.part, dst, number), [header.index], out, arrived=True
+        )
         return ""
 
     def fetch(self, message: RankMessage, now: float, out: list[Effect]) -> None:
@@ -451,103 +484,113 @@ class MessageReceiver(MessagePairs):
 
     def _fetch_more(self, now: float, out: list[Effect]) -> None:
         """Allocate buffers for queued messages and request them, as far as `MAX_FETCH_BYTES` allows."""
-        while self.queue and (not self.open_bytes or self.open_bytes + self.queue[0].size <= OPEN_BYTES):
+        while self.queue and (
+            not self.fetching_bytes or self.fetching_bytes + self.queue[0].size <= MAX_FETCH_BYTES
+        ):
             message = self.queue.popleft()
-            self.open_bytes += message.size
+            self.fetching_bytes += message.size
             chunk_bytes = self.group.settings.chunk_bytes
-            message.chunks = message.left = max(1, -(-message.size // chunk_bytes))
-            message.have = bytearray(message.chunks)
-            message.repair_wait = self.group.settings.repair_after_s
-            message.repair_at = now + message.repair_wait
+            message.num_chunks = message.chunks_left = max(1, -(-message.size // chunk_bytes))
+            message.chunk_received = bytearray(message.num_chunks)
+            message.repair_delay_s = self.group.settings.repair_after_s
+            message.repair_at = now + message.repair_delay_s
             self.deadline = min(self.deadline, message.repair_at)
             self.fetching[message.key] = message
             out.append(OpenMessage(message.key, message.size, chunk_bytes))
-            self._want(message.key, [], out)
+            self._send_want(message.key, [], out)
 
-    def _want(self, key: MessageKey, chunks: list[int], out: list[Effect], *, arrived: bool = False) -> None:
+    def _send_want(
+        self, key: MessageKey, chunks: list[int], out: list[Effect], *, arrived: bool = False
+    ) -> None:
         """Ask the sender to start sending a message, and to retransmit the listed `chunks`."""
         self.repairs += len(chunks)
         if chunks:
-            self.transfer.tell(self.peer(key.src), out)
-        gid = self.group.hex
-        want = MessageWant(gid=gid, src=key.src, dst=key.dst, n=key.n, chunks=chunks, arrived=arrived)
-        self.tell(key.src, want, out)
+            self.flow_control.send_credit(self.peer(key.src), out)
+        gid = self.group.gid_hex
+        want = MessageWant(gid=gid, src=key.src, dst=key.dst, n=key.number, chunks=chunks, arrived=arrived)
+        self.send_control(key.src, want, out)
 
-    def closed(self, message: RankMessage, now: float, out: list[Effect]) -> None:
+    def release(self, message: RankMessage, now: float, out: list[Effect]) -> None:
         """Free a message that is no longer needed, acknowledge it, and start fetching the next ones."""
         out.append(CloseMessage(message.key))
         if self.message(message.key) is not None:
-            self._took(message, now, out)
-        if message.have is not None:
-            message.have = None
-            self.open_bytes = max(0, self.open_bytes - message.size)
+            self._finish(message, now, out)
+        if message.chunk_received is not None:
+            message.chunk_received = None
+            self.fetching_bytes = max(0, self.fetching_bytes - message.size)
             self._fetch_more(now, out)
         elif message in self.queue:
             self.queue.remove(message)
 
-    def _took(self, message: RankMessage, now: float, out: list[Effect]) -> None:
+    def _finish(self, message: RankMessage, now: float, out: list[Effect]) -> None:
         """Remove a message that the sender no longer has to keep, and schedule its acknowledgment."""
         key = message.key
         self.fetching.pop(key, None)
         pair = self.pair(key.src, key.dst)
-        del pair.messages[key.n]
-        pair.early -= message.cost
-        pair.open -= 1
-        if pair.rejects:
-            pair.rejects = {
-                chunk_id: count for chunk_id, count in pair.rejects.items() if chunk_id[0] != key.n
+        del pair.messages[key.number]
+        pair.eager_bytes -= message.eager_cost
+        pair.num_open -= 1
+        if pair.corrupt_copies:
+            pair.corrupt_copies = {
+                chunk_id: count
+                for chunk_id, count in pair.corrupt_copies.items()
+                if chunk_id[0] != key.number
             }
-        pair.taken.append(key.n)
-        pair.taken_bytes += message.size
-        if len(pair.taken) >= SAY_COUNT or pair.taken_bytes >= SAY_BYTES:
-            self._say(key.src, key.dst, pair, 0, out)
+        pair.unacked.append(key.number)
+        pair.unacked_bytes += message.size
+        if len(pair.unacked) >= ACK_BATCH_MESSAGES or pair.unacked_bytes >= ACK_BATCH_BYTES:
+            self._send_ack(key.src, key.dst, pair, 0, out)
         else:
-            self._say_soon(pair, now)
+            self._schedule_ack(pair, now)
 
-    def _say_soon(self, pair: Pair, now: float) -> None:
-        pair.at = min(pair.at, now + SAY_DELAY_S)
-        self.deadline = min(self.deadline, pair.at)
+    def _schedule_ack(self, pair: RankPair, now: float) -> None:
+        pair.deadline = min(pair.deadline, now + ACK_DELAY_S)
+        self.deadline = min(self.deadline, pair.deadline)
 
-    def _say(self, src: int, dst: int, pair: Pair, reply_to: int, out: list[Effect]) -> None:
-        """Send a pair's pending acknowledgments. `reply_to` is the `upto` of a `MessageAsk`, or 0."""
-        for start in range(0, max(1, len(pair.taken)), MESSAGE_ITEMS):
-            numbers = pair.taken[start : start + MESSAGE_ITEMS]
-            seen = MessageSeen(
-                gid=self.group.hex,
+    def _send_ack(self, src: int, dst: int, pair: RankPair, reply_to: int, out: list[Effect]) -> None:
+        """Send a pair's pending acknowledgments. `reply_to` is the `upto` of a `MessageAckRequest`, or 0."""
+        for start in range(0, max(1, len(pair.unacked)), MESSAGE_ITEMS):
+            numbers = pair.unacked[start : start + MESSAGE_ITEMS]
+            seen = MessageAck(
+                gid=self.group.gid_hex,
                 src=src,
                 dst=dst,
-                known=pair.known,
+                known=pair.known_through,
                 numbers=numbers,
                 answers=0 if start else reply_to,
             )
-            self.tell(src, seen, out)
-        pair.taken = []
-        pair.taken_bytes = 0
-        pair.at = float("inf")
+            self.send_control(src, seen, out)
+        pair.unacked = []
+        pair.unacked_bytes = 0
+        pair.deadline = float("inf")
 
-    def ask(self, peer: PeerId, ask: MessageAsk, out: list[Effect]) -> None:
+    def on_ask(self, peer: PeerId, ask: MessageAckRequest, out: list[Effect]) -> None:
         """Reply to the sender's request for an acknowledgment, repeating any that it has missed."""
-        if self._sent_by(peer, ask.src, ask.dst):
+        if self._is_valid_pair(peer, ask.src, ask.dst):
             pair = self.pair(ask.src, ask.dst)
             finished = [
-                number for number in ask.numbers if number <= pair.known and number not in pair.messages
+                number
+                for number in ask.numbers
+                if number <= pair.known_through and number not in pair.messages
             ]
-            pair.taken = list(dict.fromkeys([*finished, *pair.taken]))
-            self._say(ask.src, ask.dst, pair, ask.upto, out)
+            pair.unacked = list(dict.fromkeys([*finished, *pair.unacked]))
+            self._send_ack(ask.src, ask.dst, pair, ask.upto, out)
 
-    def known(self, src: int, dst: int) -> int:
+    def known_through(self, src: int, dst: int) -> int:
         """Return the number up to which all messages from `src` to `dst` are known."""
         pair = self.pairs.get((src, dst))
-        return pair.known if pair is not None else 0
+        return pair.known_through if pair is not None else 0
 
     def close(self, reading: set[MessageKey], out: list[Effect]) -> None:
         """Discard all messages, but keep the buffers of those in `reading`."""
-        buffered = [message for message in self.messages() if message.have is not None or message.complete]
+        buffered = [
+            message for message in self.messages() if message.chunk_received is not None or message.complete
+        ]
         out.extend(CloseMessage(message.key) for message in buffered if message.key not in reading)
         self.fetching.clear()
         self.pairs.clear()
         self.queue.clear()
-        self.open_bytes = 0
+        self.fetching_bytes = 0
         self.deadline = float("inf")
 
     def tick(self, now: float, out: list[Effect]) -> None:
@@ -555,15 +598,19 @@ class MessageReceiver(MessagePairs):
         if now < self.deadline:
             return
         for (src, dst), pair in self.pairs.items():
-            if now >= pair.at:
-                self._say(src, dst, pair, 0, out)
+            if now >= pair.deadline:
+                self._send_ack(src, dst, pair, 0, out)
         for message in self.fetching.values():
-            if message.have is not None and now >= message.repair_at:
-                missing = [i for i in range(message.prefix, message.chunks) if not message.have[i]]
-                self._want(message.key, missing[:WANT_AT_ONCE], out)
-                max_delay_s = SLOWEST * self.group.settings.repair_after_s
-                message.repair_wait = min(message.repair_wait * 2, max_delay_s)
-                message.repair_at = now + message.repair_wait
-        deadlines = [pair.at for pair in self.pairs.values()]
+            if message.chunk_received is not None and now >= message.repair_at:
+                missing = [
+                    i
+                    for i in range(message.first_missing_chunk, message.num_chunks)
+                    if not message.chunk_received[i]
+                ]
+                self._send_want(message.key, missing[:MAX_REPAIR_CHUNKS], out)
+                max_delay_s = MAX_BACKOFF_FACTOR * self.group.settings.repair_after_s
+                message.repair_delay_s = min(message.repair_delay_s * 2, max_delay_s)
+                message.repair_at = now + message.repair_delay_s
+        deadlines = [pair.deadline for pair in self.pairs.values()]
         deadlines += [message.repair_at for message in self.fetching.values()]
         self.deadline = min(deadlines, default=float("inf"))

@@ -24,30 +24,31 @@ from dataclasses import dataclass
 from typing import NamedTuple, TypeAlias
 
 from frogzmq.addresses import tcp_endpoint
-from frogzmq.daemon.transport.connect import attempt
+from frogzmq.daemon.transport.connect import start_connect
 from frogzmq.daemon.transport.sockets import TcpInfo, connections, tcp_info
 from frogzmq.daemon.transport.transport import PeerNetwork
 from frogzmq.types import PeerId
 
 log = logging.getLogger("frogzmq.transport")
 
-EVERY_S = 1.0  # time between two readings of the connections, and between probe rounds for a machine
-LOOK_S = 0.2  # how often running probes are polled
+CHECK_INTERVAL_S = 1.0  # time between two readings of the connections, and between probe rounds for a machine
+PROBE_POLL_INTERVAL_S = 0.2  # how often running probes are polled
 # A stall is significant once it has lasted this long and the oldest packet was retransmitted this often.
-STALLED_S = 7.0
-REPEATS = 4
+MIN_STALL_S = 7.0
+MIN_RETRANSMITS = 4
 # Consecutive probes that must be lost. Each uses a new connection, and the kernel retransmits each one.
-LOST = 9
-AT_ONCE = 3  # probes started together for one machine
-MACHINES = 16  # machines probed at the same time
-PROBE_S = 2.0  # time for a full-sized packet to arrive, which allows three retransmissions on a LAN
-LEFT_S = 12.0  # Within this time, the replacement of a stalled connection has been given the large packet.
-IDLE_S = 30.0  # A NAT may have dropped the mapping of a connection that was idle for this long.
+MIN_LOST_PROBES = 9
+PROBES_PER_ROUND = 3  # probes started together for one machine
+MAX_PROBED_MACHINES = 16  # machines probed at the same time
+PROBE_TIMEOUT_S = 2.0  # time for a full-sized packet to arrive, which allows three retransmissions on a LAN
+# Within this time, the replacement of a stalled connection has been given the large packet.
+STALL_HISTORY_TTL_S = 12.0
+NAT_IDLE_S = 30.0  # A NAT may have dropped the mapping of a connection that was idle for this long.
 # A path counts as uncongested if its RTT exceeds the minimum by at most this time plus this fraction.
-CALM_S = 0.01
-CALM_PART = 0.125
+RTT_MARGIN_S = 0.01
+RTT_MARGIN_FRACTION = 0.125
 
-Key: TypeAlias = tuple[str, int, int]  # (remote address, remote port, local port)
+ConnectionKey: TypeAlias = tuple[str, int, int]  # (remote address, remote port, local port)
 
 
 @dataclass(slots=True)
@@ -56,97 +57,110 @@ class Stall:
 
     acked: int  # bytes that had been acknowledged when the stall began
     since: float  # when this connection stalled
-    idle: bool  # whether the connection was idle before it stalled
-    first: float  # when the stall began, including the connections that this one replaced
-    earlier: int = 0  # retransmissions of the oldest packet on those replaced connections
+    was_idle: bool  # whether the connection was idle before it stalled
+    first_stalled_at: float  # when the stall began, including the connections that this one replaced
+    earlier_retransmits: int = 0  # retransmissions of the oldest packet on those replaced connections
 
 
-class Left(NamedTuple):
+class StallHistory(NamedTuple):
     """The stall history of a machine, kept after its stalled connection was closed."""
 
-    first: float
-    repeats: int
-    seen: float  # when the connection was last read
+    first_stalled_at: float
+    retransmits: int
+    last_seen: float  # when the connection was last read
 
 
-class Verdict(NamedTuple):
+class Diagnosis(NamedTuple):
     """The conclusions from one reading of all connections."""
 
     suspects: dict[str, float]  # machine to probe -> highest RTT at which its path counts as uncongested
-    stale: set[Key]  # connections to reopen
-    lost: set[str]  # machines that small packets reach but large packets do not
+    stale: set[ConnectionKey]  # connections to reopen
+    black_holes: set[str]  # machines that small packets reach but large packets do not
 
 
-class Judge:
+class StallAnalyzer:
     """Diagnoses stalled connections from TCP statistics and probe results. Performs no I/O."""
 
     def __init__(self) -> None:
-        self._before: dict[Key, TcpInfo] = {}
-        self._stalls: dict[Key, Stall] = {}
-        self._left: dict[str, Left] = {}
+        self._last_infos: dict[ConnectionKey, TcpInfo] = {}
+        self._stalls: dict[ConnectionKey, Stall] = {}
+        self._history: dict[str, StallHistory] = {}
         self._read_at = -math.inf
         self._failures: dict[str, int] = {}  # machine -> consecutive lost probes
 
-    def probed(self, machine: str, *, arrived: bool) -> None:
+    def record_probe(self, machine: str, *, arrived: bool) -> None:
         """Record whether a full-sized packet arrived on a probe connection that had opened successfully."""
         self._failures[machine] = 0 if arrived else self._failures.get(machine, 0) + 1
         if arrived:
-            self._left.pop(machine, None)
+            self._history.pop(machine, None)
 
-    def read(self, infos: dict[Key, TcpInfo], now: float) -> Verdict:
+    def analyze(self, infos: dict[ConnectionKey, TcpInfo], now: float) -> Diagnosis:
         """Process one reading of all connections."""
-        previous, self._before = self._before, infos
+        previous, self._last_infos = self._last_infos, infos
         busy = any(
-            new.acked > old.acked and old.waiting and new.waiting
+            new.acked_bytes > old.acked_bytes and old.unsent_bytes and new.unsent_bytes
             for old, new in ((previous.get(key), new) for key, new in infos.items())
             if old is not None
         )
-        self._leave(previous, now)
-        self._stalls = {key: self._stall(key, new, now) for key, new in infos.items() if new.repeats}
+        self._update_history(previous, now)
+        self._stalls = {
+            key: self._current_stall(key, new, now) for key, new in infos.items() if new.retransmits
+        }
         machines = {machine for machine, _, _ in self._stalls}
-        known = set[str]() if busy else machines | self._left.keys()
+        known = set[str]() if busy else machines | self._history.keys()
         # Reset the counts while the uplink is busy, because a missing probe may just be stuck in its queue.
         self._failures = {machine: lost for machine, lost in self._failures.items() if machine in known}
         suspects = dict[str, float]()
         for (machine, _, _), info in infos.items():
-            if machine in machines and not busy and info.least_rtt_us:
-                max_rtt_s = info.least_rtt_us / 1e6 * (1 + CALM_PART) + CALM_S
+            if machine in machines and not busy and info.min_rtt_us:
+                max_rtt_s = info.min_rtt_us / 1e6 * (1 + RTT_MARGIN_FRACTION) + RTT_MARGIN_S
                 suspects[machine] = min(max_rtt_s, suspects.get(machine, math.inf))
-        stale = set[Key]()
+        stale = set[ConnectionKey]()
         lost = set[str]()
         for key, stall in self._stalls.items():
-            if now - stall.first >= STALLED_S and infos[key].repeats + stall.earlier >= REPEATS:
+            if (
+                now - stall.first_stalled_at >= MIN_STALL_S
+                and infos[key].retransmits + stall.earlier_retransmits >= MIN_RETRANSMITS
+            ):
                 failures = self._failures.get(key[0])
-                if stall.idle and now - stall.since >= STALLED_S and failures == 0:
+                if stall.was_idle and now - stall.since >= MIN_STALL_S and failures == 0:
                     stale.add(key)
-                if (failures or 0) >= LOST:
+                if (failures or 0) >= MIN_LOST_PROBES:
                     lost.add(key[0])
-        return Verdict(suspects, stale, lost)
+        return Diagnosis(suspects, stale, lost)
 
-    def _stall(self, key: Key, new: TcpInfo, now: float) -> Stall:
+    def _current_stall(self, key: ConnectionKey, new: TcpInfo, now: float) -> Stall:
         known = self._stalls.get(key)
-        if known is not None and known.acked == new.acked:
+        if known is not None and known.acked == new.acked_bytes:
             return known
-        history = self._left.get(key[0]) if known is None else None
+        history = self._history.get(key[0]) if known is None else None
         first_stalled_at, earlier_retransmits = (
-            (history.first, history.repeats) if history is not None else (now, 0)
+            (history.first_stalled_at, history.retransmits) if history is not None else (now, 0)
         )
-        return Stall(new.acked, now, new.silent_ms >= IDLE_S * 1e3, first_stalled_at, earlier_retransmits)
+        return Stall(
+            new.acked_bytes,
+            now,
+            new.since_last_ack_ms >= NAT_IDLE_S * 1e3,
+            first_stalled_at,
+            earlier_retransmits,
+        )
 
-    def _leave(self, previous: dict[Key, TcpInfo], now: float) -> None:
+    def _update_history(self, previous: dict[ConnectionKey, TcpInfo], now: float) -> None:
         """Remember stalled connections that have closed, and forget machines that are making progress."""
         for key, stall in self._stalls.items():
             machine = key[0]
-            new = self._before.get(key)
+            new = self._last_infos.get(key)
             if new is None:
-                retransmits = stall.earlier + previous[key].repeats
-                history = self._left.get(machine)
-                if history is None or stall.first <= history.first:
-                    self._left[machine] = Left(stall.first, retransmits, self._read_at)
-            elif new.acked > stall.acked:
-                self._left.pop(machine, None)
-        self._left = {
-            machine: history for machine, history in self._left.items() if now - history.seen < LEFT_S
+                retransmits = stall.earlier_retransmits + previous[key].retransmits
+                history = self._history.get(machine)
+                if history is None or stall.first_stalled_at <= history.first_stalled_at:
+                    self._history[machine] = StallHistory(stall.first_stalled_at, retransmits, self._read_at)
+            elif new.acked_bytes > stall.acked:
+                self._history.pop(machine, None)
+        self._history = {
+            machine: history
+            for machine, history in self._history.items()
+            if now - history.last_seen < STALL_HISTORY_TTL_S
         }
         self._read_at = now
 
@@ -156,12 +170,12 @@ class MtuProbe:
 
     def __init__(self, machine: str, port: int, max_rtt_s: float, now: float) -> None:
         self.machine = machine
-        self.calm_s = max_rtt_s
-        self.until = now + PROBE_S
-        self.sock, _ = attempt(tcp_endpoint(machine, port))
+        self.max_rtt_s = max_rtt_s
+        self.deadline = now + PROBE_TIMEOUT_S
+        self.sock, _ = start_connect(tcp_endpoint(machine, port))
         self.size = 0
 
-    def outcome(self, now: float) -> bool | None:
+    def poll(self, now: float) -> bool | None:
         """Return whether the packet arrived, or None if that is not known yet.
 
         Raises ``ConnectionAbortedError`` if the probe is abandoned because other traffic congests the path,
@@ -170,41 +184,43 @@ class MtuProbe:
         if not self.size:
             self.sock.getpeername()  # raises until the connection is established
             info = tcp_info(self.sock.fileno())
-            if info is None or info.least_rtt_us / 1e6 > self.calm_s:
+            if info is None or info.min_rtt_us / 1e6 > self.max_rtt_s:
                 raise ConnectionAbortedError("The path is congested.")
             size = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
             self.size = self.sock.send(bytes(size))
-            self.until = now + PROBE_S
+            self.deadline = now + PROBE_TIMEOUT_S
             return None
         # The listener may reset the connection because the payload is invalid, which proves that it arrived.
         reset = self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         info = tcp_info(self.sock.fileno())
-        if reset or (info is not None and info.acked > self.size):  # The SYN counts as one byte.
+        if reset or (info is not None and info.acked_bytes > self.size):  # The SYN counts as one byte.
             return True
-        return False if now >= self.until else None
+        return False if now >= self.deadline else None
 
 
-class BlackHoles:
+class BlackHoleDetector:
     """A ``PeriodicTask`` that checks for black holes and stale connections while chunks are in flight."""
 
     def __init__(self, network: PeerNetwork) -> None:
         self.network = network
-        self._judge = Judge()
-        self.deadline = self._read_at = network.driver.clock() + EVERY_S
+        self._analyzer = StallAnalyzer()
+        self.deadline = self._next_check_at = network.driver.clock() + CHECK_INTERVAL_S
         self._probes: list[MtuProbe] = []
 
     def run(self, now: float) -> None:
-        self._look(now)
-        if now >= self._read_at:
-            self._read_at = now + (EVERY_S if self.network.core.busy else 5 * EVERY_S)
-            if self.network.uplink.due < math.inf:  # Chunks are in flight.
-                self._judge_all(now)
-        self.deadline = min(self._read_at, now + LOOK_S) if self._probes else self._read_at
+        self._poll_probes(now)
+        if now >= self._next_check_at:
+            self._next_check_at = now + (CHECK_INTERVAL_S if self.network.core.busy else 5 * CHECK_INTERVAL_S)
+            if self.network.uplink.deadline < math.inf:  # Chunks are in flight.
+                self._check_connections(now)
+        self.deadline = (
+            min(self._next_check_at, now + PROBE_POLL_INTERVAL_S) if self._probes else self._next_check_at
+        )
 
-    def _judge_all(self, now: float) -> None:
+    def _check_connections(self, now: float) -> None:
         network = self.network
         infos = _read_all({probe.sock.fileno() for probe in self._probes})
-        suspects, stale, black_holes = self._judge.read(infos, now)
+        suspects, stale, black_holes = self._analyzer.analyze(infos, now)
         if suspects:
             transport = network.transport
             own_ports = {transport.listener.port, transport.listener.pub_port, transport.aes_port.port}
@@ -213,42 +229,42 @@ class BlackHoles:
                 for address, port, local_port in infos
                 if address in suspects and local_port not in own_ports
             }
-            for machine in sorted(probe_ports)[:MACHINES]:
-                for _ in range(AT_ONCE):
+            for machine in sorted(probe_ports)[:MAX_PROBED_MACHINES]:
+                for _ in range(PROBES_PER_ROUND):
                     with suppress(OSError):
                         self._probes.append(MtuProbe(machine, probe_ports[machine], suspects[machine], now))
         if black_holes:
-            effects = network.core.swallowed(self._behind(black_holes), now)
-            network.driver.carry_out(effects)
+            effects = network.core.on_mtu_black_hole(self._peers_at(black_holes), now)
+            network.driver.execute(effects)
             if effects:  # Otherwise keep the connections, since another chunk request may still be in flight.
-                stale |= {key for key, info in infos.items() if key[0] in black_holes and info.repeats}
+                stale |= {key for key, info in infos.items() if key[0] in black_holes and info.retransmits}
         if stale:  # Data that is stuck on these connections blocks small messages too.
             _close(stale)
-            for peer in self._behind({machine for machine, _, _ in stale}):
+            for peer in self._peers_at({machine for machine, _, _ in stale}):
                 log.info("Reopening the stalled connections to %s.", network.name_of(peer))
-                network.driver.carry_out(network.core.lost(peer))
+                network.driver.execute(network.core.on_chunk_connection_lost(peer))
 
-    def _behind(self, machines: set[str]) -> list[PeerId]:
-        return [PeerId(peer) for peer in self.network.transport.behind(frozenset(machines))]
+    def _peers_at(self, machines: set[str]) -> list[PeerId]:
+        return [PeerId(peer) for peer in self.network.transport.peers_at(frozenset(machines))]
 
-    def _look(self, now: float) -> None:
+    def _poll_probes(self, now: float) -> None:
         for probe in list(self._probes):
             arrived = None
             try:
-                arrived = probe.outcome(now)
+                arrived = probe.poll(now)
                 finished = arrived is not None
             except ConnectionAbortedError:
                 finished = True
             except OSError:  # not connected yet
-                finished = now >= probe.until
+                finished = now >= probe.deadline
             if finished:
                 probe.sock.close()
                 self._probes.remove(probe)
             if arrived is not None:
-                self._judge.probed(probe.machine, arrived=arrived)
+                self._analyzer.record_probe(probe.machine, arrived=arrived)
 
 
-def _read_all(excluded_fds: set[int]) -> dict[Key, TcpInfo]:
+def _read_all(excluded_fds: set[int]) -> dict[ConnectionKey, TcpInfo]:
     """Read the TCP statistics of all connections to other machines, except for ``excluded_fds``."""
     infos = {}
     for sock, remote, is_remote in connections():
@@ -259,7 +275,7 @@ def _read_all(excluded_fds: set[int]) -> dict[Key, TcpInfo]:
     return infos
 
 
-def _close(keys: set[Key]) -> None:
+def _close(keys: set[ConnectionKey]) -> None:
     """Shut down TCP connections without ZeroMQ's involvement. The side that opened them reconnects."""
     for sock, remote, _ in connections():
         with suppress(OSError):

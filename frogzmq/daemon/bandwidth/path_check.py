@@ -17,10 +17,10 @@ from frogzmq.daemon.ranks.server import RankConnection, RankServer
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.types import PeerId
 from frogzmq.wire import limits, local
-from frogzmq.wire.messages import Filled, Filler
+from frogzmq.wire.messages import Filler, FillerReceived
 
-PATIENCE_S = 12.0  # Filler that has not arrived after this long is considered lost.
-MAX_RUNS = 16
+CHECK_TIMEOUT_S = 12.0  # Filler that has not arrived after this long is considered lost.
+MAX_CONCURRENT_CHECKS = 16
 _FILLER = "frog" * (limits.FILLER_CHARS // 4)
 
 
@@ -28,26 +28,26 @@ _FILLER = "frog" * (limits.FILLER_CHARS // 4)
 class FillerStream:
     """Tracks the filler data received in one direction."""
 
-    total: int
-    got: int = 0
-    first: int = 0  # size of the first piece, which arrives before the clock starts
-    began: float = 0.0
+    total_bytes: int
+    received_bytes: int = 0
+    first_piece_bytes: int = 0  # size of the first piece, which arrives before the clock starts
+    started_at: float = 0.0
     seconds: float = 0.0  # from the first piece to the last
 
     def add(self, size: int) -> bool:
         """Record a piece of ``size`` bytes. Return whether the stream is complete."""
         now = time.monotonic()
-        if not self.got:
-            self.first = size
-            self.began = now
-        self.got += size
-        self.seconds = now - self.began
-        return self.got >= self.total
+        if not self.received_bytes:
+            self.first_piece_bytes = size
+            self.started_at = now
+        self.received_bytes += size
+        self.seconds = now - self.started_at
+        return self.received_bytes >= self.total_bytes
 
-    def row(self) -> dict[str, Any]:
+    def report(self) -> dict[str, Any]:
         """Return the bytes received and the rate, which is None unless more than one piece has arrived."""
-        rate = (self.got - self.first) / self.seconds if self.seconds > 0 else None
-        return {"bytes": self.got, "bytes_per_s": rate}
+        rate = (self.received_bytes - self.first_piece_bytes) / self.seconds if self.seconds > 0 else None
+        return {"bytes": self.received_bytes, "bytes_per_s": rate}
 
 
 @dataclass(slots=True)
@@ -60,9 +60,9 @@ class Measurement:
 
     conn: RankConnection
     peer: PeerId
-    until: float
-    back: FillerStream
-    there: dict[str, Any] = field(default_factory=dict)
+    deadline: float
+    inbound: FillerStream
+    outbound_report: dict[str, Any] = field(default_factory=dict)
 
 
 class PathCheck:
@@ -72,37 +72,42 @@ class PathCheck:
         self.driver = driver
         self.transport = transport
         self.deadline = float("inf")
-        self._runs: dict[int, Measurement] = {}
+        self._measurements: dict[int, Measurement] = {}
         self._streams: dict[tuple[PeerId, int], FillerStream] = {}
-        driver.handlers |= {Filler: self._probe, Filled: self._probed}
-        ranks.requests[local.Examine] = self._asked
+        driver.message_handlers |= {Filler: self._on_filler, FillerReceived: self._on_filler_report}
+        ranks.requests[local.PathCheckRequest] = self._on_request
 
-    def _asked(self, conn: RankConnection, message: local.Examine) -> None:
+    def _on_request(self, conn: RankConnection, message: local.PathCheckRequest) -> None:
         peer = PeerId(message.peer)
-        if not self.driver.core.peers.is_up(peer) or len(self._runs) >= MAX_RUNS:
-            conn.send_json(local.Examined(report={}))
+        if not self.driver.core.peers.is_up(peer) or len(self._measurements) >= MAX_CONCURRENT_CHECKS:
+            conn.send_json(local.PathCheckReply(report={}))
             return
         nonce = secrets.randbits(62)
-        deadline = self.driver.clock() + PATIENCE_S
-        self._runs[nonce] = Measurement(conn, peer, deadline, FillerStream(message.size))
+        deadline = self.driver.clock() + CHECK_TIMEOUT_S
+        self._measurements[nonce] = Measurement(conn, peer, deadline, FillerStream(message.size))
         self.deadline = min(self.deadline, deadline)
-        self._send(peer, nonce, message.size, back=False)
+        self._send(peer, nonce, message.size, is_echo=False)
 
-    def _send(self, peer: PeerId, nonce: int, size: int, *, back: bool) -> None:
+    def _send(self, peer: PeerId, nonce: int, size: int, *, is_echo: bool) -> None:
         for start in range(0, size, limits.FILLER_CHARS):
             filler = _FILLER[: min(limits.FILLER_CHARS, size - start)]
-            self.transport.send(peer, Filler(nonce=nonce, total=size, back=back, filler=filler), bulk=True)
+            self.transport.send(peer, Filler(nonce=nonce, total=size, back=is_echo, filler=filler), bulk=True)
 
-    def _probe(self, event: Received) -> None:
+    def _on_filler(self, event: Received) -> None:
         probe = event.message
         peer = event.peer
         assert isinstance(probe, Filler)
         if probe.back:
-            run = self._runs.get(probe.nonce)
-            if run is not None and run.peer == peer and run.back.add(len(probe.filler)) and run.there:
+            run = self._measurements.get(probe.nonce)
+            if (
+                run is not None
+                and run.peer == peer
+                and run.inbound.add(len(probe.filler))
+                and run.outbound_report
+            ):
                 self._finish(probe.nonce)
             return
-        if len(self._streams) >= MAX_RUNS:
+        if len(self._streams) >= MAX_CONCURRENT_CHECKS:
             self._streams.pop(next(iter(self._streams)))
         stream = self._streams.setdefault((peer, probe.nonce), FillerStream(probe.total))
         if not stream.add(len(probe.filler)):
@@ -112,32 +117,36 @@ class PathCheck:
         row = next((row for row in rows if row["peer"] == peer), {})
         route_kind = str(row.get("way", ""))
         endpoint = str(row.get("endpoint", ""))
-        rate = stream.row()["bytes_per_s"] or 0.0
-        answer = Filled(nonce=probe.nonce, size=stream.got, rate=rate, way=route_kind, endpoint=endpoint)
+        rate = stream.report()["bytes_per_s"] or 0.0
+        answer = FillerReceived(
+            nonce=probe.nonce, size=stream.received_bytes, rate=rate, way=route_kind, endpoint=endpoint
+        )
         self.transport.send(peer, answer)
-        self._send(peer, probe.nonce, stream.got, back=True)
+        self._send(peer, probe.nonce, stream.received_bytes, is_echo=True)
 
-    def _probed(self, event: Received) -> None:
+    def _on_filler_report(self, event: Received) -> None:
         answer = event.message
-        assert isinstance(answer, Filled)
-        run = self._runs.get(answer.nonce)
+        assert isinstance(answer, FillerReceived)
+        run = self._measurements.get(answer.nonce)
         if run is not None and run.peer == event.peer:
-            run.there = {
+            run.outbound_report = {
                 "bytes": answer.size,
                 "bytes_per_s": answer.rate or None,
                 "way": answer.way,
                 "endpoint": answer.endpoint,
             }
-            if run.back.got >= run.back.total:
+            if run.inbound.received_bytes >= run.inbound.total_bytes:
                 self._finish(answer.nonce)
 
     def run(self, now: float) -> None:
         """Finish the checks that have timed out, and report their partial results."""
-        for nonce in [nonce for nonce, run in self._runs.items() if now >= run.until]:
+        for nonce in [nonce for nonce, run in self._measurements.items() if now >= run.deadline]:
             self._finish(nonce)
-        self.deadline = min((run.until for run in self._runs.values()), default=float("inf"))
+        self.deadline = min((run.deadline for run in self._measurements.values()), default=float("inf"))
 
     def _finish(self, nonce: int) -> None:
-        run = self._runs.pop(nonce)
+        run = self._measurements.pop(nonce)
         if run.conn.open:
-            run.conn.send_json(local.Examined(report={"there": run.there, "back": run.back.row()}))
+            run.conn.send_json(
+                local.PathCheckReply(report={"there": run.outbound_report, "back": run.inbound.report()})
+            )

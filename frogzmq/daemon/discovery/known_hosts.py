@@ -19,10 +19,10 @@ from frogzmq.daemon.driver import Driver
 from frogzmq.daemon.transport.transport import Transport
 from frogzmq.errors import ConfigError
 from frogzmq.keys.keys import peer_id_of
-from frogzmq.keys.known_hosts import Contents, Invite, KnownHost, KnownHosts, clean
+from frogzmq.keys.known_hosts import Invite, KnownHost, KnownHosts, KnownHostsData, valid_endpoints
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.messages import HostRecord, HostRows, Identity, Message, Refuse, TokenJoined
+from frogzmq.wire.messages import HostRecord, HostRecords, Identity, Message, Refuse, TokenJoined
 
 log = logging.getLogger("frogzmq.peer")
 
@@ -42,41 +42,42 @@ class KnownHostsSync:
         self.file = file
         self.transport = transport
         self.driver = driver
-        self.gate = transport.allow_list
+        self.allow_list = transport.allow_list
         self.deadline = 0.0
         self.hosts: dict[PeerId, KnownHost] = {}  # including denied, revoked and forgotten machines
         self.on_change: Callable[[], None] = lambda: None  # called when names may have changed
-        self._fixed = {host.key: host for host in configured}
-        self._contents = Contents()  # as last read
+        self._configured = {host.key: host for host in configured}
+        self._contents = KnownHostsData()  # as last read
         # The file's version when it was last read. The initial value equals no version, so the first poll
         # reads even if there is no file.
-        self._mark: object = self
-        self._expires = math.inf  # Unix time at which the next invite token expires
-        self._met: dict[str, tuple[str, list[str]]] = {}  # key -> (name, addresses) to save at the next poll
+        self._file_version: object = self
+        self._next_expiry = math.inf  # Unix time at which the next invite token expires
+        # key -> (name, addresses) to save at the next poll
+        self._seen_hosts: dict[str, tuple[str, list[str]]] = {}
         self._unsaved: dict[str, tuple[HostRecord, str]] = {}
         """Key -> (record, its origin) for received records that are in effect but are not in the file."""
         self._save_at = math.inf
         self._save_backoff_s = POLL_INTERVAL_S
-        driver.handlers[HostRows] = self._received
+        driver.message_handlers[HostRecords] = self._on_records
         driver.effects[StoreHosts] = self._store
 
     # ------------------------------------------------------------------ the file
     def run(self, now: float) -> None:
         self.deadline = now + POLL_INTERVAL_S
-        self.gate.report()
-        if self._met:
-            self._note()
+        self.allow_list.log_rejections()
+        if self._seen_hosts:
+            self._save_seen_hosts()
         if now >= self._save_at:
             self._save()
-        if self._read() or time.time() >= self._expires:
+        if self._read() or time.time() >= self._next_expiry:
             self._apply()
 
     def _read(self) -> bool:
         """Read the file if it has changed, and return whether it was read."""
-        version = self.file.mark()
-        if version == self._mark:
+        version = self.file.fingerprint()
+        if version == self._file_version:
             return False
-        self._mark = version
+        self._file_version = version
         try:
             self._contents = self.file.read()
         except ConfigError as error:
@@ -88,19 +89,21 @@ class KnownHostsSync:
 
     def _apply(self) -> None:
         """Update the allow-list, the peer table and the replicated table from the known hosts."""
-        by_key = {host.key: host.model_copy() for host in (*self._fixed.values(), *self._contents.machines)}
-        for key, host in self._fixed.items():
-            by_key[key].addresses = clean([*by_key[key].addresses, *host.addresses])
+        by_key = {
+            host.key: host.model_copy() for host in (*self._configured.values(), *self._contents.machines)
+        }
+        for key, host in self._configured.items():
+            by_key[key].addresses = valid_endpoints([*by_key[key].addresses, *host.addresses])
         for key, (record, origin) in self._unsaved.items():
             by_key.setdefault(key, KnownHost(key=key, how=origin)).merge(record)
         previous, self.hosts = self.hosts, {host.peer: host for host in by_key.values()}
-        self.gate.known = frozenset(key for key, host in by_key.items() if host.trusted)
-        self.gate.barred = frozenset(key for key, host in by_key.items() if host.barred)
-        self.gate.revoked = frozenset(key for key, host in by_key.items() if host.revoked)
+        self.allow_list.known_keys = frozenset(key for key, host in by_key.items() if host.trusted)
+        self.allow_list.denied_keys = frozenset(key for key, host in by_key.items() if host.blocked)
+        self.allow_list.revoked_keys = frozenset(key for key, host in by_key.items() if host.revoked)
         self._apply_invites(self._contents.invites)
         for peer, host in self.hosts.items():
             if host != previous.get(peer):
-                self._changed(host, previous.get(peer))
+                self._on_host_changed(host, previous.get(peer))
         for peer in previous.keys() - self.hosts.keys():  # removed from the file manually
             self._disconnect(previous[peer])
         self.on_change()
@@ -108,74 +111,77 @@ class KnownHostsSync:
         denied = {key for key, host in by_key.items() if not host.allowed}
         trusted = {peer: host.key for peer, host in self.hosts.items() if host.trusted}
         self.driver.core.hosts.load(records, denied, trusted, self.driver.clock())
-        self.driver.stirred = True  # the table may have scheduled an announcement
+        self.driver.deadline_dirty = True  # the table may have scheduled an announcement
 
     def _apply_invites(self, invites: list[Invite]) -> None:
-        allow_list = self.gate
+        allow_list = self.allow_list
         now = time.time()
-        allow_list.invited = frozenset(
+        allow_list.open_invite_keys = frozenset(
             invite.key for invite in invites if invite.until > now and not invite.used_by
         )
-        allow_list.spent = frozenset(invite.key for invite in invites) - allow_list.invited
-        self._expires = min(
-            (invite.until for invite in invites if invite.key in allow_list.invited), default=math.inf
+        allow_list.spent_invite_keys = (
+            frozenset(invite.key for invite in invites) - allow_list.open_invite_keys
+        )
+        self._next_expiry = min(
+            (invite.until for invite in invites if invite.key in allow_list.open_invite_keys),
+            default=math.inf,
         )
 
-    def _changed(self, host: KnownHost, old: KnownHost | None) -> None:
-        if old is None or _standing(old) != _standing(host):
-            if host.forgotten and not host.barred:
+    def _on_host_changed(self, host: KnownHost, old: KnownHost | None) -> None:
+        if old is None or _status_text(old) != _status_text(host):
+            if host.forgotten and not host.blocked:
                 self._disconnect(host)
             else:
-                self._deny(host.peer, denied=host.barred)
-            if old is not None or host.barred:
-                log.info("Machine %s is now %s.", host.name or host.peer, _standing(host))
+                self._deny(host.peer, denied=host.blocked)
+            if old is not None or host.blocked:
+                log.info("Machine %s is now %s.", host.name or host.peer, _status_text(host))
         if host.trusted and (old is None or not old.trusted or old.addresses != host.addresses):
-            self._know(host, host.addresses)
+            self._keep_connected(host, host.addresses)
 
-    def _know(self, host: KnownHost, addresses: list[str]) -> None:
+    def _keep_connected(self, host: KnownHost, addresses: list[str]) -> None:
         identity = Identity(
             peer=host.peer, instance="", name=host.name or host.peer, endpoints=[], key=host.key
         )
-        self.driver.carry_out(self.driver.core.know(identity, addresses, self.driver.clock()))
+        self.driver.execute(self.driver.core.add_known_host(identity, addresses, self.driver.clock()))
 
     def _deny(self, peer: PeerId, *, denied: bool) -> None:
-        self.driver.carry_out(self.driver.core.deny(peer, self.driver.clock(), denied=denied))
+        self.driver.execute(self.driver.core.deny(peer, self.driver.clock(), denied=denied))
 
     def _disconnect(self, host: KnownHost) -> None:
         """Treat a machine as if it had never been known. A job may still name it."""
-        self.gate.allowed.discard(host.key)
+        self.allow_list.allowed_keys.discard(host.key)
         self._deny(host.peer, denied=True)
         self._deny(host.peer, denied=False)
 
-    def allowed(self) -> list[KnownHost]:
+    def trusted_hosts(self) -> list[KnownHost]:
         return [host for host in self.hosts.values() if host.trusted]
 
-    def sighted(self, peer: PeerId, endpoints: list[str]) -> None:
+    def try_endpoints(self, peer: PeerId, endpoints: list[str]) -> None:
         """Try to reach ``peer`` at ``endpoints``, where it has been reported, if it is a trusted host."""
-        for host in self.allowed():
+        for host in self.trusted_hosts():
             if host.peer == peer:
                 log.info("Trying to reach %s at %s.", host.name or peer, ", ".join(endpoints))
-                self._know(host, clean([*endpoints, *host.addresses]))
+                self._keep_connected(host, valid_endpoints([*endpoints, *host.addresses]))
 
-    def seek(self, endpoints: list[str]) -> None:
+    def dial_job_endpoints(self, endpoints: list[str]) -> None:
         """Dial ``endpoints``, at which a local process expects the other machines of its job."""
         if not self.driver.core.me.key:  # Without encryption, any peer that answers is accepted.
-            for endpoint in clean(endpoints):
-                self.driver.carry_out(self.driver.core.seed(endpoint, self.driver.clock()))
+            for endpoint in valid_endpoints(endpoints):
+                self.driver.execute(self.driver.core.add_seed(endpoint, self.driver.clock()))
             return
-        for host in self.allowed():  # With encryption, only the keys of trusted hosts can be tried.
+        for host in self.trusted_hosts():  # With encryption, only the keys of trusted hosts can be tried.
             if not self.driver.core.peers.is_up(host.peer):
-                self.sighted(host.peer, endpoints)
+                self.try_endpoints(host.peer, endpoints)
 
     # ------------------------------------------------------------ other machines
-    def met(self, identity: Identity, endpoint: str) -> None:
+    def on_peer_up(self, identity: Identity, endpoint: str) -> None:
         """Handle a new link. The name and addresses of a known host are saved at the next poll."""
-        if identity.key in self.gate.known:
+        if identity.key in self.allow_list.known_keys:
             link = [endpoint] if endpoint not in ("", identity.local_endpoint) else []
-            self._met[identity.key] = (identity.name, clean([*link, *identity.endpoints]))
+            self._seen_hosts[identity.key] = (identity.name, valid_endpoints([*link, *identity.endpoints]))
 
-    def _note(self) -> None:
-        seen, self._met = self._met, {}
+    def _save_seen_hosts(self) -> None:
+        seen, self._seen_hosts = self._seen_hosts, {}
         updates = {
             key: (name, addresses)
             for key, (name, addresses) in seen.items()
@@ -187,13 +193,13 @@ class KnownHostsSync:
         try:
             with self.file.edit() as contents:
                 for key, (name, addresses) in updates.items():
-                    contents.met(key, name, addresses)
+                    contents.record_announcement(key, name, addresses)
         except ConfigError as error:
             log.warning("The names and addresses of known hosts could not be saved: %s", error)
 
-    def _received(self, event: Received) -> None:
-        if self.transport.has_shown_key(event.route):
-            self.driver.carry_out(self.driver.core.handle(event, self.driver.clock()))
+    def _on_records(self, event: Received) -> None:
+        if self.transport.is_authenticated(event.route):
+            self.driver.execute(self.driver.core.handle(event, self.driver.clock()))
 
     def _store(self, effect: StoreHosts) -> None:
         sender = self.hosts[effect.sender].name or effect.sender
@@ -215,7 +221,7 @@ class KnownHostsSync:
             with self.file.edit() as contents:
                 for key, (record, origin) in self._unsaved.items():
                     # An entry in the file would outlive the host's removal from the configuration.
-                    only_configured = key in self._fixed and contents.find(key) is None
+                    only_configured = key in self._configured and contents.find(key) is None
                     if record.revocations or record.removals or not only_configured:
                         contents.entry(key, origin).merge(record)
                         saved.append(key)
@@ -247,10 +253,12 @@ class KnownHostsSync:
                 known = contents.find(identity.key) or KnownHost(key=identity.key)
                 if identity.key in self._unsaved:
                     known.merge(self._unsaved[identity.key][0])
-                if known.barred:
+                if known.blocked:
                     return Refuse(code="ConfigError", text=_denied_text(known, identity, me))
                 invite.used_by = identity.key
-                contents.allow(identity.key, identity.name, clean(identity.endpoints), "joined with a token")
+                contents.allow(
+                    identity.key, identity.name, valid_endpoints(identity.endpoints), "joined with a token"
+                )
         except ConfigError as error:
             return Refuse(code="ConfigError", text=limits.clip(str(error)))
         log.info("Machine %s (%s) joined with an invite token.", identity.name, identity.peer)
@@ -258,8 +266,8 @@ class KnownHostsSync:
         return TokenJoined(who=self.driver.core.me)
 
 
-def _standing(host: KnownHost) -> str:
-    if host.barred:
+def _status_text(host: KnownHost) -> str:
+    if host.blocked:
         return "denied on all known machines" if host.revoked else "denied"
     return "forgotten" if host.forgotten else "allowed"
 

@@ -15,7 +15,13 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from frogzmq.addresses import INNER, Routes, interface_addresses, is_dialable, tcp_endpoint
+from frogzmq.addresses import (
+    CONTAINER_INTERFACE_PREFIXES,
+    Routes,
+    interface_addresses,
+    is_dialable,
+    tcp_endpoint,
+)
 from frogzmq.core.connections.contact import address_of, host_of
 from frogzmq.core.connections.routes import Route
 from frogzmq.daemon.discovery.known_hosts import KnownHostsSync
@@ -28,37 +34,44 @@ log = logging.getLogger("frogzmq.lan")
 
 SERVICE = "_frogzmq._tcp.local."
 MAX_INTERFACES = 8
-ANSWER_MS = 1500
-SEARCH_S = 5.0  # how often to check that announcements are made on the right interfaces
-QUIET_S = 15.0  # Log a hint if no peer is discovered for this long while a known host is unreachable.
-ADDRESSES_S = 10.0  # Polling the interfaces takes 1 ms, which is most of the work of a peer that is alone.
-Found = Callable[[PeerId, list[str]], None]  # called with a peer and its endpoints, in a zeroconf thread
+LOOKUP_TIMEOUT_MS = 1500
+INTERFACE_CHECK_INTERVAL_S = 5.0  # how often to check that announcements are made on the right interfaces
+# Log a hint if no peer is discovered for this long while a known host is unreachable.
+MULTICAST_HINT_AFTER_S = 15.0
+# Polling the interfaces takes 1 ms, which is most of the work of a peer that is alone.
+ADDRESS_POLL_INTERVAL_S = 10.0
+# called with a peer and its endpoints, in a zeroconf thread
+DiscoveryCallback = Callable[[PeerId, list[str]], None]
 
 
 def usable_addresses() -> list[str]:
     """Return one IPv4 address for each interface that is connected to a network with other machines."""
     by_interface: dict[str, str] = {}
     for entry in interface_addresses():
-        if ":" not in entry.address and is_dialable(entry.address) and not entry.interface.startswith(INNER):
+        if (
+            ":" not in entry.address
+            and is_dialable(entry.address)
+            and not entry.interface.startswith(CONTAINER_INTERFACE_PREFIXES)
+        ):
             by_interface.setdefault(entry.interface, entry.address)
     return list(by_interface.values())[:MAX_INTERFACES]
 
 
-class Lan:
+class MdnsService:
     """Announces ``peer`` over mDNS and reports other peers until closed. With ``port`` 0, it only listens."""
 
-    def __init__(self, peer: str, port: int, on_found: Found, addresses: Iterable[str]) -> None:
+    def __init__(self, peer: str, port: int, on_found: DiscoveryCallback, addresses: Iterable[str]) -> None:
         self.peer = peer
-        self._found = on_found
+        self._on_found = on_found
         self._cleanups: list[Callable[[], None]] = []  # run in reverse order
         self._closed = False
         for address in addresses:
             try:
-                self._begin(address, port)
+                self._start_on_interface(address, port)
             except Exception as error:  # One interface without multicast must not disable the others.
                 log.info("Cannot use multicast DNS on %s: %s", address, error)
 
-    def _begin(self, address: str, port: int) -> None:
+    def _start_on_interface(self, address: str, port: int) -> None:
         from zeroconf import IPVersion, ServiceBrowser, ServiceInfo, Zeroconf
 
         zeroconf = Zeroconf(interfaces=[address], ip_version=IPVersion.V4Only)
@@ -75,20 +88,20 @@ class Lan:
             # The same name on two interfaces in one network is not a conflict: both lead to this peer.
             zeroconf.register_service(info, cooperating_responders=True)
         # The browser has its own thread, which Zeroconf.close() does not stop.
-        self._cleanups.append(ServiceBrowser(zeroconf, SERVICE, handlers=[self._changed]).cancel)
+        self._cleanups.append(ServiceBrowser(zeroconf, SERVICE, handlers=[self._on_service_changed]).cancel)
 
-    def _changed(self, zeroconf: Any, service_type: str, name: str, state_change: Any) -> None:
+    def _on_service_changed(self, zeroconf: Any, service_type: str, name: str, state_change: Any) -> None:
         peer = name.partition(".")[0]
         if self._closed or state_change.name == "Removed" or peer == self.peer or len(peer) != 16:
             return
-        info = zeroconf.get_service_info(service_type, name, ANSWER_MS)
+        info = zeroconf.get_service_info(service_type, name, LOOKUP_TIMEOUT_MS)
         if info is not None and info.port:
             hosts = [host for host in info.parsed_addresses() if is_dialable(host)]
             if hosts:
-                self._found(PeerId(peer), [tcp_endpoint(host, info.port) for host in hosts])
+                self._on_found(PeerId(peer), [tcp_endpoint(host, info.port) for host in hosts])
 
     def close(self) -> None:
-        """Stop all threads. Waits for a running lookup (``ANSWER_MS``); queued ones are skipped."""
+        """Stop all threads. Waits for a running lookup (``LOOKUP_TIMEOUT_MS``); queued ones are skipped."""
         self._closed = True
         while self._cleanups:
             try:
@@ -97,7 +110,7 @@ class Lan:
                 log.debug("An error occurred while stopping multicast DNS: %s", error)
 
 
-def find(peer: str, timeout_s: float) -> list[str]:
+def find_on_lan(peer: str, timeout_s: float) -> list[str]:
     """Search the LAN for ``peer`` and return its endpoints, or an empty list on timeout."""
     endpoints: list[str] = []
 
@@ -105,7 +118,7 @@ def find(peer: str, timeout_s: float) -> list[str]:
         if other == peer:
             endpoints.extend(other_endpoints)
 
-    lan = Lan("", 0, on_found, usable_addresses())
+    lan = MdnsService("", 0, on_found, usable_addresses())
     try:
         deadline = time.monotonic() + timeout_s
         while not endpoints and time.monotonic() < deadline:
@@ -126,26 +139,26 @@ class LanDiscovery:
         self.driver = known_hosts.driver
         self._workers = workers
         self.deadline = 0.0
-        self._lan: Lan | None = None
+        self._mdns: MdnsService | None = None
         self._addresses: list[str] = []
         self._thread: threading.Thread | None = None
         # When to log that no peer was discovered. Infinity once one was discovered or the hint was logged.
-        self._since = float("inf")
+        self._hint_at = float("inf")
 
     def run(self, now: float) -> None:
-        self.deadline = now + SEARCH_S
-        allow_list = self.known_hosts.gate
-        addresses = usable_addresses() if allow_list.known or allow_list.invited else []
+        self.deadline = now + INTERFACE_CHECK_INTERVAL_S
+        allow_list = self.known_hosts.allow_list
+        addresses = usable_addresses() if allow_list.known_keys or allow_list.open_invite_keys else []
         busy = self._thread is not None and self._thread.is_alive()
         if addresses != self._addresses and not busy:
             self._addresses = addresses
-            self._since = now + QUIET_S
+            self._hint_at = now + MULTICAST_HINT_AFTER_S
             self._thread = threading.Thread(target=self._restart, name="frogzmq-lan", daemon=True)
             self._thread.start()
-        if now >= self._since and addresses:
-            self._since = float("inf")
+        if now >= self._hint_at and addresses:
+            self._hint_at = float("inf")
             peers = self.driver.core.peers
-            known = self.known_hosts.allowed()
+            known = self.known_hosts.trusted_hosts()
             missing = [host.name or host.peer for host in known if not peers.is_up(host.peer)]
             if missing:
                 log.info(
@@ -157,22 +170,22 @@ class LanDiscovery:
 
     def _restart(self) -> None:
         """Restart mDNS on the current addresses. Runs in a thread, as zeroconf blocks for a second."""
-        lan, self._lan = self._lan, None
+        lan, self._mdns = self._mdns, None
         if lan is not None:
             lan.close()
         if self._addresses:
             me = self.driver.core.me.peer
             port = self.known_hosts.transport.listener.port
-            self._lan = Lan(me, port, self._seen, self._addresses)
+            self._mdns = MdnsService(me, port, self._post_discovery, self._addresses)
 
-    def _seen(self, peer: PeerId, endpoints: list[str]) -> None:
-        self._workers.hand_in((self._found, (peer, endpoints)), None)
+    def _post_discovery(self, peer: PeerId, endpoints: list[str]) -> None:
+        self._workers.post_result((self._on_discovered, (peer, endpoints)), None)
 
-    def _found(self, found: tuple[PeerId, list[str]], _: None) -> None:
+    def _on_discovered(self, found: tuple[PeerId, list[str]], _: None) -> None:
         peer, endpoints = found
-        self._since = float("inf")
+        self._hint_at = float("inf")
         if not self.driver.core.peers.is_up(peer):
-            self.known_hosts.sighted(peer, endpoints)
+            self.known_hosts.try_endpoints(peer, endpoints)
 
     def close(self) -> None:
         self._addresses = []
@@ -192,25 +205,27 @@ class AddressWatcher:
     def __init__(self, driver: Driver, transport: Transport, build_identity: Callable[[], Identity]) -> None:
         self.driver = driver
         self.transport = transport
-        self._find = build_identity
+        self._build_identity = build_identity
         self._routes = Routes()
-        driver.core.peers.routes(self._route)
+        driver.core.peers.set_route_lookup(self._route)
         self.run(driver.clock())
         self.deadline = driver.clock() + 1.0  # A newly configured interface may get its address late.
 
     def run(self, now: float) -> None:
-        self.deadline = now + ADDRESSES_S
+        self.deadline = now + ADDRESS_POLL_INTERVAL_S
         port = self.transport.listener.port
-        self.transport.own = frozenset(tcp_endpoint(row.address, port) for row in interface_addresses())
+        self.transport.own_endpoints = frozenset(
+            tcp_endpoint(row.address, port) for row in interface_addresses()
+        )
         me = self.driver.core.me
-        current = self._find()
+        current = self._build_identity()
         changed = self._routes.refresh()
         if current.endpoints != me.endpoints:
             log.info("This machine's endpoints changed to: %s.", ", ".join(current.endpoints) or "none")
         if current.endpoints != me.endpoints or changed:
-            self.driver.carry_out(self.driver.core.moved(current, now))
+            self.driver.execute(self.driver.core.update_identity(current, now))
 
     def _route(self, endpoint: str) -> Route:
         """Return the kernel's route to ``endpoint``. For a host name, the link's resolved address is used."""
         link = self.transport.links.get(endpoint)
-        return self._routes.to(host_of(address_of(endpoint)) if link is None else link.bulk.host)
+        return self._routes.lookup(host_of(address_of(endpoint)) if link is None else link.bulk.host)

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from frogzmq.core.effects import SendLink
+from frogzmq.core.effects import SendOnLink
 from frogzmq.core.names import announced_name, distinct_names
 from frogzmq.daemon.discovery.known_hosts import POLL_INTERVAL_S, KnownHostsSync
 from frogzmq.daemon.transport.listener import key_owner
@@ -45,7 +45,7 @@ class MachineNames:
                 self._configured_name,
                 name,
             )
-        self._driver.carry_out(self._core.moved(me.model_copy(update={"name": name}), now))
+        self._driver.execute(self._core.update_identity(me.model_copy(update={"name": name}), now))
         self._renamed_at = now
         self._unconfirmed = set(self._core.peers.contacts)
         self.on_rename(name)
@@ -60,9 +60,9 @@ class MachineNames:
         self._unconfirmed &= peers.contacts.keys()
         for peer in list(self._unconfirmed):
             contact = peers.contacts[peer]
-            if peers.is_up(peer) and contact.answered_at > self._renamed_at:
+            if peers.is_up(peer) and contact.link_active_at > self._renamed_at:
                 self._unconfirmed.remove(peer)
-                self._driver.carry_out([SendLink(contact.endpoint, Hello(who=self._core.me))])
+                self._driver.execute([SendOnLink(contact.endpoint, Hello(who=self._core.me))])
 
     def with_current_name(self, me: Identity) -> Identity:
         return me.model_copy(update={"name": self._core.me.name})
@@ -82,12 +82,12 @@ class MachineNames:
 
     def annotate(self, snapshot: dict[str, Any]) -> dict[str, Any]:
         """Add current names and authorized keys to a snapshot's machines, and omit forgotten machines."""
-        allow_list = self._known_hosts.gate
+        allow_list = self._known_hosts.allow_list
         swarm = snapshot["swarm"]
         members = swarm.get("members", [])
         names = {row["peer"]: row["name"] for row in members if row["peer"] not in self._known_hosts.hosts}
         names = distinct_names(names | self._other_names() | {self._core.id: self._core.me.name})
-        keys = {key_owner(key): key for key in allow_list.allowed | allow_list.known}
+        keys = {key_owner(key): key for key in allow_list.allowed_keys | allow_list.known_keys}
         for rows in (snapshot["peers"], members):
             rows[:] = [row for row in rows if not row["peer"] or row["peer"] in names]
             for row in rows:

@@ -31,7 +31,7 @@ class SharedBuffers:
         self._arena = arena
         self._buffers: dict[GroupId, SharedBuffer | None] = {}
         # (group, op, rank) for ranks that completed the op on the fast path and need no reply.
-        self._through: set[tuple[GroupId, int, int]] = set()
+        self._completed: set[tuple[GroupId, int, int]] = set()
 
     def open(self, gid: GroupId) -> SharedBuffer | None:
         """Return the buffer of a group that has formed, creating it on the first call.
@@ -47,14 +47,14 @@ class SharedBuffers:
         directory = self._arena.directory
         if group is None or len(group.hosts) > 1 or group.receipts is not None or directory is None:
             return None
-        if 2 <= group.size <= shared_buffer.MOST_RANKS and shared_buffer.supported():
-            path = shared_buffer.path_of(directory, group.hex)
+        if 2 <= group.size <= shared_buffer.MAX_RANKS and shared_buffer.supported():
+            path = shared_buffer.path_of(directory, group.gid_hex)
             with suppress(OSError):
                 path.unlink(missing_ok=True)
                 self._buffers[gid] = shared_buffer.SharedBuffer(path, group.size, create=True)
         return self._buffers[gid]
 
-    def gather(self, gid: GroupId, seq: int) -> None:
+    def collect_inputs(self, gid: GroupId, seq: int) -> None:
         """Feed the core the inputs of the ranks that completed op ``seq`` on the fast path.
 
         Called when a rank posts the op, and when a rank reports that it has completed the op.
@@ -62,23 +62,25 @@ class SharedBuffers:
         buffer = self._buffers.get(gid)
         group = self._core.groups.get(gid)
         op = None if group is None else group.ops.get(seq)
-        if buffer is None or op is None or op.plan is None or not op.local.small:
+        if buffer is None or op is None or op.plan is None or not op.local_plan.small_intranode:
             return
         for rank in op.plan.hosts[0].ranks:
             if rank in op.posted:
                 continue
-            data = buffer.shown(rank, seq, op.local.gives.get(rank, 0), op.plan.descriptor)
+            data = buffer.published_input(
+                rank, seq, op.local_plan.input_bytes.get(rank, 0), op.plan.descriptor
+            )
             if data is not None:
-                self._through.add((gid, seq, rank))
+                self._completed.add((gid, seq, rank))
                 if data:
                     self._driver.plane.put_input(gid, seq, rank, data, leased=False)
                 self._driver.feed(RankPosted(gid, rank, seq, op.plan.descriptor, len(data)))
 
-    def through(self, gid: GroupId, seq: int, rank: int) -> bool:
+    def pop_completed(self, gid: GroupId, seq: int, rank: int) -> bool:
         """Return whether a rank completed an op on the fast path and needs no reply, and forget it."""
-        if (gid, seq, rank) not in self._through:
+        if (gid, seq, rank) not in self._completed:
             return False
-        self._through.discard((gid, seq, rank))
+        self._completed.discard((gid, seq, rank))
         return True
 
     def retire(self, gid: GroupId, rank: int) -> int:
@@ -92,10 +94,10 @@ class SharedBuffers:
         last = buffer.retire(rank)
         group = self._core.groups.get(gid)
         for seq in list(group.ops) if group is not None else ():
-            self.gather(gid, seq)
+            self.collect_inputs(gid, seq)
         return last
 
-    def count(self, row: dict[str, Any]) -> int:
+    def add_op_counts(self, row: dict[str, Any]) -> int:
         """Add the fast-path ops to a group's snapshot ``row``. Return by how much ``ops_done`` increased."""
         buffer = self._buffers.get(GroupId(bytes.fromhex(row["gid"])))
         previous_ops_done = int(row["ops_done"])
@@ -107,7 +109,7 @@ class SharedBuffers:
         buffer = self._buffers.pop(gid, None)
         if buffer is not None:
             buffer.unlink()
-            self._through = {key for key in self._through if key[0] != gid}
+            self._completed = {key for key in self._completed if key[0] != gid}
 
     def close_all(self) -> None:
         for gid in list(self._buffers):

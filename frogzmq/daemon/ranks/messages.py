@@ -16,7 +16,7 @@ from frogzmq.memory.allocator import Extent
 from frogzmq.types import dtype_of
 from frogzmq.wire import limits, local
 
-SAY_OVER = limits.MESSAGES_UNREAD // 4  # finished inline messages are acked in batches of this size
+ACK_BATCH_SIZE = limits.MESSAGES_UNREAD // 4  # finished inline messages are acked in batches of this size
 
 
 @dataclass(slots=True)
@@ -26,8 +26,8 @@ class _SentMessage:
     member: GroupMembership
     size: int
     inline: bool = False
-    asked: bool = False  # the receiver has requested the payload
-    ready: int = -1  # -1 until the first part of the payload has been submitted
+    requested: bool = False  # the receiver has requested the payload
+    ready_bytes: int = -1  # -1 until the first part of the payload has been submitted
     extent: Extent | None = None  # the pinned arena range that holds the payload
 
 
@@ -41,18 +41,18 @@ class MessageServer:
         self._sent: dict[events.MessageKey, _SentMessage] = {}
         feed = driver.feed
         ranks.rank_requests |= {
-            local.SendMessage: self._send,
-            local.MessageBytes: self._bytes,
-            local.ReceiveMessage: self._receive,
-            local.MessageTaken: lambda rank, request: feed(
+            local.SendMessage: self._on_send,
+            local.MessageBytes: self._on_payload,
+            local.ReceiveMessage: self._on_receive,
+            local.MessageConsumed: lambda rank, request: feed(
                 events.MessageCopied(rank.gid, rank.rank, request.n)
             ),
-            local.MessagesCounted: lambda rank, request: feed(
+            local.InlineMessagesRead: lambda rank, request: feed(
                 events.MessagesRead(rank.gid, rank.rank, request.n)
             ),
         }
         driver.effects |= {
-            effects.AskBytes: self._ask,
+            effects.RequestPayload: self._request_payload,
             effects.DeliverMessage: self._deliver,
             effects.CloseMessage: self._close,
             effects.FailReceive: self._fail,
@@ -67,7 +67,7 @@ class MessageServer:
         if group is not None and other != events.ANY_RANK and other not in group.members:
             raise WireError(f"Rank {other} is not in this group, which has {group.size} ranks.")
 
-    def _send(self, member: GroupMembership, request: local.SendMessage) -> None:
+    def _on_send(self, member: GroupMembership, request: local.SendMessage) -> None:
         counts = member.messages
         inline = bool(request.flags & local.INLINE)
         self._check_rank(member, request.dst)
@@ -78,22 +78,22 @@ class MessageServer:
                 f"Message {request.n} to rank {request.dst} follows message {last}, "
                 "but messages must be numbered consecutively."
             )
-        if counts.open >= limits.MESSAGE_WINDOW or counts.unasked >= 2 * limits.MESSAGES_UNREAD:
+        if counts.unfinished >= limits.MESSAGE_WINDOW or counts.eager_inline >= 2 * limits.MESSAGES_UNREAD:
             raise WireError(
-                f"Too many unfinished messages: {counts.open} in total, of which {counts.unasked} are eager "
-                "inline messages."
+                f"Too many unfinished messages: {counts.unfinished} in total, of which {counts.eager_inline} "
+                "are eager inline messages."
             )
         counts.sent[request.dst] = request.n
-        counts.open += 1
+        counts.unfinished += 1
         key = events.MessageKey(member.gid, member.rank, request.dst, request.n)
         message = self._sent[key] = _SentMessage(member, request.size, inline)
         if inline:
-            counts.unasked += 1
-            message.ready = request.size
+            counts.eager_inline += 1
+            message.ready_bytes = request.size
             self.driver.messages.put(key, request.payload)
         self.driver.feed(events.MessagePosted(key, request.tag, request.dtype, request.size, inline))
 
-    def _bytes(self, member: GroupMembership, request: local.MessageBytes) -> None:
+    def _on_payload(self, member: GroupMembership, request: local.MessageBytes) -> None:
         """Accept all or part of the payload of a message that was announced earlier."""
         key = events.MessageKey(member.gid, member.rank, request.dst, request.n)
         message = self._sent.get(key)
@@ -105,72 +105,72 @@ class MessageServer:
                     "which was not announced."
                 )
             if inline:  # the message has already finished, but the sender counts it as an inline send
-                self._inline_over(member)
+                self._count_inline_finished(member)
             return
-        if not message.ready < request.ready <= message.size:
+        if not message.ready_bytes < request.ready <= message.size:
             raise WireError(
                 f"A message of {message.size} bytes cannot have {request.ready} bytes ready after it had "
-                f"{message.ready}."
+                f"{message.ready_bytes}."
             )
         if inline:
-            if request.ready != message.size or message.ready >= 0:
+            if request.ready != message.size or message.ready_bytes >= 0:
                 raise WireError(
                     f"Unexpected inline payload of {request.ready} bytes for a {message.size}-byte message."
                 )
             message.inline = True
-            member.messages.unasked += not message.asked
+            member.messages.eager_inline += not message.requested
             self.driver.messages.put(key, request.payload)
         elif message.extent is None:
             arena = self.ranks.arena
             view = arena.view(request.seg, request.off, message.size, member.conn.owner)
             message.extent = arena.pin(request.seg, request.off)
             self.driver.messages.put(key, view)
-        message.ready = request.ready
+        message.ready_bytes = request.ready
         self.driver.feed(events.MessageReady(key, request.ready))
 
-    def _receive(self, member: GroupMembership, receive: local.ReceiveMessage) -> None:
+    def _on_receive(self, member: GroupMembership, receive: local.ReceiveMessage) -> None:
         gid = member.gid
         rank = member.rank
         n = receive.n
         counts = member.messages
-        src = events.ANY_RANK if receive.src == local.ANY else receive.src
+        src = events.ANY_RANK if receive.src == local.ANY_SOURCE else receive.src
         self._check_rank(member, src)
         if n != counts.received + 1:
             raise WireError(
                 f"Receive {n} follows receive {counts.received}, but receives must be numbered consecutively."
             )
         group = self.core.groups.get(gid)
-        if group is not None and group.messages.queues[rank].waiting >= limits.MESSAGE_WINDOW:
+        if group is not None and group.messages.queues[rank].num_receives >= limits.MESSAGE_WINDOW:
             raise WireError(f"A rank has more than {limits.MESSAGE_WINDOW} pending receives in one group.")
         counts.received = n
         dtype = dtype_of(receive.dtype).name
         self.driver.feed(events.ReceivePosted(gid, rank, n, src, receive.tag, dtype, receive.size))
 
     # --------------------------------------------------------------------- effects
-    def _ask(self, effect: effects.AskBytes) -> None:
+    def _request_payload(self, effect: effects.RequestPayload) -> None:
         key = effect.key
         message = self._sent.get(effect.key)
         if message is not None:
-            message.asked = True
+            message.requested = True
             member = message.member
-            self.ranks.send(member, local.encode_message_asked(member.handle, key.n, key.dst))
+            self.ranks.send(member, local.encode_message_bytes_request(member.handle, key.number, key.dst))
 
     def _deliver(self, effect: effects.DeliverMessage) -> None:
         key = effect.key
-        n = effect.n
+        n = effect.receive_number
         size = effect.size
         member = self.ranks.members.get((key.gid, key.dst))
         if member is None:
             return
         if effect.inline:
-            data = self.driver.messages.whole(key).tobytes()
+            data = self.driver.messages.message_bytes(key).tobytes()
             flags = local.INLINE | local.FINAL
             datagram = local.encode_message_arrived(member.handle, n, flags, key.src, 0, 0, size, size, data)
         else:
-            seg, off = self.driver.messages.where(key)
-            flags = local.FINAL if effect.upto == size else 0
+            seg, off = self.driver.messages.locate(key)
+            flags = local.FINAL if effect.ready_bytes == size else 0
             datagram = local.encode_message_arrived(
-                member.handle, n, flags, key.src, seg, off, effect.upto, size
+                member.handle, n, flags, key.src, seg, off, effect.ready_bytes, size
             )
         self.ranks.send(member, datagram)
 
@@ -183,27 +183,29 @@ class MessageServer:
         if message.extent is not None:
             self.ranks.arena.unpin(message.extent)
         member = message.member
-        member.messages.open -= 1
+        member.messages.unfinished -= 1
         if message.inline:
-            member.messages.unasked -= not message.asked
-            self._inline_over(member)
+            member.messages.eager_inline -= not message.requested
+            self._count_inline_finished(member)
         else:
             # The rank may be closing its connection right now, in which case a failed send does not matter.
-            member.conn.send(local.encode_message_done(member.handle, key.n, key.dst))
+            member.conn.send(local.encode_message_done(member.handle, key.number, key.dst))
 
-    def _inline_over(self, member: GroupMembership) -> None:
+    def _count_inline_finished(self, member: GroupMembership) -> None:
         """Count a finished inline message, and send a cumulative ack after each full batch."""
         counts = member.messages
-        counts.over += 1
-        if counts.over - counts.told >= SAY_OVER:
-            counts.told = counts.over
-            member.conn.send(local.encode_message_done(member.handle, counts.over, local.ANY))
+        counts.inline_finished += 1
+        if counts.inline_finished - counts.inline_acked >= ACK_BATCH_SIZE:
+            counts.inline_acked = counts.inline_finished
+            member.conn.send(
+                local.encode_message_done(member.handle, counts.inline_finished, local.ANY_SOURCE)
+            )
 
     def _fail(self, effect: effects.FailReceive | effects.FailMessage) -> None:
         if isinstance(effect, effects.FailReceive):
             gid = effect.gid
             rank = effect.rank
-            n = effect.n
+            n = effect.receive_number
             dst = -1
         else:
             gid, rank, dst, n = effect.key
@@ -211,4 +213,4 @@ class MessageServer:
         if member is not None:
             text = limits.clip(effect.text, limits.EXPLAIN_CHARS)
             failed = local.MessageFailed(handle=member.handle, n=n, dst=dst, code=effect.code, text=text)
-            self.ranks.tell(member.conn, failed)
+            self.ranks.send_json(member.conn, failed)

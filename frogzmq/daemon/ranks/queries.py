@@ -25,18 +25,21 @@ class QueryServer:
         gone: set[int] = set()
         error = ""
         if group is not None:
-            gone = {*group.gone, *(rank for host in group.given_up for rank in group.hosts[host].ranks)}
-            if group.limit is not None:
-                error = limits.clip(group.limit[2], limits.EXPLAIN_CHARS)
-        self._ranks.tell(conn, local.GroupAnswer(req=query.req, gone=sorted(gone), error=error))
+            gone = {
+                *group.departed_ranks,
+                *(rank for host in group.failed_hosts for rank in group.hosts[host].ranks),
+            }
+            if group.first_failure is not None:
+                error = limits.clip(group.first_failure[2], limits.EXPLAIN_CHARS)
+        self._ranks.send_json(conn, local.GroupAnswer(req=query.req, gone=sorted(gone), error=error))
 
     def _process(self, conn: RankConnection, query: local.ProcessQuery) -> None:
         groups = sum(len(other.members) for other in self._ranks.conns.values() if other.pid == query.pid)
-        self._ranks.tell(conn, local.ProcessAnswer(req=query.req, groups=groups))
+        self._ranks.send_json(conn, local.ProcessAnswer(req=query.req, groups=groups))
 
     def _round(self, conn: RankConnection, query: local.RoundQuery) -> None:
         jobs = self._core.jobs
         round_ = jobs.rounds.get(query.round)
-        listed = jobs.directory.listed(round_.message.job) if round_ is not None else []
+        listed = jobs.directory.participants(round_.message.job) if round_ is not None else []
         waiting = sum(participant.state == ParticipantState.WAITING for _, participant in listed)
-        self._ranks.tell(conn, local.RoundAnswer(req=query.req, waiting=waiting))
+        self._ranks.send_json(conn, local.RoundAnswer(req=query.req, waiting=waiting))

@@ -30,7 +30,7 @@ from frogzmq.errors import ConfigError, FrogError, InternalError, StoreFull, Ver
 from frogzmq.memory.allocator import Extent
 from frogzmq.memory.arena import Arena
 from frogzmq.runtime.beacon import credentials
-from frogzmq.types import ConnId, Descriptor, GroupId, OpKind, dtype_of, refusal
+from frogzmq.types import ConnId, Descriptor, GroupId, OpKind, dtype_of, unsupported_reason
 from frogzmq.wire import limits, local
 from frogzmq.wire.local import Assembler, Json
 from frogzmq.wire.messages import PROTOCOL, decode_descriptor
@@ -41,19 +41,22 @@ if TYPE_CHECKING:  # needs numpy
 log = logging.getLogger("frogzmq.ranks")
 
 MAX_OUTBOX_BYTES = 32 << 20  # a process with a larger backlog is not reading, and is disconnected
-MEMBER_BYTES = 2 * limits.WINDOW * (limits.INLINE_BYTES + 64)
+OUTBOX_BYTES_PER_GROUP = 2 * limits.OPS_IN_FLIGHT * (limits.INLINE_BYTES + 64)
 """Additional backlog allowed for each group, because a rank does not read its socket while it computes."""
 MAX_CONNECTIONS = 1024
-SPARE = 64  # file descriptors kept free for connections to other machines and for reading files
+RESERVED_FDS = 64  # file descriptors kept free for connections to other machines and for reading files
 # How long to wait for the first datagram of a process that is being refused. It would not read an error that
 # was sent earlier.
-GREETING_S = 0.05
-SHUT_S = 1.0  # how long to stop accepting if there is not even a file descriptor to refuse a process with
-TELL_S = 60.0  # minimum time between two warnings about refused processes
-MAX_ENDED = 4096  # the oldest entries are evicted first, and an entry is dropped if its pid is reused
-_SEND = int(socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)  # combining the flags costs a quarter of a send call
+REFUSAL_WAIT_S = 0.05
+# how long to stop accepting if there is not even a file descriptor to refuse a process with
+ACCEPT_PAUSE_S = 1.0
+WARNING_INTERVAL_S = 60.0  # minimum time between two warnings about refused processes
+# the oldest entries are evicted first, and an entry is dropped if its pid is reused
+MAX_EXITED_PROCESSES = 4096
+# combining the flags costs a quarter of a send call
+_SEND_FLAGS = int(socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
 # Kinds in which all ranks contribute the same number of bytes.
-_ALIKE = frozenset((OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.BARRIER))
+_EQUAL_INPUT_KINDS = frozenset((OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.BARRIER))
 
 
 @dataclass(slots=True)
@@ -62,10 +65,10 @@ class MessageCounts:
 
     sent: dict[int, int] = field(default_factory=dict)  # by destination rank
     received: int = 0  # receives posted
-    open: int = 0  # sends that have not finished
-    unasked: int = 0  # unfinished inline sends that were submitted before the receiver requested them
-    over: int = 0  # inline sends that have finished
-    told: int = 0  # finished inline sends that have been acked to the rank
+    unfinished: int = 0  # sends that have not finished
+    eager_inline: int = 0  # unfinished inline sends that were submitted before the receiver requested them
+    inline_finished: int = 0  # inline sends that have finished
+    inline_acked: int = 0  # finished inline sends that have been acked to the rank
 
 
 @dataclass(slots=True, eq=False)
@@ -77,12 +80,13 @@ class GroupMembership:
     gid: GroupId
     rank: int
     size: int  # ranks in the group
-    spread: bool = False
-    last: int = 0  # the last op that the rank posted
+    spans_machines: bool = False
+    last_seq: int = 0  # the last op that the rank posted
     joined: bool = False  # the rank has been notified that the group has formed
     buffer: SharedBuffer | None = None  # for the intranode fast path, if all ranks are on this machine
     in_flight: int = 0
-    partial: dict[int, int] = field(default_factory=dict)  # by op: the size of an input still being written
+    # by op: the size of an input still being written
+    partial_inputs: dict[int, int] = field(default_factory=dict)
     messages: MessageCounts = field(default_factory=MessageCounts)  # see ``daemon.ranks.messages``
 
 
@@ -96,13 +100,14 @@ class RankConnection:
         self._epoll = epoll
         self.pid, self.uid = credentials(sock)
         self.owner = f"connection {conn_id} of process {self.pid}"
-        self.greeted = self.is_rank = self.open = False
-        self.software: dict[str, str] = {}  # the process's versions of frogzmq, torch and Python
-        self.stepped: tuple[local.Stepped, float] | None = None  # (latest progress report, arrival time)
-        self.said_pid = 0  # differs from `pid` if the process is in another pid namespace
+        self.handshake_done = self.is_rank = self.open = False
+        self.versions: dict[str, str] = {}  # the process's versions of frogzmq, torch and Python
+        # (latest progress report, arrival time)
+        self.last_progress: tuple[local.ProgressReport, float] | None = None
+        self.reported_pid = 0  # differs from `pid` if the process is in another pid namespace
         self.members: dict[int, GroupMembership] = {}
         self.leases: dict[tuple[int, int], Extent] = {}
-        self.former: set[int] = set()  # late requests for these groups are ignored
+        self.left_handles: set[int] = set()  # late requests for these groups are ignored
         self.assembler = Assembler(local.FROM_RANK)
         self.outbox: deque[bytes] = deque()
         self._outbox_bytes = 0
@@ -132,7 +137,7 @@ class RankConnection:
                 break
         return b""
 
-    def pending(self) -> bool:
+    def has_pending_input(self) -> bool:
         poller = select.poll()
         poller.register(self.sock, select.POLLIN)
         return bool(poller.poll(0))
@@ -143,7 +148,7 @@ class RankConnection:
             return True
         if not self.outbox:
             try:
-                self.sock.send(datagram, _SEND)
+                self.sock.send(datagram, _SEND_FLAGS)
                 return True
             except BlockingIOError:
                 pass
@@ -151,7 +156,7 @@ class RankConnection:
                 return True  # the process has just exited, which `receive` will report as end of file
             except OSError:
                 return False
-        if self._outbox_bytes + len(datagram) > MAX_OUTBOX_BYTES + len(self.members) * MEMBER_BYTES:
+        if self._outbox_bytes + len(datagram) > MAX_OUTBOX_BYTES + len(self.members) * OUTBOX_BYTES_PER_GROUP:
             return False
         self.outbox.append(datagram)
         self._outbox_bytes += len(datagram)
@@ -166,7 +171,7 @@ class RankConnection:
     def flush(self) -> None:
         while self.outbox:
             try:
-                self.sock.send(self.outbox[0], _SEND)
+                self.sock.send(self.outbox[0], _SEND_FLAGS)
             except BlockingIOError:
                 return
             except OSError:
@@ -195,7 +200,7 @@ class RankConnection:
             self.outbox.clear()
 
 
-class DeadBeforeJoining:
+class EarlyExitTracker:
     """Detects members of a forming group that will never join because their process has exited.
 
     A process publishes its ranks only after it has connected to its machine's peer. So if a process is listed
@@ -203,55 +208,55 @@ class DeadBeforeJoining:
     """
 
     def __init__(self) -> None:
-        self._ended: dict[int, str] = {}  # by pid: why the process exited
+        self._exit_reasons: dict[int, str] = {}  # by pid: why the process exited
         # by pid: each (group, rank) it has yet to join
-        self._awaited: dict[int, set[tuple[GroupId, int]]] = {}
+        self._expected_joins: dict[int, set[tuple[GroupId, int]]] = {}
 
-    def came(self, pid: int) -> None:
+    def on_connect(self, pid: int) -> None:
         """Record that a process has connected, and forget any earlier process with the same pid."""
-        self._ended.pop(pid, None)
+        self._exit_reasons.pop(pid, None)
 
-    def awaits(self, gid: GroupId, members: Iterable[tuple[int, int]]) -> list[tuple[int, str]]:
+    def expect_joins(self, gid: GroupId, members: Iterable[tuple[int, int]]) -> list[tuple[int, str]]:
         """Register the local ``(rank, pid)`` members of a group that have not joined yet.
 
         Return ``(rank, reason)`` for each one whose process has already exited.
         """
         dead = []
         for rank, pid in members:
-            if pid in self._ended:
-                dead.append((rank, self._ended[pid]))
+            if pid in self._exit_reasons:
+                dead.append((rank, self._exit_reasons[pid]))
             else:
-                self._awaited.setdefault(pid, set()).add((gid, rank))
+                self._expected_joins.setdefault(pid, set()).add((gid, rank))
         return dead
 
-    def joined(self, gid: GroupId, rank: int, pid: int) -> None:
-        awaited = self._awaited.get(pid, set())
+    def on_join(self, gid: GroupId, rank: int, pid: int) -> None:
+        awaited = self._expected_joins.get(pid, set())
         awaited.discard((gid, rank))
         if not awaited:
-            self._awaited.pop(pid, None)
+            self._expected_joins.pop(pid, None)
 
-    def ended(self, pid: int, reason: str) -> list[tuple[GroupId, int]]:
+    def on_exit(self, pid: int, reason: str) -> list[tuple[GroupId, int]]:
         """Record that a process has exited, and return each ``(group, rank)`` that it will never join."""
-        if len(self._ended) >= MAX_ENDED:
-            del self._ended[next(iter(self._ended))]
-        self._ended[pid] = reason
-        return sorted(self._awaited.pop(pid, ()))
+        if len(self._exit_reasons) >= MAX_EXITED_PROCESSES:
+            del self._exit_reasons[next(iter(self._exit_reasons))]
+        self._exit_reasons[pid] = reason
+        return sorted(self._expected_joins.pop(pid, ()))
 
 
 @lru_cache(maxsize=256)
-def _known(encoded: bytes) -> Descriptor:
+def _decode_supported(encoded: bytes) -> Descriptor:
     """Decode a descriptor and check that its kind, reduce op and dtype are supported.
 
     The result is cached, because training repeats a handful of descriptors.
     """
     descriptor = decode_descriptor(encoded)
-    text = refusal(descriptor.kind, descriptor.reduce, dtype_of(descriptor.dtype))
+    text = unsupported_reason(descriptor.kind, descriptor.reduce, dtype_of(descriptor.dtype))
     if text is not None:
         raise WireError(text)
     return descriptor
 
 
-def _listener(path: Path) -> socket.socket:
+def _create_listener(path: Path) -> socket.socket:
     # left by a killed peer; holding the lock proves that no other one is running
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -284,12 +289,12 @@ class RankServer:
         self.ephemeral = ephemeral
         self.buffers = SharedBuffers(driver, arena)
         # Called with the endpoints at which a process expects other machines of its job.
-        self.on_places: Callable[[list[str]], None]
+        self.on_job_endpoints: Callable[[list[str]], None]
         self.on_lost: Callable[[int, str], None] = lambda pid, reason: None  # called when a rank has died
         self.conns: dict[int, RankConnection] = {}  # by socket file descriptor
-        self._pids: dict[int, RankConnection] = {}
-        self._in_jobs: dict[ConnId, RankConnection] = {}  # connections that joined a job or used its store
-        self._dead = DeadBeforeJoining()
+        self._conns_by_pidfd: dict[int, RankConnection] = {}
+        self._job_conns: dict[ConnId, RankConnection] = {}  # connections that joined a job or used its store
+        self._early_exits = EarlyExitTracker()
         self.members: dict[tuple[GroupId, int], GroupMembership] = {}
         # By (group, op, rank): the leased arena range that holds the contribution and is pinned for the op.
         self._pinned: dict[tuple[GroupId, int, int], tuple[GroupMembership, Extent]] = {}
@@ -297,51 +302,51 @@ class RankServer:
         """Whether the peer has decided to exit. It then completes no more handshakes, because a rank that has
         completed one relies on this peer and publishes its address. A rank whose handshake is cut off looks
         for a peer again and finds the next one."""
-        self.ever = self.living = 0  # connections of command-line tools are not counted
+        self.total_ranks = self.connected_ranks = 0  # connections of command-line tools are not counted
         self.deadline = math.inf  # when `run` resumes accepting connections
         # Closed temporarily to free a file descriptor with which a connection can be accepted and refused.
-        self._spare = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
-        self._next = 0
-        self._told_at = -math.inf
+        self._spare_fd = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
+        self._last_conn_id = 0
+        self._warned_at = -math.inf
         self._epoll = epoll
         self.failure = ""  # the error that is stopping the peer, if any
         self._bind(path)
         # Handlers by request type. Other components add their own.
         self.requests: dict[type, Callable[[RankConnection, Any], None]] = {
-            local.LocalHello: self._hello,
-            local.LocalJoin: self._join,
+            local.LocalHello: self._on_hello,
+            local.LocalJoin: self._on_join,
             local.LocalBye: lambda conn, bye: self._drop(conn, bye.clean, bye.reason),
-            local.Stepped: self._stepped,
-            local.Lease: self._lease,
-            local.Unlease: self._unlease,
+            local.ProgressReport: self._on_progress,
+            local.Lease: self._on_lease,
+            local.ReleaseLease: self._on_unlease,
         }
         for kind, number in local.KINDS.items():
             if issubclass(kind, local.JobJson) and number in local.FROM_RANK:
-                self.requests[kind] = self._job
+                self.requests[kind] = self._on_job_request
         feed = driver.feed
         # Handlers for requests that refer to one of a rank's groups.
         self.rank_requests: dict[type, Callable[[GroupMembership, Any], None]] = {
-            local.Post: self._post,
-            local.Ready: self._ready,
+            local.Post: self._on_post,
+            local.Ready: self._on_ready,
             local.Consumed: lambda rank, request: feed(events.RankConsumed(rank.gid, rank.rank, request.seq)),
-            local.Got: lambda rank, request: feed(
-                events.RankGot(rank.gid, rank.rank, request.seq, request.root)
+            local.ConsumedWithDigest: lambda rank, request: feed(
+                events.RankResultHashed(rank.gid, rank.rank, request.seq, request.root)
             ),
-            local.Met: lambda rank, request: self.buffers.gather(rank.gid, request.seq),
-            local.Explain: self._explain,
-            local.Leave: lambda rank, request: self._left(rank, request.clean, request.reason),
+            local.IntranodeDone: lambda rank, request: self.buffers.collect_inputs(rank.gid, request.seq),
+            local.Explain: self._on_explain,
+            local.Leave: lambda rank, request: self._leave_group(rank, request.clean, request.reason),
         }
         driver.effects |= {
-            effects.TellJoined: self._tell_joined,
-            effects.TellNote: self._tell_note,
-            effects.TellVerified: self._tell_verified,
-            effects.TellProcess: self._tell_process,
+            effects.NotifyJoined: self._notify_joined,
+            effects.SendNotice: self._send_note,
+            effects.NotifyVerified: self._notify_verified,
+            effects.SendToProcess: self._send_to_process,
             effects.Fail: self._fail,
         }
 
     # ------------------------------------------------------------------ connections
     def _bind(self, path: Path) -> None:
-        self.listener = _listener(path)
+        self.listener = _create_listener(path)
         self._socket_file = path.stat()
         self.path = path
         self.fd = self.listener.fileno()
@@ -357,7 +362,7 @@ class RankServer:
     @property
     def is_idle(self) -> bool:
         """Whether no rank is connected and no job or group needs this peer."""
-        return not self.living and not self.core.busy
+        return not self.connected_ranks and not self.core.busy
 
     @property
     def is_reachable(self) -> bool:
@@ -375,7 +380,7 @@ class RankServer:
             os.close(lowest_free_fd)
         except OSError:
             lowest_free_fd = limit
-        if lowest_free_fd >= limit - min(SPARE, limit // 4):
+        if lowest_free_fd >= limit - min(RESERVED_FDS, limit // 4):
             self._refuse(limit, now)
             return
         while True:
@@ -384,8 +389,8 @@ class RankServer:
             except OSError:  # no connection is pending, or no descriptor is free, which the next call handles
                 return
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
-            self._next += 1
-            conn = RankConnection(self._next, sock, self._epoll)
+            self._last_conn_id += 1
+            conn = RankConnection(self._last_conn_id, sock, self._epoll)
             if conn.uid not in (os.getuid(), 0) or len(self.conns) >= MAX_CONNECTIONS:
                 self.stats.strangers += 1
                 log.warning(
@@ -394,7 +399,7 @@ class RankServer:
                 conn.close()
                 continue
             self.conns[conn.fd] = conn
-            self._pids[conn.pidfd] = conn
+            self._conns_by_pidfd[conn.pidfd] = conn
 
     def _refuse(self, limit: int, now: float) -> None:
         """Accept one connection only to send it an error about the open-file limit."""
@@ -403,15 +408,15 @@ class RankServer:
             f"of {limit} open files. Stop some processes, or raise the limit for the peer (ulimit -n, or "
             "LimitNOFILE= in its systemd unit)."
         )
-        if now - self._told_at >= TELL_S:
-            self._told_at = now
+        if now - self._warned_at >= WARNING_INTERVAL_S:
+            self._warned_at = now
             log.warning("Refused a connection. %s", text)
-        if self._spare >= 0:
-            os.close(self._spare)
+        if self._spare_fd >= 0:
+            os.close(self._spare_fd)
         try:
             sock, _ = self.listener.accept()
             with sock, suppress(OSError):
-                sock.settimeout(GREETING_S)
+                sock.settimeout(REFUSAL_WAIT_S)
                 with suppress(TimeoutError):
                     sock.recv(limits.DATAGRAM_BYTES)
                 for datagram in local.encode_json(local.Error(code="PeerUnreachable", text=text, req=0)):
@@ -419,28 +424,28 @@ class RankServer:
         except BlockingIOError:  # the process has already disconnected
             pass
         except OSError:
-            self.deadline = now + SHUT_S
+            self.deadline = now + ACCEPT_PAUSE_S
             self._epoll.modify(self.fd, 0)
         try:
-            self._spare = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
+            self._spare_fd = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
         except OSError:  # another thread took the free descriptor
-            self._spare = -1
+            self._spare_fd = -1
 
     def run(self, now: float) -> None:
         """Resume accepting connections after ``_refuse`` paused it. The loop calls this at ``deadline``."""
         self.deadline = math.inf
         self._epoll.modify(self.fd, select.EPOLLIN)
 
-    def ready(self, fd: int, mask: int) -> bool:
+    def handle_event(self, fd: int, mask: int) -> bool:
         """Handle an epoll event for a connection or a process exit. Return False if ``fd`` is unknown."""
-        conn = self.conns.get(fd) or self._pids.get(fd)
+        conn = self.conns.get(fd) or self._conns_by_pidfd.get(fd)
         if conn is None:
             return False
         try:
             if fd == conn.pidfd:
                 self._read(conn)  # first process the datagrams that it sent before it exited
-                if conn.open and not conn.pending():
-                    self._gone(conn)
+                if conn.open and not conn.has_pending_input():
+                    self._on_process_exit(conn)
                 return True
             if mask & select.EPOLLOUT:
                 conn.flush()
@@ -449,7 +454,7 @@ class RankServer:
         except Exception as error:  # an internal error: disconnect this process and send it the reason
             self.stats.internal_errors += 1
             context = f"the connection of process {conn.pid}"
-            self.driver.carry_out([effects.Fault(context, error, (conn.id,))])
+            self.driver.execute([effects.Fault(context, error, (conn.id,))])
         return True
 
     def _read(self, conn: RankConnection) -> None:
@@ -457,34 +462,34 @@ class RankServer:
         datagram = conn.receive()
         if not datagram:
             if datagram is not None:
-                self._gone(conn)
+                self._on_process_exit(conn)
             return
         try:
             message = conn.assembler.feed(datagram)
             if message is None:
                 return
             kind = type(message)
-            if not conn.greeted and kind is not local.LocalHello:
+            if not conn.handshake_done and kind is not local.LocalHello:
                 raise WireError(f"Received {kind.__name__} before the handshake (LocalHello).")
             if kind in self.rank_requests:
-                self._rank_says(conn, message)
+                self._dispatch_rank_request(conn, message)
             else:
                 self.requests[kind](conn, message)
         except FrogError as error:
             self.reject(conn, error)
 
-    def _rank_says(self, conn: RankConnection, request: Any) -> None:
+    def _dispatch_rank_request(self, conn: RankConnection, request: Any) -> None:
         member = conn.members.get(request.handle)
         if member is not None:
             self.rank_requests[type(request)](member, request)
-        elif request.handle not in conn.former:
+        elif request.handle not in conn.left_handles:
             raise WireError(f"Handle {request.handle} does not refer to a group on this connection.")
         # Otherwise the rank has just left the group, and another of its threads did not know that yet.
         elif isinstance(request, local.Post) and not request.flags:
             conn.send(local.encode_freed(request.handle, request.seq))
         elif isinstance(request, local.Explain):
             text = "this rank has left the group"
-            conn.send_json(local.Explained(handle=request.handle, seq=request.seq, text=text, past=True))
+            conn.send_json(local.ExplainReply(handle=request.handle, seq=request.seq, text=text, past=True))
 
     def reject(self, conn: RankConnection, error: FrogError) -> None:
         """Send ``error`` to a process and disconnect it."""
@@ -506,7 +511,7 @@ class RankServer:
                 self.fail(member, 0, "InternalError", text)
             self.reject(conn, InternalError(text))
 
-    def _gone(self, conn: RankConnection) -> None:
+    def _on_process_exit(self, conn: RankConnection) -> None:
         process = f"process {conn.pid} on {self.core.me.name}"
         self._drop(conn, False, f"{process} exited unexpectedly (killed or crashed)")
 
@@ -514,70 +519,74 @@ class RankServer:
         """Close a connection, remove its process from all jobs and groups, and reclaim its leases."""
         if self.conns.pop(conn.fd, None) is None:
             return
-        self._pids.pop(conn.pidfd, None)
-        self.living -= conn.is_rank
+        self._conns_by_pidfd.pop(conn.pidfd, None)
+        self.connected_ranks -= conn.is_rank
         if conn.members and not clean:
             self.on_lost(conn.pid, reason)
         conn.close()
-        if self._in_jobs.pop(conn.id, None) is not None:
+        if self._job_conns.pop(conn.id, None) is not None:
             self.driver.feed(events.JobClosed(conn.id, clean, limits.clip(reason)))
         for member in list(conn.members.values()):
-            self._left(member, clean, reason)
+            self._leave_group(member, clean, reason)
         self.arena.reclaim(conn.owner)
-        pid = conn.said_pid
-        if pid and not any(other.said_pid == pid for other in self.conns.values()):
-            for gid, rank in self._dead.ended(pid, reason):
+        pid = conn.reported_pid
+        if pid and not any(other.reported_pid == pid for other in self.conns.values()):
+            for gid, rank in self._early_exits.on_exit(pid, reason):
                 self.driver.feed(events.RankLeft(gid, rank, False, limits.clip(reason)))
 
-    def _left(self, member: GroupMembership, clean: bool, reason: str) -> None:
+    def _leave_group(self, member: GroupMembership, clean: bool, reason: str) -> None:
         del member.conn.members[member.handle]
-        member.conn.former.add(member.handle)
+        member.conn.left_handles.add(member.handle)
         self.members.pop((member.gid, member.rank), None)
         try:
             last_intranode_seq = self.buffers.retire(member.gid, member.rank)
         except Exception as error:
             last_intranode_seq = 0
-            self.driver.fault(member, error)
+            self.driver.handle_internal_error(member, error)
         self.driver.feed(
             events.RankLeft(member.gid, member.rank, clean, limits.clip(reason), last_intranode_seq)
         )
 
     # ------------------------------------------------------------- handshake and joining
-    def _hello(self, conn: RankConnection, message: local.LocalHello) -> None:
-        if conn.greeted:
+    def _on_hello(self, conn: RankConnection, message: local.LocalHello) -> None:
+        if conn.handshake_done:
             raise WireError("Received a second handshake (LocalHello) on the same connection.")
         if self.closing:
             self._refuse_if_failed(conn)
             self._drop(conn, False, "it connected while its peer was shutting down")
             return
-        conn.greeted = True
-        conn.said_pid = message.pid
-        conn.software = {"version": message.version, "torch": message.torch, "python": message.python}
-        self._dead.came(message.pid)
+        conn.handshake_done = True
+        conn.reported_pid = message.pid
+        conn.versions = {"version": message.version, "torch": message.torch, "python": message.python}
+        self._early_exits.on_connect(message.pid)
         conn.send_json(
             local.LocalWelcome(
                 protocol=PROTOCOL,
-                who=self.core.measured(),
+                who=self.core.measured_identity(),
                 pid=os.getpid(),
                 arena=self.arena.paths,
                 ephemeral=self.ephemeral,
             )
         )
         if message.torch:
-            self._stays(conn)
-            self.driver.expect()
+            self._count_as_rank(conn)
+            self.driver.preload_buffers()
 
-    def _stays(self, conn: RankConnection) -> None:
+    def _count_as_rank(self, conn: RankConnection) -> None:
         """Count a connection as a rank, which keeps an ephemeral peer running until it closes."""
         if not conn.is_rank:
             conn.is_rank = True
-            self.ever += 1
-            self.living += 1
+            self.total_ranks += 1
+            self.connected_ranks += 1
 
-    def _join(self, conn: RankConnection, message: local.LocalJoin) -> None:
+    def _on_join(self, conn: RankConnection, message: local.LocalJoin) -> None:
         gid = GroupId(bytes.fromhex(message.gid))
         me = self.core.me
-        if message.handle in conn.members or message.handle in conn.former or message.rank >= message.size:
+        if (
+            message.handle in conn.members
+            or message.handle in conn.left_handles
+            or message.rank >= message.size
+        ):
             raise WireError(
                 f"Cannot join the group: handle {message.handle} was already used, or rank {message.rank} is "
                 "out of range."
@@ -586,67 +595,67 @@ class RankServer:
             other = self.members[gid, message.rank].conn.pid
             text = f"Rank {message.rank} of group {message.name!r} is already taken by process {other}."
             conn.send_json(local.Failed(handle=message.handle, seq=0, code="DuplicateIdentity", text=text))
-            conn.former.add(message.handle)  # the `Leave` that follows must not disconnect the process
+            conn.left_handles.add(message.handle)  # the `Leave` that follows must not disconnect the process
             return
-        self._stays(conn)
+        self._count_as_rank(conn)
         spans_machines = len({entry.who.peer for entry in message.members}) > 1
         member = GroupMembership(conn, message.handle, gid, message.rank, message.size, spans_machines)
         conn.members[message.handle] = self.members[gid, message.rank] = member
         group = message.group()
         # A local rank is trusted to authorize the machines of its job.
-        self.driver.carry_out([effects.AuthoriseKey(other.who.key) for other in group.members])
+        self.driver.execute([effects.AuthorizeKey(other.who.key) for other in group.members])
         self.driver.feed(events.RankJoined(conn.id, group))
-        self._dead.joined(gid, message.rank, conn.said_pid)
+        self._early_exits.on_join(gid, message.rank, conn.reported_pid)
         missing = [m for m in group.members if m.who.peer == me.peer and (gid, m.rank) not in self.members]
         expected = ((m.rank, m.pid) for m in missing if m.who.instance == me.instance)
-        lost = self._dead.awaits(gid, expected)
+        lost = self._early_exits.expect_joins(gid, expected)
         # A runtime directory has one peer at a time, and ranks cannot move from one peer to its successor.
         stale_reason = f"its process was connected to an earlier peer on {me.name}, which has exited"
         lost += [(m.rank, stale_reason) for m in missing if m.who.instance != me.instance]
         for rank, reason in lost:
             self.driver.feed(events.RankLeft(gid, rank, False, limits.clip(reason)))
 
-    def _stepped(self, conn: RankConnection, message: local.Stepped) -> None:
-        conn.stepped = message, self.driver.clock()
+    def _on_progress(self, conn: RankConnection, message: local.ProgressReport) -> None:
+        conn.last_progress = message, self.driver.clock()
 
-    def _job(self, conn: RankConnection, message: Any) -> None:
-        if conn.id not in self._in_jobs:
-            self._in_jobs[conn.id] = conn
-            self._stays(conn)
+    def _on_job_request(self, conn: RankConnection, message: Any) -> None:
+        if conn.id not in self._job_conns:
+            self._job_conns[conn.id] = conn
+            self._count_as_rank(conn)
         if isinstance(message, local.JobJoin) and message.at:
-            self.on_places(message.at)
-        self.driver.feed(events.JobAsked(conn.id, conn.pid, message))
+            self.on_job_endpoints(message.at)
+        self.driver.feed(events.JobRequestReceived(conn.id, conn.pid, message))
 
     # ------------------------------------------------------------------------- ops
-    def _lease(self, conn: RankConnection, message: local.Lease) -> None:
+    def _on_lease(self, conn: RankConnection, message: local.Lease) -> None:
         try:
             extent = self.arena.lease(conn.owner, message.size)
         except StoreFull as error:
             conn.send_json(local.Error(code="StoreFull", text=str(error), req=message.req))
             return
         conn.leases[extent.seg, extent.off] = extent
-        conn.send(local.encode_leased(message.req, extent.seg, extent.off, extent.size))
+        conn.send(local.encode_lease_reply(message.req, extent.seg, extent.off, extent.size))
 
-    def _unlease(self, conn: RankConnection, message: local.Unlease) -> None:
+    def _on_unlease(self, conn: RankConnection, message: local.ReleaseLease) -> None:
         extent = conn.leases.pop((message.seg, message.off), None)
         if extent is None:
             raise WireError(f"No lease starts at offset {message.off} of arena segment {message.seg}.")
         self.arena.release(extent)
 
-    def _post(self, member: GroupMembership, post: local.Post) -> None:
-        descriptor = _known(post.descriptor)
+    def _on_post(self, member: GroupMembership, post: local.Post) -> None:
+        descriptor = _decode_supported(post.descriptor)
         gid = member.gid
         rank = member.rank
         seq = post.seq
         self._check_post(member, post, descriptor)
-        member.last = seq
+        member.last_seq = seq
         member.in_flight += 1
         if not post.flags & (local.NODATA | local.INLINE):
             buf = self.arena.view(post.seg, post.off, post.nbytes, member.conn.owner)
             # Pin the contribution, so that it stays valid even if its rank dies.
             self._pinned[gid, seq, rank] = (member, self.arena.pin(post.seg, post.off))
             if post.ready < post.nbytes:
-                member.partial[seq] = post.nbytes
+                member.partial_inputs[seq] = post.nbytes
             self.driver.plane.put_input(gid, seq, rank, buf)
             self.driver.feed(events.RankPosted(gid, rank, seq, descriptor, post.ready))
             return
@@ -654,33 +663,43 @@ class RankServer:
             # Copy the read-only datagram, because the reduction may write into the lowest rank's input.
             self.driver.plane.put_input(gid, seq, rank, bytearray(post.payload), leased=False)
         ready = post.ready if post.flags & local.INLINE else 0
-        digest = digest_chunk(post.payload) if member.spread and ready <= limits.WHOLE_BYTES else None
+        digest = (
+            digest_chunk(post.payload)
+            if member.spans_machines and ready <= limits.SINGLE_FRAME_BYTES
+            else None
+        )
         self.driver.feed(events.RankPosted(gid, rank, seq, descriptor, ready, digest))
         if member.buffer is not None:
-            self.buffers.gather(gid, seq)
+            self.buffers.collect_inputs(gid, seq)
 
     def _check_post(self, member: GroupMembership, post: local.Post, descriptor: Descriptor) -> None:
         """Raise ``WireError`` if a ``Post`` is out of order, exceeds the window or has the wrong size."""
         if not member.joined:
             raise WireError(f"Operation {post.seq} was posted before the group had formed.")
-        latest = member.last if member.buffer is None else max(member.last, member.buffer.latest(member.rank))
-        if not member.last < post.seq <= latest + 1:  # skipped numbers were completed on the fast path
+        latest = (
+            member.last_seq
+            if member.buffer is None
+            else max(member.last_seq, member.buffer.last_completed(member.rank))
+        )
+        if not member.last_seq < post.seq <= latest + 1:  # skipped numbers were completed on the fast path
             raise WireError(
-                f"Operation {post.seq} was posted after operation {member.last}, but operations must be "
+                f"Operation {post.seq} was posted after operation {member.last_seq}, but operations must be "
                 "numbered consecutively."
             )
-        if member.in_flight >= 2 * limits.WINDOW:
-            raise WireError(f"A rank has more than {2 * limits.WINDOW} operations in flight in one group.")
+        if member.in_flight >= 2 * limits.OPS_IN_FLIGHT:
+            raise WireError(
+                f"A rank has more than {2 * limits.OPS_IN_FLIGHT} operations in flight in one group."
+            )
         size = post.nbytes
         expected_size = descriptor.nbytes
-        if descriptor.kind not in _ALIKE:
+        if descriptor.kind not in _EQUAL_INPUT_KINDS:
             # If the group cannot run this op, accept any size. The core then fails the op on all ranks.
-            misfit_reason = descriptor.misfit(range(member.size))
-            expected_size = size if misfit_reason else descriptor.gives(member.rank, member.size)
+            misfit_reason = descriptor.group_mismatch(range(member.size))
+            expected_size = size if misfit_reason else descriptor.input_bytes(member.rank, member.size)
         if post.flags & local.NODATA:
             if expected_size > 0:
                 raise WireError(f"Rank {member.rank} posted {descriptor.describe()} without its input.")
-        elif not post.flags & local.INLINE and limits.goes_inline(size, len(post.descriptor)):
+        elif not post.flags & local.INLINE and limits.fits_inline(size, len(post.descriptor)):
             raise WireError(
                 f"An input of {size} bytes was posted in the arena, but inputs of up to "
                 f"{limits.INLINE_BYTES} bytes must be sent inline."
@@ -691,34 +710,34 @@ class RankServer:
                 f"but {expected_size} were expected."
             )
 
-    def _ready(self, member: GroupMembership, message: local.Ready) -> None:
-        nbytes = member.partial.get(message.seq)
+    def _on_ready(self, member: GroupMembership, message: local.Ready) -> None:
+        nbytes = member.partial_inputs.get(message.seq)
         if nbytes is None or message.ready > nbytes:
             raise WireError(
                 f"A rank reported {message.ready} bytes ready for operation {message.seq}, which expects "
                 "fewer bytes or none."
             )
         if message.ready == nbytes:
-            del member.partial[message.seq]
+            del member.partial_inputs[message.seq]
         self.driver.feed(events.RankReady(member.gid, member.rank, message.seq, message.ready))
 
-    def _explain(self, member: GroupMembership, message: local.Explain) -> None:
+    def _on_explain(self, member: GroupMembership, message: local.Explain) -> None:
         gid = member.gid
         seq = message.seq
         text = limits.clip(self.core.explain(gid, seq, self.driver.clock()), limits.EXPLAIN_CHARS)
-        past = self.core.past(gid, seq)
-        member.conn.send_json(local.Explained(handle=member.handle, seq=seq, text=text, past=past))
+        past = self.core.is_op_finished(gid, seq)
+        member.conn.send_json(local.ExplainReply(handle=member.handle, seq=seq, text=text, past=past))
 
     # ---------------------------------------------------------------------- replies
     def send(self, member: GroupMembership, datagram: bytes) -> None:
         if not member.conn.send(datagram):
-            self._stuck(member.conn)
+            self._disconnect_stalled(member.conn)
 
-    def tell(self, conn: RankConnection, message: Json) -> None:
+    def send_json(self, conn: RankConnection, message: Json) -> None:
         if not conn.send_json(message):
-            self._stuck(conn)
+            self._disconnect_stalled(conn)
 
-    def _stuck(self, conn: RankConnection) -> None:
+    def _disconnect_stalled(self, conn: RankConnection) -> None:
         self.stats.drops += 1
         if conn.open:
             log.warning("Disconnecting process %d, because it is not reading its socket.", conn.pid)
@@ -728,14 +747,14 @@ class RankServer:
 
     def fail(self, member: GroupMembership, seq: int, code: str, text: str) -> None:
         text = limits.clip(text, limits.EXPLAIN_CHARS)
-        self.tell(member.conn, local.Failed(handle=member.handle, seq=seq, code=code, text=text))
+        self.send_json(member.conn, local.Failed(handle=member.handle, seq=seq, code=code, text=text))
 
     def deliver(self, effect: effects.Deliver) -> None:
         """Notify a rank that more of an op's result is available. A small result is sent inline."""
         member = self.members.get((effect.gid, effect.rank))
         seq = effect.seq
-        ready_bytes = effect.upto
-        if member is None or (effect.final and self.buffers.through(effect.gid, seq, effect.rank)):
+        ready_bytes = effect.ready_bytes
+        if member is None or (effect.final and self.buffers.pop_completed(effect.gid, seq, effect.rank)):
             return
         flags = local.FINAL if effect.final else 0
         member.in_flight -= effect.final
@@ -747,7 +766,7 @@ class RankServer:
             inline = result.inline
             if inline is None:
                 flags |= local.MAPPED if result.runs else 0
-                runs = local.encode_runs(result.runs)
+                runs = local.encode_extents(result.runs)
                 datagram = local.encode_result(
                     member.handle, seq, flags, result.seg, result.off, ready_bytes, total, runs
                 )
@@ -771,28 +790,28 @@ class RankServer:
     def forget(self, gid: GroupId) -> None:
         self.buffers.close(gid)
 
-    def _tell_joined(self, effect: effects.TellJoined) -> None:
+    def _notify_joined(self, effect: effects.NotifyJoined) -> None:
         member = self.members.get((effect.gid, effect.rank))
         if member is not None:
             member.joined = True
             member.buffer = self.buffers.open(effect.gid)
-            self.tell(member.conn, local.LocalJoined(handle=member.handle))
+            self.send_json(member.conn, local.LocalJoined(handle=member.handle))
 
-    def _tell_note(self, effect: effects.TellNote) -> None:
+    def _send_note(self, effect: effects.SendNotice) -> None:
         member = self.members.get((effect.gid, effect.rank))
         if member is not None:
             text = limits.clip(effect.text, limits.EXPLAIN_CHARS)
-            self.tell(member.conn, local.LocalNote(handle=member.handle, text=text))
+            self.send_json(member.conn, local.LocalNote(handle=member.handle, text=text))
 
-    def _tell_verified(self, effect: effects.TellVerified) -> None:
+    def _notify_verified(self, effect: effects.NotifyVerified) -> None:
         member = self.members.get((effect.gid, effect.rank))
         if member is not None:
             self.send(member, local.encode_verified(member.handle, effect.seq))
 
-    def _tell_process(self, effect: effects.TellProcess) -> None:
-        conn = self._in_jobs.get(effect.conn)
+    def _send_to_process(self, effect: effects.SendToProcess) -> None:
+        conn = self._job_conns.get(effect.conn)
         if conn is not None:
-            self.tell(conn, effect.message)
+            self.send_json(conn, effect.message)
 
     def _fail(self, effect: effects.Fail) -> None:
         member = self.members.get((effect.gid, effect.rank))
@@ -808,7 +827,7 @@ class RankServer:
         """Notify every connected process of the reason why the peer is stopping."""
         self.accept(self.driver.clock())
         for conn in self.conns.values():
-            if conn.greeted:
+            if conn.handshake_done:
                 conn.send_json(local.PeerStopping(reason=reason))
             else:
                 self._refuse_if_failed(conn)
@@ -828,8 +847,8 @@ class RankServer:
         if self.is_reachable:  # otherwise the file may be another peer's
             self.path.unlink(missing_ok=True)
         self.listener.close()
-        if self._spare >= 0:
-            os.close(self._spare)
+        if self._spare_fd >= 0:
+            os.close(self._spare_fd)
 
     def snapshot(self) -> list[dict[str, Any]]:
         return [
@@ -837,7 +856,7 @@ class RankServer:
                 "pid": conn.pid,
                 "rank": conn.is_rank,
                 "groups": len(conn.members),
-                **conn.software,
+                **conn.versions,
                 "leases": len(conn.leases),
                 "leased_bytes": sum(e.size for e in conn.leases.values()),
             }

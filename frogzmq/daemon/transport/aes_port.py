@@ -24,18 +24,18 @@ from typing import Any
 
 import zmq
 
-from frogzmq.addresses import BULK_PORT, is_near, tcp_endpoint
-from frogzmq.core.connections.contact import RETURN, host_of
+from frogzmq.addresses import BULK_PORT, is_local_network, tcp_endpoint
+from frogzmq.core.connections.contact import INBOUND_SCHEME, host_of
 from frogzmq.daemon.transport.sockets import (
-    AND_MORE,
+    NOBLOCK_MORE,
     Sockets,
     TransportSettings,
     ZmqSocket,
+    apply_limits,
     bind,
-    bounded,
-    first,
-    monitored,
+    monitor_events,
     readable,
+    send_first_frame,
 )
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.types import PeerId
@@ -51,7 +51,7 @@ TAG_BYTES = 16
 
 
 @cache
-def is_fast() -> bool:
+def has_aes_instructions() -> bool:
     """Return whether the CPU has AES instructions. Without them, AES-GCM is slower than CURVE."""
     try:
         with open("/proc/cpuinfo", encoding="utf-8", errors="replace") as cpuinfo:
@@ -62,7 +62,7 @@ def is_fast() -> bool:
 
 
 # numpy and cryptography are imported on first use, so a peer that never transfers chunks does not load them.
-def sealed(payload: Any, key: bytes, head: bytes) -> memoryview:
+def encrypt_chunk(payload: Any, key: bytes, head: bytes) -> memoryview:
     """Encrypt ``payload`` with ``key``, which must never be reused. ``head`` is the associated data."""
     import numpy as np
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -72,7 +72,7 @@ def sealed(payload: Any, key: bytes, head: bytes) -> memoryview:
     return out
 
 
-def opened(payload: Any, key: bytes, head: bytes) -> memoryview:
+def decrypt_chunk(payload: Any, key: bytes, head: bytes) -> memoryview:
     """Decrypt the output of ``encrypt_chunk``. Raises ``WireError`` if the payload or header was modified."""
     import numpy as np
     from cryptography.exceptions import InvalidTag
@@ -91,17 +91,18 @@ def opened(payload: Any, key: bytes, head: bytes) -> memoryview:
 # Announcements whose chunk has not arrived yet. Each takes 0.5 KB. A machine has at most 1,024 in flight.
 MAX_ANNOUNCED = 1 << 14
 # Limits on "early" chunks, which have arrived before their announcement.
-MAX_EARLY = 256
+MAX_EARLY_CHUNKS = 256
 MAX_EARLY_BYTES = 32 << 20
-EARLY_S = 10.0  # how long a chunk waits for its announcement, which is small and was sent at the same time
+# how long a chunk waits for its announcement, which is small and was sent at the same time
+EARLY_TIMEOUT_S = 10.0
 AES_DOMAIN = b"chunks"  # ZAP domain. Clients are authorized by address instead of key (see ``AllowList``).
-WAITING_CHUNKS = 16  # chunks per client that ZeroMQ buffers here; further chunks wait at the sender
+RECV_HWM = 16  # chunks per client that ZeroMQ buffers here; further chunks wait at the sender
 # Read limits, after which other sockets are served. Frames are limited too: a message can have any number.
-CHUNKS_AT_ONCE = 8
-FRAMES_AT_ONCE = 1024
+MAX_CHUNKS_PER_DRAIN = 8
+MAX_FRAMES_PER_DRAIN = 1024
 # Interval between ZeroMQ heartbeats, and the time after which a client that does not answer is disconnected.
-PULSE_MS = 10_000
-PULSELESS_MS = 30_000
+HEARTBEAT_INTERVAL_MS = 10_000
+HEARTBEAT_TIMEOUT_MS = 30_000
 
 
 class AesPort:
@@ -114,32 +115,32 @@ class AesPort:
     ``allow_plaintext`` says whether unencrypted chunks are accepted.
     """
 
-    def __init__(self, clock: Callable[[], float], *, clear: bool) -> None:
+    def __init__(self, clock: Callable[[], float], *, allow_plaintext: bool) -> None:
         self._clock = clock
-        self._clear = clear
+        self._allow_plaintext = allow_plaintext
         self.port = 0  # 0 if this peer has no AES port
         self.deliver: Callable[[PeerId, ChunkHeader, memoryview], None] = lambda peer, header, payload: None
         self.deadline = math.inf
         # Counts of malformed or modified chunks, and of chunks that were not announced in time.
-        self.garbage = self.unannounced = 0
+        self.num_invalid = self.num_unannounced = 0
         self._expected: dict[bytes, list[tuple[str, ChunkAnnouncement]]] = {}
         """A chunk's first frame -> (sender, announcement), with one entry per copy that is expected."""
-        self._count = 0  # total number of entries in ``_expected``
+        self._num_expected = 0  # total number of entries in ``_expected``
         self._early: deque[tuple[float, bytes, memoryview]] = deque()  # (arrival time, first frame, payload)
         self._early_bytes = 0
-        self._unfinished: list[zmq.Frame] = []  # the frames read so far of the current message
+        self._partial_message: list[zmq.Frame] = []  # the frames read so far of the current message
 
     def listen(self, sockets: Sockets, settings: TransportSettings) -> None:
-        socket = bounded(sockets.context.socket(zmq.PULL), WAITING_CHUNKS)
+        socket = apply_limits(sockets.context.socket(zmq.PULL), RECV_HWM)
         socket.setsockopt(zmq.MAXMSGSIZE, limits.CHUNK_BYTES + TAG_BYTES)
-        socket.setsockopt(zmq.HEARTBEAT_IVL, PULSE_MS)
-        socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, PULSELESS_MS)
+        socket.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_INTERVAL_MS)
+        socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, HEARTBEAT_TIMEOUT_MS)
         socket.setsockopt(zmq.PLAIN_SERVER, 1)  # Clients send the expected peer id as their user name.
         socket.setsockopt(zmq.ZAP_DOMAIN, AES_DOMAIN)
         ports = [BULK_PORT, 0] if settings.bulk_port is None else [settings.bulk_port]
         self.port = bind(socket, settings.bind, "bulk_port", *ports)
         sockets.watch(socket, lambda: self._drain(socket))
-        if self._clear:
+        if self._allow_plaintext:
             log.warning(
                 "The setting `encryption` is 'control', so large chunks are sent in plaintext (port %d) "
                 "between this machine and machines on its LAN that have the same setting. Others can read "
@@ -149,87 +150,89 @@ class AesPort:
 
     def _drain(self, socket: ZmqSocket) -> bool:
         chunks = 0
-        for _ in range(FRAMES_AT_ONCE):
+        for _ in range(MAX_FRAMES_PER_DRAIN):
             if not readable(socket):
                 return False
             try:
                 frame = socket.recv(zmq.NOBLOCK, copy=False)
             except zmq.Again:
                 return False
-            if len(self._unfinished) <= limits.FRAMES:
-                self._unfinished.append(frame)
+            if len(self._partial_message) <= limits.FRAMES:
+                self._partial_message.append(frame)
             if not frame.more:
-                frames, self._unfinished = self._unfinished, []
-                self.arrived(frames)
+                frames, self._partial_message = self._partial_message, []
+                self.on_message(frames)
                 chunks += 1
-                if chunks == CHUNKS_AT_ONCE:
+                if chunks == MAX_CHUNKS_PER_DRAIN:
                     break
         return True
 
-    def announced(self, peer: str, frame: bytes) -> None:
+    def on_announcement(self, peer: str, frame: bytes) -> None:
         """Handle a chunk announcement from ``peer``'s authenticated connection.
 
         Raises the same errors as ``codec.decode``.
         """
-        announcement = codec.announced(frame)
-        if not announcement.key and not self._clear:
+        announcement = codec.decode_announcement(frame)
+        if not announcement.key and not self._allow_plaintext:
             raise WireError(
                 "A plaintext chunk was announced, but this machine accepts only encrypted chunks."
             )
         for early in [early for early in self._early if early[1] == announcement.name]:
             self._early.remove(early)
             self._early_bytes -= len(early[2])
-            if self._take(peer, announcement, early[2]):
+            if self._try_deliver(peer, announcement, early[2]):
                 return
         self._expected.setdefault(announcement.name, []).append((peer, announcement))
-        self._count += 1
-        if self._count > MAX_ANNOUNCED:
-            self._count -= len(self._expected.pop(next(iter(self._expected))))
+        self._num_expected += 1
+        if self._num_expected > MAX_ANNOUNCED:
+            self._num_expected -= len(self._expected.pop(next(iter(self._expected))))
 
-    def arrived(self, frames: list[zmq.Frame]) -> None:
+    def on_message(self, frames: list[zmq.Frame]) -> None:
         """Handle a message on the AES port: deliver it if it was announced, and buffer it otherwise."""
         name = frames[0].bytes
-        if len(frames) != 2 or not (len(name) == NAME_BYTES or (self._clear and _is_chunk(name, frames[1]))):
-            self.garbage += 1
+        if len(frames) != 2 or not (
+            len(name) == NAME_BYTES or (self._allow_plaintext and _is_plaintext_chunk(name, frames[1]))
+        ):
+            self.num_invalid += 1
             return
         payload = frames[1].buffer
         expected = self._expected.get(name)
         if expected:
             # A payload that fails was forged. Keep the announcement, as the real one may still arrive.
-            if self._take(*expected[0], payload):
+            if self._try_deliver(*expected[0], payload):
                 del expected[0]
-                self._count -= 1
+                self._num_expected -= 1
             if not expected:
                 del self._expected[name]
             return
         self._early.append((self._clock(), name, payload))
         self._early_bytes += len(payload)
-        while len(self._early) > MAX_EARLY or self._early_bytes > MAX_EARLY_BYTES:
-            self._drop()
-        self.deadline = self._early[0][0] + EARLY_S if self._early else math.inf
+        while len(self._early) > MAX_EARLY_CHUNKS or self._early_bytes > MAX_EARLY_BYTES:
+            self._drop_oldest_early()
+        self.deadline = self._early[0][0] + EARLY_TIMEOUT_S if self._early else math.inf
 
-    def _take(self, peer: str, announcement: ChunkAnnouncement, payload: memoryview) -> bool:
+    def _try_deliver(self, peer: str, announcement: ChunkAnnouncement, payload: memoryview) -> bool:
         """Decrypt and deliver a chunk. Return False if it does not match the announcement."""
         try:
             head = announcement.head
             key = announcement.key
-            chunk = codec.decode([head, opened(payload, key, head) if key else payload])
+            chunk = codec.decode([head, decrypt_chunk(payload, key, head) if key else payload])
         except WireError:
-            self.garbage += 1
+            self.num_invalid += 1
             return False
         assert isinstance(chunk, codec.ChunkFrame)
         self.deliver(PeerId(peer), chunk.header, memoryview(chunk.payload))
         return True
 
-    def _drop(self) -> None:
+    def _drop_oldest_early(self) -> None:
         self._early_bytes -= len(self._early.popleft()[2])
-        self.unannounced += 1
+        self.num_unannounced += 1
 
     def run(self, now: float) -> None:
         """Drop early chunks whose announcement did not arrive in time."""
-        while self._early and now >= self._early[0][0] + EARLY_S:
-            self._drop()
-        self.deadline = self._early[0][0] + EARLY_S if self._early else math.inf
+        while self._early and now >= self._early[0][0] + EARLY_TIMEOUT_S:
+            self._drop_oldest_early()
+        self.deadline = self._early[0][0] + EARLY_TIMEOUT_S if self._early else math.inf
 
     def snapshot(self) -> dict[str, int]:
         """Return the port's counters for ``peek``.
@@ -238,20 +241,20 @@ class AesPort:
         chunks that were dropped without an announcement. ``garbage`` counts invalid messages.
         """
         return {
-            "vouches": self._count,
+            "vouches": self._num_expected,
             "early": len(self._early),
             "early_bytes": self._early_bytes,
-            "garbage": self.garbage,
-            "unvouched": self.unannounced,
+            "garbage": self.num_invalid,
+            "unvouched": self.num_unannounced,
         }
 
 
-def _is_chunk(head: bytes, payload: zmq.Frame) -> bool:
+def _is_plaintext_chunk(head: bytes, payload: zmq.Frame) -> bool:
     """Return whether the frames are a valid uncompressed plaintext chunk.
 
     Compressed chunks are rejected, because a few unauthenticated bytes could expand to many.
     """
-    if head[3:4] != bytes((CHUNK_KIND,)) or codec.is_packed(head):
+    if head[3:4] != bytes((CHUNK_KIND,)) or codec.is_compressed(head):
         return False
     try:
         codec.decode([head, payload.buffer])
@@ -260,21 +263,22 @@ def _is_chunk(head: bytes, payload: zmq.Frame) -> bool:
     return True
 
 
-AHEAD = 16  # Encrypted copies that may be queued per connection. Further chunks use the CURVE lanes.
+SEND_HWM = 16  # Encrypted copies that may be queued per connection. Further chunks use the CURVE lanes.
 # After a failure, only the CURVE lanes are used for this long. The time doubles with every failure.
-REST_S = 30.0
-MAX_REST_S = 600.0
+INITIAL_BACKOFF_S = 30.0
+MAX_BACKOFF_S = 600.0
 # The connection counts as failed if more than 4 chunks, plus one per 16 chunks sent, had to be retransmitted.
-MAX_REPEATS = 4
-REPEATS_PER = 16
-LATELY = 256  # When this many chunks have been counted, both counts are halved so that old ones weigh less.
-REMEMBERED = 1024  # Sent chunks remembered to detect retransmissions. This many can be in flight.
-SILENT_MS = 30_000
+BASE_ALLOWED_RETRANSMITS = 4
+CHUNKS_PER_ALLOWED_RETRANSMIT = 16
+# When this many chunks have been counted, both counts are halved so that old ones weigh less.
+DECAY_AFTER_CHUNKS = 256
+MAX_TRACKED_CHUNKS = 1024  # Sent chunks remembered to detect retransmissions. This many can be in flight.
+ACK_TIMEOUT_MS = 30_000
 """The kernel closes a connection if nothing is acknowledged for this long. Time during which the receiver is
 full or stopped counts too, so this exceeds the timeout for a silent machine (``silent_dead_after_s``)."""
-TELL_AFTER_S = 3.0  # how long a connection may take to open before that is logged
+LOG_UNCONNECTED_AFTER_S = 3.0  # how long a connection may take to open before that is logged
 
-UNTRIED = "no large chunk has been sent yet"
+NOT_USED_YET = "no large chunk has been sent yet"
 
 
 @dataclass(slots=True)
@@ -283,16 +287,17 @@ class AesLink:
 
     peer: str
     name: str
-    at: str
-    clear: bool = False  # whether chunks are sent unencrypted
-    why: str = UNTRIED  # why chunks use the CURVE lanes instead; empty while the AES port is in use
+    address: str
+    plaintext: bool = False  # whether chunks are sent unencrypted
+    # why chunks use the CURVE lanes instead; empty while the AES port is in use
+    fallback_reason: str = NOT_USED_YET
     socket: ZmqSocket | None = None
     monitor: ZmqSocket | None = None
-    opened: float = 0.0
-    count: int = 0  # chunks sent since the socket was opened, halved periodically
-    again: int = 0  # how many of those had to be retransmitted
-    rest_s: float = REST_S
-    rest_until: float = 0.0
+    opened_at: float = 0.0
+    num_sent: int = 0  # chunks sent since the socket was opened, halved periodically
+    num_retransmitted: int = 0  # how many of those had to be retransmitted
+    backoff_s: float = INITIAL_BACKOFF_S
+    retry_at: float = 0.0
     sent: dict[bytes, bool] = field(default_factory=dict)  # chunk id -> whether it was retransmitted
 
 
@@ -312,23 +317,27 @@ class AesSender:
         self._links: dict[str, AesLink] = {}
         self.on_lost: Callable[[str], None] = lambda peer: None
 
-    def found(self, endpoint: str, address: str, identity: Identity) -> None:
+    def add_link(self, endpoint: str, address: str, identity: Identity) -> None:
         """Decide whether to use the AES port of a peer that has answered on an encrypted link.
 
         ``endpoint`` identifies the link, and ``address`` is its resolved address.
         """
         host = host_of(address)
-        link = AesLink(identity.peer, identity.name, "", self._settings.clear and identity.clear)
-        if not identity.bulk_port or not (link.clear or (self._settings.sealed and identity.sealed)):
-            link.why = f"{identity.name} and this machine do not both support the AES port"
+        link = AesLink(identity.peer, identity.name, "", self._settings.plaintext_chunks and identity.clear)
+        if not identity.bulk_port or not (link.plaintext or (self._settings.aes_chunks and identity.sealed)):
+            link.fallback_reason = f"{identity.name} and this machine do not both support the AES port"
         elif not address.startswith("tcp://"):
-            link.why = "the connection is relayed"
-        elif not is_near(host):
-            link.why = f"{host} is not a LAN address"
+            link.fallback_reason = "the connection is relayed"
+        elif not is_local_network(host):
+            link.fallback_reason = f"{host} is not a LAN address"
         else:
-            link.at = tcp_endpoint(host, identity.bulk_port)
+            link.address = tcp_endpoint(host, identity.bulk_port)
         old = self._links.get(endpoint)
-        unchanged = old is not None and (old.peer, old.at, old.clear) == (link.peer, link.at, link.clear)
+        unchanged = old is not None and (old.peer, old.address, old.plaintext) == (
+            link.peer,
+            link.address,
+            link.plaintext,
+        )
         if not unchanged:  # A repeated handshake on an unchanged link keeps the existing connections.
             self.drop(endpoint)
             self._links[endpoint] = link
@@ -336,7 +345,7 @@ class AesSender:
     def drop(self, endpoint: str) -> None:
         link = self._links.pop(endpoint, None)
         if link is not None:
-            self._shut(link)
+            self._close_sockets(link)
 
     def send(self, endpoint: str, head: bytes, payload: Any) -> bytes:
         """Send a chunk to the AES port and return the announcement, which the caller must send.
@@ -344,62 +353,64 @@ class AesSender:
         Returns b"" if the chunk cannot be sent this way right now. The caller then uses a CURVE lane.
         """
         link = self._links.get(endpoint)
-        if link is None or not link.at:
+        if link is None or not link.address:
             return b""
-        chunk_id = head[codec.CHUNK_NAME]
+        chunk_id = head[codec.CHUNK_ID_SLICE]
         if chunk_id in link.sent:
-            self._repeats(link, chunk_id)
+            self._record_retransmit(link, chunk_id)
             return b""
         if link.socket is None and not self._open(link):
             return b""
         assert link.socket is not None
         if not link.socket.poll(0, zmq.POLLOUT):  # Check first, to avoid encrypting a chunk needlessly.
-            self._waits(link)
+            self._on_send_blocked(link)
             return b""
-        if link.clear:
+        if link.plaintext:
             first_frame = head
             announcement = codec.announce(head)
         else:
             first_frame = secrets.token_bytes(NAME_BYTES)
             key = secrets.token_bytes(KEY_BYTES)
-            payload = sealed(payload, key, head)
-            announcement = codec.announce_sealed(first_frame, key, head)
+            payload = encrypt_chunk(payload, key, head)
+            announcement = codec.announce_encrypted(first_frame, key, head)
         try:
-            first(link.socket, first_frame, AND_MORE)
+            send_first_frame(link.socket, first_frame, NOBLOCK_MORE)
             link.socket.send(payload, zmq.NOBLOCK, copy=False)
         except zmq.Again:
-            self._waits(link)
+            self._on_send_blocked(link)
             return b""
-        self._count(link, chunk_id)
+        self._record_sent(link, chunk_id)
         return announcement
 
     @staticmethod
-    def _count(link: AesLink, chunk_id: bytes) -> None:
+    def _record_sent(link: AesLink, chunk_id: bytes) -> None:
         link.sent[chunk_id] = False
-        if len(link.sent) > REMEMBERED:
+        if len(link.sent) > MAX_TRACKED_CHUNKS:
             del link.sent[next(iter(link.sent))]
-        link.count += 1
-        if link.count >= LATELY:
-            link.count = link.count // 2
-            link.again = link.again // 2
-        if link.why:
-            link.why = ""
-            security = "in plaintext" if link.clear else "encrypted with AES-GCM"
-            log.info("Large chunks for %s (%s) are sent %s to %s.", link.name, link.peer, security, link.at)
+        link.num_sent += 1
+        if link.num_sent >= DECAY_AFTER_CHUNKS:
+            link.num_sent = link.num_sent // 2
+            link.num_retransmitted = link.num_retransmitted // 2
+        if link.fallback_reason:
+            link.fallback_reason = ""
+            security = "in plaintext" if link.plaintext else "encrypted with AES-GCM"
+            log.info(
+                "Large chunks for %s (%s) are sent %s to %s.", link.name, link.peer, security, link.address
+            )
 
-    def _repeats(self, link: AesLink, chunk_id: bytes) -> None:
-        link.again += not link.sent[chunk_id]
+    def _record_retransmit(self, link: AesLink, chunk_id: bytes) -> None:
+        link.num_retransmitted += not link.sent[chunk_id]
         link.sent[chunk_id] = True
-        if link.again > MAX_REPEATS + link.count // REPEATS_PER:
+        if link.num_retransmitted > BASE_ALLOWED_RETRANSMITS + link.num_sent // CHUNKS_PER_ALLOWED_RETRANSMIT:
             self._fail(link, "too many chunks sent to its AES port were lost or corrupted")
 
     def _open(self, link: AesLink) -> bool:
         now = time.monotonic()
-        if now < link.rest_until:
+        if now < link.retry_at:
             return False
-        link.opened = now
-        link.count = 0
-        link.again = 0
+        link.opened_at = now
+        link.num_sent = 0
+        link.num_retransmitted = 0
         try:
             self._connect(link)
         except zmq.ZMQError as error:  # too many open sockets
@@ -407,64 +418,64 @@ class AesSender:
         return link.socket is not None
 
     def _connect(self, link: AesLink) -> None:
-        socket = link.socket = bounded(self._sockets.context.socket(zmq.PUSH), AHEAD)
-        socket.setsockopt(zmq.IPV6, int("[" in link.at))
+        socket = link.socket = apply_limits(self._sockets.context.socket(zmq.PUSH), SEND_HWM)
+        socket.setsockopt(zmq.IPV6, int("[" in link.address))
         socket.setsockopt(zmq.IMMEDIATE, 1)  # Nothing is queued without a connection, so sends fail at once.
         socket.setsockopt(zmq.RECONNECT_IVL, 500)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 30_000)
-        socket.setsockopt(zmq.TCP_MAXRT, SILENT_MS)
+        socket.setsockopt(zmq.TCP_MAXRT, ACK_TIMEOUT_MS)
         socket.setsockopt(zmq.PLAIN_USERNAME, link.peer.encode())  # A different peer there will reject us.
         socket.setsockopt(zmq.PLAIN_PASSWORD, b"-")
         monitor = socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
         monitor.setsockopt(zmq.LINGER, 0)
-        self._sockets.watch(monitor, lambda: self._news(link))
+        self._sockets.watch(monitor, lambda: self._drain_monitor(link))
         link.monitor = monitor
         for _ in range(self._settings.lanes):
-            socket.connect(link.at)
+            socket.connect(link.address)
 
-    def _waits(self, link: AesLink) -> None:
+    def _on_send_blocked(self, link: AesLink) -> None:
         """Handle a socket that is not connected or has a full queue. Logs once if it fails to connect."""
-        overdue = time.monotonic() > link.opened + TELL_AFTER_S
-        if overdue and not link.count and not link.why.startswith("no conn"):
-            link.why = (
-                f"no connection to {link.at}; open that port on the other machine, or change `bulk_port` in "
-                "its settings"
+        overdue = time.monotonic() > link.opened_at + LOG_UNCONNECTED_AFTER_S
+        if overdue and not link.num_sent and not link.fallback_reason.startswith("no conn"):
+            link.fallback_reason = (
+                f"no connection to {link.address}; open that port on the other machine, or change "
+                "`bulk_port` in its settings"
             )
-            self._tell(link, "")
+            self._log_fallback(link, "")
 
-    def _news(self, link: AesLink) -> bool:
+    def _drain_monitor(self, link: AesLink) -> bool:
         """Fail the link if a connection has closed, because chunks in flight may be lost.
 
         A connection that closes before the first chunk was sent has been rejected.
         """
         assert link.monitor is not None
-        if any(code == zmq.EVENT_DISCONNECTED for code, _ in monitored(link.monitor)):
-            refused = f"the listener at {link.at} rejected this machine"
-            self._fail(link, "the connection to its AES port was lost" if link.count else refused)
+        if any(code == zmq.EVENT_DISCONNECTED for code, _ in monitor_events(link.monitor)):
+            refused = f"the listener at {link.address} rejected this machine"
+            self._fail(link, "the connection to its AES port was lost" if link.num_sent else refused)
         return False
 
     def _fail(self, link: AesLink, reason: str) -> None:
-        self._shut(link)
-        link.why = reason
-        link.rest_until = time.monotonic() + link.rest_s
-        self._tell(link, f" for {link.rest_s:.0f} s")
-        link.rest_s = min(link.rest_s * 2, MAX_REST_S)
-        if link.count:
+        self._close_sockets(link)
+        link.fallback_reason = reason
+        link.retry_at = time.monotonic() + link.backoff_s
+        self._log_fallback(link, f" for {link.backoff_s:.0f} s")
+        link.backoff_s = min(link.backoff_s * 2, MAX_BACKOFF_S)
+        if link.num_sent:
             self.on_lost(link.peer)
 
     @staticmethod
-    def _tell(link: AesLink, duration_text: str) -> None:
+    def _log_fallback(link: AesLink, duration_text: str) -> None:
         # Warn only if the user explicitly chose plaintext chunks for speed.
-        level = logging.WARNING if link.clear else logging.INFO
+        level = logging.WARNING if link.plaintext else logging.INFO
         log.log(
             level,
             "Large chunks for %s use the slower CURVE connections%s: %s.",
             link.name,
             duration_text,
-            link.why,
+            link.fallback_reason,
         )
 
-    def _shut(self, link: AesLink) -> None:
+    def _close_sockets(self, link: AesLink) -> None:
         # Queued chunks may reference arena memory that will be reused, so they are dropped with the socket.
         if link.socket is not None:
             link.socket.disable_monitor()
@@ -475,7 +486,7 @@ class AesSender:
         link.socket = link.monitor = None
         link.sent.clear()  # Retransmitting these chunks must not count against the next connection.
 
-    def row(self, endpoint: str) -> dict[str, str | bool]:
+    def link_status(self, endpoint: str) -> dict[str, str | bool]:
         """Describe a link's use of the AES port for ``peek`` and ``doctor``.
 
         ``at`` is the port's endpoint, ``clear`` is True for plaintext, ``why`` is the reason if the port is
@@ -483,7 +494,12 @@ class AesSender:
         """
         link = self._links.get(endpoint)
         if link is None:
-            inbound = endpoint.startswith(RETURN)
+            inbound = endpoint.startswith(INBOUND_SCHEME)
             reason = "the peer's inbound connection is used" if inbound else "there is no encrypted link"
             return {"at": "", "clear": False, "why": reason, "failed": False}
-        return {"at": link.at, "clear": link.clear, "why": link.why, "failed": link.why not in ("", UNTRIED)}
+        return {
+            "at": link.address,
+            "clear": link.plaintext,
+            "why": link.fallback_reason,
+            "failed": link.fallback_reason not in ("", NOT_USED_YET),
+        }

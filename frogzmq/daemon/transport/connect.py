@@ -21,11 +21,13 @@ from frogzmq.core.connections.contact import address_of, host_of
 from frogzmq.daemon.driver import WorkerThreads
 from frogzmq.daemon.transport.sockets import Sockets
 
-MAX_DEAD = 16_384  # At this size the set of dead addresses is cleared, which only costs some extra sockets.
+# At this size the set of dead addresses is cleared, which only costs some extra sockets.
+MAX_DEAD_ADDRESSES = 16_384
 STAGGER_S = 0.25  # delay before the next address is tried in parallel (Happy Eyeballs, RFC 8305, section 5)
-PATIENCE_S = 10.0  # Maximum wait for any address to answer. The dialer times out before this.
-DOUBT_S = 1.0  # head start for the other addresses over one that did not lead to the right peer last time
-AT_ONCE = 128  # Each lookup runs in its own thread and can take half a minute.
+CONNECT_TIMEOUT_S = 10.0  # Maximum wait for any address to answer. The dialer times out before this.
+# head start for the other addresses over one that did not lead to the right peer last time
+PREFERRED_HEAD_START_S = 1.0
+MAX_CONCURRENT_LOOKUPS = 128  # Each lookup runs in its own thread and can take half a minute.
 
 
 def failure_text(code: int) -> str:
@@ -36,7 +38,7 @@ def failure_text(code: int) -> str:
     return f"cannot connect: {os.strerror(code)}" if code else "cannot connect"
 
 
-def attempt(endpoint: str) -> tuple[socket.socket, int]:
+def start_connect(endpoint: str) -> tuple[socket.socket, int]:
     """Start a non-blocking connect to ``tcp://address:port``.
 
     Returns the socket and an errno, which is ``EINPROGRESS`` if the attempt has not finished yet.
@@ -51,7 +53,7 @@ def attempt(endpoint: str) -> tuple[socket.socket, int]:
         raise
 
 
-def outcome(sock: socket.socket) -> int:
+def connect_error(sock: socket.socket) -> int:
     """Return the errno of a finished connection attempt, or 0 if it succeeded."""
     return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
 
@@ -66,21 +68,21 @@ class ConnectProbe:
     def __init__(self, sockets: Sockets) -> None:
         self._sockets = sockets
         self._dead: set[str] = set()
-        self._open: dict[str, socket.socket] = {}
+        self._in_flight: dict[str, socket.socket] = {}
 
-    def note(self, endpoint: str, *, dead: bool) -> None:
+    def record_result(self, endpoint: str, *, dead: bool) -> None:
         """Record whether the last attempt to connect to ``endpoint`` found no listener."""
         if not dead:
             self._dead.discard(endpoint)
         elif endpoint.startswith("tcp://"):
-            if len(self._dead) >= MAX_DEAD:
+            if len(self._dead) >= MAX_DEAD_ADDRESSES:
                 self._dead.clear()
             self._dead.add(endpoint)
 
     def is_dead(self, endpoint: str) -> bool:
         return endpoint in self._dead
 
-    def ask(self, endpoint: str, address: str, callback: Callable[[str], None]) -> None:
+    def start(self, endpoint: str, address: str, callback: Callable[[str], None]) -> None:
         """Try to connect to ``address``, the resolved address of ``endpoint``.
 
         ``callback`` receives the reason for the failure, or "" if something is listening. There is no
@@ -88,7 +90,7 @@ class ConnectProbe:
         """
         self.cancel(endpoint)
         try:
-            sock, code = attempt(address)
+            sock, code = start_connect(address)
         except (OSError, ValueError) as error:
             callback(f"cannot connect: {error}")
             return
@@ -96,11 +98,11 @@ class ConnectProbe:
             sock.close()
             callback(failure_text(code) if code else "")
             return
-        self._open[endpoint] = sock
+        self._in_flight[endpoint] = sock
 
         def ready() -> bool:
-            if self._open.get(endpoint) is sock:
-                code = outcome(sock)
+            if self._in_flight.get(endpoint) is sock:
+                code = connect_error(sock)
                 self.cancel(endpoint)
                 callback(failure_text(code) if code else "")
             return False
@@ -108,13 +110,13 @@ class ConnectProbe:
         self._sockets.watch_fd(sock.fileno(), ready, select.EPOLLOUT)
 
     def cancel(self, endpoint: str) -> None:
-        sock = self._open.pop(endpoint, None)
+        sock = self._in_flight.pop(endpoint, None)
         if sock is not None:
             self._sockets.watch_fd(sock.fileno(), None)
             sock.close()
 
     def close(self) -> None:
-        for endpoint in list(self._open):
+        for endpoint in list(self._in_flight):
             self.cancel(endpoint)
 
 
@@ -128,7 +130,7 @@ def host_name(endpoint: str) -> str:
     return ""
 
 
-def look_up(endpoint: str) -> list[str]:
+def resolve_endpoint(endpoint: str) -> list[str]:
     """Resolve ``endpoint`` to one endpoint per address of its host, alternating between IPv4 and IPv6.
 
     Raises ``OSError`` if the name cannot be resolved.
@@ -146,8 +148,10 @@ def look_up(endpoint: str) -> list[str]:
     return [address for address in chain(*zip_longest(first_family, other_family)) if address]
 
 
-def first_to_answer(
-    addresses: Sequence[str], timeout_s: float = PATIENCE_S, wanted: Callable[[], bool] = lambda: True
+def race_addresses(
+    addresses: Sequence[str],
+    timeout_s: float = CONNECT_TIMEOUT_S,
+    still_needed: Callable[[], bool] = lambda: True,
 ) -> tuple[str, str]:
     """Race staggered connection attempts to ``addresses``.
 
@@ -160,12 +164,12 @@ def first_to_answer(
     poll = select.poll()
     started_at = next_attempt_at = time.monotonic()
     try:
-        while (untried or in_flight) and time.monotonic() < started_at + timeout_s and wanted():
+        while (untried or in_flight) and time.monotonic() < started_at + timeout_s and still_needed():
             if untried and (time.monotonic() >= next_attempt_at or not in_flight):
                 address = untried.pop(0)
                 next_attempt_at = time.monotonic() + STAGGER_S
                 try:
-                    sock, code = attempt(address)
+                    sock, code = start_connect(address)
                 except (OSError, ValueError) as error:
                     failures[address] = f"cannot connect: {error}"
                     continue
@@ -179,7 +183,7 @@ def first_to_answer(
                 poll.unregister(fd)
                 address, sock = in_flight.pop(fd)
                 with sock:
-                    code = outcome(sock)
+                    code = connect_error(sock)
                 if not code:
                     return address, ""
                 failures[address] = failure_text(code)
@@ -201,54 +205,58 @@ class Resolver:
     def __init__(self, workers: WorkerThreads, is_own: Callable[[str], bool]) -> None:
         self._workers = workers
         self._is_own = is_own
-        self._wanted: dict[str, object] = {}  # endpoint -> token that identifies its most recent lookup
-        self._doubtful: dict[str, str] = {}  # endpoint -> address that did not lead to the peer last time
-        self._threads = 0
+        # endpoint -> token that identifies its most recent lookup
+        self._latest_lookup: dict[str, object] = {}
+        # endpoint -> address that did not lead to the peer last time
+        self._suspect_addresses: dict[str, str] = {}
+        self._num_lookups = 0
 
-    def find(self, endpoint: str, callback: Callable[[str, str], None]) -> None:
+    def resolve(self, endpoint: str, callback: Callable[[str, str], None]) -> None:
         """Resolve ``endpoint`` and call ``callback(address, failure)`` in the event loop, unless canceled.
 
         Exactly one of the two arguments is empty.
         """
-        if self._threads >= AT_ONCE:
-            callback("", f"too many host name lookups are in progress (limit: {AT_ONCE})")
+        if self._num_lookups >= MAX_CONCURRENT_LOOKUPS:
+            callback("", f"too many host name lookups are in progress (limit: {MAX_CONCURRENT_LOOKUPS})")
             return
-        self._threads += 1
-        token = self._wanted[endpoint] = object()
+        self._num_lookups += 1
+        token = self._latest_lookup[endpoint] = object()
 
         def resolve() -> None:
             try:
-                result = self._choose(endpoint, lambda: self._wanted.get(endpoint) is token)
+                result = self._choose_address(endpoint, lambda: self._latest_lookup.get(endpoint) is token)
             except OSError as error:
                 result = "", str(error)
-            self._workers.hand_in((deliver, endpoint), result)
+            self._workers.post_result((deliver, endpoint), result)
 
         def deliver(_: str, result: tuple[str, str]) -> None:
-            self._threads -= 1
-            if self._wanted.get(endpoint) is token:
+            self._num_lookups -= 1
+            if self._latest_lookup.get(endpoint) is token:
                 callback(*result)
 
         threading.Thread(target=resolve, name="frogzmq-name", daemon=True).start()
 
     def cancel(self, endpoint: str) -> None:
-        self._wanted.pop(endpoint, None)
+        self._latest_lookup.pop(endpoint, None)
 
-    def note(self, endpoint: str, address: str, *, right: bool) -> None:
+    def record_result(self, endpoint: str, address: str, *, reached_peer: bool) -> None:
         """Record whether ``address``, to which ``endpoint`` resolved, led to the expected peer."""
-        if right:
-            self._doubtful.pop(address_of(endpoint), None)
+        if reached_peer:
+            self._suspect_addresses.pop(address_of(endpoint), None)
         elif host_name(endpoint):
-            self._doubtful[address_of(endpoint)] = address
+            self._suspect_addresses[address_of(endpoint)] = address
 
-    def _choose(self, endpoint: str, still_needed: Callable[[], bool]) -> tuple[str, str]:
+    def _choose_address(self, endpoint: str, still_needed: Callable[[], bool]) -> tuple[str, str]:
         """Resolve ``endpoint`` and return (address, failure reason). Runs in a background thread."""
-        resolved = look_up(endpoint)
+        resolved = resolve_endpoint(endpoint)
         addresses = [address for address in resolved if not self._is_own(address)] or resolved[:1]
         if len(addresses) == 1:
             return addresses[0], ""  # The only candidate is dialed anyway, so there is no need to probe it.
-        preferred = [address for address in addresses if address != self._doubtful.get(address_of(endpoint))]
+        preferred = [
+            address for address in addresses if address != self._suspect_addresses.get(address_of(endpoint))
+        ]
         if len(preferred) < len(addresses):
-            answer = first_to_answer(preferred, DOUBT_S, still_needed)
+            answer = race_addresses(preferred, PREFERRED_HEAD_START_S, still_needed)
             if answer[0]:
                 return answer
-        return first_to_answer(addresses, wanted=still_needed)
+        return race_addresses(addresses, still_needed=still_needed)

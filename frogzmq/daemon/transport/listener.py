@@ -14,26 +14,26 @@ import zmq
 from zmq.utils import z85
 
 from frogzmq.addresses import DEFAULT_PORT
-from frogzmq.core.connections.contact import DENIED_THERE, RETURN
+from frogzmq.core.connections.contact import DENIED_REMOTELY_TEXT, INBOUND_SCHEME
 from frogzmq.core.events import AUTH_FAILED, Event, LinkReceived, Received
 from frogzmq.core.settings import Counters
 from frogzmq.daemon.transport.aes_port import AES_DOMAIN, AesPort
-from frogzmq.daemon.transport.link import Caller, ReturnLink
+from frogzmq.daemon.transport.link import Credentials, ReturnLink
 from frogzmq.daemon.transport.sockets import (
-    AND_MORE,
     CONTROL_HWM,
+    NOBLOCK_MORE,
     Sockets,
     TransportSettings,
     ZmqSocket,
+    apply_limits,
     bind,
-    bounded,
-    first,
-    monitored,
-    plain,
+    monitor_events,
+    normalize_address,
     readable,
+    send_first_frame,
 )
 from frogzmq.errors import VersionMismatch, WireError
-from frogzmq.keys.keys import peer_id_of, show_key
+from frogzmq.keys.keys import format_key, peer_id_of
 from frogzmq.types import PeerId
 from frogzmq.wire import frames as codec
 from frogzmq.wire.limits import clip
@@ -41,10 +41,10 @@ from frogzmq.wire.messages import ChunkHeader, Hello, Identity, Message, Pong, R
 
 log = logging.getLogger("frogzmq.auth")
 
-DOMAIN = b"frogzmq"  # ZAP domain of encrypted listeners. Plaintext listeners have none and skip ZAP.
-PATIENCE_S = 3.0  # A rejected key is not logged if it becomes authorized within this time.
-_MAX_REMEMBERED = 256
-_MAX_PLACES = 4096
+ZAP_DOMAIN = b"frogzmq"  # ZAP domain of encrypted listeners. Plaintext listeners have none and skip ZAP.
+AUTH_GRACE_S = 3.0  # A rejected key is not logged if it becomes authorized within this time.
+_MAX_REJECTED_KEYS = 256
+_MAX_CLIENT_ADDRESSES = 4096
 
 
 @lru_cache(maxsize=4096)
@@ -67,20 +67,21 @@ class AllowList:
     belong to a different peer.
     """
 
-    def __init__(self, sockets: Sockets, credentials: Caller) -> None:
+    def __init__(self, sockets: Sockets, credentials: Credentials) -> None:
         self._peer = credentials.peer.encode()
         self._stats = sockets.stats
         # This peer's own key, and the keys that jobs have named.
-        self.allowed = {credentials.public.decode()} if credentials.public else set[str]()
-        self.known: frozenset[str] = frozenset()  # keys of the trusted known hosts
-        self.barred: frozenset[str] = frozenset()  # keys of denied machines
-        self.revoked: frozenset[str] = frozenset()  # the denied keys that are denied on all machines
-        self.invited: frozenset[str] = frozenset()  # keys of open invite tokens
-        self.spent: frozenset[str] = frozenset()  # keys of used or expired invite tokens
-        self.denied = 0
-        self._places: dict[str, set[str]] = {}  # client address -> keys that authenticated from it (LRU)
+        self.allowed_keys = {credentials.public.decode()} if credentials.public else set[str]()
+        self.known_keys: frozenset[str] = frozenset()  # keys of the trusted known hosts
+        self.denied_keys: frozenset[str] = frozenset()  # keys of denied machines
+        self.revoked_keys: frozenset[str] = frozenset()  # the denied keys that are denied on all machines
+        self.open_invite_keys: frozenset[str] = frozenset()  # keys of open invite tokens
+        self.spent_invite_keys: frozenset[str] = frozenset()  # keys of used or expired invite tokens
+        self.num_rejected = 0
+        # client address -> keys that authenticated from it (LRU)
+        self._keys_by_address: dict[str, set[str]] = {}
         # Rejected keys that have not been logged yet -> (time of the first rejection, client address).
-        self._refused: dict[str, tuple[float, str]] = {}
+        self._rejected: dict[str, tuple[float, str]] = {}
         self._logged: set[str] = set()
         self._socket = sockets.context.socket(zmq.REP)
         self._socket.linger = 0
@@ -90,86 +91,91 @@ class AllowList:
     def allow(self, key: str) -> None:
         """Authorize ``key``. Does nothing for the empty key of a peer without encryption."""
         if key:
-            self.allowed.add(key)
+            self.allowed_keys.add(key)
 
-    def lets_in(self, key: str) -> bool:
-        return (key in self.known or key in self.allowed) and key not in self.barred
+    def is_authorized(self, key: str) -> bool:
+        return (key in self.known_keys or key in self.allowed_keys) and key not in self.denied_keys
 
     def _drain(self) -> bool:
         while readable(self._socket):
             frames = self._socket.recv_multipart(zmq.NOBLOCK)
-            status, text, user = self._judge(frames)
+            status, text, user = self._authenticate(frames)
             if status != b"200":
-                self.denied += 1
+                self.num_rejected += 1
                 self._stats.strangers += 1
             request = frames[1] if len(frames) > 1 else b""
             self._socket.send_multipart([b"1.0", request, status, text, user, b""])
         return False
 
-    def _judge(self, frames: list[bytes]) -> tuple[bytes, bytes, bytes]:
+    def _authenticate(self, frames: list[bytes]) -> tuple[bytes, bytes, bytes]:
         """Answer a ZAP request with (status, text, user id). The client sees only the status class."""
         if len(frames) == 8 and frames[2] == AES_DOMAIN and frames[5] == b"PLAIN":
-            keys = self._places.get(_address(frames[3]), ())
-            accepted = frames[6] == self._peer and any(map(self.lets_in, keys))
+            keys = self._keys_by_address.get(_address(frames[3]), ())
+            accepted = frames[6] == self._peer and any(map(self.is_authorized, keys))
             return b"200" if accepted else b"400", b"", b""
         if len(frames) != 7 or frames[0] != b"1.0" or frames[5] != b"CURVE" or len(frames[6]) != 32:
             return b"400", b"only CURVE is accepted here", b""
         key = z85.encode(frames[6]).decode()
         address = _address(frames[3])
-        if frames[2] == DOMAIN and (self.lets_in(key) or key in self.invited):
-            if self.lets_in(key):
-                self._places[address] = self._places.pop(address, set()) | {key}
-                if len(self._places) > _MAX_PLACES:
-                    del self._places[next(iter(self._places))]
+        if frames[2] == ZAP_DOMAIN and (self.is_authorized(key) or key in self.open_invite_keys):
+            if self.is_authorized(key):
+                self._keys_by_address[address] = self._keys_by_address.pop(address, set()) | {key}
+                if len(self._keys_by_address) > _MAX_CLIENT_ADDRESSES:
+                    del self._keys_by_address[next(iter(self._keys_by_address))]
             return b"200", b"OK", key.encode()
-        if len(self._refused) < _MAX_REMEMBERED:
-            self._refused.setdefault(key, (time.monotonic(), address))
-        status = b"500" if key in self.spent else b"400"  # 500 means a used or expired invite token
+        if len(self._rejected) < _MAX_REJECTED_KEYS:
+            self._rejected.setdefault(key, (time.monotonic(), address))
+        # 500 means a used or expired invite token
+        status = b"500" if key in self.spent_invite_keys else b"400"
         return status, b"key is not allowed", b""
 
-    def report(self) -> None:
+    def log_rejections(self) -> None:
         """Log the keys that are still unauthorized ``AUTH_GRACE_S`` after they were rejected.
 
         The delay avoids false alarms. When a job starts, one machine usually dials before the other has
         learned its key.
         """
-        cutoff = time.monotonic() - PATIENCE_S
-        for key, (since, address) in list(self._refused.items()):
+        cutoff = time.monotonic() - AUTH_GRACE_S
+        for key, (since, address) in list(self._rejected.items()):
             if since > cutoff:
                 continue
-            del self._refused[key]
-            if not self.lets_in(key) and key not in self._logged and len(self._logged) < _MAX_REMEMBERED:
+            del self._rejected[key]
+            if (
+                not self.is_authorized(key)
+                and key not in self._logged
+                and len(self._logged) < _MAX_REJECTED_KEYS
+            ):
                 self._logged.add(key)
-                log.warning("%s: %s", AUTH_FAILED, self._why(key, address))
+                log.warning("%s: %s", AUTH_FAILED, self._rejection_reason(key, address))
 
-    def _why(self, key: str, address: str) -> str:
-        if key in self.spent:
+    def _rejection_reason(self, key: str, address: str) -> str:
+        if key in self.spent_invite_keys:
             return f"a client at {address} presented an invite token that was already used or has expired."
         peer = peer_id_of(key)
-        if key in self.revoked:
+        if key in self.revoked_keys:
             return (
                 f"peer {peer} at {address} is denied on all known machines. "
                 f"Run `frogzmq allow --everywhere {peer}` to authorize it again."
             )
-        if key in self.barred:
+        if key in self.denied_keys:
             return (
                 f"peer {peer} at {address} is denied on this machine. "
                 f"Run `frogzmq allow {peer}` to authorize it again."
             )
         return (
-            f"a client at {address} was rejected because its key {show_key(key)} (peer {peer}) is not "
-            f"allowed here. If you trust that machine, run `frogzmq allow {show_key(key)}`."
+            f"a client at {address} was rejected because its key {format_key(key)} (peer {peer}) is not "
+            f"allowed here. If you trust that machine, run `frogzmq allow {format_key(key)}`."
         )
 
 
 def _address(frame: bytes) -> str:
-    return plain(frame.decode("ascii", "replace"))
+    return normalize_address(frame.decode("ascii", "replace"))
 
 
 _CHUNK = codec.CHUNK_HEAD[3:]
 _PIECE = bytes((codec.RELAY_KIND,))
-_ANNOUNCEMENTS = (bytes((codec.ANNOUNCE_KIND,)), bytes((codec.SEALED_KIND,)))
-TakeChunk: TypeAlias = Callable[[PeerId, ChunkHeader, memoryview], None]
+_ANNOUNCEMENTS = (bytes((codec.ANNOUNCE_KIND,)), bytes((codec.ANNOUNCE_ENCRYPTED_KIND,)))
+ChunkCallback: TypeAlias = Callable[[PeerId, ChunkHeader, memoryview], None]
 
 
 class InboundFrames:
@@ -179,7 +185,7 @@ class InboundFrames:
         self.stats = stats
         self._aes_port = aes_port
         self.sink: Callable[[Event], None] = lambda event: None  # receives events for the core
-        self.on_chunk: TakeChunk = lambda peer, header, payload: None  # the digest is not verified yet
+        self.on_chunk: ChunkCallback = lambda peer, header, payload: None  # the digest is not verified yet
         self.on_mismatch: Callable[[str, int], None] = lambda source, version: None
         self.on_piece: Callable[[str, bytes, bytes], None] = lambda peer, head, payload: None
         aes_port.deliver = self._deliver
@@ -187,25 +193,25 @@ class InboundFrames:
     def _deliver(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
         self.on_chunk(peer, header, payload)
 
-    def take(self, peer: str, frames: list[zmq.Frame]) -> bool:
+    def handle_data(self, peer: str, frames: list[zmq.Frame]) -> bool:
         """Handle a chunk, a chunk announcement or a relay piece. Return False for any other message."""
         kind = frames[0].bytes[3:4]
         if kind == _CHUNK:
-            self._take_chunk(peer, frames)
+            self._handle_chunk(peer, frames)
             return True
         is_announcement = kind in _ANNOUNCEMENTS and len(frames) == 1 and self._aes_port.port
         if not is_announcement and not (kind == _PIECE and len(frames) == 2):
             return False
         try:
             if is_announcement:
-                self._aes_port.announced(peer, frames[0].bytes)
+                self._aes_port.on_announcement(peer, frames[0].bytes)
             else:
                 self.on_piece(peer, frames[0].bytes, frames[1].bytes)
         except (VersionMismatch, WireError) as error:
             self.rejected(peer, error)
         return True
 
-    def _take_chunk(self, peer: str, frames: list[zmq.Frame]) -> None:
+    def _handle_chunk(self, peer: str, frames: list[zmq.Frame]) -> None:
         payload = [part.buffer for part in frames[1:]] if len(frames) > 1 else ()
         try:
             chunk = codec.decode([frames[0].bytes, *payload])
@@ -242,13 +248,13 @@ class InboundFrames:
 
     def rejected(self, peer: str, error: Exception) -> None:
         self.stats.rejected_frames += 1
-        self.stats.blame(peer)
+        self.stats.count_rejection(peer)
         log.debug("Dropped a frame from %s: %s", peer, error)
 
 
-MAX_STRAYS = 256
-MAX_CALLS = 7  # inbound control connections remembered per peer, in addition to the newest
-ANSWERS = (Welcome, Refuse, Pong)  # message types that reply to a request on the same connection
+MAX_WRONG_KEY_CLIENTS = 256
+MAX_OLDER_CONNECTIONS = 7  # inbound control connections remembered per peer, in addition to the newest
+REPLY_TYPES = (Welcome, Refuse, Pong)  # message types that reply to a request on the same connection
 
 
 @dataclass(slots=True)
@@ -256,7 +262,7 @@ class _Router:
     """A listening ROUTER socket. The routes of its clients, as passed to the core, start with ``prefix``."""
 
     socket: ZmqSocket
-    mark: bytes
+    prefix: bytes
     encrypted: bool
 
 
@@ -271,10 +277,10 @@ class Listener:
     """
 
     def __init__(
-        self, sockets: Sockets, credentials: Caller, settings: TransportSettings, frames: InboundFrames
+        self, sockets: Sockets, credentials: Credentials, settings: TransportSettings, frames: InboundFrames
     ) -> None:
         self._sockets = sockets
-        self._caller = credentials
+        self._credentials = credentials
         self._settings = settings
         self._frames = frames
         self.allow_list = AllowList(sockets, credentials)
@@ -286,16 +292,18 @@ class Listener:
         self.on_subscribed: Callable[[bytes, int], None] = lambda prefix, change: None
         # (router prefix, peer, instance) of each client whose ``Hello`` has been accepted.
         self._greeted: set[tuple[bytes, str, str]] = set()
-        self._callers: dict[str, list[tuple[_Router, str, bytes]]] = {}
+        self._inbound: dict[str, list[tuple[_Router, str, bytes]]] = {}
         """Peer -> its inbound control connections as (router, instance, routing id), newest last."""
-        self._returns: dict[str, ReturnLink] = {}  # peers that are reached over their inbound connections
-        self._latest = ""
-        self._strays: set[str] = set()  # client addresses that were already logged for expecting another key
-        self._inner, self.local_port = self._listen(b"i", "127.0.0.1", 0)
+        # peers that are reached over their inbound connections
+        self._return_links: dict[str, ReturnLink] = {}
+        self._last_accepted_address = ""
+        # client addresses that were already logged for expecting another key
+        self._wrong_key_clients: set[str] = set()
+        self._local_router, self.local_port = self._listen(b"i", "127.0.0.1", 0)
         self.pub: ZmqSocket | None = None
         self.pub_port = self.local_pub_port = 0
         if settings.pub_port:
-            self._publish_at(settings.pub_port)
+            self._bind_pub(settings.pub_port)
         if not settings.encrypted:
             log.warning(
                 "Encryption is off, so traffic between this peer and other machines is unencrypted and "
@@ -303,31 +311,31 @@ class Listener:
                 settings.bind,
             )
         ports = [DEFAULT_PORT, 0] if settings.port is None else [settings.port]
-        self._outer, self.port = self._listen(b"o", settings.bind, *ports)
+        self._external_router, self.port = self._listen(b"o", settings.bind, *ports)
         events = zmq.EVENT_ACCEPTED | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
-        monitor = self._outer.socket.get_monitor_socket(events)
+        monitor = self._external_router.socket.get_monitor_socket(events)
         sockets.watch(monitor, lambda: self._drain_monitor(monitor))
 
     def _listen(self, prefix: bytes, address: str, *ports: int) -> tuple[_Router, int]:
-        sock = bounded(self._sockets.context.socket(zmq.ROUTER), CONTROL_HWM)
+        sock = apply_limits(self._sockets.context.socket(zmq.ROUTER), CONTROL_HWM)
         sock.setsockopt(zmq.ROUTER_HANDOVER, 1)
         sock.setsockopt(zmq.ROUTER_MANDATORY, 1)  # Sending to a disconnected client raises an error.
         router = _Router(sock, prefix, prefix == b"o" and self._settings.encrypted)
         if router.encrypted:
             self._encrypt(sock)
         port = bind(sock, address, "port", *ports)
-        self._sockets.watch_messages(sock, partial(self._arrived, router), routed=True)
+        self._sockets.watch_messages(sock, partial(self._on_message, router), routed=True)
         return router, port
 
     def _encrypt(self, socket: ZmqSocket) -> None:
         """Make subsequent binds of ``socket`` use CURVE and consult the allow-list."""
         socket.setsockopt(zmq.CURVE_SERVER, 1)
-        socket.setsockopt(zmq.CURVE_PUBLICKEY, self._caller.public)
-        socket.setsockopt(zmq.CURVE_SECRETKEY, self._caller.secret)
-        socket.setsockopt(zmq.ZAP_DOMAIN, DOMAIN)
+        socket.setsockopt(zmq.CURVE_PUBLICKEY, self._credentials.public)
+        socket.setsockopt(zmq.CURVE_SECRETKEY, self._credentials.secret)
+        socket.setsockopt(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
 
-    def _publish_at(self, port: int) -> None:
-        pub = self.pub = bounded(self._sockets.context.socket(zmq.XPUB), CONTROL_HWM)
+    def _bind_pub(self, port: int) -> None:
+        pub = self.pub = apply_limits(self._sockets.context.socket(zmq.XPUB), CONTROL_HWM)
         pub.setsockopt(zmq.XPUB_MANUAL, 1)
         self.local_pub_port = bind(pub, "127.0.0.1", "pub_port", 0)  # bound before encryption is enabled
         if self._settings.encrypted:
@@ -351,58 +359,63 @@ class Listener:
 
     def _drain_monitor(self, monitor: ZmqSocket) -> bool:
         """Log clients that expect a different server key. To them, it looks as if no peer is listening."""
-        for code, value in monitored(monitor):
+        for code, value in monitor_events(monitor):
             if code == zmq.EVENT_ACCEPTED:
-                self._latest = _caller_at(value)
-            elif value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC and len(self._strays) < MAX_STRAYS:
-                if self._latest not in self._strays:
+                self._last_accepted_address = _remote_address(value)
+            elif (
+                value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC
+                and len(self._wrong_key_clients) < MAX_WRONG_KEY_CLIENTS
+            ):
+                if self._last_accepted_address not in self._wrong_key_clients:
                     log.warning(
                         "%s: a client at %s expects a key other than that of this machine (%s). It may have "
                         "an outdated key for this machine.",
                         AUTH_FAILED,
-                        self._latest,
-                        self._caller.peer,
+                        self._last_accepted_address,
+                        self._credentials.peer,
                     )
-                self._strays.add(self._latest)
+                self._wrong_key_clients.add(self._last_accepted_address)
         return False
 
     # ----------------------------------------------------------------- receiving
-    def _arrived(self, router: _Router, route: bytes, frames: list[zmq.Frame]) -> None:
+    def _on_message(self, router: _Router, route: bytes, frames: list[zmq.Frame]) -> None:
         peer, instance, valid = _parse_route(route)
         if not valid or not frames:
             self._sockets.stats.strangers += 1
             return
-        if router.encrypted and not self._admitted(peer, route, frames):
+        if router.encrypted and not self._authorize(peer, route, frames):
             return
-        if peer in self._returns:
-            self._returns[peer].heard(route, frames[0])
+        if peer in self._return_links:
+            self._return_links[peer].register_lane(route, frames[0])
         head = frames[0].bytes
-        greeted = (router.mark, peer, instance) in self._greeted
+        greeted = (router.prefix, peer, instance) in self._greeted
         if not greeted and head[:2] == codec.MAGIC and head[3:4] != bytes((Hello.KIND,)):
             self._sockets.stats.strangers += 1
-        elif not self._frames.take(peer, frames):
-            self._told(router, peer, instance, route, frames)
+        elif not self._frames.handle_data(peer, frames):
+            self._handle_control(router, peer, instance, route, frames)
 
-    def _admitted(self, peer: str, route: bytes, frames: list[zmq.Frame]) -> bool:
+    def _authorize(self, peer: str, route: bytes, frames: list[zmq.Frame]) -> bool:
         """Return whether an encrypted client owns the peer id that it claims and is authorized.
 
         A join request from the holder of an invite token is answered here, and the result is False.
         """
         key = str(frames[0].get("User-Id"))
         # Check the key again, because it may have been denied since the handshake.
-        if key_owner(key) == peer and self.allow_list.lets_in(key):
+        if key_owner(key) == peer and self.allow_list.is_authorized(key):
             return True
-        if key in self.allow_list.barred:  # denied after its handshake had already succeeded
-            self._answer(self._outer, route, Refuse(code="PeerUnreachable", text=DENIED_THERE))
-        elif key_owner(key) == peer and self._invited(route, key, frames):
+        if key in self.allow_list.denied_keys:  # denied after its handshake had already succeeded
+            self._send_reply(
+                self._external_router, route, Refuse(code="PeerUnreachable", text=DENIED_REMOTELY_TEXT)
+            )
+        elif key_owner(key) == peer and self._handle_join_request(route, key, frames):
             return False
         self._sockets.stats.strangers += 1
         return False
 
-    def _invited(self, route: bytes, key: str, frames: list[zmq.Frame]) -> bool:
+    def _handle_join_request(self, route: bytes, key: str, frames: list[zmq.Frame]) -> bool:
         """Answer a join request from the holder of an open invite token. Return False for anything else."""
         is_join_request = len(frames) == 1 and frames[0].bytes[3:4] == bytes((TokenJoin.KIND,))
-        if key not in self.allow_list.invited or not is_join_request:
+        if key not in self.allow_list.open_invite_keys or not is_join_request:
             return False
         try:
             message = codec.decode([frames[0].bytes])
@@ -411,27 +424,29 @@ class Listener:
         else:
             assert isinstance(message, TokenJoin)
             answer = self.on_join(key, message.who)
-        self._answer(self._outer, route, answer)
+        self._send_reply(self._external_router, route, answer)
         return True
 
-    def _told(self, router: _Router, peer: str, instance: str, route: bytes, frames: list[zmq.Frame]) -> None:
+    def _handle_control(
+        self, router: _Router, peer: str, instance: str, route: bytes, frames: list[zmq.Frame]
+    ) -> None:
         def refuse(error: VersionMismatch) -> None:
-            text = str(VersionMismatch(error.theirs, error.ours, f"peer {self._caller.peer}"))
-            self._answer(router, route, Refuse(code="VersionMismatch", text=text))
+            text = str(VersionMismatch(error.theirs, error.ours, f"peer {self._credentials.peer}"))
+            self._send_reply(router, route, Refuse(code="VersionMismatch", text=text))
 
         message = self._frames.decode(peer, frames, refuse)
         if isinstance(message, Hello) and message.who.peer != peer:
             self._frames.rejected(peer, WireError(f"The Hello claims another peer id, {message.who.peer}."))
-        elif isinstance(message, ANSWERS):
-            self._frames.sink(LinkReceived(RETURN + peer, message))
+        elif isinstance(message, REPLY_TYPES):
+            self._frames.sink(LinkReceived(INBOUND_SCHEME + peer, message))
         elif message is not None:
-            self._frames.sink(Received(PeerId(peer), instance, router.mark + route, message))
+            self._frames.sink(Received(PeerId(peer), instance, router.prefix + route, message))
 
     # ------------------------------------------------------------------ replying
-    def _answer(self, router: _Router, route: bytes, message: Message) -> None:
-        self._sockets.used(router.socket)
+    def _send_reply(self, router: _Router, route: bytes, message: Message) -> None:
+        self._sockets.mark_dirty(router.socket)
         try:
-            first(router.socket, route, AND_MORE)
+            send_first_frame(router.socket, route, NOBLOCK_MORE)
             router.socket.send(codec.encode(message), zmq.NOBLOCK)
         except zmq.Again:
             self._sockets.stats.drops += 1
@@ -440,7 +455,7 @@ class Listener:
 
     def reply(self, route: bytes, message: Message) -> None:
         """Reply on the connection ``route``. A ``Welcome`` also lets that client send other message types."""
-        router = self._inner if route[:1] == self._inner.mark else self._outer
+        router = self._local_router if route[:1] == self._local_router.prefix else self._external_router
         if isinstance(message, Welcome):
             peer, instance, valid = _parse_route(route[1:])
             if valid:
@@ -449,34 +464,40 @@ class Listener:
                 others = {row[2] for row in self._greeted if row[1] == peer} - {instance}
                 kept = instance, max(others, default="")
                 self._greeted = {row for row in self._greeted if row[1] != peer or row[2] in kept}
-                self._greeted.add((router.mark, peer, instance))
+                self._greeted.add((router.prefix, peer, instance))
                 new = router, instance, route[1:]
-                old = [row for row in self._callers.get(peer, ()) if row[1] == instance and row != new]
-                self._callers[peer] = [*old[-MAX_CALLS:], new]
-        self._answer(router, route[1:], message)
+                old = [row for row in self._inbound.get(peer, ()) if row[1] == instance and row != new]
+                self._inbound[peer] = [*old[-MAX_OLDER_CONNECTIONS:], new]
+        self._send_reply(router, route[1:], message)
 
-    def has_shown_key(self, route: bytes) -> bool:
-        return self._outer.encrypted and route[:1] == self._outer.mark
+    def is_authenticated(self, route: bytes) -> bool:
+        return self._external_router.encrypted and route[:1] == self._external_router.prefix
 
     def return_link(self, peer: str) -> ReturnLink | None:
         """Create a link to ``peer`` over its newest inbound connection, or return None if it has none."""
-        if peer not in self._callers:
+        if peer not in self._inbound:
             return None
-        router, instance, route = self._callers[peer][-1]
-        link = self._returns[peer] = ReturnLink(
-            RETURN + peer, peer, instance, router.socket, route, self._settings.lanes, router.encrypted
+        router, instance, route = self._inbound[peer][-1]
+        link = self._return_links[peer] = ReturnLink(
+            INBOUND_SCHEME + peer,
+            peer,
+            instance,
+            router.socket,
+            route,
+            self._settings.lanes,
+            router.encrypted,
         )
         return link
 
-    def takes_another(self, link: ReturnLink) -> bool:
+    def fail_over(self, link: ReturnLink) -> bool:
         """Move ``link`` to another inbound connection after its current one closed. False if there is none.
 
         A peer that raced several connections may have kept one that is not the newest.
         """
-        remaining = [row for row in self._callers.pop(link.peer, ()) if row[2] != link.route]
+        remaining = [row for row in self._inbound.pop(link.peer, ()) if row[2] != link.route]
         if not remaining:
             return False
-        self._callers[link.peer] = remaining
+        self._inbound[link.peer] = remaining
         router, link.instance, link.route = remaining[-1]
         link.router = router.socket
         link.encrypted = router.encrypted
@@ -485,10 +506,10 @@ class Listener:
 
     def hang_up(self, link: ReturnLink) -> None:
         link.close()
-        del self._returns[link.peer]
+        del self._return_links[link.peer]
 
 
-def _caller_at(fd: int) -> str:
+def _remote_address(fd: int) -> str:
     """Return the remote address of a connection that libzmq has just accepted."""
     try:
         with socket.fromfd(fd, socket.AF_INET6, socket.SOCK_STREAM) as copy:
@@ -496,7 +517,7 @@ def _caller_at(fd: int) -> str:
     except OSError:  # already closed
         name = ""
     # The descriptor may already have been reused, for example for a rank's socket, which has no address.
-    return plain(name[0]) if isinstance(name, tuple) else "an unknown address"
+    return normalize_address(name[0]) if isinstance(name, tuple) else "an unknown address"
 
 
 @lru_cache(maxsize=4096)

@@ -5,7 +5,8 @@ to that socket is split into pieces and sent to the relay, which forwards them. 
 to its own listening port. The two peers therefore have their usual end-to-end encrypted and authenticated
 connection, and the relay sees only ciphertext.
 
-A sender keeps at most ``PIECE_WINDOW`` bytes in flight per connection, which bounds the relay's memory use.
+A sender keeps at most ``RELAY_WINDOW_BYTES`` bytes in flight per connection, which bounds the relay's memory
+use.
 
 Any piece can be lost, because links break and each of the three machines may be suspended or restarted.
 Pieces are never retransmitted. Instead, a loss closes the connection at both ends, and libzmq reconnects.
@@ -36,20 +37,20 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Protocol
 
-from frogzmq.core.connections.contact import VIA, address_of, way_of
+from frogzmq.core.connections.contact import RELAY_SCHEME, address_of, route_type_of
 from frogzmq.daemon.transport.sockets import Sockets
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.frames import RelayAction, RelayPiece, decode_piece, encode_piece
+from frogzmq.wire.frames import RelayAction, RelayHeader, decode_relay_header, encode_relay_header
 
 log = logging.getLogger("frogzmq.relay")
 
 MAX_STREAMS = 1024
-PULSE_S = 2.0
-MAX_SILENT = 10
+HEARTBEAT_INTERVAL_S = 2.0
+MAX_MISSED_HEARTBEATS = 10
 
 
-class Carrier(Protocol):
+class RelayTransport(Protocol):
     """The part of ``Transport`` that the relay uses."""
 
     attached: dict[str, Any]
@@ -69,19 +70,20 @@ class RelayedConnection:
     relay: str
     peer: str
     number: int
-    mine: bool
-    sent: int = 0  # bytes sent to the remote end
-    acked: int = 0  # how many of those the remote end has acknowledged
-    got: int = 0  # bytes received from the remote end
-    taken: int = 0  # how many of those have been written to the local socket
-    told: int = 0  # how many of the written bytes have been acknowledged to the remote end
-    waiting: bytearray = field(default_factory=bytearray)  # received, but not yet written to the local socket
-    over: bool = False  # The remote end has closed the connection. Only the buffered data remains.
-    silent: int = 0  # heartbeats sent since the last piece was received
+    outbound: bool
+    sent_bytes: int = 0  # bytes sent to the remote end
+    acked_bytes: int = 0  # how many of those the remote end has acknowledged
+    received_bytes: int = 0  # bytes received from the remote end
+    delivered_bytes: int = 0  # how many of those have been written to the local socket
+    reported_bytes: int = 0  # how many of the written bytes have been acknowledged to the remote end
+    # received, but not yet written to the local socket
+    recv_buffer: bytearray = field(default_factory=bytearray)
+    remote_closed: bool = False  # The remote end has closed the connection. Only the buffered data remains.
+    missed_heartbeats: int = 0  # heartbeats sent since the last piece was received
 
     @property
     def key(self) -> tuple[str, str, int, bool]:
-        return self.relay, self.peer, self.number, self.mine
+        return self.relay, self.peer, self.number, self.outbound
 
 
 class Relay:
@@ -90,18 +92,18 @@ class Relay:
     If ``forwards`` is true, it also forwards pieces between other peers.
     """
 
-    def __init__(self, carrier: Carrier, sockets: Sockets, directory: Path, *, helps: bool) -> None:
-        self._carrier = carrier
+    def __init__(self, carrier: RelayTransport, sockets: Sockets, directory: Path, *, forwards: bool) -> None:
+        self._transport = carrier
         self._sockets = sockets
         self.directory = directory
-        self._helps = helps
+        self._forwards = forwards
         self.deadline = math.inf  # This class is a ``PeriodicTask``.
-        self._names = count(1)  # numbers the Unix socket files
-        self._numbers = count(secrets.randbits(62))
+        self._socket_counter = count(1)  # numbers the Unix socket files
+        self._stream_counter = count(secrets.randbits(62))
         """Numbers the connections. The random start avoids collisions with those from before a restart."""
         self._listeners: dict[str, tuple[socket.socket, Path]] = {}
         self._streams: dict[tuple[str, str, int, bool], RelayedConnection] = {}
-        self.passed = 0  # bytes forwarded for other peers
+        self.forwarded_bytes = 0  # bytes forwarded for other peers
         # Called with each directly linked peer from which a piece is received or to which one is forwarded.
         self.on_use: Callable[[str], None] = lambda peer: None
 
@@ -109,13 +111,13 @@ class Relay:
     def open(self, endpoint: str) -> str:
         """Create a local Unix socket for ``via://RELAY/PEER``, and return its ``ipc://`` address."""
         self.close(endpoint)
-        path = self.directory / f"v{next(self._names)}"
+        path = self.directory / f"v{next(self._socket_counter)}"
         path.unlink(missing_ok=True)
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         listener.bind(os.fspath(path))
         listener.listen(16)
         self._listeners[endpoint] = listener, path
-        self._sockets.watch_fd(listener.fileno(), lambda: self._enter(endpoint, listener))
+        self._sockets.watch_fd(listener.fileno(), lambda: self._accept_local(endpoint, listener))
         return f"ipc://{path}"
 
     def close(self, endpoint: str) -> None:
@@ -126,7 +128,7 @@ class Relay:
             listener.close()
             path.unlink(missing_ok=True)
 
-    def _enter(self, endpoint: str, listener: socket.socket) -> bool:
+    def _accept_local(self, endpoint: str, listener: socket.socket) -> bool:
         """Accept a connection from libzmq and open a relayed connection to the other peer for it."""
         try:
             sock, _ = listener.accept()
@@ -134,41 +136,48 @@ class Relay:
             if error.errno in (errno.EMFILE, errno.ENFILE):  # Otherwise epoll would report it forever.
                 self.close(endpoint)
             return False
-        relay, _, peer = address_of(endpoint).removeprefix(VIA).partition("/")
-        self._begin(RelayedConnection(sock, relay, peer, next(self._numbers), mine=True), RelayAction.OPEN)
+        relay, _, peer = address_of(endpoint).removeprefix(RELAY_SCHEME).partition("/")
+        self._start_stream(
+            RelayedConnection(sock, relay, peer, next(self._stream_counter), outbound=True), RelayAction.OPEN
+        )
         return True
 
-    def _begin(self, stream: RelayedConnection, action: RelayAction | None = None) -> None:
+    def _start_stream(self, stream: RelayedConnection, action: RelayAction | None = None) -> None:
         stream.sock.setblocking(False)
         self._streams[stream.key] = stream
-        self.deadline = min(self.deadline, time.monotonic() + PULSE_S)
-        self._listen(stream)
-        if action is not None and not self._say(stream, action):
-            self._end(stream)
+        self.deadline = min(self.deadline, time.monotonic() + HEARTBEAT_INTERVAL_S)
+        self._update_watch(stream)
+        if action is not None and not self._send_piece(stream, action):
+            self._close_stream(stream)
 
-    def _say(self, stream: RelayedConnection, action: RelayAction, data: bytes = b"") -> bool:
-        stream.told = stream.taken
-        piece = RelayPiece(0, action, stream.mine, stream.peer, stream.number, stream.sent, stream.taken)
-        return self._carrier.send_piece(stream.relay, encode_piece(piece), data)
+    def _send_piece(self, stream: RelayedConnection, action: RelayAction, data: bytes = b"") -> bool:
+        stream.reported_bytes = stream.delivered_bytes
+        piece = RelayHeader(
+            0, action, stream.outbound, stream.peer, stream.number, stream.sent_bytes, stream.delivered_bytes
+        )
+        return self._transport.send_piece(stream.relay, encode_relay_header(piece), data)
 
-    def _end(self, stream: RelayedConnection, *, tell: bool = False) -> None:
+    def _close_stream(self, stream: RelayedConnection, *, notify: bool = False) -> None:
         if self._streams.pop(stream.key, None) is not None:
-            if tell:
-                self._say(stream, RelayAction.CLOSE)
+            if notify:
+                self._send_piece(stream, RelayAction.CLOSE)
             self._sockets.watch_fd(stream.sock.fileno(), None)
             stream.sock.close()
 
     def run(self, now: float) -> None:
         """Send heartbeats, and close the connections that are silent or have lost their relay."""
         for stream in list(self._streams.values()):
-            stream.silent += 1
-            if stream.silent > MAX_SILENT or stream.relay not in self._carrier.attached:
-                self._end(stream, tell=True)
-            elif not stream.over:
-                self._say(stream, RelayAction.DATA)
+            stream.missed_heartbeats += 1
+            if (
+                stream.missed_heartbeats > MAX_MISSED_HEARTBEATS
+                or stream.relay not in self._transport.attached
+            ):
+                self._close_stream(stream, notify=True)
+            elif not stream.remote_closed:
+                self._send_piece(stream, RelayAction.DATA)
                 # detects a closed local socket, which is not read while the window is full
                 self._pump(stream)
-        self.deadline = now + PULSE_S if self._streams else math.inf
+        self.deadline = now + HEARTBEAT_INTERVAL_S if self._streams else math.inf
 
     # --------------------------------------------------------------- the local end
     def _pump(self, stream: RelayedConnection) -> bool:
@@ -177,13 +186,13 @@ class Relay:
             return False
         try:
             self._write(stream)
-            window_left = limits.PIECE_WINDOW - (stream.sent - stream.acked)
-            if stream.over:
-                still_open = bool(stream.waiting)
+            window_left = limits.RELAY_WINDOW_BYTES - (stream.sent_bytes - stream.acked_bytes)
+            if stream.remote_closed:
+                still_open = bool(stream.recv_buffer)
             elif window_left > 0:
-                data = stream.sock.recv(min(window_left, limits.PIECE_BYTES))
-                still_open = bool(data) and self._say(stream, RelayAction.DATA, data)
-                stream.sent += len(data)
+                data = stream.sock.recv(min(window_left, limits.RELAY_PAYLOAD_BYTES))
+                still_open = bool(data) and self._send_piece(stream, RelayAction.DATA, data)
+                stream.sent_bytes += len(data)
             else:
                 still_open = bool(stream.sock.recv(1, socket.MSG_PEEK))
         except BlockingIOError:
@@ -191,98 +200,108 @@ class Relay:
         except OSError:
             still_open = False
         if still_open:
-            self._listen(stream)
+            self._update_watch(stream)
         else:
-            self._end(stream, tell=not stream.over)
+            self._close_stream(stream, notify=not stream.remote_closed)
         return False
 
-    def _listen(self, stream: RelayedConnection) -> None:
+    def _update_watch(self, stream: RelayedConnection) -> None:
         """Update the epoll registration: read if the window has space, and write if data is buffered."""
-        can_read = stream.sent - stream.acked < limits.PIECE_WINDOW and not stream.over
-        events = (select.EPOLLIN if can_read else 0) | (select.EPOLLOUT if stream.waiting else 0)
+        can_read = (
+            stream.sent_bytes - stream.acked_bytes < limits.RELAY_WINDOW_BYTES and not stream.remote_closed
+        )
+        events = (select.EPOLLIN if can_read else 0) | (select.EPOLLOUT if stream.recv_buffer else 0)
         # Unregister if there are no events. Otherwise epoll would keep reporting a closed local socket.
         ready = (lambda: self._pump(stream)) if events else None
         self._sockets.watch_fd(stream.sock.fileno(), ready, events)
 
     def _write(self, stream: RelayedConnection) -> None:
-        while stream.waiting:
+        while stream.recv_buffer:
             try:
-                size = stream.sock.send(stream.waiting)
+                size = stream.sock.send(stream.recv_buffer)
             except BlockingIOError:
                 break
-            del stream.waiting[:size]
-            stream.taken += size
-        if stream.taken - stream.told >= limits.PIECE_WINDOW // 4 and not stream.over:
-            self._say(stream, RelayAction.DATA)
+            del stream.recv_buffer[:size]
+            stream.delivered_bytes += size
+        if (
+            stream.delivered_bytes - stream.reported_bytes >= limits.RELAY_WINDOW_BYTES // 4
+            and not stream.remote_closed
+        ):
+            self._send_piece(stream, RelayAction.DATA)
 
     # ------------------------------------------------------------------ the network
-    def arrived(self, sender: str, head: bytes, payload: bytes) -> None:
+    def on_piece(self, sender: str, head: bytes, payload: bytes) -> None:
         """Forward or consume a piece from an attached peer. Raises ``WireError`` if it is malformed."""
-        piece = decode_piece(head, len(payload))
+        piece = decode_relay_header(head, len(payload))
         self.on_use(sender)
-        if not piece.passed:
-            self._pass_on(sender, piece, payload)
+        if not piece.forwarded:
+            self._forward(sender, piece, payload)
             return
-        stream = self._streams.get((sender, piece.peer, piece.stream, not piece.opener))
+        stream = self._streams.get((sender, piece.peer, piece.stream, not piece.from_opener))
         if stream is not None:
-            self._take(stream, piece, payload)
-        elif piece.what == RelayAction.OPEN and piece.opener:
-            self._invite(sender, piece)
+            self._receive(stream, piece, payload)
+        elif piece.action == RelayAction.OPEN and piece.from_opener:
+            self._accept_remote(sender, piece)
         else:
             self._refuse(sender, piece)
 
-    def _refuse(self, sender: str, piece: RelayPiece, *, passed: int = 0) -> None:
+    def _refuse(self, sender: str, piece: RelayHeader, *, forwarded: int = 0) -> None:
         """Reply with ``CLOSE`` to say that the connection does not exist, unless ``piece`` is a ``CLOSE``."""
-        if piece.what != RelayAction.CLOSE:
+        if piece.action != RelayAction.CLOSE:
             reply = piece._replace(
-                passed=passed, what=RelayAction.CLOSE, opener=1 - piece.opener, offset=0, taken=0
+                forwarded=forwarded,
+                action=RelayAction.CLOSE,
+                from_opener=1 - piece.from_opener,
+                offset=0,
+                acked=0,
             )
-            self._carrier.send_piece(sender, encode_piece(reply), b"")
+            self._transport.send_piece(sender, encode_relay_header(reply), b"")
 
-    def _pass_on(self, sender: str, piece: RelayPiece, payload: bytes) -> None:
-        link = self._carrier.attached.get(piece.peer)
-        can_forward = self._helps and link is not None and way_of(link.endpoint) != "relayed"
-        head = encode_piece(piece._replace(passed=1, peer=sender))
-        if can_forward and self._carrier.send_piece(piece.peer, head, payload):
-            self.passed += len(payload)
+    def _forward(self, sender: str, piece: RelayHeader, payload: bytes) -> None:
+        link = self._transport.attached.get(piece.peer)
+        can_forward = self._forwards and link is not None and route_type_of(link.endpoint) != "relayed"
+        head = encode_relay_header(piece._replace(forwarded=1, peer=sender))
+        if can_forward and self._transport.send_piece(piece.peer, head, payload):
+            self.forwarded_bytes += len(payload)
             self.on_use(piece.peer)
         else:
-            self._refuse(sender, piece, passed=1)
+            self._refuse(sender, piece, forwarded=1)
 
-    def _invite(self, relay: str, piece: RelayPiece) -> None:
+    def _accept_remote(self, relay: str, piece: RelayHeader) -> None:
         """Handle an ``OPEN`` by connecting to this peer's own listener, which checks the client's key."""
         try:
             if len(self._streams) >= MAX_STREAMS:
                 raise OSError("too many relayed connections")
-            sock = socket.create_connection(self._carrier.local_port(), 1.0)  # local, so it does not block
+            sock = socket.create_connection(self._transport.local_port(), 1.0)  # local, so it does not block
         except OSError as error:
             log.warning("Rejected a relayed connection from %s: %s", piece.peer, error)
             self._refuse(relay, piece)
         else:
-            self._begin(RelayedConnection(sock, relay, piece.peer, piece.stream, mine=False))
+            self._start_stream(RelayedConnection(sock, relay, piece.peer, piece.stream, outbound=False))
 
-    def _take(self, stream: RelayedConnection, piece: RelayPiece, payload: bytes) -> None:
-        stream.silent = 0
-        if piece.what == RelayAction.CLOSE:
-            stream.over = True
-        elif piece.offset != stream.got or len(stream.waiting) > limits.PIECE_WINDOW:
-            self._end(stream, tell=True)  # Data was lost or the window was exceeded. libzmq will reconnect.
+    def _receive(self, stream: RelayedConnection, piece: RelayHeader, payload: bytes) -> None:
+        stream.missed_heartbeats = 0
+        if piece.action == RelayAction.CLOSE:
+            stream.remote_closed = True
+        elif piece.offset != stream.received_bytes or len(stream.recv_buffer) > limits.RELAY_WINDOW_BYTES:
+            # Data was lost or the window was exceeded. libzmq will reconnect.
+            self._close_stream(stream, notify=True)
             return
-        stream.acked = min(max(stream.acked, piece.taken), stream.sent)
-        stream.got += len(payload)
-        stream.waiting += payload
+        stream.acked_bytes = min(max(stream.acked_bytes, piece.acked), stream.sent_bytes)
+        stream.received_bytes += len(payload)
+        stream.recv_buffer += payload
         self._pump(stream)
 
-    def lost(self, relay: PeerId) -> None:
+    def on_peer_down(self, relay: PeerId) -> None:
         for stream in [stream for stream in self._streams.values() if stream.relay == relay]:
-            self._end(stream)
+            self._close_stream(stream)
 
-    def callers(self) -> set[PeerId]:
+    def inbound_peers(self) -> set[PeerId]:
         """Return the peers that have an inbound relayed connection to this one."""
-        return {PeerId(stream.peer) for stream in self._streams.values() if not stream.mine}
+        return {PeerId(stream.peer) for stream in self._streams.values() if not stream.outbound}
 
     def stop(self) -> None:
         for endpoint in list(self._listeners):
             self.close(endpoint)
         for stream in list(self._streams.values()):
-            self._end(stream)
+            self._close_stream(stream)

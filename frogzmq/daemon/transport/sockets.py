@@ -29,21 +29,23 @@ log = logging.getLogger("frogzmq.peer")
 class TcpInfo(NamedTuple):
     """The fields of the kernel's ``struct tcp_info`` (Linux 4.10) that are used. Packets are TCP segments."""
 
-    repeats: int = 0  # how often the oldest unacknowledged packet has been retransmitted
+    retransmits: int = 0  # how often the oldest unacknowledged packet has been retransmitted
     mss: int = 0
-    unacked: int = 0
-    beyond: int = 0  # packets that were selectively acknowledged because they arrived after a lost one
-    silent_ms: int = 0  # time since the last acknowledgment was received
+    unacked_packets: int = 0
+    # packets that were selectively acknowledged because they arrived after a lost one
+    sacked_packets: int = 0
+    since_last_ack_ms: int = 0  # time since the last acknowledgment was received
     rtt_us: int = 0
-    window: int = 0  # congestion window
-    repeated: int = 0  # packets retransmitted over the connection's lifetime
-    pacing: int = 0  # bytes per second
-    acked: int = 0
-    waiting: int = 0  # bytes in the send buffer that were not sent yet; while nonzero, packets are full-sized
-    least_rtt_us: int = 0  # minimum over the last few minutes
-    packets: int = 0  # over the connection's lifetime
+    cwnd_packets: int = 0  # congestion window
+    total_retransmits: int = 0  # packets retransmitted over the connection's lifetime
+    pacing_rate: int = 0  # bytes per second
+    acked_bytes: int = 0
+    # bytes in the send buffer that were not sent yet; while nonzero, packets are full-sized
+    unsent_bytes: int = 0
+    min_rtt_us: int = 0  # minimum over the last few minutes
+    packets_sent: int = 0  # over the connection's lifetime
     busy_us: int = 0  # total time with data in flight
-    limited_us: int = 0  # the part of ``busy_us`` in which the receive window was full
+    rwnd_limited_us: int = 0  # the part of ``busy_us`` in which the receive window was full
 
 
 _INFO = struct.Struct("=2xB13xI4xII24xI8xI8xI16xIQ8xQ16xII4xI8xQQ")
@@ -66,7 +68,7 @@ def tcp_info(fd: int) -> TcpInfo | None:
 
 
 @contextmanager
-def lent(fd: int) -> Iterator[socket.socket]:
+def borrow_socket(fd: int) -> Iterator[socket.socket]:
     """Wrap the descriptor of one of ZeroMQ's connections in a socket object, without closing it on exit."""
     # Declared as IPv6 so that the address buffer is large enough for both address families.
     sock = socket.socket(socket.AF_INET6, socket.SOCK_STREAM, fileno=fd)
@@ -106,15 +108,15 @@ def connections() -> Iterator[tuple[socket.socket, tuple[Any, ...], bool]]:
             remote = sock.getpeername()
         except OSError:
             continue
-        yield sock, (plain(remote[0]), *remote[1:]), local[0] != remote[0]
+        yield sock, (normalize_address(remote[0]), *remote[1:]), local[0] != remote[0]
 
 
-def plain(address: str) -> str:
+def normalize_address(address: str) -> str:
     """Strip the IPv4-mapped prefix, so that IPv4 and dual-stack listeners report the same address."""
     return address.removeprefix("::ffff:")
 
 
-def limit_segments(size: int, ports: set[int]) -> None:
+def set_tcp_mss(size: int, ports: set[int]) -> None:
     """Limit the TCP MSS to ``size`` bytes on this process's listeners on ``ports``.
 
     This works around path MTU black holes, which silently drop large packets. ``TCP_MAXSEG`` on a listening
@@ -135,10 +137,11 @@ def limit_segments(size: int, ports: set[int]) -> None:
 ZmqSocket = zmq.Socket[bytes]
 ZmqContext = zmq.Context[ZmqSocket]
 
-AND_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)  # precomputed: combining the enums costs as much as sending a frame
+# precomputed: combining the enums costs as much as sending a frame
+NOBLOCK_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 _EVENTS = int(zmq.EVENTS)
 _READABLE = int(zmq.POLLIN)
-BUDGET = 64  # maximum number of messages read from one socket before the other sockets are served
+DRAIN_BUDGET = 64  # maximum number of messages read from one socket before the other sockets are served
 CONTROL_HWM = 20_000  # high-water mark, in messages, at each end of a connection that does not carry chunks
 
 
@@ -152,11 +155,12 @@ class Sockets:
     def __init__(self, stats: Counters, epoll: select.epoll) -> None:
         self.stats = stats
         self._epoll = epoll
-        self._by_fd: dict[int, Callable[[], bool]] = {}
+        self._callbacks: dict[int, Callable[[], bool]] = {}
         self._fds: dict[ZmqSocket, int] = {}
         self._dirty: set[int] = set()
-        self._read_later: set[int] = set()
-        self._reported = -1  # the descriptor that epoll last reported, or -1; a hint for ``watch_messages``
+        self._deferred: set[int] = set()
+        # the descriptor that epoll last reported, or -1; a hint for ``watch_messages``
+        self._last_reported_fd = -1
         self.context: ZmqContext = zmq.Context(io_threads=1)
         self.context.set(zmq.MAX_SOCKETS, 16_384)
 
@@ -178,16 +182,17 @@ class Sockets:
         """
 
         def drain() -> bool:
-            for _ in range(BUDGET):
-                if self._reported == fd:  # A message is almost certainly there, so skip the costly check.
-                    self._reported = -1
+            for _ in range(DRAIN_BUDGET):
+                # A message is almost certainly there, so skip the costly check.
+                if self._last_reported_fd == fd:
+                    self._last_reported_fd = -1
                 elif socket.closed or not readable(socket):  # The previous message may have closed the link.
                     return False
                 try:
                     frame: Any = socket.recv(zmq.NOBLOCK, routed)
                 except zmq.Again:
                     return False
-                on_message(frame, rest(socket) if routed or frame.more else [])
+                on_message(frame, recv_remaining_frames(socket) if routed or frame.more else [])
             return True
 
         self.watch(socket, drain)
@@ -198,33 +203,33 @@ class Sockets:
         fd = self._fds.pop(socket, None)
         if fd is not None:
             self.watch_fd(fd, None)
-            self._read_later.discard(fd)
+            self._deferred.discard(fd)
 
     def watch_fd(self, fd: int, ready: Callable[[], bool] | None, events: int = select.EPOLLIN) -> None:
         """Call ``ready`` when a plain file descriptor has one of ``events``. Pass None to stop watching."""
-        known = fd in self._by_fd
+        known = fd in self._callbacks
         if ready is None:
             if known:
-                del self._by_fd[fd]
+                del self._callbacks[fd]
                 self._dirty.discard(fd)
                 self._epoll.unregister(fd)
             return
-        self._by_fd[fd] = ready
+        self._callbacks[fd] = ready
         if known:
             self._epoll.modify(fd, events)
         else:
             self._epoll.register(fd, events)
 
-    def touch(self, fd: int) -> bool:
+    def mark_ready(self, fd: int) -> bool:
         """Record that epoll reported ``fd``. Return False if the descriptor is not watched by this object."""
-        if fd in self._by_fd:
+        if fd in self._callbacks:
             self._dirty.add(fd)
-            self._reported = fd
+            self._last_reported_fd = fd
             return True
         return False
 
     @property
-    def unread(self) -> bool:
+    def has_unread(self) -> bool:
         """Whether messages may be waiting that epoll will not report. If so, ``drain`` before blocking."""
         return bool(self._dirty)
 
@@ -240,21 +245,21 @@ class Sockets:
         try:
             while dirty:
                 fd = dirty.pop()
-                drain = self._by_fd.get(fd)
+                drain = self._callbacks.get(fd)
                 if drain is not None and drain():
                     self._dirty.add(fd)
         except BaseException:  # epoll may never report the current and remaining sockets again.
             self._dirty |= dirty | {fd}
             raise
 
-    def read_late(self) -> None:
+    def drain_deferred(self) -> None:
         """Read the sockets that were passed to ``mark_dirty_deferred``."""
-        if self._read_later:
-            self._dirty |= self._read_later
-            self._read_later.clear()
+        if self._deferred:
+            self._dirty |= self._deferred
+            self._deferred.clear()
             self.drain()
 
-    def used(self, socket: ZmqSocket) -> None:
+    def mark_dirty(self, socket: ZmqSocket) -> None:
         """Schedule ``socket`` to be read. Call this before any other use of it, even one that may fail."""
         fd = self._fds.get(socket)
         if fd is not None:
@@ -262,15 +267,15 @@ class Sockets:
 
     def publish(self, socket: ZmqSocket, *frames: bytes) -> None:
         """Send on a watched PUB socket without missing new subscriptions. Drops if the queue is full."""
-        self.used(socket)
+        self.mark_dirty(socket)
         socket.send_multipart(frames, zmq.NOBLOCK)
 
-    def used_later(self, socket: ZmqSocket) -> None:
+    def mark_dirty_deferred(self, socket: ZmqSocket) -> None:
         """Like ``mark_dirty``, for a socket that rarely receives. It is read when the event loop is idle."""
-        self._read_later.add(self._fds[socket])
+        self._deferred.add(self._fds[socket])
 
 
-def bounded(sock: ZmqSocket, hwm: int) -> ZmqSocket:
+def apply_limits(sock: ZmqSocket, hwm: int) -> ZmqSocket:
     """Apply the size limits and timeouts shared by all sockets to other machines, and return the socket."""
     sock.setsockopt(zmq.LINGER, 0)
     sock.setsockopt(zmq.MAXMSGSIZE, limits.FRAME_BYTES)
@@ -284,7 +289,7 @@ def bounded(sock: ZmqSocket, hwm: int) -> ZmqSocket:
 _EVENT = struct.Struct("=hi")  # first frame of a socket monitor event: (event code, value)
 
 
-def monitored(monitor: ZmqSocket) -> Iterator[tuple[int, int]]:
+def monitor_events(monitor: ZmqSocket) -> Iterator[tuple[int, int]]:
     """Yield (event code, value) for each pending event of a socket monitor."""
     while True:
         try:
@@ -304,7 +309,7 @@ def readable(socket: ZmqSocket) -> bool:
     return bool(events & _READABLE)
 
 
-def first(socket: ZmqSocket, frame: bytes, flags: int) -> None:
+def send_first_frame(socket: ZmqSocket, frame: bytes, flags: int) -> None:
     """Send the first frame of a message. Raises ``zmq.Again`` if the queue is full."""
     try:
         socket.send(frame, flags)
@@ -313,7 +318,7 @@ def first(socket: ZmqSocket, frame: bytes, flags: int) -> None:
         socket.send(frame, flags)
 
 
-def rest(socket: ZmqSocket) -> list[zmq.Frame]:
+def recv_remaining_frames(socket: ZmqSocket) -> list[zmq.Frame]:
     """Receive the remaining frames of a message.
 
     Keeps at most one frame more than the protocol allows, and discards the rest of a longer message.
@@ -360,10 +365,10 @@ class TransportSettings:
     encrypted: bool = True
     lanes: int = 2
     relay: bool = True  # relay connections between machines that cannot dial each other
-    sealed: bool = False  # large chunks may use the AES port, encrypted with AES-GCM (see ``AesPort``)
-    clear: bool = False  # large chunks may use the AES port in plaintext
+    aes_chunks: bool = False  # large chunks may use the AES port, encrypted with AES-GCM (see ``AesPort``)
+    plaintext_chunks: bool = False  # large chunks may use the AES port in plaintext
     bulk_port: int | None = 0  # port number of the AES port; None has the same meaning as for ``port``
-    segment: int = 0  # maximum payload bytes per TCP packet; 0 means the system default
+    tcp_mss: int = 0  # maximum payload bytes per TCP packet; 0 means the system default
 
 
 # ---------------------------------------------------------------------------------- memory and descriptors
@@ -371,8 +376,8 @@ class TransportSettings:
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
 M_ARENA_MAX = -8
-KEEP_BYTES = 256 << 20  # free heap beyond this is returned to the kernel immediately
-MMAP_BYTES = 32 << 20  # buffers up to this size (glibc's largest threshold) come from the heap
+TRIM_THRESHOLD_BYTES = 256 << 20  # free heap beyond this is returned to the kernel immediately
+MMAP_THRESHOLD_BYTES = 32 << 20  # buffers up to this size (glibc's largest threshold) come from the heap
 
 
 def _glibc() -> Any:
@@ -390,18 +395,18 @@ def keep_freed_buffers() -> None:
     libc = _glibc()
     if libc is not None:
         libc.mallopt(M_ARENA_MAX, 1)  # Otherwise the allocating and freeing threads use different heaps.
-        libc.mallopt(M_MMAP_THRESHOLD, MMAP_BYTES)
-        libc.mallopt(M_TRIM_THRESHOLD, KEEP_BYTES)
+        libc.mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
+        libc.mallopt(M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
 
 
-def give_back() -> None:
+def trim_heap() -> None:
     """Return free heap memory to the kernel, for example when the peer has become idle."""
     libc = _glibc()
     if libc is not None:
         libc.malloc_trim(0)
 
 
-def raise_limit() -> int:
+def raise_open_file_limit() -> int:
     """Raise the soft limit on open files to the hard limit, and return the limit now in effect."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:

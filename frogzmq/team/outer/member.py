@@ -33,7 +33,7 @@ from frogzmq.team.schedule import Spans, count, first, without
 from frogzmq.team.session import FORMING_S, LOOK_S
 from frogzmq.team.state.content import Content
 from frogzmq.types import Descriptor, OpKind, ReduceOp
-from frogzmq.wire.team import ENDLESS, LEASE_SPANS, REPORT_BYTES, OuterReport, Readiness
+from frogzmq.wire.team import LEASE_SPANS, REPORT_BYTES, UNBOUNDED_END, OuterReport, Readiness
 
 NOTICE_TAG = 2
 QUIET_S = 10.0  # a member asks for a step after so long without one: no group runs into its timeout
@@ -83,7 +83,7 @@ class OuterMember(TeamMember):
         moved = self.learner.step()
         total = self._batches
         done = self.finished if total else self.learner.steps
-        progress.stepped(self._session.control, self._session.job, done, done / total if total else 0.0)
+        progress.record_step(self._session.control, self._session.job, done, done / total if total else 0.0)
         return moved
 
     @property
@@ -110,7 +110,7 @@ class OuterMember(TeamMember):
             self._outer.lock.notify_all()
 
     def _left(self, pool: Spans) -> Spans:
-        return without(pool, [(self._batches or 0, ENDLESS)])
+        return without(pool, [(self._batches or 0, UNBOUNDED_END)])
 
     @property
     def _over(self) -> bool:
@@ -135,7 +135,7 @@ class OuterMember(TeamMember):
         crew.held = []
         self.leads = crew.group.rank == 0
         self._speeds = [report.speed for report in reports]
-        late = [m for m, r in zip(crew.view.mates, reports, strict=True) if r.readiness == Readiness.TRAINS]
+        late = [m for m, r in zip(crew.view.mates, reports, strict=True) if r.readiness == Readiness.TRAINING]
         self.learner.awaited = ", ".join(map(str, late)) or "the other members"
         if outcome.value["rows"] is not None:
             self.shares = {str(m): r.steps for m, r in zip(crew.view.mates, reports, strict=True)}
@@ -150,7 +150,7 @@ class OuterMember(TeamMember):
             learner.asked = self._outer.next
             if learner.asked.due:
                 return Readiness.DUE
-            return Readiness.IDLE if learner.idle and not learner.held else Readiness.TRAINS
+            return Readiness.IDLE if learner.idle and not learner.held else Readiness.TRAINING
 
     def _notices(self, crew: Crew) -> list[Readiness] | None:
         """What all members say, when all have; None: the view is to be left."""
@@ -179,9 +179,13 @@ class OuterMember(TeamMember):
     def _notice(self, said: list[Readiness], ask_at: float) -> Readiness:
         mine = self._readiness()
         if time.monotonic() >= ask_at or (self.learner.idle and self.learner.done):
-            return Readiness.ASKS
-        closes = Readiness.ASKS in said or rules.has_quorum(said, self._quorum(len(said))) or self._ends(said)
-        return Readiness.ASKS if closes and mine == Readiness.TRAINS else mine
+            return Readiness.REQUESTS_REPORTS
+        closes = (
+            Readiness.REQUESTS_REPORTS in said
+            or rules.has_quorum(said, self._quorum(len(said)))
+            or self._ends(said)
+        )
+        return Readiness.REQUESTS_REPORTS if closes and mine == Readiness.TRAINING else mine
 
     def _ends(self, said: list[Readiness]) -> bool:
         """Of ranks with loops of their own: whether enough of them have finished."""
@@ -233,7 +237,7 @@ class OuterMember(TeamMember):
         group = crew.group
         fragment = self._outer.next
         ids = [mate.beat.id for mate in crew.view.mates]
-        after = schedule.advance(self.position, crew.view.id, [each.done for each in reports], ENDLESS)
+        after = schedule.advance(self.position, crew.view.id, [each.done for each in reports], UNBOUNDED_END)
         said = [each.readiness for each in reports]
         left = self._left(after.pool)
         last = self._ends(said) if self._batches is None else not left

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.quantize import BLOCK, decode, runs
+from frogzmq.quantize import BLOCK, block_slices, decode
 from frogzmq.team.gradients import RoundedSum
 from frogzmq.team.outer.rules import OuterSettings
 from frogzmq.team.schedule import name_of
@@ -118,7 +118,7 @@ class Fragment:
         if not counted and not self.lands:
             self._copy.copy_(self._anchor)
         settings = self._settings
-        for run in runs(rows):
+        for run in block_slices(rows):
             span = slice(run.start * BLOCK, run.stop * BLOCK)
             anchor = self._anchor[span]
             velocity = self._velocity[span]

@@ -23,7 +23,7 @@ from pydantic import ValidationError
 from frogzmq.backend.tensors import Bytes
 from frogzmq.config import environment
 from frogzmq.errors import ConfigError, DeadlineExceeded, FrogError, IntegrityError
-from frogzmq.files import follow, reason, write_whole
+from frogzmq.files import describe_os_error, expand_path, write_atomic
 from frogzmq.team.state.content import Assembly, Content
 from frogzmq.wire.team import StateManifest
 
@@ -75,7 +75,7 @@ class Checkpoint:
                 raise ConfigError(
                     f"Checkpoint: {name}={value!r} is not allowed. It must be a number greater than 0."
                 )
-        self.folder = follow(os.fspath(folder), environment(), "checkpoint").absolute()
+        self.folder = expand_path(os.fspath(folder), environment(), "checkpoint").absolute()
         self.steps = steps
         self.seconds = seconds or (None if steps else DEFAULT_S)
         self._chunks = self.folder / "chunks"
@@ -234,7 +234,7 @@ class Checkpoint:
                     with suppress(FileNotFoundError):
                         damaged = self._damaged.pop()
                         damaged.replace(damaged.with_suffix(".damaged"))
-                write_whole(path, text, "checkpoint")
+                write_atomic(path, text, "checkpoint")
                 _sync(self.folder)
                 self._verified = set(content.chunks)
             finally:
@@ -276,7 +276,7 @@ class Checkpoint:
                 yield
         except OSError as error:
             raise ConfigError(
-                f"Cannot store checkpoints in {self.folder}: {reason(error, self.folder)}."
+                f"Cannot store checkpoints in {self.folder}: {describe_os_error(error, self.folder)}."
             ) from None
 
 

@@ -13,16 +13,16 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
-from frogzmq.workbench.bench.spec import DDP, GIVES, Held
+from frogzmq.workbench.bench.spec import DDP, TENSOR_EXTENTS, Extent
 
-_CHECK = 1 << 18
+_CHECK_BATCH_NUMEL = 1 << 18
 """Outputs are compared this many elements at a time, so that checking uses almost no extra memory."""
 
 
-class Call(NamedTuple):
+class ExpectedOutput(NamedTuple):
     """An output tensor and its expected value: ``actual`` must equal ``base * factor``."""
 
-    got: torch.Tensor
+    actual: torch.Tensor
     base: torch.Tensor
     factor: float
 
@@ -46,30 +46,32 @@ class CollectiveCase:
         self.rank = rank
         self.ranks = ranks
         numel = nbytes // 4
-        self.part = numel // ranks
+        self.shard_numel = numel // ranks
         self.base = pattern(numel)
-        input_extent, output_extent = GIVES[collective]
-        self.give = torch.empty(self._count(input_extent, numel))
-        self.get = self.give if output_extent is Held.SAME else torch.empty(self._count(output_extent, numel))
+        input_extent, output_extent = TENSOR_EXTENTS[collective]
+        self.input = torch.empty(self._numel(input_extent, numel))
+        self.output = (
+            self.input if output_extent is Extent.IN_PLACE else torch.empty(self._numel(output_extent, numel))
+        )
         self._call: Callable[[Any], object] = getattr(self, f"_{collective}")
 
-    def _count(self, extent: Held, numel: int) -> int:
-        if extent is Held.PART:
-            return self.part
-        return numel if extent is not Held.ROOT or self.rank == 0 else 0
+    def _numel(self, extent: Extent, numel: int) -> int:
+        if extent is Extent.SHARD:
+            return self.shard_numel
+        return numel if extent is not Extent.ROOT_ONLY or self.rank == 0 else 0
 
     def fill(self) -> None:
         """Reset the input, and fill a separate output with a value that no collective produces."""
-        if self.get is not self.give:
-            self.get.fill_(-1.0)
-        torch.mul(self.base[: self.give.numel()], self.rank + 1, out=self.give)
+        if self.output is not self.input:
+            self.output.fill_(-1.0)
+        torch.mul(self.base[: self.input.numel()], self.rank + 1, out=self.input)
 
     def run(self, group: Any) -> None:
         """Call the collective and wait for it."""
         self._call(group)
 
     @property
-    def spoils(self) -> bool:
+    def clobbers_inputs(self) -> bool:
         """Whether the inputs must be reset before a run whose output is checked.
 
         Gloo's reduce uses the tensors of non-root ranks as scratch space, so a second run on the same
@@ -77,31 +79,33 @@ class CollectiveCase:
         """
         return self.collective == "reduce"
 
-    def pieces(self, runs: int) -> list[Call]:
+    def expected_outputs(self, runs: int) -> list[ExpectedOutput]:
         """Return the expected outputs after ``runs`` runs since ``fill``. Repeated all_reduces compound."""
         total = self.ranks * (self.ranks + 1) / 2
-        own_shard = self.base[self.rank * self.part : (self.rank + 1) * self.part]
-        output_shards = list(self.get.chunk(self.ranks)) if self.get.numel() > self.part else []
+        own_shard = self.base[self.rank * self.shard_numel : (self.rank + 1) * self.shard_numel]
+        output_shards = list(self.output.chunk(self.ranks)) if self.output.numel() > self.shard_numel else []
         match self.collective:
             case "all_reduce":
-                return [Call(self.get, self.base, total * float(self.ranks) ** (runs - 1))]
+                return [ExpectedOutput(self.output, self.base, total * float(self.ranks) ** (runs - 1))]
             case "broadcast":
-                return [Call(self.get, self.base, 1.0)]
+                return [ExpectedOutput(self.output, self.base, 1.0)]
             case "reduce":
-                return [Call(self.get, self.base, total)] if self.rank == 0 else []
+                return [ExpectedOutput(self.output, self.base, total)] if self.rank == 0 else []
             case "scatter":
-                return [Call(self.get, own_shard, 1.0)]
+                return [ExpectedOutput(self.output, own_shard, 1.0)]
             case "reduce_scatter":
-                return [Call(self.get, own_shard, total)]
+                return [ExpectedOutput(self.output, own_shard, total)]
             case "all_to_all":
                 return [
-                    Call(actual, own_shard, rank + 1.0)
-                    for rank, actual in enumerate(output_shards or [self.get])
+                    ExpectedOutput(actual, own_shard, rank + 1.0)
+                    for rank, actual in enumerate(output_shards or [self.output])
                 ]
             case _:  # all_gather and gather. In gather, only the root has an output.
-                first_shard = self.base[: self.part]
-                gathered = output_shards or ([self.get] if self.get.numel() else [])
-                return [Call(actual, first_shard, rank + 1.0) for rank, actual in enumerate(gathered)]
+                first_shard = self.base[: self.shard_numel]
+                gathered = output_shards or ([self.output] if self.output.numel() else [])
+                return [
+                    ExpectedOutput(actual, first_shard, rank + 1.0) for rank, actual in enumerate(gathered)
+                ]
 
     def check(self, label: str, runs: int) -> None:
         """Check every output element, and raise ``RuntimeError`` for the first wrong one.
@@ -110,44 +114,44 @@ class CollectiveCase:
         size is a power of two.
         """
         tolerance = 0.0 if self.ranks & (self.ranks - 1) == 0 else 1e-6 * runs
-        for index, output in enumerate(self.pieces(runs)):
-            for start in range(0, output.got.numel(), _CHECK):
-                actual = output.got[start : start + _CHECK]
-                expected = output.base[start : start + _CHECK] * output.factor
+        for index, output in enumerate(self.expected_outputs(runs)):
+            for start in range(0, output.actual.numel(), _CHECK_BATCH_NUMEL):
+                actual = output.actual[start : start + _CHECK_BATCH_NUMEL]
+                expected = output.base[start : start + _CHECK_BATCH_NUMEL] * output.factor
                 if not torch.allclose(actual, expected, rtol=tolerance, atol=0.0):
                     wrong = (actual - expected).abs() > tolerance * expected
                     offset = int((wrong | actual.isnan()).nonzero()[0])
                     raise RuntimeError(
                         f"{label} returned a wrong result for {self.collective} of {self.nbytes} bytes on "
-                        f"rank {self.rank}: element {index * self.part + start + offset} is "
+                        f"rank {self.rank}: element {index * self.shard_numel + start + offset} is "
                         f"{actual[offset].item()}, expected {expected[offset].item()}."
                     )
 
     def _all_reduce(self, group: Any) -> None:
-        dist.all_reduce(self.get, group=group)
+        dist.all_reduce(self.output, group=group)
 
     def _broadcast(self, group: Any) -> None:
-        dist.broadcast(self.get, 0, group=group)
+        dist.broadcast(self.output, 0, group=group)
 
     def _reduce(self, group: Any) -> None:
-        dist.reduce(self.get, 0, group=group)
+        dist.reduce(self.output, 0, group=group)
 
     def _all_gather(self, group: Any) -> None:
-        dist.all_gather_single(self.get, self.give, group=group)
+        dist.all_gather_single(self.output, self.input, group=group)
 
     def _gather(self, group: Any) -> None:
-        parts = list(self.get.chunk(self.ranks)) if self.rank == 0 else None
-        dist.gather(self.give, parts, dst=0, group=group)
+        parts = list(self.output.chunk(self.ranks)) if self.rank == 0 else None
+        dist.gather(self.input, parts, dst=0, group=group)
 
     def _scatter(self, group: Any) -> None:
-        parts = list(self.give.chunk(self.ranks)) if self.rank == 0 else None
-        dist.scatter(self.get, parts, src=0, group=group)
+        parts = list(self.input.chunk(self.ranks)) if self.rank == 0 else None
+        dist.scatter(self.output, parts, src=0, group=group)
 
     def _reduce_scatter(self, group: Any) -> None:
-        dist.reduce_scatter_single(self.get, self.give, group=group)
+        dist.reduce_scatter_single(self.output, self.input, group=group)
 
     def _all_to_all(self, group: Any) -> None:
-        dist.all_to_all_single(self.get, self.give, group=group)
+        dist.all_to_all_single(self.output, self.input, group=group)
 
 
 class Layers(torch.nn.Module):
@@ -170,14 +174,14 @@ class DdpCase:
     """One DistributedDataParallel step (forward and backward) with ``nbytes`` of gradients."""
 
     collective = DDP
-    spoils = False
+    clobbers_inputs = False
 
     def __init__(self, nbytes: int, rank: int, ranks: int) -> None:
         self.nbytes = nbytes
         self._rank = rank
         self._mean = (ranks + 1) / 2
         self._models: dict[Any, torch.nn.parallel.DistributedDataParallel] = {}
-        self._last: Any = None
+        self._last_model: Any = None
 
     def fill(self) -> None:
         """Do nothing, because every step computes new gradients."""
@@ -187,13 +191,13 @@ class DdpCase:
         if group not in self._models:
             layers = Layers(self.nbytes // 4)
             self._models[group] = torch.nn.parallel.DistributedDataParallel(layers, process_group=group)
-        self._last = model = self._models[group]
+        self._last_model = model = self._models[group]
         model.zero_grad()
         model(torch.tensor(self._rank + 1.0)).backward()
 
     def check(self, label: str, runs: int) -> None:
         """Raise ``RuntimeError`` if any gradient differs from the mean over all ranks."""
-        for index, layer in enumerate(self._last.parameters()):
+        for index, layer in enumerate(self._last_model.parameters()):
             if not torch.allclose(layer.grad, torch.tensor(self._mean), rtol=1e-6, atol=0.0):
                 raise RuntimeError(
                     f"{label} produced wrong gradients for layer {index} on rank {self._rank}."

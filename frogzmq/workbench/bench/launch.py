@@ -29,19 +29,19 @@ from frogzmq.config import environment
 from frogzmq.errors import FrogError
 from frogzmq.workbench.bench import probes
 from frogzmq.workbench.bench.measure import (
-    Figures,
-    Sample,
+    BackendStats,
+    MemorySample,
     SampleBlock,
-    join_ranks,
+    merge_rank_reports,
     peak_memory,
     select,
-    summarise,
+    summarize,
 )
-from frogzmq.workbench.bench.probes import PeerView, ask_peer, children_of
-from frogzmq.workbench.bench.spec import DDP, MARK, RankLayout, Spec, labels_of, tensor_bytes
+from frogzmq.workbench.bench.probes import PeerView, children_of, query_peer
+from frogzmq.workbench.bench.spec import DDP, RESULT_PREFIX, RankLayout, Spec, labels_of, tensor_bytes
 
 _GRACE_S = 3.0
-_TAIL = 40
+_TAIL_LINES = 40
 """How many of each rank's last output lines are kept for error messages."""
 
 
@@ -77,8 +77,8 @@ class Ranks:
         self.layout = layout
         self.command = list(command)
         # Keep the path short, because a Unix socket path is limited to 107 bytes.
-        self.folder = Path(tempfile.mkdtemp(prefix="frogzmq-"))
-        self.runtime_dirs = [self.folder / f"machine-{host}" for host in range(layout.peers)]
+        self.directory = Path(tempfile.mkdtemp(prefix="frogzmq-"))
+        self.runtime_dirs = [self.directory / f"machine-{host}" for host in range(layout.peers)]
         self.processes: list[subprocess.Popen[str]] = []
         self._on_line = on_line
         self._env = dict(env or {})
@@ -136,27 +136,29 @@ class Ranks:
             start_new_session=True,
         )
         self.processes.append(process)
-        reader = threading.Thread(target=self._read, args=(rank, process), daemon=True)
+        reader = threading.Thread(target=self._read_output, args=(rank, process), daemon=True)
         reader.start()
         self._readers.append(reader)
 
-    def _read(self, rank: int, process: subprocess.Popen[str]) -> None:
+    def _read_output(self, rank: int, process: subprocess.Popen[str]) -> None:
         assert process.stdout is not None
         tail = self._tails[rank]
         for line in process.stdout:
             tail.append(line.rstrip("\n"))
-            del tail[:-_TAIL]
+            del tail[:-_TAIL_LINES]
             if self._on_line is not None:
                 self._on_line(rank, line.rstrip("\n"))
 
     def peers(self) -> list[tuple[int, PeerView]]:
         """Return the machine index and a snapshot of each peer that currently responds."""
-        views = [(host, ask_peer(path)) for host, path in enumerate(self.runtime_dirs)]
+        views = [(host, query_peer(path)) for host, path in enumerate(self.runtime_dirs)]
         found = [(host, view) for host, view in views if view is not None]
         self._peer_pids.update(view.pid for _, view in found)
         return found
 
-    def wait(self, timeout_s: float, poll: Callable[[], None] | None = None, every_s: float = 0.1) -> None:
+    def wait(
+        self, timeout_s: float, poll: Callable[[], None] | None = None, poll_interval_s: float = 0.1
+    ) -> None:
         """Wait for all ranks to exit successfully, calling ``poll`` periodically.
 
         Raises:
@@ -167,22 +169,22 @@ class Ranks:
             codes = [process.poll() for process in self.processes]
             for rank, code in enumerate(codes):
                 if code not in (None, 0):
-                    raise RankFailed(self._describe(rank, f"exited with {_exit_text(code)}"))
+                    raise RankFailed(self._failure_message(rank, f"exited with {_exit_text(code)}"))
             if all(code == 0 for code in codes):
                 self._join_readers()
                 return
             if time.monotonic() > deadline:
                 rank = codes.index(None)
-                raise RankFailed(self._describe(rank, f"did not exit within {timeout_s:.0f} s"))
+                raise RankFailed(self._failure_message(rank, f"did not exit within {timeout_s:.0f} s"))
             if poll is not None:
                 poll()
-            time.sleep(every_s)
+            time.sleep(poll_interval_s)
 
     def _join_readers(self) -> None:
         for reader in self._readers:
             reader.join(1.0)
 
-    def _describe(self, rank: int, problem: str) -> str:
+    def _failure_message(self, rank: int, problem: str) -> str:
         time.sleep(0.3)  # Give the other ranks time to print their errors.
         lines = [f"Rank {rank} ({self.layout.describe()}) {problem}."]
         for index, tail in enumerate(self._tails):
@@ -192,30 +194,30 @@ class Ranks:
 
     def close(self) -> None:
         """Terminate all processes of the run and remove its files."""
-        with _undisturbed():
+        with _signals_ignored():
             self.peers()
             running = [process.pid for process in self.processes if process.poll() is None]
             # A peer that is still starting does not respond yet, but it can be found as a child of a rank.
             self._peer_pids.update(child for pid in running for child in children_of(pid))
-            _end(running, self.processes)
+            _terminate(running, self.processes)
             self._stop_peers()
             self._join_readers()
             for process in self.processes:
                 if process.stdout is not None:
                     process.stdout.close()
-            shutil.rmtree(self.folder, ignore_errors=True)
+            shutil.rmtree(self.directory, ignore_errors=True)
 
     def _stop_peers(self) -> None:
         for path in self.runtime_dirs:
-            ask_peer(path, stop=True)
+            query_peer(path, stop=True)
         deadline = time.monotonic() + _GRACE_S
         while any(_alive(pid) for pid in self._peer_pids) and time.monotonic() < deadline:
             time.sleep(0.05)
-        _end([pid for pid in self._peer_pids if _alive(pid)], [])
+        _terminate([pid for pid in self._peer_pids if _alive(pid)], [])
 
 
 @contextlib.contextmanager
-def _undisturbed() -> Iterator[None]:
+def _signals_ignored() -> Iterator[None]:
     """Ignore SIGINT and SIGTERM, because cleanup takes several seconds and must not be interrupted."""
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -238,7 +240,7 @@ def _alive(pid: int) -> bool:
         return False
 
 
-def _end(pids: Sequence[int], children: Sequence[subprocess.Popen[str]]) -> None:
+def _terminate(pids: Sequence[int], children: Sequence[subprocess.Popen[str]]) -> None:
     """Send SIGTERM, then SIGKILL after a grace period, and reap the child processes in ``children``."""
     for signum in (signal.SIGTERM, signal.SIGKILL):
         for pid in pids:
@@ -265,19 +267,19 @@ def _exit_text(code: int | None) -> str:
 # ----------------------------------------------------------------------------------------------------
 # Running the benchmark for one layout: collecting the ranks' results and sampling memory.
 
-Progress = Callable[[str, int, float, int], None]
+ProgressCallback = Callable[[str, int, float, int], None]
 """Called with the collective, its size in bytes, the fraction of its time used, and the rounds completed."""
 
-SAMPLE_S = 0.05
+MEMORY_SAMPLE_INTERVAL_S = 0.05
 """The interval between memory samples."""
 
 
 @dataclass
-class LayoutOutcome:
+class LayoutResult:
     """The benchmark results for one layout."""
 
     layout: RankLayout
-    cells: dict[tuple[str, int], list[Figures]] = field(default_factory=dict)
+    cells: dict[tuple[str, int], list[BackendStats]] = field(default_factory=dict)
     """The statistics of each backend, in the order requested, keyed by (collective, size in bytes)."""
     blocks: list[SampleBlock] = field(default_factory=list)
     peer_idle_bytes: int = 0
@@ -287,21 +289,21 @@ class LayoutOutcome:
 class Collector:
     """Collects the ranks' results (on the reader threads) and memory samples (on the waiting thread)."""
 
-    def __init__(self, layout: RankLayout, on_progress: Progress | None = None) -> None:
+    def __init__(self, layout: RankLayout, on_progress: ProgressCallback | None = None) -> None:
         self.layout = layout
         self.rows: dict[int, list[dict[str, Any]]] = defaultdict(list)
         self.ready: dict[int, dict[str, Any]] = {}
-        self.samples: list[Sample] = []
-        self.base: Sample | None = None
+        self.samples: list[MemorySample] = []
+        self.baseline: MemorySample | None = None
         self._on_progress = on_progress
         self._lock = threading.Lock()
 
-    def line(self, rank: int, line: str) -> None:
+    def on_line(self, rank: int, line: str) -> None:
         """Handle a line of a rank's output. Lines that do not start with ``RESULT_PREFIX`` are ignored."""
-        if not line.startswith(MARK):
+        if not line.startswith(RESULT_PREFIX):
             return
         try:
-            message = json.loads(line[len(MARK) :])
+            message = json.loads(line[len(RESULT_PREFIX) :])
         except ValueError:
             return
         kind = message.pop("kind", "")
@@ -323,49 +325,51 @@ class Collector:
         rank_bytes = sum(probes.private_bytes(row["pid"]) for row in ready_reports)
         peer_bytes = sum(probes.private_bytes(row["peer"]) for row in ready_reports if row["peer"])
         arena_bytes = sum(probes.allocated_bytes(probes.arena_files(row["arena"])) for row in ready_reports)
-        if self.base is None:
-            self.base = Sample(now, rank_bytes, peer_bytes, 0)
+        if self.baseline is None:
+            self.baseline = MemorySample(now, rank_bytes, peer_bytes, 0)
         self.samples.append(
-            Sample(now, rank_bytes - self.base.ranks, peer_bytes - self.base.peers, arena_bytes)
+            MemorySample(
+                now, rank_bytes - self.baseline.rank_bytes, peer_bytes - self.baseline.peer_bytes, arena_bytes
+            )
         )
 
     def blocks(self) -> list[SampleBlock]:
         """Return all blocks measured so far, each merged across ranks."""
         with self._lock:
             columns = [self.rows[rank] for rank in range(self.layout.ranks)]
-        return [join_ranks(rows, self.layout.peers) for rows in zip(*columns, strict=True)]
+        return [merge_rank_reports(rows, self.layout.peers) for rows in zip(*columns, strict=True)]
 
 
 def run_layout(
     layout: RankLayout,
     spec: Spec,
     timeout_s: float,
-    on_progress: Progress | None = None,
-) -> LayoutOutcome:
+    on_progress: ProgressCallback | None = None,
+) -> LayoutResult:
     """Benchmark one layout and clean up. Raises ``RankFailed`` if a rank fails or the timeout expires."""
     collector = Collector(layout, on_progress)
     command = [sys.executable, "-m", "frogzmq.workbench.bench.worker", spec.to_text()]
-    with Ranks(layout, command, on_line=collector.line) as ranks:
-        ranks.wait(timeout_s, poll=collector.sample, every_s=SAMPLE_S)
-    outcome = LayoutOutcome(layout, blocks=collector.blocks())
-    if collector.base is not None and collector.base.peers:
-        outcome.peer_idle_bytes = collector.base.peers // layout.peers
+    with Ranks(layout, command, on_line=collector.on_line) as ranks:
+        ranks.wait(timeout_s, poll=collector.sample, poll_interval_s=MEMORY_SAMPLE_INTERVAL_S)
+    outcome = LayoutResult(layout, blocks=collector.blocks())
+    if collector.baseline is not None and collector.baseline.peer_bytes:
+        outcome.peer_idle_bytes = collector.baseline.peer_bytes // layout.peers
     for cell in spec.cells():
         outcome.cells[cell] = [
-            _figures(label, cell, outcome.blocks, collector.samples, layout, name == "frogzmq")
+            _backend_stats(label, cell, outcome.blocks, collector.samples, layout, name == "frogzmq")
             for label, name in zip(labels_of(spec.backends), spec.backends, strict=True)
         ]
     return outcome
 
 
-def _figures(
+def _backend_stats(
     label: str,
     cell: tuple[str, int],
     blocks: list[SampleBlock],
-    samples: list[Sample],
+    samples: list[MemorySample],
     layout: RankLayout,
     uses_peers: bool,
-) -> Figures:
+) -> BackendStats:
     collective, nbytes = cell
     backend_blocks = select(blocks, label, collective, nbytes)
     memory = None
@@ -373,4 +377,4 @@ def _figures(
         memory = peak_memory(
             backend_blocks, samples, tensor_bytes(collective, nbytes, layout.ranks), uses_peers
         )
-    return summarise(label, nbytes, backend_blocks, memory, collective)
+    return summarize(label, nbytes, backend_blocks, memory, collective)

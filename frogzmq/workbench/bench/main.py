@@ -13,19 +13,19 @@ import typer
 from rich.console import Console
 from rich.status import Status
 
-from frogzmq.commands import HELP
+from frogzmq.commands import CONTEXT_SETTINGS
 from frogzmq.commands import console as new_console
 from frogzmq.config import environment
 from frogzmq.errors import FrogError
-from frogzmq.files import check_folder, follow, write_whole
+from frogzmq.files import check_parent_dir, expand_path, write_atomic
 from frogzmq.workbench.bench import report
-from frogzmq.workbench.bench.launch import LayoutOutcome, run_layout
+from frogzmq.workbench.bench.launch import LayoutResult, run_layout
 from frogzmq.workbench.bench.spec import (
     COLLECTIVES,
     COLLECTIVES_SIZE,
     DDP,
     DDP_SIZE,
-    SIZES,
+    DEFAULT_SIZES,
     RankLayout,
     Spec,
     format_size,
@@ -34,11 +34,11 @@ from frogzmq.workbench.bench.spec import (
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
 
-_STARTING_S = 60.0
+_STARTUP_ALLOWANCE_S = 60.0
 """The part of a run's timeout that allows for processes to start and exit."""
 
 
-def _numbers(text: str, option: str) -> list[int]:
+def _parse_numbers(text: str, option: str) -> list[int]:
     try:
         return [int(item) for item in text.split(",")]
     except ValueError:
@@ -51,7 +51,7 @@ def make_spec(
     sizes: str, seconds: float, backends: str, collectives: bool = False, ddp: bool = False
 ) -> Spec:
     """Parse the options shared by all layouts. Raises ``typer.BadParameter`` if one is invalid."""
-    default_sizes = (DDP_SIZE,) if ddp else (COLLECTIVES_SIZE,) if collectives else SIZES
+    default_sizes = (DDP_SIZE,) if ddp else (COLLECTIVES_SIZE,) if collectives else DEFAULT_SIZES
     try:
         parsed_sizes = tuple(parse_size(item) for item in sizes.split(",")) if sizes else default_sizes
     except ValueError as error:
@@ -72,7 +72,7 @@ def make_spec(
 def make_layouts(ranks: str, peers: str) -> list[RankLayout]:
     """Return every combination of rank count and peer count that has at least one rank per peer."""
     try:
-        pairs = [(r, p) for p in _numbers(peers, "--peers") for r in _numbers(ranks, "--ranks")]
+        pairs = [(r, p) for p in _parse_numbers(peers, "--peers") for r in _parse_numbers(ranks, "--ranks")]
         layouts = [RankLayout(r, p) for r, p in pairs if r >= p or min(r, p) < 1]
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--ranks/--peers") from None
@@ -84,7 +84,7 @@ def make_layouts(ranks: str, peers: str) -> list[RankLayout]:
     return layouts
 
 
-def check_parts(spec: Spec, layouts: list[RankLayout]) -> None:
+def check_divisible(spec: Spec, layouts: list[RankLayout]) -> None:
     """With --collectives, raise ``typer.BadParameter`` unless each size splits evenly across the ranks."""
     if spec.collectives != COLLECTIVES:
         return
@@ -98,7 +98,7 @@ def check_parts(spec: Spec, layouts: list[RankLayout]) -> None:
                 )
 
 
-@app.command(context_settings=HELP)
+@app.command(context_settings=CONTEXT_SETTINGS)
 def bench(
     sizes: Annotated[
         str, typer.Option(help="Comma-separated tensor sizes in bytes. Defaults to 4,4k,256k,4M,64M.")
@@ -149,16 +149,16 @@ def bench(
     layouts = make_layouts(
         ranks or ("4" if single_layout else "2,4"), peers or ("1" if single_layout else "1,2")
     )
-    check_parts(spec, layouts)
+    check_divisible(spec, layouts)
     for signum in (signal.SIGINT, signal.SIGTERM):  # The parent process may have set SIGINT to be ignored.
         signal.signal(signum, signal.default_int_handler)
     if json_file is not None:
-        json_file = follow(json_file, environment(), "--json")
-        check_folder(json_file, "--json")
+        json_file = expand_path(json_file, environment(), "--json")
+        check_parent_dir(json_file, "--json")
     console = new_console()
     start = time.monotonic()
     try:
-        micro = _micro(quick)
+        micro = _run_microbenchmarks(quick)
         results = _run_all(console, spec, layouts)
     except FrogError as error:
         console.print(f"The benchmark failed. {error}", style="red", markup=False, highlight=False)
@@ -170,41 +170,43 @@ def bench(
     report.show(console, results, micro, elapsed)
     if json_file is not None:
         text = json.dumps(report.as_json(spec, results, micro, elapsed), indent=1)
-        write_whole(json_file, f"{text}\n", "benchmark results")
+        write_atomic(json_file, f"{text}\n", "benchmark results")
         console.print(f"Wrote the results to {json_file}.")
 
 
-def _micro(quick: bool) -> dict[str, float]:
+def _run_microbenchmarks(quick: bool) -> dict[str, float]:
     from frogzmq.workbench.bench.micro import micro
 
     return micro(0.05 if quick else 0.3)
 
 
-def _run_all(console: Console, spec: Spec, layouts: list[RankLayout]) -> list[LayoutOutcome]:
-    results: list[LayoutOutcome] = []
+def _run_all(console: Console, spec: Spec, layouts: list[RankLayout]) -> list[LayoutResult]:
+    results: list[LayoutResult] = []
     # In addition to its measurement time, each cell needs time for tensor setup, warmup and checks.
-    timeout_s = _STARTING_S + len(spec.cells()) * (2 * spec.seconds + 30)
+    timeout_s = _STARTUP_ALLOWANCE_S + len(spec.cells()) * (2 * spec.seconds + 30)
     with console.status("") as status:
         for number, layout in enumerate(layouts, 1):
             title = f"Layout {number}/{len(layouts)}, {layout.describe()}"
             status.update(f"{title}: starting")
             layout_spec = replace(spec, ranks=layout.ranks, peers=layout.peers)
-            results.append(run_layout(layout, layout_spec, timeout_s, _teller(console, status, title)))
+            results.append(
+                run_layout(layout, layout_spec, timeout_s, _ProgressPrinter(console, status, title))
+            )
     return results
 
 
-class _teller:
+class _ProgressPrinter:
     """Shows a layout's progress: a live status line in a terminal, and otherwise one line per cell."""
 
     def __init__(self, console: Console, status: Status, title: str) -> None:
         self.console = console
         self.status = status
         self.title = title
-        self.said = ("", 0)
+        self.last_printed_cell = ("", 0)
 
     def __call__(self, collective: str, nbytes: int, fraction: float, rounds: int) -> None:
         text = f"{self.title}: {collective} of {format_size(nbytes)}, {fraction:.0%} done, {rounds} rounds"
         self.status.update(text)
-        if not self.console.is_terminal and fraction >= 1 and (collective, nbytes) != self.said:
-            self.said = (collective, nbytes)
+        if not self.console.is_terminal and fraction >= 1 and (collective, nbytes) != self.last_printed_cell:
+            self.last_printed_cell = (collective, nbytes)
             self.console.print(text)

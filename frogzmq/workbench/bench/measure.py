@@ -36,7 +36,7 @@ class SampleBlock:
 
 
 @dataclass(frozen=True)
-class Figures:
+class BackendStats:
     """Summary statistics for one backend in one cell. The field names are keys in the JSON output."""
 
     label: str
@@ -58,13 +58,13 @@ class Figures:
 
 
 @dataclass(frozen=True)
-class Sample:
+class MemorySample:
     """Memory usage in bytes at one time, given in CLOCK_MONOTONIC seconds."""
 
-    when: float
-    ranks: int
-    peers: int
-    arena: int
+    timestamp: float
+    rank_bytes: int
+    peer_bytes: int
+    arena_bytes: int
 
 
 def percentile(values: Sequence[float], fraction: float) -> float:
@@ -89,12 +89,12 @@ def slowest(per_rank: Sequence[Sequence[float]]) -> list[float]:
     return [max(times) for times in zip(*per_rank, strict=True)]
 
 
-def join_ranks(rows: Sequence[dict[str, Any]], hosts: int) -> SampleBlock:
+def merge_rank_reports(rows: Sequence[dict[str, Any]], num_hosts: int) -> SampleBlock:
     """Merge the reports of all ranks about one block."""
     identities = {(row["label"], row["collective"], row["nbytes"]) for row in rows}
     if len(identities) != 1:
         raise ValueError(f"The ranks measured different things in the same block: {sorted(identities)}.")
-    sent = [0] * hosts
+    sent = [0] * num_hosts
     for row in rows:
         sent[row["host"]] += row["sent"]
     label, collective, nbytes = identities.pop()
@@ -111,7 +111,7 @@ def join_ranks(rows: Sequence[dict[str, Any]], hosts: int) -> SampleBlock:
 
 
 def peak_memory(
-    blocks: Iterable[SampleBlock], samples: Iterable[Sample], tensors: int, own_peers: bool
+    blocks: Iterable[SampleBlock], samples: Iterable[MemorySample], tensor_bytes: int, uses_peers: bool
 ) -> int | None:
     """Return the peak memory sampled during ``blocks``, excluding the ranks' ``tensor_bytes``.
 
@@ -120,9 +120,9 @@ def peak_memory(
     """
     spans = [(block.began, block.ended) for block in blocks]
     sizes = [
-        sample.ranks - tensors + (sample.peers + sample.arena if own_peers else 0)
+        sample.rank_bytes - tensor_bytes + (sample.peer_bytes + sample.arena_bytes if uses_peers else 0)
         for sample in samples
-        if any(start <= sample.when <= end for start, end in spans)
+        if any(start <= sample.timestamp <= end for start, end in spans)
     ]
     return max(0, *sizes) if sizes else None
 
@@ -133,13 +133,13 @@ def select(blocks: Iterable[SampleBlock], label: str, collective: str, nbytes: i
     return [block for block in blocks if (block.label, block.collective, block.nbytes) == wanted]
 
 
-def summarise(
+def summarize(
     label: str,
     nbytes: int,
     blocks: Sequence[SampleBlock],
     memory: int | None = None,
     collective: str = "all_reduce",
-) -> Figures:
+) -> BackendStats:
     """Compute one backend's statistics for a cell. Raises ``ValueError`` if it has no iterations."""
     backend_blocks = select(blocks, label, collective, nbytes)
     times = [seconds for block in backend_blocks for seconds in block.iterations]
@@ -148,7 +148,7 @@ def summarise(
     ops = sum(block.ops for block in backend_blocks)
     cpu = sum(block.cpu_s for block in backend_blocks) / ops
     sent = [sum(column) / ops for column in zip(*(block.sent for block in backend_blocks), strict=True)]
-    return Figures(
+    return BackendStats(
         label=label,
         nbytes=nbytes,
         count=len(times),
@@ -163,6 +163,6 @@ def summarise(
     )
 
 
-def ratio(base: Figures, other: Figures) -> float:
+def ratio(base: BackendStats, other: BackendStats) -> float:
     """Return the speedup of ``other`` over ``base``."""
     return base.median_s / other.median_s

@@ -11,7 +11,7 @@ from frogzmq.digests import CHUNK_BYTES, digest_chunk
 from frogzmq.reduce.kernels import reduce_into
 from frogzmq.types import ReduceOp, dtype_of
 
-_TOTAL = 32 << 20
+_PASS_BYTES = 32 << 20
 """Bytes processed per pass, chosen to exceed the CPU caches."""
 
 
@@ -23,14 +23,14 @@ def micro(seconds: float = 0.3) -> dict[str, float]:
     The names are keys in the JSON output.
     """
     rng = np.random.default_rng(0)
-    left = rng.random(_TOTAL // 4, dtype=np.float32).view(np.uint8)
-    right = rng.random(_TOTAL // 4, dtype=np.float32).view(np.uint8)
+    left = rng.random(_PASS_BYTES // 4, dtype=np.float32).view(np.uint8)
+    right = rng.random(_PASS_BYTES // 4, dtype=np.float32).view(np.uint8)
     out = np.ones_like(left)  # Writing every page now keeps page faults out of the measurements.
 
     def over_chunks(process: Callable[[int, int], object]) -> Callable[[], None]:
         def run_pass() -> None:
-            for start in range(0, _TOTAL, CHUNK_BYTES):
-                process(start, min(start + CHUNK_BYTES, _TOTAL))
+            for start in range(0, _PASS_BYTES, CHUNK_BYTES):
+                process(start, min(start + CHUNK_BYTES, _PASS_BYTES))
 
         return run_pass
 
@@ -46,17 +46,17 @@ def micro(seconds: float = 0.3) -> dict[str, float]:
         "hash": over_chunks(lambda a, b: digest_chunk(left[a:b])),
         "fold float32": over_chunks(reduce("float32")),
     }
-    rates = {name: _rate(job, seconds) for name, job in jobs.items()}
+    rates = {name: _best_rate(job, seconds) for name, job in jobs.items()}
     # Random float32 bytes contain NaNs and infinities when read as 16-bit floats, so use float16 ones.
-    float16_ones = np.full(_TOTAL // 2, 0x3C00, dtype=np.uint16).view(np.uint8)
+    float16_ones = np.full(_PASS_BYTES // 2, 0x3C00, dtype=np.uint16).view(np.uint8)
     left[:] = float16_ones
     right[:] = float16_ones
     for dtype in ("bfloat16", "float16"):
-        rates[f"fold {dtype}"] = _rate(over_chunks(reduce(dtype)), seconds)
+        rates[f"fold {dtype}"] = _best_rate(over_chunks(reduce(dtype)), seconds)
     return rates
 
 
-def _rate(job: Callable[[], None], seconds: float) -> float:
+def _best_rate(job: Callable[[], None], seconds: float) -> float:
     best = float("inf")
     deadline = time.perf_counter() + seconds
     while True:
@@ -65,4 +65,4 @@ def _rate(job: Callable[[], None], seconds: float) -> float:
         end = time.perf_counter()
         best = min(best, end - start)
         if end > deadline:
-            return _TOTAL / best / 1e9
+            return _PASS_BYTES / best / 1e9

@@ -19,9 +19,9 @@ from frogzmq.wire import limits, local, messages
 # ----------------------------------------------------------------------------------------------------
 # Process and socket statistics from Linux: CPU time, private memory and bytes sent over TCP.
 
-_SENT = 200
-_RESENT = 208
-_INFO_BYTES = 216
+_BYTES_SENT_OFFSET = 200
+_BYTES_RETRANS_OFFSET = 208
+_MIN_TCP_INFO_BYTES = 216
 """The offsets of tcpi_bytes_sent and tcpi_bytes_retrans in struct tcp_info (Linux 4.19), and the minimum size
 of a struct that includes both."""
 
@@ -96,13 +96,13 @@ def tcp_sockets() -> list[tuple[int, int, int]]:
                 info = probe.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
             except OSError:
                 continue
-        if len(info) >= _INFO_BYTES:
-            sent, retransmitted = struct.unpack_from("=QQ", info, _SENT)
+        if len(info) >= _MIN_TCP_INFO_BYTES:
+            sent, retransmitted = struct.unpack_from("=QQ", info, _BYTES_SENT_OFFSET)
             rows.append((local_port, remote_port, sent - retransmitted))
     return rows
 
 
-def sent_to(ports: Mapping[int, int], host: int) -> int:
+def bytes_sent_to_other_hosts(ports: Mapping[int, int], host: int) -> int:
     """Return the bytes that this process has sent over TCP to ranks on machines other than ``host``.
 
     ``ports`` maps the local port of every socket of every rank to that rank's machine.
@@ -118,7 +118,7 @@ def arena_files(directories: Iterable[str]) -> list[Path]:
 # ----------------------------------------------------------------------------------------------------
 # Querying a local peer for its status snapshot over its Unix socket, as the command-line tools do.
 
-SOCKET = "peer.sock"
+SOCKET_NAME = "peer.sock"
 
 
 @dataclass(frozen=True)
@@ -132,16 +132,16 @@ class PeerView:
     snapshot: dict[str, Any]
 
 
-def ask_peer(runtime_dir: Path, *, stop: bool = False, deadline_s: float = 2.0) -> PeerView | None:
+def query_peer(runtime_dir: Path, *, stop: bool = False, timeout_s: float = 2.0) -> PeerView | None:
     """Return a snapshot of the peer that serves ``runtime_dir``, or None if it does not respond in time.
 
     If ``stop`` is true, ask the peer to stop instead and return None.
     """
-    deadline = time.monotonic() + deadline_s
+    deadline = time.monotonic() + timeout_s
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
-        connection.settimeout(deadline_s)
+        connection.settimeout(timeout_s)
         try:
-            connection.connect(os.fspath(runtime_dir / SOCKET))
+            connection.connect(os.fspath(runtime_dir / SOCKET_NAME))
             hello = local.LocalHello(
                 protocol=messages.PROTOCOL,
                 pid=os.getpid(),
@@ -152,12 +152,12 @@ def ask_peer(runtime_dir: Path, *, stop: bool = False, deadline_s: float = 2.0) 
             for message in (hello, local.Stop() if stop else local.Peek()):
                 for datagram in local.encode_json(message):
                     connection.send(datagram)
-            return None if stop else _read(connection, deadline)
+            return None if stop else _read_snapshot(connection, deadline)
         except (OSError, WireError):
             return None
 
 
-def _read(connection: socket.socket, deadline: float) -> PeerView | None:
+def _read_snapshot(connection: socket.socket, deadline: float) -> PeerView | None:
     assembler = local.Assembler(local.FROM_PEER)
     welcome: local.LocalWelcome | None = None
     while time.monotonic() < deadline:
@@ -167,7 +167,7 @@ def _read(connection: socket.socket, deadline: float) -> PeerView | None:
         message = assembler.feed(datagram)
         if isinstance(message, local.LocalWelcome):
             welcome = message
-        elif isinstance(message, local.Peeked) and welcome is not None:
+        elif isinstance(message, local.PeekReply) and welcome is not None:
             return PeerView(welcome.pid, welcome.who.name, tuple(welcome.arena), dict(message.snapshot))
         elif isinstance(message, local.Error):
             return None

@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from frogzmq import __version__
-from frogzmq.workbench.bench.launch import LayoutOutcome
+from frogzmq.workbench.bench.launch import LayoutResult
 from frogzmq.workbench.bench.measure import ratio
 from frogzmq.workbench.bench.spec import Spec, format_size
 
@@ -28,14 +28,14 @@ NOTES = (
     "others. Arena memory that a peer retains for reuse also counts in later rows.",
 )
 
-SEVERAL = (
+MULTI_PEER_NOTE = (
     "With several peers, each represents a machine, but all share this machine's cores and no network link "
     "is emulated. Those rows show the CPU cost of communicating between machines. To measure over emulated "
     "links, use `frogzmq lab bench`."
 )
 
 
-def layout_table(result: LayoutOutcome) -> Table:
+def layout_table(result: LayoutResult) -> Table:
     """Return the table for one layout, with one row per collective, size and backend."""
     collectives = {collective for collective, _ in result.cells}
     sizes = {nbytes for _, nbytes in result.cells}
@@ -98,7 +98,7 @@ def micro_table(rates: dict[str, float]) -> Table:
     return table
 
 
-def show(console: Console, results: list[LayoutOutcome], micro: dict[str, float], elapsed_s: float) -> None:
+def show(console: Console, results: list[LayoutResult], micro: dict[str, float], elapsed_s: float) -> None:
     """Print all result tables, followed by notes that explain the columns."""
     parts: list[Any] = [layout_table(result) for result in results]
     if micro:
@@ -108,13 +108,13 @@ def show(console: Console, results: list[LayoutOutcome], micro: dict[str, float]
     if idle_bytes:
         notes.append(f"Private memory of an idle peer: {format_size(idle_bytes)}.")
     if any(result.layout.peers > 1 for result in results):
-        notes.append(SEVERAL)
+        notes.append(MULTI_PEER_NOTE)
     parts += [Text(note, style="dim") for note in (*notes, f"Finished in {elapsed_s:.0f} s.")]
     console.print(Group(*parts))
 
 
 def as_json(
-    spec: Spec, results: list[LayoutOutcome], micro: dict[str, float], elapsed_s: float
+    spec: Spec, results: list[LayoutResult], micro: dict[str, float], elapsed_s: float
 ) -> dict[str, Any]:
     """Return all results as JSON-serializable values, in seconds, bytes and GB/s."""
     return {

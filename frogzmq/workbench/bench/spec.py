@@ -8,7 +8,7 @@ import re
 from dataclasses import asdict, dataclass
 from enum import Enum
 
-SIZES = (4, 4 << 10, 256 << 10, 4 << 20, 64 << 20)
+DEFAULT_SIZES = (4, 4 << 10, 256 << 10, 4 << 20, 64 << 20)
 """The default tensor sizes in bytes."""
 COLLECTIVES_SIZE = 64 << 20
 """The default tensor size in bytes for ``--collectives``."""
@@ -16,35 +16,35 @@ DDP = "ddp"
 """Used in place of a collective's name to benchmark a DistributedDataParallel step."""
 DDP_SIZE = 40 << 20
 """The default gradient size in bytes for ``--ddp``."""
-MARK = "@"
+RESULT_PREFIX = "@"
 """Marks the lines of a rank's output that carry JSON messages for the launcher."""
 MAX_SIZE = 4 << 30
-MAX_BLOCK = 48
+MAX_BLOCK_ITERATIONS = 48
 """Limits the length of a block, so that the backends alternate often."""
 _UNITS = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 
 
-class Held(Enum):
+class Extent(Enum):
     """How much of the full tensor a rank holds as the input or output of a collective."""
 
-    WHOLE = "the full tensor"
-    PART = "one shard"
-    ROOT = "the full tensor on rank 0, nothing on other ranks"
-    SAME = "the input tensor"
+    FULL = "the full tensor"
+    SHARD = "one shard"
+    ROOT_ONLY = "the full tensor on rank 0, nothing on other ranks"
+    IN_PLACE = "the input tensor"
 
 
-GIVES: dict[str, tuple[Held, Held]] = {
-    "all_reduce": (Held.WHOLE, Held.SAME),
-    "broadcast": (Held.WHOLE, Held.SAME),
-    "reduce": (Held.WHOLE, Held.SAME),
-    "all_gather": (Held.PART, Held.WHOLE),
-    "gather": (Held.PART, Held.ROOT),
-    "scatter": (Held.ROOT, Held.PART),
-    "reduce_scatter": (Held.WHOLE, Held.PART),
-    "all_to_all": (Held.WHOLE, Held.WHOLE),
+TENSOR_EXTENTS: dict[str, tuple[Extent, Extent]] = {
+    "all_reduce": (Extent.FULL, Extent.IN_PLACE),
+    "broadcast": (Extent.FULL, Extent.IN_PLACE),
+    "reduce": (Extent.FULL, Extent.IN_PLACE),
+    "all_gather": (Extent.SHARD, Extent.FULL),
+    "gather": (Extent.SHARD, Extent.ROOT_ONLY),
+    "scatter": (Extent.ROOT_ONLY, Extent.SHARD),
+    "reduce_scatter": (Extent.FULL, Extent.SHARD),
+    "all_to_all": (Extent.FULL, Extent.FULL),
 }
 """The (input, output) extents of each collective."""
-COLLECTIVES = tuple(GIVES)
+COLLECTIVES = tuple(TENSOR_EXTENTS)
 
 
 @dataclass(frozen=True)
@@ -110,8 +110,13 @@ class Spec:
 
 def tensor_bytes(collective: str, nbytes: int, ranks: int) -> int:
     """Return the total size of the benchmark's input, output and reference tensors on all ranks."""
-    bytes_by_extent = {Held.WHOLE: ranks * nbytes, Held.PART: nbytes, Held.ROOT: nbytes, Held.SAME: 0}
-    return ranks * nbytes + sum(bytes_by_extent[extent] for extent in GIVES[collective])
+    bytes_by_extent = {
+        Extent.FULL: ranks * nbytes,
+        Extent.SHARD: nbytes,
+        Extent.ROOT_ONLY: nbytes,
+        Extent.IN_PLACE: 0,
+    }
+    return ranks * nbytes + sum(bytes_by_extent[extent] for extent in TENSOR_EXTENTS[collective])
 
 
 def labels_of(backends: tuple[str, ...]) -> list[str]:
@@ -129,7 +134,7 @@ def block_length(iteration_s: float, budget_s: float, ranks: int) -> int:
     must stay finite in float32.
     """
     overflow_limit = int(96 / math.log2(max(ranks, 2)))
-    return max(1, min(MAX_BLOCK, overflow_limit, round(budget_s / max(iteration_s, 1e-6))))
+    return max(1, min(MAX_BLOCK_ITERATIONS, overflow_limit, round(budget_s / max(iteration_s, 1e-6))))
 
 
 def parse_size(text: str) -> int:

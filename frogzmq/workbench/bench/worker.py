@@ -23,8 +23,8 @@ import frogzmq
 from frogzmq.config import runtime_dir
 from frogzmq.workbench.bench import probes
 from frogzmq.workbench.bench.collectives import CollectiveCase, DdpCase, make_case
-from frogzmq.workbench.bench.probes import ask_peer, bytes_sent
-from frogzmq.workbench.bench.spec import MARK, RankLayout, Spec, block_length, labels_of
+from frogzmq.workbench.bench.probes import bytes_sent, query_peer
+from frogzmq.workbench.bench.spec import RESULT_PREFIX, RankLayout, Spec, block_length, labels_of
 
 TIMEOUT = timedelta(seconds=120)
 
@@ -38,9 +38,9 @@ class Contender:
     group: Any
 
 
-def say(kind: str, **values: object) -> None:
+def emit(kind: str, **values: object) -> None:
     """Send a message to the launcher through stdout."""
-    sys.stdout.write(f"{MARK}{json.dumps({'kind': kind, **values})}\n")
+    sys.stdout.write(f"{RESULT_PREFIX}{json.dumps({'kind': kind, **values})}\n")
     sys.stdout.flush()
 
 
@@ -52,7 +52,7 @@ class BenchRank:
         self.layout = RankLayout(spec.ranks, spec.peers)
         self.rank = dist.get_rank()
         self.host = self.layout.host_of(self.rank)
-        self.first_here = self.layout.ranks_of(self.host)[0] == self.rank
+        self.is_first_local_rank = self.layout.ranks_of(self.host)[0] == self.rank
         self.runtime_dir = runtime_dir()
         self.contenders = [
             Contender(label, backend, dist.new_group(backend=backend, timeout=TIMEOUT))
@@ -61,10 +61,10 @@ class BenchRank:
         for contender in self.contenders:
             dist.all_reduce(torch.ones(1), group=contender.group)
         self.ports = self._exchange_ports()
-        view = ask_peer(self.runtime_dir) if self.first_here else None
+        view = query_peer(self.runtime_dir) if self.is_first_local_rank else None
         self.peer_pid = view.pid if view else 0
         arena = list(view.arena) if view else []
-        say("ready", rank=self.rank, pid=os.getpid(), peer=self.peer_pid, arena=arena)
+        emit("ready", rank=self.rank, pid=os.getpid(), peer=self.peer_pid, arena=arena)
         dist.barrier()
 
     def _exchange_ports(self) -> dict[int, int]:
@@ -74,14 +74,14 @@ class BenchRank:
         dist.all_gather_object(ports_by_rank, local_ports)
         return {port: self.layout.host_of(rank) for rank, ports in enumerate(ports_by_rank) for port in ports}
 
-    def agree(self, value: float) -> float:
+    def broadcast_value(self, value: float) -> float:
         """Return rank 0's value on every rank. This also acts as a barrier."""
         tensor = torch.tensor([value], dtype=torch.float64)
         dist.broadcast(tensor, 0)
         dist.barrier()
         return float(tensor.item())
 
-    def cpu(self, contender: Contender) -> float:
+    def cpu_seconds(self, contender: Contender) -> float:
         """Return this rank's CPU seconds. For frogzmq, each machine's first rank adds those of the peer."""
         include_peer = contender.backend == "frogzmq" and self.peer_pid
         return time.process_time() + (probes.cpu_seconds(self.peer_pid) if include_peer else 0.0)
@@ -94,9 +94,9 @@ class BenchRank:
         """
         if self.layout.peers == 1 or contender.backend == "frogzmq":
             return 0
-        return probes.sent_to(self.ports, self.host)
+        return probes.bytes_sent_to_other_hosts(self.ports, self.host)
 
-    def _sent_at_rest(self, contender: Contender) -> int:
+    def _sent_by_peer(self, contender: Contender) -> int:
         """Wait for all ranks, then return the bytes sent by this machine's peer, or 0 for other backends.
 
         The barrier on the control group is needed for two reasons. A rank that only sends, such as the
@@ -106,18 +106,18 @@ class BenchRank:
         dist.barrier()
         if self.layout.peers == 1 or contender.backend != "frogzmq":
             return 0
-        view = ask_peer(self.runtime_dir) if self.first_here else None
+        view = query_peer(self.runtime_dir) if self.is_first_local_rank else None
         return bytes_sent(view) if view else 0
 
-    def block(self, contender: Contender, case: CollectiveCase | DdpCase, count: int) -> dict[str, Any]:
+    def run_block(self, contender: Contender, case: CollectiveCase | DdpCase, count: int) -> dict[str, Any]:
         """Run one untimed iteration to synchronize the ranks, then ``count`` timed ones back to back."""
         group = contender.group
         clock = time.perf_counter
         case.fill()
-        before = self._sent_at_rest(contender)
+        before = self._sent_by_peer(contender)
         dist.barrier()
         sent = self._sent_by_rank(contender)
-        cpu = self.cpu(contender)
+        cpu = self.cpu_seconds(contender)
         start = time.monotonic()
         case.run(group)
         timestamps = [clock()]
@@ -125,13 +125,13 @@ class BenchRank:
             case.run(group)
             timestamps.append(clock())
         end = time.monotonic()
-        cpu = self.cpu(contender) - cpu
+        cpu = self.cpu_seconds(contender) - cpu
         sent = self._sent_by_rank(contender) - sent
-        sent += self._sent_at_rest(contender) - before
-        if case.spoils:
+        sent += self._sent_by_peer(contender) - before
+        if case.clobbers_inputs:
             case.fill()
             case.run(group)
-        case.check(contender.label, 1 if case.spoils else count + 1)
+        case.check(contender.label, 1 if case.clobbers_inputs else count + 1)
         return {
             "label": contender.label,
             "collective": case.collective,
@@ -145,14 +145,14 @@ class BenchRank:
             "iterations": [after - before for before, after in pairwise(timestamps)],
         }
 
-    def cell(self, collective: str, nbytes: int) -> None:
+    def run_cell(self, collective: str, nbytes: int) -> None:
         """Measure one cell: warm up, agree on block lengths, and alternate backends until time runs out."""
         case = make_case(collective, nbytes, self.rank, self.layout.ranks)
         lengths: dict[str, int] = {}
         for contender in self.contenders:
-            warmup_times = [min(self.block(contender, case, 2)["iterations"]) for _ in range(2)]
+            warmup_times = [min(self.run_block(contender, case, 2)["iterations"]) for _ in range(2)]
             length = block_length(min(warmup_times), self.spec.block_s, self.layout.ranks)
-            lengths[contender.label] = int(self.agree(length))
+            lengths[contender.label] = int(self.broadcast_value(length))
         start = time.monotonic()
         rounds = 0
         done = False
@@ -160,13 +160,13 @@ class BenchRank:
             # Reverse the order every round, because a block inherits the caches and CPU frequency that the
             # previous block left behind.
             for contender in self.contenders[:: 1 if rounds % 2 == 0 else -1]:
-                say("block", **self.block(contender, case, lengths[contender.label]))
+                emit("block", **self.run_block(contender, case, lengths[contender.label]))
             rounds += 1
             elapsed = time.monotonic() - start
             if self.rank == 0:
                 fraction = min(1.0, elapsed / self.spec.seconds)
-                say("progress", collective=collective, nbytes=nbytes, share=fraction, turns=rounds)
-            done = bool(self.agree(float(elapsed >= self.spec.seconds and rounds >= 2)))
+                emit("progress", collective=collective, nbytes=nbytes, share=fraction, turns=rounds)
+            done = bool(self.broadcast_value(float(elapsed >= self.spec.seconds and rounds >= 2)))
 
 
 def run(spec: Spec) -> None:
@@ -177,7 +177,7 @@ def run(spec: Spec) -> None:
     dist.init_process_group("gloo", timeout=TIMEOUT)
     rank = BenchRank(spec)
     for collective, nbytes in spec.cells():
-        rank.cell(collective, nbytes)
+        rank.run_cell(collective, nbytes)
     dist.barrier()
     dist.destroy_process_group()
 

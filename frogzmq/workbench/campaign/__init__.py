@@ -4,10 +4,10 @@ The results are saved in a JSON record, from which a report can be generated.
 
 ``systems``    the systems to compare, the campaign settings, and the order of the runs
 ``record``     the JSON record of settings, versions and all runs, including failed ones
-``trainings``  the workloads (models and datasets)
+``workloads``  the workloads (models and datasets)
 ``worker``     one rank of one run
-``rival``      an adapter for torchft's streaming DiLoCo
-``play``       executes the runs one after another, each in a new lab
+``torchft_adapter``  an adapter for torchft's streaming DiLoCo
+``runner``     executes the runs one after another, each in a new lab
 ``figures``    medians, speedups and bitwise comparisons of the final parameters
 ``report``     a Markdown report of one or more records
 ``plots``      the plots in a report

@@ -10,11 +10,11 @@ from pydantic import BaseModel
 from frogzmq.workbench.campaign.record import Record, Run
 from frogzmq.workbench.campaign.systems import GLOO, VARIANTS
 
-DIGITS = 6
+LOSS_DIGITS = 6
 """Losses are printed and compared to this many significant digits, roughly the precision of float32."""
 
 
-class FigureRow(BaseModel):
+class SystemStats(BaseModel):
     """Statistics over the runs of one system in one cell. The field names are keys in the JSON output.
 
     A field is None if it needs a successful run of this system, or of Gloo, and there is none.
@@ -62,8 +62,8 @@ class Cell(BaseModel):
 
     ranks_per_host: int
     bucket_view: bool
-    rows: list[FigureRow]
-    variants: list[FigureRow]
+    rows: list[SystemStats]
+    variants: list[SystemStats]
 
     @property
     def title(self) -> str:
@@ -85,7 +85,7 @@ def cells(record: Record) -> list[Cell]:
             by_name = {name: [r for r in runs if r.turn.system == name] for name in settings.systems}
             gloo_runs = [run for run in by_name.get(GLOO, []) if not run.error]
             rows = [
-                _row(name, system_runs, gloo_runs, record)
+                _system_stats(name, system_runs, gloo_runs, record)
                 for name, system_runs in by_name.items()
                 if system_runs
             ]
@@ -100,7 +100,7 @@ def cells(record: Record) -> list[Cell]:
     return result
 
 
-def _row(name: str, runs: Sequence[Run], gloo_runs: Sequence[Run], record: Record) -> FigureRow:
+def _system_stats(name: str, runs: Sequence[Run], gloo_runs: Sequence[Run], record: Record) -> SystemStats:
     successful = [run for run in runs if not run.error]
     times = [run.elapsed_s for run in successful]
     median = statistics.median(times) if times else None
@@ -109,19 +109,19 @@ def _row(name: str, runs: Sequence[Run], gloo_runs: Sequence[Run], record: Recor
     hashes = [{rank_result.parameter_hash for rank_result in run.shards} for run in successful]
     all_hashes = set().union(*hashes)
     losses = _losses(successful)
-    return FigureRow(
+    return SystemStats(
         system=name,
         done=len(successful),
         failed=len(runs) - len(successful),
         times_s=times,
         median_s=median,
-        steps_per_s=record.settings.steps / statistics.median(map(_stepping, successful))
+        steps_per_s=record.settings.steps / statistics.median(map(_stepping_time_s, successful))
         if successful
         else None,
         band=(max(times) - min(times)) / median if median else None,
         ratio=gloo_median / median if gloo_median and median else None,
         of_floor=median / (record.settings.steps * record.floor_s) if median and comparable else None,
-        ranks_apart_s=max((_apart(run) for run in successful), default=None),
+        ranks_apart_s=max((_rank_spread_s(run) for run in successful), default=None),
         losses=losses,
         same_loss=len(losses) == 1 and losses == _losses(gloo_runs) if successful and gloo_runs else None,
         ranks_equal=all(len(run_hashes) == 1 for run_hashes in hashes) if successful else None,
@@ -135,12 +135,12 @@ def _row(name: str, runs: Sequence[Run], gloo_runs: Sequence[Run], record: Recor
     )
 
 
-def _stepping(run: Run) -> float:
+def _stepping_time_s(run: Run) -> float:
     """Return the slowest rank's time for the steps, excluding the synchronization after the last one."""
     return max(rank_result.elapsed_s - rank_result.finish_s for rank_result in run.shards)
 
 
-def _apart(run: Run) -> float:
+def _rank_spread_s(run: Run) -> float:
     """Return the time difference between the slowest and the fastest rank."""
     times = [rank_result.elapsed_s for rank_result in run.shards]
     return max(times) - min(times)
@@ -148,7 +148,8 @@ def _apart(run: Run) -> float:
 
 def _losses(runs: Sequence[Run]) -> list[str]:
     return sorted(
-        {f"{rank_result.held_out_loss:#.{DIGITS}g}" for run in runs for rank_result in run.shards}, key=float
+        {f"{rank_result.held_out_loss:#.{LOSS_DIGITS}g}" for run in runs for rank_result in run.shards},
+        key=float,
     )
 
 

@@ -13,35 +13,35 @@ import typer
 from frogzmq.commands import console, new_app
 from frogzmq.config import environment
 from frogzmq.errors import ConfigError
-from frogzmq.files import check_folder, follow
-from frogzmq.workbench.campaign.record import Record, go_on, read_record, versions
+from frogzmq.files import check_parent_dir, expand_path
+from frogzmq.workbench.campaign.record import Record, read_record, resume_record, versions
 from frogzmq.workbench.campaign.systems import (
     MODES,
     ORDERS,
     TORCHFT,
-    USUAL,
     VARIANTS,
+    WORKLOAD_DEFAULTS,
     Settings,
-    TrainingName,
-    system,
+    WorkloadName,
+    parse_system,
 )
 from frogzmq.workbench.lab.emulator import build
-from frogzmq.workbench.lab.lab import end_on_signals, refusal
+from frogzmq.workbench.lab.lab import interrupt_on_signals, unavailable_reason
 from frogzmq.workbench.lab.layout import Layout, load_layout
-from frogzmq.workbench.lab.main import LayoutName, congestion_of
+from frogzmq.workbench.lab.main import LayoutArgument, resolve_congestion
 
 app = new_app(
     "Compare Gloo and frogzmq by running the same training workload with each over emulated links. "
     "Running a campaign requires Linux and root."
 )
-FAILED = 1
-MOST_RANKS = 16
-SYSTEMS = "gloo,auto,shard,faithful,auto:gloo"
+EXIT_RUNS_FAILED = 1
+MAX_RANKS_PER_HOST = 16
+DEFAULT_SYSTEMS = "gloo,auto,shard,faithful,auto:gloo"
 
 TrainingOption = Annotated[
     str, typer.Option(help="The workload: digits (0.2 MB of gradients per step) or text (44 MB).")
 ]
-Systems = Annotated[
+SystemsOption = Annotated[
     str,
     typer.Option(
         help=f"Comma-separated systems to compare. Each is gloo, a frogzmq mode ({', '.join(MODES)}), or a "
@@ -49,23 +49,27 @@ Systems = Annotated[
         f"reduction order ({', '.join(ORDERS)}). For example, auto:gloo sums in the same order as Gloo."
     ),
 ]
-Repeats = Annotated[int, typer.Option(min=1, help="Number of runs per system and configuration.")]
-PerHost = Annotated[
+RepeatsOption = Annotated[int, typer.Option(min=1, help="Number of runs per system and configuration.")]
+RanksPerHostOption = Annotated[
     str, typer.Option(metavar="NUMBERS", help="Comma-separated numbers of ranks per machine, such as 1,2.")
 ]
-Views = Annotated[str, typer.Option(help="DDP's gradient_as_bucket_view: on, off, or on,off to run both.")]
-Steps = Annotated[int, typer.Option(min=0, help="Training steps per run. 0 uses the workload's default.")]
-ControlOption = Annotated[
+BucketViewOption = Annotated[
+    str, typer.Option(help="DDP's gradient_as_bucket_view: on, off, or on,off to run both.")
+]
+StepsOption = Annotated[
+    int, typer.Option(min=0, help="Training steps per run. 0 uses the workload's default.")
+]
+CongestionOption = Annotated[
     str, typer.Option(help="TCP congestion control: bbr or cubic. Defaults to the layout's setting.")
 ]
-Declare = Annotated[
+DeclareOption = Annotated[
     bool, typer.Option("--declare", help="Set each peer's uplink and downlink settings from the layout.")
 ]
-Timeout = Annotated[
+TimeoutOption = Annotated[
     float,
     typer.Option(min=0, metavar="SECONDS", help="Timeout per run. 0 derives it from the layout's bandwidth."),
 ]
-RecordFile = Annotated[
+RecordFileOption = Annotated[
     Path | None,
     typer.Option(
         metavar="FILE",
@@ -73,19 +77,19 @@ RecordFile = Annotated[
         "Defaults to LAYOUT-TRAINING-CC.json.",
     ),
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="Print the results as JSON.")]
+JsonOption = Annotated[bool, typer.Option("--json", help="Print the results as JSON.")]
 
 
 @app.command()
 def run(  # noqa: PLR0913  There is one parameter per command-line option.
-    layout: LayoutName,
+    layout: LayoutArgument,
     *,
     training: TrainingOption = "digits",
-    systems: Systems = SYSTEMS,
-    repeats: Repeats = 3,
-    ranks_per_host: PerHost = "1",
-    bucket_view: Views = "on",
-    steps: Steps = 0,
+    systems: SystemsOption = DEFAULT_SYSTEMS,
+    repeats: RepeatsOption = 3,
+    ranks_per_host: RanksPerHostOption = "1",
+    bucket_view: BucketViewOption = "on",
+    steps: StepsOption = 0,
     batch: Annotated[
         int, typer.Option(min=0, help="Batch size per rank. 0 uses the workload's default.")
     ] = 0,
@@ -108,11 +112,11 @@ def run(  # noqa: PLR0913  There is one parameter per command-line option.
             "to emulate computation on a GPU.",
         ),
     ] = 0.0,
-    cc: ControlOption = "",
-    declare: Declare = False,
-    timeout: Timeout = 0.0,
-    out: RecordFile = None,
-    as_json: AsJson = False,
+    cc: CongestionOption = "",
+    declare: DeclareOption = False,
+    timeout: TimeoutOption = 0.0,
+    out: RecordFileOption = None,
+    as_json: JsonOption = False,
 ) -> None:
     """Run a campaign and save its results in a JSON record.
 
@@ -122,33 +126,33 @@ def run(  # noqa: PLR0913  There is one parameter per command-line option.
     Example: frogzmq campaign run homes
     """
     loaded_layout = load_layout(layout)
-    name = _training(training)
-    defaults = USUAL[name]
+    name = _parse_workload(training)
+    defaults = WORKLOAD_DEFAULTS[name]
     settings = Settings(
         layout=Path(layout).stem,
         training=name,
-        congestion=congestion_of(cc, loaded_layout),
+        congestion=resolve_congestion(cc, loaded_layout),
         steps=steps or defaults.steps,
         batch=batch or defaults.batch,
         lr=lr or defaults.lr,
         every=every,
-        systems=[system(system_name).name for system_name in _words(systems)],
-        ranks_per_host=_numbers(ranks_per_host),
-        bucket_view=_switches(bucket_view),
+        systems=[parse_system(system_name).name for system_name in _split_list(systems)],
+        ranks_per_host=_parse_ranks_per_host(ranks_per_host),
+        bucket_view=_parse_bucket_view(bucket_view),
         repeats=repeats,
         declare=declare,
         pace=pace,
     )
     _check_systems(settings)
-    reason = refusal()
+    reason = unavailable_reason()
     if reason:
         raise ConfigError(f"A campaign needs a lab, which cannot be created on this machine: {reason}.")
-    path = follow(out or f"{settings.layout}-{name}-{settings.congestion}.json", environment(), "--out")
-    check_folder(path, "--out")
-    record = go_on(path, new_record(settings, loaded_layout))
-    _play(record, path, timeout)
-    _show([record], as_json)
-    raise typer.Exit(FAILED if any(run.error for run in record.runs) else 0)
+    path = expand_path(out or f"{settings.layout}-{name}-{settings.congestion}.json", environment(), "--out")
+    check_parent_dir(path, "--out")
+    record = resume_record(path, new_record(settings, loaded_layout))
+    _execute(record, path, timeout)
+    _print_results([record], as_json)
+    raise typer.Exit(EXIT_RUNS_FAILED if any(run.error for run in record.runs) else 0)
 
 
 @app.command()
@@ -162,17 +166,17 @@ def report(
     plots: Annotated[
         bool, typer.Option("--plots/--no-plots", help="Whether to include plots, which need matplotlib.")
     ] = True,
-    as_json: AsJson = False,
+    as_json: JsonOption = False,
 ) -> None:
     """Generate a Markdown report with tables and plots from campaign records."""
     env = environment()
-    loaded_records = [read_record(follow(path, env)) for path in records]
+    loaded_records = [read_record(expand_path(path, env)) for path in records]
     if as_json:
-        _show(loaded_records, as_json)
+        _print_results(loaded_records, as_json)
         return
     from frogzmq.workbench.campaign.report import write_report
 
-    print(write_report(loaded_records, follow(out, env, "--out"), plots=plots))
+    print(write_report(loaded_records, expand_path(out, env, "--out"), plots=plots))
 
 
 def _check_systems(settings: Settings) -> None:
@@ -187,30 +191,33 @@ def _check_systems(settings: Settings) -> None:
         )
 
 
-def _training(name: str) -> TrainingName:
-    for known in USUAL:
+def _parse_workload(name: str) -> WorkloadName:
+    for known in WORKLOAD_DEFAULTS:
         if name.lower() == known:
             return known
-    raise ConfigError(f"Unknown workload {name!r} for --training. Choose from: {', '.join(USUAL)}.")
+    raise ConfigError(
+        f"Unknown workload {name!r} for --training. Choose from: {', '.join(WORKLOAD_DEFAULTS)}."
+    )
 
 
-def _numbers(text: str) -> list[int]:
-    numbers = [int(item) if item.isdecimal() else 0 for item in _words(text)]
-    if not all(1 <= number <= MOST_RANKS for number in numbers):
+def _parse_ranks_per_host(text: str) -> list[int]:
+    numbers = [int(item) if item.isdecimal() else 0 for item in _split_list(text)]
+    if not all(1 <= number <= MAX_RANKS_PER_HOST for number in numbers):
         raise ConfigError(
-            f"Invalid value {text!r} for --ranks-per-host. Use numbers from 1 to {MOST_RANKS}, such as 1,2."
+            f"Invalid value {text!r} for --ranks-per-host. Use numbers from 1 to {MAX_RANKS_PER_HOST}, such "
+            "as 1,2."
         )
     return numbers
 
 
-def _switches(text: str) -> list[bool]:
+def _parse_bucket_view(text: str) -> list[bool]:
     known = {"on": True, "off": False}
-    if not set(_words(text)) <= set(known):
+    if not set(_split_list(text)) <= set(known):
         raise ConfigError(f"Invalid value {text!r} for --bucket-view. Use on, off or on,off.")
-    return [known[item] for item in _words(text)]
+    return [known[item] for item in _split_list(text)]
 
 
-def _words(text: str) -> list[str]:
+def _split_list(text: str) -> list[str]:
     """Split a comma-separated list into lowercase items, without duplicates."""
     return list(dict.fromkeys(item.strip() for item in text.lower().split(",")))
 
@@ -218,40 +225,40 @@ def _words(text: str) -> list[str]:
 def new_record(settings: Settings, layout: Layout) -> Record:
     """Create a record that has no runs yet."""
     current_versions = versions()
-    from frogzmq.workbench.campaign.trainings import size_of
+    from frogzmq.workbench.campaign.workloads import model_size
 
-    parameters, nbytes = size_of(settings.training)
+    parameters, nbytes = model_size(settings.training)
     return Record(
         settings=settings,
-        layout=Layout.model_validate(layout.written()),
+        layout=Layout.model_validate(layout.to_file_data()),
         versions=current_versions,
         parameters=parameters,
         gradient_bytes=nbytes,
-        floor_s=max(layout.floor_s(nbytes), layout.together_s(nbytes)),
+        floor_s=max(layout.slowest_link_bound_s(nbytes), layout.total_bandwidth_bound_s(nbytes)),
     )
 
 
-def _play(record: Record, path: Path, timeout_s: float) -> None:
-    from frogzmq.workbench.campaign.play import patience_s, play
+def _execute(record: Record, path: Path, timeout_s: float) -> None:
+    from frogzmq.workbench.campaign.runner import default_timeout_s, run_campaign
 
-    end_on_signals()
+    interrupt_on_signals()
     build()  # Build the emulator first, so that a missing compiler is not recorded as a failed run.
     record.write(path)
     try:
-        play(record, path, timeout_s or patience_s(record), _say)
+        run_campaign(record, path, timeout_s or default_timeout_s(record), _log)
     except KeyboardInterrupt:
         done = len(record.runs)
-        remaining = len(record.waiting())
-        _say(f"Interrupted. {path} contains {done} of {done + remaining} runs. Repeat the command to resume.")
+        remaining = len(record.pending_runs())
+        _log(f"Interrupted. {path} contains {done} of {done + remaining} runs. Repeat the command to resume.")
         raise
-    _say(f"All runs are saved in {path}. Generate a report with `frogzmq campaign report {path}`.")
+    _log(f"All runs are saved in {path}. Generate a report with `frogzmq campaign report {path}`.")
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def _show(records: list[Record], as_json: bool) -> None:
+def _print_results(records: list[Record], as_json: bool) -> None:
     """Print the results to stdout, as tables or as JSON."""
     from frogzmq.workbench.campaign.figures import cells
 

@@ -25,8 +25,8 @@ STYLE: dict[Any, Any] = {
     "font.size": 9,
     "axes.axisbelow": True,
 }
-GLOO = "#9aa0a6"
-OURS = "#2e8b57"
+GLOO_COLOR = "#9aa0a6"
+FROGZMQ_COLOR = "#2e8b57"
 
 
 def draw(record: Record, directory: Path, prefix: str) -> list[str]:
@@ -67,7 +67,7 @@ def _side_by_side(plotted_cells: Sequence[Cell], plot: Callable[[Axes, Cell], No
 def _elapsed(axes: Axes, cell: Cell, record: Record) -> None:
     """Draw a bar for each system's median time, a point for each run, and a line at the lower bound."""
     rows = [row for row in cell.rows if row.median_s is not None]
-    colors = [GLOO if row.system == "gloo" else OURS for row in rows]
+    colors = [GLOO_COLOR if row.system == "gloo" else FROGZMQ_COLOR for row in rows]
     axes.bar([row.system for row in rows], [row.median_s or 0 for row in rows], color=colors)
     for row in rows:
         axes.plot([row.system] * len(row.times_s), row.times_s, "k.", alpha=0.6)
@@ -81,7 +81,7 @@ def _spread(axes: Axes, cell: Cell) -> None:
     for row in cell.rows:
         if row.median_s and len(row.times_s) > 1:
             deviations = [(seconds / row.median_s - 1) * 100 for seconds in row.times_s]
-            color = GLOO if row.system == "gloo" else OURS
+            color = GLOO_COLOR if row.system == "gloo" else FROGZMQ_COLOR
             axes.plot(
                 [row.system] * 2, [min(deviations), max(deviations)], color=color, linewidth=6, alpha=0.5
             )
@@ -121,11 +121,11 @@ def _timeline(axes: Axes, runs: Sequence[Run], record: Record, ranks_per_host: i
         received = [arrival for arrival in arrivals if arrival.seen_by == host_index]
         y_positions = [sources.index(tuple(a.ranks)) - 0.3 + 0.6 * host_index / len(names) for a in received]
         axes.plot([a.at_s for a in received], y_positions, ".", color=f"C{host_index}", alpha=0.5, label=name)
-    axes.set_yticks(range(len(sources)), [giver(names, ranks, ranks_per_host) for ranks in sources])
+    axes.set_yticks(range(len(sources)), [source_label(names, ranks, ranks_per_host) for ranks in sources])
     axes.grid(axis="x", alpha=0.3)
 
 
-def giver(names: Sequence[str], ranks: Sequence[int], ranks_per_host: int) -> str:
+def source_label(names: Sequence[str], ranks: Sequence[int], ranks_per_host: int) -> str:
     """Return a contribution's label: its machine, plus its ranks unless it covers the whole machine."""
     name = names[ranks[0] // ranks_per_host]
     return name if len(ranks) == ranks_per_host else f"{name}.{'+'.join(map(str, ranks))}"

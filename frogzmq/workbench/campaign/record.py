@@ -20,20 +20,20 @@ from pydantic import BaseModel, ConfigDict, FiniteFloat, field_serializer
 import frogzmq
 from frogzmq.config import as_settings
 from frogzmq.errors import ConfigError
-from frogzmq.files import read_json, write_whole
-from frogzmq.workbench.campaign.systems import Settings, Turn, schedule
+from frogzmq.files import read_json, write_atomic
+from frogzmq.workbench.campaign.systems import RunSpec, Settings, schedule
 from frogzmq.workbench.lab.layout import Layout
 
-GIT_S = 10.0
+GIT_TIMEOUT_S = 10.0
 
 
-class RecordPart(BaseModel):
+class RecordModel(BaseModel):
     """Base class of the record models. Unknown keys are rejected."""
 
     model_config = ConfigDict(extra="forbid")
 
 
-class Versions(RecordPart):
+class Versions(RecordModel):
     """The software versions and hardware that a campaign ran on."""
 
     frogzmq: str
@@ -47,7 +47,7 @@ class Versions(RecordPart):
     cores: int
 
 
-class DataShard(RecordPart):
+class RankResult(RecordModel):
     """The result of a run on one rank."""
 
     rank: int
@@ -66,7 +66,7 @@ class DataShard(RecordPart):
     skipped: int = 0
 
 
-class Arrival(RecordPart):
+class Arrival(RecordModel):
     """The arrival of a contribution at a machine, during one of the last operations of a run."""
 
     op: int
@@ -78,16 +78,16 @@ class Arrival(RecordPart):
     """Seconds since the operation started on the receiving machine."""
 
 
-class Run(RecordPart):
+class Run(RecordModel):
     """The result of one run. ``error`` is empty if it succeeded. Failed runs stay in the record."""
 
-    turn: Turn
+    turn: RunSpec
     """The system, configuration and repeat of this run."""
     began: str
     wall_s: float
     """The total wall time, including process startup, imports and rendezvous."""
     error: str = ""
-    shards: list[DataShard] = []
+    shards: list[RankResult] = []
     """The result of each rank, in rank order."""
     sent: list[int] = []
     """Bytes that each machine's uplink carried during the steps, including headers and retransmissions."""
@@ -99,7 +99,7 @@ class Run(RecordPart):
         return max(rank_result.elapsed_s for rank_result in self.shards)
 
 
-class Record(RecordPart):
+class Record(RecordModel):
     """A campaign's settings and the runs completed so far."""
 
     format: Literal[1] = 1
@@ -114,20 +114,20 @@ class Record(RecordPart):
     runs: list[Run] = []
 
     @field_serializer("layout")
-    def _as_written(self, layout: Layout) -> dict[str, Any]:
-        return layout.written()
+    def _serialize_layout(self, layout: Layout) -> dict[str, Any]:
+        return layout.to_file_data()
 
     @property
     def title(self) -> str:
         """The workload, layout and congestion control, for use as a heading."""
         return f"{self.settings.training} over {self.settings.layout}, {self.settings.congestion}"
 
-    def waiting(self) -> list[Turn]:
+    def pending_runs(self) -> list[RunSpec]:
         """Return the runs that have not been executed yet, in schedule order."""
         done = {run.turn for run in self.runs}
         return [spec for spec in schedule(self.settings) if spec not in done]
 
-    def left_s(self, pending: Sequence[Turn]) -> float | None:
+    def estimate_remaining_s(self, pending: Sequence[RunSpec]) -> float | None:
         """Estimate the seconds needed for the pending runs, or return None if no run has succeeded yet.
 
         Each estimate is the median over earlier runs with the same system and ranks per machine, or over
@@ -139,7 +139,7 @@ class Record(RecordPart):
         overall_median = statistics.median(run.wall_s for run in successful)
         total = 0.0
         for spec in pending:
-            similar = [run.wall_s for run in successful if _kind(run.turn) == _kind(spec)]
+            similar = [run.wall_s for run in successful if _similarity_key(run.turn) == _similarity_key(spec)]
             total += statistics.median(similar) if similar else overall_median
         return total
 
@@ -148,10 +148,10 @@ class Record(RecordPart):
         data = self.model_dump(mode="json")
         runs = ",\n  ".join(json.dumps(run) for run in data.pop("runs"))
         head = json.dumps(data, indent=1).removesuffix("\n}")
-        write_whole(path, f'{head},\n "runs": [\n  {runs}\n ]\n}}\n', "campaign record")
+        write_atomic(path, f'{head},\n "runs": [\n  {runs}\n ]\n}}\n', "campaign record")
 
 
-def _kind(spec: Turn) -> tuple[str, int]:
+def _similarity_key(spec: RunSpec) -> tuple[str, int]:
     return spec.system, spec.ranks_per_host
 
 
@@ -160,7 +160,7 @@ def read_record(path: Path) -> Record:
     return as_settings(str(path), read_json(path, "campaign record"), Record)
 
 
-def go_on(path: Path, fresh: Record) -> Record:
+def resume_record(path: Path, fresh: Record) -> Record:
     """Return the record at ``path`` for resuming, or ``fresh`` if that file is missing or has no runs.
 
     Raises:
@@ -176,8 +176,8 @@ def go_on(path: Path, fresh: Record) -> Record:
     new = fresh.model_copy(
         update={"settings": fresh.settings.model_copy(update={"repeats": repeats}), "runs": old.runs}
     )
-    before = _decisive(old)
-    after = _decisive(new)
+    before = _resume_fingerprint(old)
+    after = _resume_fingerprint(new)
     differences = [
         f"{key} was {before[key]!r} and is now {after[key]!r}" for key in after if before[key] != after[key]
     ]
@@ -189,10 +189,10 @@ def go_on(path: Path, fresh: Record) -> Record:
     return new
 
 
-def _decisive(record: Record) -> dict[str, Any]:
+def _resume_fingerprint(record: Record) -> dict[str, Any]:
     """Return the values that must match for a campaign to resume. The keys appear in error messages."""
     settings = record.settings.model_dump(exclude={"repeats"})
-    rest = {"layout contents": record.layout.written(), "parameters": record.parameters}
+    rest = {"layout contents": record.layout.to_file_data(), "parameters": record.parameters}
     return settings | record.versions.model_dump() | rest
 
 
@@ -220,7 +220,7 @@ def _commit() -> str:
     try:
         command = ["git", "-C", os.fspath(root), "describe", "--always", "--abbrev=12", "--exclude=*"]
         result = subprocess.run(
-            [*command, "--dirty=+"], capture_output=True, text=True, timeout=GIT_S, check=False
+            [*command, "--dirty=+"], capture_output=True, text=True, timeout=GIT_TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired):
         return ""

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from frogzmq.errors import ConfigError
-from frogzmq.files import reason, write_whole
-from frogzmq.workbench.campaign.figures import DIGITS, Cell, FigureRow, cells
+from frogzmq.files import describe_os_error, write_atomic
+from frogzmq.workbench.campaign.figures import LOSS_DIGITS, Cell, SystemStats, cells
 from frogzmq.workbench.campaign.record import Record
 from frogzmq.workbench.campaign.systems import GLOO
 
@@ -18,12 +18,12 @@ How to read the tables:
 - *speedup vs Gloo*: Gloo's median time divided by this system's. Above 1, this system is faster than Gloo.
 - *time / bound*: The median time divided by the lower bound for all-reducing all gradients over these links.
 - *rank skew*: The largest time difference between the fastest and slowest rank of a run.
-- *loss matches Gloo*: Whether every run has the same loss as Gloo, to {DIGITS} significant digits.
+- *loss matches Gloo*: Whether every run has the same loss as Gloo, to {LOSS_DIGITS} significant digits.
 - *across ranks*, *across repeats*: Whether the final parameters are bitwise identical.
 - *hash matches Gloo*: Whether the parameter hash equals Gloo's. Only the order `gloo` guarantees this.
 - Traffic is the median over the runs. The emulated links count it, including headers and retransmissions.
 """
-VARIANTS = (
+VARIANTS_NOTE = (
     "These variants deliberately use a different algorithm than DDP, so they are not comparable with the "
     "tables above. `fresh_only` steps with the gradients that have arrived. `every_k` synchronizes once "
     "every {k} steps. `quantized` sends 8-bit or 4-bit gradients. `diloco` synchronizes once every {every} "
@@ -64,11 +64,13 @@ def write_report(records: Sequence[Record], directory: Path, *, plots: bool = Tr
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise ConfigError(f"Cannot create the directory {directory}: {reason(error, directory)}") from None
+        raise ConfigError(
+            f"Cannot create the directory {directory}: {describe_os_error(error, directory)}"
+        ) from None
     if plots:
         plot_files = [draw(record, directory, f"{number}-") for number, record in enumerate(records, 1)]
     path = directory / "report.md"
-    write_whole(path, markdown(records, plot_files), "report")
+    write_atomic(path, markdown(records, plot_files), "report")
     return path
 
 
@@ -76,7 +78,7 @@ def markdown(records: Sequence[Record], plot_files: Sequence[Sequence[str]]) -> 
     """Return the report as Markdown. ``plot_files`` lists each record's plots, relative to the report."""
     parts = ["# Training with Gloo and frogzmq"]
     if len(records) > 1:
-        parts.append(_table(_overview(records)))
+        parts.append(_markdown_table(_overview(records)))
     for record, names in zip(records, plot_files, strict=True):
         parts += _section(record, names)
     return "\n\n".join([*parts, NOTES])
@@ -88,9 +90,14 @@ def tables(records: Sequence[Record]) -> list[tuple[str, Table]]:
     for record in records:
         for cell in cells(record):
             if cell.rows:
-                titled_tables += [(f"{record.title}: {cell.title}", times(cell)), ("", results(cell))]
-        if len(variants(record)) > 1:
-            titled_tables.append((f"{record.title}: variants (not equivalent to DDP)", variants(record)))
+                titled_tables += [
+                    (f"{record.title}: {cell.title}", times_table(cell)),
+                    ("", results_table(cell)),
+                ]
+        if len(variants_table(record)) > 1:
+            titled_tables.append(
+                (f"{record.title}: variants (not equivalent to DDP)", variants_table(record))
+            )
     return titled_tables
 
 
@@ -110,33 +117,37 @@ def _overview(records: Sequence[Record]) -> Table:
 
 
 def _section(record: Record, plot_files: Sequence[str]) -> list[str]:
-    parts = [f"## {record.title}", _setting(record)]
+    parts = [f"## {record.title}", _setup_paragraph(record)]
     for cell in cells(record):
         if cell.rows:
-            parts += [f"### {cell.title}", _table(times(cell)), _table(results(cell))]
-            parts.append(_table(_traffic(cell, record)))
+            parts += [
+                f"### {cell.title}",
+                _markdown_table(times_table(cell)),
+                _markdown_table(results_table(cell)),
+            ]
+            parts.append(_markdown_table(_traffic_table(cell, record)))
     for name in plot_files:
         title, caption = CAPTIONS[Path(name).stem.rpartition("-")[2]]
         parts += [f"![{title}]({name})", f"*{title}. {caption}*"]
-    variant_rows = variants(record)
+    variant_rows = variants_table(record)
     if len(variant_rows) > 1:
         parts += [
             "### Variants",
-            VARIANTS.format(k=record.settings.k, every=record.settings.every),
-            _table(variant_rows),
+            VARIANTS_NOTE.format(k=record.settings.k, every=record.settings.every),
+            _markdown_table(variant_rows),
         ]
     failed = [run for run in record.runs if run.error]
     if failed:
-        lines = [f"- {run.turn}, repeat {run.turn.repeat + 1}: {_plain(run.error)}" for run in failed]
+        lines = [f"- {run.turn}, repeat {run.turn.repeat + 1}: {_inline_code(run.error)}" for run in failed]
         parts += ["### Failed runs", "\n".join(lines)]
     return parts
 
 
-def _setting(record: Record) -> str:
+def _setup_paragraph(record: Record) -> str:
     """Return a paragraph that describes the workload, layout and software versions."""
     settings = record.settings
     versions = record.versions
-    planned = len(record.waiting()) + len(record.runs)
+    planned = len(record.pending_runs()) + len(record.runs)
     parts = [
         f"{record.layout.about or settings.layout}. The model has {record.parameters:,} parameters and "
         f"{record.gradient_bytes / 1e6:.3g} MB of gradients. Each run takes {settings.steps} steps with a "
@@ -155,7 +166,7 @@ def _setting(record: Record) -> str:
     return "\n".join(parts)
 
 
-def times(cell: Cell) -> Table:
+def times_table(cell: Cell) -> Table:
     """Return the table of training times."""
     header = [
         "system",
@@ -173,7 +184,7 @@ def times(cell: Cell) -> Table:
             _runs(row),
             _number(row.median_s),
             _range(row),
-            _share(row.band),
+            _percent(row.band),
             "" if row.system == GLOO else _number(row.ratio),
             _number(row.of_floor),
             _number(row.ranks_apart_s),
@@ -183,7 +194,7 @@ def times(cell: Cell) -> Table:
     return [header, *rows]
 
 
-def results(cell: Cell) -> Table:
+def results_table(cell: Cell) -> Table:
     """Return the table of final losses and parameter comparisons."""
     header = [
         "system",
@@ -198,18 +209,18 @@ def results(cell: Cell) -> Table:
         [
             row.system,
             _losses(row),
-            "" if row.system == GLOO else _answer(row.same_loss),
+            "" if row.system == GLOO else _yes_no(row.same_loss),
             _equal(row.ranks_equal),
             _equal(row.repeats_equal),
             f"`{row.hashes[0][:12]}`" if len(row.hashes) == 1 else "-",
-            "" if row.system == GLOO else _answer(row.as_gloo),
+            "" if row.system == GLOO else _yes_no(row.as_gloo),
         ]
         for row in cell.rows
     ]
     return [header, *rows]
 
 
-def _traffic(cell: Cell, record: Record) -> Table:
+def _traffic_table(cell: Cell, record: Record) -> Table:
     """Return the table of MB per step and machine, and the largest upload relative to the gradient size."""
     steps = record.settings.steps
     size = record.gradient_bytes
@@ -223,7 +234,7 @@ def _traffic(cell: Cell, record: Record) -> Table:
     return table
 
 
-def variants(record: Record) -> Table:
+def variants_table(record: Record) -> Table:
     """Return the table of variants. It has no speedups, because their steps compute different results."""
     table = [
         ["variant", "configuration", "runs", "median (s)", "range (s)", "held-out loss", "contributions used"]
@@ -241,21 +252,21 @@ def variants(record: Record) -> Table:
 
 
 # -------------------------------------------------------------------------- formatting
-def _table(rows: Table) -> str:
+def _markdown_table(rows: Table) -> str:
     header, *body = rows
     lines = [header, ["---", *("---:" for _ in header[1:])], *body]
     return "\n".join(f"| {' | '.join(row)} |" for row in lines)
 
 
-def _runs(row: FigureRow) -> str:
+def _runs(row: SystemStats) -> str:
     return f"{row.done}, {row.failed} FAILED" if row.failed else str(row.done)
 
 
-def _range(row: FigureRow) -> str:
+def _range(row: SystemStats) -> str:
     return f"{min(row.times_s):.2f} to {max(row.times_s):.2f}" if row.times_s else "-"
 
 
-def _losses(row: FigureRow) -> str:
+def _losses(row: SystemStats) -> str:
     return " to ".join(dict.fromkeys([row.losses[0], row.losses[-1]])) if row.losses else "-"
 
 
@@ -263,11 +274,11 @@ def _number(value: float | None) -> str:
     return "-" if value is None else f"{value:.2f}"
 
 
-def _share(value: float | None) -> str:
+def _percent(value: float | None) -> str:
     return "-" if value is None else f"{value:.0%}"
 
 
-def _answer(value: bool | None) -> str:
+def _yes_no(value: bool | None) -> str:
     return "-" if value is None else "yes" if value else "no"
 
 
@@ -275,6 +286,6 @@ def _equal(value: bool | None) -> str:
     return "-" if value is None else "equal" if value else "DIFFERENT"
 
 
-def _plain(text: str) -> str:
+def _inline_code(text: str) -> str:
     """Format a failed rank's arbitrary output as a single line of inline code."""
     return f"`{' '.join(text.split()).replace('`', chr(39))}`"

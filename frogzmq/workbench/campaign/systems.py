@@ -13,15 +13,15 @@ from frogzmq.workbench.lab.layout import Congestion
 
 GLOO = "gloo"
 TORCHFT = "torchft"
-APART = ("diloco", "streaming", "quorum", "alone")  # These train without DistributedDataParallel.
-VARIANTS = ("fresh_only", "every_k", "quantized", "quantized:4", *APART, TORCHFT)
+NON_DDP_VARIANTS = ("diloco", "streaming", "quorum", "alone")  # These train without DistributedDataParallel.
+VARIANTS = ("fresh_only", "every_k", "quantized", "quantized:4", *NON_DDP_VARIANTS, TORCHFT)
 """Systems that change what a step computes. They are never compared with systems that keep DDP semantics."""
 MODES = tuple(str(mode) for mode in Mode)
 ORDERS = tuple(str(order) for order in Order)
-TrainingName = Literal["digits", "text"]
+WorkloadName = Literal["digits", "text"]
 
 
-class Usual(BaseModel):
+class WorkloadDefaults(BaseModel):
     """The default hyperparameters of a workload."""
 
     model_config = ConfigDict(frozen=True)
@@ -32,9 +32,9 @@ class Usual(BaseModel):
     lr: float
 
 
-USUAL: dict[TrainingName, Usual] = {
-    "digits": Usual(steps=48, batch=32, lr=0.1),
-    "text": Usual(steps=4, batch=16, lr=0.1),
+WORKLOAD_DEFAULTS: dict[WorkloadName, WorkloadDefaults] = {
+    "digits": WorkloadDefaults(steps=48, batch=32, lr=0.1),
+    "text": WorkloadDefaults(steps=4, batch=16, lr=0.1),
 }
 
 
@@ -55,7 +55,7 @@ class System(BaseModel):
         return "frogzmq" if self.mode else GLOO
 
 
-def system(name: str) -> System:
+def parse_system(name: str) -> System:
     """Parse a system name. Raises ``ConfigError`` if it is unknown."""
     if name == GLOO:
         return System(name=name)
@@ -81,7 +81,7 @@ class Settings(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     layout: str
-    training: TrainingName
+    training: WorkloadName
     congestion: Congestion
     steps: int = Field(ge=1)
     batch: int = Field(ge=1)
@@ -102,7 +102,7 @@ class Settings(BaseModel):
     """Whether each peer is configured with the bandwidth of its link."""
 
 
-class Turn(BaseModel):
+class RunSpec(BaseModel):
     """Identifies one run by its system, cell and repeat."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -117,14 +117,14 @@ class Turn(BaseModel):
         return f"{self.system}, {per_host}, bucket view {'on' if self.bucket_view else 'off'}"
 
 
-def schedule(settings: Settings) -> list[Turn]:
+def schedule(settings: Settings) -> list[RunSpec]:
     """Return all runs in execution order.
 
     The systems alternate within each cell, and every second repeat reverses their order. Drift over time,
     for example from heat or background load, then affects all systems equally.
     """
     return [
-        Turn(system=name, ranks_per_host=ranks_per_host, bucket_view=bucket_view, repeat=repeat)
+        RunSpec(system=name, ranks_per_host=ranks_per_host, bucket_view=bucket_view, repeat=repeat)
         for repeat in range(settings.repeats)
         for ranks_per_host in settings.ranks_per_host
         for bucket_view in settings.bucket_view

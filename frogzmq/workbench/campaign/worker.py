@@ -20,13 +20,13 @@ import frogzmq
 from frogzmq import hooks
 from frogzmq.config import locate_runtime_dir
 from frogzmq.diloco import DiLoCo
-from frogzmq.workbench.bench.probes import ask_peer
-from frogzmq.workbench.campaign.play import MARK
-from frogzmq.workbench.campaign.systems import APART, TORCHFT, Settings, Turn, system
-from frogzmq.workbench.campaign.trainings import Training, example, make
+from frogzmq.workbench.bench.probes import query_peer
+from frogzmq.workbench.campaign.runner import RESULT_PREFIX
+from frogzmq.workbench.campaign.systems import NON_DDP_VARIANTS, TORCHFT, RunSpec, Settings, parse_system
+from frogzmq.workbench.campaign.workloads import Workload, example_module, make_workload
 from frogzmq.workbench.lab.emulator import Emulator
 
-ANSWER_S = 15.0
+PEER_QUERY_TIMEOUT_S = 15.0
 """How long a peer on a busy machine may take to return its snapshot. The timed steps are over by then."""
 TIMEOUT = timedelta(hours=12)
 """The timeout for collectives. In practice, the launcher's timeout for the whole run expires first."""
@@ -41,18 +41,18 @@ class GradientExchange:
     finish: Callable[[], None] = lambda: None
     """Called after the last step. Its duration counts as training time."""
     report: Any = None
-    between: Callable[[], object] = lambda: None
+    after_step: Callable[[], object] = lambda: None
     """Called after each step, including the sleep that pads it to ``pace``."""
 
 
-def exchange(variant: str, model: nn.Module, settings: Settings, bucket_view: bool) -> GradientExchange:
+def make_exchange(variant: str, model: nn.Module, settings: Settings, bucket_view: bool) -> GradientExchange:
     """Set up the gradient exchange for a variant, or for plain DDP if ``variant`` is empty."""
     if variant == TORCHFT:
-        from frogzmq.workbench.campaign.rival import TorchftDiLoCo
+        from frogzmq.workbench.campaign.torchft_adapter import TorchftDiLoCo
 
         torchft_diloco = TorchftDiLoCo(model, settings.every)
-        return GradientExchange(model, _step, torchft_diloco.finish, between=torchft_diloco.step)
-    if variant in APART:
+        return GradientExchange(model, _step, torchft_diloco.finish, after_step=torchft_diloco.step)
+    if variant in NON_DDP_VARIANTS:
         return (
             GradientExchange(model, _step) if variant == "alone" else _diloco(variant, model, settings.every)
         )
@@ -83,12 +83,12 @@ def _step(optimizer: torch.optim.Optimizer) -> None:
     optimizer.step()
 
 
-class RankCounters:
+class TrafficCounters:
     """Reads each machine's traffic counters from the link emulator. Only rank 0 gets values."""
 
     def __init__(self, control_path: Path) -> None:
         self._emulator = Emulator(control_path)
-        self._before = self._read()
+        self._baseline = self._read()
 
     def _read(self) -> tuple[list[int], list[int]]:
         dist.barrier()
@@ -99,14 +99,14 @@ class RankCounters:
         dist.barrier()
         return [count.bytes for count in stats.up], [count.bytes for count in stats.down]
 
-    def since(self) -> tuple[list[int], list[int]]:
+    def since_start(self) -> tuple[list[int], list[int]]:
         """Return each machine's bytes sent and received since construction. All ranks must call this."""
-        pairs = zip(self._before, self._read(), strict=True)
+        pairs = zip(self._baseline, self._read(), strict=True)
         sent, received = ([b - a for a, b in zip(*pair, strict=True)] for pair in pairs)
         return sent, received
 
 
-def train(workload: Training, gradient_exchange: GradientExchange, settings: Settings) -> float:
+def train(workload: Workload, gradient_exchange: GradientExchange, settings: Settings) -> float:
     """Run all training steps, and return their duration on this rank in seconds."""
     rank = dist.get_rank()
     world_size = dist.get_world_size()
@@ -122,7 +122,7 @@ def train(workload: Training, gradient_exchange: GradientExchange, settings: Set
         gradient_exchange.step(optimizer)
         if settings.pace:
             time.sleep(max(0.0, step_end - time.perf_counter()))
-        gradient_exchange.between()
+        gradient_exchange.after_step()
     return time.perf_counter() - start
 
 
@@ -132,7 +132,7 @@ def arrivals(ranks_per_host: int) -> list[dict[str, Any]]:
     Only the first rank of each machine queries the peer. The other ranks get an empty list.
     """
     host, local_rank = divmod(dist.get_rank(), ranks_per_host)
-    view = ask_peer(locate_runtime_dir()[0], deadline_s=ANSWER_S) if local_rank == 0 else None
+    view = query_peer(locate_runtime_dir()[0], timeout_s=PEER_QUERY_TIMEOUT_S) if local_rank == 0 else None
     groups = view.snapshot.get("groups", []) if view is not None else []
     return [
         {"op": op["seq"], "seen_by": host, "ranks": row["ranks"], "at_s": round(row["at_s"], 6)}
@@ -147,25 +147,25 @@ def main(control_path: str, settings_json: str, spec_json: str) -> None:
     """Run the training and print one line of results."""
     torch.set_num_threads(1)
     settings = Settings.model_validate_json(settings_json)
-    spec = Turn.model_validate_json(spec_json)
-    chosen = system(spec.system)
+    spec = RunSpec.model_validate_json(spec_json)
+    chosen = parse_system(spec.system)
     frogzmq.install(as_gloo=False)  # A Gloo run must use the real Gloo, regardless of the environment.
     options = None
     if chosen.mode:
         options = frogzmq.Options(chosen.mode, chosen.order, receipts=False, verify=False)
-    workload = make(settings.training, settings.seed)
+    workload = make_workload(settings.training, settings.seed)
     start = time.perf_counter()
     dist.init_process_group(chosen.backend, timeout=TIMEOUT, pg_options=options)
-    gradient_exchange = exchange(chosen.variant, workload.model, settings, spec.bucket_view)
-    counters = RankCounters(Path(control_path))
+    gradient_exchange = make_exchange(chosen.variant, workload.model, settings, spec.bucket_view)
+    counters = TrafficCounters(Path(control_path))
     setup_s = time.perf_counter() - start
     stepping_s = train(workload, gradient_exchange, settings)
     start = time.perf_counter()
     gradient_exchange.finish()
     finish_s = time.perf_counter() - start
-    sent, received = counters.since()
+    sent, received = counters.since_start()
     observed = arrivals(spec.ranks_per_host) if chosen.mode and not chosen.variant else []
-    loss, accuracy = example().evaluate(workload.model, workload.test_x, workload.test_y)
+    loss, accuracy = example_module().evaluate(workload.model, workload.test_x, workload.test_y)
     rank_result = {
         "rank": dist.get_rank(),
         "host": dist.get_rank() // spec.ranks_per_host,
@@ -174,12 +174,12 @@ def main(control_path: str, settings_json: str, spec_json: str) -> None:
         "finish_s": finish_s,
         "held_out_loss": loss,
         "accuracy": accuracy,
-        "parameter_hash": example().parameter_hash(workload.model),
+        "parameter_hash": example_module().parameter_hash(workload.model),
     }
     if gradient_exchange.report is not None:
         rank_result |= {"used": gradient_exchange.report.used, "skipped": gradient_exchange.report.skipped}
     results = {"shard": rank_result, "sent": sent, "received": received, "arrivals": observed}
-    print(MARK + json.dumps(results), flush=True)
+    print(RESULT_PREFIX + json.dumps(results), flush=True)
     dist.barrier()
     dist.destroy_process_group()
 

@@ -19,15 +19,15 @@ from typing import Any
 
 from frogzmq.config import xdg_dir
 from frogzmq.errors import ConfigError, FrogError
-from frogzmq.workbench.lab.layout import Host, Layout, Way
+from frogzmq.workbench.lab.layout import Host, Layout, PathConditions
 
 SOURCE = Path(__file__).with_name("emulator.c")
-INCLUDED = Path(__file__).with_name("segments.h")
-ROOTS_OWN = Path("/run")
+HEADER = Path(__file__).with_name("segments.h")
+FALLBACK_CACHE_DIR = Path("/run")
 """The cache directory if there is no writable home directory. Only root can place a program here."""
-START_S = 10.0
-ANSWER_S = 5.0
-COMPILE_S = 120.0
+START_TIMEOUT_S = 10.0
+REPLY_TIMEOUT_S = 5.0
+COMPILE_TIMEOUT_S = 120.0
 
 
 class LabError(FrogError):
@@ -35,7 +35,7 @@ class LabError(FrogError):
 
 
 @dataclass(frozen=True)
-class LinkCount:
+class LinkCounters:
     """Traffic counters for an uplink, a downlink or one direction of a path.
 
     ``dropped`` counts packets dropped by a full queue, and ``lost`` counts packets removed by random loss.
@@ -54,9 +54,9 @@ class LinkStats:
     ``paths[i][j]`` counts the traffic from machine i to machine j.
     """
 
-    up: list[LinkCount]
-    down: list[LinkCount]
-    paths: list[dict[int, LinkCount]]
+    up: list[LinkCounters]
+    down: list[LinkCounters]
+    paths: list[dict[int, LinkCounters]]
     overflow: int
     """Packets dropped because the emulator ran out of memory. If this is not 0, measurements are invalid."""
 
@@ -67,8 +67,8 @@ def build() -> Path:
     Raises:
         ConfigError: If there is no C compiler or compilation fails.
     """
-    source = SOURCE.read_bytes() + INCLUDED.read_bytes()
-    cache = (xdg_dir("XDG_CACHE_HOME", ".cache") or ROOTS_OWN) / "frogzmq"
+    source = SOURCE.read_bytes() + HEADER.read_bytes()
+    cache = (xdg_dir("XDG_CACHE_HOME", ".cache") or FALLBACK_CACHE_DIR) / "frogzmq"
     program = cache / f"emulator-{hashlib.sha256(source).hexdigest()[:16]}"
     if program.exists():
         return program
@@ -79,7 +79,9 @@ def build() -> Path:
     with tempfile.TemporaryDirectory(dir=cache) as build_dir:
         output = Path(build_dir) / "emulator"
         command = [compiler, "-O2", "-o", os.fspath(output), os.fspath(SOURCE)]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=COMPILE_S, check=False)
+        result = subprocess.run(
+            command, capture_output=True, text=True, timeout=COMPILE_TIMEOUT_S, check=False
+        )
         if result.returncode:
             raise ConfigError(
                 f"Compiling the link emulator with `{' '.join(command)}` failed:\n{result.stderr.strip()}"
@@ -92,7 +94,7 @@ class Emulator:
     """A client for the control socket of a running emulator."""
 
     def __init__(self, control_path: Path) -> None:
-        self.control = control_path
+        self.control_path = control_path
 
     @classmethod
     def start(
@@ -117,11 +119,11 @@ class Emulator:
         line = process.stdout.readline()  # Returns at end of file if the process exits instead.
         process.stdout.close()
         if line != b"ready\n":
-            process.wait(START_S)
+            process.wait(START_TIMEOUT_S)
             raise LabError(f"The link emulator did not start: {log.read_text().strip()}")
         return cls(control_path), process
 
-    def say(self, command: str) -> str:
+    def send_command(self, command: str) -> str:
         """Send one command and return the text that follows "ok" in the reply.
 
         Raises:
@@ -129,8 +131,8 @@ class Emulator:
         """
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
-                connection.settimeout(ANSWER_S)
-                connection.connect(os.fspath(self.control))
+                connection.settimeout(REPLY_TIMEOUT_S)
+                connection.connect(os.fspath(self.control_path))
                 connection.sendall(command.encode() + b"\n")
                 buffer = b""
                 while not buffer.endswith(b"\n"):
@@ -139,7 +141,7 @@ class Emulator:
                         break
                     buffer += received
         except OSError as error:
-            raise LabError(f"The link emulator at {self.control} is not responding: {error}.") from None
+            raise LabError(f"The link emulator at {self.control_path} is not responding: {error}.") from None
         reply = buffer.decode().strip()
         if not reply.startswith("ok"):
             raise LabError(f"The link emulator rejected the command {command!r}: {reply or 'no reply'}.")
@@ -149,17 +151,17 @@ class Emulator:
         """Set the bandwidth and queue size of one machine's uplink and downlink."""
         up_queue_bytes = host.queue_bytes(host.up)
         down_queue_bytes = host.queue_bytes(host.down)
-        self.say(
+        self.send_command(
             f"host {index} up {host.up:.0f} down {host.down:.0f} "
             f"upq {up_queue_bytes} downq {down_queue_bytes}"
         )
 
-    def set_path(self, source: int, target: int, conditions: Way) -> None:
+    def set_path(self, source: int, target: int, conditions: PathConditions) -> None:
         """Set the delay, jitter and loss of the path from one machine to another."""
         delay, jitter, loss = (
             round(value * 1e9) for value in (conditions.delay, conditions.jitter, conditions.loss)
         )
-        self.say(f"path {source} {target} delay {delay} jitter {jitter} loss {loss}")
+        self.send_command(f"path {source} {target} delay {delay} jitter {jitter} loss {loss}")
 
     def apply(self, layout: Layout) -> None:
         """Configure all links and paths according to ``layout``."""
@@ -171,13 +173,13 @@ class Emulator:
 
     def stats(self) -> LinkStats:
         """Read the traffic counters."""
-        reply: dict[str, Any] = json.loads(self.say("stats"))
+        reply: dict[str, Any] = json.loads(self.send_command("stats"))
         hosts = reply["hosts"]
         return LinkStats(
-            [LinkCount(**host["up"]) for host in hosts],
-            [LinkCount(**host["down"]) for host in hosts],
+            [LinkCounters(**host["up"]) for host in hosts],
+            [LinkCounters(**host["down"]) for host in hosts],
             [
-                {int(target): LinkCount(**counters) for target, counters in host["paths"].items()}
+                {int(target): LinkCounters(**counters) for target, counters in host["paths"].items()}
                 for host in hosts
             ],
             reply["overflow"],
@@ -185,8 +187,8 @@ class Emulator:
 
     def reset(self) -> None:
         """Reset all traffic counters to zero."""
-        self.say("reset")
+        self.send_command("reset")
 
     def quit(self) -> None:
         """Stop the emulator, which also removes its TUN devices."""
-        self.say("quit")
+        self.send_command("quit")

@@ -22,25 +22,25 @@ from types import FrameType, TracebackType
 
 from frogzmq.config import as_settings
 from frogzmq.errors import ConfigError
-from frogzmq.files import read_json, write_whole
+from frogzmq.files import read_json, write_atomic
 from frogzmq.workbench.lab.emulator import Emulator, LabError
 from frogzmq.workbench.lab.layout import MTU, Congestion, Layout
 
-STATE = Path("/run/frogzmq-lab")
-TOOL_S = 20.0
-END_S = 3.0
+STATE_DIR = Path("/run/frogzmq-lab")
+COMMAND_TIMEOUT_S = 20.0
+TERMINATE_GRACE_S = 3.0
 DEVICE = "frog0"
 """Each machine's device on the primary network. The emulator names those of further networks "frog1", ..."""
-HOSTS = Path("/etc/netns")
+NETNS_ETC_DIR = Path("/etc/netns")
 """Holds one directory per namespace, whose files ``ip netns exec`` mounts over those in /etc."""
-AS = ("unshare", "--uts", "sh", "-c", 'echo "$0" > /proc/sys/kernel/hostname && exec "$@"')
+WITH_HOSTNAME = ("unshare", "--uts", "sh", "-c", 'echo "$0" > /proc/sys/kernel/hostname && exec "$@"')
 """A command prefix. Followed by a hostname and a command, it runs the command under that hostname."""
-_ALLOWED = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")
-_NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")
+_ALLOWED_CONGESTION_FILE = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")
+_NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")
 
 
 @dataclass
-class LabNote:
+class LabManifest:
     """The resources that belong to a lab. The field names are the keys of its ``note.json``."""
 
     name: str
@@ -53,29 +53,29 @@ class LabNote:
     """The emulator pid of each additional network, by network name."""
 
     @property
-    def folder(self) -> Path:
-        return STATE / self.name
+    def directory(self) -> Path:
+        return STATE_DIR / self.name
 
     @property
-    def control(self) -> Path:
-        return self.folder / "control"
+    def control_path(self) -> Path:
+        return self.directory / "control"
 
     @property
     def emulators(self) -> list[tuple[Path, int]]:
         """The control socket and pid of every emulator. The pid is 0 if it is unknown."""
-        others = [(self.control_of(name), pid) for name, pid in self.networks.items()]
-        return [(self.control, self.emulator), *others]
+        others = [(self.control_path_for(name), pid) for name, pid in self.networks.items()]
+        return [(self.control_path, self.emulator), *others]
 
-    def control_of(self, network: str) -> Path:
-        return self.folder / f"control-{network}"
+    def control_path_for(self, network: str) -> Path:
+        return self.directory / f"control-{network}"
 
     @property
-    def now(self) -> Layout:
+    def current_layout(self) -> Layout:
         """The layout currently in effect, including changes made since the lab started."""
-        path = self.folder / "layout.json"
+        path = self.directory / "layout.json"
         return as_settings(str(path), read_json(path, "layout"), Layout)
 
-    def become(self, layout: Layout) -> None:
+    def apply_layout(self, layout: Layout) -> None:
         """Apply ``layout`` to the links of the running lab and save it as the current layout."""
         if len(layout.hosts) != len(self.namespaces):
             num_hosts = len(layout.hosts)
@@ -88,17 +88,17 @@ class LabNote:
             raise ConfigError(
                 f"The layout must have the same networks as lab {self.name}, which has {names}."
             )
-        Emulator(self.control).apply(layout)
+        Emulator(self.control_path).apply(layout)
         for name in self.networks:
-            Emulator(self.control_of(name)).apply(layout.links(name))
-        write_whole(self.folder / "layout.json", json.dumps(layout.written()), "layout")
+            Emulator(self.control_path_for(name)).apply(layout.network_layout(name))
+        write_atomic(self.directory / "layout.json", json.dumps(layout.to_file_data()), "layout")
 
     def write(self) -> None:
-        self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        write_whole(self.folder / "note.json", json.dumps(asdict(self)), "lab manifest")
+        self.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        write_atomic(self.directory / "note.json", json.dumps(asdict(self)), "lab manifest")
 
 
-def refusal() -> str:
+def unavailable_reason() -> str:
     """Return why a lab cannot be created on this machine, as a sentence fragment, or "" if it can."""
     if os.geteuid() != 0:
         return "network namespaces and TUN devices need root, so run the command with sudo"
@@ -109,12 +109,12 @@ def refusal() -> str:
     return ""
 
 
-def notes() -> list[LabNote]:
+def list_labs() -> list[LabManifest]:
     """Return the manifests of all labs that are running or were left behind."""
     manifests = []
-    for path in sorted(STATE.glob("*/note.json")):
+    for path in sorted(STATE_DIR.glob("*/note.json")):
         try:
-            manifests.append(LabNote(**json.loads(path.read_text())))
+            manifests.append(LabManifest(**json.loads(path.read_text())))
         except (OSError, ValueError, TypeError):
             continue  # The command was killed while writing the manifest, before it had created anything.
     return manifests
@@ -133,23 +133,23 @@ class Lab:
     def __init__(
         self, layout: Layout, name: str, *, congestion: Congestion | None = None, seed: int = 1
     ) -> None:
-        if not _NAME.fullmatch(name):
+        if not _NAME_PATTERN.fullmatch(name):
             raise ConfigError(
                 f"{name!r} is not a valid lab name. Use at most 40 lowercase letters, digits and dashes."
             )
         self.layout = layout
         self.seed = seed
         self.congestion = congestion or layout.congestion
-        self.note = LabNote(name, layout.about)
-        self.emulator = Emulator(self.note.control)
+        self.manifest = LabManifest(name, layout.about)
+        self.emulator = Emulator(self.manifest.control_path)
         self._processes: list[subprocess.Popen[bytes]] = []
 
     def __enter__(self) -> Lab:
-        reason = refusal()
+        reason = unavailable_reason()
         if reason:
             raise ConfigError(f"Cannot create a lab on this machine: {reason}.")
-        if any(manifest.name == self.note.name for manifest in notes()):
-            name = self.note.name
+        if any(manifest.name == self.manifest.name for manifest in list_labs()):
+            name = self.manifest.name
             raise ConfigError(
                 f"A lab named {name!r} is already running. Stop it with `frogzmq lab down {name}`."
             )
@@ -170,45 +170,49 @@ class Lab:
 
     def close(self) -> None:
         """Remove everything that belongs to the lab."""
-        take_down(self.note)
+        take_down(self.manifest)
         for process in self._processes:
-            process.wait(END_S)
+            process.wait(TERMINATE_GRACE_S)
 
     def _build(self) -> None:
         prefix = f"fl{secrets.token_hex(3)}"
-        self.note.namespaces = [f"{prefix}-{host.name}" for host in self.layout.hosts]
-        self.note.networks = {network.name: 0 for network in self.layout.networks}
-        self.note.write()
-        allow(self.congestion)
-        for namespace in self.note.namespaces:
-            _tool("ip", "netns", "add", namespace)
-            _tool("ip", "-n", namespace, "link", "set", "lo", "up")
+        self.manifest.namespaces = [f"{prefix}-{host.name}" for host in self.layout.hosts]
+        self.manifest.networks = {network.name: 0 for network in self.layout.networks}
+        self.manifest.write()
+        allow_congestion_control(self.congestion)
+        for namespace in self.manifest.namespaces:
+            _run_command("ip", "netns", "add", namespace)
+            _run_command("ip", "-n", namespace, "link", "set", "lo", "up")
             setting = f"net.ipv4.tcp_congestion_control={self.congestion}"
-            _tool("ip", "netns", "exec", namespace, "sysctl", "-q", "-w", setting)
-        self.emulator, self.note.emulator = self._join(0, self.note.control, MTU, self.note.namespaces)
+            _run_command("ip", "netns", "exec", namespace, "sysctl", "-q", "-w", setting)
+        self.emulator, self.manifest.emulator = self._start_network(
+            0, self.manifest.control_path, MTU, self.manifest.namespaces
+        )
         for index, network in enumerate(self.layout.networks, 1):
-            membership = zip(self.note.namespaces, self.layout.on(network.name), strict=True)
+            membership = zip(self.manifest.namespaces, self.layout.hosts_on(network.name), strict=True)
             namespaces = [namespace if attached else "-" for namespace, attached in membership]
-            control_path = self.note.control_of(network.name)
-            _, self.note.networks[network.name] = self._join(index, control_path, network.mtu, namespaces)
-        self.note.write()
-        self._name()
-        self.note.become(self.layout)
+            control_path = self.manifest.control_path_for(network.name)
+            _, self.manifest.networks[network.name] = self._start_network(
+                index, control_path, network.mtu, namespaces
+            )
+        self.manifest.write()
+        self._write_hosts_files()
+        self.manifest.apply_layout(self.layout)
 
-    def _join(
+    def _start_network(
         self, network_index: int, control_path: Path, mtu: int, namespaces: Sequence[str]
     ) -> tuple[Emulator, int]:
         """Start a network's emulator and configure the devices. Return the emulator and its pid."""
-        log = self.note.folder / f"{control_path.name.replace('control', 'emulator')}.log"
+        log = self.manifest.directory / f"{control_path.name.replace('control', 'emulator')}.log"
         emulator, process = Emulator.start(control_path, namespaces, self.seed, log, network_index)
         self._processes.append(process)
         for host, namespace in enumerate(namespaces):
             if namespace != "-":
                 device = f"frog{network_index}"
-                _tool(
+                _run_command(
                     "ip", "-n", namespace, "link", "set", device, "mtu", str(mtu), "txqueuelen", "10000", "up"
                 )
-                _tool(
+                _run_command(
                     "ip",
                     "-n",
                     namespace,
@@ -220,39 +224,39 @@ class Lab:
                 )
         return emulator, process.pid
 
-    def _name(self) -> None:
+    def _write_hosts_files(self) -> None:
         """Write each machine's /etc/hosts, with names such as ``seattle-1`` and ``seattle-1.vpn``."""
         entries = ["127.0.0.1 localhost"]
         for index, host in enumerate(self.layout.hosts):
             names = {self.address(index): host.name}
             names |= {
                 self.address(index, network): f"{host.name}.{network}"
-                for network in self.note.networks
-                if self.layout.on(network)[index]
+                for network in self.manifest.networks
+                if self.layout.hosts_on(network)[index]
             }
             entries += [f"{address} {name}" for address, name in names.items()]
             # torch's store also looks up the IPv4-mapped IPv6 addresses.
             entries += [f"::ffff:{address} {name}.lab" for address, name in names.items()]
-        for namespace in self.note.namespaces:
-            (HOSTS / namespace).mkdir(parents=True)
-            (HOSTS / namespace / "hosts").write_text("\n".join([*entries, ""]))
+        for namespace in self.manifest.namespaces:
+            (NETNS_ETC_DIR / namespace).mkdir(parents=True)
+            (NETNS_ETC_DIR / namespace / "hosts").write_text("\n".join([*entries, ""]))
 
     def address(self, host_index: int, network: str | None = None) -> str:
         """Return a machine's IP address on ``network``, or on the primary network by default."""
-        network_index = list(self.note.networks).index(network) + 1 if network else 0
+        network_index = list(self.manifest.networks).index(network) + 1 if network else 0
         return f"10.77.{network_index}.{host_index + 1}"
 
     def pids(self, host_index: int) -> list[int]:
         """Return the pids of all processes on a machine."""
-        return _pids(self.note.namespaces[host_index])
+        return _pids(self.manifest.namespaces[host_index])
 
     def command(self, host_index: int, command: Sequence[str]) -> list[str]:
         """Wrap ``command`` so that it runs on a machine. The wrapper execs it, so the pid stays the same."""
         name = self.layout.hosts[host_index].name
-        return ["ip", "netns", "exec", self.note.namespaces[host_index], *AS, name, *command]
+        return ["ip", "netns", "exec", self.manifest.namespaces[host_index], *WITH_HOSTNAME, name, *command]
 
 
-def end_on_signals() -> None:
+def interrupt_on_signals() -> None:
     """Make SIGTERM and SIGHUP raise ``KeyboardInterrupt``, so that the lab is cleaned up.
 
     This also re-enables SIGINT, which a shell ignores for commands started with ``&``. A SIGTERM or SIGHUP
@@ -271,35 +275,37 @@ def end_on_signals() -> None:
         signal.signal(signum, interrupt)
 
 
-def allow(congestion: str) -> None:
+def allow_congestion_control(congestion: str) -> None:
     """Allow namespaces to select a congestion control algorithm. The kernel's allowlist is system-wide."""
-    allowed = _ALLOWED.read_text().split()
+    allowed = _ALLOWED_CONGESTION_FILE.read_text().split()
     if congestion not in allowed:
         try:
-            _ALLOWED.write_text(" ".join([*allowed, congestion]))
+            _ALLOWED_CONGESTION_FILE.write_text(" ".join([*allowed, congestion]))
         except OSError as error:
             raise ConfigError(
                 f"This kernel does not support the congestion control {congestion}: {error.strerror}."
             ) from None
 
 
-def take_down(manifest: LabNote) -> None:
+def take_down(manifest: LabManifest) -> None:
     """Terminate all processes in a lab and remove it. Resources that are already gone are skipped."""
     for namespace in manifest.namespaces:
-        _end(_pids(namespace))
+        _terminate(_pids(namespace))
     for control_path, pid in manifest.emulators:
-        if pid and _is_ours(control_path, pid):
-            _end([pid])
+        if pid and _is_emulator(control_path, pid):
+            _terminate([pid])
         elif control_path.exists():  # The command was killed before it recorded the pid.
             with suppress(LabError):
                 Emulator(control_path).quit()
     for namespace in manifest.namespaces:
-        subprocess.run(["ip", "netns", "delete", namespace], capture_output=True, timeout=TOOL_S, check=False)
-        shutil.rmtree(HOSTS / namespace, ignore_errors=True)
-    shutil.rmtree(manifest.folder, ignore_errors=True)
+        subprocess.run(
+            ["ip", "netns", "delete", namespace], capture_output=True, timeout=COMMAND_TIMEOUT_S, check=False
+        )
+        shutil.rmtree(NETNS_ETC_DIR / namespace, ignore_errors=True)
+    shutil.rmtree(manifest.directory, ignore_errors=True)
 
 
-def _is_ours(control_path: Path, pid: int) -> bool:
+def _is_emulator(control_path: Path, pid: int) -> bool:
     """Return whether ``pid`` still belongs to the emulator with this control socket. Pids can be reused."""
     try:
         argv = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
@@ -310,12 +316,16 @@ def _is_ours(control_path: Path, pid: int) -> bool:
 
 def _pids(namespace: str) -> list[int]:
     result = subprocess.run(
-        ["ip", "netns", "pids", namespace], capture_output=True, text=True, timeout=TOOL_S, check=False
+        ["ip", "netns", "pids", namespace],
+        capture_output=True,
+        text=True,
+        timeout=COMMAND_TIMEOUT_S,
+        check=False,
     )
     return [int(word) for word in result.stdout.split()]
 
 
-def _end(pids: Sequence[int]) -> None:
+def _terminate(pids: Sequence[int]) -> None:
     """Send SIGTERM, then SIGKILL to any process that is still running after ``TERMINATE_GRACE_S``."""
     for signum in (signal.SIGTERM, signal.SIGKILL):
         for pid in pids:
@@ -323,22 +333,22 @@ def _end(pids: Sequence[int]) -> None:
                 os.kill(pid, signum)
             except ProcessLookupError:
                 pass
-        deadline = time.monotonic() + END_S
+        deadline = time.monotonic() + TERMINATE_GRACE_S
         while time.monotonic() < deadline:
-            pids = [pid for pid in pids if _runs(pid)]
+            pids = [pid for pid in pids if _is_running(pid)]
             if not pids:
                 return
             time.sleep(0.02)
 
 
-def _runs(pid: int) -> bool:
+def _is_running(pid: int) -> bool:
     try:  # A zombie has already exited and only waits for its parent to reap it.
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
     except OSError:
         return False
 
 
-def _tool(*command: str) -> None:
-    result = subprocess.run(command, capture_output=True, text=True, timeout=TOOL_S, check=False)
+def _run_command(*command: str) -> None:
+    result = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
     if result.returncode:
         raise LabError(f"The command `{' '.join(command)}` failed: {result.stderr.strip()}")

@@ -16,15 +16,15 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_valida
 from frogzmq.config import (
     Rate,
     as_bytes,
+    as_fraction,
+    as_lowercase,
     as_seconds,
     as_settings,
-    as_share,
-    as_word,
     environment,
     read_settings,
 )
 from frogzmq.errors import ConfigError
-from frogzmq.files import find
+from frogzmq.files import find_toml
 
 MTU = 1500
 MAX_HOSTS = 32
@@ -41,24 +41,24 @@ def _as_queue(value: object) -> object:
         return as_bytes(value)
 
 
-def _seconds(value: float) -> str:
+def _format_seconds(value: float) -> str:
     return f"{value:.9f}s"
 
 
 Seconds = Annotated[float, BeforeValidator(as_seconds), Field(ge=0, le=10)]
-Proportion = Annotated[float, BeforeValidator(as_share), Field(ge=0, le=1)]
-Name = Annotated[str, BeforeValidator(as_word), Field(pattern=r"^[a-z0-9][a-z0-9-]{0,31}$")]
+Proportion = Annotated[float, BeforeValidator(as_fraction), Field(ge=0, le=1)]
+Name = Annotated[str, BeforeValidator(as_lowercase), Field(pattern=r"^[a-z0-9][a-z0-9-]{0,31}$")]
 Congestion = Literal["bbr", "cubic"]
 Queue = Annotated[int | float, BeforeValidator(_as_queue), Field(gt=0, le=1 << 30)]
 
 
-class _Part(BaseModel):
+class _LayoutModel(BaseModel):
     """Base class of the layout models. Field docstrings are rendered into docs/reference/configuration.md."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
 
-class Host(_Part):
+class Host(_LayoutModel):
     """One machine and its link to the network."""
 
     name: Name
@@ -79,7 +79,7 @@ class Host(_Part):
         return max(size, 2 * MTU)
 
 
-class PathRule(_Part):
+class PathRule(_LayoutModel):
     """The delay, jitter and loss between two machines or sites. Later rules override earlier ones."""
 
     between: tuple[Name, Name] | None = None
@@ -98,7 +98,7 @@ class PathRule(_Part):
     applies."""
 
     @model_validator(mode="after")
-    def _one_way_of_naming(self) -> PathRule:
+    def _check_endpoints(self) -> PathRule:
         if (self.between is None) == (self.source is None and self.to is None):
             raise ValueError("A path needs either 'between' (both directions) or 'from' and 'to' (one way).")
         if (self.source is None) != (self.to is None):
@@ -106,7 +106,7 @@ class PathRule(_Part):
         return self
 
     @property
-    def ends(self) -> list[tuple[str, str]]:
+    def directions(self) -> list[tuple[str, str]]:
         """The (source, target) names of each direction that the rule applies to."""
         if self.between is not None:
             return [self.between, self.between[::-1]]
@@ -116,7 +116,7 @@ class PathRule(_Part):
 
 
 @dataclass(frozen=True)
-class Way:
+class PathConditions:
     """One direction of a path. ``delay`` and ``jitter`` are in seconds, and ``loss`` is a fraction."""
 
     delay: float
@@ -124,7 +124,7 @@ class Way:
     loss: float = 0.0
 
 
-class Network(_Part):
+class Network(_LayoutModel):
     """An additional network that connects some or all machines, such as a VPN next to their LAN."""
 
     name: Name
@@ -147,7 +147,7 @@ class Network(_Part):
     """The maximum packet size in bytes."""
 
 
-class Layout(_Part):
+class Layout(_LayoutModel):
     """The contents of a layout file."""
 
     about: str = ""
@@ -172,14 +172,14 @@ class Layout(_Part):
     """The TCP congestion control algorithm on all machines."""
 
     @model_validator(mode="after")
-    def _names_fit(self) -> Layout:
+    def _check_host_names(self) -> Layout:
         names = [host.name for host in self.hosts]
         duplicates = {name for name in names if names.count(name) > 1}
         if duplicates:
             raise ValueError(f"More than one machine is named {min(duplicates)!r}.")
         known = {*names, *(host.site for host in self.hosts if host.site)}
         for rule in self.paths:
-            for end in rule.ends[0]:
+            for end in rule.directions[0]:
                 if end not in known:
                     raise ValueError(
                         f"A path refers to the unknown machine or site {end!r}. "
@@ -188,7 +188,7 @@ class Layout(_Part):
         return self
 
     @model_validator(mode="after")
-    def _networks_fit(self) -> Layout:
+    def _check_networks(self) -> Layout:
         known = {host.name for host in self.hosts}
         names: set[str] = set()
         for network in self.networks:
@@ -209,19 +209,19 @@ class Layout(_Part):
                 f"'master' refers to the unknown network {self.master!r}. "
                 f"Known networks: {', '.join(sorted(names)) or 'none'}."
             )
-        if self.master is not None and not self.on(self.master)[0]:
+        if self.master is not None and not self.hosts_on(self.master)[0]:
             raise ValueError(
                 f"The first machine, {self.hosts[0].name}, hosts the rendezvous, so it must be on the "
                 f"'master' network {self.master!r}."
             )
         return self
 
-    def on(self, network: str) -> list[bool]:
+    def hosts_on(self, network: str) -> list[bool]:
         """Return, for each machine, whether it is on the named additional network."""
         members = next(candidate.hosts for candidate in self.networks if candidate.name == network)
         return [members is None or host.name in members for host in self.hosts]
 
-    def links(self, network: str) -> Layout:
+    def network_layout(self, network: str) -> Layout:
         """Return a layout with the same machines and the link settings of the named additional network."""
         spec = next(candidate for candidate in self.networks if candidate.name == network)
         link = {"up": spec.up, "down": spec.down, "queue": spec.queue}
@@ -232,7 +232,7 @@ class Layout(_Part):
             loss=spec.loss,
         )
 
-    def changed(self, target: str, changes: Mapping[str, str]) -> Layout:
+    def with_changes(self, target: str, changes: Mapping[str, str]) -> Layout:
         """Return a copy of the layout with new settings for one machine, network or path.
 
         Args:
@@ -243,7 +243,7 @@ class Layout(_Part):
         Raises:
             ConfigError: If a name, key or value is invalid.
         """
-        data = self.written()
+        data = self.to_file_data()
         if ":" in target or ">" in target:
             first, _, second = target.partition(">" if ">" in target else ":")
             ends = {"from": first, "to": second} if ">" in target else {"between": [first, second]}
@@ -251,34 +251,36 @@ class Layout(_Part):
         elif target.lower() in (names := [network.name for network in self.networks]):
             data["networks"][names.index(target.lower())].update(changes)
         else:
-            data["hosts"][self.number(target)].update(changes)
+            data["hosts"][self.host_index(target)].update(changes)
         return as_settings(target, data, Layout)
 
-    def written(self) -> dict[str, Any]:
+    def to_file_data(self) -> dict[str, Any]:
         """Return the layout as the data of a layout file, with units on the values."""
         data = self.model_dump(by_alias=True, exclude_none=True)
         for link in (*data["hosts"], *data["networks"]):
             link |= {key: f"{link[key]:.6f}bit" for key in ("up", "down")}
-            link["queue"] = link["queue"] if isinstance(link["queue"], int) else _seconds(link["queue"])
+            link["queue"] = (
+                link["queue"] if isinstance(link["queue"], int) else _format_seconds(link["queue"])
+            )
         for path in (data, *data["paths"], *data["networks"]):
-            path |= {key: _seconds(path[key]) for key in ("delay", "jitter") if key in path}
+            path |= {key: _format_seconds(path[key]) for key in ("delay", "jitter") if key in path}
             path |= {key: f"{path[key] * 100:.9f}%" for key in ("loss",) if key in path}
         return data
 
-    def path(self, source: int, target: int) -> Way:
+    def path(self, source: int, target: int) -> PathConditions:
         """Return the effective delay, jitter and loss from one machine to another, both given by index."""
         delay = self.delay
         jitter = self.jitter
         loss = self.loss
         source_names, target_names = ({self.hosts[i].name, self.hosts[i].site} for i in (source, target))
         for rule in self.paths:
-            if any(first in source_names and second in target_names for first, second in rule.ends):
+            if any(first in source_names and second in target_names for first, second in rule.directions):
                 delay = delay if rule.delay is None else rule.delay
                 jitter = jitter if rule.jitter is None else rule.jitter
                 loss = loss if rule.loss is None else rule.loss
-        return Way(delay, jitter, loss)
+        return PathConditions(delay, jitter, loss)
 
-    def number(self, name: str) -> int:
+    def host_index(self, name: str) -> int:
         """Return the index of the named machine. Raises ``ConfigError`` if there is no such machine."""
         names = [host.name for host in self.hosts]
         if name.lower() not in names:
@@ -290,11 +292,11 @@ class Layout(_Part):
         hosts = range(len(self.hosts))
         return max(self.path(i, j).delay + self.path(j, i).delay for i in hosts for j in hosts if i != j)
 
-    def floor_s(self, nbytes: int) -> float:
+    def slowest_link_bound_s(self, nbytes: int) -> float:
         """Return a lower bound on the time of an all_reduce: the largest of ``host_lower_bounds_s``."""
-        return max(self.floors(nbytes))
+        return max(self.host_lower_bounds_s(nbytes))
 
-    def together_s(self, nbytes: int) -> float:
+    def total_bandwidth_bound_s(self, nbytes: int) -> float:
         """Return a lower bound on the time of an all_reduce, based on the total bandwidth of all links.
 
         With N machines, each byte of the result requires 2 (N - 1) transfers, which is the number of one-way
@@ -306,7 +308,7 @@ class Layout(_Part):
         total_rates = (sum(host.up for host in self.hosts), sum(host.down for host in self.hosts))
         return total_bits / min(total_rates)
 
-    def floors(self, nbytes: int) -> list[float]:
+    def host_lower_bounds_s(self, nbytes: int) -> list[float]:
         """Return each machine's lower bound, in seconds, on an uncompressed all_reduce of ``nbytes``.
 
         A machine must send its contribution once and receive the result once. Both can happen at the same
@@ -323,10 +325,10 @@ class Layout(_Part):
 
 def load_layout(name_or_path: str | Path) -> Layout:
     """Load a layout by file path or built-in name. Raises ``ConfigError`` if it is missing or invalid."""
-    return read_settings(find(name_or_path, folders(), "layout", environment()), Layout)
+    return read_settings(find_toml(name_or_path, layout_directories(), "layout", environment()), Layout)
 
 
-def folders() -> list[Path]:
+def layout_directories() -> list[Path]:
     """Return the directories to search for layouts: in the working directory, source tree and package."""
     here = Path(__file__).resolve()
     return [Path("peers/labs"), here.parents[3] / "peers" / "labs", here.with_name("layouts")]
@@ -335,7 +337,7 @@ def folders() -> list[Path]:
 def known_layouts() -> dict[str, Path]:
     """Return the path of every layout that can be loaded by name, keyed by that name."""
     layouts: dict[str, Path] = {}
-    for directory in folders():
+    for directory in layout_directories():
         for path in sorted(directory.glob("*.toml")):
             layouts.setdefault(path.stem, path)
     return layouts

@@ -15,30 +15,32 @@ from frogzmq.commands import new_app
 from frogzmq.config import as_bytes
 from frogzmq.errors import ConfigError
 from frogzmq.workbench.lab.emulator import Emulator
-from frogzmq.workbench.lab.lab import Lab, LabNote, end_on_signals, notes, take_down
+from frogzmq.workbench.lab.lab import Lab, LabManifest, interrupt_on_signals, list_labs, take_down
 from frogzmq.workbench.lab.layout import Congestion, Layout, known_layouts, load_layout
 
 app = new_app(
     "Emulate a network of machines on this one, using network namespaces and links with configurable "
     "bandwidth, delay and loss. Requires Linux and root."
 )
-LayoutName = Annotated[
+LayoutArgument = Annotated[
     str,
     typer.Argument(
         metavar="LAYOUT", help="A layout name from 'frogzmq lab list', or the path of a layout file."
     ),
 ]
-ControlOption = Annotated[
+CongestionOption = Annotated[
     str,
     typer.Option(
         "--cc", metavar="NAME", help="TCP congestion control: bbr or cubic. Defaults to the layout's setting."
     ),
 ]
 SeedOption = Annotated[int, typer.Option(help="Random seed for packet loss and jitter.")]
-Called = Annotated[str, typer.Option("--name", help="Name of the lab. Defaults to the name of the layout.")]
+NameOption = Annotated[
+    str, typer.Option("--name", help="Name of the lab. Defaults to the name of the layout.")
+]
 
 
-def congestion_of(name: str, layout: Layout) -> Congestion:
+def resolve_congestion(name: str, layout: Layout) -> Congestion:
     """Return the congestion control selected by ``--cc``, or the layout's if the option is empty."""
     if name.lower() in ("", "bbr", "cubic"):
         return name.lower() or layout.congestion  # type: ignore[return-value]
@@ -54,7 +56,7 @@ def list_() -> None:
     """List the available layouts and the running labs."""
     for name in sorted(known_layouts()):
         print(f"{name:20} {load_layout(name).about}")
-    for manifest in notes():
+    for manifest in list_labs():
         print(
             f"Running: {manifest.name} ({len(manifest.namespaces)} machines). "
             f"Stop it with `frogzmq lab down {manifest.name}`."
@@ -63,9 +65,9 @@ def list_() -> None:
 
 @app.command()
 def up(
-    layout: LayoutName,
-    cc: ControlOption = "",
-    name: Called = "",
+    layout: LayoutArgument,
+    cc: CongestionOption = "",
+    name: NameOption = "",
     seed: SeedOption = 1,
     detach: Annotated[
         bool,
@@ -77,25 +79,27 @@ def up(
     Prints each machine's addresses and a command that opens a shell on it.
     """
     loaded_layout = load_layout(layout)
-    end_on_signals()
+    interrupt_on_signals()
     with ExitStack() as stack:
         lab = stack.enter_context(
             Lab(
                 loaded_layout,
                 name or _default_name(layout),
-                congestion=congestion_of(cc, loaded_layout),
+                congestion=resolve_congestion(cc, loaded_layout),
                 seed=seed,
             )
         )
         for index, host in enumerate(loaded_layout.hosts):
             extra_addresses = [
-                lab.address(index, name) for name in lab.note.networks if loaded_layout.on(name)[index]
+                lab.address(index, name)
+                for name in lab.manifest.networks
+                if loaded_layout.hosts_on(name)[index]
             ]
             addresses = " ".join([lab.address(index), *extra_addresses])
             print(f"{host.name:16} {addresses:12} {shlex.join(lab.command(index, ['bash']))}")
         if detach:
             stack.pop_all()
-            print(f"The lab is up. Stop it with `frogzmq lab down {lab.note.name}`.")
+            print(f"The lab is up. Stop it with `frogzmq lab down {lab.manifest.name}`.")
             return
         print("The lab is up. Press Ctrl-C to stop it.", flush=True)
         signal.pause()
@@ -103,14 +107,14 @@ def up(
 
 @app.command(context_settings={"ignore_unknown_options": True})
 def run(
-    layout: LayoutName,
+    layout: LayoutArgument,
     command: Annotated[
         list[str] | None,
         typer.Argument(metavar="COMMAND", help="The command for each rank. Put it after --."),
     ] = None,
-    cc: ControlOption = "",
+    cc: CongestionOption = "",
     ranks_per_host: Annotated[int, typer.Option(min=1, max=64, help="Number of ranks per machine.")] = 1,
-    name: Called = "",
+    name: NameOption = "",
     seed: SeedOption = 1,
     timeout: Annotated[
         float, typer.Option(metavar="SECONDS", help="Stop the command after this long. 0 means no timeout.")
@@ -127,9 +131,12 @@ def run(
     from frogzmq.workbench.lab.run import run as run_ranks
 
     loaded_layout = load_layout(layout)
-    end_on_signals()
+    interrupt_on_signals()
     with Lab(
-        loaded_layout, name or _default_name(layout), congestion=congestion_of(cc, loaded_layout), seed=seed
+        loaded_layout,
+        name or _default_name(layout),
+        congestion=resolve_congestion(cc, loaded_layout),
+        seed=seed,
     ) as lab:
         code = run_ranks(lab, command, ranks_per_host, timeout_s=timeout)
     raise typer.Exit(code if 0 <= code < 128 else 1)
@@ -157,9 +164,9 @@ def set_(
 
     Example: frogzmq lab set homes home-1 up=2Mbit
     """
-    manifest = _note(lab)
+    manifest = _find_lab(lab)
     if not changes:
-        manifest.become(load_layout(what))
+        manifest.apply_layout(load_layout(what))
         return
     pairs = dict(change.split("=", 1) for change in changes if "=" in change)
     if len(pairs) != len(changes):
@@ -167,17 +174,17 @@ def set_(
             f"Invalid changes {' '.join(changes)!r}. "
             "Write each change as KEY=VALUE, and use each key only once."
         )
-    manifest.become(manifest.now.changed(what, pairs))
+    manifest.apply_layout(manifest.current_layout.with_changes(what, pairs))
 
 
 @app.command()
 def stats(lab: Annotated[str, typer.Argument(help="Name of a running lab.")]) -> None:
     """Print the traffic counters of a running lab's links as JSON."""
-    manifest = _note(lab)
-    counters = asdict(Emulator(manifest.control).stats())
+    manifest = _find_lab(lab)
+    counters = asdict(Emulator(manifest.control_path).stats())
     if manifest.networks:
         counters["networks"] = {
-            name: asdict(Emulator(manifest.control_of(name)).stats()) for name in manifest.networks
+            name: asdict(Emulator(manifest.control_path_for(name)).stats()) for name in manifest.networks
         }
     print(json.dumps(counters, indent=1))
 
@@ -185,14 +192,14 @@ def stats(lab: Annotated[str, typer.Argument(help="Name of a running lab.")]) ->
 @app.command()
 def down(lab: Annotated[str, typer.Argument(help="Name of the lab. Defaults to all labs.")] = "") -> None:
     """Stop and remove labs, including any left behind by a killed command."""
-    for manifest in [_note(lab)] if lab else notes():
+    for manifest in [_find_lab(lab)] if lab else list_labs():
         take_down(manifest)
         print(f"Lab {manifest.name} is down.")
 
 
 @app.command()
 def floor(
-    layout: LayoutName,
+    layout: LayoutArgument,
     size: Annotated[str, typer.Option(help="Size of the tensor, such as 8MB or 64MiB.")] = "8MB",
 ) -> None:
     """Print lower bounds on the time of an all_reduce in a layout, per machine and overall."""
@@ -202,17 +209,20 @@ def floor(
         raise ConfigError(f"Invalid value {size!r} for --size. It must be {error}.") from None
     assert isinstance(nbytes, int)
     loaded_layout = load_layout(layout)
-    for host, seconds in zip(loaded_layout.hosts, loaded_layout.floors(nbytes), strict=True):
+    for host, seconds in zip(loaded_layout.hosts, loaded_layout.host_lower_bounds_s(nbytes), strict=True):
         print(f"{host.name:16} up {host.up / 1e6:g} down {host.down / 1e6:g} Mbit/s: {seconds:.3f} s")
     print(
         f"Lower bound for an all_reduce of {size}, from the slowest link: "
-        f"{loaded_layout.floor_s(nbytes):.3f} s"
+        f"{loaded_layout.slowest_link_bound_s(nbytes):.3f} s"
     )
-    print(f"Lower bound from the total bandwidth of all links: {loaded_layout.together_s(nbytes):.3f} s")
+    print(
+        "Lower bound from the total bandwidth of all links: "
+        f"{loaded_layout.total_bandwidth_bound_s(nbytes):.3f} s"
+    )
 
 
-def _note(name: str) -> LabNote:
-    manifests = {manifest.name: manifest for manifest in notes()}
+def _find_lab(name: str) -> LabManifest:
+    manifests = {manifest.name: manifest for manifest in list_labs()}
     if name not in manifests:
         raise ConfigError(
             f"No lab named {name!r} is running. Running labs: {', '.join(manifests) or 'none'}."

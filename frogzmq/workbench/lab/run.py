@@ -15,12 +15,12 @@ from pathlib import Path
 from frogzmq.config import environment
 from frogzmq.workbench.lab.lab import DEVICE, Lab
 
-PORT = 29500
-END_S = 5.0
-POLL_S = 0.05
+MASTER_PORT = 29500
+TERMINATE_GRACE_S = 5.0
+POLL_INTERVAL_S = 0.05
 
 
-def show(origin: str, line: str) -> None:
+def print_line(origin: str, line: str) -> None:
     """Print a line of output, prefixed with its origin."""
     # print() writes the newline separately, so output from other threads could be interleaved.
     sys.stdout.write(f"{origin} | {line}\n")
@@ -54,33 +54,33 @@ def run(
     """
     world_size = len(lab.layout.hosts) * ranks_per_host
     # Peers may still be writing here during cleanup. The lab removes any leftovers after terminating them.
-    with tempfile.TemporaryDirectory(dir=lab.note.folder, ignore_cleanup_errors=True) as run_dir:
+    with tempfile.TemporaryDirectory(dir=lab.manifest.directory, ignore_cleanup_errors=True) as run_dir:
         processes = []
         readers = []
         try:
             for rank in range(world_size):
-                process = _start(lab, command, rank, ranks_per_host, world_size, Path(run_dir), declare)
+                process = _start_rank(lab, command, rank, ranks_per_host, world_size, Path(run_dir), declare)
                 processes.append(process)
                 origin = f"{lab.layout.hosts[rank // ranks_per_host].name}.{rank}"
-                handle_line = partial(show, origin) if on_line is None else partial(on_line, rank)
-                reader = threading.Thread(target=_read, args=(process, handle_line), daemon=True)
+                handle_line = partial(print_line, origin) if on_line is None else partial(on_line, rank)
+                reader = threading.Thread(target=_read_output, args=(process, handle_line), daemon=True)
                 reader.start()
                 readers.append(reader)
             return _wait(processes, timeout_s)
         finally:
-            end(processes)
+            terminate_processes(processes)
             for reader in readers:
-                reader.join(END_S)
+                reader.join(TERMINATE_GRACE_S)
 
 
-def end(processes: Sequence[subprocess.Popen[str]]) -> None:
+def terminate_processes(processes: Sequence[subprocess.Popen[str]]) -> None:
     """Terminate the processes that are still running, and kill any that outlast ``TERMINATE_GRACE_S``."""
     for process in processes:
         if process.poll() is None:
             process.terminate()
     for process in processes:
         try:
-            process.wait(END_S)
+            process.wait(TERMINATE_GRACE_S)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
@@ -90,7 +90,7 @@ def common_environment(lab: Lab) -> dict[str, str]:
     """Return the environment variables shared by all ranks in a lab."""
     return dict(environment()) | {
         "MASTER_ADDR": lab.address(0, lab.layout.master),
-        "MASTER_PORT": str(PORT),
+        "MASTER_PORT": str(MASTER_PORT),
         "OMP_NUM_THREADS": "1",
         "GLOO_SOCKET_IFNAME": DEVICE,
         "TP_SOCKET_IFNAME": DEVICE,
@@ -98,7 +98,7 @@ def common_environment(lab: Lab) -> dict[str, str]:
     }
 
 
-def _start(
+def _start_rank(
     lab: Lab,
     command: Sequence[str],
     rank: int,
@@ -135,7 +135,7 @@ def _start(
     )
 
 
-def _read(process: subprocess.Popen[str], handle_line: Callable[[str], None]) -> None:
+def _read_output(process: subprocess.Popen[str], handle_line: Callable[[str], None]) -> None:
     assert process.stdout is not None
     with process.stdout:
         for line in process.stdout:
@@ -150,9 +150,9 @@ def _wait(processes: Sequence[subprocess.Popen[str]], timeout_s: float) -> int:
         if None not in codes:
             return failure_code
         if failure_code:
-            deadline = min(deadline, time.monotonic() + END_S)
+            deadline = min(deadline, time.monotonic() + TERMINATE_GRACE_S)
         if time.monotonic() > deadline:
             if not failure_code:
                 print(f"frogzmq lab: The command timed out after {timeout_s:g} s.", file=sys.stderr)
             return failure_code or 124
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)

@@ -36,16 +36,17 @@ from frogzmq.wire.messages import ChunkHeader, GroupOptions, Identity, JoinGroup
 from frogzmq.workbench.simulator.network import LinkModel, SimNetwork
 from frogzmq.workbench.simulator.world import World
 
-CHUNK_HEAD_BYTES = 128
-WORK_S = 2e-5  # The virtual time needed to reduce or hash one chunk.
-RETRY_S = 0.2  # The delay before a failed connection is dialed again.
+CHUNK_HEADER_BYTES = 128
+WORK_DURATION_S = 2e-5  # The virtual time needed to reduce or hash one chunk.
+RECONNECT_INTERVAL_S = 0.2  # The delay before a failed connection is dialed again.
 EPOCH_S = 1_700_000_000  # The Unix time at which every simulation starts.
 
 
 class SimPeer:
     """One simulated machine. It serves as its driver's worker pool, network and rank server."""
 
-    worth = 0  # The size in bytes above which the driver submits work instead of doing it inline.
+    # The size in bytes above which the driver submits work instead of doing it inline.
+    offload_threshold_bytes = 0
 
     def __init__(self, cluster: Cluster, name: str, peer: PeerId, settings: CoreSettings) -> None:
         self.cluster = cluster
@@ -86,33 +87,33 @@ class SimPeer:
             effects.Dial: self._dial,
             effects.Hangup: self._hangup,
             effects.Attach: self._attach,
-            effects.SendLink: self._send_link,
+            effects.SendOnLink: self._send_link,
             effects.ReplyOn: self._reply,
             effects.Send: self._send,
             effects.Publish: self._publish,
             events.PeerUp: self._ignore,
             events.PeerDown: self._ignore,
-            effects.AuthoriseKey: self._ignore,
-            effects.TellProcess: lambda effect: cluster.on_tell(self, effect),
+            effects.AuthorizeKey: self._ignore,
+            effects.SendToProcess: lambda effect: cluster.on_process_message(self, effect),
         }
-        for effect_type in (effects.TellJoined, effects.TellNote, effects.TellVerified, effects.Fail):
-            self.driver.effects[effect_type] = partial(cluster.told, self)
+        for effect_type in (effects.NotifyJoined, effects.SendNotice, effects.NotifyVerified, effects.Fail):
+            self.driver.effects[effect_type] = partial(cluster.on_rank_notification, self)
         for effect_type in get_args(effects.MessageEffect):
-            self.driver.effects.setdefault(effect_type, partial(messages.told, self))
+            self.driver.effects.setdefault(effect_type, partial(messages.on_effect, self))
         self.attached: dict[PeerId, str] = {}  # The endpoint in use for each peer.
-        self.dialled: dict[str, bool] = {}  # Whether the connection to each dialed endpoint is up.
+        self.dialed: dict[str, bool] = {}  # Whether the connection to each dialed endpoint is up.
         self.alive = True
         self._backlog: list[Callable[[], None]] | None = None  # Deferred actions. None unless paused.
         self._paused_at = 0.0
         self._wake_at = float("inf")
-        self._done: list[Outcome] = []
-        self._bug: Exception | None = None
+        self._outcomes: list[Outcome] = []
+        self._internal_error: Exception | None = None
 
     def kill(self) -> None:
         """Kill the peer without notice. Other peers see their connections to it close."""
         self.alive = False
         for other in self.cluster.peers.values():
-            other.lost(self.endpoint, "connection closed")
+            other.close_connections(self.endpoint, "connection closed")
 
     @property
     def paused(self) -> bool:
@@ -130,18 +131,18 @@ class SimPeer:
         if clock_stopped:
             self.monotonic_offset_s -= self.world.now - self._paused_at
         for action in [self._wake, *backlog]:
-            self.do(action)
+            self.run_action(action)
 
     # -------------------------------------------------------------------- events
     def event(self, event: events.Event) -> None:
         if self.cluster.checks:
-            self.world.note(f"{self.name} {event!r}"[:400])
-        self.do(lambda: self.driver.feed(event))
+            self.world.add_to_trace(f"{self.name} {event!r}"[:400])
+        self.run_action(lambda: self.driver.feed(event))
 
     def seed(self, endpoint: str) -> None:
-        self.do(lambda: self.driver.carry_out(self.core.seed(endpoint, self.now)))
+        self.run_action(lambda: self.driver.execute(self.core.add_seed(endpoint, self.now)))
 
-    def do(self, action: Callable[[], None]) -> None:
+    def run_action(self, action: Callable[[], None]) -> None:
         """Run a driver action, check invariants, and schedule the next wakeup.
 
         The action is dropped if the peer is dead, and deferred if it is paused.
@@ -152,14 +153,14 @@ class SimPeer:
             self._backlog.append(action)
             return
         action()
-        if self._bug is not None:
-            raise self._bug
+        if self._internal_error is not None:
+            raise self._internal_error
         if self.cluster.checks:
-            self.core.check()
+            self.core.check_invariants()
         deadline = self.core.deadline
         if deadline < self._wake_at:
             self._wake_at = deadline
-            self.soon(deadline - self.now + self._slack_s, partial(self._alarm, deadline))
+            self.schedule(deadline - self.now + self._slack_s, partial(self._alarm, deadline))
 
     @property
     def _slack_s(self) -> float:
@@ -168,60 +169,60 @@ class SimPeer:
 
     def _alarm(self, deadline: float) -> None:
         if deadline == self._wake_at:  # Otherwise, an earlier deadline has superseded this one.
-            self.do(self._wake)
+            self.run_action(self._wake)
 
     def _wake(self) -> None:
         self._wake_at = float("inf")
         if self.core.deadline <= self.now:
             self.driver.feed(events.Tick())
 
-    def soon(self, delay_s: float, action: Callable[[], None]) -> None:
+    def schedule(self, delay_s: float, action: Callable[[], None]) -> None:
         """Schedule an action. It is skipped if the peer has restarted by then."""
         starts = self.starts
         self.world.after(delay_s, lambda: action() if starts == self.starts else None)
 
     # --------------------------------------------------------------------- links
     def _dial(self, effect: effects.Dial) -> None:
-        self.dialled[effect.endpoint] = False
-        self.dial_again(effect.endpoint)
+        self.dialed[effect.endpoint] = False
+        self.try_connect(effect.endpoint)
 
-    def dial_again(self, endpoint: str) -> None:
+    def try_connect(self, endpoint: str) -> None:
         """Try to connect if the endpoint is still wanted and not connected, and retry on failure."""
-        if not self.alive or self.dialled.get(endpoint, True):
+        if not self.alive or self.dialed.get(endpoint, True):
             return
         if self._backlog is not None:
-            self._backlog.append(partial(self.dial_again, endpoint))
+            self._backlog.append(partial(self.try_connect, endpoint))
             return
-        other = self.cluster.at(endpoint)
+        other = self.cluster.peer_at(endpoint)
         delay = 2 * self.network.default.delay_s
         partitioned = False
         if other is not None:
-            partitioned = self.network.is_cut(self.name, other.name)
+            partitioned = self.network.is_partitioned(self.name, other.name)
             if other.alive and not partitioned:
-                self.dialled[endpoint] = True
-                self.soon(delay, lambda: self.event(events.LinkUp(endpoint)))
+                self.dialed[endpoint] = True
+                self.schedule(delay, lambda: self.event(events.LinkUp(endpoint)))
                 return
         if not partitioned:  # Across a partition, a connection attempt gets no response at all.
-            self.soon(delay, lambda: self.event(events.LinkDown(endpoint, "connection refused")))
-        self.world.after(RETRY_S, lambda: self.dial_again(endpoint))
+            self.schedule(delay, lambda: self.event(events.LinkDown(endpoint, "connection refused")))
+        self.world.after(RECONNECT_INTERVAL_S, lambda: self.try_connect(endpoint))
 
-    def lost(self, endpoint: str, reason: str) -> None:
+    def close_connections(self, endpoint: str, reason: str) -> None:
         """Close this peer's connections to an endpoint. They reconnect automatically, as real ones do."""
-        for link in [link for link, up in self.dialled.items() if up and address_of(link) == endpoint]:
+        for link in [link for link, up in self.dialed.items() if up and address_of(link) == endpoint]:
             if self.alive:
-                self.dialled[link] = False
-                self.soon(0.001, partial(self.event, events.LinkDown(link, reason)))
-                self.world.after(RETRY_S, partial(self.dial_again, link))
+                self.dialed[link] = False
+                self.schedule(0.001, partial(self.event, events.LinkDown(link, reason)))
+                self.world.after(RECONNECT_INTERVAL_S, partial(self.try_connect, link))
 
     def _hangup(self, effect: effects.Hangup) -> None:
-        self.dialled.pop(effect.endpoint, None)
+        self.dialed.pop(effect.endpoint, None)
 
     def _attach(self, effect: effects.Attach) -> None:
         self.attached[effect.peer] = effect.endpoint
 
-    def post(self, endpoint: str, message: Message, *, back: str = "") -> None:
+    def post(self, endpoint: str, message: Message, *, reply_link: str = "") -> None:
         """Send a control message. For a reply, ``reply_link`` is the dialer's name for the connection."""
-        other = self.cluster.at(endpoint)
+        other = self.cluster.peer_at(endpoint)
         if other is None:
             return
         receiver_starts = other.starts
@@ -230,20 +231,20 @@ class SimPeer:
         def arrive(_: bool) -> None:
             if other.starts != receiver_starts:
                 return
-            if back:
-                other.event(events.LinkReceived(back, message))
+            if reply_link:
+                other.event(events.LinkReceived(reply_link, message))
             else:
                 route = f"{self.endpoint} {endpoint} {sender_starts}".encode()
                 other.event(events.Received(self.id, self.me.instance, route, message))
 
         self.network.send(self.name, other.name, len(encode(message)), arrive, lossy=False)
 
-    def _send_link(self, effect: effects.SendLink) -> None:
+    def _send_link(self, effect: effects.SendOnLink) -> None:
         self.post(effect.endpoint, effect.message)
 
     def _reply(self, effect: effects.ReplyOn) -> None:
         caller, link, _ = effect.route.decode().split(" ")
-        self.post(caller, effect.message, back=link)
+        self.post(caller, effect.message, reply_link=link)
 
     def _send(self, effect: effects.Send) -> None:
         if effect.peer in self.attached:
@@ -259,7 +260,7 @@ class SimPeer:
     # --------------------------------------------------------- the driver's network interface
     def send_chunk(self, peer: PeerId, header: ChunkHeader, payload: Any, dtype: str | None) -> None:
         """Send a chunk, which may be lost, duplicated or corrupted. See ``DriverNetwork``."""
-        other = self.cluster.at(self.attached.get(peer, ""))
+        other = self.cluster.peer_at(self.attached.get(peer, ""))
         if other is None:
             return
         data = bytes(payload)
@@ -270,9 +271,9 @@ class SimPeer:
             if corrupted and received:
                 received[len(received) // 2] ^= 1
             if other.starts == receiver_starts:
-                other.do(lambda: other.driver.on_chunk(self.id, header, memoryview(received)))
+                other.run_action(lambda: other.driver.on_chunk(self.id, header, memoryview(received)))
 
-        self.network.send(self.name, other.name, header.size + CHUNK_HEAD_BYTES, arrive, lossy=True)
+        self.network.send(self.name, other.name, header.size + CHUNK_HEADER_BYTES, arrive, lossy=True)
 
     def drop_chunks(self, gid: GroupId, seq: int | None) -> Iterable[tuple[PeerId, int]]:
         """Drop nothing, because the simulated transport has no send queue."""
@@ -280,7 +281,7 @@ class SimPeer:
 
     def rejected(self, peer: PeerId, error: Exception) -> None:
         """Treat a rejected message as a bug, because all simulated peers run the same code."""
-        self._bug = error
+        self._internal_error = error
 
     # ---------------------------------------------------------- the driver's worker interface
     def submit(self, priority: int, tag: tuple[Any, Any], task: Callable[[], Any]) -> None:
@@ -289,14 +290,14 @@ class SimPeer:
             outcome = Outcome(tag, task(), None)
         except Exception as error:
             outcome = Outcome(tag, None, error)
-        self.soon(WORK_S, lambda: self._worked(outcome))
+        self.schedule(WORK_DURATION_S, lambda: self._on_work_done(outcome))
 
-    def _worked(self, outcome: Outcome) -> None:
-        self._done.append(outcome)
-        self.do(self.driver.work_done)
+    def _on_work_done(self, outcome: Outcome) -> None:
+        self._outcomes.append(outcome)
+        self.run_action(self.driver.process_outcomes)
 
     def finished(self) -> Iterable[Outcome]:
-        done, self._done = self._done, []
+        done, self._outcomes = self._outcomes, []
         return done
 
     # ------------------------------------------------------------ the driver's rank interface
@@ -308,13 +309,13 @@ class SimPeer:
         if effect.final:
             data = None
             plane = self.plane
-            if effect.upto >= 0:
+            if effect.ready_bytes >= 0:
                 result = plane.result(effect.gid, effect.seq, effect.rank)
                 data = result.inline
                 if data is None:
                     full_result = plane.result_bytes(effect.gid, effect.seq)
                     data = bytes(full_result[result.off : result.off + result.total])
-            self.cluster.delivered(self, effect.gid, effect.rank, effect.seq, data)
+            self.cluster.on_result(self, effect.gid, effect.rank, effect.seq, data)
 
     def freed(self, gid: GroupId, seq: int, ranks: Iterable[int]) -> None:
         """Do nothing, because simulated ranks never reuse their input buffers."""
@@ -324,7 +325,7 @@ class SimPeer:
 
     def disconnect(self, fault: effects.Fault) -> None:
         """Record an internal error so that it is raised. A real peer would contain it and keep running."""
-        self._bug = fault.error
+        self._internal_error = fault.error
 
 
 class Cluster:
@@ -367,10 +368,10 @@ class Cluster:
         self.joined: dict[int, bool] = {}
         self.notes: list[str] = []
         self.seq = dict.fromkeys(self.host_of, 0)
-        self.on_tell: Callable[[SimPeer, effects.TellProcess], None] = lambda peer, effect: None
+        self.on_process_message: Callable[[SimPeer, effects.SendToProcess], None] = lambda peer, effect: None
         """Called with each message that a peer sends to a local job process."""
 
-    def at(self, endpoint: str) -> SimPeer | None:
+    def peer_at(self, endpoint: str) -> SimPeer | None:
         """Return the peer that listens on an endpoint, if any."""
         return self.peers.get(endpoint.removeprefix("tcp://").partition(":")[0])
 
@@ -407,14 +408,14 @@ class Cluster:
         self.seq[rank] += 1
         seq = self.seq[rank]
         peer = self.host_of[rank]
-        size = 0 if descriptor.misfit(range(self.size)) else descriptor.gives(rank, self.size)
+        size = 0 if descriptor.group_mismatch(range(self.size)) else descriptor.input_bytes(rank, self.size)
         if size:
             peer.plane.put_input(self.gid, seq, rank, np.frombuffer(bytearray(data), np.uint8))
         ready_bytes = size if ready is None else ready
         peer.event(events.RankPosted(self.gid, rank, seq, descriptor, ready_bytes))
         return seq
 
-    def more(self, rank: int, seq: int, ready: int) -> None:
+    def mark_ready(self, rank: int, seq: int, ready: int) -> None:
         """Notify the peer that the first ``ready`` bytes of a rank's input are available."""
         self.host_of[rank].event(events.RankReady(self.gid, rank, seq, ready))
 
@@ -443,7 +444,7 @@ class Cluster:
 
         self.world.run(done, limit_s)
 
-    def idle(self, limit_s: float = 30.0) -> None:
+    def run_until_idle(self, limit_s: float = 30.0) -> None:
         """Run until no live peer has an open operation."""
         alive = [peer for peer in self.peers.values() if peer.alive]
         self.world.run(lambda: not any(g.ops for p in alive for g in p.core.groups.values()), limit_s)
@@ -454,29 +455,31 @@ class Cluster:
         return data
 
     # ----------------------------------------------------- notifications from peers
-    def delivered(self, peer: SimPeer, gid: GroupId, rank: int, seq: int, data: bytes | None) -> None:
+    def on_result(self, peer: SimPeer, gid: GroupId, rank: int, seq: int, data: bytes | None) -> None:
         """Record a rank's result, and simulate the rank copying it out if necessary."""
         if data is not None:
             data = self.read(rank, seq, data)
             if self.options.keeps_receipts:
-                result_event = events.RankGot(gid, rank, seq, tensor_root(np.frombuffer(data, np.uint8)))
-                peer.soon(self.consume_s, lambda: peer.event(result_event))
+                result_event = events.RankResultHashed(
+                    gid, rank, seq, tensor_root(np.frombuffer(data, np.uint8))
+                )
+                peer.schedule(self.consume_s, lambda: peer.event(result_event))
             elif len(data) > INLINE_BYTES:
-                peer.soon(self.consume_s, lambda: peer.event(events.RankConsumed(gid, rank, seq)))
+                peer.schedule(self.consume_s, lambda: peer.event(events.RankConsumed(gid, rank, seq)))
         self.results[rank][seq] = data
 
-    def told(
+    def on_rank_notification(
         self,
         peer: SimPeer,
-        effect: effects.TellJoined | effects.TellNote | effects.TellVerified | effects.Fail,
+        effect: effects.NotifyJoined | effects.SendNotice | effects.NotifyVerified | effects.Fail,
     ) -> None:
         """Record a notification that a peer sent to one of its ranks."""
         match effect:
-            case effects.TellJoined():
+            case effects.NotifyJoined():
                 self.joined[effect.rank] = True
-            case effects.TellNote():
+            case effects.SendNotice():
                 self.notes.append(effect.text)
-            case effects.TellVerified():
+            case effects.NotifyVerified():
                 self.verified.setdefault(effect.rank, []).append(effect.seq)
             case effects.Fail():
                 self.errors.setdefault(effect.rank, from_code(effect.code, effect.text))
@@ -514,7 +517,7 @@ class SimMessages:
         peer.event(events.MessagePosted(key, tag, dtype, len(data), not withhold))
         return key
 
-    def give(self, key: events.MessageKey) -> None:
+    def supply_data(self, key: events.MessageKey) -> None:
         """Supply the data of a withheld message."""
         data = self._withheld.pop(key, None)
         if data is not None and key not in self.done:
@@ -530,29 +533,29 @@ class SimMessages:
         )
         return rank, n
 
-    def told(self, peer: SimPeer, effect: effects.MessageEffect) -> None:
+    def on_effect(self, peer: SimPeer, effect: effects.MessageEffect) -> None:
         """Handle an effect that concerns the point-to-point messages of a peer's ranks."""
         match effect:
-            case effects.AskBytes():
-                peer.soon(WORK_S, lambda: self.give(effect.key))
-            case effects.DeliverMessage() if effect.upto == effect.size:
-                self._got(peer, effect, bytes(peer.driver.messages.whole(effect.key)))
+            case effects.RequestPayload():
+                peer.schedule(WORK_DURATION_S, lambda: self.supply_data(effect.key))
+            case effects.DeliverMessage() if effect.ready_bytes == effect.size:
+                self._on_delivered(peer, effect, bytes(peer.driver.messages.message_bytes(effect.key)))
             case effects.CloseMessage():
                 peer.driver.messages.close(effect.key)
                 self.done[effect.key] = True
             case effects.FailReceive():
-                self.failed[effect.rank, effect.n] = from_code(effect.code, effect.text)
+                self.failed[effect.rank, effect.receive_number] = from_code(effect.code, effect.text)
             case effects.FailMessage():
                 self.unsent[effect.key] = from_code(effect.code, effect.text)
 
-    def _got(self, peer: SimPeer, effect: effects.DeliverMessage, data: bytes) -> None:
+    def _on_delivered(self, peer: SimPeer, effect: effects.DeliverMessage, data: bytes) -> None:
         gid = self.cluster.gid
         rank = effect.key.dst
-        n = effect.n
+        n = effect.receive_number
         assert (rank, n) not in self.received, "A receive must match only one message."
         self.received[rank, n] = (effect.key.src, data)
         if effect.inline:
             count = self._read[rank] = self._read.get(rank, 0) + 1
-            peer.soon(self.read_small_s, lambda: peer.event(events.MessagesRead(gid, rank, count)))
+            peer.schedule(self.read_small_s, lambda: peer.event(events.MessagesRead(gid, rank, count)))
         else:
-            peer.soon(self.read_s, lambda: peer.event(events.MessageCopied(gid, rank, n)))
+            peer.schedule(self.read_s, lambda: peer.event(events.MessageCopied(gid, rank, n)))

@@ -8,10 +8,10 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 
-from frogzmq.workbench.simulator.play import Play, PlayReport
-from frogzmq.workbench.simulator.scenario import Scenario, read, shipped
+from frogzmq.workbench.simulator.runner import Simulation, SimulationReport
+from frogzmq.workbench.simulator.scenario import Scenario, builtin_directory, load_scenario
 
-WORDS = {
+METRIC_LABELS = {
     "deaths": "peers that failed or left",
     "death_known_median_s": "  time until all peers knew, median",
     "death_known_s": "  time until all peers knew, maximum",
@@ -35,35 +35,35 @@ WORDS = {
 """The printed label of each metric. The keys appear in the JSON output and in a scenario's ``expect``."""
 
 
-def play(
+def run_scenarios(
     names: Sequence[str], *, peers: Sequence[int] = (), seed: str | None = None, as_json: bool = False
 ) -> bool:
     """Run each scenario with each number of peers. Return False if any expectation was not met."""
     reports = []
     for name in names:
-        scenario = read(name)
+        scenario = load_scenario(name)
         for count in peers or [scenario.peers]:
-            resized = scenario.sized(count)
+            resized = scenario.with_peers(count)
             if seed is not None:
                 resized = resized.model_copy(update={"seed": seed})
             started = time.monotonic()
-            report = Play(resized, _progress(name, resized)).run()
+            report = Simulation(resized, _progress(name, resized)).run()
             if sys.stderr.isatty():
                 print("\r\x1b[K", end="", file=sys.stderr)
             if as_json:
                 print(json.dumps({"scenario": name, **report.as_json()}), flush=True)
             else:
-                _print(name, report, time.monotonic() - started, scenario.peers)
+                _print_report(name, report, time.monotonic() - started, scenario.peers)
             reports.append(report)
     if len(peers) > 1 and not as_json:
         _print_growth(reports)
-    return not any(report.broken for report in reports)
+    return not any(report.failed_expectations for report in reports)
 
 
 def show_scenarios() -> None:
     """List the built-in scenarios."""
-    for path in sorted(shipped().glob("*.toml")):
-        print(f"{path.stem:10} {read(str(path)).about}")
+    for path in sorted(builtin_directory().glob("*.toml")):
+        print(f"{path.stem:10} {load_scenario(str(path)).about}")
 
 
 def _progress(name: str, scenario: Scenario) -> Callable[[float], None]:
@@ -74,7 +74,7 @@ def _progress(name: str, scenario: Scenario) -> Callable[[float], None]:
     )
 
 
-def _print(name: str, report: PlayReport, elapsed_s: float, default_peers: int) -> None:
+def _print_report(name: str, report: SimulationReport, elapsed_s: float, default_peers: int) -> None:
     scenario = report.scenario
     override_note = f" instead of {default_peers}" if scenario.peers != default_peers else ""
     print(f"{name}: {scenario.about}")
@@ -82,16 +82,16 @@ def _print(name: str, report: PlayReport, elapsed_s: float, default_peers: int) 
         f"  {scenario.peers} peers{override_note} for {scenario.lasts:.0f} s, seed {scenario.seed!r}; "
         f"simulated in {elapsed_s:.0f} s"
     )
-    for key, value in report.measures.items():
-        print(f"  {WORDS[key]:48} {_shown(key, value)}")
-    for kind, (count, size) in list(report.kinds.items())[:6]:
+    for key, value in report.metrics.items():
+        print(f"  {METRIC_LABELS[key]:48} {_format_metric(key, value)}")
+    for kind, (count, size) in list(report.traffic_by_type.items())[:6]:
         print(f"    {kind:12} {count:8.3f} messages and {size:7.0f} bytes per peer per second")
-    for text in report.broken:
+    for text in report.failed_expectations:
         print(f"  EXPECTATION FAILED: {text}")
     print(flush=True)
 
 
-def _shown(key: str, value: float) -> str:
+def _format_metric(key: str, value: float) -> str:
     if math.isinf(value):
         return "never"
     if key == "agreed":
@@ -100,13 +100,13 @@ def _shown(key: str, value: float) -> str:
     return f"{value:.4g}{unit}" if abs(value) < 1000 else f"{value:.0f}{unit}"
 
 
-def _print_growth(reports: Sequence[PlayReport]) -> None:
+def _print_growth(reports: Sequence[SimulationReport]) -> None:
     """Print how the traffic per peer grows with the number of peers."""
     first = reports[0]
     print("   peers   messages/s      bytes/s  vs. first")
     for report in reports:
-        size = report.measures["bytes_per_peer_s"]
+        size = report.metrics["bytes_per_peer_s"]
         print(
-            f"{report.scenario.peers:8} {report.measures['messages_per_peer_s']:12.2f} {size:12.0f} "
-            f"{size / first.measures['bytes_per_peer_s']:10.2f}"
+            f"{report.scenario.peers:8} {report.metrics['messages_per_peer_s']:12.2f} {size:12.0f} "
+            f"{size / first.metrics['bytes_per_peer_s']:10.2f}"
         )

@@ -41,21 +41,21 @@ class SimNetwork:
         self.default = default or LinkModel()
         self._links: dict[tuple[str, str], LinkModel] = {}
         self._free_at: dict[tuple[str, str], float] = {}
-        self._cut: dict[tuple[str, str], bool] = {}
+        self._partitioned: dict[tuple[str, str], bool] = {}
         self._rng = world.rng("network")
         self.sent_bytes: dict[tuple[str, str], int] = {}
 
     def set(self, source: str, target: str, model: LinkModel) -> None:
         self._links[source, target] = model
 
-    def cut(self, a: str, b: str) -> None:
-        self._cut[a, b] = self._cut[b, a] = True
+    def partition(self, a: str, b: str) -> None:
+        self._partitioned[a, b] = self._partitioned[b, a] = True
 
     def heal(self, a: str, b: str) -> None:
-        self._cut[a, b] = self._cut[b, a] = False
+        self._partitioned[a, b] = self._partitioned[b, a] = False
 
-    def is_cut(self, a: str, b: str) -> bool:
-        return self._cut.get((a, b), False)
+    def is_partitioned(self, a: str, b: str) -> bool:
+        return self._partitioned.get((a, b), False)
 
     def send(
         self, source: str, target: str, nbytes: int, deliver: Callable[[bool], None], *, lossy: bool
@@ -67,7 +67,7 @@ class SimNetwork:
         model = self._links.get((source, target), self.default)
         key = (source, target)
         self.sent_bytes[key] = self.sent_bytes.get(key, 0) + nbytes
-        if self.is_cut(source, target):
+        if self.is_partitioned(source, target):
             return
         start = max(self._free_at.get(key, 0.0), self.world.now)
         self._free_at[key] = start + nbytes / model.rate
@@ -83,5 +83,5 @@ class SimNetwork:
             self.world.after(arrival, lambda: self._arrive(source, target, corrupted, deliver))
 
     def _arrive(self, source: str, target: str, corrupted: bool, deliver: Callable[[bool], None]) -> None:
-        if not self.is_cut(source, target):
+        if not self.is_partitioned(source, target):
             deliver(corrupted)

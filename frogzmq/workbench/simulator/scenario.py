@@ -11,22 +11,22 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 
-from frogzmq.config import Rate, as_seconds, as_share, as_word, environment, read_settings
-from frogzmq.files import find
+from frogzmq.config import Rate, as_fraction, as_lowercase, as_seconds, environment, read_settings
+from frogzmq.files import find_toml
 
 MAX_PEERS = 20_000
 
 
 Seconds = Annotated[float, BeforeValidator(as_seconds), Field(ge=0, le=86_400)]
-Proportion = Annotated[float, BeforeValidator(as_share), Field(ge=0, le=1)]
+Proportion = Annotated[float, BeforeValidator(as_fraction), Field(ge=0, le=1)]
 Count = Annotated[int, Field(ge=1, le=MAX_PEERS)]
 
 
-class _Part(BaseModel):
+class _ScenarioModel(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid")
 
 
-class Links(_Part):
+class Links(_ScenarioModel):
     """The network conditions between any two peers."""
 
     delay: Seconds = 0.0002
@@ -44,13 +44,13 @@ class Links(_Part):
     """The fraction of messages delivered twice."""
 
 
-class Happening(_Part):
+class Event(_ScenarioModel):
     """An event that affects randomly chosen peers."""
 
     at: Seconds
     """When the event occurs, measured from the start of the simulation."""
     do: Annotated[
-        Literal["crash", "restart", "leave", "join", "cut", "heal", "announce"], BeforeValidator(as_word)
+        Literal["crash", "restart", "leave", "join", "cut", "heal", "announce"], BeforeValidator(as_lowercase)
     ]
     """The type of event. ``crash`` stops peers without notice, and ``leave`` stops them gracefully.
     ``restart`` starts stopped peers again, and ``join`` adds new ones. ``cut`` partitions the network, and
@@ -69,7 +69,7 @@ class Happening(_Part):
     """The total number of occurrences."""
 
 
-class Scenario(_Part):
+class Scenario(_ScenarioModel):
     """The contents of a scenario file."""
 
     about: Annotated[str, Field(max_length=200)]
@@ -80,18 +80,18 @@ class Scenario(_Part):
     """The duration of the simulation, in virtual time."""
     seed: str = "1"
     """The random seed. The same seed reproduces the same run."""
-    start: Annotated[Literal["known", "strangers"], BeforeValidator(as_word)] = "known"
+    start: Annotated[Literal["known", "strangers"], BeforeValidator(as_lowercase)] = "known"
     """The initial membership. With ``known``, every peer already knows all others. With ``strangers``, each
     peer knows only the addresses of up to three others."""
     links: Links = Links()
     """The network conditions between the peers."""
-    events: Annotated[list[Happening], Field(max_length=100)] = []
+    events: Annotated[list[Event], Field(max_length=100)] = []
     """The events to simulate, such as crashes and network partitions."""
     expect: dict[str, float] = {}
     """Upper bounds on metrics, using the names that ``--json`` prints under ``measures``. The command exits
     with code 1 if a bound is exceeded."""
 
-    def sized(self, peers: int) -> Scenario:
+    def with_peers(self, peers: int) -> Scenario:
         """Return a copy of the scenario with a different number of peers.
 
         A partition keeps its proportions, unless it isolates a single peer. Any other event affects the same
@@ -105,12 +105,12 @@ class Scenario(_Part):
         return self.model_copy(update={"peers": peers, "events": events})
 
 
-def shipped() -> Path:
+def builtin_directory() -> Path:
     """Return the directory of the built-in scenarios, in the installed package or else the source tree."""
     packaged = Path(__file__).with_name("scenarios")
     return packaged if packaged.is_dir() else Path(__file__).resolve().parents[3] / "peers" / "scenarios"
 
 
-def read(name: str) -> Scenario:
+def load_scenario(name: str) -> Scenario:
     """Load a scenario by file path or built-in name. Raises ``ConfigError`` if it is missing or invalid."""
-    return read_settings(find(name, [shipped()], "scenario", environment()), Scenario)
+    return read_settings(find_toml(name, [builtin_directory()], "scenario", environment()), Scenario)

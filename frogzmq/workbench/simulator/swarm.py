@@ -21,12 +21,12 @@ from blake3 import blake3
 
 from frogzmq.core.gossip.anti_entropy import TableDigest
 from frogzmq.core.gossip.members import (
-    WATCH_RINGS,
-    Near,
+    MONITOR_RINGS,
+    RingNeighbors,
     bucket_of,
     distance,
     first_incarnation,
-    mark,
+    member_hash,
     positions,
 )
 from frogzmq.core.gossip.runtime import Notice
@@ -35,18 +35,18 @@ from frogzmq.types import PeerId
 from frogzmq.wire import messages
 from frogzmq.workbench.simulator.scenario import Links
 
-PACKET_BYTES = 110
+MESSAGE_OVERHEAD_BYTES = 110
 """The overhead per message: TCP and IP headers, a share of an ACK, and CURVE framing."""
-CONNECTION_BYTES = 2500
+HANDSHAKE_BYTES = 2500
 """The bytes that each side sends during the connection handshake."""
-IDLE_S = 60.0
+IDLE_TIMEOUT_S = 60.0
 """A connection is closed after it has been idle for this long."""
-CLOSED_S = 2.5
+RECONNECT_TIMEOUT_S = 2.5
 """A closed connection counts as lost unless it is back within this time (``CoreSettings.lost_after_s``)."""
 EPOCH_MS = 1_700_000_000_000
 
 
-SIZES: dict[type[messages.Control], int] = {
+BASE_MESSAGE_BYTES: dict[type[messages.Control], int] = {
     messages.Probe: 187,
     messages.Alive: 187,
     messages.News: 14,
@@ -60,7 +60,7 @@ SIZES: dict[type[messages.Control], int] = {
 
 def size_of(message: messages.Control) -> int:
     """Estimate a message's size on the wire, including all overhead, without encoding it."""
-    size = PACKET_BYTES + SIZES.get(type(message), 60)
+    size = MESSAGE_OVERHEAD_BYTES + BASE_MESSAGE_BYTES.get(type(message), 60)
     if isinstance(message, (messages.ProbeBase, messages.News, messages.Share)):
         for claim in message.rows:
             size += 62 + len(claim[4])
@@ -86,14 +86,14 @@ class Node:
 
     __slots__ = (
         "alive",
-        "born",
         "bytes",
         "free_at",
         "index",
         "links",
         "messages",
+        "partition",
         "peer",
-        "side",
+        "started_at",
         "swim",
         "wake_at",
         "x",
@@ -106,8 +106,8 @@ class Node:
         self.x = x
         self.y = y
         self.alive = False
-        self.side = 0
-        self.born = 0.0
+        self.partition = 0
+        self.started_at = 0.0
         self.free_at = 0.0
         self.wake_at = math.inf
         self.links: dict[PeerId, float] = {}
@@ -127,12 +127,12 @@ class Swarm:
         self.now = 0.0
         self.steps = 0
         self.notify: Callable[[Node, Notice, float], None] = lambda node, notice, now: None
-        self.kinds: dict[str, list[int]] = {}
+        self.traffic_by_type: dict[str, list[int]] = {}
         """The total [messages, bytes] sent, by the class name of the message."""
         # Entries are (time, tie-breaker, node, source, payload). Without a node, the payload is a callback.
         # With a node but no source, the entry is a timer. Otherwise, the payload is (send time, message).
         self._heap: list[tuple[float, int, Node | None, PeerId | None, Any]] = []
-        self._count = 0
+        self._sequence = 0
         self._random = self.rng("links").random
         self.nodes: list[Node] = []
         self.by_peer: dict[PeerId, Node] = {}
@@ -155,7 +155,7 @@ class Swarm:
         return node
 
     # ------------------------------------------------------------------------- peers
-    def begin(self, node: Node) -> None:
+    def start_node(self, node: Node) -> None:
         """Start or restart a peer, with no knowledge of other peers."""
         start_ms = EPOCH_MS + round(self.now * 1000)
         identity = messages.Identity(
@@ -164,44 +164,44 @@ class Swarm:
         rng = self.rng(f"peer {node.index} {start_ms}")
         node.swim = Swim(identity, first_incarnation(start_ms), rng)
         node.alive = True
-        node.born = self.now
+        node.started_at = self.now
         node.wake_at = math.inf
         node.links.clear()
         node.swim.start(self.now)
-        self.carry(node)
+        self.flush(node)
 
     def introduce_all(self) -> None:
         """Give every live peer the full member list, as in a cluster that has long since converged."""
-        live_nodes = self.living()
+        live_nodes = self.live_nodes()
         members = {node.peer: node.swim.members.records[node.peer] for node in live_nodes}
         digest = TableDigest()
         for peer, member in members.items():
-            digest.toggle(bucket_of(peer), mark(peer, member.incarnation))
-        neighbors: dict[PeerId, list[Near]] = {peer: [] for peer in members}
-        for side in range(2 * WATCH_RINGS):
+            digest.toggle(bucket_of(peer), member_hash(peer, member.incarnation))
+        neighbors: dict[PeerId, list[RingNeighbors]] = {peer: [] for peer in members}
+        for side in range(2 * MONITOR_RINGS):
             ring = sorted(
-                members, key=lambda peer: positions(peer)[side % WATCH_RINGS], reverse=side >= WATCH_RINGS
+                members, key=lambda peer: positions(peer)[side % MONITOR_RINGS], reverse=side >= MONITOR_RINGS
             )
             for peer, other in zip(ring, [*ring[1:], ring[0]], strict=True):
                 neighbors[peer].append([(distance(positions(peer), positions(other), side), other)])
         for node in live_nodes:
             member_list = node.swim.members
             member_list.adopt(dict(members), digest, neighbors[node.peer])
-            for peer in member_list.watched:
+            for peer in member_list.monitored:
                 node.links[peer] = self.now
             node.swim.start(self.now)
-            self.carry(node)
+            self.flush(node)
 
     def introduce(self, node: Node, other: Node) -> None:
         """Connect two peers and exchange their identities, unless ``other`` is unreachable."""
-        if not other.alive or other.side != node.side:
+        if not other.alive or other.partition != node.partition:
             return
         node.links[other.peer] = other.links[node.peer] = self.now
         for receiver, sender in ((node, other), (other, node)):
             member = sender.swim.members.records[sender.peer]
             assert member.who is not None
-            receiver.swim.met(member.who, member.incarnation, self.now)
-            self.carry(receiver)
+            receiver.swim.on_connected(member.who, member.incarnation, self.now)
+            self.flush(receiver)
 
     def stop(self, node: Node, *, closes: bool) -> None:
         """Stop a peer without notice. With ``closes``, its machine stays up and closes its connections."""
@@ -209,22 +209,24 @@ class Swarm:
         if closes:
             for peer in list(node.links):
                 other = self.by_peer[peer]
-                if other.alive and self.now - other.links.get(node.peer, -math.inf) < IDLE_S:
-                    self.at(self.now + CLOSED_S, partial(self._closed, other, node))
+                if other.alive and self.now - other.links.get(node.peer, -math.inf) < IDLE_TIMEOUT_S:
+                    self.schedule_at(
+                        self.now + RECONNECT_TIMEOUT_S, partial(self._on_connection_lost, other, node)
+                    )
 
-    def _closed(self, node: Node, other: Node, now: float) -> None:
+    def _on_connection_lost(self, node: Node, other: Node, now: float) -> None:
         if node.alive and not other.alive:
-            node.swim.lost(other.peer, "its connection closed", now)
-            self.carry(node)
+            node.swim.on_link_lost(other.peer, "its connection closed", now)
+            self.flush(node)
 
     # -------------------------------------------------------------------------- time
-    def at(self, when: float, action: Callable[[float], None]) -> None:
-        self._count += 1
-        heappush(self._heap, (when, self._count, None, None, action))
+    def schedule_at(self, when: float, action: Callable[[float], None]) -> None:
+        self._sequence += 1
+        heappush(self._heap, (when, self._sequence, None, None, action))
 
     def run(self, until: float) -> None:
         heap = self._heap
-        flush = self.carry
+        flush = self.flush
         steps = 0
         while heap and heap[0][0] <= until:
             now, _, node, source, payload = heappop(heap)
@@ -239,13 +241,13 @@ class Swarm:
                     node.wake_at = math.inf
                     node.swim.tick(now)
                     flush(node)
-            elif self.by_peer[source].side == node.side and payload[0] >= node.born:
-                node.swim.hear(source, payload[1], now)
+            elif self.by_peer[source].partition == node.partition and payload[0] >= node.started_at:
+                node.swim.receive(source, payload[1], now)
                 flush(node)
         self.now = until
         self.steps += steps
 
-    def carry(self, node: Node) -> None:
+    def flush(self, node: Node) -> None:
         """Send a peer's queued messages, deliver its notices, and schedule its next wakeup."""
         now = self.now
         runtime = node.swim.runtime
@@ -260,8 +262,8 @@ class Swarm:
         deadline = runtime.deadline
         if deadline < node.wake_at:
             node.wake_at = deadline
-            self._count += 1
-            heappush(self._heap, (deadline, self._count, node, None, None))
+            self._sequence += 1
+            heappush(self._heap, (deadline, self._sequence, node, None, None))
 
     def _send(self, node: Node, target: PeerId, message: messages.Control, now: float) -> None:
         links = self.links
@@ -271,21 +273,21 @@ class Swarm:
         if links.across:
             delay += math.hypot(node.x - other.x, node.y - other.y)
         handshake_s = 0.0
-        if now - node.links.get(target, -math.inf) > IDLE_S:
-            if not other.alive or other.side != node.side:
+        if now - node.links.get(target, -math.inf) > IDLE_TIMEOUT_S:
+            if not other.alive or other.partition != node.partition:
                 return
             node.messages += 4
             other.messages += 4
-            node.bytes += CONNECTION_BYTES
-            other.bytes += CONNECTION_BYTES
+            node.bytes += HANDSHAKE_BYTES
+            other.bytes += HANDSHAKE_BYTES
             handshake_s = 8 * delay  # The TCP, CURVE and Hello handshakes take four RTTs.
             other.links[node.peer] = now
         node.links[target] = now
         node.messages += 1
         node.bytes += size
-        totals = self.kinds.get(type(message).__name__)
+        totals = self.traffic_by_type.get(type(message).__name__)
         if totals is None:
-            totals = self.kinds[type(message).__name__] = [0, 0]
+            totals = self.traffic_by_type[type(message).__name__] = [0, 0]
         totals[0] += 1
         totals[1] += size
         start = node.free_at if node.free_at > now else now
@@ -295,14 +297,14 @@ class Swarm:
         arrival = (
             node.free_at + delay + handshake_s + (self._random() * links.jitter if links.jitter else 0.0)
         )
-        self._count += 1
-        heappush(self._heap, (arrival, self._count, other, node.peer, (now, message)))
+        self._sequence += 1
+        heappush(self._heap, (arrival, self._sequence, other, node.peer, (now, message)))
         if links.duplicate and self._random() < links.duplicate:
-            self._count += 1
-            heappush(self._heap, (arrival + delay, self._count, other, node.peer, (now, message)))
+            self._sequence += 1
+            heappush(self._heap, (arrival + delay, self._sequence, other, node.peer, (now, message)))
 
     # ----------------------------------------------------------------------- queries
-    def living(self) -> list[Node]:
+    def live_nodes(self) -> list[Node]:
         return [node for node in self.nodes if node.alive]
 
     def diameter(self) -> float:
@@ -317,10 +319,10 @@ class Swarm:
                 farthest = max(farthest, distance)
         return self.links.delay + self.links.jitter + farthest
 
-    def agreed(self) -> bool:
+    def has_converged(self) -> bool:
         """Return whether the member list of every live peer contains exactly the live peers."""
-        live_nodes = self.living()
-        if any(node.swim.members.living != len(live_nodes) for node in live_nodes):
+        live_nodes = self.live_nodes()
+        if any(node.swim.members.live_count != len(live_nodes) for node in live_nodes):
             return False
         live_ids = {node.peer for node in live_nodes}
         return all(live_ids.issuperset(node.swim.members) for node in live_nodes)

@@ -24,17 +24,17 @@ class World:
         self.now = 0.0
         self.steps = 0
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
-        self._count = 0
+        self._sequence = 0
         self._trace = blake3()
 
     def rng(self, purpose: str) -> random.Random:
         return random.Random(f"{self.seed}:{purpose}")
 
     def after(self, delay_s: float, action: Callable[[], None]) -> None:
-        self._count += 1
-        heappush(self._heap, (self.now + max(delay_s, 0.0), self._count, action))
+        self._sequence += 1
+        heappush(self._heap, (self.now + max(delay_s, 0.0), self._sequence, action))
 
-    def note(self, text: str) -> None:
+    def add_to_trace(self, text: str) -> None:
         """Add an event and the current time to the trace."""
         self._trace.update(f"{self.now:.9f} {text}\n".encode())
 

@@ -316,7 +316,7 @@ def dies_before_it_joins() -> None:
 
 def dies_seated_elsewhere() -> None:
     """Nobody else sees its process."""
-    new_group._kernel = lambda: "another"
+    new_group._kernel_id = lambda: "another"
     dies_seated()
 
 
@@ -386,7 +386,7 @@ def by_name(rank: int, size: int, url: str) -> tuple[str, str, float]:
     if rank == size - 1:
         child = os.fork()
         if child == 0:
-            next(iter(init_method.meet_by_name(url)))
+            next(iter(init_method.rendezvous_by_name(url)))
             os.kill(os.getpid(), signal.SIGKILL)
         os.waitpid(child, 0)
         return "", "", 0.0

@@ -121,5 +121,5 @@ def test_a_master_whose_answer_takes_seconds_is_reached(monkeypatch: pytest.Monk
 def test_who_left_the_job_of_a_parent_process_is_none_of_its_childs(monkeypatch: pytest.MonkeyPatch) -> None:
     for pid, gone in ((os.getppid(), {1: "gone"}), (os.getpid(), {2: "gone"})):
         monkeypatch.setitem(init_method._clients, (pid, "job"), None)
-        monkeypatch.setitem(init_method._gone, (pid, "job"), gone)
-    assert init_method.departed() == {2: "gone"}
+        monkeypatch.setitem(init_method._departures, (pid, "job"), gone)
+    assert init_method.departed_job_ranks() == {2: "gone"}

@@ -17,7 +17,7 @@ from torch._C._distributed_c10d import HashStore
 
 from frogzmq import errors
 from frogzmq.backend.rendezvous import new_group
-from frogzmq.backend.rendezvous.new_group import RankMeeting, ThisProcess
+from frogzmq.backend.rendezvous.new_group import RankRendezvous, ThisProcess
 
 KERNELS = ["here", "there"]
 
@@ -35,7 +35,7 @@ class Process(ThisProcess):
         self.token = f"token {number}"
         self.host = f"host-{kernel}"
         self.kernel = kernel
-        self.started = number
+        self.start_ticks = number
         self.born = play.now
         self.turn = threading.Semaphore(0)
         self.done = threading.Semaphore(0)
@@ -45,10 +45,10 @@ class Process(ThisProcess):
         self.result: Any = None
 
     @property
-    def begun(self) -> float:
+    def started_at(self) -> float:
         return self.born
 
-    def lives(self, life: Any) -> bool | None:
+    def is_alive(self, life: Any) -> bool | None:
         if life["kernel"] != self.kernel:
             return None
         return not self._play.processes[life["pid"]].over
@@ -133,13 +133,14 @@ class Play:
 
         def work() -> Any:
             for left in reversed(range(tries)):
-                new_group._told_at = process.born if left == tries - 1 else self.now  # one for each process
+                # one for each process
+                new_group._last_rendezvous_at = process.born if left == tries - 1 else self.now
                 record = {"member": {"pid": process.pid, "host": process.host}}
                 store: Any = Steps(self.store, process)
                 offers: list[Offer] = []
                 all_here = partial(Offer, offers)
                 try:
-                    RankMeeting(store, "g", rank, size, record, process, all_here).run(timeout_s)
+                    RankRendezvous(store, "g", rank, size, record, process, all_here).run(timeout_s)
                     assert [offer.valid for offer in offers] == [False] * (len(offers) - 1) + [True]
                     return offers[-1]
                 except errors.FrogError:

@@ -99,10 +99,10 @@ def released(rank: int, size: int, folder: str) -> list[str]:
     handler = logging.Handler()
     handler.emit = lambda record: lines.append(record.getMessage())  # type: ignore[method-assign]
     logging.getLogger("frogzmq").addHandler(handler)
-    own = new_group.own
+    own = new_group.software_versions
     version = torch.__version__
     if rank == 1:
-        new_group.own = lambda: own() | {"torch": "2.99.1"}
+        new_group.software_versions = lambda: own() | {"torch": "2.99.1"}
         torch.__version__ = "2.99.1"  # what the rank tells its peer
     try:
         dist.init_process_group("frogzmq", init_method=f"file://{folder}/store", rank=rank, world_size=size)
@@ -117,7 +117,7 @@ def released(rank: int, size: int, folder: str) -> list[str]:
         dist.destroy_process_group()
     finally:
         logging.getLogger("frogzmq").removeHandler(handler)
-        new_group.own = own
+        new_group.software_versions = own
         torch.__version__ = version
     return lines
 
@@ -138,9 +138,9 @@ def test_releases_are_exchanged_and_shown(own_pool: Pool, tmp_path: Path) -> Non
         lines = job.result()
     ranks = [row for row in snapshot["processes"] if row["rank"]]
     assert sorted(row["torch"] for row in ranks) == sorted([torch.__version__, "2.99.1"])
-    assert all(row["python"] == new_group.own()["python"] and row["version"] for row in ranks)
+    assert all(row["python"] == new_group.software_versions()["python"] and row["version"] for row in ranks)
     me = snapshot["me"]
-    assert me["python"] == new_group.own()["python"]
+    assert me["python"] == new_group.software_versions()["python"]
     others = {row["name"]: row for row in snapshot["peers"] if row["state"] == "up"}
     assert (others["machine0"]["version"], others["machine0"]["python"]) == (me["version"], me["python"])
     told = [line for line in lines[0] if "different releases" in line]
@@ -157,24 +157,29 @@ def test_ranks_of_the_first_release_that_wait_elsewhere_in_the_store_are_refused
     store = HashStore()
     gone = 1 << 22
     member = {"pid": os.getpid(), "host": socket.gethostname()}
-    theirs = {"member": member, "software": new_group.own() | {"protocol": 1, "frogzmq": "0.1.0"}}
+    theirs = {
+        "member": member,
+        "software": new_group.software_versions() | {"protocol": 1, "frogzmq": "0.1.0"},
+    }
     store.set("rank/1/1", json.dumps(theirs))
     store.set("rank/2/1", json.dumps(theirs | {"member": member | {"pid": gone}}))  # left by a crash
-    former = new_group.FirstReleaseCheck(store, "0", [], 0, {"member": member, "software": new_group.own()})
-    former.look([2, 3])
+    former = new_group.LegacyProtocolCheck(
+        store, "0", [], 0, {"member": member, "software": new_group.software_versions()}
+    )
+    former.run([2, 3])
     assert json.loads(store.get("rank/0/1"))["software"]["protocol"] > 1  # by which it refuses us
     with pytest.raises(VersionMismatch, match=r"rank 1 of group '0' on host .*frogzmq 0\.1\.0.* speaks 1;"):
-        former.look([1, 3])
+        former.run([1, 3])
 
 
 def test_a_release_that_says_nothing_of_itself_is_another_protocol() -> None:
-    here = {"software": new_group.own()}
-    new_group.compare("default", 0, {0: here, 1: here})
+    here = {"software": new_group.software_versions()}
+    new_group.check_versions("default", 0, {0: here, 1: here})
     with pytest.raises(
         VersionMismatch, match=r"rank 1 of group 'default' on host far .*torch \?.* speaks 0;"
     ):
-        new_group.compare("default", 0, {0: here, 1: {"member": {"host": "far"}}})
+        new_group.check_versions("default", 0, {0: here, 1: {"member": {"host": "far"}}})
     with pytest.raises(VersionMismatch, match="on host far-3fa2 "):  # the name that commands accept
-        new_group.compare(
+        new_group.check_versions(
             "default", 0, {0: here, 1: {"member": {"host": "far", "who": {"name": "far-3fa2"}}}}
         )

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from support.pool import Pool
 
-from frogzmq.backend.tensors import joined
+from frogzmq.backend.tensors import concat_bytes
 
 pytestmark = pytest.mark.torch
 
@@ -25,7 +25,7 @@ def bytes_of(tensors: list[torch.Tensor]) -> bytes:
 def test_neighbours_are_lent(dtype: torch.dtype, counts: list[int]) -> None:
     whole = torch.arange(8).to(dtype)
     views = list(torch.split(whole[1:7], counts))
-    lent = joined(views, torch.empty(2, dtype=dtype))
+    lent = concat_bytes(views, torch.empty(2, dtype=dtype))
     assert address(lent) == views[0].data_ptr()
     assert lent.tobytes() == bytes_of(views)
 
@@ -33,7 +33,7 @@ def test_neighbours_are_lent(dtype: torch.dtype, counts: list[int]) -> None:
 def test_parameters_are_lent_and_kept() -> None:
     views = list(torch.arange(6.0, requires_grad=True).reshape(3, 2).unbind())
     expected = bytes_of([view.detach() for view in views])
-    lent = joined(views, torch.empty(2))
+    lent = concat_bytes(views, torch.empty(2))
     del views
     assert lent.tobytes() == expected
 
@@ -53,7 +53,7 @@ def test_parameters_are_lent_and_kept() -> None:
 def test_others_are_copied(pick: object) -> None:
     whole = torch.arange(8.0)
     tensors = pick(whole)  # type: ignore[operator]
-    data = joined(tensors, torch.empty(2))
+    data = concat_bytes(tensors, torch.empty(2))
     assert data.tobytes() == bytes_of([t.resolve_conj() for t in tensors])
     assert address(data) not in {t.data_ptr() for t in tensors}
 
@@ -62,13 +62,13 @@ def test_an_output_among_the_inputs_means_a_copy() -> None:
     whole = torch.arange(6.0)
     views = list(whole.chunk(3))
     expected = bytes_of(views)
-    data = joined(views, views[2])
+    data = concat_bytes(views, views[2])
     views[2].zero_()
     assert data.tobytes() == expected
-    assert address(joined(list(whole.split([3, 3, 0])), whole[4:])) != whole.data_ptr()
+    assert address(concat_bytes(list(whole.split([3, 3, 0])), whole[4:])) != whole.data_ptr()
     # The same memory under another storage.
     other = torch.from_numpy(whole.numpy()[1:])
-    assert address(joined(views, other)) != whole.data_ptr()
+    assert address(concat_bytes(views, other)) != whole.data_ptr()
 
 
 def in_place(rank: int, size: int) -> None:

@@ -160,4 +160,4 @@ def bounded(rank: int, size: int) -> int:
 @PLACES
 def test_a_rank_needs_few_blocks_however_large_the_tensor(pool: Pool, placement: tuple[int, ...]) -> None:
     blocks = pool.run(bounded, placement)
-    assert max(blocks) <= 2 * series.SEGMENTS_OPEN + 2
+    assert max(blocks) <= 2 * series.MAX_SEGMENTS_IN_FLIGHT + 2

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from frogzmq.backend import tensors
-from frogzmq.backend.tensors import read, write_into
+from frogzmq.backend.tensors import output_buffers, read_bytes
 
 pytestmark = pytest.mark.torch
 
@@ -60,7 +60,7 @@ class Queue:
 def test_a_contribution_is_on_the_host_before_the_call_goes_on() -> None:
     tensor = torch.arange(1.0, 7.0).reshape(2, 3).t()
     gpu = Recorder(tensor)
-    staged = tensors.fetch(tensor, gpu)
+    staged = tensors.copy_to_host(tensor, gpu)
     assert torch.equal(staged, tensor)
     assert staged.is_contiguous()
     assert gpu.log == ["pinned 1", "mark 1", "host waits for event 1"]
@@ -68,7 +68,7 @@ def test_a_contribution_is_on_the_host_before_the_call_goes_on() -> None:
 
 def test_conjugation_happens_before_the_transfer() -> None:
     tensor = torch.tensor([1 + 2j, 3 - 1j]).conj()
-    staged = tensors.fetch(tensor, Recorder(torch.zeros(1)))
+    staged = tensors.copy_to_host(tensor, Recorder(torch.zeros(1)))
     assert not staged.is_conj()
     assert torch.equal(staged, tensor)
 
@@ -76,10 +76,10 @@ def test_conjugation_happens_before_the_transfer() -> None:
 def test_a_result_lands_after_what_the_caller_queued_and_before_the_op_is_done() -> None:
     tensor = torch.ones(3, 2).t()
     gpu = Recorder(tensor)
-    landing = tensors.Landing(tensor, gpu)
+    landing = tensors.GpuStaging(tensor, gpu)
     landing.staged.fill_(5.0)
     assert tensor[0, 0] == 1
-    landing.put()
+    landing.write_back()
     assert (tensor == 5).all()
     assert gpu.log == [
         "mark 1",
@@ -99,8 +99,8 @@ def test_through_a_real_gpu() -> None:
         tensor = torch.zeros(1 << 20, device="cuda")
         for _ in range(100):
             tensor += 1
-        given = read(tensor)  # waits for all additions
-        sinks, finish = write_into([tensor.view(1024, 1024).t()])
+        given = read_bytes(tensor)  # waits for all additions
+        sinks, finish = output_buffers([tensor.view(1024, 1024).t()])
         tensor += 1  # queued before the result comes
     assert (given.view("float32") == 100).all()
     sinks[0][:] = given

@@ -6,7 +6,7 @@ from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.core.connections.flow_control import MIN_COST, STUCK_S, FlowControl
+from frogzmq.core.connections.flow_control import MIN_COST, STALL_TIMEOUT_S, FlowControl
 from frogzmq.core.effects import Effect, Send, SendChunk
 from frogzmq.types import Digest, GroupId, PeerId, Role
 from frogzmq.wire.messages import ChunkHeader, Credit
@@ -38,7 +38,7 @@ def sent(out: list[Effect]) -> list[tuple[int, int]]:
 
 def asked(transfer: FlowControl, index: int, now: float, arrived: bool = False) -> bool:
     key = (int(Role.PART), 0, index)
-    return transfer.coming(BOB, GID, 1, key, now, arrived=arrived)
+    return transfer.is_pending(BOB, GID, 1, key, now, arrived=arrived)
 
 
 def filled(count: int) -> tuple[FlowControl, list[Effect]]:
@@ -55,8 +55,8 @@ def test_more_than_the_window_waits_for_credit_and_earlier_ops_go_first() -> Non
     transfer.send(chunk(0, seq=9), out)
     transfer.send(chunk(3), out)
     assert sent(out) == [(1, 0), (1, 1)]
-    transfer.credited(BOB, SIZE, out)
-    transfer.credited(BOB, 3 * SIZE, out)
+    transfer.on_credit(BOB, SIZE, out)
+    transfer.on_credit(BOB, 3 * SIZE, out)
     assert sent(out)[2:] == [(1, 2), (1, 3), (9, 0)]
     assert transfer.snapshot() == {BOB: {"under_way": 2 * SIZE, "queued": 0}}
 
@@ -64,8 +64,8 @@ def test_more_than_the_window_waits_for_credit_and_earlier_ops_go_first() -> Non
 def test_what_is_under_way_or_waits_for_credit_is_coming() -> None:
     transfer, _ = filled(3)
     assert [asked(transfer, index, 0.0) for index in range(4)] == [True, True, True, False]
-    assert not transfer.coming(PeerId("c" * 16), GID, 1, (int(Role.PART), 0, 0), 0.0, arrived=False)
-    assert not transfer.coming(BOB, GID, 2, (int(Role.PART), 0, 0), 0.0, arrived=False)
+    assert not transfer.is_pending(PeerId("c" * 16), GID, 1, (int(Role.PART), 0, 0), 0.0, arrived=False)
+    assert not transfer.is_pending(BOB, GID, 2, (int(Role.PART), 0, 0), 0.0, arrived=False)
 
 
 def test_what_arrived_and_was_of_no_use_is_sent_again_unless_it_waits() -> None:
@@ -75,7 +75,7 @@ def test_what_arrived_and_was_of_no_use_is_sent_again_unless_it_waits() -> None:
 
 def test_what_was_taken_is_not_coming() -> None:
     transfer, out = filled(2)
-    transfer.credited(BOB, 2 * SIZE, out)
+    transfer.on_credit(BOB, 2 * SIZE, out)
     assert not asked(transfer, 0, 0.0)
     assert not asked(transfer, 1, 0.0)
 
@@ -83,31 +83,31 @@ def test_what_was_taken_is_not_coming() -> None:
 def test_a_link_that_brings_nothing_has_lost_what_was_on_it() -> None:
     transfer, out = filled(3)
     assert asked(transfer, 0, 10.0)
-    assert asked(transfer, 0, 10.0 + 0.9 * STUCK_S)
+    assert asked(transfer, 0, 10.0 + 0.9 * STALL_TIMEOUT_S)
     assert sent(out) == [(1, 0), (1, 1)]
-    assert not asked(transfer, 0, 10.0 + STUCK_S)
-    assert not asked(transfer, 1, 10.0 + STUCK_S)
-    assert asked(transfer, 2, 10.0 + STUCK_S)  # it waits still, and goes with the next chance
+    assert not asked(transfer, 0, 10.0 + STALL_TIMEOUT_S)
+    assert not asked(transfer, 1, 10.0 + STALL_TIMEOUT_S)
+    assert asked(transfer, 2, 10.0 + STALL_TIMEOUT_S)  # it waits still, and goes with the next chance
     transfer.send(chunk(0), out)
     assert sent(out)[2:] == [(1, 2), (1, 0)]
 
 
 def test_a_link_that_had_nothing_to_bring_is_given_its_time() -> None:
     transfer, out = filled(2)
-    transfer.wanted(BOB, 1.0, out)
-    transfer.credited(BOB, 2 * SIZE, out)
-    transfer.wanted(BOB, 1.1, out)
+    transfer.on_want(BOB, 1.0, out)
+    transfer.on_credit(BOB, 2 * SIZE, out)
+    transfer.on_want(BOB, 1.1, out)
     transfer.send(chunk(2), out)
     assert asked(transfer, 2, 100.0)
-    assert not asked(transfer, 2, 100.0 + STUCK_S)
+    assert not asked(transfer, 2, 100.0 + STALL_TIMEOUT_S)
 
 
 def test_what_waits_behind_lost_chunks_goes_when_the_other_side_asks() -> None:
     transfer, out = filled(3)  # two are lost, and nobody asks for these two
-    for now in (10.0, 10.0 + 0.9 * STUCK_S):
-        transfer.wanted(BOB, now, out)
+    for now in (10.0, 10.0 + 0.9 * STALL_TIMEOUT_S):
+        transfer.on_want(BOB, now, out)
     assert sent(out) == [(1, 0), (1, 1)]
-    transfer.wanted(BOB, 10.0 + STUCK_S, out)
+    transfer.on_want(BOB, 10.0 + STALL_TIMEOUT_S, out)
     assert sent(out)[2:] == [(1, 2)]
 
 
@@ -115,14 +115,14 @@ def test_a_slow_link_that_moves_is_believed() -> None:
     transfer, out = filled(8)
     for step in range(1, 6):
         assert asked(transfer, step + 1, 2.9 * step)
-        transfer.credited(BOB, step * SIZE, out)
+        transfer.on_credit(BOB, step * SIZE, out)
 
 
 def test_a_new_link_has_nothing_under_way() -> None:
     transfer, out = filled(3)
-    transfer.took(BOB, chunk(0, size=10).header, out)
+    transfer.on_chunk_received(BOB, chunk(0, size=10).header, out)
     out.clear()
-    transfer.reconnected(BOB, out)
+    transfer.on_reconnected(BOB, out)
     assert Send(BOB, Credit(cost=MIN_COST)) in out
     assert sent(out) == [(1, 2)]
     assert not asked(transfer, 0, 0.0)
@@ -146,7 +146,7 @@ def test_all_goes_once_in_order_and_never_beyond_the_window(sizes: list[int], ra
         taken += max(effect.header.size, MIN_COST)
         if random.random() < 0.5 or not out:  # type: ignore[attr-defined]
             known = taken
-            transfer.credited(BOB, known, out)
+            transfer.on_credit(BOB, known, out)
     assert order == list(range(len(sizes)))
     assert not sizes or transfer.snapshot()[BOB] == {"under_way": 0, "queued": 0}
     assert not any(asked(transfer, index, 0.0) for index in range(len(sizes)))
@@ -156,18 +156,18 @@ def test_a_chunk_that_takes_long_is_not_lost_while_its_bytes_arrive() -> None:
     transfer, _ = filled(2)
     assert asked(transfer, 0, 10.0)
     for second in range(11, 60):
-        transfer.moving(BOB, float(second))
-        assert asked(transfer, 0, second + 0.9 * STUCK_S)
-    assert not asked(transfer, 0, 59 + STUCK_S)
+        transfer.on_progress(BOB, float(second))
+        assert asked(transfer, 0, second + 0.9 * STALL_TIMEOUT_S)
+    assert not asked(transfer, 0, 59 + STALL_TIMEOUT_S)
 
 
 def test_chunks_that_never_left_open_the_window_to_others() -> None:
     transfer, out = filled(4)
     assert sent(out) == [(1, 0), (1, 1)]
-    transfer.unsent(BOB, SIZE, out)
+    transfer.on_unsent(BOB, SIZE, out)
     assert sent(out) == [(1, 0), (1, 1), (1, 2)]
-    transfer.credited(BOB, 2 * SIZE, out)
-    transfer.unsent(BOB, 99 * SIZE, out)
+    transfer.on_credit(BOB, 2 * SIZE, out)
+    transfer.on_unsent(BOB, 99 * SIZE, out)
     assert transfer.snapshot() == {BOB: {"under_way": 0, "queued": 0}}, "no more than was under way"
 
 
@@ -175,9 +175,9 @@ def test_counts_go_on_with_a_machine_that_slept_and_begin_anew_with_one_that_res
     for instance, told in (("first", [Send(BOB, Credit(cost=SIZE))]), ("second", [])):
         transfer = FlowControl(WINDOW)
         out = list[Effect]()
-        transfer.met(BOB, "first")
-        transfer.took(BOB, chunk(0).header, [])
-        transfer.forget(BOB)
-        transfer.met(BOB, instance)
-        transfer.reconnected(BOB, out)
+        transfer.on_peer_up(BOB, "first")
+        transfer.on_chunk_received(BOB, chunk(0).header, [])
+        transfer.on_peer_down(BOB)
+        transfer.on_peer_up(BOB, instance)
+        transfer.on_reconnected(BOB, out)
         assert out == told

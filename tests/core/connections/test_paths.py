@@ -7,23 +7,23 @@ from random import Random
 import pytest
 from support.peernet import identity
 
-from frogzmq.core.connections.routes import NetworkPath, Route, better, promises
+from frogzmq.core.connections.routes import NetworkPath, Route, is_worth_trying, reason_to_switch
 from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.effects import Attach, Dial, Hangup, ReplyOn, SendLink
+from frogzmq.core.effects import Attach, Dial, Hangup, ReplyOn, SendOnLink
 from frogzmq.core.events import LinkDown, LinkReceived, LinkUp, PeerDown, PeerUp, Received, Tick
 from frogzmq.core.settings import CoreSettings
 from frogzmq.types import PeerId
 from frogzmq.wire.messages import Hello, Ping, Pong, Welcome
 
-CABLE = Route("eth0", near=True, speed=1e9)
-FAST_CABLE = Route("eth1", near=True, mtu=9000, speed=1e10)
-WIFI = Route("wlan0", near=True)
-BRIDGE = Route("eth0", near=True, speed=1e10)
+CABLE = Route("eth0", same_subnet=True, speed=1e9)
+FAST_CABLE = Route("eth1", same_subnet=True, mtu=9000, speed=1e10)
+WIFI = Route("wlan0", same_subnet=True)
+BRIDGE = Route("eth0", same_subnet=True, speed=1e10)
 INTERNET = Route("eth0", speed=1e9)
 TAILSCALE = Route("tailscale0", tunnel=True, mtu=1280)
-WIREGUARD = Route("wg0", near=True, tunnel=True, mtu=1420)
-EMULATED = Route("tun0", near=True, tunnel=True)
-EMULATED_VPN = Route("tun1", near=True, tunnel=True, mtu=1280)
+WIREGUARD = Route("wg0", same_subnet=True, tunnel=True, mtu=1420)
+EMULATED = Route("tun0", same_subnet=True, tunnel=True)
+EMULATED_VPN = Route("tun1", same_subnet=True, tunnel=True, mtu=1280)
 
 
 def way(route: Route, rtt_ms: float, measured: float = 0.0, *, relayed: bool = False) -> NetworkPath:
@@ -64,19 +64,19 @@ def way(route: Route, rtt_ms: float, measured: float = 0.0, *, relayed: bool = F
     ],
 )
 def test_a_clear_gain_is_one_in_one_direction_only(best: NetworkPath, other: NetworkPath, why: str) -> None:
-    assert better(best, other) == why
-    assert not better(other, best)
+    assert reason_to_switch(best, other) == why
+    assert not reason_to_switch(other, best)
 
 
 @pytest.mark.parametrize(
     ("one", "another"),
     [
         (way(CABLE, 0.3), way(CABLE, 0.35)),
-        (way(CABLE, 0.2), way(Route("eth1", near=True, speed=1e9), 0.4)),
+        (way(CABLE, 0.2), way(Route("eth1", same_subnet=True, speed=1e9), 0.4)),
         (way(INTERNET, 30), way(TAILSCALE, 32)),
         (way(INTERNET, 30), way(INTERNET, 24)),
         (way(WIFI, 2), way(WIFI, 5)),
-        (way(CABLE, 0.3, 9e8), way(Route("eth1", near=True, speed=1e9), 0.3)),
+        (way(CABLE, 0.3, 9e8), way(Route("eth1", same_subnet=True, speed=1e9), 0.3)),
     ],
     ids=[
         "IPv4 and IPv6 of one cable",
@@ -88,18 +88,18 @@ def test_a_clear_gain_is_one_in_one_direction_only(best: NetworkPath, other: Net
     ],
 )
 def test_what_is_about_the_same_stays(one: NetworkPath, another: NetworkPath) -> None:
-    assert not better(one, another)
-    assert not better(another, one)
+    assert not reason_to_switch(one, another)
+    assert not reason_to_switch(another, one)
 
 
 def test_nobody_tries_what_cannot_be_better() -> None:
     on_cable = way(CABLE, 0.3)
     for route in (CABLE, WIFI, INTERNET, TAILSCALE, WIREGUARD):
-        assert not promises("x", route, on_cable)
-    assert promises("x", FAST_CABLE, on_cable)
-    assert promises("x", CABLE, way(WIFI, 3))
-    assert promises("x", EMULATED, way(EMULATED_VPN, 30))
-    assert not promises("x", EMULATED_VPN, way(EMULATED, 0.6))
+        assert not is_worth_trying("x", route, on_cable)
+    assert is_worth_trying("x", FAST_CABLE, on_cable)
+    assert is_worth_trying("x", CABLE, way(WIFI, 3))
+    assert is_worth_trying("x", EMULATED, way(EMULATED_VPN, 30))
+    assert not is_worth_trying("x", EMULATED_VPN, way(EMULATED, 0.6))
 
 
 # ---------------------------------------------------------------------------- the search
@@ -116,7 +116,7 @@ class World:
 
     def __init__(self, rtts: dict[str, float], routes: dict[str, Route]) -> None:
         self.alice = PeerTable(ALICE, CoreSettings(), Random(1))
-        self.alice.routes(lambda endpoint: routes.get(endpoint[6:].partition(":")[0], Route()))
+        self.alice.set_route_lookup(lambda endpoint: routes.get(endpoint[6:].partition(":")[0], Route()))
         self.rtts = rtts
         self.now = 0.0
         self.bob = BOB
@@ -134,9 +134,9 @@ class World:
                     self.later(name, LinkUp(name))
                 case Hangup(endpoint=name):
                     self.open.discard(name)
-                case SendLink(endpoint=name, message=Ping() as ping):
+                case SendOnLink(endpoint=name, message=Ping() as ping):
                     self.later(name, LinkReceived(name, Pong(nonce=ping.nonce, sent=ping.sent)))
-                case SendLink(endpoint=name, message=Hello()):
+                case SendOnLink(endpoint=name, message=Hello()):
                     self.later(name, LinkReceived(name, Welcome(who=self.bob)))
                 case PeerUp() | PeerDown():
                     self.notices.append(effect)
@@ -168,7 +168,7 @@ class World:
 
 def test_what_is_on_the_same_network_is_dialled_first_whatever_the_job_was_joined_by() -> None:
     world = World({LAN: 0.0003, VPN: 0.03}, ROUTES)
-    world.take(world.alice.learn(BOB, 0.0))
+    world.take(world.alice.connect_for_job(BOB, 0.0))
     world.run(60.0)
     assert world.dials == [LAN]
     assert world.row["endpoint"] == LAN
@@ -178,7 +178,7 @@ def test_what_is_on_the_same_network_is_dialled_first_whatever_the_job_was_joine
 def test_bytes_leave_a_slow_way_for_a_fast_one_and_stay_there() -> None:
     routes = {"192.168.1.2": EMULATED, "100.64.0.2": EMULATED_VPN}  # the kernel tells nothing of use
     world = World({LAN: 0.0006, VPN: 0.03}, routes)
-    world.take(world.alice.learn(BOB, 0.0))
+    world.take(world.alice.connect_for_job(BOB, 0.0))
     world.run(0.9)
     assert world.row["endpoint"] == VPN
     world.run(5.0)
@@ -193,7 +193,7 @@ def test_bytes_leave_a_slow_way_for_a_fast_one_and_stay_there() -> None:
 def test_a_cable_that_is_plugged_in_later_is_used_soon() -> None:
     world = World({VPN: 0.03}, ROUTES)
     world.bob = BOB.model_copy(update={"endpoints": [VPN]})
-    world.take(world.alice.learn(world.bob, 0.0))
+    world.take(world.alice.connect_for_job(world.bob, 0.0))
     world.run(100.0)
     assert world.row["why"] == "its only address"
     world.rtts[LAN] = 0.0003
@@ -205,7 +205,7 @@ def test_a_cable_that_is_plugged_in_later_is_used_soon() -> None:
 
 def test_a_way_that_goes_is_left_for_the_other_and_taken_again_when_it_is_back() -> None:
     world = World({LAN: 0.0003, VPN: 0.03}, ROUTES)
-    world.take(world.alice.learn(BOB, 0.0))
+    world.take(world.alice.connect_for_job(BOB, 0.0))
     world.run(10.0)
     del world.rtts[LAN]
     world.run(15.0)
@@ -219,7 +219,7 @@ def test_a_way_that_goes_is_left_for_the_other_and_taken_again_when_it_is_back()
 
 def test_a_way_that_comes_and_goes_is_not_run_after() -> None:
     world = World({LAN: 0.0003, VPN: 0.03}, ROUTES)
-    world.take(world.alice.learn(BOB, 0.0))
+    world.take(world.alice.connect_for_job(BOB, 0.0))
     for number in range(60):
         if number % 2:
             world.rtts.pop(LAN)
@@ -233,7 +233,7 @@ def test_a_way_that_comes_and_goes_is_not_run_after() -> None:
 def test_an_address_where_somebody_else_lives_changes_nothing() -> None:
     """Two homes with the same private network: the address on ours is another machine's."""
     world = World({VPN: 0.03, LAN: 0.0003}, {"192.168.1.2": EMULATED, "100.64.0.2": EMULATED_VPN})
-    world.take(world.alice.learn(BOB, 0.0))
+    world.take(world.alice.connect_for_job(BOB, 0.0))
     world.run(0.9)
     stranger = identity(3, "carol")
     while LAN not in {name.partition("#")[0] for name in world.dials}:
@@ -246,7 +246,7 @@ def test_an_address_where_somebody_else_lives_changes_nothing() -> None:
 
 def test_an_address_that_refuses_changes_nothing() -> None:
     world = World({VPN: 0.03}, ROUTES)
-    world.take(world.alice.learn(BOB, 0.0))
+    world.take(world.alice.connect_for_job(BOB, 0.0))
     world.run(2.0)
     name = world.dials[-1]
     world.take(world.alice.handle(LinkDown(name, "connection refused"), world.now))
@@ -259,7 +259,7 @@ def test_an_address_that_refuses_changes_nothing() -> None:
 
 def test_peers_that_no_job_needs_are_left_as_they_are() -> None:
     world = World({LAN: 0.0006, VPN: 0.03}, {})
-    world.take(world.alice.reach(BOB, 0.0))
+    world.take(world.alice.connect_for_gossip(BOB, 0.0))
     world.run(100.0)
     assert len(world.dials) == 1
 
@@ -272,7 +272,7 @@ def test_a_search_ends_though_the_last_of_its_addresses_fails_after_the_others_h
     routes = {"100.64.0.2": EMULATED_VPN, "192.168.1.2": EMULATED, "192.168.7.2": EMULATED}
     world = World({VPN: 0.03, LAN: 0.0006}, routes)
     world.bob = BOB.model_copy(update={"endpoints": [VPN, LAN, other]})
-    world.take(world.alice.learn(world.bob, 0.0))
+    world.take(world.alice.connect_for_job(world.bob, 0.0))
     world.run(2.8)  # the first has answered often enough, the other not at all
     name = next(dial for dial in world.dials if dial.startswith(other))
     assert name in world.open

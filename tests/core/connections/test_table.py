@@ -12,7 +12,7 @@ from support.peernet import Network, identity
 
 from frogzmq.core.connections.contact import RateMeter, RttEstimate
 from frogzmq.core.connections.table import PeerTable
-from frogzmq.core.effects import Attach, Dial, Hangup, ReplyOn, SendLink
+from frogzmq.core.effects import Attach, Dial, Hangup, ReplyOn, SendOnLink
 from frogzmq.core.events import AUTH_FAILED, LinkDown, LinkReceived, LinkUp, PeerDown, PeerUp, Received, Tick
 from frogzmq.core.settings import CoreSettings
 from frogzmq.errors import ConfigError
@@ -32,7 +32,7 @@ def table(me: Identity = ALICE, **changes: float) -> PeerTable:
 def attached(at: float = 0.0) -> PeerTable:
     """Alice with a link to Bob that is up since ``at``."""
     alice = table()
-    alice.learn(BOB, at)
+    alice.connect_for_job(BOB, at)
     alice.handle(LinkUp(AT_BOB), at)
     alice.handle(LinkReceived(AT_BOB, Welcome(who=BOB)), at)
     return alice
@@ -56,16 +56,16 @@ def only(effects: list[object], kind: type) -> list:
 # ------------------------------------------------------------------------ one table
 def test_a_learnt_peer_is_dialled_greeted_and_attached():
     alice = table()
-    assert alice.learn(BOB, 0.0) == [Dial(AT_BOB, "")]
+    assert alice.connect_for_job(BOB, 0.0) == [Dial(AT_BOB, "")]
     assert not alice.is_up(BOB_ID)
-    assert alice.handle(LinkUp(AT_BOB), 0.1) == [SendLink(AT_BOB, Hello(who=ALICE))]
+    assert alice.handle(LinkUp(AT_BOB), 0.1) == [SendOnLink(AT_BOB, Hello(who=ALICE))]
     out = alice.handle(LinkReceived(AT_BOB, Welcome(who=BOB)), 0.2)
     assert out[:2] == [Attach(BOB_ID, AT_BOB, "tcp://10.0.0.2:7001"), PeerUp(BOB_ID, 1)]
     assert isinstance(out[2].message, Ping)
     assert alice.is_up(BOB_ID)
     assert alice.contacts[BOB_ID].epoch == 1
-    assert alice.who(BOB_ID) == BOB
-    assert alice.learn(BOB, 0.3) == []
+    assert alice.identity_of(BOB_ID) == BOB
+    assert alice.connect_for_job(BOB, 0.3) == []
 
 
 def test_pong_gives_the_round_trip_time():
@@ -80,7 +80,7 @@ def test_pong_gives_the_round_trip_time():
 def test_peers_of_one_network_namespace_meet_on_loopback_without_encryption():
     near = BOB.model_copy(update={"netns": ALICE.netns, "key": "k" * 40})
     alice = table()
-    assert alice.learn(near, 0.0) == [Dial("tcp://127.0.0.1:7000", "")]
+    assert alice.connect_for_job(near, 0.0) == [Dial("tcp://127.0.0.1:7000", "")]
     alice.handle(LinkUp("tcp://127.0.0.1:7000"), 0.0)
     out = alice.handle(LinkReceived("tcp://127.0.0.1:7000", Welcome(who=near)), 0.0)
     assert only(out, Attach)[0].pub_endpoint == "tcp://127.0.0.1:7001"
@@ -88,13 +88,13 @@ def test_peers_of_one_network_namespace_meet_on_loopback_without_encryption():
 
 def test_other_addresses_are_dialled_with_the_key():
     far = BOB.model_copy(update={"key": "k" * 40})
-    assert table().learn(far, 0.0) == [Dial(AT_BOB, "k" * 40)]
+    assert table().connect_for_job(far, 0.0) == [Dial(AT_BOB, "k" * 40)]
 
 
 def test_a_refused_address_gives_way_to_the_next_at_once():
     bob = identity(2, "bob", endpoints=["tcp://10.0.0.2:7000", "tcp://192.168.0.2:7000"])
     alice = table()
-    alice.learn(bob, 0.0)
+    alice.connect_for_job(bob, 0.0)
     out = alice.handle(LinkDown("tcp://10.0.0.2:7000", "connection refused"), 0.01)
     assert out == [Hangup("tcp://10.0.0.2:7000"), Dial("tcp://192.168.0.2:7000", "")]
     alice.handle(LinkUp("tcp://192.168.0.2:7000"), 0.02)
@@ -107,7 +107,7 @@ def test_addresses_are_raced_and_the_first_that_answers_wins():
     second = "tcp://192.168.0.2:7000"
     bob = identity(2, "bob", endpoints=[first, second])
     alice = table()
-    assert alice.learn(bob, 0.0) == [Dial(first, "")]
+    assert alice.connect_for_job(bob, 0.0) == [Dial(first, "")]
     assert alice.deadline == pytest.approx(0.25)
     assert alice.handle(Tick(), 0.25) == [Dial(second, "")]
     alice.handle(LinkUp(first), 0.3)
@@ -120,7 +120,7 @@ def test_addresses_are_raced_and_the_first_that_answers_wins():
 
 def test_a_silent_address_is_given_up_after_the_hello_timeout():
     alice = table()
-    alice.learn(BOB, 0.0)
+    alice.connect_for_job(BOB, 0.0)
     assert alice.handle(Tick(), 1.9) == []
     assert alice.deadline == pytest.approx(2.0)
     assert alice.handle(Tick(), 2.0) == [Hangup(AT_BOB)]
@@ -129,10 +129,10 @@ def test_a_silent_address_is_given_up_after_the_hello_timeout():
 def test_who_cannot_be_dialled_is_reached_by_its_own_connection():
     alice = table()
     back = f"from://{BOB.peer}"
-    alice.learn(BOB, 0.0)
+    alice.connect_for_job(BOB, 0.0)
     alice.handle(Received(BOB_ID, "1", b"r", Hello(who=BOB)), 0.5)
     assert alice.handle(LinkDown(AT_BOB, "connection refused"), 0.6) == [Hangup(AT_BOB), Dial(back, "")]
-    assert SendLink(back, Hello(who=ALICE)) in alice.handle(LinkUp(back), 0.6)
+    assert SendOnLink(back, Hello(who=ALICE)) in alice.handle(LinkUp(back), 0.6)
     out = alice.handle(LinkReceived(back, Welcome(who=BOB)), 0.7)
     assert PeerUp(BOB_ID, 1) in out
     assert only(out, Attach)[0].pub_endpoint == ""
@@ -145,7 +145,7 @@ def test_who_cannot_be_dialled_is_reached_by_its_own_connection():
 
 def test_who_only_started_later_is_dialled_and_not_reached_by_its_own_connection():
     alice = table()
-    alice.learn(BOB, 0.0)
+    alice.connect_for_job(BOB, 0.0)
     alice.handle(LinkDown(AT_BOB, "connection refused"), 0.1)
     out = alice.handle(Received(BOB_ID, "1", b"r", Hello(who=BOB)), 0.15)
     assert [dial.endpoint for dial in only(out, Dial)] == [AT_BOB]
@@ -156,12 +156,12 @@ def test_who_neither_answers_nor_calls_is_reached_through_a_third():
     carol = identity(3, "carol", endpoints=["tcp://10.0.0.3:7000"])
     carol = carol.model_copy(update={"key": "k" * 40})
     via = f"via://{BOB.peer}/{carol.peer}"
-    alice.learn(carol, 0.0)
+    alice.connect_for_job(carol, 0.0)
     now = 0.0
     out = []
     while Dial(via, carol.key) not in out:
         now = alice.deadline
-        alice.heard(BOB_ID, now)
+        alice.on_traffic(BOB_ID, now)
         out = alice.handle(Tick(), now)
         assert now < 10.0
     alice.handle(LinkUp(via), now)
@@ -172,7 +172,7 @@ def test_who_neither_answers_nor_calls_is_reached_through_a_third():
 
 def test_a_refused_key_is_tried_six_times_a_minute_at_most():
     alice = table()
-    alice.know(identity(2, "bob", instance=""), [AT_BOB], 0.0)
+    alice.add_known_host(identity(2, "bob", instance=""), [AT_BOB], 0.0)
     now = 0.0
     dials = [0.0]
     out = []
@@ -189,7 +189,7 @@ def test_unreachable_names_every_address_what_happened_and_the_direction():
     bob = identity(2, "bob", endpoints=["tcp://10.0.0.2:7000", "tcp://192.168.0.2:7000"])
     alice = table()
     now = 0.0
-    out = alice.learn(bob, 0.0)
+    out = alice.connect_for_job(bob, 0.0)
     while not only(out, PeerDown):
         for effect in only(out, Dial):
             if effect.endpoint.startswith("tcp://10."):
@@ -207,7 +207,7 @@ def test_unreachable_names_every_address_what_happened_and_the_direction():
 
 def test_unreachable_says_when_only_one_way_is_blocked():
     alice = table()
-    alice.learn(BOB, 0.0)
+    alice.connect_for_job(BOB, 0.0)
     out = alice.handle(Received(BOB_ID, "1", b"r", Hello(who=BOB)), 1.0)
     assert out == [ReplyOn(b"r", Welcome(who=ALICE))]
     downs = only(advance(alice, 1.0, 21.0), PeerDown)
@@ -217,14 +217,14 @@ def test_unreachable_says_when_only_one_way_is_blocked():
 
 def test_a_peer_without_addresses_is_given_time_to_call():
     alice = table()
-    assert alice.learn(identity(2, "bob", endpoints=[]), 0.0) == []
+    assert alice.connect_for_job(identity(2, "bob", endpoints=[]), 0.0) == []
     out = only(advance(alice, 0.0, 21.0), PeerDown)
     assert "no address that alice can dial, and has not called in 20.0 s" in out[0].reason
 
 
 def test_an_address_where_somebody_else_answers_does_not_count():
     alice = table()
-    alice.learn(BOB, 0.0)
+    alice.connect_for_job(BOB, 0.0)
     alice.handle(LinkUp(AT_BOB), 0.0)
     out = alice.handle(LinkReceived(AT_BOB, Welcome(who=identity(3, "carol"))), 0.1)
     assert not only(out, PeerUp)
@@ -234,7 +234,7 @@ def test_an_address_where_somebody_else_answers_does_not_count():
 
 def test_an_address_that_leads_back_to_ourselves_does_not_count():
     alice = table()
-    alice.seed(AT_BOB, 0.0)
+    alice.add_seed(AT_BOB, 0.0)
     alice.handle(LinkUp(AT_BOB), 0.0)
     assert alice.handle(LinkReceived(AT_BOB, Welcome(who=ALICE)), 0.0) == [Hangup(AT_BOB)]
     assert not only(advance(alice, 0.0, 1000.0), Dial)
@@ -254,7 +254,7 @@ def test_silence_is_slow_first_and_dead_later():
 def test_chunks_count_as_life():
     alice = attached()
     for second in range(1, 40):
-        alice.heard(BOB_ID, float(second), nbytes=1000)
+        alice.on_traffic(BOB_ID, float(second), nbytes=1000)
         assert not only(advance(alice, second, second + 0.99), PeerDown)
     row = alice.snapshot(39.0)[0]
     assert row["state"] == "up"
@@ -284,7 +284,7 @@ def test_a_connection_that_comes_back_at_once_is_a_new_epoch_without_a_death():
     alice = attached()
     assert alice.handle(LinkDown(AT_BOB, "connection lost"), 1.0) == []
     assert not alice.is_up(BOB_ID)
-    assert SendLink(AT_BOB, Hello(who=ALICE)) in alice.handle(LinkUp(AT_BOB), 2.0)
+    assert SendOnLink(AT_BOB, Hello(who=ALICE)) in alice.handle(LinkUp(AT_BOB), 2.0)
     out = alice.handle(LinkReceived(AT_BOB, Welcome(who=BOB)), 2.1)
     assert not only(out, PeerDown)
     assert only(out, PeerUp) == [PeerUp(BOB_ID, 2)]
@@ -292,7 +292,7 @@ def test_a_connection_that_comes_back_at_once_is_a_new_epoch_without_a_death():
 
 def test_a_reconnection_whose_loss_went_unnoticed_is_a_new_epoch_too():
     alice = attached()
-    assert SendLink(AT_BOB, Hello(who=ALICE)) in alice.handle(LinkUp(AT_BOB), 2.0)
+    assert SendOnLink(AT_BOB, Hello(who=ALICE)) in alice.handle(LinkUp(AT_BOB), 2.0)
     out = alice.handle(LinkReceived(AT_BOB, Welcome(who=BOB)), 2.1)
     assert only(out, PeerUp) == [PeerUp(BOB_ID, 2)]
     assert not only(out, PeerDown)
@@ -301,7 +301,7 @@ def test_a_reconnection_whose_loss_went_unnoticed_is_a_new_epoch_too():
 def test_a_peer_that_answers_slowly_is_given_more_time_in_every_round():
     alice = table()
     now = 0.0
-    out = alice.learn(BOB, 0.0)
+    out = alice.connect_for_job(BOB, 0.0)
     dialled = 0.0
     while now - dialled < 5.0:
         dialled = now if only(out, Dial) else dialled
@@ -337,7 +337,7 @@ def test_a_restart_is_told_from_a_reconnection():
     kinds = [type(effect) for effect in out if isinstance(effect, PeerDown | PeerUp)]
     assert kinds == [PeerDown, PeerUp]
     assert "restarted" in only(out, PeerDown)[0].reason
-    assert alice.who(BOB_ID).instance == "2"
+    assert alice.identity_of(BOB_ID).instance == "2"
 
 
 def test_bye_is_a_death_that_nobody_dials_after():
@@ -345,7 +345,7 @@ def test_bye_is_a_death_that_nobody_dials_after():
     out = alice.handle(Received(BOB_ID, "1", b"r", Bye(reason="user asked")), 1.0)
     assert "stopped: user asked" in only(out, PeerDown)[0].reason
     assert not only(advance(alice, 1.0, 1000.0), Dial)
-    assert Dial(AT_BOB, "") in alice.learn(BOB, 1000.0)
+    assert Dial(AT_BOB, "") in alice.connect_for_job(BOB, 1000.0)
 
 
 def test_pings_are_answered_where_they_came_from():
@@ -369,7 +369,7 @@ def test_a_newcomer_with_the_name_of_a_living_peer_is_refused():
     alice = attached()
     fake = identity(2, "bob2", "2", endpoints=["tcp://10.0.0.9:7000"])
     out = alice.handle(Received(BOB_ID, "2", b"new", Hello(who=fake)), 1.0)
-    assert SendLink(AT_BOB, Hello(who=ALICE)) in out
+    assert SendOnLink(AT_BOB, Hello(who=ALICE)) in out
     assert not only(out, ReplyOn)
     out = alice.handle(LinkReceived(AT_BOB, Welcome(who=BOB)), 1.1)
     refusal = only(out, ReplyOn)[0]
@@ -439,7 +439,7 @@ def test_who_claims_our_own_identity_is_refused_if_it_started_later():
 
 def test_being_refused_as_a_duplicate_is_fatal():
     alice = table()
-    alice.learn(BOB, 0.0)
+    alice.connect_for_job(BOB, 0.0)
     alice.handle(LinkUp(AT_BOB), 0.0)
     alice.handle(LinkReceived(AT_BOB, Refuse(code="DuplicateIdentity", text="two of alice")), 0.1)
     assert alice.fatal == "two of alice"
@@ -447,7 +447,7 @@ def test_being_refused_as_a_duplicate_is_fatal():
 
 def test_other_refusals_end_the_attempt_with_their_text():
     alice = table()
-    alice.learn(BOB, 0.0)
+    alice.connect_for_job(BOB, 0.0)
     alice.handle(LinkUp(AT_BOB), 0.0)
     out = alice.handle(LinkReceived(AT_BOB, Refuse(code="PeerUnreachable", text="full house")), 0.1)
     assert "full house" in only(out, PeerDown)[0].reason
@@ -456,22 +456,25 @@ def test_other_refusals_end_the_attempt_with_their_text():
 
 def test_another_protocol_version_names_both():
     alice = table()
-    alice.learn(BOB, 0.0)
-    reason = only(alice.mismatch(AT_BOB, 9, 0.1), PeerDown)[0].reason
+    alice.connect_for_job(BOB, 0.0)
+    reason = only(alice.on_version_mismatch(AT_BOB, 9, 0.1), PeerDown)[0].reason
     assert f"speaks {PROTOCOL}" in reason
     assert "speaks 9" in reason
     assert "bob" in reason
-    assert alice.mismatch("tcp://10.9.9.9:1", 9, 0.2) == []
+    assert alice.on_version_mismatch("tcp://10.9.9.9:1", 9, 0.2) == []
 
 
 def test_a_job_that_names_a_clone_of_ourselves_fails():
-    assert "two running peers" in only(table().learn(identity(1, "clone", "9"), 0.0), PeerDown)[0].reason
-    assert table().learn(ALICE, 0.0) == []
+    assert (
+        "two running peers"
+        in only(table().connect_for_job(identity(1, "clone", "9"), 0.0), PeerDown)[0].reason
+    )
+    assert table().connect_for_job(ALICE, 0.0) == []
 
 
 def test_seeds_are_dialled_for_ever_but_not_often():
     alice = table()
-    out = list(alice.seed(AT_BOB, 0.0))
+    out = list(alice.add_seed(AT_BOB, 0.0))
     now = 0.0
     dials = 0
     while now < 300.0:
@@ -487,17 +490,17 @@ def test_seeds_are_dialled_for_ever_but_not_often():
 
 def test_a_seed_becomes_a_peer_once_it_answers_and_two_seeds_of_one_peer_share_a_link():
     alice = table()
-    alice.seed("tcp://bob.lan:7000", 0.0)
-    alice.seed(AT_BOB, 0.0)
+    alice.add_seed("tcp://bob.lan:7000", 0.0)
+    alice.add_seed(AT_BOB, 0.0)
     alice.handle(LinkUp("tcp://bob.lan:7000"), 0.1)
     out = alice.handle(LinkReceived("tcp://bob.lan:7000", Welcome(who=BOB)), 0.2)
     assert only(out, Attach) == [Attach(BOB_ID, "tcp://bob.lan:7000", "", False)]  # no job needs it yet
-    out = alice.learn(BOB, 0.2)
+    out = alice.connect_for_job(BOB, 0.2)
     assert only(out, Attach) == [Attach(BOB_ID, "tcp://bob.lan:7000", "tcp://bob.lan:7001")]
     alice.handle(LinkUp(AT_BOB), 0.3)
     assert alice.handle(LinkReceived(AT_BOB, Welcome(who=BOB)), 0.4) == [Hangup(AT_BOB)]
     assert len(alice.snapshot(0.5)) == 1
-    assert alice.is_wanted(BOB_ID)
+    assert alice.is_configured(BOB_ID)
     alice.check()
 
 
@@ -511,12 +514,12 @@ def test_released_peers_are_hung_up_and_cost_nothing():
 
 def test_the_number_of_peers_is_bounded_and_dead_ones_make_room():
     alice = table(max_peers=2)
-    alice.learn(identity(2, "b"), 0.0)
+    alice.connect_for_job(identity(2, "b"), 0.0)
     alice.handle(Received(BOB_ID, "1", b"r", Bye(reason="")), 0.0)
-    alice.learn(identity(3, "c"), 0.0)
-    alice.learn(identity(4, "d"), 1.0)
+    alice.connect_for_job(identity(3, "c"), 0.0)
+    alice.connect_for_job(identity(4, "d"), 1.0)
     assert [row["name"] for row in alice.snapshot(1.0)] == ["c", "d"]
-    out = alice.learn(identity(5, "e"), 2.0)
+    out = alice.connect_for_job(identity(5, "e"), 2.0)
     assert "limit" in only(out, PeerDown)[0].reason
     out = alice.handle(Received(PeerId(f"{6:016x}"), "1", b"r", Hello(who=identity(6, "f"))), 2.0)
     assert only(out, ReplyOn)[0].message.code == "PeerUnreachable"
@@ -525,13 +528,13 @@ def test_the_number_of_peers_is_bounded_and_dead_ones_make_room():
 def test_two_peers_that_name_the_same_address_take_turns():
     alice = table()
     twin = identity(3, "carol", endpoints=[AT_BOB])
-    alice.learn(BOB, 0.0)
-    assert not only(alice.learn(twin, 0.0), Dial)
+    alice.connect_for_job(BOB, 0.0)
+    assert not only(alice.connect_for_job(twin, 0.0), Dial)
     out = alice.handle(LinkUp(AT_BOB), 0.1) + alice.handle(LinkReceived(AT_BOB, Welcome(who=BOB)), 0.1)
     assert PeerUp(BOB_ID, 1) in out
     reason = ""
     for second in range(1, 25):
-        alice.heard(BOB_ID, float(second))
+        alice.on_traffic(BOB_ID, float(second))
         for notice in only(advance(alice, second, second + 0.99), PeerDown):
             reason = notice.reason
     assert "in use for bob" in reason
@@ -546,7 +549,7 @@ def test_rtt_is_smoothed_as_rfc_6298_says():
     rtt.sample(0.2)
     assert rtt.smoothed == pytest.approx(0.1125)
     rtt.sample(-1.0)
-    assert rtt.least == 0.1
+    assert rtt.minimum == 0.1
 
 
 def test_rates_converge_and_fade():
@@ -580,7 +583,7 @@ def test_two_tables_meet_and_stay_up():
     net = Network()
     alice = net.start(ALICE)
     bob = net.start(BOB)
-    alice.take(alice.table.learn(BOB, 0.0))
+    alice.take(alice.table.connect_for_job(BOB, 0.0))
     net.run(60.0)
     assert alice.ups() == [1]
     assert bob.ups() == [1]
@@ -594,17 +597,17 @@ def test_a_killed_peer_is_noticed_soon_and_its_successor_at_once():
     net = Network()
     alice = net.start(ALICE)
     bob = net.start(BOB)
-    alice.take(alice.table.learn(BOB, 0.0))
+    alice.take(alice.table.connect_for_job(BOB, 0.0))
     net.run(5.0)
     net.kill(bob)
     net.run(8.0)
     assert len(alice.downs()) == 1
     again = net.start(identity(2, "bob", "2"))
-    again.take(again.table.learn(ALICE, net.now))
+    again.take(again.table.connect_for_job(ALICE, net.now))
     net.run(8.5)
     assert alice.table.is_up(BOB_ID)
     assert again.table.is_up(PeerId(ALICE.peer))
-    assert alice.table.who(BOB_ID).instance == "2"
+    assert alice.table.identity_of(BOB_ID).instance == "2"
 
 
 @pytest.mark.parametrize("stopped", [False, True])
@@ -613,19 +616,19 @@ def test_a_restart_within_half_a_second_takes_over(seed, stopped):
     net = Network(seed)
     alice = net.start(ALICE)
     bob = net.start(BOB)
-    alice.take(alice.table.learn(BOB, 0.0))
+    alice.take(alice.table.connect_for_job(BOB, 0.0))
     net.run(3.0)
     alice.paused = stopped
     net.kill(bob)
     net.run(3.5)
     again = net.start(identity(2, "bob", "2"))
-    again.take(again.table.learn(ALICE, net.now))
+    again.take(again.table.connect_for_job(ALICE, net.now))
     net.run(6.0)
     alice.resume()
     net.run(8.5)
     assert alice.table.is_up(BOB_ID)
     assert again.table.is_up(PeerId(ALICE.peer))
-    assert alice.table.who(BOB_ID).instance == "2"
+    assert alice.table.identity_of(BOB_ID).instance == "2"
     assert any("restarted" in reason for reason in alice.downs())
     assert again.table.fatal is None
     assert alice.table.fatal is None
@@ -635,24 +638,24 @@ def test_of_two_living_peers_with_one_identity_the_newcomer_stops():
     net = Network()
     alice = net.start(ALICE)
     bob = net.start(BOB)
-    alice.take(alice.table.learn(BOB, 0.0))
+    alice.take(alice.table.connect_for_job(BOB, 0.0))
     net.run(3.0)
     clone = net.start(identity(2, "clone", "2", endpoints=["tcp://10.0.0.9:7000"]))
-    clone.take(clone.table.learn(ALICE, net.now))
+    clone.take(clone.table.connect_for_job(ALICE, net.now))
     net.run(5.0)
     assert clone.table.fatal is not None
     assert "bob" in clone.table.fatal
     assert bob.table.fatal is None
     assert not alice.downs()
-    assert alice.table.who(BOB_ID).instance == "1"
+    assert alice.table.identity_of(BOB_ID).instance == "1"
 
 
 def test_a_cut_is_a_death_on_both_sides_and_healing_brings_both_back():
     net = Network()
     alice = net.start(ALICE)
     bob = net.start(BOB)
-    alice.take(alice.table.learn(BOB, 0.0))
-    bob.take(bob.table.learn(ALICE, 0.0))
+    alice.take(alice.table.connect_for_job(BOB, 0.0))
+    bob.take(bob.table.connect_for_job(ALICE, 0.0))
     net.run(5.0)
     net.silent.add(frozenset(("alice", "bob")))
     net.run(20.0)
@@ -668,7 +671,7 @@ def test_a_peer_that_stalls_for_eight_seconds_is_slow_and_not_dead():
     net = Network()
     alice = net.start(ALICE)
     bob = net.start(BOB)
-    alice.take(alice.table.learn(BOB, 0.0))
+    alice.take(alice.table.connect_for_job(BOB, 0.0))
     net.run(5.0)
     bob.paused = True
     net.run(11.0)
@@ -689,7 +692,7 @@ def test_an_outage_of_ten_seconds_ends_nothing(outage_s, delay_s, begin_s):
     net = Network(1, delay_s)
     alice = net.start(ALICE)
     bob = net.start(BOB)
-    alice.take(alice.table.learn(BOB, 0.0))
+    alice.take(alice.table.connect_for_job(BOB, 0.0))
     net.run(begin_s)
     net.silent.add(frozenset(("alice", "bob")))
     net.run(begin_s + outage_s)
@@ -712,7 +715,7 @@ def test_a_link_that_was_silent_is_replaced_though_it_speaks_again():
     out = advance(alice, 0.0, 3.5)
     (beside,) = [dial.endpoint for dial in only(out, Dial)]
     assert beside != AT_BOB
-    assert only(alice.handle(LinkUp(beside), 3.6), SendLink) == [SendLink(beside, Hello(who=ALICE))]
+    assert only(alice.handle(LinkUp(beside), 3.6), SendOnLink) == [SendOnLink(beside, Hello(who=ALICE))]
     assert not alice.handle(LinkReceived(AT_BOB, Pong(nonce=1, sent=0.0)), 3.7)
     assert Hangup(AT_BOB) in alice.handle(LinkReceived(beside, Welcome(who=BOB)), 3.8)
     alice.check()
@@ -734,7 +737,7 @@ def calls_on(alice: PeerTable, since: int, until: int) -> list[object]:
     """Bob's own connection goes on to bring something every second, while Alice's is silent."""
     out: list[object] = []
     for second in range(since, until):
-        alice.heard(BOB_ID, float(second))
+        alice.on_traffic(BOB_ID, float(second))
         out += advance(alice, second, second + 0.99)
     return out
 
@@ -744,7 +747,7 @@ def test_who_goes_on_calling_is_reached_by_its_own_connection_where_ours_is_sile
     alice = attached()
     back = f"from://{BOB_ID}"
     assert Dial(back, "") in calls_on(alice, 1, 8)
-    assert SendLink(back, Hello(who=ALICE)) in alice.handle(LinkUp(back), 8.0)
+    assert SendOnLink(back, Hello(who=ALICE)) in alice.handle(LinkUp(back), 8.0)
     out = alice.handle(LinkReceived(back, Welcome(who=BOB)), 8.1)
     assert only(out, PeerUp) == [PeerUp(BOB_ID, 2)]
     assert Hangup(AT_BOB) in out
@@ -773,29 +776,29 @@ def test_only_one_fresh_connection_at_a_time_is_greeted():
     """The other side may use our connection as its own, and changes to each that says Hello."""
     alice = attached()
     first, second = [dial.endpoint for dial in only(advance(alice, 0.0, 4.5), Dial)]
-    assert only(alice.handle(LinkUp(first), 4.6), SendLink)
-    assert not only(alice.handle(LinkUp(second), 4.7), SendLink)
+    assert only(alice.handle(LinkUp(first), 4.6), SendOnLink)
+    assert not only(alice.handle(LinkUp(second), 4.7), SendOnLink)
     out = alice.handle(LinkDown(first, "connection lost"), 4.8)
-    assert only(out, SendLink) == [SendLink(second, Hello(who=ALICE))]
+    assert only(out, SendOnLink) == [SendOnLink(second, Hello(who=ALICE))]
 
 
 def test_the_link_to_a_machine_that_relays_is_kept_as_a_jobs_own():
     """Membership gives a silent member up after some seconds; a job's machine has more."""
     alice = table()
-    alice.reach(BOB, 0.0)
+    alice.connect_for_gossip(BOB, 0.0)
     alice.handle(LinkUp(AT_BOB), 0.0)
     alice.handle(LinkReceived(AT_BOB, Welcome(who=BOB)), 0.0)
-    alice.lend(BOB_ID, 1.0)
-    assert alice.is_lent(BOB_ID)
+    alice.on_relay_traffic(BOB_ID, 1.0)
+    assert alice.is_relaying(BOB_ID)
     out = advance(alice, 1.0, 9.0)
     assert only(out, Dial)
-    assert not only(alice.give_up(BOB_ID, "no answer", 9.0), PeerDown)
+    assert not only(alice.mark_failed(BOB_ID, "no answer", 9.0), PeerDown)
     alice.handle(LinkReceived(AT_BOB, Pong(nonce=1, sent=0.0)), 9.1)
     for second in range(10, 40):
         advance(alice, second, second + 0.9)
-        alice.heard(BOB_ID, second + 0.9)
-    assert not alice.is_lent(BOB_ID)
-    assert only(alice.give_up(BOB_ID, "no answer", 41.0), PeerDown)
+        alice.on_traffic(BOB_ID, second + 0.9)
+    assert not alice.is_relaying(BOB_ID)
+    assert only(alice.mark_failed(BOB_ID, "no answer", 41.0), PeerDown)
 
 
 def test_chunks_that_arrive_there_keep_a_link_though_it_says_nothing():
@@ -803,7 +806,7 @@ def test_chunks_that_arrive_there_keep_a_link_though_it_says_nothing():
     alice = attached()
     out = []
     for second in range(1, 10):
-        alice.moving(BOB_ID, float(second))
+        alice.on_send_progress(BOB_ID, float(second))
         out += advance(alice, second, second + 0.99)
     assert not only(out, Dial)
 
@@ -817,9 +820,9 @@ def test_fifty_machines_that_were_away_are_all_connected_within_a_minute(known):
     for who in others:
         if known:
             stranger = who.model_copy(update={"instance": "", "endpoints": []})
-            alice.take(alice.table.know(stranger, who.endpoints, 0.0))
+            alice.take(alice.table.add_known_host(stranger, who.endpoints, 0.0))
         else:
-            alice.take(alice.table.seed(who.endpoints[0], 0.0))
+            alice.take(alice.table.add_seed(who.endpoints[0], 0.0))
     net.run(300.0)
     assert len(alice.dials) == len(others)
     assert max(alice.dials.values()) <= 20
@@ -843,8 +846,8 @@ def test_whatever_happens_everyone_is_up_again_after_healing(seed, loss, delay, 
     net = Network(seed, delay, loss)
     alice = net.start(ALICE)
     bob = net.start(BOB)
-    alice.take(alice.table.seed(AT_BOB, 0.0))
-    bob.take(bob.table.seed(ALICE.endpoints[0], 0.0))
+    alice.take(alice.table.add_seed(AT_BOB, 0.0))
+    bob.take(bob.table.add_seed(ALICE.endpoints[0], 0.0))
     starts = 1
     for fault, wait in faults:
         if fault == "cut":
@@ -855,7 +858,7 @@ def test_whatever_happens_everyone_is_up_again_after_healing(seed, loss, delay, 
             starts += 1
             net.kill(bob)
             bob = net.start(identity(2, "bob", f"{starts:03}"))
-            bob.take(bob.table.seed(ALICE.endpoints[0], net.now))
+            bob.take(bob.table.add_seed(ALICE.endpoints[0], net.now))
         elif fault == "pause":
             alice.paused = True
         elif alice.paused:
@@ -870,7 +873,7 @@ def test_whatever_happens_everyone_is_up_again_after_healing(seed, loss, delay, 
     assert bob.table.fatal is None
     assert alice.table.is_up(BOB_ID)
     assert bob.table.is_up(PeerId(ALICE.peer))
-    assert alice.table.who(BOB_ID).instance == bob.who.instance
+    assert alice.table.identity_of(BOB_ID).instance == bob.who.instance
     for node in (alice, bob):
         assert node.ups() == sorted(set(node.ups()))
         assert type(node.notices[-1]) is PeerUp

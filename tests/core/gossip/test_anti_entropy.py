@@ -62,7 +62,7 @@ class Replica(ReplicatedTable[tuple[int, int]]):
 
 def probe(one: Replica, other: Replica, now: float = 0.0) -> None:
     """``one`` sees the digests of ``other``; all that follows is delivered."""
-    one.sync.seen(OTHER, other.sync.digests(OTHER), now)
+    one.sync.check_digests(OTHER, other.sync.digests(OTHER), now)
     for _ in range(200):
         for sender, receiver in ((one, other), (other, one)):
             out, sender.runtime.out = sender.runtime.out, []

@@ -14,9 +14,9 @@ from frogzmq.core.gossip.anti_entropy import AntiEntropy
 from frogzmq.core.gossip.hosts import HostTable
 from frogzmq.core.gossip.runtime import Runtime
 from frogzmq.keys.keys import peer_id_of
-from frogzmq.keys.known_hosts import Contents, KnownHost
+from frogzmq.keys.known_hosts import KnownHost, KnownHostsData
 from frogzmq.wire import frames, limits
-from frogzmq.wire.messages import Compare, Compared, Digests, HostRecord, HostRows, Identity
+from frogzmq.wire.messages import Compare, Compared, Digests, HostRecord, HostRecords, Identity
 
 
 def key_of(number: int) -> str:
@@ -29,7 +29,7 @@ class Machine:
     def __init__(self, number: int) -> None:
         self.key = key_of(number)
         self.peer = peer_id_of(key_of(number))
-        self.file = Contents()
+        self.file = KnownHostsData()
         self.online = True
         self.restart(f"m{number}")
 
@@ -51,7 +51,7 @@ class Machine:
         return self.file.entry(other.key)
 
     def receive(self, sender: Machine, message: Any, now: float) -> None:
-        if not isinstance(message, HostRows):
+        if not isinstance(message, HostRecords):
             handlers: dict[type, Callable[..., None]] = {
                 Digests: self.sync.on_digests,
                 Compare: self.sync.on_compare,
@@ -136,7 +136,7 @@ def test_a_machine_that_was_offline_cannot_undo_a_revocation_that_it_has_not_see
 
 def test_records_count_only_from_trusted_machines_and_not_for_their_own_revocation() -> None:
     one, two, three = Network(3).machines
-    undone = HostRows(rows=[HostRecord(key=three.key, name="", revocations=2, endpoints=[])])
+    undone = HostRecords(rows=[HostRecord(key=three.key, name="", revocations=2, endpoints=[])])
     one.receive(three, undone, 0.0)
     one.receive(Machine(9), undone, 0.0)
     assert one.entry(three).revocations == 0
@@ -163,7 +163,7 @@ def test_a_full_table_evicts_a_forgotten_machine(monkeypatch: pytest.MonkeyPatch
     one, two = Network(2).machines
     for number, removals in ((10, 1), (11, 0), (12, 1), (13, 0), (14, 0)):
         record = HostRecord(key=key_of(number), name="", removals=removals, endpoints=[])
-        one.table.on_rows(two.peer, HostRows(rows=[record]), 0.0, [])
+        one.table.on_rows(two.peer, HostRecords(rows=[record]), 0.0, [])
     assert set(one.table.records) == {two.key, key_of(11), key_of(13)}
 
 

@@ -39,7 +39,7 @@ def expected(plan: Plan, inputs: list[np.ndarray]) -> bytes:
 
 def given(plan: Plan, seed: int) -> list[np.ndarray]:
     dtype = dtype_of(plan.descriptor.dtype)
-    sizes = [plan.descriptor.gives(rank, plan.size) // dtype.itemsize for rank in range(plan.size)]
+    sizes = [plan.descriptor.input_bytes(rank, plan.size) // dtype.itemsize for rank in range(plan.size)]
     return [sample(dtype, size, seed + rank) for rank, size in enumerate(sizes)]
 
 
@@ -53,7 +53,7 @@ def test_every_plan_gives_the_reference_result(plan, seed):
     assert [paper.result(rank) for rank in ranks] == [wanted[rank] for rank in ranks]
     assert [r for r in range(plan.size) if wanted[r] is not None] == ranks
     for rank in ranks:
-        assert len(paper.result(rank)) == plan.descriptor.gets(rank, plan.size)
+        assert len(paper.result(rank)) == plan.descriptor.output_bytes(rank, plan.size)
 
 
 DEALT_OUT = (OpKind.GATHER, OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)
@@ -69,11 +69,15 @@ def test_only_what_another_machine_reads_crosses_to_it_and_once(plan, seed):
     for index, host in enumerate(plan.hosts):
         foreign = [part for part in plan.parts if part.host != index]
         if descriptor.kind == OpKind.GATHER:
-            least = sum(descriptor.gives(p.ranks[0], world) for p in foreign) if plan.needs(index) else 0
+            least = (
+                sum(descriptor.input_bytes(p.ranks[0], world) for p in foreign)
+                if plan.needs_result(index)
+                else 0
+            )
         else:
-            blocks = [descriptor.blocks(part.ranks[0], world) for part in foreign]
+            blocks = [descriptor.block_sizes(part.ranks[0], world) for part in foreign]
             least = sum(row[rank] for row in blocks for rank in host.ranks)
-        assert paper.received[index] == least == plan.arriving[index]
+        assert paper.received[index] == least == plan.incoming_bytes[index]
 
 
 @settings(max_examples=100, deadline=None)

@@ -5,17 +5,17 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.core.plan import LARGE_CHUNKS, chunk_nbytes, make_hosts, make_plan, rings
+from frogzmq.core.plan import LARGE_TENSOR_CHUNKS, make_hosts, make_plan, ring_chunk_nbytes, ring_ranges
 from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 
 
 def test_chunks_as_gloo_cuts_them() -> None:
     # Seen with torch 2.13: two segments a rank at least, a megabyte a segment at most, whole elements.
-    assert chunk_nbytes(OpKind.ALL_REDUCE, 4, 4, 2) == 8
-    assert chunk_nbytes(OpKind.ALL_REDUCE, 4000, 4, 3) == 2 * 668
-    assert chunk_nbytes(OpKind.ALL_REDUCE, 20_000_000, 4, 2) == 10 * 1_000_000
-    assert chunk_nbytes(OpKind.REDUCE, 20_000_000, 4, 2) == 10 * (1 << 20)
-    assert chunk_nbytes(OpKind.REDUCE, 0, 4, 3) == 0
+    assert ring_chunk_nbytes(OpKind.ALL_REDUCE, 4, 4, 2) == 8
+    assert ring_chunk_nbytes(OpKind.ALL_REDUCE, 4000, 4, 3) == 2 * 668
+    assert ring_chunk_nbytes(OpKind.ALL_REDUCE, 20_000_000, 4, 2) == 10 * 1_000_000
+    assert ring_chunk_nbytes(OpKind.REDUCE, 20_000_000, 4, 2) == 10 * (1 << 20)
+    assert ring_chunk_nbytes(OpKind.REDUCE, 0, 4, 3) == 0
 
 
 @st.composite
@@ -49,17 +49,17 @@ def test_every_element_is_reduced_in_the_order_of_its_ring(made) -> None:
     expected: dict[int, list[int]] = {}
     base = 0
     for nbytes in blocks:
-        size = chunk_nbytes(descriptor.kind, nbytes, itemsize, world)
+        size = ring_chunk_nbytes(descriptor.kind, nbytes, itemsize, world)
         for offset in range(0, nbytes, itemsize):
             chunk = offset // size
             expected[base + offset] = [(chunk - 1 - step) % world for step in range(world)]
         base += nbytes
     seen: set[int] = set()
-    for piece in range(plan.pieces):
+    for piece in range(plan.num_pieces):
         sources = plan.sources(piece)
         span = plan.spans[sources[0][1]]
         assert span.start % itemsize == span.stop % itemsize == 0
-        assert span.stop - span.start <= (1024 if descriptor.nbytes >= LARGE_CHUNKS * 512 else 512)
+        assert span.stop - span.start <= (1024 if descriptor.nbytes >= LARGE_TENSOR_CHUNKS * 512 else 512)
         for offset in range(span.start, span.stop, itemsize):
             assert [plan.parts[part].ranks[0] for part, _ in sources] == expected[offset]
             assert offset not in seen
@@ -69,4 +69,4 @@ def test_every_element_is_reduced_in_the_order_of_its_ring(made) -> None:
 
 def test_integers_need_no_ring() -> None:
     descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "int64", (1000,))
-    assert rings(descriptor, 3) == ()
+    assert ring_ranges(descriptor, 3) == ()

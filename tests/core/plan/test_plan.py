@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.plans import itemsize, plans
 
-from frogzmq.core.plan import ALIGN, TURNS, Machine, cut, make_hosts, make_plan, resolve_mode
+from frogzmq.core.plan import ALIGN, TARGET_TURNS, Machine, make_hosts, make_plan, resolve_mode, split_spans
 from frogzmq.errors import Mismatch
 from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 
@@ -36,8 +36,8 @@ def plan_of(kind=OpKind.ALL_REDUCE, *, sizes=(1, 1, 1), numel=6144, mode=Mode.SH
 
 @given(plans(dtypes=DTYPES))
 def test_spans_cover_every_part_once(plan):
-    assert len(plan.cuts) == len(plan.parts)
-    for spans, nbytes in zip(plan.cuts, plan.part_nbytes, strict=True):
+    assert len(plan.part_spans) == len(plan.parts)
+    for spans, nbytes in zip(plan.part_spans, plan.part_nbytes, strict=True):
         assert [span.index for span in spans] == list(range(len(spans)))
         assert (spans[0].start, spans[-1].stop) == (0, nbytes)
         assert all(a.stop == b.start for a, b in pairwise(spans))
@@ -48,7 +48,7 @@ def test_spans_cover_every_part_once(plan):
 
 @given(plans(dtypes=DTYPES))
 def test_spans_hold_whole_elements_and_begin_at_cache_lines(plan):
-    for spans in plan.cuts:
+    for spans in plan.part_spans:
         for span in spans:
             assert span.start % (ALIGN if plan.layout is None else itemsize(plan)) == 0
             assert (span.stop - span.start) % itemsize(plan) == 0
@@ -58,11 +58,11 @@ def test_spans_hold_whole_elements_and_begin_at_cache_lines(plan):
 def test_pieces_cover_what_each_rank_reads_once(plan):
     for rank in range(plan.size):
         interval = plan.interval(rank)
-        size = plan.descriptor.gets(rank, plan.size)
+        size = plan.descriptor.output_bytes(rank, plan.size)
         assert (interval is None) == (size < 0)
         if interval is None:
             continue
-        ranges = [plan.bounds(piece) for piece in range(interval.first, interval.last)]
+        ranges = [plan.bounds(piece) for piece in range(interval.first_piece, interval.stop_piece)]
         assert interval.stop - interval.start == size
         assert [interval.start, *(stop for _, stop in ranges)] == [
             *(start for start, _ in ranges),
@@ -84,8 +84,8 @@ def test_a_machine_makes_room_for_its_own_ranks_only(plan):
 @given(plans((OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)))
 def test_dealt_out_spans_do_not_cross_borders_and_go_to_their_reader_alone(plan):
     for part in plan.parts:
-        ends = list(accumulate(plan.descriptor.blocks(part.ranks[0], plan.size)))
-        for span in plan.cuts[part.index]:
+        ends = list(accumulate(plan.descriptor.block_sizes(part.ranks[0], plan.size)))
+        for span in plan.part_spans[part.index]:
             if span.start < span.stop:
                 reader = bisect_right(ends, span.start)
                 assert span.stop <= ends[reader]
@@ -97,35 +97,37 @@ def test_dealt_out_spans_do_not_cross_borders_and_go_to_their_reader_alone(plan)
 def test_every_machine_hears_of_every_part_that_it_could_get_something_of(plan):
     if plan.layout is None or plan.descriptor.kind == OpKind.GATHER:
         return
-    for part, spans in enumerate(plan.cuts):
+    for part, spans in enumerate(plan.part_spans):
         heard = {h for span in spans for h in plan.reducers(plan.piece_of(part, span.index))}
         assert heard == set(range(len(plan.hosts)))
 
 
 @given(plans())
 def test_every_part_chunk_goes_into_exactly_one_piece(plan):
-    used = [source for piece in range(plan.pieces) for source in plan.sources(piece)]
-    assert sorted(used) == [(part.index, span.index) for part in plan.parts for span in plan.cuts[part.index]]
-    for piece in range(plan.pieces):
+    used = [source for piece in range(plan.num_pieces) for source in plan.sources(piece)]
+    assert sorted(used) == [
+        (part.index, span.index) for part in plan.parts for span in plan.part_spans[part.index]
+    ]
+    for piece in range(plan.num_pieces):
         assert all(plan.piece_of(part, span) == piece for part, span in plan.sources(piece))
 
 
 @given(plans())
 def test_every_piece_reaches_every_machine_that_needs_it(plan):
-    for piece in range(plan.pieces):
+    for piece in range(plan.num_pieces):
         folders = plan.reducers(piece)
         receivers = plan.receivers(piece)
         assert folders
         assert len({*folders, *receivers}) == len(folders) + len(receivers), "nobody gets it twice"
-        needy = {h for h in range(len(plan.hosts)) if plan.needs(h)}
+        needy = {h for h in range(len(plan.hosts)) if plan.needs_result(h)}
         assert needy <= {*folders, *receivers} or plan.layout is not None
-        assert all(plan.needs(host) for host in receivers)
+        assert all(plan.needs_result(host) for host in receivers)
         assert not receivers or plan.sender(piece) in folders
 
 
 @given(plans())
 def test_parts_are_pushed_to_those_who_reduce_them_and_to_nobody_else(plan):
-    for piece in range(plan.pieces):
+    for piece in range(plan.num_pieces):
         for part, span in plan.sources(piece):
             origin = plan.parts[part].host
             targets = plan.part_targets(part, span)
@@ -163,7 +165,7 @@ def test_hosts_do_not_depend_on_the_order_of_the_members(places):
     st.integers(1, 5000),
 )
 def test_cut_keeps_to_shares_and_sizes(nbytes, shares, chunk):
-    spans = cut(nbytes, range(len(shares)), shares, chunk)
+    spans = split_spans(nbytes, range(len(shares)), shares, chunk)
     weights = shares if any(shares) else [1.0] * len(shares)
     for owner, weight in enumerate(weights):
         owned = sum(span.stop - span.start for span in spans if span.owner == owner)
@@ -176,8 +178,8 @@ def test_cut_keeps_to_shares_and_sizes(nbytes, shares, chunk):
 
 @given(st.integers(1, 1 << 28), st.lists(st.floats(0.01, 100), min_size=2, max_size=8))
 def test_owners_take_turns_along_a_tensor(nbytes, shares):
-    spans = cut(nbytes, range(len(shares)), shares, 256 << 10, 64 << 10)
-    turns = min(TURNS, nbytes // ((64 << 10) * len(shares)))
+    spans = split_spans(nbytes, range(len(shares)), shares, 256 << 10, 64 << 10)
+    turns = min(TARGET_TURNS, nbytes // ((64 << 10) * len(shares)))
     wide = nbytes / max(turns, 1)  # a turn
     for owner, weight in enumerate(shares):
         part = weight / sum(shares)
@@ -185,24 +187,24 @@ def test_owners_take_turns_along_a_tensor(nbytes, shares):
         # An owner with so small a share that a turn is not worth a span waits until it is.
         gap = max(b - a for a, b in pairwise(stops))
         assert gap <= wide * (2 + 1 / (2 * part * len(shares))) + (len(shares) + 1) * ALIGN
-    bound = 2 * max(nbytes / (256 << 10) * max(shares) / sum(shares), TURNS) * len(shares)
+    bound = 2 * max(nbytes / (256 << 10) * max(shares) / sum(shares), TARGET_TURNS) * len(shares)
     assert len(spans) <= 2 * bound + len(shares)
 
 
 def test_chunks_are_of_full_size_where_turns_need_not_be_short():
-    assert [span.stop - span.start for span in cut(4 << 20, [0, 1], [1, 1], 1 << 20)] == [1 << 20] * 4
-    assert [span.stop - span.start for span in cut(3 << 20, [7], [1], 1 << 20, 1)] == [1 << 20] * 3
-    assert len(cut(4 << 20, [0, 1], [1, 1], 1 << 20, 1 << 18)) == 16
+    assert [span.stop - span.start for span in split_spans(4 << 20, [0, 1], [1, 1], 1 << 20)] == [1 << 20] * 4
+    assert [span.stop - span.start for span in split_spans(3 << 20, [7], [1], 1 << 20, 1)] == [1 << 20] * 3
+    assert len(split_spans(4 << 20, [0, 1], [1, 1], 1 << 20, 1 << 18)) == 16
 
 
 def test_owners_take_eight_turns_however_fast_their_lines():
     for nbytes, turns in [(8 << 20, 8), (64 << 20, 8), (2 << 20, 4), (256 << 10, 1)]:
-        spans = cut(nbytes, range(4), [1] * 4, 4 << 20, 1 << 30)
+        spans = split_spans(nbytes, range(4), [1] * 4, 4 << 20, 1 << 30)
         assert [span.owner for span in spans] == [0, 1, 2, 3] * turns
 
 
 def test_no_bytes_are_still_one_span():
-    assert [(span.start, span.stop) for span in cut(0, [0, 1], [1, 1], 100)] == [(0, 0)]
+    assert [(span.start, span.stop) for span in split_spans(0, [0, 1], [1, 1], 100)] == [(0, 0)]
 
 
 @pytest.mark.parametrize(
@@ -242,8 +244,8 @@ def test_machine_order_gives_one_part_a_machine():
 def test_only_the_root_machine_gets_a_reduced_result():
     plan = plan_of(OpKind.REDUCE, sizes=(1, 2, 1), root=2)
     assert plan.root_host == 1
-    assert [plan.needs(host) for host in range(3)] == [False, True, False]
-    assert {plan.receivers(piece) for piece in range(plan.pieces)} == {(), (1,)}
+    assert [plan.needs_result(host) for host in range(3)] == [False, True, False]
+    assert {plan.receivers(piece) for piece in range(plan.num_pieces)} == {(), (1,)}
     faithful = plan_of(OpKind.REDUCE, sizes=(1, 2, 1), root=2, mode=Mode.FAITHFUL)
     assert {faithful.reducers(piece) for piece in range(faithful.pieces)} == {(1,)}
 
@@ -274,7 +276,7 @@ def test_tensors_beyond_four_gib_are_cut_without_a_gap(kind, mode):
     plan = plan_of(kind, numel=numel, mode=mode, root=root, chunk_bytes=1 << 20)
     assert plan.descriptor.nbytes == numel
     assert set(plan.part_nbytes) == {numel}
-    spans = plan.cuts[0]
+    spans = plan.part_spans[0]
     assert spans[0].start == 0
     assert spans[-1].stop == numel
     assert all(a.stop == b.start for a, b in pairwise(spans))

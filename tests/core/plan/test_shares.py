@@ -6,7 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.core.plan import STEPS, TURN_BYTES, UNKNOWN_TURN_BYTES, owner_shares, passing_shares, turn_bytes
+from frogzmq.core.plan import (
+    MIN_TURN_BYTES,
+    TOTAL_SHARES,
+    UNKNOWN_RATE_TURN_BYTES,
+    min_turn_bytes,
+    owner_shares,
+    rooted_shares,
+)
 
 
 def seconds(rates: list[float], shares: list[float]) -> float:
@@ -33,7 +40,7 @@ def test_equal_shares_where_there_is_nothing_to_choose(rates: list[float]) -> No
 def test_shares_by_hand(rates: list[float], shares: list[int]) -> None:
     found = owner_shares(rates)
     assert found is not None
-    assert sum(found) == STEPS
+    assert sum(found) == TOTAL_SHARES
     assert found == pytest.approx(shares, abs=2)
 
 
@@ -47,12 +54,12 @@ def test_no_other_shares_are_faster(rates: list[float], data: st.DataObject) -> 
         return
     assert len(found) == len(rates)
     assert min(found) >= 0
-    assert sum(found) == STEPS
+    assert sum(found) == TOTAL_SHARES
     best = seconds(rates, list(map(float, found)))
     size = len(rates)
     others = [1.0] * size, data.draw(st.lists(st.floats(0.01, 1.0), min_size=size, max_size=size))
     for other in others:
-        assert best <= seconds(rates, list(other)) * (1 + 4 * size / STEPS * max(rates) / min(rates))
+        assert best <= seconds(rates, list(other)) * (1 + 4 * size / TOTAL_SHARES * max(rates) / min(rates))
 
 
 @given(RATES)
@@ -67,13 +74,13 @@ def test_shares_follow_machines_and_units_do_not_matter(rates: list[float]) -> N
 
 
 def test_who_only_passes_on_has_as_much_as_its_line_takes():
-    assert passing_shares([10.0, 30.0]) is None
-    assert passing_shares([10.0, 10.0, 10.0]) is None
-    assert passing_shares([10.0, 30.0, 0.0, 24.0]) == [435, 1309, 1307, 1045]  # what is not known is fast
+    assert rooted_shares([10.0, 30.0]) is None
+    assert rooted_shares([10.0, 10.0, 10.0]) is None
+    assert rooted_shares([10.0, 30.0, 0.0, 24.0]) == [435, 1309, 1307, 1045]  # what is not known is fast
 
 
 def test_a_turn_is_worth_ten_milliseconds_of_the_thinnest_line():
-    assert turn_bytes([0.0, 0.0]) is None
-    assert turn_bytes([0.0, 0.0, 0.0]) == UNKNOWN_TURN_BYTES
-    assert turn_bytes([0.0, 800e6, 1e9]) == 1_000_000
-    assert turn_bytes([10e6, 1e9, 0.0]) == TURN_BYTES
+    assert min_turn_bytes([0.0, 0.0]) is None
+    assert min_turn_bytes([0.0, 0.0, 0.0]) == UNKNOWN_RATE_TURN_BYTES
+    assert min_turn_bytes([0.0, 800e6, 1e9]) == 1_000_000
+    assert min_turn_bytes([10e6, 1e9, 0.0]) == MIN_TURN_BYTES

@@ -10,8 +10,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.fleet import Fleet
 
-from frogzmq.daemon.bandwidth.mtu import CALM_S, IDLE_S, LEFT_S, LOST, REPEATS, Judge, Key, MtuProbe, Verdict
-from frogzmq.daemon.transport.sockets import TcpInfo, limit_segments
+from frogzmq.daemon.bandwidth.mtu import (
+    MIN_LOST_PROBES,
+    MIN_RETRANSMITS,
+    NAT_IDLE_S,
+    RTT_MARGIN_S,
+    STALL_HISTORY_TTL_S,
+    ConnectionKey,
+    Diagnosis,
+    MtuProbe,
+    StallAnalyzer,
+)
+from frogzmq.daemon.transport.sockets import TcpInfo, set_tcp_mss
 
 BOB = "10.0.0.2"
 BULK = (BOB, 29650, 5001)
@@ -23,83 +33,95 @@ def reading(acked: int, waiting: int, repeats: int, silent_s: float, rtt_s: floa
     silent_ms = round(silent_s * 1e3)
     least_rtt_us = round(rtt_s * 1e6)
     return TcpInfo(
-        acked=acked, waiting=waiting, repeats=repeats, silent_ms=silent_ms, least_rtt_us=least_rtt_us
+        acked_bytes=acked,
+        unsent_bytes=waiting,
+        retransmits=repeats,
+        since_last_ack_ms=silent_ms,
+        min_rtt_us=least_rtt_us,
     )
 
 
-def stands_still(judge: Judge, seconds: int, *, arrived: bool | None, silent_s: float = 0.0) -> list[Verdict]:
+def stands_still(
+    judge: StallAnalyzer, seconds: int, *, arrived: bool | None, silent_s: float = 0.0
+) -> list[Diagnosis]:
     """Readings of a connection that stands still, with two probes after each; None: they do not open."""
     said = []
     for now in range(seconds):
-        said.append(judge.read({BULK: reading(619, BACKLOG, min(now, 5), silent_s + now, 0.02)}, float(now)))
+        said.append(
+            judge.analyze({BULK: reading(619, BACKLOG, min(now, 5), silent_s + now, 0.02)}, float(now))
+        )
         for _ in range(2 if arrived is not None and said[-1].suspects else 0):
-            judge.probed(BOB, arrived=arrived is True)
+            judge.record_probe(BOB, arrived=arrived is True)
     return said
 
 
 def test_where_no_full_packet_arrives_it_is_the_path() -> None:
-    said = stands_still(Judge(), 12, arrived=False)
-    assert said[-1] == Verdict({BOB: CALM_S + 0.0225}, set(), {BOB})
-    assert not any(verdict.lost for verdict in said[: LOST // 2])
+    said = stands_still(StallAnalyzer(), 12, arrived=False)
+    assert said[-1] == Diagnosis({BOB: RTT_MARGIN_S + 0.0225}, set(), {BOB})
+    assert not any(verdict.black_holes for verdict in said[: MIN_LOST_PROBES // 2])
 
 
-def replaced(judge: Judge, seconds: int, *, arrived: bool | None) -> list[Verdict]:
+def replaced(judge: StallAnalyzer, seconds: int, *, arrived: bool | None) -> list[Diagnosis]:
     """Connections that stand still and are replaced every three seconds, with three probes a second."""
     said = []
     for now in range(seconds):
         key = (BOB, 29650, 5001 + now // 3)
         age = now % 3
         readings = {key: reading(900 + now // 3, BACKLOG if age else 0, age, 0.1 + age, 0.02)}
-        said.append(judge.read(readings, float(now)))
+        said.append(judge.analyze(readings, float(now)))
         for _ in range(3 if arrived is not None and said[-1].suspects else 0):
-            judge.probed(BOB, arrived=arrived)
+            judge.record_probe(BOB, arrived=arrived)
     return said
 
 
 def test_a_path_is_judged_though_its_connections_are_replaced_meanwhile() -> None:
-    said = replaced(Judge(), 12, arrived=False)
-    assert said[-1].lost == {BOB}
-    assert not any(verdict.lost for verdict in said[:7])
+    said = replaced(StallAnalyzer(), 12, arrived=False)
+    assert said[-1].black_holes == {BOB}
+    assert not any(verdict.black_holes for verdict in said[:7])
 
 
 @pytest.mark.parametrize("arrived", [None, True])
 def test_an_outage_in_which_connections_are_replaced_is_no_black_hole(arrived: bool | None) -> None:
-    assert all(not said.lost and not said.stale for said in replaced(Judge(), 60, arrived=arrived))
+    assert all(
+        not said.black_holes and not said.stale for said in replaced(StallAnalyzer(), 60, arrived=arrived)
+    )
 
 
 def test_what_is_known_of_a_path_ends_with_time() -> None:
-    judge = Judge()
-    assert replaced(judge, 12, arrived=False)[-1].lost
-    later = 12 + LEFT_S
-    assert not judge.read({}, later).lost
-    assert not judge.read({BULK: reading(619, BACKLOG, REPEATS, 0.1, 0.02)}, later + 1).lost
+    judge = StallAnalyzer()
+    assert replaced(judge, 12, arrived=False)[-1].black_holes
+    later = 12 + STALL_HISTORY_TTL_S
+    assert not judge.analyze({}, later).black_holes
+    assert not judge.analyze({BULK: reading(619, BACKLOG, MIN_RETRANSMITS, 0.1, 0.02)}, later + 1).black_holes
 
 
 def test_a_machine_that_is_gone_is_no_black_hole() -> None:
-    assert all(not said.lost and not said.stale for said in stands_still(Judge(), 60, arrived=None))
+    assert all(
+        not said.black_holes and not said.stale for said in stands_still(StallAnalyzer(), 60, arrived=None)
+    )
 
 
 def test_where_one_arrives_a_connection_that_was_idle_is_opened_anew() -> None:
-    assert stands_still(Judge(), 12, arrived=True, silent_s=IDLE_S)[-1].stale == {BULK}
-    assert stands_still(Judge(), 12, arrived=True)[-1].stale == set()
+    assert stands_still(StallAnalyzer(), 12, arrived=True, silent_s=NAT_IDLE_S)[-1].stale == {BULK}
+    assert stands_still(StallAnalyzer(), 12, arrived=True)[-1].stale == set()
 
 
 @given(st.lists(st.tuples(st.integers(1, 3), st.booleans()), min_size=20, max_size=60), st.integers(1, 3))
 def test_a_thin_line_is_no_black_hole(steps: list[tuple[int, bool]], gap: int) -> None:
     """One of two connections gets a packet through every few seconds, perhaps to another machine."""
-    judge = Judge()
+    judge = StallAnalyzer()
     acked = {BULK: 619, OTHER: 619}
     for step, (repeats, which) in enumerate(steps):
         if step % gap == 0:
             acked[BULK if which else OTHER] += 1448
-        readings: dict[Key, TcpInfo] = {
+        readings: dict[ConnectionKey, TcpInfo] = {
             key: reading(count, BACKLOG, 3 + repeats, 1.0, 0.02) for key, count in acked.items()
         }
-        said = judge.read(readings, float(step))
-        assert not said.lost
+        said = judge.analyze(readings, float(step))
+        assert not said.black_holes
         assert not said.stale
         for _ in range(3):
-            judge.probed(BOB, arrived=False)
+            judge.record_probe(BOB, arrived=False)
 
 
 @pytest.mark.parametrize("secrecy", ["full", "off"])
@@ -111,7 +133,7 @@ def test_a_peer_takes_a_full_packet_of_a_probe_and_stays_well(fleet: Fleet, secr
         until = time.monotonic() + 20
         while outcome is None and time.monotonic() < until:
             time.sleep(0.1)
-            outcome = probe.outcome(0.0)  # time does not pass: only an answer counts
+            outcome = probe.poll(0.0)  # time does not pass: only an answer counts
         assert outcome is True
         assert peer.peek()["fabric"]["port"]
         assert "WARNING" not in peer.text() or secrecy == "off"
@@ -121,7 +143,7 @@ def test_a_peer_takes_a_full_packet_of_a_probe_and_stays_well(fleet: Fleet, secr
 
 def test_both_ends_of_a_connection_keep_to_the_size_that_one_has_set() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_server(("127.0.0.1", 0)) as other:
-        limit_segments(1180, {server.getsockname()[1]})
+        set_tcp_mss(1180, {server.getsockname()[1]})
         sizes = []
         for listener in (server, other):
             with socket.create_connection(listener.getsockname()) as near, listener.accept()[0] as far:

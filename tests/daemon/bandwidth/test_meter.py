@@ -16,11 +16,11 @@ def test_talk_beside_a_silent_machine_is_not_what_the_uplink_takes(taken: int, r
     meter = UplinkMeter()
     meter.rtt_s = {"full": 0.01, "talks": 0.01}
     meter._read_all = lambda now: {
-        (1, ("full",)): TcpInfo(acked=int(now * taken), waiting=1 << 20, busy_us=int(now * 1e6)),
-        (2, ("talks",)): TcpInfo(acked=int(now * 6000)),
+        (1, ("full",)): TcpInfo(acked_bytes=int(now * taken), unsent_bytes=1 << 20, busy_us=int(now * 1e6)),
+        (2, ("talks",)): TcpInfo(acked_bytes=int(now * 6000)),
     }
-    meter.sending(0.0)
-    readings = [meter.read(tenth / 10) for tenth in range(1, 100)]
+    meter.start_sampling(0.0)
+    readings = [meter.sample(tenth / 10) for tenth in range(1, 100)]
     assert {round(rate / 1e6) for rate in readings if rate is not None} == rates
 
 
@@ -29,10 +29,10 @@ def test_an_uplink_that_is_full_for_less_than_a_second_is_measured() -> None:
     meter = UplinkMeter()
     meter.rtt_s = {"home": 0.01}
     meter._read_all = lambda now: {
-        (1, ("home",)): TcpInfo(acked=int(now * 5e6), waiting=1 << 20, busy_us=int(now * 1e6))
+        (1, ("home",)): TcpInfo(acked_bytes=int(now * 5e6), unsent_bytes=1 << 20, busy_us=int(now * 1e6))
     }
-    meter.sending(0.0)
-    readings = [meter.read(tenth / 10) for tenth in range(1, 9)]
+    meter.start_sampling(0.0)
+    readings = [meter.sample(tenth / 10) for tenth in range(1, 9)]
     assert [round(rate / 1e6) for rate in readings if rate is not None] == [40]
 
 
@@ -46,14 +46,14 @@ def rates_with_a_second_destination(rtt_s: float, queue_s: float, interval_s: fl
     meter.rtt_s = {"backlogged": 0.01, "other": rtt_s}
     meter._read_all = lambda now: {
         (1, ("backlogged",)): TcpInfo(
-            acked=int(now * 450_000), waiting=1 << 16, busy_us=int(now * 1e6), rtt_us=100_000
+            acked_bytes=int(now * 450_000), unsent_bytes=1 << 16, busy_us=int(now * 1e6), rtt_us=100_000
         ),
         (2, ("other",)): TcpInfo(
-            acked=(int(now / interval_s) + bool(now)) * 32_768, rtt_us=int((rtt_s + queue_s) * 1e6)
+            acked_bytes=(int(now / interval_s) + bool(now)) * 32_768, rtt_us=int((rtt_s + queue_s) * 1e6)
         ),
     }
-    meter.sending(0.0)
-    readings = [meter.read(tenth / 10) for tenth in range(1, 101)]
+    meter.start_sampling(0.0)
+    readings = [meter.sample(tenth / 10) for tenth in range(1, 101)]
     return [rate for rate in readings if rate is not None and rate < math.inf]
 
 
@@ -84,5 +84,5 @@ def test_a_connection_may_close_while_it_is_looked_at(monkeypatch: pytest.Monkey
     monkeypatch.setattr("frogzmq.daemon.bandwidth.meter.connections", lambda: [(closed, ("gone", 1), True)])
     monkeypatch.setattr("frogzmq.daemon.bandwidth.meter.tcp_info", lambda fd: None)
     meter = UplinkMeter()
-    meter.sending(0.0)
-    assert (meter.read(0.1), meter.marks) == (None, {})
+    meter.start_sampling(0.0)
+    assert (meter.sample(0.1), meter.fd_by_tag) == (None, {})

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from frogzmq.core.connections.contact import BandwidthEstimate
-from frogzmq.daemon.bandwidth.scheduler import PATIENCE, REST_S, Pacer
+from frogzmq.daemon.bandwidth.scheduler import MAX_LONG_QUEUE_SAMPLES, PACING_PAUSE_S, Pacer
 
 STEP_S = 0.1
 QUEUE_S = 0.1
@@ -29,7 +29,7 @@ def drive(pace: Pacer, takes: float, measured: float, late: int, seconds: float)
         queue = min(max(queue + (comes / takes - 1) * STEP_S, 0.0), QUEUE_S)
         queues.append(queue)
         left.append(used)
-        pace.step(step * STEP_S, queues[-1 - late], measured, waits=True)
+        pace.step(step * STEP_S, queues[-1 - late], measured, backlogged=True)
     half = len(left) // 2
     return sum(left[half:]) / half / takes, sum(queues[-half:]) / half
 
@@ -52,12 +52,12 @@ def test_a_line_that_becomes_faster_is_used() -> None:
 def test_where_somebody_else_fills_the_queue_connections_fight_for_their_part() -> None:
     pace = Pacer()
     now = 0.0
-    for _ in range(PATIENCE + 1):
+    for _ in range(MAX_LONG_QUEUE_SAMPLES + 1):
         assert pace.rate == math.inf or pace.rate < 1e6
         now += STEP_S
-        pace.step(now, QUEUE_S, 1e6, waits=True)
+        pace.step(now, QUEUE_S, 1e6, backlogged=True)
     assert pace.rate == math.inf
-    pace.step(now + REST_S + STEP_S, 0.02, 1e6, waits=True)
+    pace.step(now + PACING_PAUSE_S + STEP_S, 0.02, 1e6, backlogged=True)
     assert pace.rate < math.inf
 
 
@@ -68,10 +68,10 @@ def test_a_path_that_has_become_longer_does_not_slow_it_down_ever_more() -> None
     line.sample(8e6, 0.0)
     for step in range(1, 2000):
         now = step * STEP_S
-        pace.step(now, 0.05, line.rate / 8, waits=True)
+        pace.step(now, 0.05, line.rate / 8, backlogged=True)
         if step % 10 == 0:
             left = min(pace.rate, 1e6)
-            line.sample(left * 8, now, full=True, own=pace.was_limit(left))
+            line.sample(left * 8, now, saturated=True, paced=pace.was_bottleneck(left))
     assert pace.rate > 0.6e6
 
 
@@ -84,10 +84,10 @@ def test_large_chunks_are_not_taken_for_a_full_line() -> None:
     line.sample(takes * 8, 0.0)
     for step in range(1, 600):
         now = step * STEP_S
-        pace.step(now, chunk / takes / 2, line.rate / 8, waits=True, largest=chunk)
+        pace.step(now, chunk / takes / 2, line.rate / 8, backlogged=True, largest_chunk=chunk)
         if step % 10 == 0:
             left = min(pace.rate, takes)
-            line.sample(left * 8, now, full=True, own=pace.was_limit(left))
+            line.sample(left * 8, now, saturated=True, paced=pace.was_bottleneck(left))
     assert pace.rate >= takes
 
 
@@ -95,7 +95,7 @@ def test_a_queue_that_stays_empty_is_no_reason_to_send_ever_faster() -> None:
     """Connections that are the limit leave none, and what would be let go has no end."""
     pace = Pacer()
     for step in range(5000):
-        pace.step(step * STEP_S, 0.0, 1e6, waits=True)
+        pace.step(step * STEP_S, 0.0, 1e6, backlogged=True)
     assert pace.rate < 20e6
 
 
@@ -104,6 +104,6 @@ def test_after_somebody_else_has_left_the_queue_it_is_kept_short_again() -> None
     pace = Pacer()
     paced = 0
     for step in range(600):
-        pace.step(step * STEP_S, QUEUE_S if pace.rate > 1e6 or step < 30 else 0.0, 1e6, waits=True)
+        pace.step(step * STEP_S, QUEUE_S if pace.rate > 1e6 or step < 30 else 0.0, 1e6, backlogged=True)
         paced += pace.rate < math.inf
     assert paced > 400

@@ -15,18 +15,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from frogzmq.core.settings import Counters
-from frogzmq.daemon.bandwidth.meter import APART_S, BULK, SLACK_READINGS, UplinkMeter
+from frogzmq.daemon.bandwidth.meter import BULK_BYTES, INITIAL_SAMPLES, LAN_DETECTION_S, UplinkMeter
 from frogzmq.daemon.bandwidth.scheduler import (
-    AHEAD_BYTES,
     BURST_S,
-    GAP_S,
-    LOOK_S,
+    LANE_BACKLOG_BYTES,
+    MIN_DISPATCH_INTERVAL_S,
+    POLL_INTERVAL_S,
     ChunkConnection,
     ChunkConnections,
     SendScheduler,
-    choose,
+    choose_lane,
 )
-from frogzmq.daemon.transport.sockets import lent
+from frogzmq.daemon.transport.sockets import borrow_socket
 from frogzmq.daemon.transport.transport import PeerNetwork
 
 CHUNK = 100_000
@@ -36,7 +36,7 @@ SO_MAX_PACING_RATE = 47
 
 def lane(waiting: int, rate: float) -> ChunkConnection:
     made = ChunkConnection(cast(Any, Wire()))
-    made.waiting = waiting
+    made.unsent_bytes = waiting
     made.rate = rate
     return made
 
@@ -59,36 +59,36 @@ def test_a_chunk_goes_where_it_arrives_first_or_at_least_holds_nobody_up(
     lanes: list[ChunkConnection], size: int, others: int
 ) -> None:
     queued = size + others
-    chosen = choose(lanes, size, queued)
-    best = min(one.takes_s(size) for one in lanes)
+    chosen = choose_lane(lanes, size, queued)
+    best = min(one.completion_time_s(size) for one in lanes)
     if chosen is None:
-        assert all(not one.free for one in lanes if one.takes_s(size) == best)
+        assert all(not one.has_capacity for one in lanes if one.completion_time_s(size) == best)
         return
-    assert chosen.free
-    everything = queued + sum(one.waiting for one in lanes)
+    assert chosen.has_capacity
+    everything = queued + sum(one.unsent_bytes for one in lanes)
     together = everything / sum(one.rate for one in lanes)
-    assert chosen.takes_s(size) <= max(best, together) * (1 + 1e-9)
+    assert chosen.completion_time_s(size) <= max(best, together) * (1 + 1e-9)
 
 
 def test_a_connection_that_crawls_gets_nothing_while_another_delivers_sooner() -> None:
     """Seen on a path of 80 ms: BBR thought that one of four connections took 1.4 Mbit/s, and half a megabyte
     waited there for a second."""
-    fast = lane(2 * AHEAD_BYTES, 4e6)
+    fast = lane(2 * LANE_BACKLOG_BYTES, 4e6)
     slow = lane(0, 175e3)
-    assert choose([fast, slow], CHUNK, CHUNK) is None
-    assert choose([fast, slow], CHUNK, 40 * CHUNK) is slow, "there is enough to do for both"
+    assert choose_lane([fast, slow], CHUNK, CHUNK) is None
+    assert choose_lane([fast, slow], CHUNK, 40 * CHUNK) is slow, "there is enough to do for both"
 
 
 def test_earlier_ops_leave_first() -> None:
     lanes = ChunkConnections("there")
     one = lane(0, math.inf)
-    lanes.all.append(one)
+    lanes.lanes.append(one)
     for seq in (3, 1, 2, 1):
         lanes.put(seq, b"%d" % seq, b"x" * seq)
-    while lanes.waits:
-        assert lanes.leave(0.0)
+    while lanes.has_backlog:
+        assert lanes.send_next(0.0)
     assert cast(Wire, one.socket).parts[::2] == [b"1", b"1", b"2", b"3"]
-    assert lanes.size == 0
+    assert lanes.queued_bytes == 0
 
 
 class Gone(Wire):
@@ -106,14 +106,14 @@ def test_a_connection_that_has_gone_leaves_the_chunk_to_the_others() -> None:
     gone = ChunkConnection(cast(Any, Gone()), b"route")
     other = lane(0, 1e3)
     gone.rate = 1e9
-    lanes.all += [gone, other]
+    lanes.lanes += [gone, other]
     packed = iter([(b"head", bytes(CHUNK // 2))])  # asked for once
-    lanes.put(1, b"", bytes(CHUNK), late=lambda: next(packed))
-    assert not lanes.leave(0.0)
-    assert lanes.size == CHUNK // 2
-    assert lanes.leave(0.0) == CHUNK // 2
+    lanes.put(1, b"", bytes(CHUNK), build_frames=lambda: next(packed))
+    assert not lanes.send_next(0.0)
+    assert lanes.queued_bytes == CHUNK // 2
+    assert lanes.send_next(0.0) == CHUNK // 2
     assert cast(Wire, other.socket).parts == [b"head", bytes(CHUNK // 2)]
-    assert lanes.all == [other]
+    assert lanes.lanes == [other]
 
 
 def scheduler(rate: float, *hosts: str) -> tuple[SendScheduler, list[ChunkConnections]]:
@@ -123,14 +123,14 @@ def scheduler(rate: float, *hosts: str) -> tuple[SendScheduler, list[ChunkConnec
     made.pacer.rate = rate
     for host in hosts:
         lanes = ChunkConnections(host)
-        lanes.all.append(lane(0, 1e9))
-        made.uplink.marks[lanes.all[0].mark] = 0
+        lanes.lanes.append(lane(0, 1e9))
+        made.uplink.fd_by_tag[lanes.lanes[0].tag] = 0
         found.append(lanes)
     return made, found
 
 
 def sent(lanes: ChunkConnections) -> int:
-    return sum(len(part) for part in cast(Wire, lanes.all[0].socket).parts)
+    return sum(len(part) for part in cast(Wire, lanes.lanes[0].socket).parts)
 
 
 def test_chunks_leave_as_fast_as_the_line_takes_them_and_to_all_machines_alike() -> None:
@@ -140,16 +140,16 @@ def test_chunks_leave_as_fast_as_the_line_takes_them_and_to_all_machines_alike()
         for _ in range(20):
             assert out.put(lanes, 1, b"", bytes(CHUNK), now)
     began = now
-    while out.due < math.inf:
-        assert out.waits() <= {"near", "far"}
-        now += LOOK_S
+    while out.deadline < math.inf:
+        assert out.backlogged_hosts() <= {"near", "far"}
+        now += POLL_INTERVAL_S
         for lanes in (near, far):
-            lanes.all[0].fresh = 0  # it has left
-        out.let_go(now)
+            lanes.lanes[0].handoff_bytes = 0  # it has left
+        out.dispatch(now)
         assert sent(near) + sent(far) <= 10e6 * (now - began + BURST_S) + CHUNK
         assert abs(sent(near) - sent(far)) <= 2 * CHUNK, "what left before there was more"
     assert sent(near) == sent(far) == 20 * CHUNK
-    assert not out.waits()
+    assert not out.backlogged_hosts()
 
 
 def test_a_chunk_that_comes_right_after_another_leaves_soon_though_no_more_come() -> None:
@@ -157,9 +157,9 @@ def test_a_chunk_that_comes_right_after_another_leaves_soon_though_no_more_come(
     for _ in range(2):
         out.put(lanes, 1, b"", bytes(CHUNK), 1.0)
     assert sent(lanes) == CHUNK
-    assert 1.0 < out.due <= 1.0 + GAP_S
-    lanes.all[0].fresh = 0
-    out.let_go(out.due)
+    assert 1.0 < out.deadline <= 1.0 + MIN_DISPATCH_INTERVAL_S
+    lanes.lanes[0].handoff_bytes = 0
+    out.dispatch(out.deadline)
     assert sent(lanes) == 2 * CHUNK
 
 
@@ -171,21 +171,21 @@ def test_what_is_left_of_an_old_op_goes_before_what_is_new() -> None:
         out.put(lanes, ("b", number), b"new", bytes(CHUNK), 1.0)
         out.put(lanes, ("a", 900), b"old", bytes(CHUNK), 1.0)
     for step in range(1, 200):
-        lanes.all[0].fresh = 0
-        out.let_go(1.0 + step * LOOK_S)
-    assert not lanes.waits
-    assert cast(Wire, lanes.all[0].socket).parts[::2] == [b"old"] * 6 + [b"new"] * 5
+        lanes.lanes[0].handoff_bytes = 0
+        out.dispatch(1.0 + step * POLL_INTERVAL_S)
+    assert not lanes.has_backlog
+    assert cast(Wire, lanes.lanes[0].socket).parts[::2] == [b"old"] * 6 + [b"new"] * 5
 
 
 def test_what_is_packed_while_it_waits_read_all_as_it_leaves() -> None:
     out, (lanes,) = scheduler(1e6, "there")
     for _ in range(3):
-        out.put(lanes, 1, b"whole", bytes(CHUNK), 1.0, late=lambda: (b"packed", bytes(CHUNK // 2)))
-    assert lanes.size == 2 * CHUNK
-    lanes.all[0].fresh = 0
-    assert lanes.leave(2.0) == CHUNK // 2
-    assert cast(Wire, lanes.all[0].socket).parts == [b"packed", bytes(CHUNK // 2)] * 2
-    assert lanes.size == lanes.saved == CHUNK
+        out.put(lanes, 1, b"whole", bytes(CHUNK), 1.0, build_frames=lambda: (b"packed", bytes(CHUNK // 2)))
+    assert lanes.queued_bytes == 2 * CHUNK
+    lanes.lanes[0].handoff_bytes = 0
+    assert lanes.send_next(2.0) == CHUNK // 2
+    assert cast(Wire, lanes.lanes[0].socket).parts == [b"packed", bytes(CHUNK // 2)] * 2
+    assert lanes.queued_bytes == lanes.saved_bytes == CHUNK
 
 
 def test_what_an_op_that_is_over_held_of_the_window_is_told() -> None:
@@ -194,12 +194,12 @@ def test_what_an_op_that_is_over_held_of_the_window_is_told() -> None:
         for _ in range(3):
             out.put(lanes, (b"g", op), b"", bytes(CHUNK), 1.0, cost=op)
     assert sent(lanes) == CHUNK, "one has left, the others wait"
-    assert lanes.lost == 0
-    out.forget(b"g", 1)
-    assert lanes.lost == 2
-    out.forget(b"g")
-    assert lanes.lost == 2 + 3 * 2
-    assert not lanes.waits
+    assert lanes.dropped_cost == 0
+    out.drop_chunks(b"g", 1)
+    assert lanes.dropped_cost == 2
+    out.drop_chunks(b"g")
+    assert lanes.dropped_cost == 2 + 3 * 2
+    assert not lanes.has_backlog
 
 
 def test_a_pause_says_nothing_about_the_way_to_a_near_machine(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -207,12 +207,12 @@ def test_a_pause_says_nothing_about_the_way_to_a_near_machine(monkeypatch: pytes
     monkeypatch.setattr(meter, "_read_all", lambda now: {})
     meter.rtt_s["near"] = 0.001
     meter._queued_at["near"] = 8.0
-    meter.read_at = 10.0
-    assert not meter.apart("near")
-    meter.sending(1000.0)
-    assert not meter.apart("near"), "its last chunks stood in a queue"
-    meter.read_at += APART_S
-    assert meter.apart("near")
+    meter.sampled_at = 10.0
+    assert not meter.bypasses_uplink("near")
+    meter.start_sampling(1000.0)
+    assert not meter.bypasses_uplink("near"), "its last chunks stood in a queue"
+    meter.sampled_at += LAN_DETECTION_S
+    assert meter.bypasses_uplink("near")
 
 
 def test_whatever_is_thought_of_the_line_chunks_leave_while_nothing_is_under_way() -> None:
@@ -222,14 +222,14 @@ def test_whatever_is_thought_of_the_line_chunks_leave_while_nothing_is_under_way
     for lanes in (idle, stuck):
         for _ in range(3):
             out.put(lanes, 1, b"", bytes(CHUNK), now)
-    stuck.all[0].flying = 1
-    while out.due < now + 10.0:
-        now = out.due
-        idle.all[0].fresh = 0
-        out.let_go(now)
-        if not idle.waits:
+    stuck.lanes[0].in_flight_bytes = 1
+    while out.deadline < now + 10.0:
+        now = out.deadline
+        idle.lanes[0].handoff_bytes = 0
+        out.dispatch(now)
+        if not idle.has_backlog:
             break
-    assert not idle.waits
+    assert not idle.has_backlog
     assert now <= 104.0
 
 
@@ -240,14 +240,14 @@ def test_an_outage_says_nothing_of_what_a_line_takes(monkeypatch: pytest.MonkeyP
 
     def compare(at: float, passed: float) -> bool:
         out = 2.05 < at < 12.05
-        meter.took = {"home": 20 if out else 100_000}
-        meter.read_at = at
+        meter.acked_bytes = {"home": 20 if out else 100_000}
+        meter.sampled_at = at
         return True
 
     monkeypatch.setattr(meter, "_compare", compare)
     for _ in range(200):
         now += 0.1
-        rate = meter.read(now)
+        rate = meter.sample(now)
         rates += [rate] if rate is not None else []
     assert len(rates) >= 6
     assert min(rates) > 0.99 * max(rates)
@@ -264,10 +264,10 @@ def test_bytes_that_arrive_behind_a_router_speak_for_all_machines_there() -> Non
     fabric = Mock(attached=links, scheduler=Mock(due=math.inf, waits=set))
     fabric.behind.return_value = []
     core = Mock()
-    core.peers.moving = lambda peer, now, took: told.append(peer)
+    core.peers.on_send_progress = lambda peer, now, took: told.append(peer)
     network = Mock(uplink=line, transport=fabric, core=core, _moved={})
     for now in (0.1, 0.2):  # the second reading finds nothing new
-        PeerNetwork.measure(network, now)
+        PeerNetwork.poll_uplink(network, now)
         assert told == ["a", "b"]
 
 
@@ -275,10 +275,10 @@ def test_a_closed_link_takes_its_chunks_along() -> None:
     out, (lanes,) = scheduler(125.0, "one")
     for _ in range(3):
         out.put(lanes, 1, b"", bytes(CHUNK), 1.0)
-    assert out.waits() == {"one"}
+    assert out.backlogged_hosts() == {"one"}
     lanes.clear()
-    out.let_go(2.0)
-    assert out.due == math.inf
+    out.dispatch(2.0)
+    assert out.deadline == math.inf
 
 
 def test_connections_within_a_machine_do_without_bbr() -> None:
@@ -287,8 +287,8 @@ def test_connections_within_a_machine_do_without_bbr() -> None:
         caller.connect(server.getsockname())
         for steers, control in ((False, b"reno"), (True, b"cubic")):
             meter = UplinkMeter()
-            meter.steers = steers
-            meter.sending(time.monotonic())
+            meter.tunes_congestion_control = steers
+            meter.start_sampling(time.monotonic())
             assert caller.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0") == control
 
 
@@ -302,18 +302,18 @@ def test_real_connections_of_which_one_is_slow() -> None:
             taker = context.socket(zmq.PULL)
             giver = context.socket(zmq.PUSH)
             port = taker.bind_to_random_port("tcp://127.0.0.2")  # not where it comes from: another machine's
-            lanes.all.append(ChunkConnection(giver))
+            lanes.lanes.append(ChunkConnection(giver))
             giver.setsockopt(zmq.TCP_KEEPALIVE, 1)
-            giver.setsockopt(zmq.TCP_KEEPALIVE_IDLE, lanes.all[-1].mark)
+            giver.setsockopt(zmq.TCP_KEEPALIVE_IDLE, lanes.lanes[-1].tag)
             giver.connect(f"tcp://127.0.0.2:{port}")
             giver.send(b"hello")
             assert taker.recv() == b"hello"
             takers.append(taker)
         meter = UplinkMeter()
-        meter.sending(time.monotonic())
-        assert meter.marks.keys() == {lane.mark for lane in lanes.all}
+        meter.start_sampling(time.monotonic())
+        assert meter.fd_by_tag.keys() == {lane.tag for lane in lanes.lanes}
 
-        with lent(meter.marks[lanes.all[1].mark]) as sock:
+        with borrow_socket(meter.fd_by_tag[lanes.lanes[1].tag]) as sock:
             sock.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, 50_000)
         got = [0, 0]
         for _ in range(CHUNKS):
@@ -322,29 +322,29 @@ def test_real_connections_of_which_one_is_slow() -> None:
         while sum(got) < CHUNKS:
             assert time.monotonic() < until, f"only {got} chunks came"
             now = time.monotonic()
-            lanes.look(meter.marks, now)
-            while lanes.waits and lanes.leave(now):
+            lanes.refresh(meter.fd_by_tag, now)
+            while lanes.has_backlog and lanes.send_next(now):
                 pass
             for number, taker in enumerate(takers):
                 while taker.poll(1):
                     assert len(taker.recv_multipart()) == 2
                     got[number] += 1
         assert got[0] >= CHUNKS - 3, "the slow one had to do more than its part"
-        for lane in lanes.all:
+        for lane in lanes.lanes:
             lane.socket.close(0)
     finally:
         context.destroy(linger=0)
 
 
-@pytest.mark.parametrize(("nbytes", "rate"), [(BULK - 1, None), (BULK, math.inf)])
+@pytest.mark.parametrize(("nbytes", "rate"), [(BULK_BYTES - 1, None), (BULK_BYTES, math.inf)])
 def test_only_what_could_fill_a_line_tells_that_it_has_plenty(
     monkeypatch: pytest.MonkeyPatch, nbytes: int, rate: float | None
 ) -> None:
     def compare(self: UplinkMeter, now: float, passed: float) -> bool:
-        self.took = {"there": nbytes}
+        self.acked_bytes = {"there": nbytes}
         return False
 
-    monkeypatch.setattr(UplinkMeter, "_compare", compare)
+    monkeypatch.setattr(UplinkMeter, "_update_stats", compare)
     meter = UplinkMeter()
-    readings = [meter.read(0.1 * i) for i in range(4 * SLACK_READINGS)]
+    readings = [meter.sample(0.1 * i) for i in range(4 * INITIAL_SAMPLES)]
     assert [seen for seen in readings if seen is not None] == ([] if rate is None else [rate])

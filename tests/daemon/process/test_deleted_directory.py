@@ -14,7 +14,7 @@ from support.accounts import Account, accepts, eventually
 from support.leftovers import shared_memory
 from support.local import Local
 
-from frogzmq.daemon.watch.subscriber import Subscriber
+from frogzmq.daemon.monitoring.subscriber import Subscriber
 from frogzmq.keys.keys import load_or_create
 from frogzmq.keys.known_hosts import KnownHosts
 from frogzmq.wire import local
@@ -34,7 +34,7 @@ def lease(directory: Path) -> list[str]:
     """Lease shared memory, as a rank with a large tensor does; returns the arena's files and directories."""
     with Local(directory / "peer.sock") as rank:
         rank.send(local.encode_lease(1, 1 << 20))
-        rank.expect(local.Leased)
+        rank.expect(local.LeaseReply)
         with Local(directory / "peer.sock") as other:
             return list(other.welcome.arena)
 
@@ -83,7 +83,7 @@ def test_a_background_peer_restores_its_log_and_its_event_socket_unasked(user: A
     eventually(lambda: "was deleted" in log.read_text(), "the peer logs to the new file")
     subscriber = Subscriber(user.login_runtime, ["counters"])
     try:
-        eventually(lambda: list(subscriber.news()), "events are published")
+        eventually(lambda: list(subscriber.pending_events()), "events are published")
     finally:
         subscriber.close()
 

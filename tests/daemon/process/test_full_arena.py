@@ -73,5 +73,5 @@ def test_a_folder_for_the_arena_that_is_missing_is_made(fleet: Fleet, tmp_path: 
     peer = fleet.start(config=f'arena_dir = "{folder}"')
     with peer.local() as local:
         local.send(ranks.encode_lease(1, 1 << 20))
-        local.expect(ranks.Leased)
+        local.expect(ranks.LeaseReply)
         assert list(folder.glob("*/*"))

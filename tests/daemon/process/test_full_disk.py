@@ -11,7 +11,7 @@ import pytest
 from support.fleet import ROOT
 
 from frogzmq.config import PeerConfig
-from frogzmq.daemon.build import _arena
+from frogzmq.daemon.build import _build_arena
 
 COMMANDS = """
 mount -t tmpfs -o size=1m,mode=700 none "$FROGZMQ_RUNTIME_DIR"
@@ -53,7 +53,7 @@ def test_a_full_disk_is_named_in_a_line(tmp_path: Path) -> None:
 
 def test_a_missing_folder_for_the_arena_is_made_and_not_passed_over(tmp_path: Path) -> None:
     chosen = tmp_path / "not" / "yet"
-    arena = _arena(PeerConfig(arena_dir=str(chosen)), tmp_path / "run")
+    arena = _build_arena(PeerConfig(arena_dir=str(chosen)), tmp_path / "run")
     try:
         assert len(list(chosen.iterdir())) == 1
     finally:

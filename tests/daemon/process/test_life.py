@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from support.fleet import ROOT, Fleet
 
-from frogzmq.runtime.directories import INNER
+from frogzmq.runtime.directories import PRIVATE_SUBDIR
 from frogzmq.wire import local as ranks
 
 MAX_RSS_BYTES = 80 << 20
@@ -87,7 +87,7 @@ def test_a_killed_peer_leaves_nothing_that_stops_the_next(fleet: Fleet) -> None:
     first = fleet.start()
     with first.local() as local:
         local.send(ranks.encode_lease(1, 1 << 20))
-        local.expect(ranks.Leased)
+        local.expect(ranks.LeaseReply)
     first.process.kill()
     first.process.wait()
     assert first.socket_path.exists()
@@ -145,8 +145,8 @@ def test_in_a_folder_that_others_can_enter_a_peer_has_a_private_one(fleet: Fleet
     folder.mkdir()
     folder.chmod(0o755)
     peer = fleet.start(runtime_dir=folder, ready=False)
-    peer.runtime_dir = folder / INNER
+    peer.runtime_dir = folder / PRIVATE_SUBDIR
     with peer.wait_ready().local() as local:
         assert local.welcome.pid == peer.pid
     assert peer.runtime_dir.stat().st_mode & 0o777 == 0o700
-    assert [path.name for path in folder.iterdir()] == [INNER]
+    assert [path.name for path in folder.iterdir()] == [PRIVATE_SUBDIR]

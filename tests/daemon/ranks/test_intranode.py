@@ -17,7 +17,7 @@ from support.fleet import Fleet, PeerProcess
 from frogzmq.client import Client, intranode
 from frogzmq.client import group as group_module
 from frogzmq.client.group import GroupHandle, OpHandle
-from frogzmq.client.intranode import MOST_S, PATIENCE_S, IntranodeOps
+from frogzmq.client.intranode import FALLBACK_TIMEOUT_S, MAX_OPTIONAL_WAIT_S, IntranodeOps
 from frogzmq.core.plan import Plan
 from frogzmq.errors import DeadlineExceeded, FrogError, Mismatch, RankLost
 from frogzmq.memory import shared_buffer
@@ -126,8 +126,8 @@ class Ranks:
         ``waits``: at once; False: never, so that it goes to the peer; None: perhaps later.
         """
         world = len(self.clients)
-        given = what.gives(rank, world)
-        gets = what.gets(rank, world)
+        given = what.input_bytes(rank, world)
+        gets = what.output_bytes(rank, world)
         values = np.random.default_rng([rank, seed]).integers(1, 100, 1 + given // what.itemsize)
         kinds = {"bfloat16": np.uint16}
         raw = values.astype(kinds.get(what.dtype, what.dtype)).view(np.uint8)[:given].copy()
@@ -219,7 +219,7 @@ def test_what_a_rank_shows_stays_until_all_have_read_it(
     side = ranks.groups[2].intranode
     assert side is not None
     between = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
-    pauses = iter([before * 2 * MOST_S, after * 2 * MOST_S])
+    pauses = iter([before * 2 * MAX_OPTIONAL_WAIT_S, after * 2 * MAX_OPTIONAL_WAIT_S])
     stalling(side, name, lambda: next(pauses, 0.0))
 
     def run(rank: int) -> list[bytes]:
@@ -256,13 +256,13 @@ def test_who_is_ahead_is_not_taken_for_who_is_here(fleet: Fleet) -> None:
     ranks = Ranks(fleet.start(), 3)
     side = ranks.groups[1].intranode
     assert side is not None
-    pauses = iter([5 * PATIENCE_S])
+    pauses = iter([5 * FALLBACK_TIMEOUT_S])
     stalling(side, "_all_at", lambda: next(pauses, 0.0))
     what = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
 
     def run(rank: int) -> list[bytes]:
         if rank != 2:
-            time.sleep(3 * PATIENCE_S)
+            time.sleep(3 * FALLBACK_TIMEOUT_S)
         return [ranks.call(rank, what, number) for number in range(3)]
 
     _, second, third = ranks.each(run)
@@ -278,12 +278,13 @@ def test_a_wait_that_ends_because_another_posts_is_counted(fleet: Fleet) -> None
     assert side is not None
 
     def run(rank: int) -> float:
-        time.sleep(rank * MOST_S * 0.8)  # less than it may wait; what starts late here waits shorter
+        # less than it may wait; what starts late here waits shorter
+        time.sleep(rank * MAX_OPTIONAL_WAIT_S * 0.8)
         ranks.call(rank, what, 0, waits=rank == 0)
-        return side._budget.left(time.monotonic())
+        return side._budget.available_s(time.monotonic())
 
     left, _ = ranks.each(run)
-    assert left < MOST_S / 2
+    assert left < MAX_OPTIONAL_WAIT_S / 2
     ranks.close()
 
 
@@ -305,7 +306,7 @@ def test_any_mixture_of_late_and_absent_minded_ranks_ends_well(fleet: Fleet, see
         got: list[Callable[[], bytes]] = []
         for number, what in enumerate(whats):
             if own.random() < 0.15:
-                time.sleep(own.choice((0.2, 0.9, 1.0, 1.1, 2.0)) * PATIENCE_S)
+                time.sleep(own.choice((0.2, 0.9, 1.0, 1.1, 2.0)) * FALLBACK_TIMEOUT_S)
             got.append(ranks.post(rank, what, number, waits=own.choice((True, True, None, None, False))))
             if own.random() < 0.7:  # else they go on, some of them for long
                 got[-1]()
@@ -327,7 +328,7 @@ def test_who_waits_for_several_does_them_without_the_peer(fleet: Fleet) -> None:
     peer = fleet.start()
     ranks = Ranks(peer, 3)
     for group in ranks.groups:
-        group._ddp_s = 20.0  # on a busy machine one may come late
+        group._ddp_hold_s = 20.0  # on a busy machine one may come late
 
     def run(rank: int) -> list[bytes]:
         got = []
@@ -379,7 +380,7 @@ def test_who_asks_for_an_op_behind_a_held_one_gets_it(fleet: Fleet, asks: str) -
         with group._lock:
             for op in group._queue:
                 op.held += 15.0
-        group.intranode.wants = lambda *_: False  # type: ignore[method-assign]
+        group.intranode.should_hold = lambda *_: False  # type: ignore[method-assign]
         raw = np.ones(4, np.float32).view(np.uint8)
         op = group.post(SUM, raw, [raw])
         if asks == "poll":
@@ -404,7 +405,7 @@ def test_what_was_held_is_given_before_a_rank_ends(fleet: Fleet) -> None:
         if rank == 0:
             ranks.clients[0].close()
             return None
-        time.sleep(3 * PATIENCE_S)
+        time.sleep(3 * FALLBACK_TIMEOUT_S)
         return outcome()
 
     _, got = ranks.each(run)
@@ -422,7 +423,7 @@ def test_who_never_waits_in_time_gives_its_ops_at_once(fleet: Fleet) -> None:
             outcome = ranks.post(rank, SUM, number, waits=None)
             held.append(bool(ranks.groups[rank]._queue))
             while ranks.groups[rank]._queue:
-                time.sleep(PATIENCE_S / 4)
+                time.sleep(FALLBACK_TIMEOUT_S / 4)
             outcome()
         return held
 
@@ -434,7 +435,7 @@ def test_who_never_waits_in_time_gives_its_ops_at_once(fleet: Fleet) -> None:
 
 def test_segments_of_a_large_tensor_need_no_peer(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_module, "SEGMENT_BYTES", 1 << 20)
-    monkeypatch.setattr(intranode, "PATIENCE_S", 20.0)
+    monkeypatch.setattr(intranode, "FALLBACK_TIMEOUT_S", 20.0)
     peer = fleet.start()
     ranks = Ranks(peer, 3)
     first, second, third = ranks.each(lambda rank: ranks.call(rank, LARGE, 1))
@@ -453,7 +454,7 @@ def test_a_posted_op_leaves_nothing_behind(fleet: Fleet) -> None:
     def run(rank: int) -> None:
         for number in range(20):
             if rank == number % 3:
-                time.sleep(2 * PATIENCE_S)
+                time.sleep(2 * FALLBACK_TIMEOUT_S)
             ranks.call(rank, SUM, number)
 
     assert ranks.each(run) == [None] * 3
@@ -472,12 +473,12 @@ def test_a_rank_that_dies_while_it_waits_has_given(fleet: Fleet) -> None:
         if rank == 0:
             waiting = threading.Thread(target=lambda: suppressed(ranks.call, 0, SUM, 1))
             waiting.start()
-            time.sleep(PATIENCE_S / 4)
+            time.sleep(FALLBACK_TIMEOUT_S / 4)
             ranks.clients[0].abandon()
             waiting.join()
             return None
         if rank == 2:
-            time.sleep(5 * PATIENCE_S)
+            time.sleep(5 * FALLBACK_TIMEOUT_S)
         got = ranks.call(rank, SUM, 1)
         with pytest.raises(RankLost, match=r"rank 0 .* failed after op 2"):
             ranks.call(rank, SUM, 2)
@@ -494,7 +495,7 @@ def test_who_leaves_after_the_last_op_keeps_nobody(fleet: Fleet) -> None:
 
     def run(rank: int) -> bytes:
         if rank == 1:
-            time.sleep(2 * PATIENCE_S)  # the others have posted by then
+            time.sleep(2 * FALLBACK_TIMEOUT_S)  # the others have posted by then
         got = ranks.call(rank, SUM, 0)
         ranks.groups[rank].close()
         return got
@@ -522,7 +523,7 @@ def test_groups_that_keep_receipts_have_no_shared_buffer(fleet: Fleet) -> None:
 
 def hooked(monkeypatch: pytest.MonkeyPatch, hook: Callable[[int], None]) -> None:
     """Call ``hook(n)`` before reduction n of a rank whose thread has the name "odd"."""
-    real = intranode.share_kernel
+    real = intranode.shard_kernel
     count = [0]
 
     def share_kernel(plan: Plan) -> PartKernel:
@@ -536,9 +537,9 @@ def hooked(monkeypatch: pytest.MonkeyPatch, hook: Callable[[int], None]) -> None
 
         return folding
 
-    monkeypatch.setattr(intranode, "share_kernel", share_kernel)
+    monkeypatch.setattr(intranode, "shard_kernel", share_kernel)
     monkeypatch.setattr(
-        intranode, "PATIENCE_S", 20.0
+        intranode, "FALLBACK_TIMEOUT_S", 20.0
     )  # on a busy machine one may begin late; none is to post
 
 
@@ -614,13 +615,13 @@ def test_an_interrupt_after_the_result_stands_ends_the_group(fleet: Fleet) -> No
     def interrupted(seq: int) -> None:
         raise KeyboardInterrupt
 
-    own._through = interrupted  # type: ignore[method-assign]
+    own._mark_completed = interrupted  # type: ignore[method-assign]
 
     def run(rank: int) -> float:
         tensor = np.full(4, rank + 1, np.float32)
         raw = tensor.view(np.uint8)
         if rank == 0:
-            time.sleep(2 * PATIENCE_S)  # the other one has posted by then
+            time.sleep(2 * FALLBACK_TIMEOUT_S)  # the other one has posted by then
             with pytest.raises(KeyboardInterrupt):
                 ranks.groups[0].post(SUM, raw, [raw], waits=True)
             with pytest.raises(FrogError, match="interrupted"):
@@ -639,17 +640,17 @@ def test_threads_that_call_at_the_same_time_take_turns(fleet: Fleet) -> None:
     """Another thread's op gets its number between the look at the queue and this one's number."""
     ranks = Ranks(fleet.start(), 2)
     group = ranks.groups[0]
-    number = group._number
+    number = group._enqueue
 
     def late(ops: Sequence[OpHandle]) -> None:
-        group._number = number  # type: ignore[method-assign]
+        group._enqueue = number  # type: ignore[method-assign]
         other = threading.Thread(target=lambda: got.append(ranks.post(0, SUM, 1)))
         other.start()
         other.join()
         number(ops)
 
     got: list[Callable[[], bytes]] = []
-    group._number = late  # type: ignore[method-assign]
+    group._enqueue = late  # type: ignore[method-assign]
 
     def run(rank: int) -> list[bytes]:
         if rank == 1:
@@ -669,9 +670,9 @@ def test_who_is_preempted_does_not_take_the_next_op_for_this_one(fleet: Fleet) -
     assert first_side is not None
     assert second_side is not None
     shared = first_side._buffer
-    run_second = second_side._run
+    run_second = second_side._run_pipeline
     real = shared.words
-    second_row = shared_buffer.ROW
+    second_row = shared_buffer.ROW_WORDS
 
     class Slow:
         def __getitem__(self, at: int) -> int:
@@ -679,18 +680,18 @@ def test_who_is_preempted_does_not_take_the_next_op_for_this_one(fleet: Fleet) -
                 at == second_row + shared_buffer.POSTED
                 and real[shared_buffer.STEP] > real[second_row + shared_buffer.STEP]
             ):
-                time.sleep(10 * PATIENCE_S)
+                time.sleep(10 * FALLBACK_TIMEOUT_S)
             return real[at]
 
         def __setitem__(self, at: int, value: int) -> None:
             real[at] = value
 
     def late(*given: Any) -> bool:
-        time.sleep(PATIENCE_S / 2)
+        time.sleep(FALLBACK_TIMEOUT_S / 2)
         return run_second(*given)
 
     shared.words = Slow()  # type: ignore[assignment]
-    second_side._run = late  # type: ignore[method-assign]
+    second_side._run_pipeline = late  # type: ignore[method-assign]
     one_chunk = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (20_000,))
 
     def run(rank: int) -> list[bytes]:

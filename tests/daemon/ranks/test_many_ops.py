@@ -11,7 +11,7 @@ import sys
 import pytest
 from support.fleet import ROOT, Fleet
 
-from frogzmq.core.collectives.group import LINGERING
+from frogzmq.core.collectives.group import MAX_DEFERRED_CLOSES
 
 MEGABYTE = 1 << 20
 
@@ -89,7 +89,7 @@ def test_memory_is_flat(fleet: Fleet, machines: list[int], pytestconfig: pytest.
             print(f"{machines}: {count} ops, {1e6 * after['each_s']:.0f} us each; {before} -> {after}")
             assert after["rank"] - before["rank"] < MEGABYTE
             assert after["peer"] - before["peer"] < 2 * MEGABYTE
-            assert after["open"] <= LINGERING + 4
+            assert after["open"] <= MAX_DEFERRED_CLOSES + 4
             assert after["drops"] == 0
     finally:
         for rank in ranks:

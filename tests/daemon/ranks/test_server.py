@@ -57,7 +57,7 @@ def test_large_contributions_go_through_the_arena_and_are_freed(fleet: Fleet) ->
     arenas = [ArenaMap(local.welcome.arena) for local in both]
     for value, (local, arena) in enumerate(zip(both, arenas, strict=True), 1):
         local.send(ranks.encode_lease(value, count * 4))
-        lease = local.expect(ranks.Leased)
+        lease = local.expect(ranks.LeaseReply)
         arena.view(lease.seg, lease.off, count * 4)[:] = np.frombuffer(ones(value, count), np.uint8)
         half = count * 2
         local.send(ranks.encode_post(1, 1, 0, lease.seg, lease.off, count * 4, half, descriptor.encoded))
@@ -146,7 +146,7 @@ GARBAGE = {
     "peer's own kind": ranks.encode_freed(1, 1),
     "too long": bytes([3]) + bytes(limits.DATAGRAM_BYTES + 100),
     "unknown handle": ranks.encode_consumed(7, 1),
-    "foreign memory": ranks.encode_unlease(0, 4096),
+    "foreign memory": ranks.encode_release_lease(0, 4096),
 }
 
 
@@ -253,7 +253,7 @@ def test_explain_says_who_is_missing(fleet: Fleet) -> None:
     a, _ = pair(fleet.start())
     a.post(1, SUM4, ones(1))
     a.send(ranks.encode_explain(1, 1))
-    assert "rank 1 alive, not arrived" in a.expect(ranks.Explained).text
+    assert "rank 1 alive, not arrived" in a.expect(ranks.ExplainReply).text
 
 
 def test_ranks_hear_that_the_peer_stops(fleet: Fleet) -> None:

@@ -15,11 +15,18 @@ from zmq.auth.thread import ThreadAuthenticator
 
 from frogzmq.core.settings import CoreSettings
 from frogzmq.daemon.transport import aes_port
-from frogzmq.daemon.transport.aes_port import MAX_REPEATS, WAITING_CHUNKS, AesPort, AesSender, opened, sealed
+from frogzmq.daemon.transport.aes_port import (
+    BASE_ALLOWED_RETRANSMITS,
+    RECV_HWM,
+    AesPort,
+    AesSender,
+    decrypt_chunk,
+    encrypt_chunk,
+)
 from frogzmq.daemon.transport.sockets import TransportSettings, tcp_sockets
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.wire import frames
-from frogzmq.wire.frames import announce, announce_sealed, announced, pack
+from frogzmq.wire.frames import announce, announce_encrypted, compress_floats, decode_announcement
 from frogzmq.wire.messages import PROTOCOL, ChunkHeader
 
 HEAD = frames.encode_chunk(CHUNK)
@@ -27,7 +34,7 @@ ONE = "00000000000000aa"
 TWO = "00000000000000bb"
 NAME = bytes(range(16))
 KEY = bytes(range(32))
-SEALED = (bytes(sealed(PAYLOAD, KEY, HEAD)), announce_sealed(NAME, KEY, HEAD))
+SEALED = (bytes(encrypt_chunk(PAYLOAD, KEY, HEAD)), announce_encrypted(NAME, KEY, HEAD))
 both = pytest.mark.parametrize("clear", [True, False])
 """In the clear, and sealed."""
 
@@ -37,12 +44,12 @@ class Port:
 
     def __init__(self, *, clear: bool = True) -> None:
         self.now = 100.0
-        self.port = AesPort(lambda: self.now, clear=clear)
+        self.port = AesPort(lambda: self.now, allow_plaintext=clear)
         self.got: list[tuple[str, ChunkHeader, bytes]] = []
         self.port.deliver = lambda peer, header, payload: self.got.append((peer, header, bytes(payload)))
 
     def arrives(self, *parts: bytes) -> None:
-        self.port.arrived([zmq.Frame(part) for part in parts])
+        self.port.on_message([zmq.Frame(part) for part in parts])
 
 
 @both
@@ -53,18 +60,18 @@ def test_a_chunk_counts_once_for_each_vouch_whichever_comes_first(early: bool, c
     for _ in range(3):  # whoever has heard it on the way and repeats it gets nothing from it
         if early:
             here.arrives(*comes)
-    here.port.announced(ONE, word)
+    here.port.on_announcement(ONE, word)
     for _ in range(3):
         if not early:
             here.arrives(*comes)
     assert here.got == [(ONE, CHUNK, PAYLOAD)]
-    here.port.announced(TWO, word)  # two machines may hold the same bytes: each is credited for its own
+    here.port.on_announcement(TWO, word)  # two machines may hold the same bytes: each is credited for its own
     assert here.got == [(ONE, CHUNK, PAYLOAD), (TWO, CHUNK, PAYLOAD)]
 
 
 def test_a_header_that_differs_in_anything_is_not_vouched_for() -> None:
     here = Port()
-    here.port.announced(ONE, announce(HEAD))
+    here.port.on_announcement(ONE, announce(HEAD))
     others = [
         CHUNK._replace(index=4),
         CHUNK._replace(seq=8),
@@ -76,7 +83,7 @@ def test_a_header_that_differs_in_anything_is_not_vouched_for() -> None:
     for other in others:
         here.arrives(frames.encode_chunk(other), PAYLOAD)
     assert here.got == []
-    here.port.run(here.now + aes_port.EARLY_S)
+    here.port.run(here.now + aes_port.EARLY_TIMEOUT_S)
     assert here.port.snapshot() == {
         "vouches": 1,
         "early": 0,
@@ -96,16 +103,16 @@ def test_a_sealed_chunk_that_was_changed_is_not_used_and_the_true_one_is(early: 
         bytes((payload[0] ^ 1,)) + payload[1:],
         b"",
         payload[:-1],
-        sealed(PAYLOAD, KEY, frames.encode_chunk(header)),
-        sealed(PAYLOAD, bytes(32), HEAD),
-        sealed(PAYLOAD + b"x", KEY, HEAD),
+        encrypt_chunk(PAYLOAD, KEY, frames.encode_chunk(header)),
+        encrypt_chunk(PAYLOAD, bytes(32), HEAD),
+        encrypt_chunk(PAYLOAD + b"x", KEY, HEAD),
     ]
     for number, wrong in enumerate(made_up, 1):
         if early:
             here.arrives(NAME, wrong)
-            here.port.announced(ONE, word)
+            here.port.on_announcement(ONE, word)
         else:
-            here.port.announced(ONE, word)
+            here.port.on_announcement(ONE, word)
             here.arrives(NAME, wrong)
         assert here.port.snapshot()["garbage"] == number
         assert here.got == []
@@ -119,10 +126,10 @@ def test_a_sealed_chunk_may_be_packed() -> None:
     here = Port(clear=False)
     plain = bytes(400)
     head = frames.encode_chunk(CHUNK._replace(size=400), 4)
-    payload = pack(plain, 4)
+    payload = compress_floats(plain, 4)
     assert payload is not None
-    here.port.announced(ONE, announce_sealed(NAME, KEY, head))
-    here.arrives(NAME, sealed(payload, KEY, head))
+    here.port.on_announcement(ONE, announce_encrypted(NAME, KEY, head))
+    here.arrives(NAME, encrypt_chunk(payload, KEY, head))
     assert here.got == [(ONE, CHUNK._replace(size=400), plain)]
 
 
@@ -130,7 +137,7 @@ def test_who_has_not_asked_for_it_takes_nothing_in_the_clear() -> None:
     here = Port(clear=False)
     here.arrives(HEAD, PAYLOAD)
     with pytest.raises(WireError, match="in the clear"):
-        here.port.announced(ONE, announce(HEAD))
+        here.port.on_announcement(ONE, announce(HEAD))
     assert here.got == []
     assert here.port.snapshot() == {
         "vouches": 0,
@@ -157,7 +164,7 @@ def test_anything_but_a_chunk_is_garbage() -> None:
         (announce(HEAD),),
         (announce(HEAD), PAYLOAD),
         # Packed: a few bytes may open to many, before anybody has vouched for them.
-        (frames.encode_chunk(CHUNK._replace(size=400), 4), pack(bytes(400), 4) or b""),
+        (frames.encode_chunk(CHUNK._replace(size=400), 4), compress_floats(bytes(400), 4) or b""),
     ]
     for parts in garbage:
         here.arrives(*parts)
@@ -166,9 +173,9 @@ def test_anything_but_a_chunk_is_garbage() -> None:
     for frame in (announce(HEAD), SEALED[1]):
         for wrong in (frame[:-1], frame + b"x", b"XX" + frame[2:], frame[:4], b""):
             with pytest.raises(WireError):
-                here.port.announced(ONE, wrong)
+                here.port.on_announcement(ONE, wrong)
     with pytest.raises(VersionMismatch):
-        here.port.announced(ONE, announce(later))
+        here.port.on_announcement(ONE, announce(later))
 
 
 def test_a_flood_is_bounded_and_does_not_last() -> None:
@@ -179,12 +186,12 @@ def test_a_flood_is_bounded_and_does_not_last() -> None:
         header = CHUNK._replace(index=number, size=len(payload))
         here.arrives(frames.encode_chunk(header), payload)
         now = here.port.snapshot()
-        assert now["early"] <= aes_port.MAX_EARLY
+        assert now["early"] <= aes_port.MAX_EARLY_CHUNKS
         assert now["early_bytes"] <= aes_port.MAX_EARLY_BYTES
     for number in range(aes_port.MAX_ANNOUNCED + 100):
-        here.port.announced(ONE, announce(frames.encode_chunk(CHUNK._replace(index=1000 + number))))
+        here.port.on_announcement(ONE, announce(frames.encode_chunk(CHUNK._replace(index=1000 + number))))
     assert here.port.snapshot()["vouches"] == aes_port.MAX_ANNOUNCED
-    assert here.port.deadline == here.now + aes_port.EARLY_S
+    assert here.port.deadline == here.now + aes_port.EARLY_TIMEOUT_S
     here.port.run(here.port.deadline)
     assert here.port.snapshot()["early_bytes"] == 0
     assert here.port.snapshot()["unvouched"] == 600
@@ -196,7 +203,7 @@ class Sender:
 
     def __init__(self, context: zmq.Context, *how: str) -> None:
         self.drains: dict[zmq.Socket, Callable[[], bool]] = {}
-        settings = TransportSettings(sealed="sealed" in how, clear="clear" in how)
+        settings = TransportSettings(aes_chunks="sealed" in how, plaintext_chunks="clear" in how)
         sockets: Any = SimpleNamespace(
             context=context, watch=self.drains.__setitem__, unwatch=self.drains.__delitem__
         )
@@ -214,7 +221,7 @@ class Sender:
     def until(self, what: Callable[[], bool]) -> None:
         until = time.monotonic() + 20
         while not what():
-            assert time.monotonic() < until, self.lanes.row("link")
+            assert time.monotonic() < until, self.lanes.link_status("link")
             time.sleep(0.01)
             for drain in list(self.drains.values()):
                 drain()
@@ -235,7 +242,7 @@ def context() -> Iterator[zmq.Context]:
 def listener(context: zmq.Context) -> zmq.Socket:
     socket = context.socket(zmq.PULL)
     socket.plain_server = True
-    socket.rcvhwm = WAITING_CHUNKS
+    socket.rcvhwm = RECV_HWM
     return socket
 
 
@@ -244,7 +251,7 @@ def met(context: zmq.Context, how: Sequence[str], **who: object) -> tuple[Sender
     sender = Sender(context, *how)
     port = listener(context)
     number = port.bind_to_random_port("tcp://127.0.0.1")
-    sender.lanes.found("link", "tcp://127.0.0.1:1", WHO.model_copy(update={"bulk_port": number, **who}))
+    sender.lanes.add_link("link", "tcp://127.0.0.1:1", WHO.model_copy(update={"bulk_port": number, **who}))
     return sender, port
 
 
@@ -258,7 +265,7 @@ def test_chunks_take_other_ways_until_there_is_a_connection_and_after_it_broke(
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         number = taken.getsockname()[1]
-        sender.lanes.found(
+        sender.lanes.add_link(
             "link", "tcp://127.0.0.1:1", WHO.model_copy(update={"bulk_port": number, how: True})
         )
         assert not sender.send(0), "nobody listens there yet"
@@ -266,17 +273,17 @@ def test_chunks_take_other_ways_until_there_is_a_connection_and_after_it_broke(
     sender.until(lambda: sender.send(1))
     name, payload = port.recv_multipart()
     expected = frames.encode_chunk(CHUNK._replace(index=1))
-    announcement = announced(sender.words[0])
+    announcement = decode_announcement(sender.words[0])
     assert (name, announcement.head) == (announcement.name, expected)
     if how == "clear":
         assert (name, payload) == (expected, PAYLOAD)
     else:
         assert len(payload) == len(PAYLOAD) + 16
-        assert opened(payload, announcement.key, expected) == PAYLOAD
-    sender.lanes.found(
+        assert decrypt_chunk(payload, announcement.key, expected) == PAYLOAD
+    sender.lanes.add_link(
         "link", "tcp://127.0.0.1:1", WHO.model_copy(update={"bulk_port": number, how: True})
     )  # once more
-    assert sender.lanes.row("link") == {
+    assert sender.lanes.link_status("link") == {
         "at": f"tcp://127.0.0.1:{number}",
         "clear": how == "clear",
         "why": "",
@@ -284,10 +291,10 @@ def test_chunks_take_other_ways_until_there_is_a_connection_and_after_it_broke(
     }
     port.close(0)
     sender.until(lambda: bool(sender.lost))
-    for _ in range(MAX_REPEATS + 2):  # what was lost comes again, which is no fault of its own
+    for _ in range(BASE_ALLOWED_RETRANSMITS + 2):  # what was lost comes again, which is no fault of its own
         assert not sender.send(1)
     assert sender.lost == [WHO.peer]
-    assert "broke" in sender.lanes.row("link")["why"]
+    assert "broke" in sender.lanes.link_status("link")["why"]
     assert not sender.drains
 
 
@@ -302,16 +309,16 @@ def test_unless_both_machines_say_so_nothing_leaves_in_the_clear(
     for index in range(5):
         sender.until(lambda index=index: sender.send(index))
         assert all(PAYLOAD not in frame and HEAD[8:40] not in frame for frame in port.recv_multipart())
-    keys = {announced(word).key for word in sender.words}
+    keys = {decode_announcement(word).key for word in sender.words}
     assert len(keys) == 5, "no key is used twice"
     port.close(0)
 
 
 def test_what_is_sent_again_takes_another_way_and_soon_everything(context: zmq.Context) -> None:
     sender, port = met(context, ["clear"], clear=True)
-    for index in range(MAX_REPEATS + 1):
+    for index in range(BASE_ALLOWED_RETRANSMITS + 1):
         sender.until(lambda index=index: sender.send(index))
-    for index in range(MAX_REPEATS + 1):
+    for index in range(BASE_ALLOWED_RETRANSMITS + 1):
         assert not sender.lost
         assert not sender.send(index)
     assert sender.lost == [WHO.peer]
@@ -328,14 +335,19 @@ def test_what_went_well_long_ago_does_not_excuse_what_goes_wrong_now(context: zm
     while not sender.lost:
         assert not sender.send(2999 - repeats)
         repeats += 1
-    assert repeats <= MAX_REPEATS + aes_port.LATELY // aes_port.REPEATS_PER + 1
+    assert (
+        repeats
+        <= BASE_ALLOWED_RETRANSMITS
+        + aes_port.DECAY_AFTER_CHUNKS // aes_port.CHUNKS_PER_ALLOWED_RETRANSMIT
+        + 1
+    )
     port.close(0)
 
 
 def test_the_port_of_another_peer_takes_nothing(context: zmq.Context) -> None:
     sender, port = met(context, ["sealed"], peer="00000000000000aa", sealed=True)
     assert not sender.send(1)
-    sender.until(lambda: "takes nothing" in str(sender.lanes.row("link")["why"]))
+    sender.until(lambda: "takes nothing" in str(sender.lanes.link_status("link")["why"]))
     assert not sender.send(1), "it is not tried again soon"
     assert not port.poll(0)
     port.close(0)
@@ -387,8 +399,8 @@ def test_where_chunks_always_take_the_ordinary_connections(
     context: zmq.Context, at: str, port: int, why: str
 ) -> None:
     sender = Sender(context, "sealed")
-    sender.lanes.found("link", at, WHO.model_copy(update={"bulk_port": port}))
+    sender.lanes.add_link("link", at, WHO.model_copy(update={"bulk_port": port}))
     assert not sender.send(1)
-    assert why in sender.lanes.row("link")["why"]
-    assert sender.lanes.row("link")["at"] == ""
+    assert why in sender.lanes.link_status("link")["why"]
+    assert sender.lanes.link_status("link")["at"] == ""
     assert not sender.drains, "no socket was made"

@@ -42,7 +42,7 @@ def knock(endpoint: str) -> list[str]:
     epoll = Epoll()
     said = []
     knocker = ConnectProbe(epoll)
-    knocker.ask(endpoint, endpoint, said.append)
+    knocker.start(endpoint, endpoint, said.append)
     while not said:
         epoll.turn()
     assert not epoll.ready
@@ -67,7 +67,7 @@ def test_nothing_is_heard_of_an_attempt_that_was_given_up() -> None:
         for other in others:
             other.setblocking(False)
             other.connect_ex(full.getsockname())
-        knocker.ask(endpoint, endpoint, said.append)
+        knocker.start(endpoint, endpoint, said.append)
         knocker.cancel(endpoint)
         knocker.cancel(endpoint)
         for other in others:
@@ -79,7 +79,7 @@ def test_nothing_is_heard_of_an_attempt_that_was_given_up() -> None:
 def test_only_addresses_are_remembered_as_dead() -> None:
     knocker = ConnectProbe(Epoll())
     for endpoint in ("tcp://10.0.0.1:1", "via://a/b", "from://a"):
-        knocker.note(endpoint, dead=True)
+        knocker.record_result(endpoint, dead=True)
     assert [knocker.is_dead(e) for e in ("tcp://10.0.0.1:1", "via://a/b", "from://a")] == [True, False, False]
-    knocker.note("tcp://10.0.0.1:1", dead=False)
+    knocker.record_result("tcp://10.0.0.1:1", dead=False)
     assert not knocker.is_dead("tcp://10.0.0.1:1")

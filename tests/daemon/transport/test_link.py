@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from frogzmq.daemon.transport.link import Caller, Link
+from frogzmq.daemon.transport.link import Credentials, Link
 from frogzmq.daemon.transport.sockets import ZmqContext, ZmqSocket
 
 LANES = 2
@@ -24,7 +24,7 @@ def router() -> Iterator[tuple[ZmqContext, ZmqSocket]]:
 
 def wait_up(link: Link) -> None:
     until = time.monotonic() + 20
-    while not any(up for up, _ in link.news()):
+    while not any(up for up, _ in link.poll_state_changes()):
         assert time.monotonic() < until, "never connected"
         link.monitor.poll(100)
 
@@ -34,7 +34,7 @@ def test_the_other_side_is_heard_on_every_lane(router: tuple[ZmqContext, ZmqSock
     """Whichever comes first, the lanes or the other side's wish to use them; and after a lost connection."""
     context, listener = router
     port = listener.bind_to_random_port("tcp://127.0.0.1")
-    link = Link(context, Caller("a", "1", b"", b""), f"tcp://127.0.0.1:{port}", "", LANES)
+    link = Link(context, Credentials("a", "1", b"", b""), f"tcp://127.0.0.1:{port}", "", LANES)
     heard: list[ZmqSocket] = []
     link.on_shared = heard.append
     link.on_drop = lambda lane: heard.remove(lane) if lane in heard else None
@@ -47,19 +47,19 @@ def test_the_other_side_is_heard_on_every_lane(router: tuple[ZmqContext, ZmqSock
         link.share()
         link.open_bulk()
     link.share()
-    assert heard == [lane.socket for lane in link.bulk.all]
+    assert heard == [lane.socket for lane in link.bulk.lanes]
     assert len(heard) == LANES
 
     listener.close(0)
     until = time.monotonic() + 20
     while link.up:
         assert time.monotonic() < until, "the loss was never noticed"
-        link.news()
+        link.poll_state_changes()
     assert not heard
     again = context.socket(zmq.ROUTER)
     again.bind(f"tcp://127.0.0.1:{port}")
     wait_up(link)
-    assert heard == [lane.socket for lane in link.bulk.all]
+    assert heard == [lane.socket for lane in link.bulk.lanes]
     assert len(heard) == LANES
     link.close()
     again.close(0)

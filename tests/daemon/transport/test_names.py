@@ -16,7 +16,7 @@ from support.wire_samples import GID, WHO
 from frogzmq.core.events import LinkDown, LinkUp
 from frogzmq.daemon.discovery import join as joining
 from frogzmq.daemon.transport import connect
-from frogzmq.daemon.transport.connect import STAGGER_S, first_to_answer, look_up
+from frogzmq.daemon.transport.connect import STAGGER_S, race_addresses, resolve_endpoint
 from frogzmq.errors import PeerUnreachable
 from frogzmq.keys.keys import make_token
 from frogzmq.wire.messages import Have, TokenJoined
@@ -68,9 +68,13 @@ def nowhere() -> Iterator[int]:
 
 def test_both_ip_versions_take_turns(directory: Directory) -> None:
     directory[NAME] = ["fd00::1", "fd00::2", "10.0.0.1", "fd00::1"]
-    assert look_up(f"tcp://{NAME}:7") == ["tcp://[fd00::1]:7", "tcp://10.0.0.1:7", "tcp://[fd00::2]:7"]
+    assert resolve_endpoint(f"tcp://{NAME}:7") == [
+        "tcp://[fd00::1]:7",
+        "tcp://10.0.0.1:7",
+        "tcp://[fd00::2]:7",
+    ]
     with pytest.raises(OSError, match="the name 'other.example' leads nowhere: Name or service not known"):
-        look_up("tcp://other.example:7")
+        resolve_endpoint("tcp://other.example:7")
 
 
 def test_an_address_that_never_answers_costs_a_moment(nowhere: int) -> None:
@@ -79,14 +83,14 @@ def test_an_address_that_never_answers_costs_a_moment(nowhere: int) -> None:
         alive = f"tcp://127.0.0.1:{server.getsockname()[1]}"
         refused = f"tcp://127.0.0.1:{free_port('127.0.0.1')}"
         for places in ([dead, alive], [refused, alive], [dead, refused, dead, "tcp://[::1]:x", alive]):
-            assert first_to_answer(places) == (alive, "")
-    at, why = first_to_answer([dead, refused], 3 * STAGGER_S)
+            assert race_addresses(places) == (alive, "")
+    at, why = race_addresses([dead, refused], 3 * STAGGER_S)
     assert at == ""
     assert (
         why
         == f"{dead}: no answer in time; {refused}: cannot connect: connection refused, nobody listens there"
     )
-    assert first_to_answer([dead, refused], wanted=lambda: False)[0] == ""
+    assert race_addresses([dead, refused], still_needed=lambda: False)[0] == ""
 
 
 def test_a_stranger_at_one_address_costs_an_attempt(directory: Directory, tmp_path: Path) -> None:
@@ -119,7 +123,7 @@ def test_only_so_many_names_are_looked_up_at_a_time(
     directory: Directory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A resolver that is cut off keeps a thread waiting for half a minute."""
-    monkeypatch.setattr(connect, "AT_ONCE", 3)
+    monkeypatch.setattr(connect, "MAX_CONCURRENT_LOOKUPS", 3)
     answers = threading.Event()
     monkeypatch.setattr(
         socket, "getaddrinfo", lambda *row, **_: answers.wait(30) and directory.getaddrinfo(*row)
@@ -181,7 +185,7 @@ def test_a_token_may_name_a_host_with_several_addresses(
     with closing(End(tmp_path / "two", "::1")) as two:
         endpoints = [f"tcp://gone.example:{nowhere}", f"tcp://{NAME}:{two.fabric.listener.port}"]
         token = make_token(two.who.key, endpoints)
-        two.fabric.allow_list.invited = frozenset({token.pair().public})
+        two.fabric.allow_list.open_invite_keys = frozenset({token.key_pair().public})
         two.fabric.listener.on_join = lambda key, who: TokenJoined(who=two.who)
         found = []
         asks = threading.Thread(target=lambda: found.append(joining.join(token, WHO)), daemon=True)

@@ -15,13 +15,13 @@ from typing import Any
 
 import pytest
 
-from frogzmq.daemon.transport.relay import MAX_SILENT, Relay
+from frogzmq.daemon.transport.relay import MAX_MISSED_HEARTBEATS, Relay
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.frames import RelayAction, decode_piece
+from frogzmq.wire.frames import RelayAction, decode_relay_header
 
 A, MIDDLE, B = (f"00000000000000{name}" for name in ("aa", "cc", "bb"))
-ROUNDS = MAX_SILENT + 3
+ROUNDS = MAX_MISSED_HEARTBEATS + 3
 """Pulses after which everything must be settled."""
 
 
@@ -38,7 +38,7 @@ class Machine:
         self.listener.setblocking(False)
         folder.mkdir(exist_ok=True)
         self.folder = folder
-        self.relay = Relay(self, self, folder, helps=True)
+        self.relay = Relay(self, self, folder, forwards=True)
 
     def send_piece(self, peer: str, head: bytes, payload: Any) -> bool:
         if peer not in self.attached:
@@ -70,7 +70,7 @@ class Machine:
         """Its process dies, and another one takes its place."""
         self.relay.stop()
         assert not self.ready, "a descriptor is watched that belongs to nobody"
-        self.relay = Relay(self, self, self.folder, helps=True)
+        self.relay = Relay(self, self, self.folder, forwards=True)
 
     def close(self) -> None:
         self.relay.stop()
@@ -99,10 +99,10 @@ class Net:
         """Both notice that the link between them is lost."""
         for one, two in ((end, MIDDLE), (MIDDLE, end)):
             del self.machines[one].attached[two]
-            self.machines[one].relay.lost(PeerId(two))
+            self.machines[one].relay.on_peer_down(PeerId(two))
 
     def sent(self, sender: str, receiver: str, head: bytes, payload: bytes) -> None:
-        self.said.append(RelayAction(decode_piece(head, len(payload)).what))
+        self.said.append(RelayAction(decode_relay_header(head, len(payload)).action))
         if not self.loses():
             self.way.append((sender, receiver, head, payload))
 
@@ -115,7 +115,7 @@ class Net:
             time.sleep(0.0002 * idle)  # the kernel delivers a little later
             self.way = deque(piece for piece in self.way if piece[1] in self.asleep)
             for sender, receiver, head, payload in waiting:
-                self.machines[receiver].relay.arrived(sender, head, payload)
+                self.machines[receiver].relay.on_piece(sender, head, payload)
             for name, machine in self.machines.items():
                 if name not in self.asleep and machine.turn():
                     idle = 0
@@ -148,7 +148,7 @@ class Talk:
 
     def __init__(self, net: Net) -> None:
         self.net = net
-        self.words = random.Random(1).randbytes(limits.PIECE_WINDOW // 4 + 1)
+        self.words = random.Random(1).randbytes(limits.RELAY_WINDOW_BYTES // 4 + 1)
         here = socket.socket(socket.AF_UNIX)
         here.connect(net.machines[A].relay.open(f"via://{MIDDLE}/{B}").removeprefix("ipc://"))
         here.setblocking(False)
@@ -240,7 +240,7 @@ def test_who_slept_hears_that_its_connection_is_over(net: Net) -> None:
     talk = Talk(net)
     talk.step()
     net.asleep.add(A)
-    net.machines[B].relay.lost(PeerId(MIDDLE))
+    net.machines[B].relay.on_peer_down(PeerId(MIDDLE))
     net.way.clear()
     net.pulse(3)
     net.asleep.clear()

@@ -39,13 +39,13 @@ def hear(back: ReturnLink, messages: int) -> None:
     for _ in range(messages):
         assert back.router.poll(20_000)
         route = back.router.recv()
-        back.heard(route, back.router.recv(copy=False))
+        back.register_lane(route, back.router.recv(copy=False))
 
 
 def marks() -> set[int]:
     meter = UplinkMeter()
-    meter.sending(time.monotonic())
-    return set(meter.marks)
+    meter.start_sampling(time.monotonic())
+    return set(meter.fd_by_tag)
 
 
 def test_a_lane_is_known_once_something_has_come_by_it_also_when_it_is_new(context: ZmqContext) -> None:
@@ -57,20 +57,20 @@ def test_a_lane_is_known_once_something_has_come_by_it_also_when_it_is_new(conte
     control = call(context, port, b"c")
     lanes = {name: call(context, port, name) for name in (b"b0", b"b1")}
     hear(back, 3)
-    assert {lane.route for lane in back.bulk.all} == {CALLER + b".b0", CALLER + b".b1"}
-    assert marks() == {lane.mark for lane in back.bulk.all}
+    assert {lane.route for lane in back.bulk.lanes} == {CALLER + b".b0", CALLER + b".b1"}
+    assert marks() == {lane.tag for lane in back.bulk.lanes}
     assert back.bulk.host == "127.0.0.1"
 
     lanes[b"b0"].close(0)
     lanes[b"b0"] = call(context, port, b"b0")
     hear(back, 1)
-    assert marks() == {lane.mark for lane in back.bulk.all}, "the new connection has its predecessor's mark"
+    assert marks() == {lane.tag for lane in back.bulk.lanes}, "the new connection has its predecessor's mark"
 
     for number in range(8):
         back.bulk.put(number, b"head %d" % number, b"payload")
-    back.bulk.look({}, time.monotonic())
-    while back.bulk.waits:
-        assert back.bulk.leave(time.monotonic())
+    back.bulk.refresh({}, time.monotonic())
+    while back.bulk.has_backlog:
+        assert back.bulk.send_next(time.monotonic())
     got = []
     while len(got) < 8:
         for lane in lanes.values():
@@ -86,12 +86,12 @@ def test_a_caller_is_not_taken_for_a_machine_at_another_address(tmp_path: Path) 
     """Else a path that swallows large packets would be blamed for what others wait for."""
     with closing(End(tmp_path / "one")) as one:
         fabric = one.fabric
-        fabric.own = frozenset({tcp_endpoint("127.0.0.1", fabric.listener.port)})
+        fabric.own_endpoints = frozenset({tcp_endpoint("127.0.0.1", fabric.listener.port)})
         for peer, host in {"near": "10.0.0.2", "far": "10.0.0.3", "new": "", "relayed": "127.0.0.1"}.items():
             back = ReturnLink(
-                f"from://{peer}", peer, "1", fabric.listener._outer.socket, b"r", 1, encrypted=True
+                f"from://{peer}", peer, "1", fabric.listener._external_router.socket, b"r", 1, encrypted=True
             )
             back.bulk.host = host
             fabric.attached[peer] = back
-        assert fabric.behind(frozenset({"10.0.0.2"})) == ["near", "new", "relayed"]
+        assert fabric.peers_at(frozenset({"10.0.0.2"})) == ["near", "new", "relayed"]
         fabric.attached.clear()

@@ -30,10 +30,10 @@ def test_an_error_in_reading_one_socket_silences_none() -> None:
         for _ in pairs:
             with pytest.raises(LookupError):
                 sockets.drain()
-        assert sockets.unread
+        assert sockets.has_unread
         sockets.drain()
         assert sorted(read) == [0, 1, 2]
-        assert not sockets.unread
+        assert not sockets.has_unread
         sockets.context.destroy(linger=0)
 
 
@@ -49,7 +49,7 @@ def test_a_socket_that_is_reported_without_a_message_tells_of_the_next_ones() ->
 
         def serve() -> None:
             ((fd, _),) = epoll.poll(20)
-            assert sockets.touch(fd)
+            assert sockets.mark_ready(fd)
             sockets.drain()
 
         writer.connect("inproc://chunks")  # news for the reader, but no message

@@ -12,11 +12,11 @@ import typer
 from rich.console import Console
 from typer.testing import CliRunner
 
-from frogzmq.workbench.bench.launch import LayoutOutcome
-from frogzmq.workbench.bench.main import app, check_parts, make_spec
-from frogzmq.workbench.bench.measure import Figures
+from frogzmq.workbench.bench.launch import LayoutResult
+from frogzmq.workbench.bench.main import app, check_divisible, make_spec
+from frogzmq.workbench.bench.measure import BackendStats
 from frogzmq.workbench.bench.report import as_json, layout_table
-from frogzmq.workbench.bench.spec import COLLECTIVES, GIVES, RankLayout, Spec, tensor_bytes
+from frogzmq.workbench.bench.spec import COLLECTIVES, TENSOR_EXTENTS, RankLayout, Spec, tensor_bytes
 
 UNIT = 2.0**-20
 NAMES = (
@@ -41,11 +41,11 @@ def test_eight_collectives_at_64_mib_unless_told() -> None:
 
 def test_a_size_that_cannot_be_dealt_out_is_refused() -> None:
     spec = make_spec("48,36", 1.0, "gloo,frogzmq", collectives=True)
-    check_parts(spec, [RankLayout(3, 1)])
+    check_divisible(spec, [RankLayout(3, 1)])
     with pytest.raises(typer.BadParameter, match=r"36 bytes .* 4 ranks.*multiple of 16") as caught:
-        check_parts(spec, [RankLayout(3, 1), RankLayout(4, 1)])
+        check_divisible(spec, [RankLayout(3, 1), RankLayout(4, 1)])
     assert caught.value.param_hint == "--sizes"
-    check_parts(make_spec("36", 1.0, "gloo,frogzmq"), [RankLayout(4, 1)])
+    check_divisible(make_spec("36", 1.0, "gloo,frogzmq"), [RankLayout(4, 1)])
 
 
 def test_the_command_says_so_before_it_starts_anything() -> None:
@@ -70,19 +70,19 @@ def test_own_tensors_are_counted(collective: str, held: int) -> None:
     assert tensor_bytes(collective, 100, 3) == held
 
 
-def outcome(sizes: tuple[int, ...], collectives: tuple[str, ...]) -> LayoutOutcome:
+def outcome(sizes: tuple[int, ...], collectives: tuple[str, ...]) -> LayoutResult:
     cells = {
         (name, nbytes): [
-            Figures(label, nbytes, 4, seconds, 0.5, 2.0, 1.0, 1.0, [0.0], None, collective=name)
+            BackendStats(label, nbytes, 4, seconds, 0.5, 2.0, 1.0, 1.0, [0.0], None, collective=name)
             for label, seconds in (("gloo", 1.0), ("frogzmq", 0.5))
         ]
         for nbytes in sizes
         for name in collectives
     }
-    return LayoutOutcome(RankLayout(4, 1), cells=cells)
+    return LayoutResult(RankLayout(4, 1), cells=cells)
 
 
-def shown(told: LayoutOutcome) -> list[str]:
+def shown(told: LayoutResult) -> list[str]:
     console = Console(width=120)
     with console.capture() as captured:
         console.print(layout_table(told))
@@ -136,19 +136,19 @@ def test_what_must_come_out(collective: str, rank: int, expected: list[int] | No
 
     case = CollectiveCase(collective, 24, rank, 3)
     case.fill()
-    runs = 1 if case.spoils else 2
+    runs = 1 if case.clobbers_inputs else 2
     if expected is None:
-        assert case.pieces(runs) == []
+        assert case.expected_outputs(runs) == []
         return
-    case.get.copy_(torch.tensor(expected) * UNIT)
+    case.output.copy_(torch.tensor(expected) * UNIT)
     case.check("x", runs)
     for index in range(len(expected)):
-        kept = case.get[index].clone()
+        kept = case.output[index].clone()
         for wrong in (kept + UNIT, float("nan")):
-            case.get[index] = wrong
+            case.output[index] = wrong
             with pytest.raises(RuntimeError, match=rf"x: {collective} of 24 bytes .* element {index} "):
                 case.check("x", runs)
-        case.get[index] = kept
+        case.output[index] = kept
 
 
 @pytest.mark.torch
@@ -160,7 +160,7 @@ def test_unset_outputs_never_pass(collective: str) -> None:
     case.fill()
     with pytest.raises(RuntimeError, match="is wrong on rank"):
         case.check("x", 1)
-    assert (case.get is case.give) == (GIVES[collective][1].name == "SAME")
+    assert (case.output is case.input) == (TENSOR_EXTENTS[collective][1].name == "SAME")
 
 
 @pytest.mark.soak
@@ -197,7 +197,7 @@ def test_a_run_measures_every_collective_of_both(tmp_path: Path) -> None:
 def test_ddp_is_measured_alone() -> None:
     spec = make_spec("", 8.0, "gloo,frogzmq", ddp=True)
     assert spec.cells() == [("ddp", 40 << 20)]
-    check_parts(make_spec("4", 8.0, "gloo,frogzmq", ddp=True), [RankLayout(4, 1)])
+    check_divisible(make_spec("4", 8.0, "gloo,frogzmq", ddp=True), [RankLayout(4, 1)])
     result = CliRunner().invoke(app, ["--collectives", "--ddp"], env={"COLUMNS": "200"})
     assert result.exit_code == 2
     assert "--collectives" in result.output

@@ -14,12 +14,12 @@ from typer.testing import CliRunner
 
 from frogzmq.workbench.bench.main import app, make_layouts, make_spec
 from frogzmq.workbench.bench.micro import micro
-from frogzmq.workbench.bench.spec import SIZES, RankLayout
+from frogzmq.workbench.bench.spec import DEFAULT_SIZES, RankLayout
 
 
 def test_defaults_measure_the_five_sizes_against_gloo() -> None:
     spec = make_spec("", 8.0, "gloo,frogzmq")
-    assert spec.sizes == SIZES == (4, 4096, 262144, 4194304, 67108864)
+    assert spec.sizes == DEFAULT_SIZES == (4, 4096, 262144, 4194304, 67108864)
     assert spec.backends == ("gloo", "frogzmq")
 
 

@@ -39,7 +39,7 @@ def is_alive(pid: int) -> bool:
 def test_ranks_get_their_places_and_lines_come_back() -> None:
     lines: dict[int, str] = {}
     with Ranks(RankLayout(4, 2), run(SHOW), on_line=lines.__setitem__) as ranks:
-        folder = ranks.folder
+        folder = ranks.directory
         ranks.wait(60)
         dirs = [str(path) for path in ranks.runtime_dirs]
     assert [lines[rank] for rank in range(4)] == [
@@ -59,7 +59,7 @@ def test_a_rank_that_fails_is_named_with_what_it_printed() -> None:
     assert "rank 1 of 2 ranks on 1 peer ended with exit status 1" in text
     assert "out of cheese" in text
     assert not any(is_alive(process.pid) for process in ranks.processes)
-    assert not ranks.folder.exists()
+    assert not ranks.directory.exists()
 
 
 def test_a_signal_is_named() -> None:
@@ -87,7 +87,7 @@ def test_nothing_is_left_when_the_caller_is_interrupted() -> None:
     ):
         raise KeyboardInterrupt
     assert not any(is_alive(process.pid) for process in ranks.processes)
-    assert not ranks.folder.exists()
+    assert not ranks.directory.exists()
 
 
 def test_peers_that_ranks_started_end_with_the_run() -> None:

@@ -8,14 +8,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from frogzmq.workbench.bench.measure import (
-    Sample,
+    MemorySample,
     SampleBlock,
-    join_ranks,
+    merge_rank_reports,
     peak_memory,
     percentile,
     ratio,
     slowest,
-    summarise,
+    summarize,
 )
 
 TIMES = st.lists(st.floats(0, 1e3), min_size=1, max_size=30)
@@ -72,13 +72,13 @@ def row(rank: int, host: int, **changes: Any) -> dict[str, Any]:
 
 
 def test_ranks_are_joined_into_one_block() -> None:
-    joined = join_ranks([row(0, 0), row(1, 0), row(2, 1, iterations=[0.0, 7.0])], hosts=2)
+    joined = merge_rank_reports([row(0, 0), row(1, 0), row(2, 1, iterations=[0.0, 7.0])], num_hosts=2)
     assert joined == SampleBlock("gloo", 8, 1.0, 7.0, [2.0, 7.0], 1.5, [200, 100], "reduce")
 
 
 def test_ranks_that_disagree_on_what_they_measured_are_an_error() -> None:
     with pytest.raises(ValueError, match="different things"):
-        join_ranks([row(0, 0), row(1, 0, nbytes=16)], hosts=1)
+        merge_rank_reports([row(0, 0), row(1, 0, nbytes=16)], num_hosts=1)
 
 
 def test_figures_come_from_the_own_blocks_only() -> None:
@@ -88,23 +88,27 @@ def test_figures_come_from_the_own_blocks_only() -> None:
         block("gloo", [6.0], cpu=4.0),
         block("gloo", [100.0], nbytes=4),
     ]
-    gloo = summarise("gloo", 1 << 20, blocks)
-    frogzmq = summarise("frogzmq", 1 << 20, blocks)
+    gloo = summarize("gloo", 1 << 20, blocks)
+    frogzmq = summarize("frogzmq", 1 << 20, blocks)
     assert (gloo.count, gloo.median_s) == (3, 4.0)
     # Blocks run one iteration more than they time: 3 + 2 ops.
     assert gloo.cpu_s_per_op == pytest.approx(2.0)
     assert gloo.cpu_s_per_gb == pytest.approx(2.0 / (1 << 20) * 1e9)
     assert gloo.sent_per_op == [pytest.approx(2 * (3 << 20) / 5), 0.0]
     assert ratio(gloo, frogzmq) == pytest.approx(4.0 / 1.5)
-    assert summarise("gloo", 4, blocks).cpu_s_per_gb is None
+    assert summarize("gloo", 4, blocks).cpu_s_per_gb is None
     with pytest.raises(ValueError, match="no iterations of all_reduce by mpi"):
-        summarise("mpi", 4, blocks)
+        summarize("mpi", 4, blocks)
 
 
 def test_memory_counts_samples_inside_the_turns() -> None:
     blocks = [block("x", [1.0], began=10.0), block("x", [1.0], began=20.0)]
-    samples = [Sample(9.9, 999, 999, 999), Sample(10.5, 150, 7, 1000), Sample(20.5, 180, 5, 900)]
-    assert peak_memory(blocks, samples, tensors=100, own_peers=False) == 80
-    assert peak_memory(blocks, samples, tensors=100, own_peers=True) == 50 + 7 + 1000
-    assert peak_memory(blocks, samples, tensors=500, own_peers=False) == 0
-    assert peak_memory(blocks, samples[:1], tensors=100, own_peers=True) is None
+    samples = [
+        MemorySample(9.9, 999, 999, 999),
+        MemorySample(10.5, 150, 7, 1000),
+        MemorySample(20.5, 180, 5, 900),
+    ]
+    assert peak_memory(blocks, samples, tensor_bytes=100, uses_peers=False) == 80
+    assert peak_memory(blocks, samples, tensor_bytes=100, uses_peers=True) == 50 + 7 + 1000
+    assert peak_memory(blocks, samples, tensor_bytes=500, uses_peers=False) == 0
+    assert peak_memory(blocks, samples[:1], tensor_bytes=100, uses_peers=True) is None

@@ -80,7 +80,7 @@ def test_tcp_bytes_are_counted_by_the_machine_of_the_other_end() -> None:
             theirs, _ = server.accept()
             with theirs:
                 ports = {port: 1, ours.getsockname()[1]: 0}
-                before = probes.sent_to(ports, 0)
+                before = probes.bytes_sent_to_other_hosts(ports, 0)
                 ours.sendall(b"x" * 50_000)
                 theirs.sendall(b"y" * 7)
                 left = 50_000
@@ -88,10 +88,12 @@ def test_tcp_bytes_are_counted_by_the_machine_of_the_other_end() -> None:
                     left -= len(theirs.recv(left))
                 # Both ends are in this process; seen from machine 0 only ours sends to machine 1.
                 until = time.monotonic() + 10
-                while probes.sent_to(ports, 0) - before != 50_000 and time.monotonic() < until:
+                while (
+                    probes.bytes_sent_to_other_hosts(ports, 0) - before != 50_000 and time.monotonic() < until
+                ):
                     time.sleep(0.01)
-                assert probes.sent_to(ports, 0) - before == 50_000
-                assert probes.sent_to({}, 0) == 0
+                assert probes.bytes_sent_to_other_hosts(ports, 0) - before == 50_000
+                assert probes.bytes_sent_to_other_hosts({}, 0) == 0
 
 
 def test_children_are_found() -> None:

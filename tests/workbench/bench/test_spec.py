@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from frogzmq.workbench.bench.spec import (
-    MAX_BLOCK,
+    MAX_BLOCK_ITERATIONS,
     RankLayout,
     Spec,
     block_length,
@@ -93,6 +93,6 @@ def test_a_spec_survives_the_command_line() -> None:
 @given(st.floats(0, 10), st.floats(0.001, 10), st.integers(1, 64))
 def test_a_block_is_bounded_and_stays_finite(warm: float, budget: float, ranks: int) -> None:
     count = block_length(warm, budget, ranks)
-    assert 1 <= count <= MAX_BLOCK
+    assert 1 <= count <= MAX_BLOCK_ITERATIONS
     # 7 * 2**-20 summed over ranks, then multiplied by the number of ranks in every iteration.
     assert count == 1 or 7 * 2.0**-20 * ranks**2 * float(ranks) ** count < 3.4e38

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 from frogzmq.workbench.campaign.figures import cells
 from frogzmq.workbench.campaign.main import app
 from frogzmq.workbench.campaign.record import Record, read_record
-from frogzmq.workbench.lab.lab import refusal
+from frogzmq.workbench.lab.lab import unavailable_reason
 
 SAMPLE = Path(__file__).with_name("sample.json")
 
@@ -71,8 +71,8 @@ def test_figures_as_json() -> None:
 
 def campaign(out: Path, layout: str, *words: str, timeout: float = 200) -> tuple[Record, str]:
     """The record, and what the command said while it ran."""
-    if refusal():
-        pytest.skip(refusal())
+    if unavailable_reason():
+        pytest.skip(unavailable_reason())
     command = [sys.executable, "-m", "frogzmq", "campaign", "run", layout, "--out", str(out), *words]
     done = subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False)
     assert done.returncode == 0, done.stderr

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from support.campaigns import record, run
 
 from frogzmq.errors import ConfigError
-from frogzmq.workbench.campaign import play as playing
-from frogzmq.workbench.campaign.record import Record, Run, go_on, read_record, versions
-from frogzmq.workbench.campaign.systems import Settings, Turn, schedule, system
+from frogzmq.workbench.campaign import runner as playing
+from frogzmq.workbench.campaign.record import Record, Run, read_record, resume_record, versions
+from frogzmq.workbench.campaign.systems import RunSpec, Settings, parse_system, schedule
 
 
 @given(
@@ -48,14 +48,14 @@ def test_systems_alternate_and_every_second_repeat_goes_backwards() -> None:
     ],
 )
 def test_names_of_systems(name: str, backend: str, mode: str, order: str, variant: str) -> None:
-    found = system(name)
+    found = parse_system(name)
     assert (found.backend, found.mode, found.order, found.variant) == (backend, mode, order, variant)
 
 
 @pytest.mark.parametrize("name", ["", "shrad", "gloo:gloo", "auto:", "auto:ring", "every_k:gloo"])
 def test_an_unknown_system_is_an_error_that_lists_them(name: str) -> None:
     with pytest.raises(ConfigError, match="is not known.*allowed: gloo, auto, shard, faithful, fresh_only"):
-        system(name)
+        parse_system(name)
 
 
 def test_a_record_is_read_as_it_was_written(tmp_path: Path) -> None:
@@ -64,7 +64,7 @@ def test_a_record_is_read_as_it_was_written(tmp_path: Path) -> None:
     for number, turn in enumerate(schedule(whole.settings)):
         whole.write(path)
         assert read_record(path) == whole
-        assert whole.waiting() == schedule(whole.settings)[number:]
+        assert whole.pending_runs() == schedule(whole.settings)[number:]
         whole.runs.append(run(turn, 1.5, 1.25, error="it burnt" if number == 1 else ""))
     whole.write(path)
     assert read_record(path) == whole
@@ -88,56 +88,56 @@ def test_another_file_is_no_record(tmp_path: Path, text: str, why: str) -> None:
 def test_an_interrupted_campaign_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "record.json"
     said = list[str]()
-    taken = list[Turn]()
+    taken = list[RunSpec]()
 
-    def take(turn: Turn, whole: Record, timeout_s: float) -> Run:
+    def take(turn: RunSpec, whole: Record, timeout_s: float) -> Run:
         if len(taken) == 2:
             taken.append(turn)
             raise KeyboardInterrupt
         taken.append(turn)
         return run(turn, 1.0, 1.0, error="it burnt" if len(taken) == 2 else "")
 
-    monkeypatch.setattr(playing, "take", take)
+    monkeypatch.setattr(playing, "execute_run", take)
     with pytest.raises(KeyboardInterrupt):
-        playing.play(record(), path, 60, said.append)
+        playing.run_campaign(record(), path, 60, said.append)
     assert len(read_record(path).runs) == 2
     assert any("FAILED after 10 s: it burnt" in line for line in said)
 
-    again = go_on(path, record())
-    playing.play(again, path, 60, said.append)
+    again = resume_record(path, record())
+    playing.run_campaign(again, path, 60, said.append)
     turns = schedule(record().settings)
     assert taken == [*turns[:3], *turns[2:]]
     assert [each.turn for each in read_record(path).runs] == turns
     assert said[-2].startswith("[4/4] gloo, 1 rank per machine, bucket view on; about 10 s left")
 
-    playing.play(go_on(path, record(repeats=3)), path, 60, said.append)
+    playing.run_campaign(resume_record(path, record(repeats=3)), path, 60, said.append)
     assert len(read_record(path).runs) == 6
-    assert go_on(path, record()).settings.repeats == 3
+    assert resume_record(path, record()).settings.repeats == 3
 
 
 def test_another_campaign_does_not_go_into_the_same_file(tmp_path: Path) -> None:
     path = tmp_path / "record.json"
     begun = record()
     begun.write(path)
-    assert go_on(path, record(steps=3)) == record(steps=3)  # nothing would be mixed
-    begun.runs.append(run(begun.waiting()[0], 1.0))
+    assert resume_record(path, record(steps=3)) == record(steps=3)  # nothing would be mixed
+    begun.runs.append(run(begun.pending_runs()[0], 1.0))
     begun.write(path)
     with pytest.raises(ConfigError, match=r"steps was 2 and is 3; name another file with --out"):
-        go_on(path, record(steps=3))
+        resume_record(path, record(steps=3))
     other = record()
     other.versions.commit = "0123456789ab"
     with pytest.raises(ConfigError, match="commit was '' and is '0123456789ab'"):
-        go_on(path, other)
+        resume_record(path, other)
 
 
 def test_what_is_left_is_judged_by_the_same_system() -> None:
     whole = record("gloo,auto", repeats=2)
-    assert whole.left_s(whole.waiting()) is None
+    assert whole.estimate_remaining_s(whole.pending_runs()) is None
     turns = schedule(whole.settings)
     whole.runs = [run(turns[0], 1.0).model_copy(update={"wall_s": 100.0})]
-    assert whole.left_s(whole.waiting()) == 300
+    assert whole.estimate_remaining_s(whole.pending_runs()) == 300
     whole.runs.append(run(turns[1], 1.0).model_copy(update={"wall_s": 20.0}))
-    assert whole.left_s(whole.waiting()) == 120
+    assert whole.estimate_remaining_s(whole.pending_runs()) == 120
 
 
 def test_versions_are_those_of_this_process() -> None:

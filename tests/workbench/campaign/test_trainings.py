@@ -4,27 +4,27 @@ from __future__ import annotations
 
 import pytest
 
-from frogzmq.workbench.campaign.systems import TrainingName
+from frogzmq.workbench.campaign.systems import WorkloadName
 
 pytestmark = pytest.mark.torch
 
 
 @pytest.mark.parametrize(("name", "least"), [("digits", 50_000), ("text", 10_000_000)])
-def test_sizes(name: TrainingName, least: int) -> None:
-    from frogzmq.workbench.campaign.trainings import make_model, size_of
+def test_sizes(name: WorkloadName, least: int) -> None:
+    from frogzmq.workbench.campaign.workloads import make_model, model_size
 
-    parameters, nbytes = size_of(name)
+    parameters, nbytes = model_size(name)
     assert parameters == sum(p.numel() for p in make_model(name, 0).parameters()) >= least
     assert nbytes == 4 * parameters
 
 
 def test_the_text_is_english_and_its_held_out_part_is_apart() -> None:
-    from frogzmq.workbench.campaign.trainings import CONTEXT, HELD_OUT, load_text
+    from frogzmq.workbench.campaign.workloads import CONTEXT_BYTES, HELD_OUT_SAMPLES, load_text
 
     train_x, train_y, test_x, test_y = load_text()
-    assert train_x.shape == (len(train_y), CONTEXT)
-    assert test_x.shape == (HELD_OUT, CONTEXT)
-    assert len(test_y) == HELD_OUT
+    assert train_x.shape == (len(train_y), CONTEXT_BYTES)
+    assert test_x.shape == (HELD_OUT_SAMPLES, CONTEXT_BYTES)
+    assert len(test_y) == HELD_OUT_SAMPLES
     assert len(train_y) > 100_000
     for x, y in ((train_x, train_y), (test_x, test_y)):
         assert int(x.max()) < 256

@@ -68,7 +68,7 @@ def on_lines_of(rate: str, script: str, *words: str) -> tuple[int, dict[int, lis
 def test_survivors_of_a_long_op_hear_of_it_in_ten_seconds(
     monkeypatch: pytest.MonkeyPatch, how: str, size: int, rate: str, word: str
 ) -> None:
-    monkeypatch.setattr("frogzmq.workbench.lab.run.END_S", 15.0)
+    monkeypatch.setattr("frogzmq.workbench.lab.run.TERMINATE_GRACE_S", 15.0)
     _, said = on_lines_of(rate, ENDED_IN_AN_OP, how, str(size))
     ended = next(float(line.split()[1]) for line in said[1] if line.startswith("ended"))
     for rank in (0, 2):

@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 
 from frogzmq.errors import ConfigError
 from frogzmq.workbench.lab.emulator import LabError
-from frogzmq.workbench.lab.lab import Lab, notes, refusal, take_down
+from frogzmq.workbench.lab.lab import Lab, list_labs, take_down, unavailable_reason
 from frogzmq.workbench.lab.layout import Layout
 from frogzmq.workbench.lab.main import app
 
@@ -115,8 +115,8 @@ def refused(*words: str) -> str:
 
 @pytest.fixture(autouse=True)
 def _permitted() -> None:
-    if refusal():
-        pytest.skip(refusal())
+    if unavailable_reason():
+        pytest.skip(unavailable_reason())
 
 
 def layout(**path: object) -> Layout:
@@ -249,7 +249,7 @@ def test_one_line_or_path_is_set_by_command(lab: Lab) -> None:
 
 def test_machines_have_names_and_a_second_network() -> None:
     vpn = {"name": "vpn", "up": "20Mbit", "down": "20Mbit", "delay": "15ms", "mtu": 1280}
-    both = Layout.model_validate(layout(delay="1ms").written() | {"networks": [vpn], "master": "vpn"})
+    both = Layout.model_validate(layout(delay="1ms").to_file_data() | {"networks": [vpn], "master": "vpn"})
     with Lab(both, NAME) as lab:
         hosts = Hosts(lab)
         assert 0.002 <= hosts.rtts()[0] < 0.015
@@ -267,11 +267,11 @@ def test_machines_have_names_and_a_second_network() -> None:
         assert len(hosts.rtts(5)) == 5
         counted = json.loads(command("stats", NAME).output)
         assert counted["networks"]["vpn"]["paths"][0]["1"]["lost"] > 0
-        pids = [pid for _, pid in lab.note.emulators]
+        pids = [pid for _, pid in lab.manifest.emulators]
         with pytest.raises(ConfigError, match=f"lab {NAME} has other networks: vpn"):
-            lab.note.become(layout())
+            lab.manifest.apply_layout(layout())
     assert not any(Path(f"/proc/{pid}").exists() for pid in pids)
-    assert not any((Path("/etc/netns") / space).exists() for space in lab.note.namespaces)
+    assert not any((Path("/etc/netns") / space).exists() for space in lab.manifest.namespaces)
 
 
 def test_a_detached_lab_stays_until_it_is_taken_down() -> None:
@@ -281,7 +281,7 @@ def test_a_detached_lab_stays_until_it_is_taken_down() -> None:
     try:
         assert done.returncode == 0, done.stderr
         assert f"`frogzmq lab down {name}` takes it down" in done.stdout
-        (note,) = [note for note in notes() if note.name == name]
+        (note,) = [note for note in list_labs() if note.name == name]
         assert all((Path("/run/netns") / space).exists() for space in note.namespaces)
         ping = ["ip", "netns", "exec", note.namespaces[0], sys.executable, "-c", PROBE]
         echo = subprocess.Popen(
@@ -299,7 +299,7 @@ def test_a_detached_lab_stays_until_it_is_taken_down() -> None:
         assert command("down", name).output == f"{name} is down\n"
     assert echo.wait(10) != 0
     echo.stdout.close()
-    assert name not in [note.name for note in notes()]
+    assert name not in [note.name for note in list_labs()]
     assert f"no lab called '{name}' is up" in refused("down", name)
 
 
@@ -311,22 +311,22 @@ def test_a_refused_command_says_so(lab: Lab) -> None:
         "x" * 2000,
     ):
         with pytest.raises(LabError, match="refuses|does not answer"):
-            lab.emulator.say(line)
+            lab.emulator.send_command(line)
     assert lab.emulator.stats().overflow == 0
 
 
 def test_a_name_is_taken_once_and_everything_goes(lab: Lab) -> None:
     with pytest.raises(ConfigError, match=f"a lab called '{NAME}' is up already"), Lab(lab.layout, NAME):
         pass
-    spaces = lab.note.namespaces
-    pid = lab.note.emulator
+    spaces = lab.manifest.namespaces
+    pid = lab.manifest.emulator
     sleeper = Hosts(lab).start(0, "echo", "-")
     lab.close()
     sleeper.communicate(timeout=10)
     assert sleeper.returncode != 0
     assert not any((Path("/run/netns") / space).exists() for space in spaces)
     assert not Path(f"/proc/{pid}").exists() or "Z" in Path(f"/proc/{pid}/stat").read_text()
-    assert NAME not in [note.name for note in notes()]
+    assert NAME not in [note.name for note in list_labs()]
 
 
 def test_what_a_killed_command_left_is_taken_down() -> None:
@@ -343,11 +343,11 @@ def test_what_a_killed_command_left_is_taken_down() -> None:
             break
     process.send_signal(signal.SIGKILL)
     process.communicate()
-    (note,) = [note for note in notes() if note.name == name]
+    (note,) = [note for note in list_labs() if note.name == name]
     assert all((Path("/run/netns") / space).exists() for space in note.namespaces)
     take_down(note)
     assert not any((Path("/run/netns") / space).exists() for space in note.namespaces)
-    assert name not in [note.name for note in notes()]
+    assert name not in [note.name for note in list_labs()]
 
 
 RANK = """
@@ -394,4 +394,4 @@ def test_run_ends_all_when_one_fails_or_time_is_over() -> None:
     done = lab_run("--timeout", "1", "--", sys.executable, "-c", RANK, "-", "300")
     assert done.returncode == 124
     assert "not done after 1 s" in done.stderr
-    assert NAME not in [note.name for note in notes()]
+    assert NAME not in [note.name for note in list_labs()]

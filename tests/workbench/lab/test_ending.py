@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from support.nets import no_nets
 
-from frogzmq.workbench.lab.lab import notes, refusal
+from frogzmq.workbench.lab.lab import list_labs, unavailable_reason
 
 pytestmark = pytest.mark.netns
 
@@ -21,8 +21,8 @@ pytestmark = pytest.mark.netns
 @pytest.mark.parametrize("command", [["bench"], ["run", "--", "sleep", "100"]], ids=["bench", "run"])
 @pytest.mark.cold_start  # the signal is timed for ranks that are still starting
 def test_nothing_is_left_of_a_lab(tmp_path: Path, command: list[str], number: signal.Signals) -> None:
-    if no_nets() or refusal():
-        pytest.skip(no_nets() or refusal())
+    if no_nets() or unavailable_reason():
+        pytest.skip(no_nets() or unavailable_reason())
     layout = tmp_path / f"end-{os.getpid()}.toml"
     hosts = "".join(
         f'[[hosts]]\nname = "{name}"\nup = "10Mbit"\ndown = "10Mbit"\n' for name in ("one", "two")
@@ -31,7 +31,7 @@ def test_nothing_is_left_of_a_lab(tmp_path: Path, command: list[str], number: si
     words = [sys.executable, "-m", "frogzmq", "lab", command[0], os.fspath(layout), *command[1:]]
 
     def spaces() -> list[str]:
-        return [space for note in notes() if layout.stem in note.name for space in note.namespaces]
+        return [space for note in list_labs() if layout.stem in note.name for space in note.namespaces]
 
     with subprocess.Popen(words, stdout=subprocess.DEVNULL) as process:
         until = time.monotonic() + 60

@@ -33,12 +33,13 @@ def test_every_shipped_layout_is_known_here() -> None:
 def test_shipped_layouts_have_the_floors_of_their_slowest_line(name: str) -> None:
     layout = load_layout(name)
     assert layout.about
-    assert FLOORS[name] < layout.floor_s(8_000_000) <= FLOORS[name] + layout.rtt_s() / 2
+    assert FLOORS[name] < layout.slowest_link_bound_s(8_000_000) <= FLOORS[name] + layout.rtt_s() / 2
 
 
 def test_all_lines_together_move_each_byte_six_times_between_four_hosts() -> None:
-    assert load_layout("lan").together_s(8_000_000) == pytest.approx(6 * 64 / 800)  # above its floor of 0.32
-    assert load_layout("homes").together_s(8_000_000) == pytest.approx(6 * 64 / 140)
+    # above its floor of 0.32
+    assert load_layout("lan").total_bandwidth_bound_s(8_000_000) == pytest.approx(6 * 64 / 800)
+    assert load_layout("homes").total_bandwidth_bound_s(8_000_000) == pytest.approx(6 * 64 / 140)
 
 
 TEXT = """
@@ -88,10 +89,10 @@ def test_what_a_file_says(tmp_path: Path) -> None:
     assert (layout.path(0, 2).delay, layout.path(2, 0).loss, layout.path(1, 2).loss) == (0.04, 0.01, 0.01)
     assert (layout.path(2, 1).delay, layout.path(2, 1).jitter, layout.path(2, 1).loss) == (0.04, 5e-4, 0.0)
     assert layout.rtt_s() == 0.08
-    assert layout.floors(1_000_000) == pytest.approx([1.003, 16.003, 0.12])
-    assert [layout.number(name) for name in "abc"] == [0, 1, 2]
+    assert layout.host_lower_bounds_s(1_000_000) == pytest.approx([1.003, 16.003, 0.12])
+    assert [layout.host_index(name) for name in "abc"] == [0, 1, 2]
     with pytest.raises(ConfigError, match="no host is called 'd'; the layout has a, b, c"):
-        layout.number("d")
+        layout.host_index("d")
 
 
 @pytest.mark.parametrize(
@@ -122,15 +123,15 @@ def test_what_is_wrong_is_said_with_its_place(tmp_path: Path, old: str, new: str
 @pytest.mark.parametrize("name", FLOORS)
 def test_a_layout_written_down_is_the_same_again(name: str) -> None:
     layout = load_layout(name)
-    assert Layout.model_validate(layout.written()) == layout
+    assert Layout.model_validate(layout.to_file_data()) == layout
 
 
 def test_single_lines_and_paths_change(tmp_path: Path) -> None:
     layout = read(tmp_path, TEXT)
-    thin = layout.changed("a", {"up": "1Mbit", "queue": "8KiB"})
+    thin = layout.with_changes("a", {"up": "1Mbit", "queue": "8KiB"})
     assert (thin.hosts[0].up, thin.hosts[0].down, thin.hosts[0].queue) == (1e6, 1e9, 8192)
     assert thin.hosts[1:] == layout.hosts[1:]
-    far = thin.changed("x:c", {"delay": "80ms"}).changed("c>b", {"loss": "2%"})
+    far = thin.with_changes("x:c", {"delay": "80ms"}).with_changes("c>b", {"loss": "2%"})
     assert (far.path(0, 2).delay, far.path(2, 1).delay, far.path(0, 1).delay) == (0.08, 0.08, 0.003)
     assert (far.path(2, 1).loss, far.path(1, 2).loss) == (0.02, 0.01)
     assert far.path(2, 1).jitter == layout.path(2, 1).jitter
@@ -148,7 +149,7 @@ def test_single_lines_and_paths_change(tmp_path: Path) -> None:
 )
 def test_a_wrong_change_is_refused(tmp_path: Path, what: str, key: str, value: str, complaint: str) -> None:
     with pytest.raises(ConfigError, match=complaint):
-        read(tmp_path, TEXT).changed(what, {key: value})
+        read(tmp_path, TEXT).with_changes(what, {key: value})
 
 
 SECOND = """
@@ -166,14 +167,14 @@ mtu = 1280
 
 def test_a_second_network_has_lines_of_its_own(tmp_path: Path) -> None:
     layout = read(tmp_path, TEXT.replace("[[hosts]]", SECOND, 1))
-    assert layout.on("vpn") == [True, False, True]
-    links = layout.links("vpn")
+    assert layout.hosts_on("vpn") == [True, False, True]
+    links = layout.network_layout("vpn")
     assert [(host.name, host.up, host.down) for host in links.hosts] == [(n, 2e7, 1e7) for n in "abc"]
     assert links.path(0, 2).delay == links.path(2, 0).delay == 0.015
     assert layout.path(0, 2).delay == 0.04
-    assert Layout.model_validate(layout.written()) == layout
-    cut = layout.changed("vpn", {"loss": "100%"})
-    assert (cut.links("vpn").path(0, 2).loss, cut.path(0, 1).loss) == (1.0, 0.0)
+    assert Layout.model_validate(layout.to_file_data()) == layout
+    cut = layout.with_changes("vpn", {"loss": "100%"})
+    assert (cut.network_layout("vpn").path(0, 2).loss, cut.path(0, 1).loss) == (1.0, 0.0)
 
 
 @pytest.mark.parametrize(
@@ -203,7 +204,7 @@ def test_the_floor_is_that_of_the_slowest_direction(nbytes: int, up: float, down
     layout = Layout.model_validate({"hosts": rows, "delay": "0ms"})
     thin = layout.hosts[1].model_copy(update={"up": up, "down": down})
     layout = layout.model_copy(update={"hosts": [layout.hosts[0], thin]})
-    assert layout.floor_s(nbytes) == pytest.approx(nbytes * 8 / min(up, down))
+    assert layout.slowest_link_bound_s(nbytes) == pytest.approx(nbytes * 8 / min(up, down))
 
 
 def test_the_command_prints_floors() -> None:

@@ -11,7 +11,7 @@ import time
 import pytest
 
 from frogzmq.daemon.bandwidth.meter import UplinkMeter
-from frogzmq.workbench.lab.lab import Lab, allow
+from frogzmq.workbench.lab.lab import Lab, allow_congestion_control
 from frogzmq.workbench.lab.layout import Layout
 from frogzmq.workbench.lab.run import run
 
@@ -109,7 +109,7 @@ def test_a_line_that_drops_in_mid_run_is_noticed_and_the_plan_changes() -> None:
             word = line.partition(" ")[0]
             at.setdefault(word, time.monotonic())
             if word == "READY":
-                lab.note.become(lab.note.now.changed("c", {"up": "4Mbit"}))
+                lab.manifest.apply_layout(lab.manifest.current_layout.with_changes("c", {"up": "4Mbit"}))
 
         code = run(lab, [sys.executable, "-c", DROPS], timeout_s=120, on_line=on_line)
     assert code == 0, lines
@@ -148,7 +148,7 @@ def test_a_lossy_path_gets_a_congestion_control_that_bears_it() -> None:
     layout = Layout.model_validate({"hosts": hosts, "delay": "10ms", "paths": paths})
     lines: list[str] = []
     with Lab(layout, f"lossy-{os.getpid()}", congestion="cubic") as lab:
-        allow("bbr")
+        allow_congestion_control("bbr")
         code = run(
             lab, [sys.executable, "-c", LOSSY], timeout_s=120, on_line=lambda _, line: lines.append(line)
         )
@@ -158,6 +158,6 @@ def test_a_lossy_path_gets_a_congestion_control_that_bears_it() -> None:
 
 def test_connections_within_a_machine_are_no_line() -> None:
     meter = UplinkMeter()
-    meter.sending(1.0)
-    assert meter.read(1.1) is None
-    assert meter.due == float("inf")
+    meter.start_sampling(1.0)
+    assert meter.sample(1.1) is None
+    assert meter.deadline == float("inf")

@@ -16,7 +16,7 @@ import pytest
 from support.labs import lab_name
 
 from frogzmq.workbench.lab.emulator import LinkStats
-from frogzmq.workbench.lab.lab import Lab, refusal
+from frogzmq.workbench.lab.lab import Lab, unavailable_reason
 from frogzmq.workbench.lab.layout import Layout
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
@@ -53,8 +53,8 @@ print(json.dumps([got, digest.hexdigest(), took]))
 
 @pytest.fixture(autouse=True)
 def _permitted() -> None:
-    if refusal():
-        pytest.skip(refusal())
+    if unavailable_reason():
+        pytest.skip(unavailable_reason())
 
 
 def layout(path: dict[str, object], **host: object) -> Layout:
@@ -159,7 +159,7 @@ def test_four_hosts_keep_their_lines_full_both_ways() -> None:
         ]
         sent = [json.loads(giver.communicate(timeout=100)[0]) for giver in givers]
         got = [json.loads(sink.communicate(timeout=100)[0]) for sink in sinks]
-        used = sum(psutil.Process(lab.note.emulator).cpu_times()[:2])
+        used = sum(psutil.Process(lab.manifest.emulator).cpu_times()[:2])
         assert [got[(i + 1) % 4][:2] for i in range(4)] == [each[:2] for each in sent]
         assert lab.emulator.stats().overflow == 0
         assert used < 0.75 * size * 8 / 200e6  # of the time that the lines are busy at the least

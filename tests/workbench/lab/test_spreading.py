@@ -55,7 +55,7 @@ def spread(size: int, turns: int, rate: str) -> tuple[list[float], list[dict[str
             on_line=lambda rank, line: said[rank].append(line),
             declare=True,
         )
-        came = [line.bytes / size / turns for line in Emulator(lab.note.control).stats().down]
+        came = [line.bytes / size / turns for line in Emulator(lab.manifest.control_path).stats().down]
     assert code == 0, said
     took = [float(line.split()[1]) for line in said[0] if line.startswith("took")]
     counters = [

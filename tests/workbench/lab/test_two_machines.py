@@ -70,7 +70,7 @@ def test_an_all_reduce_costs_its_bytes_and_the_float16_hook_halves_them(
     hosts = [{"name": name, "up": f"{rate:.0f}bit", "down": f"{rate:.0f}bit"} for name in "ab"]
     lines: list[str] = []
     with Lab(Layout.model_validate({"hosts": hosts, "delay": "300us"}), f"two-{os.getpid()}") as lab:
-        command = [sys.executable, "-c", RANK, os.fspath(lab.note.control), str(nbytes)]
+        command = [sys.executable, "-c", RANK, os.fspath(lab.manifest.control_path), str(nbytes)]
         code = run(lab, command, timeout_s=300, on_line=lambda _, line: lines.append(line))
     assert code == 0, lines
     seen = {line.split()[1]: json.loads(line.split(" ", 2)[2]) for line in lines if line.startswith("SEEN")}

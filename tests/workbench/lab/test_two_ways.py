@@ -11,7 +11,7 @@ import time
 import pytest
 
 from frogzmq.workbench.lab.emulator import Emulator
-from frogzmq.workbench.lab.lab import Lab, refusal
+from frogzmq.workbench.lab.lab import Lab, unavailable_reason
 from frogzmq.workbench.lab.layout import load_layout
 from frogzmq.workbench.lab.run import run
 
@@ -40,8 +40,8 @@ dist.destroy_process_group()
 
 
 def test_bytes_take_the_fast_network_and_go_on_over_the_slow_one(tmp_path) -> None:
-    if refusal():
-        pytest.skip(refusal())
+    if unavailable_reason():
+        pytest.skip(unavailable_reason())
     layout = load_layout("lan-and-vpn")
     over = tmp_path / "over"
     said: list[list] = []
@@ -61,7 +61,7 @@ def test_bytes_take_the_fast_network_and_go_on_over_the_slow_one(tmp_path) -> No
 
     def sent() -> tuple[int, int]:
         """Bytes that left the first machine, by the LAN and by the VPN."""
-        lan, vpn = (Emulator(path).stats().up[0].bytes for path, _ in lab.note.emulators)
+        lan, vpn = (Emulator(path).stats().up[0].bytes for path, _ in lab.manifest.emulators)
         return lan, vpn
 
     with Lab(layout, f"ways-{os.getpid()}") as lab:
@@ -77,9 +77,9 @@ def test_bytes_take_the_fast_network_and_go_on_over_the_slow_one(tmp_path) -> No
             time.sleep(5.0)
             lan, vpn = (now - then for now, then in zip(sent(), before, strict=True))
             assert lan > 20 * vpn
-            lab.note.become(layout.changed("desk:attic", {"loss": "100%"}))
+            lab.manifest.apply_layout(layout.with_changes("desk:attic", {"loss": "100%"}))
             assert at("vpn", 30).endswith("fell silent")
-            lab.note.become(layout)
+            lab.manifest.apply_layout(layout)
             at(None, 60)
         finally:
             over.touch()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from support.gathering import Gathered
 
-from frogzmq.core.jobs.rendezvous import CLOSING_S
+from frogzmq.core.jobs.rendezvous import CLOSE_TIMEOUT_S
 from frogzmq.wire.local import JobFailed, JobFormed
 
 LINE = [("A", "B"), ("B", "C"), ("C", "D")]
@@ -75,9 +75,9 @@ def test_who_comes_later_is_turned_away_while_others_are_still_there() -> None:
     jobs.leave("A")
     jobs.world.advance(1)
     jobs.join("A", 2, low=2, high=3)
-    jobs.world.advance(CLOSING_S / 2)
+    jobs.world.advance(CLOSE_TIMEOUT_S / 2)
     assert jobs.over("A", 2) is None
-    jobs.world.advance(CLOSING_S)
+    jobs.world.advance(CLOSE_TIMEOUT_S)
     over = jobs.over("A", 2)
     assert over is not None
     assert "was closed, but process 101 on" in over.text

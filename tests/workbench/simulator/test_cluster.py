@@ -68,7 +68,7 @@ def test_any_mode_route_delay_and_fault_gives_the_same_bits(
         cluster.run(seq)
         expected = want(cluster, sums(count), data)
         assert [cluster.results[rank].get(seq) for rank in range(cluster.size)] == [expected] * cluster.size
-    cluster.idle()
+    cluster.run_until_idle()
     assert all(peer.plane.usage()["ops"] == 0 for peer in cluster.peers.values())
 
 
@@ -161,9 +161,9 @@ def test_a_broken_path_resumes_with_the_missing_chunks_only() -> None:
     count = 5_000_000
     cluster.post_all(sums(count), numbers(2, count))
     cluster.world.advance(0.4)
-    cluster.network.cut("A", "B")
+    cluster.network.partition("A", "B")
     for peer, other in (("A", "B"), ("B", "A")):
-        cluster.peers[peer].lost(f"tcp://{other}:1", "connection reset")
+        cluster.peers[peer].close_connections(f"tcp://{other}:1", "connection reset")
     cluster.world.advance(0.5)
     cluster.network.heal("A", "B")
     cluster.run()
@@ -199,7 +199,7 @@ def test_a_lost_last_word_is_asked_for() -> None:
     cluster = Cluster([1, 2, 2, 2], seed="2", link=link, mode=Mode.FAITHFUL)
     cluster.join()
     cluster.run(cluster.post_all(sums(1), numbers(7, 1, 2), [0.0] * 6 + [0.5]))
-    cluster.idle()
+    cluster.run_until_idle()
     assert all(peer.plane.usage()["ops"] == 0 for peer in cluster.peers.values())
 
 
@@ -221,13 +221,13 @@ def test_a_killed_machine_fails_the_others_within_ten_seconds() -> None:
 def test_a_silent_machine_is_given_up_and_a_stalled_one_is_not() -> None:
     cluster = Cluster([1, 1])
     cluster.join()
-    cluster.network.cut("A", "B")
+    cluster.network.partition("A", "B")
     cluster.post_all(sums(10), numbers(2, 10))
     cluster.world.advance(8.0)
     cluster.network.heal("A", "B")
     cluster.run()
     assert not cluster.errors
-    cluster.network.cut("A", "B")
+    cluster.network.partition("A", "B")
     cluster.post_all(sums(10), numbers(2, 10))
     cluster.world.run(lambda: len(cluster.errors) == 2, 20)
     assert all(isinstance(error, RankLost) for error in cluster.errors.values())
@@ -271,7 +271,7 @@ def test_a_machine_that_never_joins_is_named_in_time() -> None:
 
 def test_an_unreachable_machine_is_named_with_its_address() -> None:
     cluster = Cluster([1, 1])
-    cluster.network.cut("A", "B")
+    cluster.network.partition("A", "B")
     cluster.peers["B"].alive = False
     cluster.host_of[0].event(RankJoined(ConnId(0), cluster.join_request(0)))
     cluster.world.run(lambda: 0 in cluster.errors, 40)
@@ -331,10 +331,10 @@ def test_memory_is_flat_over_many_ops(mode: Mode) -> None:
     data = numbers(4, 8)
     for _ in range(300):
         cluster.run(cluster.post_all(sums(8), data))
-    cluster.idle()
+    cluster.run_until_idle()
     for peer in cluster.peers.values():
         assert peer.plane.usage()["ops"] == 0
-        assert len(peer.core.groups[cluster.gid].complete) == 0
+        assert len(peer.core.groups[cluster.gid].completed_out_of_order) == 0
 
 
 def test_a_result_that_a_rank_has_not_read_outlives_the_group() -> None:
@@ -369,7 +369,7 @@ def test_a_source_runs_ahead_of_its_receivers_by_a_bounded_number_of_ops(hosts: 
         cluster.post(1, cast, b"")
         cluster.world.advance(0.001)
     cluster.run()
-    cluster.idle()
+    cluster.run_until_idle()
     assert [cluster.results[1][n + 1] for n in range(sent)] == [bytes([n % 250]) * 64 for n in range(sent)]
     counters = [peer.core.snapshot(cluster.world.now)["counters"] for peer in cluster.peers.values()]
     assert all(c["drops"] == c["duplicates"] == c["repairs_answered"] == 0 for c in counters)
@@ -391,7 +391,7 @@ def test_completion_is_said_in_words_only_when_no_chunk_says_it() -> None:
     for _ in range(20):  # the message about each op is due between the next one's end and its successor
         cluster.run(cluster.post_all(sums(1), numbers(3, 1), [0.001] * 3))
     assert not said
-    cluster.idle()
+    cluster.run_until_idle()
     assert said == [21] * 6
 
 

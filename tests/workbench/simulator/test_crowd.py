@@ -46,7 +46,7 @@ class Machines(RuleBasedStateMachine):
     # ------------------------------------------------------------------ who is well
     @rule(where=places, mode=modes)
     def begin_well(self, where: str, mode: Mode) -> None:
-        apart = any(self.crowd.network.is_cut(a, b) for a in where for b in where)
+        apart = any(self.crowd.network.is_partitioned(a, b) for a in where for b in where)
         if len(self.well) < 4 and not apart and all(self.crowd.peers[name].alive for name in where):
             self.well.append(self.crowd.party(where, GroupOptions(mode=mode)))
             for seat in self.well[-1]:
@@ -176,9 +176,9 @@ class Machines(RuleBasedStateMachine):
         a, b = pair
         if cut:
             self.well = [party for party in self.well if not {a, b} <= {seat.peer.name for seat in party}]
-            self.crowd.network.cut(a, b)
+            self.crowd.network.partition(a, b)
             for one, other in ((a, b), (b, a)):
-                self.crowd.peers[one].lost(f"tcp://{other}:1", "connection lost")
+                self.crowd.peers[one].close_connections(f"tcp://{other}:1", "connection lost")
         else:
             self.crowd.network.heal(a, b)
 

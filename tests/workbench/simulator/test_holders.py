@@ -42,7 +42,7 @@ def answered(cluster: Cluster, name: str) -> int:
 
 def test_a_part_whose_owner_has_no_path_comes_from_a_third_machine() -> None:
     cluster, data = make([1, 1, 1])
-    cluster.network.cut("A", "B")
+    cluster.network.partition("A", "B")
     started = cluster.world.now
     cluster.run(cluster.post_all(SUM, data))
     assert [cluster.results[rank][1] for rank in range(3)] == [total(cluster, SUM, data)] * 3
@@ -63,7 +63,7 @@ def test_pieces_of_the_result_come_from_another_receiver(descriptor: Descriptor)
     cluster.run()
     assert cluster.results[1][1] == total(cluster, descriptor, data)
     assert answered(cluster, "C") > 1  # its own piece, and others'
-    cluster.idle()
+    cluster.run_until_idle()
 
 
 def test_announcements_are_acted_upon_while_another_rank_is_late() -> None:
@@ -73,7 +73,7 @@ def test_announcements_are_acted_upon_while_another_rank_is_late() -> None:
     cluster.post_all(SUM, data, [0.0, 0.0, 0.0, 10.0])
     cluster.world.advance(8.0)  # A thinks for 3 s that its chunks are under way
     assert answered(cluster, "C") == 3
-    lacking = cluster.peers["B"].core.groups[cluster.gid].ops[1].lacking()
+    lacking = cluster.peers["B"].core.groups[cluster.gid].ops[1].missing_chunks()
     assert list(lacking) == [3]  # of the machine whose rank has not called yet
     cluster.run()
     assert not cluster.errors
@@ -129,6 +129,8 @@ def test_what_is_kept_about_holders_is_bounded_by_the_plan() -> None:
     host = group.host_of[cluster.peers["C"].id]
     for seq in (1, 2, 3, 1 << 40):
         parts = list(range(2000))
-        group.on_have(host, Have(peer="0" * 16, gid=group.hex, seq=seq, parts=parts, results=True), 0.3, [])
+        group.on_have(
+            host, Have(peer="0" * 16, gid=group.gid_hex, seq=seq, parts=parts, results=True), 0.3, []
+        )
     assert list(group.ops) == [1]
     assert sorted(group.ops[1].holders) == [-1, 0, 1, 2]

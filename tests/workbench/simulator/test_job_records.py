@@ -9,8 +9,8 @@ import pytest
 from support.cluster_life import PairedCluster, Process, formed
 
 from frogzmq.core.events import Received
-from frogzmq.wire.local import JobFormed, JobNews
-from frogzmq.wire.messages import Hello, JobRow
+from frogzmq.wire.local import JobFormed, ParticipantGone
+from frogzmq.wire.messages import Hello, JobRecordMessage
 
 
 def holders(cluster: PairedCluster, job: str, owner: str) -> str:
@@ -20,11 +20,11 @@ def holders(cluster: PairedCluster, job: str, owner: str) -> str:
     return "".join(peer.name for peer in running if key in peer.core.jobs.directory.records)
 
 
-def record(cluster: PairedCluster, at: str, job: str, owner: str) -> JobRow:
-    return cluster.peers[at].core.jobs.directory.of(job)[cluster.peers[owner].id]
+def record(cluster: PairedCluster, at: str, job: str, owner: str) -> JobRecordMessage:
+    return cluster.peers[at].core.jobs.directory.eligible_records(job)[cluster.peers[owner].id]
 
 
-def deliver(cluster: PairedCluster, source: str, target: str, row: JobRow) -> None:
+def deliver(cluster: PairedCluster, source: str, target: str, row: JobRecordMessage) -> None:
     sender = cluster.peers[source]
     cluster.peers[target].event(Received(sender.id, sender.me.instance, b"", row))
 
@@ -68,7 +68,7 @@ def test_a_machine_that_restarts_with_its_clock_set_back_takes_part_at_once(down
     cluster.world.advance(20)
     new = cluster.peers["A"].me
     for name, peer in cluster.peers.items():
-        assert peer.core.swarm.members.records[new.peer].who == new, name
+        assert peer.core.membership.members.records[new.peer].who == new, name
         assert record(cluster, name, "train", "A").who == new
     if down_s < 1:  # the old record was still around, so the new ones had to exceed it
         assert record(cluster, "A", "train", "A").version > before
@@ -94,7 +94,7 @@ def test_a_waiting_job_names_paired_machines_that_are_off_or_run_another_release
     def answer_in_another_protocol(event: object) -> None:
         if isinstance(event, Received) and isinstance(event.message, Hello):
             link = event.route.decode().split()[1]
-            cluster.call("A", partial(cluster.peers["A"].core.mismatch, link, 2))
+            cluster.call("A", partial(cluster.peers["A"].core.on_version_mismatch, link, 2))
 
     cluster.crash("C")
     cluster.peers["B"].pause()
@@ -128,7 +128,7 @@ def test_the_records_of_a_running_job_outlive_their_lifetime() -> None:
     for _ in range(100):
         cluster.world.advance(10)
         assert holders(cluster, "train", "A") == "ABC"
-    assert not any(process.received(JobNews) for process in processes)
+    assert not any(process.received(ParticipantGone) for process in processes)
 
 
 @pytest.mark.parametrize("power_cut", [False, True])
@@ -169,7 +169,7 @@ def test_a_job_survives_when_all_its_machines_are_paused_for_longer_than_any_lif
         peer.resume()
         cluster.world.advance(0.3)
     cluster.world.advance(30)
-    assert not any(process.received(JobNews) for process in processes)
+    assert not any(process.received(ParticipantGone) for process in processes)
     cluster.end(processes)
     cluster.world.advance(80)
     assert_idle(cluster)
@@ -180,10 +180,10 @@ def test_halves_that_have_forgotten_each_other_run_a_job_together_again() -> Non
     members = cluster.launch("team", "AC", member=True)
     pairs = [(one, other) for one in "AB" for other in "CD"]
     for pair in pairs:
-        cluster.network.cut(*pair)
+        cluster.network.partition(*pair)
         cluster.disconnect(*pair)
     cluster.world.advance(4000)
-    assert len(cluster.peers["A"].core.swarm.members.records) == 2
+    assert len(cluster.peers["A"].core.membership.members.records) == 2
     for pair in pairs:
         cluster.network.heal(*pair)
     cluster.run_job("train", "ABCD", limit_s=40)
@@ -272,7 +272,7 @@ def test_a_team_logs_on_every_side_why_a_denied_machine_is_not_in_it_until_it_is
 
 def test_both_sides_log_that_they_have_no_connection_to_each_other() -> None:
     cluster = PairedCluster(3)
-    cluster.network.cut("A", "C")
+    cluster.network.partition("A", "C")
     cluster.disconnect("A", "C")
     cluster.world.advance(30)
     members = cluster.launch("team", "AC", member=True)
@@ -283,6 +283,6 @@ def test_both_sides_log_that_they_have_no_connection_to_each_other() -> None:
             f"{there} runs the same job but is not in this team: {here} has no connection to it; "
             f"`frogzmq doctor {there}` checks the connection."
         ]
-    before = cluster.peers["A"].core.swarm.swim.dissemination.incarnation
+    before = cluster.peers["A"].core.membership.swim.dissemination.incarnation
     cluster.world.advance(300)
-    assert cluster.peers["A"].core.swarm.swim.dissemination.incarnation == before, "B vouches for A"
+    assert cluster.peers["A"].core.membership.swim.dissemination.incarnation == before, "B vouches for A"

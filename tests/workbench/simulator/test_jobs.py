@@ -10,7 +10,7 @@ from support.gathering import Gathered
 from frogzmq.core.events import PeerDown
 from frogzmq.core.jobs.kv_store import owner_of
 from frogzmq.types import ConnId, PeerId
-from frogzmq.wire.local import JobFailed, JobFormed, JobNews, JobNote
+from frogzmq.wire.local import JobFailed, JobFormed, JobNote, ParticipantGone
 from frogzmq.wire.messages import StoreOp
 
 LINE = [("A", "B"), ("B", "C"), ("C", "D"), ("D", "E")]
@@ -40,7 +40,7 @@ def test_a_machine_that_has_moved_is_named_with_its_new_address() -> None:
     jobs.world.advance(1)
     mover = jobs.peers["A"]
     who = mover.me.model_copy(update={"endpoints": ["tcp://A:2"]})
-    mover.do(lambda: mover.driver.carry_out(mover.core.moved(who, jobs.world.now)))
+    mover.run_action(lambda: mover.driver.execute(mover.core.update_identity(who, jobs.world.now)))
     for name in "AB":
         jobs.join(name, low=2, high=2)
     jobs.world.run(lambda: jobs.together("AB"), limit_s=15)
@@ -94,7 +94,7 @@ def test_a_machine_that_dies_and_one_that_comes_back_make_new_rounds() -> None:
         jobs.join(name, low=2, high=3)
     jobs.world.run(lambda: jobs.together("ABC"), limit_s=10)
     jobs.peers["B"].kill()
-    jobs.world.run(lambda: any(isinstance(m, JobNews) for m in jobs.told["A", 1]), limit_s=5)
+    jobs.world.run(lambda: any(isinstance(m, ParticipantGone) for m in jobs.told["A", 1]), limit_s=5)
     for name in "AC":  # as torchrun does when its workers fail
         jobs.leave(name)
         jobs.join(name, low=2, high=3)
@@ -136,7 +136,7 @@ def begin_anew(jobs: Gathered, name: str) -> None:
     core = jobs.peers[name].core.jobs
     place = core.participants.get(ConnId(1))
     round_ = core.rounds.get(place.round) if place is not None else None
-    if place is None or (round_ is not None and (round_.gone or len(core._waiting(place)))):
+    if place is None or (round_ is not None and (round_.departed or len(core._candidates(place)))):
         jobs.leave(name)
         jobs.join(name, low=2, high=5)
 
@@ -219,7 +219,7 @@ def test_who_was_lost_as_the_round_began_is_news() -> None:
     formed = jobs.formed(member.name)
     assert formed is not None
     assert [seat.name for seat in formed.seats] == ["A", "B", "C"]
-    (news,) = [message for message in told if isinstance(message, JobNews)]
+    (news,) = [message for message in told if isinstance(message, ParticipantGone)]
     assert formed.seats[news.seat].name == lost.name
     assert not news.clean
     (key,) = keys_of(jobs, member.name, lost.name, 1)
@@ -257,7 +257,7 @@ def test_a_change_is_made_once_though_links_break() -> None:
     store = next(iter(jobs.peers["B"].core.jobs.rounds.values())).store
     jobs.ask("A", StoreOp.ADD, key, amount=1)
     jobs.world.advance(1)
-    assert all(len(asker.answers) <= 1 for asker in store._askers.values())
+    assert all(len(asker.cached_replies) <= 1 for asker in store._requesters.values())
 
 
 def test_keys_of_a_dead_machine_are_errors_and_the_others_stay() -> None:
@@ -322,7 +322,7 @@ def test_any_machine_of_five_may_die_between_jobs_and_beside_one(victim: str) ->
     asked += [jobs.ask(others[0], StoreOp.ADD, f"k{number}", amount=1) for number in range(20)]
     jobs.world.advance(10)
     assert [jobs.outcome(others[0], req).number for req in asked] == [1] * 20 + [2] * 20  # type: ignore[union-attr]
-    assert all(m.clean for name in others for m in jobs.told[name, 1] if isinstance(m, JobNews))
+    assert all(m.clean for name in others for m in jobs.told[name, 1] if isinstance(m, ParticipantGone))
     for name in others[:3]:
         jobs.leave(name, clean=True)
     for name in others:

@@ -25,7 +25,7 @@ KINDS = (*DEALT_OUT, OpKind.ALL_GATHER, OpKind.REDUCE, OpKind.BROADCAST)
 def inputs(descriptor: Descriptor, world: int, seed: int = 0) -> list[bytes]:
     """What each rank gives; sums of these numbers depend on the order of addition."""
     rng = np.random.default_rng(seed)
-    counts = [descriptor.gives(rank, world) // 4 for rank in range(world)]
+    counts = [descriptor.input_bytes(rank, world) // 4 for rank in range(world)]
     return [(rng.standard_normal(count) * 1e3).astype(np.float32).tobytes() for count in counts]
 
 
@@ -87,7 +87,7 @@ def test_every_rank_gets_its_bytes_whatever_happens_on_the_way(
     for seq, (call, given_) in enumerate(zip(calls, data, strict=True), 1):
         got = [cluster.results[rank].get(seq) for rank in range(cluster.size)]
         assert got == wanted(cluster, call, given_), call.describe()
-    cluster.idle()
+    cluster.run_until_idle()
     assert all(peer.plane.usage()["ops"] == 0 for peer in cluster.peers.values())
 
 
@@ -104,12 +104,12 @@ def test_contributions_may_trickle_in(hosts: list[int], kind: OpKind) -> None:
     data = inputs(call, 4)
     for rank in range(4):
         cluster.post(rank, call, data[rank], ready=0)
-    sizes = [call.gives(rank, 4) for rank in range(4)]
+    sizes = [call.input_bytes(rank, 4) for rank in range(4)]
     for share in range(1, 9):
         for rank in range(4):
             if sizes[rank]:
                 assert cluster.results[rank] == {}
-                cluster.more(rank, 1, sizes[rank] * share // 8)
+                cluster.mark_ready(rank, 1, sizes[rank] * share // 8)
             cluster.world.advance(0.01)
     cluster.run()
     assert [cluster.results[rank][1] for rank in range(4)] == wanted(cluster, call, data)
@@ -136,7 +136,7 @@ def test_ranks_that_need_nobody_run_ahead_by_a_bounded_number_of_ops(
         cluster.post(1 - ahead, call, given_[1 - ahead])
         cluster.world.advance(0.001)
     cluster.run()
-    cluster.idle()
+    cluster.run_until_idle()
     for seq, given_ in enumerate(posted, 1):
         assert [cluster.results[rank][seq] for rank in (0, 1)] == wanted(cluster, call, given_)
     counters = [peer.core.snapshot(cluster.world.now)["counters"] for peer in cluster.peers.values()]
@@ -174,7 +174,7 @@ def test_ranks_that_disagree_get_nothing_and_an_error_that_names_both(hosts: lis
     other = tuple(2 if n == 1 else 0 for n in range(count))
     for rank, splits in enumerate((first, first, other)):
         call = Descriptor(kind, reduce, "float32", (sum(splits),), -1, splits)
-        cluster.post(rank, call, bytes(call.gives(rank, 3)))
+        cluster.post(rank, call, bytes(call.input_bytes(rank, 3)))
         cluster.world.advance(0.3)
     cluster.world.run(lambda: len(cluster.errors) == 3, 20)
     for rank in range(3):
@@ -265,7 +265,7 @@ def test_a_rank_that_dies_is_named_and_what_it_gave_is_used(kind: OpKind) -> Non
         cluster.post(rank, call, data[rank])
     cluster.world.run(lambda: {0, 2} <= cluster.errors.keys(), 30)
     assert all(isinstance(cluster.errors[rank], RankLost) for rank in (0, 2))
-    cluster.idle()
+    cluster.run_until_idle()
 
 
 def test_nobody_waits_for_a_scatter_of_nothing() -> None:

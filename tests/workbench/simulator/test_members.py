@@ -46,22 +46,22 @@ class Seeded(Cluster):
 
     def living(self) -> set[int]:
         """How many members each living peer knows."""
-        return {p.core.swarm.members.living for p in self.peers.values() if p.alive}
+        return {p.core.membership.members.live_count for p in self.peers.values() if p.alive}
 
     def members(self, name: str) -> dict[str, dict]:
         """A peer's member list by name."""
-        swarm = self.peers[name].core.swarm
+        swarm = self.peers[name].core.membership
         return {row["name"]: row for row in swarm.snapshot(self.world.now)["members"]}
 
     def check(self) -> None:
         for peer in self.peers.values():
             if peer.alive:
-                peer.core.swarm.swim.check()
+                peer.core.membership.swim.check()
                 peer.core.peers.check()
 
 
 def links(cluster: Cluster) -> dict[str, int]:
-    return {peer.name: len(peer.dialled) for peer in cluster.peers.values() if peer.alive}
+    return {peer.name: len(peer.dialed) for peer in cluster.peers.values() if peer.alive}
 
 
 @pytest.mark.soak
@@ -91,7 +91,7 @@ def test_a_job_has_its_links_and_gives_them_back() -> None:
     assert cluster.results[2][1] == np.full(1000, 4, np.float32).tobytes()
     for name in "BCD":
         assert {"tcp://A:1", "tcp://B:1", "tcp://C:1", "tcp://D:1"} - {f"tcp://{name}:1"} <= set(
-            cluster.peers[name].dialled
+            cluster.peers[name].dialed
         )
     cluster.world.advance(100.0)  # the job idles: its links stay
     cluster.post_all(SUM, [DATA] * 4)
@@ -154,9 +154,9 @@ def test_halves_that_were_cut_find_each_other_again() -> None:
     right = "GHIJKL"
     for a in left:
         for b in right:
-            cluster.network.cut(a, b)
-            cluster.peers[a].lost(f"tcp://{b}:1", "connection lost")
-            cluster.peers[b].lost(f"tcp://{a}:1", "connection lost")
+            cluster.network.partition(a, b)
+            cluster.peers[a].close_connections(f"tcp://{b}:1", "connection lost")
+            cluster.peers[b].close_connections(f"tcp://{a}:1", "connection lost")
     cluster.world.advance(60.0)
     assert cluster.living() == {6}
     for a in left:
@@ -174,7 +174,7 @@ def test_the_dead_are_tried_rarely(silent: bool) -> None:
     for name in gone:
         if silent:
             for other in "AB":
-                cluster.network.cut(name, other)
+                cluster.network.partition(name, other)
         cluster.peers[name].kill()
     start = cluster.world.now
     cluster.world.advance(300.0)

@@ -32,7 +32,7 @@ def joined(hosts: list[int], **options: object) -> Cluster:
 def settled(cluster: Cluster) -> None:
     """Wait until no machine holds a message, then see that none of its bytes are left."""
     peers = list(cluster.peers.values())
-    cluster.world.run(lambda: not any(g.messages.waiting() for p in peers for g in p.core.groups.values()))
+    cluster.world.run(lambda: not any(g.messages.pending() for p in peers for g in p.core.groups.values()))
     for peer in peers:
         assert peer.driver.messages.usage() == {"messages": 0, "room_bytes": 0}
 
@@ -168,7 +168,7 @@ def test_every_message_is_received_once_and_in_order(data: st.DataObject) -> Non
 def test_a_cut_link_loses_nothing() -> None:
     cluster = joined([1, 1], settings=SMALL)
     got = [cluster.messages.receive(1, 0, size, tag=size) for size in (10, 500_000)]
-    cluster.network.cut("A", "B")
+    cluster.network.partition("A", "B")
     cluster.messages.send(0, 1, content(0, 1, 0, 0, 500_000), tag=500_000)
     cluster.messages.send(0, 1, content(0, 1, 0, 1, 10), tag=10)
     cluster.world.advance(1.0)

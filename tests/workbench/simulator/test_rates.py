@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from workbench.simulator.test_cluster import numbers, sums, want
 
 from frogzmq.core.collectives.group import Group
-from frogzmq.core.connections.contact import PLENTY_LEAST_BPS
+from frogzmq.core.connections.contact import AMPLE_MIN_BPS
 from frogzmq.core.events import UplinkSample
 from frogzmq.core.plan import owner_shares
 from frogzmq.types import Descriptor, Mode, OpKind, ReduceOp
@@ -30,7 +30,7 @@ def sample(cluster: Cluster, rates: dict[str, float]) -> None:
 def tables(cluster: Cluster) -> list[tuple[int, int, list[float]]]:
     """The present table of every machine."""
     found = [group(cluster, name).plans.tables[-1] for name in cluster.peers]
-    return [(table.version, table.first, table.rates) for table in found]
+    return [(table.version, table.first_seq, table.rates) for table in found]
 
 
 HOMES = {"A": 100e6, "B": 20e6, "C": 50e6}
@@ -76,7 +76,7 @@ def test_lines_of_which_nothing_is_known_are_not_taken_for_fast_ones() -> None:
     sample(cluster, {"A": math.inf, "C": math.inf})  # now they are known to have more than they need
     cluster.world.advance(5.0)
     assert [version for version, _, _ in tables(cluster)] == [1, 1, 1]
-    assert tables(cluster)[0][2] == [PLENTY_LEAST_BPS, 60e6, PLENTY_LEAST_BPS]
+    assert tables(cluster)[0][2] == [AMPLE_MIN_BPS, 60e6, AMPLE_MIN_BPS]
 
 
 def test_lines_that_never_fill_beside_one_that_keeps_filling_have_plenty() -> None:
@@ -86,11 +86,11 @@ def test_lines_that_never_fill_beside_one_that_keeps_filling_have_plenty() -> No
     for _ in range(4):
         sample(cluster, {"C": 4e6})
         cluster.world.advance(4.0)
-    assert [rates for _, _, rates in tables(cluster)] == [[PLENTY_LEAST_BPS, PLENTY_LEAST_BPS, 4e6]] * 3
+    assert [rates for _, _, rates in tables(cluster)] == [[AMPLE_MIN_BPS, AMPLE_MIN_BPS, 4e6]] * 3
     for _ in range(2):  # with a larger share, one of them fills after all
         sample(cluster, {"B": 4e6})
         cluster.world.advance(4.0)
-    assert [rates for _, _, rates in tables(cluster)] == [[PLENTY_LEAST_BPS, 4e6, 4e6]] * 3
+    assert [rates for _, _, rates in tables(cluster)] == [[AMPLE_MIN_BPS, 4e6, 4e6]] * 3
 
 
 def test_the_first_table_comes_as_soon_as_the_last_line_is_known() -> None:
@@ -125,7 +125,7 @@ def test_small_ops_never_wait_and_large_ones_two_round_trips() -> None:
         cluster.post_all(sums(4), numbers(3, 4))
     cluster.post_all(sums(300_000), numbers(3, 300_000))
     cluster.world.advance(0.3)
-    assert [row.seq for row in group(cluster, "A").waiting] == [9]
+    assert [row.seq for row in group(cluster, "A").deferred_events] == [9]
     cluster.run(8)
     cluster.run(9, limit_s=10.0)
     assert not cluster.errors
@@ -161,9 +161,9 @@ def test_any_change_at_any_time_gives_the_same_bits(
         ends = names[host % (len(names) - 1)], names[host % (len(names) - 1) + 1]
 
         def cut(ends: tuple[str, str] = ends) -> None:
-            cluster.network.cut(*ends)
+            cluster.network.partition(*ends)
             for here, there in (ends, ends[::-1]):
-                cluster.peers[here].lost(f"tcp://{there}:1", "connection reset")
+                cluster.peers[here].close_connections(f"tcp://{there}:1", "connection reset")
             cluster.world.after(0.2, lambda: cluster.network.heal(*ends))
 
         cluster.world.after(at, cut)
@@ -179,7 +179,7 @@ def test_any_change_at_any_time_gives_the_same_bits(
     for seq, bits in enumerate(expected, 1):
         cluster.run(seq, limit_s=60.0)
         assert [cluster.results[rank][seq] for rank in range(cluster.size)] == [bits] * cluster.size
-    cluster.idle()
+    cluster.run_until_idle()
 
 
 @pytest.mark.parametrize("leaver", ["A", "C"])
@@ -229,13 +229,13 @@ def test_a_machine_whose_owner_says_what_its_line_takes_is_believed_until_it_was
     """Its pace follows that word, so its own readings say nothing new."""
     cluster = Cluster([1, 1, 1])
     cluster.join()
-    known = group(cluster, "A").plans.known
+    known = group(cluster, "A").plans.latest_rates
     known[:] = [20e6] * 3
     for name in ("A", "B"):
-        cluster.peers[name].event(UplinkSample(18e6, full=True, own=True))
+        cluster.peers[name].event(UplinkSample(18e6, saturated=True, pacer_limited=True))
     cluster.world.advance(1.0)
     assert known == [20e6] * 3
-    cluster.peers["B"].event(UplinkSample(9e6, full=True))
+    cluster.peers["B"].event(UplinkSample(9e6, saturated=True))
     cluster.world.advance(1.0)
     assert known == [20e6, 9e6, 20e6]
 
@@ -247,7 +247,7 @@ def test_a_declared_downlink_counts_after_the_uplink_was_measured() -> None:
     cluster.join()
     sample(cluster, HOMES)
     cluster.world.advance(1.0)
-    assert group(cluster, "A").plans.known == [100e6, 5e6, 50e6]
+    assert group(cluster, "A").plans.latest_rates == [100e6, 5e6, 50e6]
 
 
 @pytest.mark.parametrize("first", [(67e6, 86e6, math.inf, math.inf), (59e6, 81e6, 94e6, math.inf)])

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from frogzmq.core.collectives.receipts import KEPT, Difference, first_difference
+from frogzmq.core.collectives.receipts import MAX_RECORDS, Difference, first_difference
 from frogzmq.core.collectives.status import receipts_of
 from frogzmq.errors import IntegrityError, Mismatch, RankLost
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
@@ -32,7 +32,7 @@ def make(kind: OpKind, count: int) -> Descriptor:
 
 def inputs(descriptor: Descriptor, ranks: int) -> list[bytes]:
     rng = np.random.default_rng(0)
-    return [rng.bytes(max(descriptor.gives(rank, ranks), 0)) for rank in range(ranks)]
+    return [rng.bytes(max(descriptor.input_bytes(rank, ranks), 0)) for rank in range(ranks)]
 
 
 def run(cluster: Cluster, descriptor: Descriptor, times: int = 1) -> None:
@@ -73,7 +73,7 @@ def test_every_kind_is_agreed_on(hosts: list[int], kind: OpKind, count: int, ver
     cluster = Cluster(hosts, receipts=not verify, verify=verify)
     cluster.join()
     run(cluster, make(kind, count), 2)
-    cluster.idle()
+    cluster.run_until_idle()
     cluster.world.advance(0.5)
     assert not cluster.errors
     for log in logs(cluster):
@@ -155,7 +155,7 @@ def test_verified_ops_survive_a_bad_network(seed: int, mode: Mode) -> None:
     cluster = Cluster([1, 2, 1], seed=str(seed), link=link, mode=mode, verify=True)
     cluster.join()
     run(cluster, make(OpKind.ALL_REDUCE, 100_000), 2)
-    cluster.idle()
+    cluster.run_until_idle()
     assert not cluster.errors
     assert difference(cluster) is None
 
@@ -164,7 +164,7 @@ def test_a_receipt_that_was_lost_is_asked_for() -> None:
     cluster = Cluster([1, 1], verify=True)
     cluster.join()
     first = cluster.peers["A"]
-    tell, lost = first.core.groups[cluster.gid].receipts.answer, []  # type: ignore[union-attr]
+    tell, lost = first.core.groups[cluster.gid].receipts.send_digests, []  # type: ignore[union-attr]
 
     def forgetful(host: int, seq: int, out: list[Any], *, ask: bool = False) -> None:
         if lost:
@@ -172,7 +172,7 @@ def test_a_receipt_that_was_lost_is_asked_for() -> None:
         else:
             lost.append(seq)
 
-    first.core.groups[cluster.gid].receipts.answer = forgetful  # type: ignore[union-attr, method-assign]
+    first.core.groups[cluster.gid].receipts.send_digests = forgetful  # type: ignore[union-attr, method-assign]
     run(cluster, make(OpKind.ALL_REDUCE, 100))
     cluster.world.run(lambda: cluster.verified.keys() == {0, 1}, 30)
     assert lost == [1]
@@ -222,11 +222,11 @@ def test_the_log_is_bounded() -> None:
     cluster = Cluster([2], receipts=True)
     cluster.checks = False
     cluster.join()
-    for count in range(KEPT + 30):
+    for count in range(MAX_RECORDS + 30):
         run(cluster, make(OpKind.ALL_REDUCE, 1) if count % 2 else BARRIER)
     (log,) = logs(cluster)
-    assert KEPT - 1 <= len(log) <= KEPT + 1
-    assert log[-1]["seq"] == KEPT + 30
+    assert MAX_RECORDS - 1 <= len(log) <= MAX_RECORDS + 1
+    assert log[-1]["seq"] == MAX_RECORDS + 30
 
 
 def test_without_receipts_nothing_is_hashed_that_stays_on_the_machine(

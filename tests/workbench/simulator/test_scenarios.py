@@ -12,20 +12,20 @@ from typer.testing import CliRunner
 from frogzmq.cli.main import app
 from frogzmq.errors import ConfigError
 from frogzmq.wire import frames, messages
-from frogzmq.workbench.simulator.main import WORDS
-from frogzmq.workbench.simulator.play import Play
-from frogzmq.workbench.simulator.scenario import Scenario, read, shipped
-from frogzmq.workbench.simulator.swarm import PACKET_BYTES, size_of
+from frogzmq.workbench.simulator.main import METRIC_LABELS
+from frogzmq.workbench.simulator.runner import Simulation
+from frogzmq.workbench.simulator.scenario import Scenario, builtin_directory, load_scenario
+from frogzmq.workbench.simulator.swarm import MESSAGE_OVERHEAD_BYTES, size_of
 
-NAMES = sorted(path.stem for path in shipped().glob("*.toml"))
+NAMES = sorted(path.stem for path in builtin_directory().glob("*.toml"))
 
 
 @pytest.mark.parametrize("name", NAMES)
 def test_shipped_scenarios_can_be_read_and_expect_something(name: str) -> None:
-    scenario = read(name)
+    scenario = load_scenario(name)
     assert scenario.about
     assert scenario.expect
-    assert set(scenario.expect) <= set(WORDS)
+    assert set(scenario.expect) <= set(METRIC_LABELS)
     assert all(event.at + event.again * (event.times - 1) < scenario.lasts for event in scenario.events)
 
 
@@ -41,7 +41,7 @@ def test_what_is_wrong_in_a_file_is_named(tmp_path: Path, text: str, part: str) 
     path = tmp_path / "some.toml"
     path.write_text(f'about = "x"\npeers = 5\n{text}\n')
     with pytest.raises(ConfigError, match=part):
-        read(str(path))
+        load_scenario(str(path))
 
 
 def test_the_command_lists_plays_and_judges(tmp_path: Path) -> None:
@@ -66,8 +66,8 @@ def test_the_command_lists_plays_and_judges(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("peers", [2, 3, 10, 60])
 def test_newcomers_strangers_and_leavers_are_known_to_all(peers: int) -> None:
-    report = Play(read("birth").sized(peers)).run()
-    assert not report.broken
+    report = Simulation(load_scenario("birth").with_peers(peers)).run()
+    assert not report.failed_expectations
 
 
 @pytest.mark.parametrize("start", ["known", "strangers"])
@@ -80,7 +80,7 @@ def test_what_a_peer_announces_reaches_everybody(start: str) -> None:
     scenario = Scenario.model_validate(
         {"about": "", "peers": 30, "lasts": "40s", "start": start, "events": events}
     )
-    measures = Play(scenario).run().measures
+    measures = Simulation(scenario).run().metrics
     assert measures["announcements"] == 4
     assert measures["announcement_known_s"] < 15
     assert measures["announcement_diameters"] > 0
@@ -88,7 +88,7 @@ def test_what_a_peer_announces_reaches_everybody(start: str) -> None:
 
 def test_another_number_of_peers_keeps_what_happens_in_proportion() -> None:
     def many(name: str, peers: int) -> list[int]:
-        return [event.peers for event in read(name).sized(peers).events]
+        return [event.peers for event in load_scenario(name).with_peers(peers).events]
 
     assert (many("birth", 200), many("birth", 20), many("birth", 2000)) == (
         [10, 10, 20, 20],
@@ -102,25 +102,25 @@ def test_another_number_of_peers_keeps_what_happens_in_proportion() -> None:
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("name", NAMES)
 def test_shipped_scenarios_end_as_expected(name: str) -> None:
-    report = Play(read(name)).run()
+    report = Simulation(load_scenario(name)).run()
     print(report.as_json())
-    assert not report.broken
+    assert not report.failed_expectations
 
 
 @pytest.mark.usefixtures("exhaustive")
 @pytest.mark.timeout(7200)
 def test_ten_times_the_peers_cost_each_of_them_less_than_twice_as_much() -> None:
-    scenario: Scenario = read("steady")
+    scenario: Scenario = load_scenario("steady")
     cost = [
-        Play(scenario.model_copy(update={"peers": peers})).run().measures["bytes_per_peer_s"]
+        Simulation(scenario.model_copy(update={"peers": peers})).run().metrics["bytes_per_peer_s"]
         for peers in (1000, 10_000)
     ]
     assert cost[1] <= 2 * cost[0]
 
 
 def test_messages_about_members_are_about_as_long_as_the_simulator_assumes() -> None:
-    about_members = [message for message in CONTROLS if isinstance(message, messages.SwarmControl)]
+    about_members = [message for message in CONTROLS if isinstance(message, messages.GossipControl)]
     assert len(about_members) == 12
     for message in about_members:
-        real = PACKET_BYTES + len(frames.encode(message))
+        real = MESSAGE_OVERHEAD_BYTES + len(frames.encode(message))
         assert 0.6 < size_of(message) / real < 1.6, type(message).__name__

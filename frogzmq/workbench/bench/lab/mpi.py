@@ -16,10 +16,10 @@ from pathlib import Path
 
 from frogzmq.errors import ConfigError
 from frogzmq.workbench.lab.lab import DEVICE, Lab
-from frogzmq.workbench.lab.run import common_environment, end
+from frogzmq.workbench.lab.run import common_environment, terminate_processes
 
 
-def launcher() -> str:
+def find_mpirun() -> str:
     """Return the path of ``mpirun``. Raises ``ConfigError`` if it is not installed."""
     next_to_python = Path(sys.executable).with_name("mpirun")
     path = os.fspath(next_to_python) if next_to_python.exists() else shutil.which("mpirun")
@@ -34,9 +34,9 @@ def launch(
     lab: Lab, command: Sequence[str], ranks_per_host: int, on_line: Callable[[str], None], timeout_s: float
 ) -> int:
     """Run ``command`` as an MPI job and return its exit code. ``on_line`` receives each line of output."""
-    machines = lab.note.namespaces
+    machines = lab.manifest.namespaces
     argv = [
-        launcher(),
+        find_mpirun(),
         "--allow-run-as-root",
         "--timeout",
         f"{timeout_s:.0f}",
@@ -61,7 +61,7 @@ def launch(
         *command,
     ]
     process = subprocess.Popen(
-        named(machines[0], argv),
+        on_machine(machines[0], argv),
         env=common_environment(lab),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -77,15 +77,15 @@ def launch(
                 on_line(line.rstrip("\n"))
         return process.wait()
     finally:
-        end([process])
+        terminate_processes([process])
 
 
-def named(machine: str, command: Sequence[str]) -> list[str]:
+def on_machine(machine: str, command: Sequence[str]) -> list[str]:
     """Wrap ``command`` so that it runs in a lab machine's namespace, with that name as the hostname."""
     script = 'hostname "$0" && exec "$@"'
     return ["ip", "netns", "exec", machine, "unshare", "--uts", "sh", "-c", script, machine, *command]
 
 
 if __name__ == "__main__":
-    words = named(sys.argv[1], ["sh", "-c", " ".join(sys.argv[2:])])
-    os.execvp(words[0], words)
+    mpi_daemon_argv = on_machine(sys.argv[1], ["sh", "-c", " ".join(sys.argv[2:])])
+    os.execvp(mpi_daemon_argv[0], mpi_daemon_argv)

@@ -17,7 +17,14 @@ import torch
 import torch.distributed as dist
 
 import frogzmq
-from frogzmq.workbench.bench.lab.main import BACKENDS, MARK, AllReduce, Pccl, joined, summary
+from frogzmq.workbench.bench.lab.main import (
+    BACKENDS,
+    RESULT_PREFIX,
+    AllReduce,
+    Pccl,
+    summary,
+    third_party_all_reduce,
+)
 from frogzmq.workbench.lab.emulator import Emulator
 
 TIMEOUT = timedelta(seconds=600)
@@ -26,23 +33,23 @@ SETTLE_S = 4.0
 """Peers are still opening connections when their first job starts. Measurements wait this long for them."""
 
 
-class PathRank:
+class LabBenchRank:
     """Runs the lab benchmark on one rank, with one all_reduce function per system."""
 
     def __init__(self, control_path: Path, systems: list[str]) -> None:
         dist.init_process_group("gloo", timeout=TIMEOUT)
         self.rank = dist.get_rank()
-        self.size = dist.get_world_size()
+        self.world_size = dist.get_world_size()
         self.emulator = Emulator(control_path)
-        self.systems = {name: self._joined(name) for name in systems}
+        self.systems = {name: self._make_all_reduce(name) for name in systems}
         for reduce in self.systems.values():
             reduce(torch.ones(1))
         time.sleep(SETTLE_S if "frogzmq" in systems else 0.0)
 
-    def _joined(self, name: str) -> AllReduce:
+    def _make_all_reduce(self, name: str) -> AllReduce:
         if name in BACKENDS:
             return partial(dist.all_reduce, group=dist.new_group(backend=name))
-        return joined(name, self.rank, self.size, dist.barrier)
+        return third_party_all_reduce(name, self.rank, self.world_size, dist.barrier)
 
     def close(self) -> None:
         """Close the systems that need an explicit shutdown."""
@@ -50,11 +57,11 @@ class PathRank:
             if isinstance(reduce, Pccl):
                 reduce.close()
 
-    def sent(self) -> list[int]:
+    def bytes_sent(self) -> list[int]:
         """Return the bytes that each machine has sent so far. Ranks other than 0 get an empty list."""
         return [count.bytes for count in self.emulator.stats().up] if self.rank == 0 else []
 
-    def turn(self, label: str, nbytes: int, ops: int) -> tuple[list[float], list[float]]:
+    def run_block(self, label: str, nbytes: int, ops: int) -> tuple[list[float], list[float]]:
         """Run one untimed all_reduce, followed by ``ops`` timed ones.
 
         Returns each operation's time on its slowest rank, and each machine's bytes sent per operation.
@@ -68,7 +75,7 @@ class PathRank:
         original = torch.randn(nbytes // 4, generator=torch.Generator().manual_seed(1))
         tensor = original.clone()
         dist.barrier()
-        sent_before = self.sent()
+        sent_before = self.bytes_sent()
         dist.barrier()
         durations = []
         timed_start = time.perf_counter()
@@ -78,14 +85,15 @@ class PathRank:
             durations.append(time.perf_counter() - start)
             if len(durations) == 1:
                 timed_start = time.perf_counter()
-            tensor /= self.size  # Otherwise, the repeated sums would overflow after about 60 operations.
+            # Otherwise, the repeated sums would overflow after about 60 operations.
+            tensor /= self.world_size
         total_s = time.perf_counter() - timed_start
         if not torch.allclose(tensor, original, rtol=1e-4):
             raise RuntimeError(
                 f"{label} returned a wrong result for all_reduce of {nbytes} bytes on rank {self.rank}."
             )
         dist.barrier()
-        sent = [(b - a) / (ops + 1) for a, b in zip(sent_before, self.sent(), strict=True)]
+        sent = [(b - a) / (ops + 1) for a, b in zip(sent_before, self.bytes_sent(), strict=True)]
         durations = [total_s / ops] if nbytes <= SMALL_BYTES else durations[1:]
         slowest = torch.tensor(durations, dtype=torch.float64)
         dist.all_reduce(slowest, dist.ReduceOp.MAX)
@@ -97,12 +105,14 @@ class PathRank:
         sent: dict[str, list[float]] = {}
         for round_index in range(rounds):
             for label in list(self.systems)[:: 1 if round_index % 2 == 0 else -1]:
-                durations, sent_per_op = self.turn(label, nbytes, ops)
+                durations, sent_per_op = self.run_block(label, nbytes, ops)
                 times[label] += durations
                 sent[label] = sent_per_op
         if self.rank == 0:
             for label in self.systems:
-                print(MARK + json.dumps(summary(label, nbytes, times[label], sent[label])), flush=True)
+                print(
+                    RESULT_PREFIX + json.dumps(summary(label, nbytes, times[label], sent[label])), flush=True
+                )
 
 
 def main(systems: str, control_path: str, sizes: str, rounds: str, ops: str) -> None:
@@ -112,7 +122,7 @@ def main(systems: str, control_path: str, sizes: str, rounds: str, ops: str) -> 
     if systems == "mpi":
         os.environ["RANK"] = os.environ["OMPI_COMM_WORLD_RANK"]
         os.environ["WORLD_SIZE"] = os.environ["OMPI_COMM_WORLD_SIZE"]
-    rank = PathRank(Path(control_path), systems.split(","))
+    rank = LabBenchRank(Path(control_path), systems.split(","))
     try:
         for nbytes in sizes.split(","):
             rank.measure(int(nbytes), int(rounds), int(ops))

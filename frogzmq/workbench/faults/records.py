@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from frogzmq.workbench.campaign.systems import TrainingName
+from frogzmq.workbench.campaign.systems import WorkloadName
 from frogzmq.workbench.lab.emulator import LabError
 
 
 @dataclass(frozen=True)
-class Exercise:
+class TrainingConfig:
     """The training settings shared by all members.
 
     Attributes:
@@ -27,7 +27,7 @@ class Exercise:
             gradients are averaged in every step.
     """
 
-    training: TrainingName
+    workload: WorkloadName
     batch: int = 128
     samples: int = 2048
     epochs: int = 1_000_000
@@ -49,25 +49,26 @@ class StepRecord(NamedTuple):
 
     host: int
     pid: int
-    at: float  # When the step's result was available. All machines in a lab share one monotonic clock.
+    # When the step's result was available. All machines in a lab share one monotonic clock.
+    finished_at: float
     step: int  # Starts at 1.
     epoch: int
-    parent: str  # The lineage before the step.
+    parent_lineage: str  # The lineage before the step.
     lineage: str  # The lineage after the step.
-    entered: Sequence[int]  # The samples in the mean gradient, verified against the gradient itself.
+    global_indices: Sequence[int]  # The samples in the mean gradient, verified against the gradient itself.
     epoch_size: int  # The number of samples in the epoch if this step ends it, otherwise 0.
-    share: int
+    local_batch_size: int
     members: int  # The number of participants, or 0 if the step was replayed while catching up.
-    parameters: str
-    memory: int
+    parameter_hash: str
+    rss_bytes: int
 
 
 def history(records: Sequence[StepRecord]) -> list[StepRecord]:
     """Return the chain of steps that led to the most advanced state, using the first record of each step."""
     by_lineage = {record.lineage: record for record in reversed(records)}
     steps = [max(records, key=lambda record: record.step)]
-    while steps[-1].parent in by_lineage:
-        steps.append(by_lineage[steps[-1].parent])
+    while steps[-1].parent_lineage in by_lineage:
+        steps.append(by_lineage[steps[-1].parent_lineage])
     return steps[::-1]
 
 
@@ -81,7 +82,7 @@ def verify(records: Sequence[StepRecord]) -> str:
     first_by_lineage: dict[str, StepRecord] = {}
     for record in records:
         other = first_by_lineage.setdefault(record.lineage, record)
-        if (record.parameters, record.entered) != (other.parameters, other.entered):
+        if (record.parameter_hash, record.global_indices) != (other.parameter_hash, other.global_indices):
             raise LabError(
                 f"Machines {other.host + 1} and {record.host + 1} have different parameters or samples "
                 f"after step {record.step}."
@@ -91,7 +92,7 @@ def verify(records: Sequence[StepRecord]) -> str:
     if steps[0].step != 1:
         raise LabError(f"No member reported the step before step {steps[0].step}.")
     for record in steps:
-        epochs[record.epoch] += record.entered
+        epochs[record.epoch] += record.global_indices
     epoch_sizes = {record.epoch: record.epoch_size for record in steps if record.epoch_size}
     for epoch, indices in epochs.items():
         if sorted(indices) != sorted(range(epoch_sizes[epoch]) if epoch in epoch_sizes else set(indices)):

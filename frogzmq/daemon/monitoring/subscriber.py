@@ -27,7 +27,7 @@ class Subscriber:
             self.socket.subscribe(topic)
         self.socket.connect(pub_address(directory))
 
-    def news(self) -> Iterator[tuple[str, dict[str, Any]]]:
+    def pending_events(self) -> Iterator[tuple[str, dict[str, Any]]]:
         """Yield (topic, event) for each event that has already arrived, without blocking."""
         while self.socket.poll(0):
             topic, body = self.socket.recv_multipart()

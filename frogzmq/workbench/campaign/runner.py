@@ -13,34 +13,36 @@ from pathlib import Path
 from typing import Any
 
 from frogzmq.workbench.campaign.record import Record, Run
-from frogzmq.workbench.campaign.systems import Turn
+from frogzmq.workbench.campaign.systems import RunSpec
 from frogzmq.workbench.lab.emulator import LabError
 from frogzmq.workbench.lab.lab import Lab
 from frogzmq.workbench.lab.run import run
 
-MARK = "frogzmq-campaign "
+RESULT_PREFIX = "frogzmq-campaign "
 """Marks the line of a rank's output that carries its results."""
-KEPT_LINES = 12
-LINE = 300
-ROOM = 40.0
+TAIL_LINES = 12
+MAX_LINE_CHARS = 300
+TIMEOUT_FACTOR = 40.0
 """The default timeout allows each step this multiple of the lower bound on its communication time."""
-START_S = 180.0
+STARTUP_ALLOWANCE_S = 180.0
 
 
-def patience_s(record: Record) -> float:
+def default_timeout_s(record: Record) -> float:
     """Return the default timeout, after which a run is considered stuck."""
-    return START_S + record.settings.steps * (ROOM * record.floor_s + record.settings.pace)
+    return STARTUP_ALLOWANCE_S + record.settings.steps * (
+        TIMEOUT_FACTOR * record.floor_s + record.settings.pace
+    )
 
 
-def play(record: Record, path: Path, timeout_s: float, log: Callable[[str], None]) -> None:
+def run_campaign(record: Record, path: Path, timeout_s: float, log: Callable[[str], None]) -> None:
     """Execute all pending runs, and save the record after each one. Failed runs are recorded too."""
-    pending = record.waiting()
+    pending = record.pending_runs()
     total = len(pending) + len(record.runs)
     for index, spec in enumerate(pending):
-        remaining_s = record.left_s(pending[index:])
-        eta = "" if remaining_s is None else f" (about {_duration(remaining_s)} remaining)"
+        remaining_s = record.estimate_remaining_s(pending[index:])
+        eta = "" if remaining_s is None else f" (about {_format_duration(remaining_s)} remaining)"
         log(f"[{len(record.runs) + 1}/{total}] {spec}{eta}")
-        result = take(spec, record, timeout_s)
+        result = execute_run(spec, record, timeout_s)
         record.runs.append(result)
         record.write(path)
         if result.error:
@@ -53,25 +55,25 @@ def play(record: Record, path: Path, timeout_s: float, log: Callable[[str], None
             )
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds < 100 else f"{seconds / 60:.0f} min"
 
 
-class Heard:
+class RunOutput:
     """Collects the output of a run: each rank's result, and its last lines for error messages."""
 
     def __init__(self) -> None:
         self.results: dict[int, dict[str, Any]] = {}
         self.tails: dict[int, deque[str]] = {}
 
-    def line(self, rank: int, text: str) -> None:
+    def on_line(self, rank: int, text: str) -> None:
         """Handle one line of a rank's output. This is called from the reader threads."""
-        if text.startswith(MARK):
-            self.results[rank] = json.loads(text.removeprefix(MARK))
+        if text.startswith(RESULT_PREFIX):
+            self.results[rank] = json.loads(text.removeprefix(RESULT_PREFIX))
         elif text.strip():
-            self.tails.setdefault(rank, deque(maxlen=KEPT_LINES)).append(text.strip())
+            self.tails.setdefault(rank, deque(maxlen=TAIL_LINES)).append(text.strip())
 
-    def why(self, exit_code: int, world_size: int, timeout_s: float) -> str:
+    def failure_reason(self, exit_code: int, world_size: int, timeout_s: float) -> str:
         """Return a description of the failure, or "" if the run succeeded."""
         if exit_code == 0 and len(self.results) == world_size:
             return ""
@@ -80,21 +82,23 @@ class Heard:
             if exit_code == 124
             else f"A rank exited with code {exit_code}"
         )
-        last_lines = [f"rank {rank}: {tail[-1][:LINE]}" for rank, tail in sorted(self.tails.items())]
+        last_lines = [
+            f"rank {rank}: {tail[-1][:MAX_LINE_CHARS]}" for rank, tail in sorted(self.tails.items())
+        ]
         return "; ".join([summary, *last_lines])
 
 
-def take(spec: Turn, record: Record, timeout_s: float) -> Run:
+def execute_run(spec: RunSpec, record: Record, timeout_s: float) -> Run:
     """Execute one run.
 
     A failure of the run or its lab is recorded in the result's ``error``. A problem that would prevent any
     lab from starting raises ``ConfigError``.
     """
-    output = Heard()
+    output = RunOutput()
     outcome = Run(turn=spec, began=datetime.now(UTC).isoformat(timespec="seconds"), wall_s=0)
     start = time.monotonic()
     try:
-        outcome.error = _run(spec, record, timeout_s, output)
+        outcome.error = _run_in_lab(spec, record, timeout_s, output)
     except LabError as error:
         outcome.error = str(error)
     outcome.wall_s = round(time.monotonic() - start, 3)
@@ -114,24 +118,24 @@ def take(spec: Turn, record: Record, timeout_s: float) -> Run:
         return outcome
 
 
-def _run(spec: Turn, record: Record, timeout_s: float, output: Heard) -> str:
+def _run_in_lab(spec: RunSpec, record: Record, timeout_s: float, output: RunOutput) -> str:
     """Run the ranks in a new lab. Return a description of the failure, or "" on success."""
     settings = record.settings
     world_size = spec.ranks_per_host * len(record.layout.hosts)
     name = f"campaign-{os.getpid()}"
     # All systems use the same packet loss seed within a repeat, and each repeat uses a different seed.
     with Lab(record.layout, name, congestion=settings.congestion, seed=spec.repeat + 1) as lab:
-        worker_args = [str(lab.note.control), settings.model_dump_json(), spec.model_dump_json()]
+        worker_args = [str(lab.manifest.control_path), settings.model_dump_json(), spec.model_dump_json()]
         command = [sys.executable, "-P", "-m", "frogzmq.workbench.campaign.worker", *worker_args]
         exit_code = run(
             lab,
             command,
             spec.ranks_per_host,
             timeout_s=timeout_s,
-            on_line=output.line,
+            on_line=output.on_line,
             declare=settings.declare,
         )
         overflow = lab.emulator.stats().overflow
     if overflow:
         return f"The link emulator ran out of memory and dropped {overflow} packets, so this run is invalid."
-    return output.why(exit_code, world_size, timeout_s)
+    return output.failure_reason(exit_code, world_size, timeout_s)

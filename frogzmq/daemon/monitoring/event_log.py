@@ -14,15 +14,15 @@ from pathlib import Path
 from typing import Any
 
 from frogzmq.core import effects, events
-from frogzmq.core.connections.contact import PLENTY_BPS, State
+from frogzmq.core.connections.contact import AMPLE_BPS, State
 from frogzmq.daemon.driver import Driver
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages import TeamPhase
 from frogzmq.wire.reports import LogEntry, printable
 
-LINES_S = 2.0  # how often links are checked while there is a group
-CHANGED = 2.0  # A change in uplink bandwidth is logged if it is at least this factor, up or down.
-KEPT = 4096  # maximum number of subjects whose last event is remembered
+LINK_CHECK_INTERVAL_S = 2.0  # how often links are checked while there is a group
+RATE_CHANGE_FACTOR = 2.0  # A change in uplink bandwidth is logged if it is at least this factor, up or down.
+MAX_SUBJECTS = 4096  # maximum number of subjects whose last event is remembered
 
 
 class EventLog:
@@ -37,78 +37,80 @@ class EventLog:
         self.deadline = math.inf
         self._core = driver.core
         self.file = file
-        self._last: dict[Hashable, tuple[str, str]] = {}  # subject -> (kind, text) of its last event
+        self._last_event: dict[Hashable, tuple[str, str]] = {}  # subject -> (kind, text) of its last event
         self._slow: set[str] = set()
-        self._rate = 0.0
+        self._logged_rate = 0.0
         observers: dict[type, Callable[[Any], None]] = {
-            events.PeerUp: self._peer_up,
-            events.PeerDown: self._peer_down,
-            effects.Fail: self._failed,
-            effects.CloseGroup: self._closed,
-            effects.TellJoined: self._formed,
-            effects.TellProcess: self._told,
-            effects.Fault: self._fault,
+            events.PeerUp: self._on_peer_up,
+            events.PeerDown: self._on_peer_down,
+            effects.Fail: self._on_group_failed,
+            effects.CloseGroup: self._on_group_closed,
+            effects.NotifyJoined: self._on_group_formed,
+            effects.SendToProcess: self._on_process_message,
+            effects.Fault: self._on_internal_error,
             effects.Warn: lambda effect: self.file.write("warning", effect.text),
         }
         for kind, observer in observers.items():
-            driver.effects[kind] = partial(_both, observer, driver.effects[kind])
+            driver.effects[kind] = partial(_observe_then_handle, observer, driver.effects[kind])
 
-    def _once(self, subject: Hashable, kind: str, text: str) -> None:
+    def _write_if_changed(self, subject: Hashable, kind: str, text: str) -> None:
         """Write an event, unless the previous event about ``subject`` had the same kind."""
-        last = self._last.pop(subject, ("", ""))
+        last = self._last_event.pop(subject, ("", ""))
         if last[0] != kind:
             last = kind, text
             self.file.write(kind, text)
-        self._last[subject] = last
-        if len(self._last) > KEPT:
-            del self._last[next(iter(self._last))]
+        self._last_event[subject] = last
+        if len(self._last_event) > MAX_SUBJECTS:
+            del self._last_event[next(iter(self._last_event))]
 
     def departure(self, peer: str) -> dict[str, str]:
         """Return the state and reason with which a machine left or was lost, or {} if it did neither.
 
         The peer table cannot provide this, because it knows only why the latest connection attempt failed.
         """
-        kind, text = self._last.get(peer, ("joined", ""))
+        kind, text = self._last_event.get(peer, ("joined", ""))
         return {} if kind == "joined" else {"state": "down" if kind == "lost" else kind, "reason": text}
 
-    def _peer_up(self, effect: events.PeerUp) -> None:
-        identity = self._core.peers.who(effect.peer)
-        self._once(
+    def _on_peer_up(self, effect: events.PeerUp) -> None:
+        identity = self._core.peers.identity_of(effect.peer)
+        self._write_if_changed(
             effect.peer, "joined", f"machine {identity.name if identity else effect.peer} is connected"
         )
 
-    def _peer_down(self, effect: events.PeerDown) -> None:
-        self._once(effect.peer, "left" if effect.said_bye else "lost", effect.reason)
+    def _on_peer_down(self, effect: events.PeerDown) -> None:
+        self._write_if_changed(effect.peer, "left" if effect.graceful else "lost", effect.reason)
 
-    def _formed(self, effect: effects.TellJoined) -> None:
+    def _on_group_formed(self, effect: effects.NotifyJoined) -> None:
         group = self._core.groups.get(effect.gid)
         self.deadline = 0.0
-        if group is not None and not self._core.jobs.teams.runs(group.job):
+        if group is not None and not self._core.jobs.teams.is_running(group.job):
             names = ", ".join(group.members[host.ranks[0]].who.name for host in group.hosts)
             job = f" of job {group.job}" if group.job else ""
-            self._once(effect.gid, "began", f"group {group.name}{job}: {group.size} ranks on {names}")
+            self._write_if_changed(
+                effect.gid, "began", f"group {group.name}{job}: {group.size} ranks on {names}"
+            )
 
-    def _closed(self, effect: effects.CloseGroup) -> None:
-        kind, text = self._last.pop(effect.gid, ("", ""))
+    def _on_group_closed(self, effect: effects.CloseGroup) -> None:
+        kind, text = self._last_event.pop(effect.gid, ("", ""))
         if kind == "began":
             self.file.write("ended", text)
 
-    def _failed(self, effect: effects.Fail) -> None:
+    def _on_group_failed(self, effect: effects.Fail) -> None:
         group = self._core.groups.get(effect.gid)
         if group is None:
-            self._once(effect.gid, "failed", f"{effect.code}: {effect.text}")
+            self._write_if_changed(effect.gid, "failed", f"{effect.code}: {effect.text}")
         # A team survives the loss of a rank, so that is not logged as a failure.
-        elif effect.code != "RankLost" or not self._core.jobs.teams.runs(group.job):
+        elif effect.code != "RankLost" or not self._core.jobs.teams.is_running(group.job):
             text = f"group {group.name}, starting at operation {effect.seq}: {effect.code}: {effect.text}"
-            self._once(effect.gid, "failed", text)
+            self._write_if_changed(effect.gid, "failed", text)
 
     def process_lost(self, pid: int, reason: str) -> None:
-        self._once(pid, "lost", reason if str(pid) in reason else f"process {pid}: {reason}")
+        self._write_if_changed(pid, "lost", reason if str(pid) in reason else f"process {pid}: {reason}")
 
-    def _told(self, effect: effects.TellProcess) -> None:
+    def _on_process_message(self, effect: effects.SendToProcess) -> None:
         message = effect.message
         participant = self._core.jobs.participants.get(effect.conn)
-        if participant is not None and isinstance(message, local.TeamHeard):
+        if participant is not None and isinstance(message, local.HeartbeatReceived):
             heartbeat = message.beat
             kind = "joined" if heartbeat.phase == TeamPhase.TRAINING else str(heartbeat.phase)
             if kind in ("joined", "left", "lost"):
@@ -117,15 +119,19 @@ class EventLog:
                     f"{message.who.name} (pid {heartbeat.pid}) in {participant.join.job}{last_seen} "
                     f"at step {heartbeat.step}"
                 )
-                self._once(heartbeat.id, kind, f"{text}: {heartbeat.text}" if heartbeat.text else text)
+                self._write_if_changed(
+                    heartbeat.id, kind, f"{text}: {heartbeat.text}" if heartbeat.text else text
+                )
 
-    def _fault(self, effect: effects.Fault) -> None:
-        self._once(repr(effect.error), "failed", f"internal error affecting {effect.what}: {effect.error!r}")
+    def _on_internal_error(self, effect: effects.Fault) -> None:
+        self._write_if_changed(
+            repr(effect.error), "failed", f"internal error affecting {effect.subject}: {effect.error!r}"
+        )
 
     def run(self, now: float) -> None:
         core = self._core
         write = self.file.write
-        self.deadline = now + LINES_S if core.groups else math.inf
+        self.deadline = now + LINK_CHECK_INTERVAL_S if core.groups else math.inf
         previously_slow, self._slow = self._slow, set()
         for peer, contact in core.peers.contacts.items():
             if contact.state == State.SLOW:
@@ -133,21 +139,23 @@ class EventLog:
                 if peer not in previously_slow:
                     write(
                         "slow",
-                        f"machine {contact.who.name} has not responded for {now - contact.heard_at:.0f} s",
+                        f"machine {contact.who.name} has not responded for {now - contact.last_seen:.0f} s",
                     )
             elif peer in previously_slow and contact.state == State.UP:
                 write("line", f"machine {contact.who.name} is responding again")
         rate = core.measured_uplink
-        old_rate = self._rate
-        if 0 < rate < PLENTY_BPS and not old_rate / CHANGED < rate < old_rate * CHANGED:
-            self._rate = rate
+        old_rate = self._logged_rate
+        if 0 < rate < AMPLE_BPS and not old_rate / RATE_CHANGE_FACTOR < rate < old_rate * RATE_CHANGE_FACTOR:
+            self._logged_rate = rate
             change = f"changed from {old_rate / 1e6:,.1f} to" if old_rate else "is"
             write(
                 "slow" if rate < old_rate else "line", f"upload bandwidth {change} {rate / 1e6:,.1f} Mbit/s"
             )
 
 
-def _both(observer: Callable[[Any], None], handler: Callable[[Any], None], effect: object) -> None:
+def _observe_then_handle(
+    observer: Callable[[Any], None], handler: Callable[[Any], None], effect: object
+) -> None:
     try:
         observer(effect)
     finally:
@@ -158,15 +166,15 @@ def _both(observer: Callable[[Any], None], handler: Callable[[Any], None], effec
 # The event log on disk: JSON Lines in two files. When the current file is full, it replaces the older one.
 
 FILE_BYTES = 1 << 20
-NEWER = "events.jsonl"
-OLDER = "events.1.jsonl"
+CURRENT_FILE = "events.jsonl"
+ROTATED_FILE = "events.1.jsonl"
 
 
 def read_log(directory: Path, max_entries: int = 2 * FILE_BYTES) -> list[LogEntry]:
     """Return the most recent entries, oldest first. Lines that a power failure truncated are skipped."""
     lines = list[bytes]()
     entries = []
-    for name in (OLDER, NEWER):
+    for name in (ROTATED_FILE, CURRENT_FILE):
         with suppress(FileNotFoundError, NotADirectoryError):
             lines += (directory / name).read_bytes().splitlines()
     for line in lines[-max_entries:]:
@@ -182,35 +190,35 @@ class EventFile:
     """
 
     def __init__(self, directory: Path, machine: str) -> None:
-        self._folder = directory
+        self._directory = directory
         self._machine = machine
-        self._at = 0.0
+        self._last_timestamp = 0.0
         self._recent: deque[LogEntry] | None = None
 
     def rename(self, machine: str) -> None:
         self._machine = machine
 
     def write(self, kind: str, text: str) -> None:
-        self._at = round(max(time.time(), self._at + 2e-6), 6)
-        entry = LogEntry(at=self._at, machine=self._machine, kind=kind, text=printable(text))
+        self._last_timestamp = round(max(time.time(), self._last_timestamp + 2e-6), 6)
+        entry = LogEntry(at=self._last_timestamp, machine=self._machine, kind=kind, text=printable(text))
         if self._recent is not None:
             self._recent.append(entry)
-        path = self._folder / NEWER
+        path = self._directory / CURRENT_FILE
         with suppress(OSError), open(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "ab") as file:
             size = file.tell()
             truncated = size > 0 and os.pread(file.fileno(), 1, size - 1) != b"\n"
             file.write(b"\n" * truncated + entry.model_dump_json().encode() + b"\n")
             if file.tell() >= FILE_BYTES:
-                path.replace(self._folder / OLDER)
+                path.replace(self._directory / ROTATED_FILE)
 
-    def after(self, at: float) -> list[LogEntry]:
+    def entries_after(self, at: float) -> list[LogEntry]:
         """Return the recent entries after the one with timestamp ``at``, or all of them if none matches.
 
         Entries are selected by position instead of by comparing times, because the clock can be set back.
         """
         if self._recent is None:
-            self._recent = deque(maxlen=limits.EVENTS_TOLD)
+            self._recent = deque(maxlen=limits.REPORTED_EVENTS)
             with suppress(OSError):
-                self._recent.extend(read_log(self._folder, limits.EVENTS_TOLD))
+                self._recent.extend(read_log(self._directory, limits.REPORTED_EVENTS))
         recent = list(self._recent)
         return recent[next((position for position, entry in enumerate(recent, 1) if entry.at == at), 0) :]

@@ -19,29 +19,30 @@ from frogzmq.client.progress import progress
 from frogzmq.diloco import DiLoCo
 from frogzmq.team.state.checkpoint import Checkpoint
 from frogzmq.team.team import Team
-from frogzmq.workbench.campaign import trainings
-from frogzmq.workbench.drills.log import Exercise, InnerStep, StepRecord
+from frogzmq.workbench.campaign import workloads
+from frogzmq.workbench.faults.records import InnerStep, StepRecord, TrainingConfig
 
-STRIKE_S = 0.2  # How long a member pauses inside a backward pass, so that the harness can inject a fault.
-Tell = Callable[[str, Any], None]
+# How long a member pauses inside a backward pass, so that the harness can inject a fault.
+FAULT_WINDOW_S = 0.2
+ReportEvent = Callable[[str, Any], None]
 
 
-class _Forward(logging.Handler):
+class _LogForwarder(logging.Handler):
     """Forwards log messages to the harness."""
 
-    def __init__(self, report: Tell) -> None:
+    def __init__(self, report: ReportEvent) -> None:
         super().__init__()
-        self._tell = report
+        self._report = report
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._tell("said", record.getMessage())
+        self._report("said", record.getMessage())
 
 
-def train(config: Exercise, host: int, runtime_dir: Path, report: Tell, controls: Any) -> None:
-    """Train with gradient averaging in every step. ``controls`` is a ``squad.MemberControls``."""
+def train(config: TrainingConfig, host: int, runtime_dir: Path, report: ReportEvent, controls: Any) -> None:
+    """Train with gradient averaging in every step. ``controls`` is a ``harness.MemberControls``."""
     torch.set_num_threads(1)
-    logging.getLogger("frogzmq").addHandler(_Forward(report))
-    workload = trainings.make(config.training, seed=0)
+    logging.getLogger("frogzmq").addHandler(_LogForwarder(report))
+    workload = workloads.make_workload(config.workload, seed=0)
     model = workload.model
     samples = min(config.samples, len(workload.train_y))
     sample_rows = torch.arange(samples) * (len(workload.train_y) // samples)
@@ -54,7 +55,7 @@ def train(config: Exercise, host: int, runtime_dir: Path, report: Tell, controls
         if controls.armed:
             controls.armed = False
             report("backward", None)
-            time.sleep(STRIKE_S)
+            time.sleep(FAULT_WINDOW_S)
 
     next(model.parameters()).register_hook(in_backward)  # type: ignore[no-untyped-call]
     # This extra parameter has one element per sample. Its gradient is 1/n for each of the n samples in the
@@ -80,7 +81,7 @@ def train(config: Exercise, host: int, runtime_dir: Path, report: Tell, controls
         loss: Any = nn.functional.cross_entropy(model(x), y) + tally[index].mean()
         loss.backward()
         finished_at = time.monotonic()
-        indices = _entered(tally, team.counted)
+        indices = _verified_indices(tally, team.counted)
         optimizer.step()
         model.zero_grad()
         if indices:
@@ -96,7 +97,7 @@ def train(config: Exercise, host: int, runtime_dir: Path, report: Tell, controls
                 samples * team.epoch_ends,
                 len(x),
                 len(team.shares),
-                trainings.example().parameter_hash(model),
+                workloads.example_module().parameter_hash(model),
                 psutil.Process().memory_info().rss,
             )
             report("turn", record)
@@ -104,11 +105,11 @@ def train(config: Exercise, host: int, runtime_dir: Path, report: Tell, controls
         report("loss", nn.functional.cross_entropy(model(workload.test_x), workload.test_y).item())
 
 
-def train_apart(config: Exercise, report: Tell, controls: Any) -> None:
+def train_diloco(config: TrainingConfig, report: ReportEvent, controls: Any) -> None:
     """Train with DiLoCo. Each step is padded to the duration set by ``controls``, regardless of CPU load."""
     torch.set_num_threads(1)
-    logging.getLogger("frogzmq").addHandler(_Forward(report))
-    workload = trainings.make(config.training, seed=0)
+    logging.getLogger("frogzmq").addHandler(_LogForwarder(report))
+    workload = workloads.make_workload(config.workload, seed=0)
     model = workload.model
     dataset = TensorDataset(workload.train_x, workload.train_y)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
@@ -120,12 +121,12 @@ def train_apart(config: Exercise, report: Tell, controls: Any) -> None:
         optimizer.zero_grad()
         time.sleep(max(0.0, step_end - time.monotonic()))
         report("inner", InnerStep((team.epoch, team.indices[0]), progress.waited_s))
-    report("parameters", trainings.example().parameter_hash(model))
+    report("parameters", workloads.example_module().parameter_hash(model))
     with torch.no_grad():
         report("loss", nn.functional.cross_entropy(model(workload.test_x), workload.test_y).item())
 
 
-def _entered(tally: nn.Parameter, global_indices: list[int]) -> array[int]:
+def _verified_indices(tally: nn.Parameter, global_indices: list[int]) -> array[int]:
     """Check that exactly the expected samples contributed to the gradient, and return them sorted."""
     assert tally.grad is not None
     if global_indices:

@@ -16,20 +16,20 @@ import torch
 from torch import Tensor, nn
 
 from frogzmq.errors import ConfigError
-from frogzmq.workbench.campaign.systems import TrainingName
+from frogzmq.workbench.campaign.systems import WorkloadName
 
-CONTEXT = 32
+CONTEXT_BYTES = 32
 """The number of preceding bytes from which the text model predicts the next byte."""
-WIDTH = 64
+EMBEDDING_DIM = 64
 """The size of each byte's embedding."""
-HIDDEN = (2560, 2048)
-HELD_OUT = 1024
+TEXT_HIDDEN = (2560, 2048)
+HELD_OUT_SAMPLES = 1024
 """The number of positions in the held-out text that are evaluated."""
 DIGITS_HIDDEN = 256
 
 
 @dataclass(frozen=True)
-class Training:
+class Workload:
     """A model with its training and held-out data. These are identical on every rank."""
 
     model: nn.Module
@@ -40,7 +40,7 @@ class Training:
 
 
 @cache
-def example() -> ModuleType:
+def example_module() -> ModuleType:
     """Import ``examples/train_ddp.py`` from the installed package, or else from the source tree."""
     here = Path(__file__).resolve()
     candidates = [here.with_name("train_ddp.py"), here.parents[3] / "examples" / "train_ddp.py"]
@@ -53,15 +53,15 @@ def example() -> ModuleType:
     return module
 
 
-def make_model(name: TrainingName, seed: int) -> nn.Module:
+def make_model(name: WorkloadName, seed: int) -> nn.Module:
     if name == "digits":
-        model: nn.Module = example().make_model(DIGITS_HIDDEN, seed)
+        model: nn.Module = example_module().make_model(DIGITS_HIDDEN, seed)
         return model
     torch.manual_seed(seed)
-    first, second = HIDDEN
+    first, second = TEXT_HIDDEN
     return nn.Sequential(
-        _Bytes(),
-        nn.Linear(CONTEXT * WIDTH, first),
+        _ByteEmbedding(),
+        nn.Linear(CONTEXT_BYTES * EMBEDDING_DIM, first),
         nn.GELU(),
         nn.Linear(first, second),
         nn.GELU(),
@@ -69,21 +69,21 @@ def make_model(name: TrainingName, seed: int) -> nn.Module:
     )
 
 
-class _Bytes(nn.Module):
+class _ByteEmbedding(nn.Module):
     """Embeds bytes, mapping shape (batch, CONTEXT_BYTES) to (batch, CONTEXT_BYTES * EMBEDDING_DIM)."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.known = nn.Embedding(256, WIDTH)
+        self.embedding = nn.Embedding(256, EMBEDDING_DIM)
 
     def forward(self, text: Tensor) -> Tensor:
-        embedded: Tensor = self.known(text.long())
+        embedded: Tensor = self.embedding(text.long())
         return embedded.flatten(1)
 
 
-def make(name: TrainingName, seed: int) -> Training:
-    data = example().load_data(seed) if name == "digits" else load_text()
-    return Training(make_model(name, seed), *data)
+def make_workload(name: WorkloadName, seed: int) -> Workload:
+    data = example_module().load_data(seed) if name == "digits" else load_text()
+    return Workload(make_model(name, seed), *data)
 
 
 def load_text() -> tuple[Tensor, Tensor, Tensor, Tensor]:
@@ -95,19 +95,19 @@ def load_text() -> tuple[Tensor, Tensor, Tensor, Tensor]:
     from pydoc_data.topics import topics
 
     texts = [topics[name] for name in sorted(topics)]
-    train_x, train_y = _places([text for i, text in enumerate(texts) if i % 10])
-    test_x, test_y = _places(texts[::10])
-    stride = max(len(test_y) // HELD_OUT, 1)
-    return train_x, train_y, test_x[::stride][:HELD_OUT], test_y[::stride][:HELD_OUT]
+    train_x, train_y = _windows([text for i, text in enumerate(texts) if i % 10])
+    test_x, test_y = _windows(texts[::10])
+    stride = max(len(test_y) // HELD_OUT_SAMPLES, 1)
+    return train_x, train_y, test_x[::stride][:HELD_OUT_SAMPLES], test_y[::stride][:HELD_OUT_SAMPLES]
 
 
-def _places(texts: list[str]) -> tuple[Tensor, Tensor]:
+def _windows(texts: list[str]) -> tuple[Tensor, Tensor]:
     """Return every window of ``CONTEXT_BYTES`` in the joined texts, and the byte after each window."""
     text = torch.frombuffer(bytearray("\n".join(texts).encode()), dtype=torch.uint8)
-    return text.unfold(0, CONTEXT, 1)[:-1], text[CONTEXT:].long()
+    return text.unfold(0, CONTEXT_BYTES, 1)[:-1], text[CONTEXT_BYTES:].long()
 
 
-def size_of(name: TrainingName) -> tuple[int, int]:
+def model_size(name: WorkloadName) -> tuple[int, int]:
     """Return a workload's parameter count and gradient size in bytes.
 
     Raises:

@@ -19,16 +19,17 @@ from frogzmq.addresses import DEFAULT_PORT, tcp_endpoint
 from frogzmq.config import set_for_children
 from frogzmq.keys import keys
 from frogzmq.keys.known_hosts import KnownHosts
-from frogzmq.memory.arena import arena_directory, clear
-from frogzmq.workbench.drills.log import Exercise, StepRecord
+from frogzmq.memory.arena import arena_directory, remove_stale_arena
+from frogzmq.workbench.faults.records import StepRecord, TrainingConfig
 from frogzmq.workbench.lab.emulator import LabError
 from frogzmq.workbench.lab.lab import Lab
 
 CLONE_NEWNET = 0x40000000
-PATIENCE_S = 240.0  # The team is considered hung after this long without a step. Also bounds other waits.
+# The team is considered hung after this long without a step. Also bounds other waits.
+STALL_TIMEOUT_S = 240.0
 
 
-class Knobs(ctypes.Structure):
+class MemberControls(ctypes.Structure):
     """Values in shared memory through which a test controls a running member.
 
     Attributes:
@@ -41,7 +42,7 @@ class Knobs(ctypes.Structure):
     _fields_ = (("sample_s", ctypes.c_double), ("busy", ctypes.c_long), ("armed", ctypes.c_bool))
 
 
-class Told(NamedTuple):
+class MemberEvent(NamedTuple):
     """An event that a member sent to the harness at the monotonic time ``at``.
 
     ``kind`` determines ``value``:
@@ -61,11 +62,16 @@ class Told(NamedTuple):
     value: Any
 
 
-def _member(
-    netns_name: str, config: Exercise, host: int, runtime_dir: Path, pipe: Connection, controls: Knobs
+def _run_member(
+    netns_name: str,
+    config: TrainingConfig,
+    host: int,
+    runtime_dir: Path,
+    pipe: Connection,
+    controls: MemberControls,
 ) -> None:
     """The entry point of a member process: enter the machine's network namespace and train."""
-    from frogzmq.workbench.drills.worker import train, train_apart
+    from frogzmq.workbench.faults.worker import train, train_diloco
 
     os.setsid()  # Ctrl-C should reach only the harness.
     with open(f"/run/netns/{netns_name}") as namespace:
@@ -77,45 +83,45 @@ def _member(
 
     def report(kind: str, value: Any) -> None:
         with lock:
-            pipe.send(Told(host, time.monotonic(), kind, value))
+            pipe.send(MemberEvent(host, time.monotonic(), kind, value))
 
     if config.inner_steps:
-        train_apart(config, report, controls)
+        train_diloco(config, report, controls)
     else:
         train(config, host, runtime_dir, report, controls)
 
 
-class Squad:
+class TeamHarness:
     """Starts, controls and observes one team member on each machine of a lab.
 
     Members are forked from a server process that has already imported torch, because the imports would
     otherwise take CPU time from the members that are training.
     """
 
-    def __init__(self, lab: Lab, directory: Path, config: Exercise, *, verbose: bool) -> None:
+    def __init__(self, lab: Lab, directory: Path, config: TrainingConfig, *, verbose: bool) -> None:
         self.lab = lab
-        self.exercise = config
+        self.config = config
         self._verbose = verbose
         self.names = [host.name for host in lab.layout.hosts]
         self.hosts = range(len(self.names))
-        self.turns: list[StepRecord] = []
-        self.told: list[Told] = []
+        self.step_records: list[StepRecord] = []
+        self.events: list[MemberEvent] = []
         self.running: dict[int, BaseProcess] = {}
         self._context = multiprocessing.get_context("forkserver")
         self._context.set_forkserver_preload([f"{__package__}.worker", "torch._dynamo", "sklearn.datasets"])
-        self.knobs: list[Any] = [self._context.RawValue(Knobs) for _ in self.hosts]
+        self.controls: list[Any] = [self._context.RawValue(MemberControls) for _ in self.hosts]
         self._pipes: list[Connection] = []
-        self._folders = [directory / name for name in self.names]
-        self._began = self._stepped_at = time.monotonic()
-        self._introduce()
+        self._runtime_dirs = [directory / name for name in self.names]
+        self._started_at = self._last_step_at = time.monotonic()
+        self._pair_machines()
 
-    def _introduce(self) -> None:
+    def _pair_machines(self) -> None:
         """Create each machine's runtime directory and key, and pair all machines with each other."""
-        for name, runtime_dir in zip(self.names, self._folders, strict=True):
+        for name, runtime_dir in zip(self.names, self._runtime_dirs, strict=True):
             runtime_dir.mkdir(mode=0o700)
             (runtime_dir / "peer.toml").write_text(f'name = "{name}"\n')
-        public_keys = [keys.load_or_create(runtime_dir).public for runtime_dir in self._folders]
-        for host, runtime_dir in enumerate(self._folders):
+        public_keys = [keys.load_or_create(runtime_dir).public for runtime_dir in self._runtime_dirs]
+        for host, runtime_dir in enumerate(self._runtime_dirs):
             with KnownHosts(runtime_dir).edit() as known:
                 for other in set(self.hosts) - {host}:
                     address = tcp_endpoint(self.lab.address(other), DEFAULT_PORT)
@@ -124,9 +130,9 @@ class Squad:
     def start(self, *hosts: int) -> None:
         for host in hosts:
             receiver, sender = self._context.Pipe(duplex=False)
-            namespace = self.lab.note.namespaces[host]
-            arguments = namespace, self.exercise, host, self._folders[host], sender, self.knobs[host]
-            self.running[host] = self._context.Process(target=_member, args=arguments)
+            namespace = self.lab.manifest.namespaces[host]
+            arguments = namespace, self.config, host, self._runtime_dirs[host], sender, self.controls[host]
+            self.running[host] = self._context.Process(target=_run_member, args=arguments)
             self.running[host].start()
             sender.close()
             self._pipes.append(receiver)
@@ -147,34 +153,36 @@ class Squad:
         for host in set(hosts) & self.running.keys():
             process = self.running.pop(host)
             process.kill()
-            process.join(PATIENCE_S)
+            process.join(STALL_TIMEOUT_S)
 
-    def peer(self, host: int) -> int:
+    def peer_pid(self, host: int) -> int:
         """Return the pid of a machine's peer."""
-        return int((self._folders[host] / "peer.lock").read_text())
+        return int((self._runtime_dirs[host] / "peer.lock").read_text())
 
-    def cut(self, host: int | None) -> None:
+    def isolate(self, host: int | None) -> None:
         """Disconnect one machine from all others, or restore all links if ``host`` is None."""
         layout = self.lab.layout
         if host is not None:
             for other in set(self.hosts) - {host}:
-                layout = layout.changed(f"{self.names[host]}:{self.names[other]}", {"loss": "100%"})
-        self.lab.note.become(layout)
+                layout = layout.with_changes(f"{self.names[host]}:{self.names[other]}", {"loss": "100%"})
+        self.lab.manifest.apply_layout(layout)
 
     def arenas(self) -> list[Path]:
         return [
             path
-            for runtime_dir in self._folders
+            for runtime_dir in self._runtime_dirs
             if (path := arena_directory(runtime_dir, Path("/dev/shm"))).exists()
         ]
 
     def close(self) -> None:
         self.kill(*self.hosts)
         for arena in self.arenas():
-            clear(arena, 1.0)
+            remove_stale_arena(arena, 1.0)
 
     # -------------------------------------------------------------------------------- waiting
-    def until(self, description: str, condition: Callable[[], object], timeout_s: float = PATIENCE_S) -> None:
+    def wait_until(
+        self, description: str, condition: Callable[[], object], timeout_s: float = STALL_TIMEOUT_S
+    ) -> None:
         """Process the members' events until ``condition`` holds. ``description`` names it in error messages.
 
         Raises:
@@ -182,9 +190,11 @@ class Squad:
         """
         deadline = time.monotonic() + timeout_s
         while not condition():
-            if time.monotonic() > min(deadline, self._stepped_at + PATIENCE_S):
+            if time.monotonic() > min(deadline, self._last_step_at + STALL_TIMEOUT_S):
                 log_lines = [
-                    f"{self.names[event.host]}: {event.value}" for event in self.told if event.kind == "said"
+                    f"{self.names[event.host]}: {event.value}"
+                    for event in self.events
+                    if event.kind == "said"
                 ]
                 raise LabError(
                     "\n".join(
@@ -196,12 +206,12 @@ class Squad:
                 )
             ready = wait(self._pipes, 0.05)
             for pipe in [pipe for pipe in self._pipes if pipe in ready]:
-                self._read(pipe)
+                self._read_event(pipe)
             for host, process in self.running.items():
                 if process.exitcode:
                     raise LabError(f"The member on {self.names[host]} exited with code {process.exitcode}.")
 
-    def _read(self, pipe: Connection) -> None:
+    def _read_event(self, pipe: Connection) -> None:
         try:
             event = pipe.recv()
         except (EOFError, OSError):
@@ -209,11 +219,11 @@ class Squad:
             pipe.close()
             return
         if event.kind == "turn":
-            self.turns.append(event.value)
+            self.step_records.append(event.value)
         else:
-            self.told.append(event)
+            self.events.append(event)
         if event.kind in ("turn", "inner"):
-            self._stepped_at = event.at
+            self._last_step_at = event.at
         if self._verbose:
             text = (
                 f"step {event.value.step}, {event.value.members} members"
@@ -221,48 +231,53 @@ class Squad:
                 else event.value
             )
             print(
-                f"{event.at - self._began:7.2f} {self.names[event.host]} | {text or event.kind}", flush=True
+                f"{event.at - self._started_at:7.2f} {self.names[event.host]} | {text or event.kind}",
+                flush=True,
             )
 
     def pause(self, seconds: float) -> None:
         """Wait for ``seconds`` while continuing to process events."""
         deadline = time.monotonic() + seconds
-        self.until("steps", lambda: time.monotonic() >= deadline, seconds + PATIENCE_S)
+        self.wait_until("steps", lambda: time.monotonic() >= deadline, seconds + STALL_TIMEOUT_S)
 
-    def hear(self, host: int, kind: str, substring: str = "") -> Told:
+    def wait_for_event(self, host: int, kind: str, substring: str = "") -> MemberEvent:
         """Wait for and return a member's next event of the given kind whose value contains ``substring``."""
-        first_event = len(self.told)
+        first_event = len(self.events)
 
-        def matches() -> list[Told]:
+        def matches() -> list[MemberEvent]:
             return [
                 event
-                for event in self.told[first_event:]
+                for event in self.events[first_event:]
                 if (event.host, event.kind) == (host, kind) and substring in str(event.value)
             ]
 
-        self.until(f"{self.names[host]} to report {substring or kind!r}", matches)
+        self.wait_until(f"{self.names[host]} to report {substring or kind!r}", matches)
         return matches()[0]
 
-    def steps(self, count: int, host: int, members: int = 0) -> list[StepRecord]:
+    def wait_for_steps(self, count: int, host: int, members: int = 0) -> list[StepRecord]:
         """Wait for and return at least ``count`` new steps of a machine that have ``members`` participants.
 
         If ``members`` is 0, all running members must take part.
         """
-        first_record = len(self.turns)
+        first_record = len(self.step_records)
         wanted = (host, members or len(self.running))
 
         def matches() -> list[StepRecord]:
-            return [record for record in self.turns[first_record:] if (record.host, record.members) == wanted]
+            return [
+                record
+                for record in self.step_records[first_record:]
+                if (record.host, record.members) == wanted
+            ]
 
-        self.until(
-            f"steps with {wanted[1]} members", lambda: len(matches()) >= count, PATIENCE_S * (1 + count)
+        self.wait_until(
+            f"steps with {wanted[1]} members", lambda: len(matches()) >= count, STALL_TIMEOUT_S * (1 + count)
         )
         return matches()
 
     def finish(self) -> float:
         """Wait for training to finish and return the held-out loss, on which all members must agree."""
-        self.until("training to finish", lambda: not self._pipes, float("inf"))
-        losses = [event.value for event in self.told if event.kind == "loss"]
+        self.wait_until("training to finish", lambda: not self._pipes, float("inf"))
+        losses = [event.value for event in self.events if event.kind == "loss"]
         if len(losses) != len(self.running) or len(set(losses)) != 1:
             raise LabError(
                 f"Expected the same final loss from {len(self.running)} members, but got {losses}."

@@ -17,7 +17,7 @@ from frogzmq.config import environment
 
 LIGHTHOUSE_PORT = 29510
 # On a slow link, torchft's control messages queue behind the tensors.
-PATIENCE = timedelta(minutes=10)
+TIMEOUT = timedelta(minutes=10)
 
 
 class TorchftDiLoCo:
@@ -41,13 +41,13 @@ class TorchftDiLoCo:
         self._model = model
         self._store = TCPStore(local_address, 0, is_master=True, wait_for_workers=False)
         self._manager = torchft.Manager(
-            torchft.ProcessGroupGloo(timeout=PATIENCE),
+            torchft.ProcessGroupGloo(timeout=TIMEOUT),
             model.load_state_dict,
             model.state_dict,
             min_replica_size=world_size,
             use_async_quorum=False,
-            timeout=PATIENCE,
-            quorum_timeout=PATIENCE,
+            timeout=TIMEOUT,
+            quorum_timeout=TIMEOUT,
             rank=0,
             world_size=1,
             store_addr=local_address,
@@ -59,30 +59,30 @@ class TorchftDiLoCo:
         )
         fragments = _fragments(model, next(count for count in (4, 3, 2, 1) if every % count == 0))
         self._steps = 0
-        self._period = every // len(fragments)
-        self._clock = SGD([nn.Parameter()])  # torchft counts inner steps by hooking an optimizer.
+        self._steps_per_fragment = every // len(fragments)
+        self._dummy_optimizer = SGD([nn.Parameter()])  # torchft counts inner steps by hooking an optimizer.
         outer_optimizers = [
             SGD(fragment.parameters(), lr=0.4, momentum=0.9, nesterov=True) for fragment in fragments
         ]
         DiLoCo(
             self._manager,
             fragments,
-            self._clock,
+            self._dummy_optimizer,
             outer_optimizers,
             every,
-            fragment_sync_delay=self._period - 1,
+            fragment_sync_delay=self._steps_per_fragment - 1,
             fragment_update_alpha=0.5,
         ).__enter__()
 
     def step(self) -> None:
         self._steps += 1
-        self._clock.step()
+        self._dummy_optimizer.step()
 
     def finish(self) -> None:
         """Finish the pending synchronization, then average the parameters, as ``streaming`` does."""
-        while self._steps % self._period:  # A fragment is in flight.
+        while self._steps % self._steps_per_fragment:  # A fragment is in flight.
             self.step()
-        if lost := self._steps // self._period - self._manager.current_step():
+        if lost := self._steps // self._steps_per_fragment - self._manager.current_step():
             raise RuntimeError(f"torchft discarded {lost} fragment synchronizations.")
         for parameter in self._model.parameters():
             dist.all_reduce(parameter.detach().div_(dist.get_world_size()))

@@ -16,16 +16,16 @@ from typing import Any
 
 from frogzmq.core.collectives.status import receipts_of
 from frogzmq.core.peer import PeerCore
+from frogzmq.daemon.monitoring.subscriber import PUB_SOCKET
 from frogzmq.daemon.ranks.server import RankServer
 from frogzmq.daemon.transport.sockets import connections
 from frogzmq.daemon.transport.transport import PeerNetwork, Transport
-from frogzmq.daemon.watch.subscriber import PUB_SOCKET
 from frogzmq.wire.messages import PROTOCOL
 
 _PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
-def process_facts() -> dict[str, Any]:
+def process_stats() -> dict[str, Any]:
     usage = resource.getrusage(resource.RUSAGE_SELF)
     try:
         with open("/proc/self/statm") as statm:
@@ -45,7 +45,7 @@ def process_facts() -> dict[str, Any]:
     }
 
 
-def transport_facts(transport: Transport) -> dict[str, Any]:
+def transport_stats(transport: Transport) -> dict[str, Any]:
     return {
         "bind": transport.settings.bind,
         "port": transport.listener.port,
@@ -55,9 +55,9 @@ def transport_facts(transport: Transport) -> dict[str, Any]:
         "lanes": transport.settings.lanes,
         "bulk_port": transport.aes_port.port,
         "bulk": transport.aes_port.snapshot(),
-        "relayed_bytes": transport.relay.passed,
-        "allowed_keys": len(transport.allow_list.allowed),
-        "denied_keys": transport.allow_list.denied,
+        "relayed_bytes": transport.relay.forwarded_bytes,
+        "allowed_keys": len(transport.allow_list.allowed_keys),
+        "denied_keys": transport.allow_list.num_rejected,
         "links": [
             {
                 "endpoint": link.endpoint,
@@ -65,15 +65,19 @@ def transport_facts(transport: Transport) -> dict[str, Any]:
                 "up": bool(link.up),
                 "peers": [peer for peer, other in transport.attached.items() if other is link],
                 "messages_sent": link.messages_out,
-                "bytes_sent": link.bytes_out - link.bulk.saved,
-                **({"bulk": transport.aes_sender.row(link.endpoint)} if transport.aes_port.port else {}),
+                "bytes_sent": link.bytes_out - link.bulk.saved_bytes,
+                **(
+                    {"bulk": transport.aes_sender.link_status(link.endpoint)}
+                    if transport.aes_port.port
+                    else {}
+                ),
             }
             for link in transport.links.values()
         ],
     }
 
 
-PLANE = ("ops", "heap_bytes", "reserved_bytes", "early_bytes", "max_bytes")
+PLANE_USAGE_KEYS = ("ops", "heap_bytes", "reserved_bytes", "early_bytes", "max_bytes")
 """The keys of ``DataPlane.usage``. All values are reported as zero until the first rank connects."""
 MAX_RECEIPT_BYTES = 8 << 20  # approximate limit on the JSON in one answer; the oldest receipts are omitted
 
@@ -87,7 +91,7 @@ def receipts_snapshot(core: PeerCore, gid: str) -> dict[str, Any]:
     budget = MAX_RECEIPT_BYTES
     num_omitted = 0
     for group in reversed(core.groups_with_receipts()):
-        if gid in ("", group.hex):
+        if gid in ("", group.gid_hex):
             rows = receipts_of(group)
             while rows and budget > 0:
                 receipts.append(rows.pop())
@@ -106,28 +110,28 @@ def snapshot(
     now = driver.clock()
     network.count_sent(now)
     core = driver.core.snapshot(now)
-    core["counters"]["ops_done"] += sum(map(ranks.buffers.count, core["groups"]))
+    core["counters"]["ops_done"] += sum(map(ranks.buffers.add_op_counts, core["groups"]))
     for row in core["peers"]:
         clock = row.pop("clock", None)  # (the peer's wall-clock time, our monotonic time when it arrived)
         row["skew_s"] = clock[0] - (time.time() - (now - clock[1])) if clock else None
-        if row.get("way") == "called" and row["peer"] in transport.relay.callers():
+        if row.get("way") == "called" and row["peer"] in transport.relay.inbound_peers():
             row["way"] = "relayed"
         link = transport.attached.get(row["peer"])
         if transport.aes_port.port and link is not None and row["state"] in ("up", "slow"):
-            row["bulk"] = transport.aes_sender.row(link.endpoint)
+            row["bulk"] = transport.aes_sender.link_status(link.endpoint)
     return {
         "protocol": PROTOCOL,
         "me": driver.core.me.model_dump(),
         "uptime_s": now - started_at,
         "publishes": f"ipc://{ranks.path.with_name(PUB_SOCKET)}",
-        "process": process_facts(),
+        "process": process_stats(),
         **core,
-        "fabric": transport_facts(transport),
+        "fabric": transport_stats(transport),
         "traffic": traffic.read(now, core["peers"]),
         "arena": ranks.arena.usage(),
         "processes": ranks.snapshot(),
-        "workers": {"threads": workers.size, "waiting": workers.waiting, "tasks": workers.submitted},
-        "plane": driver.plane.usage() if "plane" in vars(driver) else dict.fromkeys(PLANE, 0),
+        "workers": {"threads": workers.size, "waiting": workers.num_queued, "tasks": workers.submitted},
+        "plane": driver.plane.usage() if "plane" in vars(driver) else dict.fromkeys(PLANE_USAGE_KEYS, 0),
         "open_ops": len(driver.ops),
     }
 
@@ -135,8 +139,8 @@ def snapshot(
 # ----------------------------------------------------------------------------------------------------
 # Network, CPU, GPU and memory usage of this machine. These are read only on request.
 
-RATE_S = 5.0  # rates are averaged over this many seconds
-FRESH_S = 0.4  # how long a reading is cached
+RATE_WINDOW_S = 5.0  # rates are averaged over this many seconds
+CACHE_TTL_S = 0.4  # how long a reading is cached
 HEADER_BYTES = 52  # per packet: the IPv4 header plus the TCP header with timestamps
 # from ``tcp_info``: bytes acked, bytes received, packets out, packets in
 _COUNTS = struct.Struct("=120xQQII")
@@ -155,14 +159,14 @@ class UplinkTraffic:
     def read(self, now: float, links: list[dict[str, Any]]) -> dict[str, float]:
         """Return total bytes and rates. Without two recent readings, the rates come from ``links``."""
         totals = self._totals
-        if now >= totals[-1][0] + FRESH_S:
-            self._count(now)
-        while len(totals) > 2 and totals[0][0] < now - RATE_S - FRESH_S:
+        if now >= totals[-1][0] + CACHE_TTL_S:
+            self._sample(now)
+        while len(totals) > 2 and totals[0][0] < now - RATE_WINDOW_S - CACHE_TTL_S:
             totals.popleft()
         start_time, *before = totals[0]
         end_time, *after = totals[-1]
         result: dict[str, float] = {}
-        recent = end_time - start_time < 2 * RATE_S
+        recent = end_time - start_time < 2 * RATE_WINDOW_S
         for name, old, new in zip(("sent_bytes", "received_bytes"), before, after, strict=True):
             link_rate = sum(row.get(f"{name}_per_s", 0.0) for row in links)
             result |= {
@@ -171,7 +175,7 @@ class UplinkTraffic:
             }
         return result
 
-    def _count(self, now: float) -> None:
+    def _sample(self, now: float) -> None:
         by_is_remote: dict[bool, dict[object, tuple[int, int]]] = {True: {}, False: {}}
         for sock, address, is_remote in connections():
             with suppress(OSError, struct.error):
@@ -198,17 +202,18 @@ class ComputeLoad:
     def __init__(self) -> None:
         self._read_at = -math.inf
         self._gpus: list[dict[str, Any]] = []
-        self._asking = threading.Lock()  # never released if there is no driver, which disables the queries
-        self._begun = False
+        # never released if there is no driver, which disables the queries
+        self._query_lock = threading.Lock()
+        self._nvml_initialized = False
 
     def read(self, now: float) -> dict[str, Any]:
         import psutil
 
-        if self._asking.acquire(blocking=False):
-            threading.Thread(target=self._ask_gpus, name="frogzmq-gpus", daemon=True).start()
+        if self._query_lock.acquire(blocking=False):
+            threading.Thread(target=self._query_gpus, name="frogzmq-gpus", daemon=True).start()
         memory = psutil.virtual_memory()
         cpu_usage = psutil.cpu_percent() / 100
-        recent = now - self._read_at < RATE_S
+        recent = now - self._read_at < RATE_WINDOW_S
         self._read_at = now
         return {
             "cpu": cpu_usage if recent else None,
@@ -217,14 +222,14 @@ class ComputeLoad:
             "memory_total_bytes": memory.total,
         }
 
-    def _ask_gpus(self) -> None:
+    def _query_gpus(self) -> None:
         import pynvml
 
         gpus = []
         with suppress(pynvml.NVMLError):
-            if not self._begun:
+            if not self._nvml_initialized:
                 pynvml.nvmlInit()
-                self._begun = True
+                self._nvml_initialized = True
             for gpu in map(pynvml.nvmlDeviceGetHandleByIndex, range(pynvml.nvmlDeviceGetCount())):
                 with suppress(pynvml.NVMLError):  # Not every GPU supports these queries.
                     memory = pynvml.nvmlDeviceGetMemoryInfo(gpu)
@@ -233,8 +238,8 @@ class ComputeLoad:
                     busy = pynvml.nvmlDeviceGetUtilizationRates(gpu).gpu / 100
                     gpus.append({"name": name, "busy": busy, **sizes})
         self._gpus = gpus
-        if self._begun:
-            self._asking.release()
+        if self._nvml_initialized:
+            self._query_lock.release()
 
 
 def is_stopped(pid: int) -> bool:

@@ -22,29 +22,30 @@ import psutil
 import typer
 
 from frogzmq.errors import ConfigError
-from frogzmq.workbench.campaign.systems import TrainingName
-from frogzmq.workbench.drills.log import Exercise, StepRecord, history, verify
-from frogzmq.workbench.drills.squad import Squad, Told
+from frogzmq.workbench.campaign.systems import WorkloadName
+from frogzmq.workbench.faults.harness import MemberEvent, TeamHarness
+from frogzmq.workbench.faults.records import StepRecord, TrainingConfig, history, verify
 from frogzmq.workbench.lab.emulator import LabError
-from frogzmq.workbench.lab.lab import Lab, end_on_signals
+from frogzmq.workbench.lab.lab import Lab, interrupt_on_signals
 from frogzmq.workbench.lab.layout import Layout, load_layout
-from frogzmq.workbench.lab.main import LayoutName
+from frogzmq.workbench.lab.main import LayoutArgument
 
 FAULTS = ("kill", "peer", "cut", "sleep")
-DRILLS = (*FAULTS, "split", "join", "speeds", "power", "churn", "diloco")
+TESTS = (*FAULTS, "split", "join", "speeds", "power", "churn", "diloco")
 # The minimum duration of a DiLoCo inner step, long enough for four machines to need less than two cores.
-INNER_S = {"text": 0.3, "digits": 0.05}
+INNER_STEP_S = {"text": 0.3, "digits": 0.05}
 PHASE_STEPS = 60  # Inner steps per machine in each phase of the DiLoCo test.
-AWAY_S = 30.0  # How long a machine stays partitioned or suspended.
-SAMPLE_S = 0.002  # The sleep per sample that emulates computation, unless a test sets its own speeds.
-COMPUTE_BOUND = 16  # In the speeds test, computation takes this many times as long as the rest of a step.
+OUTAGE_S = 30.0  # How long a machine stays partitioned or suspended.
+# The sleep per sample that emulates computation, unless a test sets its own speeds.
+SLEEP_PER_SAMPLE_S = 0.002
+COMPUTE_FACTOR = 16  # In the speeds test, computation takes this many times as long as the rest of a step.
 
 
 def team(
     drill: Annotated[
-        str, typer.Argument(metavar="DRILL", help=f"The fault-injection test to run: {', '.join(DRILLS)}.")
+        str, typer.Argument(metavar="DRILL", help=f"The fault-injection test to run: {', '.join(TESTS)}.")
     ],
-    layout: LayoutName = "gigabit",
+    layout: LayoutArgument = "gigabit",
     training: Annotated[str, typer.Option(metavar="NAME", help="The workload: text or digits.")] = "text",
     times: Annotated[
         int, typer.Option(min=1, help="Number of faults to inject in the kill, peer, cut and sleep tests.")
@@ -69,15 +70,15 @@ def team(
 
     Example: frogzmq lab team kill
     """
-    for value, allowed in ((drill, DRILLS), (training, ("text", "digits"))):
+    for value, allowed in ((drill, TESTS), (training, ("text", "digits"))):
         if value not in allowed:
             raise ConfigError(f"Unknown value {value!r}. Choose from: {', '.join(allowed)}.")
-    tests = Drills(load_layout(layout), "text" if training == "text" else "digits", verbose)
+    tests = FaultTests(load_layout(layout), "text" if training == "text" else "digits", verbose)
     if len(tests.layout.hosts) < 3:
         raise ConfigError(
             f"Fault-injection tests need at least three machines, but {layout} has {len(tests.layout.hosts)}."
         )
-    end_on_signals()
+    interrupt_on_signals()
     if drill in FAULTS:
         tests.faults(drill, times)
     elif drill == "churn":
@@ -86,20 +87,20 @@ def team(
         getattr(tests, drill)()
 
 
-def _gaps(records: Sequence[StepRecord]) -> list[float]:
+def _step_times(records: Sequence[StepRecord]) -> list[float]:
     """Return the seconds between consecutive steps."""
-    return [later.at - record.at for record, later in pairwise(records)]
+    return [later.finished_at - record.finished_at for record, later in pairwise(records)]
 
 
-def _inner_steps(harness: Squad, phase: str) -> None:
+def _report_inner_steps(harness: TeamHarness, phase: str) -> None:
     """Wait for one phase of inner steps, and print the throughput of all machines except the last."""
-    first_event = len(harness.told)
+    first_event = len(harness.events)
 
-    def steps() -> list[list[Told]]:
-        inner = [event for event in harness.told[first_event:] if event.kind == "inner"]
+    def steps() -> list[list[MemberEvent]]:
+        inner = [event for event in harness.events[first_event:] if event.kind == "inner"]
         return [[event for event in inner if event.host == host] for host in harness.hosts[:-1]]
 
-    harness.until("inner steps", lambda: min(map(len, steps())) > PHASE_STEPS)
+    harness.wait_until("inner steps", lambda: min(map(len, steps())) > PHASE_STEPS)
     gaps = [later.at - event.at for host_steps in steps() for event, later in pairwise(host_steps)]
     waited_s = max(host_steps[-1].value.waited_s - host_steps[0].value.waited_s for host_steps in steps())
     print(
@@ -109,41 +110,43 @@ def _inner_steps(harness: Squad, phase: str) -> None:
 
 
 @dataclass(frozen=True)
-class Drills:
+class FaultTests:
     """The fault-injection tests. Except for ``faults``, public methods are looked up by CLI argument."""
 
     layout: Layout
-    training: TrainingName
+    workload: WorkloadName
     verbose: bool
 
     @contextmanager
-    def _squad(self, **config: Any) -> Iterator[Squad]:
+    def _harness(self, **config: Any) -> Iterator[TeamHarness]:
         """Provide a team in a new lab. On exit, verify its step records unless it used DiLoCo."""
         with (
             tempfile.TemporaryDirectory(prefix="frogzmq-") as directory,
             Lab(self.layout, f"team-{os.getpid()}") as lab,
             closing(
-                Squad(lab, Path(directory), Exercise(self.training, **config), verbose=self.verbose)
+                TeamHarness(
+                    lab, Path(directory), TrainingConfig(self.workload, **config), verbose=self.verbose
+                )
             ) as harness,
         ):
-            for controls in harness.knobs:
-                controls.sample_s = SAMPLE_S
+            for controls in harness.controls:
+                controls.sample_s = SLEEP_PER_SAMPLE_S
             yield harness
-            if not harness.exercise.inner_steps:
-                print(verify(harness.turns))
+            if not harness.config.inner_steps:
+                print(verify(harness.step_records))
 
     def faults(self, fault: str, times: int) -> None:
         """Inject a fault into each machine in turn during a backward pass, and let the machine rejoin."""
         normal_times = list[float]()
         interrupted_times = list[float]()
         # An isolated machine must wait, because it would otherwise get ahead of the others.
-        with self._squad(alone="wait", least=2) as harness:
+        with self._harness(alone="wait", least=2) as harness:
             harness.start(*harness.hosts)
             for index in range(times):
                 victim = index % len(harness.hosts)
-                normal_times += _gaps(harness.steps(2, victim))
-                interrupted_times.append(self._strike(harness, fault, victim))
-            harness.steps(1, 0)
+                normal_times += _step_times(harness.wait_for_steps(2, victim))
+                interrupted_times.append(self._inject_fault(harness, fault, victim))
+            harness.wait_for_steps(1, 0)
             step_s = median(normal_times)
             print(
                 f"Injected {fault!r} {times} times. A normal step takes {step_s:.2f} s. An interrupted step "
@@ -151,88 +154,92 @@ class Drills:
                 f"{max(interrupted_times) - step_s:.2f} s longer. No survivor restarted or lost a step."
             )
 
-    def _strike(self, harness: Squad, fault: str, victim: int) -> float:
+    def _inject_fault(self, harness: TeamHarness, fault: str, victim: int) -> float:
         """Inject one fault, and return the duration of the interrupted step on the slowest survivor."""
-        harness.knobs[victim].armed = True
-        injected_at = harness.hear(victim, "backward").at
-        step = max(record.step for record in harness.turns if record.host == victim)
+        harness.controls[victim].armed = True
+        injected_at = harness.wait_for_event(victim, "backward").at
+        step = max(record.step for record in harness.step_records if record.host == victim)
         if fault == "kill":
             harness.kill(victim)
         elif fault == "peer":
-            os.kill(harness.peer(victim), signal.SIGKILL)
+            os.kill(harness.peer_pid(victim), signal.SIGKILL)
         else:
             harness.signal(victim, signal.SIGSTOP if fault == "sleep" else 0)
-            harness.cut(victim)
-            harness.pause(injected_at + AWAY_S - time.monotonic())
-            harness.cut(None)
+            harness.isolate(victim)
+            harness.pause(injected_at + OUTAGE_S - time.monotonic())
+            harness.isolate(None)
             harness.signal(victim, signal.SIGCONT)
-        harness.until("the interrupted step", lambda: harness.turns[-1].step > step)
+        harness.wait_until("the interrupted step", lambda: harness.step_records[-1].step > step)
         if fault == "kill":
             harness.start(victim)
-        rejoin_step = harness.steps(1, victim)[0].step
-        harness.until(
+        rejoin_step = harness.wait_for_steps(1, victim)[0].step
+        harness.wait_until(
             "all members to report a step",
-            lambda: len({t.host for t in harness.turns if t.step >= rejoin_step}) == len(harness.hosts),
+            lambda: (
+                len({t.host for t in harness.step_records if t.step >= rejoin_step}) == len(harness.hosts)
+            ),
         )
-        kept_lineages = {record.lineage for record in history(harness.turns)}
+        kept_lineages = {record.lineage for record in history(harness.step_records)}
         durations = []
         for host in set(harness.hosts) - {victim}:
-            records = [record for record in harness.turns if record.host == host and record.step >= step]
+            records = [
+                record for record in harness.step_records if record.host == host and record.step >= step
+            ]
             if any(
                 record.step != n or record.lineage not in kept_lineages
                 for n, record in enumerate(records, step)
             ):
                 raise LabError(f"{harness.names[host]} lost a step after step {step}.")
-            durations.append(_gaps(records)[0])
+            durations.append(_step_times(records)[0])
         return max(durations)
 
     def split(self) -> None:
         """Partition the first machine from the others until both sides have taken steps, then reconnect."""
-        with self._squad() as harness:
+        with self._harness() as harness:
             harness.start(*harness.hosts)
-            harness.steps(2, 0)
-            first_event = len(harness.told)
-            harness.cut(0)
-            harness.steps(3, 0, members=1)
-            harness.steps(3, 1, members=len(harness.hosts) - 1)
-            harness.cut(None)
-            harness.steps(20, 0)
-            for event in harness.told[first_event:]:
-                if event.kind == "said" and "apart" in event.value:
+            harness.wait_for_steps(2, 0)
+            first_event = len(harness.events)
+            harness.isolate(0)
+            harness.wait_for_steps(3, 0, members=1)
+            harness.wait_for_steps(3, 1, members=len(harness.hosts) - 1)
+            harness.isolate(None)
+            harness.wait_for_steps(20, 0)
+            for event in harness.events[first_event:]:
+                if event.kind == "said" and "diverged" in event.value:
                     print(f"{harness.names[event.host]} | {event.value}")
 
     def join(self) -> None:
         """Add the first machine without any state: first during one long step, then while steps continue."""
-        with self._squad(least=len(self.layout.hosts) - 1) as harness:
+        with self._harness(least=len(self.layout.hosts) - 1) as harness:
             harness.start(*harness.hosts[1:])
-            for controls in harness.knobs[1:]:
+            for controls in harness.controls[1:]:
                 controls.busy = 4
-            normal_step_s = median(_gaps(harness.steps(4, 1)))
+            normal_step_s = median(_step_times(harness.wait_for_steps(4, 1)))
             harness.pause(normal_step_s / 4)  # Let the other members finish that step too.
             harness.start(0)
-            started_at = harness.hear(0, "begins").at
-            state_received = harness.hear(0, "said", "has the state")
+            started_at = harness.wait_for_event(0, "begins").at
+            state_received = harness.wait_for_event(0, "said", "has the state")
             print(
                 f"Joining while the others compute step 5. After {state_received.at - started_at:.1f} s, "
                 f"the joining member logged: {state_received.value}"
             )
             harness.pause(1.0)
-            for controls in harness.knobs:
+            for controls in harness.controls:
                 controls.busy = 0
-            joint_steps = harness.steps(4, 0)
+            joint_steps = harness.wait_for_steps(4, 0)
             print(f"The joining member first takes part in step {joint_steps[0].step}.")
             print(
                 f"A step takes {normal_step_s:.1f} s without it "
-                f"and {median(_gaps(joint_steps)):.1f} s with it."
+                f"and {median(_step_times(joint_steps)):.1f} s with it."
             )
             harness.kill(0)
-            last_step_before = harness.steps(1, 1)[0]
+            last_step_before = harness.wait_for_steps(1, 1)[0]
             harness.start(0)
-            harness.steps(1, 1)
-            gaps = _gaps(
+            harness.wait_for_steps(1, 1)
+            gaps = _step_times(
                 [
                     record
-                    for record in harness.turns
+                    for record in harness.step_records
                     if record.host == 1 and record.step >= last_step_before.step
                 ]
             )
@@ -245,76 +252,78 @@ class Drills:
         """Train at equal speeds, then again with speed ratios of 4:2:1:1, reversed after 8 steps."""
         num_hosts = len(self.layout.hosts)
         batch = 96
-        with self._squad(least=num_hosts, batch=batch, samples=15 * batch, epochs=1) as harness:
+        with self._harness(least=num_hosts, batch=batch, samples=15 * batch, epochs=1) as harness:
             harness.start(*harness.hosts)
-            base_step_s = median(_gaps(harness.steps(6, 0)))
+            base_step_s = median(_step_times(harness.wait_for_steps(6, 0)))
             print(
                 f"At equal speeds, a step takes {base_step_s:.2f} s. "
                 f"The held-out loss is {harness.finish():.6f}."
             )
-        with self._squad(least=num_hosts, batch=batch, samples=15 * batch, epochs=1) as harness:
+        with self._harness(least=num_hosts, batch=batch, samples=15 * batch, epochs=1) as harness:
             ratios = [4, 2, *[1] * (num_hosts - 2)]
-            ideal_step_s = COMPUTE_BOUND * base_step_s
+            ideal_step_s = COMPUTE_FACTOR * base_step_s
             print(
                 f"Slowing the machines so that a perfectly balanced step takes {ideal_step_s:.1f} s. "
                 f"Equal batch sizes would reach {num_hosts / sum(ratios):.0%} of that throughput."
             )
             harness.start(*harness.hosts)
             for order, count in ((ratios, 8), (ratios[::-1], 7)):
-                for controls, ratio in zip(harness.knobs, order, strict=True):
+                for controls, ratio in zip(harness.controls, order, strict=True):
                     controls.sample_s = ideal_step_s * sum(ratios) / ratio / batch
-                records = harness.steps(count, 0)
+                records = harness.wait_for_steps(count, 0)
                 print(
                     f"At speeds {' : '.join(map(str, order))}, the first machine takes "
-                    f"{', '.join(str(record.share) for record in records)} of {batch} samples. "
-                    f"The last three steps reach {ideal_step_s / median(_gaps(records)[-3:]):.0%} "
+                    f"{', '.join(str(record.local_batch_size) for record in records)} of {batch} samples. "
+                    f"The last three steps reach {ideal_step_s / median(_step_times(records)[-3:]):.0%} "
                     "of the combined throughput."
                 )
             print(f"The held-out loss is {harness.finish():.6f}.")
 
     def power(self) -> None:
         """Compare a run without faults to one in which all machines are killed and restarted one by one."""
-        with self._squad(epochs=2) as harness:
+        with self._harness(epochs=2) as harness:
             harness.start(*harness.hosts)
             print(f"Without faults, the held-out loss is {harness.finish():.6f}.")
-        with self._squad(epochs=2, checkpoint=5) as harness:
+        with self._harness(epochs=2, checkpoint=5) as harness:
             harness.start(*harness.hosts)
-            harness.until("step 13", lambda: harness.turns and harness.turns[-1].step >= 13)
+            harness.wait_until(
+                "step 13", lambda: harness.step_records and harness.step_records[-1].step >= 13
+            )
             harness.kill(*harness.hosts)
             harness.pause(0.5)
-            num_before_kill = len(harness.turns)
+            num_before_kill = len(harness.step_records)
             order = random.sample(harness.hosts, len(harness.hosts))
             for host in order:
                 harness.start(host)
                 harness.pause(1.5)
             loss = harness.finish()
             print(
-                f"Killed all machines after step {harness.turns[num_before_kill - 1].step}, "
+                f"Killed all machines after step {harness.step_records[num_before_kill - 1].step}, "
                 "with a checkpoint every 5 steps, and restarted them in the order "
                 f"{', '.join(harness.names[host] for host in order)}. "
-                f"Training resumed after step {harness.turns[num_before_kill].step - 1}. "
+                f"Training resumed after step {harness.step_records[num_before_kill].step - 1}. "
                 f"The held-out loss is {loss:.6f}."
             )
 
     def diloco(self) -> None:
         """Train with DiLoCo while the last machine is slowed tenfold, killed, and restarted without state."""
         total = 5 * PHASE_STEPS * len(self.layout.hosts)
-        with self._squad(batch=16, inner_steps=total) as harness:
+        with self._harness(batch=16, inner_steps=total) as harness:
             last = harness.hosts[-1]
-            for controls in harness.knobs:
-                controls.sample_s = INNER_S[self.training] / 16
+            for controls in harness.controls:
+                controls.sample_s = INNER_STEP_S[self.workload] / 16
             harness.start(*harness.hosts)
-            _inner_steps(harness, "No faults")
-            harness.knobs[last].sample_s *= 10
-            _inner_steps(harness, "One machine is ten times slower")
+            _report_inner_steps(harness, "No faults")
+            harness.controls[last].sample_s *= 10
+            _report_inner_steps(harness, "One machine is ten times slower")
             harness.kill(last)
-            _inner_steps(harness, "That machine is killed")
-            harness.knobs[last].sample_s /= 10
+            _report_inner_steps(harness, "That machine is killed")
+            harness.controls[last].sample_s /= 10
             harness.start(last)
-            _inner_steps(harness, "That machine rejoins")
+            _report_inner_steps(harness, "That machine rejoins")
             loss = harness.finish()
-            trained = [event.value.batch for event in harness.told if event.kind == "inner"]
-            hashes = {event.value for event in harness.told if event.kind == "parameters"}
+            trained = [event.value.batch for event in harness.events if event.kind == "inner"]
+            hashes = {event.value for event in harness.events if event.kind == "parameters"}
             if len(hashes) != 1 or len(set(trained)) != total:
                 raise LabError(
                     f"Expected {total} trained batches and identical parameters, but got "
@@ -330,9 +339,9 @@ class Drills:
         rng = random.Random(1)
         events = 0
         memory = list[tuple[int, int]]()
-        with self._squad() as harness:
+        with self._harness() as harness:
             harness.start(0)
-            harness.steps(1, 0)
+            harness.wait_for_steps(1, 0)
             harness.start(*harness.hosts[1:])
             deadline = time.monotonic() + seconds
             while time.monotonic() < deadline:
@@ -340,13 +349,13 @@ class Drills:
                 host = rng.choice(harness.hosts[1:])
                 (harness.kill if host in harness.running else harness.start)(host)
                 events += 1
-                last = next(record for record in reversed(harness.turns) if record.host == 0)
-                memory.append((last.memory, psutil.Process(harness.peer(0)).memory_info().rss))
+                last = next(record for record in reversed(harness.step_records) if record.host == 0)
+                memory.append((last.rss_bytes, psutil.Process(harness.peer_pid(0)).memory_info().rss))
             harness.start(*(set(harness.hosts) - harness.running.keys()))
-            harness.steps(2, 0)
+            harness.wait_for_steps(2, 0)
             print(
                 f"There were {events} kills and joins. "
-                f"The longest step took {max(_gaps(history(harness.turns))):.1f} s."
+                f"The longest step took {max(_step_times(history(harness.step_records))):.1f} s."
             )
             for name, sizes in zip(("member", "peer"), zip(*memory, strict=True), strict=True):
                 quarters = [sizes[len(sizes) * n // 4 :][: len(sizes) // 4 + 1] for n in range(4)]
@@ -356,7 +365,7 @@ class Drills:
                 )
             for host in harness.hosts:
                 harness.running.pop(host).terminate()
-            harness.until(
+            harness.wait_until(
                 "the peers to exit",
                 lambda: not harness.arenas() and not any(map(harness.lab.pids, harness.hosts)),
             )

@@ -20,26 +20,26 @@ from typing import TYPE_CHECKING, Any
 
 import zmq
 
+from frogzmq.daemon.monitoring.subscriber import PUB_SOCKET, pub_address
 from frogzmq.daemon.transport.sockets import readable
-from frogzmq.daemon.watch.subscriber import PUB_SOCKET, pub_address
 from frogzmq.types import GroupId
 
 if TYPE_CHECKING:
     from frogzmq.core.collectives.group import Group
     from frogzmq.core.collectives.op import Op
+    from frogzmq.daemon.monitoring.reporter import Reporter
     from frogzmq.daemon.transport.transport import PeerNetwork
-    from frogzmq.daemon.watch.reporter import Reporter
-    from frogzmq.wire.reports import MachineNews
+    from frogzmq.wire.reports import MachineUpdate
 
 log = logging.getLogger("frogzmq.peer")
 
-STATE_S = 0.5  # how often the state is polled for changes; an idle event loop adds up to 0.5 s
-OPS_S = 0.05  # how often operations are polled; a group keeps only its last eight
-ASK_S = 1.0  # how often reports are requested from the machines
-MAX_TOLD = 500  # operation and contribution events per poll; the rest are published by later polls
-QUEUE = 2000  # messages queued per subscriber; further ones are dropped
+STATE_POLL_INTERVAL_S = 0.5  # how often the state is polled for changes; an idle event loop adds up to 0.5 s
+OPS_POLL_INTERVAL_S = 0.05  # how often operations are polled; a group keeps only its last eight
+REPORT_INTERVAL_S = 1.0  # how often reports are requested from the machines
+MAX_EVENTS_PER_POLL = 500  # operation and contribution events per poll; the rest are published by later polls
+SUBSCRIBER_HWM = 2000  # messages queued per subscriber; further ones are dropped
 # Topic -> field values that are published when a row disappears from the snapshot.
-_GONE: dict[str, dict[str, Any]] = {
+_FINAL_FIELDS: dict[str, dict[str, Any]] = {
     "group": {"state": "over", "ops_in_flight": 0, "messages_waiting": 0},
     "peer": {"state": "forgotten"},
     "member": {"state": "forgotten"},
@@ -58,31 +58,31 @@ class Publisher:
         reporter: Reporter,
     ) -> None:
         self._reporter = reporter
-        reporter.on_news = self._tell_news
+        reporter.on_report = self._publish_report
         self.deadline = math.inf
         self._driver = network.driver
         self._transport = network.transport
         self._read_state = read_state
-        self._state_at = self._ask_at = 0.0
+        self._next_state_poll_at = self._next_report_at = 0.0
         self._subscribers: Counter[str] = Counter()  # topic -> how many subscriptions it matches
-        self._numbers: Counter[str] = Counter()  # topic -> sequence number of its last event
+        self._sequence_numbers: Counter[str] = Counter()  # topic -> sequence number of its last event
         self._rows: dict[str, dict[Hashable, dict[str, Any]]] = {}  # topic -> key -> last published row
-        self._told: dict[tuple[GroupId, int], set[int]] | None = None
+        self._published_parts: dict[tuple[GroupId, int], set[int]] | None = None
         """(group, operation number) -> indices of the parts already published, plus -1 once completion has
         been published. Covers the operations that the core still holds. None if there is no subscriber."""
         self._local = self._transport.sockets.context.socket(zmq.XPUB)
-        self._local.setsockopt(zmq.SNDHWM, QUEUE)
+        self._local.setsockopt(zmq.SNDHWM, SUBSCRIBER_HWM)
         self._local.setsockopt(zmq.LINGER, 0)
         self._local.setsockopt(zmq.XPUB_VERBOSER, 1)
         self.bind(directory)
         self._transport.sockets.watch(self._local, self._drain)
-        self._transport.listener.on_subscribed = self._subscribed
+        self._transport.listener.on_subscribed = self._on_subscription
 
     def bind(self, directory: Path) -> None:
         """Accept subscribers in ``directory``. Subscribers that are already connected stay connected."""
         self._path = path = directory / PUB_SOCKET
         self._socket_file: os.stat_result | None = None
-        self._transport.sockets.used(self._local)
+        self._transport.sockets.mark_dirty(self._local)
         try:
             self._local.bind(pub_address(directory))
             path.chmod(0o600)
@@ -98,10 +98,10 @@ class Publisher:
     def _drain(self) -> bool:
         while readable(self._local):
             message = self._local.recv(zmq.NOBLOCK)
-            self._subscribed(message[1:], 1 if message[:1] == b"\1" else -1)
+            self._on_subscription(message[1:], 1 if message[:1] == b"\1" else -1)
         return False
 
-    def _subscribed(self, prefix: bytes, change: int) -> None:
+    def _on_subscription(self, prefix: bytes, change: int) -> None:
         """Handle a subscription (``change`` is 1) or its end (-1). The full state is then published again."""
         from frogzmq.wire.published import TOPICS
 
@@ -110,78 +110,86 @@ class Publisher:
                 self._subscribers[topic] += change
                 self._rows.pop(topic, None)
                 if change > 0 and topic in ("machine", "event"):
-                    self._ask_at = 0.0
-                    self._reporter.told_upto.clear()
-        self.deadline = self._state_at = 0.0
-        self._driver.stirred = True  # makes the event loop recompute its deadlines
+                    self._next_report_at = 0.0
+                    self._reporter.last_event_at.clear()
+        self.deadline = self._next_state_poll_at = 0.0
+        self._driver.deadline_dirty = True  # makes the event loop recompute its deadlines
 
     def run(self, now: float) -> None:
         topics = {topic for topic, count in self._subscribers.items() if count > 0}
         op_topics = topics & {"op", "contribution"}
         if op_topics:
-            self._tell_ops(now)
+            self._publish_ops(now)
         else:
-            self._told = None
+            self._published_parts = None
         report_topics = topics & {"machine", "event"}
-        if report_topics and now >= self._ask_at - OPS_S:
-            self._ask_at = max(self._ask_at + ASK_S, now + STATE_S) if self._ask_at else now + ASK_S
-            self._reporter.ask(now)
-        if topics - op_topics - report_topics and now >= self._state_at:
-            self._state_at = now + STATE_S
-            self._tell_state(self._read_state())
+        if report_topics and now >= self._next_report_at - OPS_POLL_INTERVAL_S:
+            self._next_report_at = (
+                max(self._next_report_at + REPORT_INTERVAL_S, now + STATE_POLL_INTERVAL_S)
+                if self._next_report_at
+                else now + REPORT_INTERVAL_S
+            )
+            self._reporter.request_reports(now)
+        if topics - op_topics - report_topics and now >= self._next_state_poll_at:
+            self._next_state_poll_at = now + STATE_POLL_INTERVAL_S
+            self._publish_state(self._read_state())
         busy = bool(op_topics and self._driver.core.groups)
-        self.deadline = now + OPS_S if busy else now + STATE_S if topics else math.inf
+        self.deadline = (
+            now + OPS_POLL_INTERVAL_S if busy else now + STATE_POLL_INTERVAL_S if topics else math.inf
+        )
         if not topics:
             self._rows.clear()
 
     def _send(self, topic: str, at: float, fields: dict[str, Any]) -> None:
         if self._subscribers[topic] <= 0:
             return
-        self._numbers[topic] += 1
-        body = json.dumps({"n": self._numbers[topic], "at": at, **fields}, separators=(",", ":")).encode()
+        self._sequence_numbers[topic] += 1
+        body = json.dumps(
+            {"n": self._sequence_numbers[topic], "at": at, **fields}, separators=(",", ":")
+        ).encode()
         for socket in (self._local, self._transport.listener.pub):
             if socket is not None:
                 self._transport.sockets.publish(socket, topic.encode(), body)
 
-    def _tell_news(self, peer: str, name: str, update: MachineNews) -> None:
+    def _publish_report(self, peer: str, name: str, update: MachineUpdate) -> None:
         for entry in update.events:
             self._send("event", entry.at, entry.model_dump() | {"peer": peer, "machine": name})
         source = {"peer": peer, "name": name, "local": peer == self._driver.core.id}
         self._send("machine", time.time(), source | {"report": update.report.model_dump()})
 
-    def _tell_ops(self, now: float) -> None:
-        previous = self._told
+    def _publish_ops(self, now: float) -> None:
+        previous = self._published_parts
         current = {}
-        budget = MAX_TOLD
+        budget = MAX_EVENTS_PER_POLL
         wall_offset = time.time() - now
         for gid, group in self._driver.core.groups.items():
             for op in [*(op for _, op in group.recent), *group.ops.values()]:
                 published = current[gid, op.seq] = (previous or {}).get((gid, op.seq), set())
-                for part, topic, offset_s, fields in _news(group, op, published):
+                for part, topic, offset_s, fields in _op_events(group, op, published):
                     if budget > 0:
                         budget -= 1
                         published.add(part)
                         if previous is not None:  # The first poll skips events from before the subscription.
-                            event = {"group": group.hex, "op": op.seq, **fields}
+                            event = {"group": group.gid_hex, "op": op.seq, **fields}
                             self._send(topic, wall_offset + op.opened_at + offset_s, event)
-        self._told = current
+        self._published_parts = current
 
-    def _tell_state(self, state: dict[str, Any]) -> None:
+    def _publish_state(self, state: dict[str, Any]) -> None:
         at = time.time()
-        for topic, rows in _rows_of(state).items():
+        for topic, rows in _rows_by_topic(state).items():
             previous = self._rows.get(topic, {})
             self._rows[topic] = rows
             for key, row in rows.items():
                 if previous.get(key) != row:
                     self._send(topic, at, row)
             for key in previous.keys() - rows.keys():
-                final_row = previous[key] | _GONE[topic]
+                final_row = previous[key] | _FINAL_FIELDS[topic]
                 if final_row != previous[key]:
                     self._send(topic, at, final_row)
         self._send("counters", at, _counters(state))
 
 
-def _news(group: Group, op: Op, published: set[int]) -> Iterator[tuple[int, str, float, dict[str, Any]]]:
+def _op_events(group: Group, op: Op, published: set[int]) -> Iterator[tuple[int, str, float, dict[str, Any]]]:
     """Yield the unpublished events of an operation.
 
     Each is (part index or -1 for completion, topic, seconds since the operation began, fields).
@@ -193,15 +201,17 @@ def _news(group: Group, op: Op, published: set[int]) -> Iterator[tuple[int, str,
     for part in plan.parts:
         if part.index in published or not all(rank in observed_at for rank in part.ranks):
             continue
-        chunks = [op.have.get((part.index, span)) for span in range(len(plan.cuts[part.index]))]
+        chunks = [
+            op.chunk_digests.get((part.index, span)) for span in range(len(plan.part_spans[part.index]))
+        ]
         digests = [digest for digest in chunks if digest is not None]
-        if part.host == op.here and not digests and not op.complete:
+        if part.host == op.my_host and not digests and not op.complete:
             continue  # The local part is still being hashed.
         offset_s = max(observed_at[rank] for rank in part.ranks)
         fields: dict[str, Any] = {
             "ranks": list(part.ranks),
             "peer": group.hosts[part.host].peer,
-            "local": part.host == op.here,
+            "local": part.host == op.my_host,
             "after_s": offset_s,
             "chunks": len(digests),
             "digests": [digest.hex() for digest in digests[:64]],
@@ -222,11 +232,11 @@ def _pick(row: dict[str, Any], *names: str) -> dict[str, Any]:
     return {name: row.get(name) or "" for name in names}
 
 
-def _rows_of(state: dict[str, Any]) -> dict[str, dict[Hashable, dict[str, Any]]]:
+def _rows_by_topic(state: dict[str, Any]) -> dict[str, dict[Hashable, dict[str, Any]]]:
     members = state["swarm"].get("members", ())
     peers = [row for row in state["peers"] if row["peer"]]
     return {
-        "group": {row["gid"]: _group(row) for row in [*state["past_groups"], *state["groups"]]},
+        "group": {row["gid"]: _group_row(row) for row in [*state["past_groups"], *state["groups"]]},
         "peer": {row["peer"]: _pick(row, "peer", "name", "state", "endpoint", "reason") for row in peers},
         "member": {row["peer"]: _pick(row, "peer", "name", "state", "reason") for row in members},
         "job": {
@@ -243,7 +253,7 @@ def _rows_of(state: dict[str, Any]) -> dict[str, dict[Hashable, dict[str, Any]]]
     }
 
 
-def _group(row: dict[str, Any]) -> dict[str, Any]:
+def _group_row(row: dict[str, Any]) -> dict[str, Any]:
     # Rows of past groups have no message counts.
     messages = row.get("mail") or {"sent": 0, "received": 0, "waits": 0}
     return {

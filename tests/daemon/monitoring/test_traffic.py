@@ -19,7 +19,7 @@ SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (COUNT,))
 def post(local: Local, seq: int) -> None:
     """Call an op with new bytes, which cannot be packed."""
     local.send(ranks.encode_lease(seq, SIZE))
-    lease = local.expect(ranks.Leased)
+    lease = local.expect(ranks.LeaseReply)
     arena = ArenaMap(local.welcome.arena)
     arena.view(lease.seg, lease.off, SIZE)[:] = np.random.default_rng(seq).integers(0, 256, SIZE, np.uint8)
     local.send(ranks.encode_post(1, seq, 0, lease.seg, lease.off, SIZE, SIZE, SUM.encoded))

@@ -9,22 +9,22 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from frogzmq.core.connections.contact import PLENTY_BPS
+from frogzmq.core.connections.contact import AMPLE_BPS
 from frogzmq.core.effects import Effect
 from frogzmq.core.events import Received
+from frogzmq.daemon.monitoring.event_log import EventLog
+from frogzmq.daemon.monitoring.status import CACHE_TTL_S, ComputeLoad, is_stopped
 from frogzmq.daemon.ranks.server import RankServer
 from frogzmq.daemon.transport.transport import PeerNetwork
-from frogzmq.daemon.watch.event_log import EventLog
-from frogzmq.daemon.watch.status import FRESH_S, ComputeLoad, is_stopped
 from frogzmq.errors import WireError
 from frogzmq.types import PeerId
 from frogzmq.wire import limits
-from frogzmq.wire.messages import ReportAnswer, ReportAsk
-from frogzmq.wire.reports import MachineNews, MachineReport, printable
+from frogzmq.wire.messages import ReportReply, ReportRequest
+from frogzmq.wire.reports import MachineReport, MachineUpdate, printable
 
-MOST_GROUPS = 16
-MOST_PROCESSES = 128
-MOST_OPS = 4  # per group, applied separately to completed and pending operations
+MAX_GROUPS = 16
+MAX_PROCESSES = 128
+MAX_OPS = 4  # per group, applied separately to completed and pending operations
 Row = dict[str, Any]
 
 
@@ -44,66 +44,68 @@ class Reporter:
         self._ranks = ranks
         self._log = log
         self._read_state = read_state
-        self.on_news: Callable[[str, str, MachineNews], None]
-        self.told_upto: dict[PeerId, float] = {}  # polled machine -> timestamp of its last received event
+        self.on_report: Callable[[str, str, MachineUpdate], None]
+        self.last_event_at: dict[PeerId, float] = {}  # polled machine -> timestamp of its last received event
         self._load = ComputeLoad()
-        self._made: MachineReport
-        self._made_at = -math.inf
-        self._driver.handlers |= {ReportAsk: self._asked, ReportAnswer: self._answered}
+        self._cached_report: MachineReport
+        self._cached_at = -math.inf
+        self._driver.message_handlers |= {ReportRequest: self._on_request, ReportReply: self._on_answer}
 
-    def ask(self, now: float) -> None:
+    def request_reports(self, now: float) -> None:
         core = self._core
         out = list[Effect]()
         peers = sorted(core.peers.reachable(), key=lambda peer: core.peers.contacts[peer].idle)
-        peers = peers[: limits.WATCHED]
-        core.swarm.link_up(limits.WATCHED, now, out)
-        self._driver.carry_out(core.gate(out) + core.peers.ping_idle(peers, now))
-        self.told_upto = {peer: self.told_upto.get(peer, 0.0) for peer in (core.id, *peers)}
-        self._take(core.id, self._news(self.told_upto[core.id]))
+        peers = peers[: limits.MONITORED_MACHINES]
+        core.membership.keep_links(limits.MONITORED_MACHINES, now, out)
+        self._driver.execute(core.apply_flow_control(out) + core.peers.ping_idle(peers, now))
+        self.last_event_at = {peer: self.last_event_at.get(peer, 0.0) for peer in (core.id, *peers)}
+        self._deliver(core.id, self._local_update(self.last_event_at[core.id]))
         for peer in peers:
-            self._network.transport.send(peer, ReportAsk(after=self.told_upto[peer]))
+            self._network.transport.send(peer, ReportRequest(after=self.last_event_at[peer]))
 
-    def _asked(self, event: Received) -> None:
-        assert isinstance(event.message, ReportAsk)
+    def _on_request(self, event: Received) -> None:
+        assert isinstance(event.message, ReportRequest)
         after = event.message.after
-        self._network.transport.send(event.peer, ReportAnswer(after=after, news=self._news(after).packed()))
+        self._network.transport.send(
+            event.peer, ReportReply(after=after, news=self._local_update(after).to_bytes())
+        )
 
-    def _answered(self, event: Received) -> None:
-        assert isinstance(event.message, ReportAnswer)
+    def _on_answer(self, event: Received) -> None:
+        assert isinstance(event.message, ReportReply)
         # Ignore answers to outdated requests, which would duplicate or skip events.
-        if self.told_upto.get(event.peer) == event.message.after:
+        if self.last_event_at.get(event.peer) == event.message.after:
             try:
-                self._take(event.peer, MachineNews.unpack(event.message.news))
+                self._deliver(event.peer, MachineUpdate.from_bytes(event.message.news))
             except WireError as error:
                 self._network.rejected(event.peer, error)
 
-    def _take(self, peer: PeerId, update: MachineNews) -> None:
-        identity = self._core.peers.who(peer)
+    def _deliver(self, peer: PeerId, update: MachineUpdate) -> None:
+        identity = self._core.peers.identity_of(peer)
         if update.events:
-            self.told_upto[peer] = update.events[-1].at
-        self.on_news(peer, printable(identity.name) if identity else peer, update)
+            self.last_event_at[peer] = update.events[-1].at
+        self.on_report(peer, printable(identity.name) if identity else peer, update)
 
     # ------------------------------------------------------------------------- this machine's report
-    def _news(self, after: float) -> MachineNews:
+    def _local_update(self, after: float) -> MachineUpdate:
         now = self._driver.clock()
-        if now >= self._made_at + FRESH_S:
-            self._made = MachineReport.model_validate(self._report(now))
-            self._made_at = now
-        return MachineNews(report=self._made, events=self._log.file.after(after))
+        if now >= self._cached_at + CACHE_TTL_S:
+            self._cached_report = MachineReport.model_validate(self._build_report(now))
+            self._cached_at = now
+        return MachineUpdate(report=self._cached_report, events=self._log.file.entries_after(after))
 
-    def _report(self, now: float) -> Row:
+    def _build_report(self, now: float) -> Row:
         state = self._read_state()
         me = self._core.me
-        uplink = me.uplink or (self._core.measured_uplink if self._core.measured_uplink < PLENTY_BPS else 0.0)
+        uplink = me.uplink or (self._core.measured_uplink if self._core.measured_uplink < AMPLE_BPS else 0.0)
         processes = self._processes(state, now)
-        groups = sorted(state["groups"], key=lambda group: not group["ops"])[:MOST_GROUPS]
+        groups = sorted(state["groups"], key=lambda group: not group["ops"])[:MAX_GROUPS]
         teams = {row["job"] for row in state["teams"]}
         return {
             "load": self._load.read(now) | state["traffic"] | {"uplink": uplink, "downlink": me.downlink},
             "counters": {name: count for name, count in state["counters"].items() if isinstance(count, int)},
             "links": [row | self._log.departure(row["peer"]) for row in _links(state)],
-            "processes": list(processes.values())[:MOST_PROCESSES],
-            "groups": [_group(group, processes, group["job"] in teams, now) for group in groups],
+            "processes": list(processes.values())[:MAX_PROCESSES],
+            "groups": [_group_report(group, processes, group["job"] in teams, now) for group in groups],
         }
 
     def _processes(self, state: Row, now: float) -> dict[int, Row]:
@@ -125,9 +127,9 @@ class Reporter:
             if row["machine"] == state["me"]["name"] and row["pid"] in processes:
                 processes[row["pid"]]["state"] = row["phase"]
         for conn in self._ranks.conns.values():
-            process = processes.get(conn.said_pid)
-            if process is not None and conn.stepped is not None:
-                process |= conn.stepped[0].model_dump() | {"told_s_ago": now - conn.stepped[1]}
+            process = processes.get(conn.reported_pid)
+            if process is not None and conn.last_progress is not None:
+                process |= conn.last_progress[0].model_dump() | {"told_s_ago": now - conn.last_progress[1]}
             if process is not None and is_stopped(conn.pid):
                 process["state"] = "stopped"
         return processes
@@ -137,10 +139,10 @@ def _links(state: Row) -> list[Row]:
     links = {row["peer"]: row for row in state["peers"] if row["peer"]}
     members = state["swarm"].get("members", ())
     others = [row for row in members if row["peer"] not in links and row["state"] != "self"]
-    return [*links.values(), *others][: limits.WATCHED]
+    return [*links.values(), *others][: limits.MONITORED_MACHINES]
 
 
-def _group(group: Row, processes: dict[int, Row], is_team: bool, now: float) -> Row:
+def _group_report(group: Row, processes: dict[int, Row], is_team: bool, now: float) -> Row:
     waited = {rank: row["waited_s"] for row in group["waits"]["for"] for rank in row["ranks"]}
     jobs = (processes[rank["pid"]]["job"] for rank in group["ranks"] if rank["pid"] in processes)
     receives = [
@@ -162,5 +164,5 @@ def _group(group: Row, processes: dict[int, Row], is_team: bool, now: float) -> 
         "error": group["error"] if group["state"] == "broken" and not is_team else "",
         "elapsed_s": now - (group["waits"]["began_at"] or now),
         "waited_for_s": waited,
-        "ops": [done[seq] for seq in sorted(done)[-MOST_OPS:]] + (pending + receives)[:MOST_OPS],
+        "ops": [done[seq] for seq in sorted(done)[-MAX_OPS:]] + (pending + receives)[:MAX_OPS],
     }

@@ -24,9 +24,9 @@ from support.peek_samples import full_snapshot
 from support.torchrun import free_port
 
 from frogzmq.config import MAX_SOCKET_PATH, SOCKET_NAME
-from frogzmq.daemon.watch import publisher
-from frogzmq.daemon.watch.publisher import Publisher
-from frogzmq.daemon.watch.subscriber import PUB_SOCKET, Subscriber
+from frogzmq.daemon.monitoring import publisher
+from frogzmq.daemon.monitoring.publisher import Publisher
+from frogzmq.daemon.monitoring.subscriber import PUB_SOCKET, Subscriber
 from frogzmq.wire.published import TOPICS
 
 Heard = list[tuple[str, dict[str, Any]]]
@@ -37,7 +37,7 @@ def hear(subscriber: Subscriber, heard: Heard, until: Callable[[], bool], second
     end = time.monotonic() + seconds
     while not until():
         assert time.monotonic() < end, heard
-        for topic, message in subscriber.news():
+        for topic, message in subscriber.pending_events():
             TOPICS[topic].model_validate(message, strict=True)
             before = [other["n"] for name, other in heard if name == topic]
             assert not before or message["n"] == before[-1] + 1
@@ -170,11 +170,11 @@ def test_who_subscribes_on_the_tcp_port_while_others_are_told_is_not_missed(stag
 
 def test_a_reader_that_is_too_slow_can_tell(stage: Stage) -> None:
     with closing(Subscriber(stage.folder)) as slow:
-        stage.run(lambda: stage.looks > 2 * publisher.QUEUE)  # nobody has to wait for it
+        stage.run(lambda: stage.looks > 2 * publisher.SUBSCRIBER_HWM)  # nobody has to wait for it
         numbers = []
         while not numbers or numbers == list(range(numbers[0], numbers[0] + len(numbers))):
             stage.run(lambda: bool(slow.socket.poll(1)))
-            numbers += [message["n"] for topic, message in slow.news() if topic == "peer"]
+            numbers += [message["n"] for topic, message in slow.pending_events() if topic == "peer"]
 
 
 def test_the_longest_path_will_do_also_after_a_peer_that_was_killed(fleet: Fleet, tmp_path: Path) -> None:
