@@ -256,7 +256,7 @@ class PeerConfig(BaseModel):
     """With `full`, all traffic between machines is encrypted and authenticated. With `control`, tensors are
     sent in plaintext between machines on a local network that all use this setting, and are still verified
     against digests that are sent encrypted. With `off`, nothing is encrypted, so use it only on a trusted
-    network. Also accepted as `secrecy`."""
+    network."""
     bulk_port: Port | None = None
     """TCP port for receiving tensors from the same LAN with less CPU overhead. If it is blocked, tensors use
     `port` instead. Defaults to 29649, or a free port if that one is taken. `0` picks any free port."""
@@ -271,15 +271,13 @@ class PeerConfig(BaseModel):
     kernel allows it. With `system`, all connections use the system default."""
     tcp_mss: Annotated[int, BeforeValidator(_as_tcp_mss), _either_spelling("tcp_mss")] = 0
     """Maximum TCP segment size (MSS) in bytes, such as `1180`. Set it on both machines if a VPN or tunnel
-    between them silently drops large packets (a path MTU black hole). `0` uses the system default. Also
-    accepted as `segment`."""
+    between them silently drops large packets (a path MTU black hole). `0` uses the system default."""
     lanes: Annotated[int, Field(ge=1, le=32)] = 2
     """Number of parallel connections to each other machine for tensor data. It is doubled on lossy paths with
     high latency. On slow links without packet loss, more connections reduce throughput."""
     compression: Annotated[bool, _either_spelling("compression")] = True
     """Compress floating-point tensors losslessly on links slower than 600 Mbit/s. This saves about a sixth of
-    the bytes, or a third for bfloat16. It has no effect with `encryption = "control"`. Also accepted as
-    `packing`."""
+    the bytes, or a third for bfloat16. It has no effect with `encryption = "control"`."""
     workers: Annotated[int, Field(ge=0, le=256)] = 0
     """Number of threads for hashing and reducing. `0` uses one per core, up to eight. With `0` on a two-core
     machine, only large tasks use these threads."""

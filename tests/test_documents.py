@@ -1,4 +1,4 @@
-"""What documents promise: snippets run, commands exist, links lead somewhere, files are where they say."""
+"""The documentation is correct: examples run, commands and files exist, and links resolve."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ from typing import Any
 import pytest
 from typer.main import get_command
 
+import frogzmq
 from frogzmq.cli.main import app
 from frogzmq.cli.service import app as service
+from frogzmq.config import VARIABLES
 from frogzmq.workbench.bench.lab.main import bench as lab_bench
 from frogzmq.workbench.bench.main import app as bench
 from frogzmq.workbench.campaign.main import app as campaign
@@ -25,72 +27,97 @@ from frogzmq.workbench.faults.main import team as lab_team
 from frogzmq.workbench.lab.main import app as lab
 
 ROOT = Path(__file__).parents[1]
+DOCS = ROOT / "docs"
 README = (ROOT / "README.md").read_text()
-PAGES = [ROOT / name for name in ("README.md", "DESIGN.md", "SECURITY.md", "CHANGELOG.md", "peers/README.md")]
-PAGES += sorted((ROOT / "docs").glob("*.md"))
-TREE = re.compile(r"```\nfrogzmq/\n(.*?)```", re.DOTALL)
+PAGES = [*sorted(ROOT.glob("*.md")), ROOT / "peers" / "README.md", *sorted(DOCS.rglob("*.md"))]
+FORMER_NAMES = re.compile(
+    r"\.(leads|epoch_ends|counted|shares|over)\b|\bbatch=|frogzmq\.waiting\b"
+    r"|`(secrecy|packing|segment)`|\b(secrecy|packing|segment) = "
+)
 
 
-def named(path: Path) -> str:
+def relative_name(path: Path) -> str:
     return os.fspath(path.relative_to(ROOT))
 
 
-def commands(text: str) -> Iterator[str]:
-    """Lines of commands: indented by four spaces or more, without their comments; joined where they go on."""
-    joined = text.replace("\\\n", " ")
-    for line in re.findall(r"^ {4,}(\S.*)$", joined, re.MULTILINE):
-        found = re.search(r"(?:^|&& |; (?:do )?|^[A-Z_]+=\S+ )(frogzmq(?: [^#;]*)?)(?:$|#|;)", line)
-        if found and ": " not in found.group(1):
-            yield found.group(1).strip()
+def code_blocks(text: str, language: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
 
 
-# ------------------------------------------------------------------------------ the first screen
-def test_the_first_screen_runs_in_an_empty_folder(tmp_path: Path) -> None:
-    screen = "\n".join(README.splitlines()[:40])
-    script = re.search(r"^    (cat > hello\.py.*? hello\.py)\n\n", screen, re.MULTILINE | re.DOTALL)
-    assert script is not None
-    assert "make demo" in screen
-    assert "make test" in screen
-    typed = re.sub(r"^    ", "", script.group(1), flags=re.MULTILINE)
+def frogzmq_commands(text: str) -> Iterator[str]:
+    """Yield the ``frogzmq`` commands in a page's shell blocks, without comments."""
+    for line in "".join(code_blocks(text, "bash")).replace("\\\n", " ").splitlines():
+        match = re.search(r"(?:^ *|&& |^[A-Z_]+=\S+ )(frogzmq(?: [^#;]*)?)(?:$|#|;)", line)
+        if match:
+            yield match.group(1).strip()
+
+
+def run_shell(script: str, directory: Path) -> str:
+    """Run shell commands as a user with an active virtual environment would, and return their output."""
     env = os.environ | {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-        "FROGZMQ_RUNTIME_DIR": os.fspath(tmp_path / "peer"),
+        "FROGZMQ_RUNTIME_DIR": os.fspath(directory / "peer"),
         "OMP_NUM_THREADS": "1",
     }
     env.pop("PYTHONPATH", None)
-    done = subprocess.run(
+    result = subprocess.run(
         ["bash", "-e"],
-        input=typed,
-        cwd=tmp_path,
+        input=script,
+        cwd=directory,
         env=env,
         text=True,
         capture_output=True,
-        timeout=110,
+        timeout=280,
         check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    promised = re.search(r"Both print `(.*?)`", screen)
-    assert promised is not None
-    assert done.stdout.count(promised.group(1)) == 2, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+# ------------------------------------------------------------------------------ runnable examples
+@pytest.mark.timeout(300)
+def test_the_readmes_first_screen_runs_in_an_empty_directory(tmp_path: Path) -> None:
+    screen = "\n".join(README.splitlines()[:40])
+    install, hello, test = code_blocks(screen, "bash")
+    assert "pip install" in install
+    assert "make test" in test
+    (expected,) = re.findall(r"Both print `(.*?)`", screen)
+    assert run_shell(hello, tmp_path).count(expected) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(("step", "processes"), [(1, 1), (2, 2), (3, 2), (4, 2)])
+def test_the_tutorial_runs_in_an_empty_directory(tmp_path: Path, step: int, processes: int) -> None:
+    """Step 5 needs a second machine. The tests in ``netns`` cover its commands."""
+    tutorial = (DOCS / "tutorial.md").read_text()
+    for code in code_blocks(tutorial, "python"):
+        (tmp_path / code.splitlines()[0].removeprefix("# ")).write_text(code)
+    section = tutorial.partition(f"\n## {step}. ")[2].partition("\n## ")[0]
+    output = run_shell("".join(code_blocks(section, "bash")), tmp_path)
+    results = re.findall(r"accuracy (\S+), parameter checksum (\S+)", output)
+    assert len(results) == processes, output
+    assert len(set(results)) == 1, output
+    assert float(results[0][0]) > 0.9, output
 
 
 # --------------------------------------------------------------------------------- every page
-@pytest.mark.parametrize("page", PAGES, ids=named)
-def test_links_lead_somewhere(page: Path) -> None:
-    for target, part in re.findall(r"\]\(([^)#\s]*)(#[^)\s]*)?\)", page.read_text()):
+@pytest.mark.parametrize("page", PAGES, ids=relative_name)
+def test_links_resolve(page: Path) -> None:
+    for target, anchor in re.findall(r"\]\(([^)#\s]*)(#[^)\s]*)?\)", page.read_text()):
         if target.startswith("http"):
             continue
-        there = page.parent / target if target else page
-        assert there.exists(), target
-        if part:
-            titles = re.findall(r"^#+ (.*)$", there.read_text(), re.MULTILINE)
+        path = page.parent / target if target else page
+        assert path.exists(), target
+        if anchor:
+            titles = re.findall(r"^#+ (.*)$", path.read_text(), re.MULTILINE)
             anchors = {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
-            assert part[1:] in anchors, f"{target}{part}"
+            assert anchor[1:] in anchors, f"{target}{anchor}"
 
 
 @pytest.fixture(scope="module")
-def tree() -> dict[str, Any]:
-    """Every command, and what it hands its arguments on to."""
+def command_tree() -> dict[str, Any]:
+    """All commands by name, including the groups that the CLI loads lazily."""
     if "bench" not in {command.name for command in lab.registered_commands}:
         lab.command("bench")(lab_bench)
         lab.command("team")(lab_team)
@@ -102,53 +129,75 @@ def tree() -> dict[str, Any]:
     }
 
 
-@pytest.mark.parametrize("page", PAGES, ids=named)
-def test_commands_and_their_flags_exist(page: Path, tree: dict[str, Any]) -> None:
-    for line in commands(page.read_text()):
+def test_commands_and_their_flags_exist(command_tree: dict[str, Any]) -> None:
+    lines = [line for page in PAGES for line in frogzmq_commands(page.read_text())]
+    assert len(lines) > 50
+    for line in lines:
         words = shlex.split(line)[1:]
-        known = tree
+        commands = command_tree
         flags = {"--help", "--version"}
-        while words and known and not words[0].startswith("-"):
-            assert words[0] in known, line
-            command = known[words.pop(0)]
-            known = getattr(command, "commands", {})
+        while words and commands and not words[0].startswith("-"):
+            assert words[0] in commands, line
+            command = commands[words.pop(0)]
+            commands = getattr(command, "commands", {})
             flags |= {flag for option in command.params for flag in (*option.opts, *option.secondary_opts)}
         for word in words:
-            if word == "--" or word.endswith(".py"):  # what comes now is the user's own
+            if word == "--" or word.endswith(".py"):  # the remaining arguments belong to the user's script
                 break
             assert not word.startswith("--") or word.partition("=")[0] in flags, f"{word} in: {line}"
 
 
-@pytest.mark.parametrize("page", PAGES, ids=named)
-def test_python_snippets_compile_and_import_what_exists(page: Path) -> None:
-    for code in re.findall(r"^```python\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL):
+@pytest.mark.parametrize("page", PAGES, ids=relative_name)
+def test_python_snippets_compile_and_their_imports_exist(page: Path) -> None:
+    for code in code_blocks(page.read_text(), "python"):
         for node in ast.walk(ast.parse(code)):
             if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("frogzmq"):
                 module = importlib.import_module(node.module or "")
                 assert [alias.name for alias in node.names if not hasattr(module, alias.name)] == []
 
 
-def test_every_page_is_in_the_readmes_table() -> None:
-    assert [page.name for page in (ROOT / "docs").glob("*.md") if f"](docs/{page.name})" not in README] == []
-
-
-# --------------------------------------------------------------------------------- the design
-def test_files_are_where_the_design_says() -> None:
-    text = (ROOT / "DESIGN.md").read_text()
-    tree = TREE.search(text)
-    assert tree is not None
-    outer = inner = Path()
-    for line in tree.group(1).splitlines():
-        indent = len(line) - len(line.lstrip())
-        first = line.split()[0]
-        if indent == 2:
-            outer = inner = Path(first) if first.endswith("/") else Path()
-        elif first.endswith("/"):
-            inner = outer / first
-        assert (ROOT / "frogzmq" / inner).is_dir(), line
-        for name in re.findall(r"(?<![\w/])([a-z_]+\.py)\b", line):
-            assert any((ROOT / "frogzmq" / place / name).exists() for place in (inner, outer)), (
-                f"{name}: {line}"
-            )
-    for path in re.findall(r"`((?:[a-z_]+/)+[a-z_]+(?:\.py)?)`", text):
+@pytest.mark.parametrize("page", PAGES, ids=relative_name)
+def test_variables_and_source_paths_exist(page: Path) -> None:
+    text = page.read_text()
+    assert set(re.findall(r"FROGZMQ_[A-Z]+(?:_[A-Z]+)*", text)) <= set(VARIABLES)
+    pattern = r"`((?:[a-z_]+/)+[a-z_]+\.py)`"
+    if page.name == "DESIGN.md":
+        pattern = r"`((?:[a-z_]+/)*[a-z_]+(?:\.py|/))`"  # also packages and top-level modules
+    for path in re.findall(pattern, text):
         assert (ROOT / "frogzmq" / path).exists() or (ROOT / path).exists(), path
+
+
+def test_the_readme_links_to_every_page() -> None:
+    assert [page for page in DOCS.rglob("*.md") if f"]({relative_name(page)})" not in README] == []
+
+
+def test_docs_and_examples_use_only_current_names() -> None:
+    paths = [*PAGES, *ROOT.glob("examples/*.py"), *ROOT.glob("peers/examples/*.toml")]
+    for path in paths:
+        text = path.read_text().partition("\n## Former names\n")[0]
+        if path.name != "protocol.md":  # wire fields have unrelated meanings
+            assert not FORMER_NAMES.search(text), path
+
+
+# --------------------------------------------------------------------------------- completeness
+@pytest.mark.torch
+def test_the_troubleshooting_page_lists_every_exception() -> None:
+    from frogzmq import errors
+    from frogzmq.backend import errors as backend_errors
+
+    exceptions = {
+        value.__name__
+        for value in (*vars(errors).values(), *vars(backend_errors).values())
+        if isinstance(value, type) and issubclass(value, errors.FrogError)
+    }
+    section = (DOCS / "guides" / "troubleshooting.md").read_text().partition("## Connection errors")[0]
+    assert set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) == exceptions
+
+
+def test_the_api_reference_lists_every_public_name() -> None:
+    from frogzmq import errors
+
+    page = (DOCS / "reference" / "api.md").read_text()
+    documented = set(re.findall(r"^::: frogzmq\.(\w+)$", page, re.MULTILINE))
+    assert "errors" in documented
+    assert set(frogzmq.__all__) - documented - set(vars(errors)) == {"__version__", "waiting"}

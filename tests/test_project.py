@@ -1,4 +1,4 @@
-"""The project as its users meet it: what is in the wheel, what the README promises, what imports what."""
+"""Project-wide checks: packaging, generated documentation, example settings and import rules."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ README = (ROOT / "README.md").read_text()
 SOURCES = sorted((ROOT / "frogzmq").rglob("*.py"))
 
 
-# ------------------------------------------------------------------ what is published
+# ------------------------------------------------------------------ packaging
 def test_public_names_are_pinned() -> None:
     assert sorted(frogzmq.__all__) == [
         "Checkpoint",
@@ -61,7 +61,7 @@ def test_public_names_are_pinned() -> None:
     assert all(getattr(frogzmq, name) is not None for name in frogzmq.__all__)
 
 
-def test_entry_points_name_what_exists() -> None:
+def test_entry_points_exist() -> None:
     groups = PROJECT["project"]["entry-points"]
     for group in ("torch.backends", "torch.distributed.backends"):
         module, _, name = groups[group]["frogzmq"].partition(":")
@@ -73,10 +73,10 @@ def test_importing_the_package_loads_nothing_heavy() -> None:
     code = (
         "import sys, frogzmq; print([m for m in ('torch', 'zmq', 'numpy', 'pydantic') if m in sys.modules])"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True
     )
-    assert done.stdout == "[]\n"
+    assert result.stdout == "[]\n"
 
 
 def test_the_wheel_holds_the_package_and_nothing_else(tmp_path: Path) -> None:
@@ -87,9 +87,9 @@ def test_the_wheel_holds_the_package_and_nothing_else(tmp_path: Path) -> None:
     assert [name for name in names if not name.startswith(("frogzmq/", info))] == []
     assert "frogzmq/py.typed" in names
     assert f"{info}licenses/LICENSE" in names
-    packed = {name for name in names if name.endswith(".py")}
-    example = "frogzmq/workbench/campaign/train_ddp.py"  # what campaigns train is the example itself
-    assert packed == {os.fspath(path.relative_to(ROOT)) for path in SOURCES} | {example}
+    packaged = {name for name in names if name.endswith(".py")}
+    example = "frogzmq/workbench/campaign/train_ddp.py"  # campaigns train the example script
+    assert packaged == {os.fspath(path.relative_to(ROOT)) for path in SOURCES} | {example}
 
 
 def test_the_version_is_written_once_and_has_a_changelog_entry() -> None:
@@ -97,54 +97,50 @@ def test_the_version_is_written_once_and_has_a_changelog_entry() -> None:
     assert f"## {frogzmq.__version__} " in (ROOT / "CHANGELOG.md").read_text()
 
 
-def test_constraints_pin_what_the_project_asks_for() -> None:
+def test_constraints_pin_every_dependency() -> None:
     lines = (ROOT / "constraints.txt").read_text().splitlines()
     pins = dict(line.lower().split("==") for line in lines if line and not line.startswith("#"))
     wanted = list(PROJECT["project"]["dependencies"])
     for extra in PROJECT["project"]["optional-dependencies"].values():
         wanted += extra
     for requirement in wanted:
-        name, _, floor = requirement.partition(">=")
-        assert floor, f"{requirement} has no lower bound"
-        assert _numbers(pins[name.lower()]) >= _numbers(floor), requirement
+        name, _, minimum = requirement.partition(">=")
+        assert minimum, f"{requirement} has no lower bound"
+        assert _numbers(pins[name.lower()]) >= _numbers(minimum), requirement
 
 
 def _numbers(version: str) -> list[int]:
     return [int(part) for part in re.findall(r"\d+", version)]
 
 
-# --------------------------------------------------------------------- what is promised
+# --------------------------------------------------------------------- documentation
 def _targets() -> set[str]:
     return set(re.findall(r"^([a-z]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 
 
-def test_the_readmes_make_commands_exist() -> None:
-    named = set(re.findall(r"(?:`|^    )make ([a-z]+)\b", README, re.MULTILINE))
-    assert {"demo", "test", "check", "bench"} <= named <= _targets()
+def test_documented_make_targets_exist() -> None:
+    text = README + (ROOT / "CONTRIBUTING.md").read_text()
+    documented = set(re.findall(r"(?:`|^)make ([a-z]+)\b", text, re.MULTILINE))
+    assert {"demo", "test", "check", "bench", "docs"} <= documented <= _targets()
 
 
-def test_the_readme_names_variables_that_exist() -> None:
-    assert set(re.findall(r"FROGZMQ_[A-Z]+(?:_[A-Z]+)*", README)) <= set(VARIABLES)
+@pytest.mark.parametrize("tool", ["clidoc.py", "settingsdoc.py"])
+def test_generated_pages_are_up_to_date(tool: str) -> None:
+    command = [sys.executable, os.fspath(ROOT / "tools" / tool), "--check"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stderr
 
 
-def test_the_page_of_settings_is_up_to_date_and_explains_every_one() -> None:
-    tool = [sys.executable, os.fspath(ROOT / "tools" / "settingsdoc.py"), "--check"]
-    done = subprocess.run(tool, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stderr
-    page = (ROOT / "docs" / "SETTINGS.md").read_text()
+def test_the_configuration_page_describes_every_setting() -> None:
+    page = (ROOT / "docs" / "reference" / "configuration.md").read_text()
     assert set(re.findall(r"^\| `(FROGZMQ_[A-Z_]+)`", page, re.MULTILINE)) == set(VARIABLES)
-    peer = page[page.index("## A peer") : page.index("## A lab")]
+    peer = page[page.index("## Peer settings") : page.index("## Lab layouts")]
     rows = re.findall(r"^\| `(\w+)` \| [^|]+ \| (.*?) \|", peer, re.MULTILINE)
     assert [key for key, _ in rows] == list(PeerConfig.model_fields)
     assert all(meaning for _, meaning in rows)
-    lab, scenario = (
-        re.search(r"\n\n((?:    .*\n)+)", page[page.index(title) :])
-        for title in ("## A lab", "## A simulator")
-    )
-    assert lab is not None
-    assert scenario is not None
-    assert len(Layout.model_validate(tomllib.loads(lab[1])).hosts) == 3
-    assert Scenario.model_validate(tomllib.loads(scenario[1])).peers == 1000
+    layout, scenario = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
+    assert len(Layout.model_validate(tomllib.loads(layout)).hosts) == 3
+    assert Scenario.model_validate(tomllib.loads(scenario)).peers == 1000
 
 
 def test_makefile_targets_set_up_the_environment_by_themselves() -> None:
@@ -158,7 +154,7 @@ def test_scripts_are_executable(path: str) -> None:
     assert os.access(ROOT / path, os.X_OK)
 
 
-# ----------------------------------------------------------------------- a fleet as data
+# ----------------------------------------------------------------------- example settings
 @pytest.mark.parametrize("path", sorted((ROOT / "peers" / "examples").glob("*.toml")), ids=lambda p: p.name)
 def test_example_settings_can_be_read(path: Path) -> None:
     settings = load_config(path, {})
@@ -166,11 +162,11 @@ def test_example_settings_can_be_read(path: Path) -> None:
     assert settings != PeerConfig(name=settings.name)
 
 
-def test_every_kind_of_example_is_there() -> None:
+def test_all_example_settings_exist() -> None:
     assert {path.stem for path in (ROOT / "peers" / "examples").iterdir()} == {"lan", "wan", "metered"}
 
 
-# ----------------------------------------------------------------------- how it is built
+# ----------------------------------------------------------------------- code structure
 def test_import_contracts_are_in_force() -> None:
     contracts = {contract["id"]: contract for contract in PROJECT["tool"]["importlinter"]["contracts"]}
     assert set(contracts) == {"layers", "sans-io", "torch-at-the-top", "zmq-in-the-daemon"}
@@ -189,10 +185,10 @@ def test_the_core_loads_no_sockets_threads_or_torch(module: str) -> None:
         f"import sys, frogzmq.{module};"
         "print([m for m in ('zmq', 'torch', 'asyncio', 'frogzmq.daemon') if m in sys.modules])"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True
     )
-    assert done.stdout == "[]\n"
+    assert result.stdout == "[]\n"
 
 
 def code_lines(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
@@ -216,12 +212,12 @@ def test_functions_stay_small() -> None:
     assert long == []
 
 
-def test_every_module_says_what_it_is() -> None:
+def test_every_module_has_a_docstring() -> None:
     assert [str(path) for path in SOURCES if not ast.get_docstring(ast.parse(path.read_text()))] == []
 
 
-def test_no_file_needs_itself_by_way_of_others() -> None:
+def test_there_are_no_import_cycles() -> None:
     graph = grimp.build_graph("frogzmq", cache_dir=None)  # imports for type checkers count as well
     files = graph.modules - {"frogzmq"}
     needs = {name: graph.find_modules_directly_imported_by(name) & files for name in files}
-    TopologicalSorter(needs).prepare()  # its error names the circle
+    TopologicalSorter(needs).prepare()  # raises an error that lists the cycle

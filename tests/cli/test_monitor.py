@@ -226,8 +226,7 @@ def test_stats_count_steps_and_waits(pool: Pool, placement: list[int]) -> None:
     )
     assert fast["steps"] == slow["steps"] == 15
     assert fast["waited_s"] > slow["waited_s"] + 0.5
-    page = (Path(__file__).parents[2] / "docs" / "LOOKING_INSIDE.md").read_text()
-    assert [key for key in fast if f"`{key}`" not in page] == []
+    assert [key for key in fast if f"{key}`" not in frogzmq.stats.__doc__] == []
 
 
 def test_a_machine_without_a_job_keeps_its_round_trips_current(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""WIRE.md says what the code does."""
+"""The protocol reference matches the code."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ _spec.loader.exec_module(wiredoc)
 
 
 def test_it_is_up_to_date() -> None:
-    assert (ROOT / "WIRE.md").read_text() == wiredoc.document(), "run python tools/wiredoc.py"
+    assert (ROOT / "docs" / "reference" / "protocol.md").read_text() == wiredoc.document(), (
+        "run python tools/wiredoc.py"
+    )
 
 
 def test_it_names_every_kind_and_every_limit() -> None:

@@ -1,4 +1,4 @@
-"""docs/EVENTS.md says what ``frogzmq.wire.published`` does, and its example runs."""
+"""The event stream reference matches ``frogzmq.wire.published``, and its example runs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from support.fleet import Fleet
 from frogzmq.wire import published
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "EVENTS.md").read_text()
+PAGE = ROOT / "docs" / "reference" / "events.md"
 _spec = importlib.util.spec_from_file_location("wiredoc", ROOT / "tools" / "wiredoc.py")
 assert _spec is not None
 assert _spec.loader is not None
@@ -23,23 +23,27 @@ _spec.loader.exec_module(wiredoc)
 
 
 def tables() -> str:
-    """The part of the page that follows from the models."""
+    """Return the part of the page that is generated from the models."""
     docs = wiredoc.docs_of(inspect.getsource(published))
     lines = []
     for topic, model in published.TOPICS.items():
         lines += [f"### `{topic}`", "", inspect.cleandoc(model.__doc__ or ""), ""]
         own = [name for name in model.model_fields if name not in published.Published.model_fields]
         rows = [(f"`{name}`", docs[f"{model.__name__}.{name}"]) for name in own]
-        lines += wiredoc.table(("field", "meaning"), *rows)
+        lines += wiredoc.table(("Field", "Meaning"), *rows)
     return "\n".join(lines)
 
 
-def test_the_page_has_every_topic_and_field() -> None:
-    assert tables() in PAGE, f"write this into docs/EVENTS.md:\n{tables()}"
+def test_the_page_has_every_topic_and_field(rewrite: bool) -> None:
+    prose, heading, _ = PAGE.read_text().partition("## Topics\n\n")
+    text = prose + heading + tables()
+    if rewrite:
+        PAGE.write_text(text)
+    assert PAGE.read_text() == text, "run pytest tests/wire/test_published.py --rewrite"
 
 
-def test_the_example_prints_what_a_peer_tells(tmp_path: Path) -> None:
-    (example,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+def test_the_example_prints_events(tmp_path: Path) -> None:
+    (example,) = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
     assert len(example.splitlines()) <= 10
     with Fleet(tmp_path) as fleet:
         peer = fleet.start()

@@ -14,7 +14,8 @@ from support.cells import NEWER
 from support.pool import Pool
 
 pytestmark = pytest.mark.torch
-DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "DTYPES.md"
+DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "reference" / "torch-compatibility.md"
+MARKER = "from here to the end of the page. -->\n\n"
 R = dist.ReduceOp
 OPS = ("SUM", "AVG", "PRODUCT", "MIN", "MAX", "BAND", "BOR", "BXOR", "PREMUL_SUM")
 FACTORS = (0.5, 2.0, -1.0)
@@ -273,15 +274,17 @@ def pattern(cell: Cell, text: str) -> str:
 
 
 def document(table: dict[Cell, str]) -> str:
-    """The text of docs/DTYPES.md."""
+    """Return the generated tables at the end of the PyTorch compatibility page."""
     marks: dict[str, int] = {}
 
     def mark(*cells: Cell) -> str:
         seen: dict[str, list[str]] = {}
         for cell in cells:
             text = table[cell]
-            if text != "right":
-                text = f"refused ({marks.setdefault(pattern(cell, text), len(marks) + 1)})"
+            if text == "right":
+                text = "Yes"
+            else:
+                text = f"No ({marks.setdefault(pattern(cell, text), len(marks) + 1)})"
             seen.setdefault(text, []).append(cell[1])
         if len(seen) == 1:
             return next(iter(seen))
@@ -298,46 +301,23 @@ def document(table: dict[Cell, str]) -> str:
     reductions = rows(lambda name: [mark(*((name, what, op) for what in REDUCERS)) for op in OPS])
     moves = rows(lambda name: [mark(*((name, what, "") for what in calls)) for calls in MOVES.values()])
     lines = [
-        "# What each dtype can do",
+        "### Reductions",
         "",
-        "Written by `pytest tests/backend/collectives/test_dtypes.py --rewrite`, from three ranks on two",
-        "machines; the same test checks it.",
-        "*right*: equal to what torch gives for the same tensors in one process (numpy",
-        "for uint16, uint32 and uint64, which torch cannot add on a CPU), on every rank. *refused (n)*: an",
-        "error before anything is sent, with text n below. Calls that differ from the others are named.",
-        "",
-        "- Integers wrap around as torch's addition does: uint8 200 + 100 = 44, int8 120 + 100 = -36.",
-        "- AVG of integers is cut toward zero, as NCCL does (Gloo refuses it): of 3 and 4 it is 3, of -3",
-        "  and -4 it is -3. The sum is taken first, and wraps as any other. bool has no average.",
-        "- PREMUL_SUM (`torch.distributed._make_nccl_premul_sum(factor)`, a number or a tensor of one",
-        "  element): each rank multiplies its tensor by its own factor before it gives it, as with NCCL. The",
-        "  factor is rounded to the dtype, the product once; then it is a SUM.",
-        "- bool: SUM, MAX and BOR mean *or*; PRODUCT, MIN and BAND mean *and*; BXOR is *exclusive or*.",
-        "- float16, bfloat16, complex32 and float8 reduce in float32, rounding to nearest even once a level.",
-        "- bcomplex32, which torch has from 2.14 on, is moved; only `all_reduce` reduces it, as bfloat16.",
-        "- What is too large for float8 becomes what torch 2.13 makes of it: infinity in e5m2, the largest",
-        "  value (448) in e4m3fn, NaN in the two fnuz. float8_e8m0fnu holds scales (no zero, no sign) and",
-        "  is only moved.",
-        "- Every dtype moves whose bytes are all there is to it. A quantised tensor has a scale beside them",
-        "  and is refused by name, as are sparse, nested and meta tensors.",
-        "- NaN wins in MIN and MAX, as in `torch.minimum` and `torch.maximum`.",
-        "- `all_reduce` of complex numbers is of their real and imaginary parts (torch hands them over so).",
-        "",
-        "## Reduced: `all_reduce`, `reduce`, `reduce_scatter`, `reduce_scatter_tensor`",
+        "This table covers `all_reduce`, `reduce`, `reduce_scatter` and `reduce_scatter_tensor`.",
         "",
         f"| dtype | {' | '.join(OPS)} |",
         "|---" * (len(OPS) + 1) + "|",
         *reductions,
         "",
-        "## Moved",
+        "### Transfers",
         "",
-        "`all_gather` with `all_gather_into_tensor`, `all_to_all` with `all_to_all_single`.",
+        "`all_gather` includes `all_gather_into_tensor`, and `all_to_all` includes `all_to_all_single`.",
         "",
         f"| dtype | {' | '.join(MOVES)} |",
         "|---" * (len(MOVES) + 1) + "|",
         *moves,
         "",
-        "## Texts of refusals",
+        "### Error messages",
         "",
         *(f"{number}. `{text}`" for text, number in marks.items()),
     ]
@@ -345,8 +325,8 @@ def document(table: dict[Cell, str]) -> str:
 
 
 def test_the_document_is_up_to_date(table: dict[Cell, str], rewrite: bool) -> None:
-    text = document(table)
+    prose, marker, _ = DOCUMENT.read_text().partition(MARKER)
+    text = prose + marker + document(table)
     if rewrite:
-        DOCUMENT.parent.mkdir(exist_ok=True)
         DOCUMENT.write_text(text)
     assert DOCUMENT.read_text() == text, "run pytest tests/backend/collectives/test_dtypes.py --rewrite"
