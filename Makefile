@@ -1,6 +1,6 @@
-# Every target sets up .venv by itself when it is missing. Only Python 3.11 or later is needed:
+# Every target creates .venv if it is missing. Only Python 3.11 or later is needed:
 #   make demo PYTHON=/path/to/python3.12     uses another interpreter for the new .venv
-#   make test ARGS='-k wire'                 hands arguments on
+#   make test ARGS='-k wire'                 passes arguments to the command
 #   make test JOBS=4                         runs that many test files at a time (default: 3, and 2 for soak)
 #   make test ARGS=--cold-start              starts a new interpreter for every process instead of forking
 PYTHON ?= python3
@@ -10,6 +10,7 @@ JOBS ?=
 BIN = $(VENV)/bin
 STAMP = $(VENV)/.frogzmq-installed
 ECOSYSTEM = $(VENV)/.frogzmq-ecosystem
+DOCS = $(VENV)/.frogzmq-docs
 
 all: test
 
@@ -28,6 +29,9 @@ check: $(STAMP)
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
+docs: $(DOCS)
+	$(BIN)/mkdocs build --strict $(ARGS)
+
 bench: $(STAMP)
 	@$(BIN)/frogzmq bench $(ARGS)
 	$(if $(ARGS),,@$(BIN)/frogzmq bench --collectives)
@@ -38,20 +42,24 @@ format: $(STAMP)
 
 $(STAMP): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-	  { echo 'frogzmq needs Python 3.11 or later; name one with: make ... PYTHON=/path/to/python3' >&2; exit 1; }
-	@echo 'setting up $(VENV) (once; it installs PyTorch, which takes a few minutes)'
+	  { echo 'frogzmq needs Python 3.11 or later. Select an interpreter with: make ... PYTHON=/path/to/python3' >&2; exit 1; }
+	@echo 'Setting up $(VENV). This installs PyTorch, which takes a few minutes the first time.'
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV) || \
 	  { rm -rf $(VENV); echo 'python3 -m venv failed; on Debian and Ubuntu: apt install python3-venv' >&2; exit 1; }
 	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[torch,dev]'
 	@touch $(STAMP)
 
-# Accelerate, Lightning and such: heavy, and only the long tests need them. torch is there already.
+# Accelerate, Lightning and Transformers are large, and only the long tests need them.
 $(ECOSYSTEM): $(STAMP)
 	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[torch,ecosystem]'
 	@touch $(ECOSYSTEM)
 
+$(DOCS): $(STAMP)
+	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[docs]'
+	@touch $(DOCS)
+
 clean:
-	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
 	find frogzmq tests tools examples -name __pycache__ -type d -prune -exec rm -rf {} +
 
-.PHONY: all demo test soak check bench format clean
+.PHONY: all demo test soak check docs bench format clean

@@ -1,0 +1,88 @@
+site_name: frogzmq
+site_description: A fault-tolerant, serverless torch.distributed backend for heterogeneous machines and slow links
+strict: true
+
+theme:
+  name: material
+  font: false
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+    - search.highlight
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      primary: teal
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      primary: teal
+
+hooks:
+  - tools/mkdocs_hooks.py
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: ["."]
+          options:
+            docstring_section_style: list
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_full_path: false
+            show_root_heading: true
+            show_source: false
+
+markdown_extensions:
+  - admonition
+  - toc:
+      permalink: true
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
+validation:
+  absolute_links: warn
+  anchors: warn
+  omitted_files: warn
+  unrecognized_links: warn
+
+not_in_nav: |
+  /repository/
+
+nav:
+  - Overview: index.md
+  - tutorial.md
+  - Guides:
+      - guides/launching.md
+      - guides/networking.md
+      - guides/fault-tolerance.md
+      - guides/low-bandwidth.md
+      - guides/frameworks.md
+      - guides/hardware.md
+      - guides/monitoring.md
+      - guides/troubleshooting.md
+  - Reference:
+      - reference/api.md
+      - reference/cli.md
+      - reference/configuration.md
+      - reference/torch-compatibility.md
+      - reference/reproducibility.md
+      - reference/events.md
+      - reference/protocol.md
+      - benchmarks.md
+      - glossary.md
+  - Development:
+      - repository/CONTRIBUTING.md
+      - repository/DESIGN.md
+      - development/membership.md
+      - development/testbed.md
+      - repository/SECURITY.md
+      - repository/CHANGELOG.md
