@@ -29,8 +29,9 @@ check: $(STAMP)
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
+# mkdocstrings looks for ruff on the PATH to format signatures.
 docs: $(DOCS)
-	$(BIN)/mkdocs build --strict $(ARGS)
+	PATH="$(abspath $(BIN)):$$PATH" mkdocs build --strict $(ARGS)
 
 bench: $(STAMP)
 	@$(BIN)/frogzmq bench $(ARGS)

@@ -191,25 +191,24 @@ def test_the_core_loads_no_sockets_threads_or_torch(module: str) -> None:
     assert result.stdout == "[]\n"
 
 
-def code_lines(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
-    """The length of a function without its docstring and the docstrings of its attributes."""
-    docstrings = [
-        node
-        for node in ast.walk(function)
-        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+def long_functions(path: Path) -> list[str]:
+    """Return the functions whose bodies have 60 or more lines of code. Documentation does not count."""
+    source = path.read_text()
+    nodes = list(ast.walk(ast.parse(source)))
+    code = {n for n, line in enumerate(source.splitlines(), 1) if line.strip()[:1] not in ("", "#")}
+    for node in nodes:
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+            code -= set(range(node.lineno, node.end_lineno + 1))
+    return [
+        f"{path.relative_to(ROOT)}:{node.lineno} {node.name}"
+        for node in nodes
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        and len(code.intersection(range(node.body[0].lineno, node.end_lineno + 1))) >= 60
     ]
-    documented = sum(node.end_lineno - node.lineno + 1 for node in docstrings)
-    return function.end_lineno - function.lineno + 1 - documented
 
 
 def test_functions_stay_small() -> None:
-    long = [
-        f"{path.relative_to(ROOT)}:{node.lineno} {node.name}"
-        for path in SOURCES
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and code_lines(node) > 70
-    ]
-    assert long == []
+    assert [name for path in SOURCES for name in long_functions(path)] == []
 
 
 def test_every_module_has_a_docstring() -> None:
