@@ -1,4 +1,4 @@
-"""Large ops cut into chunks: whatever their sizes, every rank gets what the op gives it."""
+"""The chunked intranode algorithms give every rank the correct result, for inputs of any size."""
 
 from __future__ import annotations
 
@@ -21,36 +21,41 @@ CHUNK = 256
 
 @pytest.fixture(autouse=True, scope="module")
 def small_chunks() -> object:
-    """So that a few numbers make several."""
+    """Shrink the chunk size, so that small inputs span several chunks."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(intranode, "CHUNK_BYTES", CHUNK)
         yield
 
 
-def run(descriptor: Descriptor, inputs: list[np.ndarray], parted: bool) -> list[bytes | None]:
-    """What each rank gets; ``parted``: in one array for each rank that it hears from."""
+def run(descriptor: Descriptor, inputs: list[np.ndarray], split_output: bool) -> list[bytes | None]:
+    """Run the operation and return each rank's result.
+
+    With ``split_output``, each result is written to one array per source rank instead of a single array.
+    """
     world = len(inputs)
     host = Machine(PeerId(""), tuple(range(world)))
     plan = make_plan(descriptor, (host,), Mode.AUTO, Order.MACHINE, chunk_bytes=1 << 18, small_bytes=1 << 16)
-    each = [make_algorithm(descriptor, rank, world, shard_kernel(plan)) for rank in range(world)]
-    gets = [descriptor.output_bytes(rank, world) for rank in range(world)]
-    sinks = [[np.zeros(size, np.uint8)] if size >= 0 else [] for size in gets]
-    if parted:
+    algorithms = [make_algorithm(descriptor, rank, world, shard_kernel(plan)) for rank in range(world)]
+    output_sizes = [descriptor.output_bytes(rank, world) for rank in range(world)]
+    sinks = [[np.zeros(size, np.uint8)] if size >= 0 else [] for size in output_sizes]
+    if split_output:
         total = descriptor.nbytes * (1 if descriptor.splits else world)
-        cuts = list(accumulate(descriptor.input_bytes(rank, world) for rank in range(world)))[:-1]
-        sinks = [np.split(np.zeros(total, np.uint8), cuts) if size >= 0 else [] for size in gets]
-    rooms = [algorithm.output_views(sink) for algorithm, sink in zip(each, sinks, strict=True)]
-    assert len({algorithm.steps for algorithm in each}) == 1
-    places = np.zeros((2, world, CHUNK), np.uint8)
-    for step in range(-1, each[0].steps):
-        for algorithm, src, place in zip(each, inputs, places[(step + 1) % 2], strict=True):
-            algorithm.write_chunk(src, step + 1, place)
+        boundaries = list(accumulate(descriptor.input_bytes(rank, world) for rank in range(world)))[:-1]
+        sinks = [
+            np.split(np.zeros(total, np.uint8), boundaries) if size >= 0 else [] for size in output_sizes
+        ]
+    outputs = [algorithm.output_views(sink) for algorithm, sink in zip(algorithms, sinks, strict=True)]
+    assert len({algorithm.steps for algorithm in algorithms}) == 1
+    buffers = np.zeros((2, world, CHUNK), np.uint8)
+    for step in range(-1, algorithms[0].steps):
+        for algorithm, src, buffer in zip(algorithms, inputs, buffers[(step + 1) % 2], strict=True):
+            algorithm.write_chunk(src, step + 1, buffer)
         if step >= 0:
-            chunks = list(places[step % 2])
-            for algorithm, src in zip(each, inputs, strict=True):
+            chunks = list(buffers[step % 2])
+            for algorithm, src in zip(algorithms, inputs, strict=True):
                 algorithm.reduce(src, step, chunks)
-            for algorithm, src, room in zip(each, inputs, rooms, strict=True):
-                algorithm.read_chunk(src, step, chunks, room)
+            for algorithm, src, output in zip(algorithms, inputs, outputs, strict=True):
+                algorithm.read_chunk(src, step, chunks, output)
     return [b"".join(part.tobytes() for part in sink) if sink else None for sink in sinks]
 
 
@@ -65,12 +70,12 @@ def test_every_rank_gets_its_result(data: st.DataObject) -> None:
         .astype(np.float32)
         for rank in range(world)
     ]
-    parted = descriptor.kind in (OpKind.ALL_GATHER, OpKind.GATHER) and data.draw(st.booleans())
-    got = run(descriptor, [each.view(np.uint8) for each in inputs], parted)
-    assert got == results(descriptor, inputs, [range(world)])
+    split_output = descriptor.kind in (OpKind.ALL_GATHER, OpKind.GATHER) and data.draw(st.booleans())
+    actual = run(descriptor, [array.view(np.uint8) for array in inputs], split_output)
+    assert actual == results(descriptor, inputs, [range(world)])
 
 
-def test_a_result_that_does_not_fit_is_refused() -> None:
+def test_output_buffers_of_the_wrong_size_are_rejected() -> None:
     descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (5,))
     algorithm = make_algorithm(descriptor, 0, 2, lambda out, inputs: None)
     assert algorithm.output_views([np.zeros(9, np.uint8)]) is None
@@ -78,12 +83,12 @@ def test_a_result_that_does_not_fit_is_refused() -> None:
     assert algorithm.output_views([np.zeros(10, np.uint8)]) is not None
 
 
-def test_who_reads_nothing_has_no_room() -> None:
-    for kind, reader in ((OpKind.REDUCE, 1), (OpKind.GATHER, 1), (OpKind.BROADCAST, 0)):
+def test_only_ranks_that_receive_a_result_accept_an_output_buffer() -> None:
+    for kind, receiver in ((OpKind.REDUCE, 1), (OpKind.GATHER, 1), (OpKind.BROADCAST, 0)):
         for rank in (0, 1):
             algorithm = make_algorithm(
                 Descriptor(kind, ReduceOp.NONE, "uint8", (9,), 1), rank, 2, lambda out, inputs: None
             )
-            room = np.zeros(18 if kind == OpKind.GATHER else 9, np.uint8)
-            assert (algorithm.output_views([room]) is not None) == (rank == reader)
-            assert (algorithm.output_views([]) is not None) == (rank != reader)
+            output = np.zeros(18 if kind == OpKind.GATHER else 9, np.uint8)
+            assert (algorithm.output_views([output]) is not None) == (rank == receiver)
+            assert (algorithm.output_views([]) is not None) == (rank != receiver)

@@ -1,4 +1,4 @@
-"""Blocks that something stands in come back exactly once, whoever is done first."""
+"""A block in use returns to the pool exactly once, after it has been both written and consumed."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from frogzmq.memory.client import BlocksInUse, LeasedBlock, LeasePool
 from frogzmq.wire.local import LeaseReply
 
 
-def pool_with(count: int) -> tuple[LeasePool, list[LeasedBlock]]:
+def pool_with_blocks(count: int) -> tuple[LeasePool, list[LeasedBlock]]:
     pool = LeasePool(lambda datagram: None)
     for number in range(count):
         pool.on_leased(LeaseReply(number, 0, number << 20, 1 << 20))
@@ -17,15 +17,15 @@ def pool_with(count: int) -> tuple[LeasePool, list[LeasedBlock]]:
     return pool, [block for block in blocks if block is not None]
 
 
-@pytest.mark.parametrize("first", ["written", "done"])
-def test_a_block_comes_back_when_it_is_written_and_not_needed(first: str) -> None:
-    pool, [block] = pool_with(1)
+@pytest.mark.parametrize("first", ["written", "consumed"])
+def test_block_is_freed_once_written_and_consumed_in_either_order(first: str) -> None:
+    pool, [block] = pool_with_blocks(1)
     freed: list[int] = []
     blocks = BlocksInUse(pool, lambda: freed.append(1))
     key = (3, 1)
     blocks.hold(9, key, block)
     assert blocks.held(9) == (1, 1 << 20)
-    for step in (first, "done" if first == "written" else "written"):
+    for step in (first, "consumed" if first == "written" else "written"):
         assert pool.take(100) is None
         assert not freed
         blocks.mark_written(9, key) if step == "written" else blocks.mark_consumed(9, key)
@@ -34,8 +34,8 @@ def test_a_block_comes_back_when_it_is_written_and_not_needed(first: str) -> Non
     assert freed == [1]
 
 
-def test_what_is_not_held_is_ignored() -> None:
-    pool, [one, two] = pool_with(2)
+def test_notifications_for_unknown_blocks_are_ignored() -> None:
+    pool, [one, two] = pool_with_blocks(2)
     freed: list[int] = []
     blocks = BlocksInUse(pool, lambda: freed.append(1))
     blocks.hold(1, (0, 1), one)
@@ -47,5 +47,5 @@ def test_what_is_not_held_is_ignored() -> None:
     assert not freed
     blocks.mark_consumed(1, (0, 1))
     blocks.mark_consumed(1, (0, 1))
-    assert freed == [1], "twice is once"
+    assert freed == [1], "a repeated notification must not free the block again"
     assert (blocks.held(1), blocks.held(2)) == ((0, 0), (1, 1 << 20))

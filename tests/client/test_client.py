@@ -1,4 +1,4 @@
-"""The client against a small peer: ops, window, failures, ends. No torch."""
+"""Tests of the client against a fake peer, without torch: operations, flow control, failures and shutdown."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from support.fakepeer import FakePeer, join_request
 from support.ranks import ROOT, machine_dirs
 
 from frogzmq.client import Client, GroupHandle
-from frogzmq.client import group as series
+from frogzmq.client import group as group_module
 from frogzmq.client.connection import PeerConnection
 from frogzmq.client.group import COPY_STEP_BYTES
 from frogzmq.client.options import Options, options_from
@@ -40,20 +40,20 @@ from frogzmq.wire.limits import OPS_IN_FLIGHT
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
+def runtime_dir() -> Iterator[Path]:
     (path,) = machine_dirs(1)
     yield path
-    shutil.rmtree(path, ignore_errors=True)  # its arena stands in it, and may have been cleared with it
+    shutil.rmtree(path, ignore_errors=True)  # The peer may already have removed it along with its arena.
 
 
 @pytest.fixture
-def peer(folder: Path) -> Iterator[FakePeer]:
-    with FakePeer(folder) as peer:
+def peer(runtime_dir: Path) -> Iterator[FakePeer]:
+    with FakePeer(runtime_dir) as peer:
         yield peer
 
 
-def join_all(folder: Path, size: int, timeout_s: float = 20.0) -> list[GroupHandle]:
-    clients = [Client(folder) for _ in range(size)]
+def join_all(runtime_dir: Path, size: int, timeout_s: float = 20.0) -> list[GroupHandle]:
+    clients = [Client(runtime_dir) for _ in range(size)]
     groups: dict[int, GroupHandle] = {}
 
     def join(rank: int) -> None:
@@ -76,26 +76,26 @@ def all_reduce(n: int, dtype: str = "float32") -> Descriptor:
     return Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, dtype, (n,))
 
 
-def give(group: GroupHandle, n: int, value: float, **options: object):
-    """Post an all_reduce of ``n`` values; returns the op and the array for its result."""
+def post_all_reduce(group: GroupHandle, n: int, value: float, **options: object):
+    """Post an all-reduce of ``n`` copies of ``value``, and return the operation and its output array."""
     data = np.full(n, value, np.float32)
     out = np.zeros(n, np.float32)
     return group.post(all_reduce(n), data.view(np.uint8), [out.view(np.uint8)], **options), out
 
 
 @pytest.mark.parametrize("n", [0, 1, 7, 1000, 100_003, 5_000_000])
-def test_all_reduce_of_every_size(folder: Path, peer: FakePeer, n: int) -> None:
-    groups = join_all(folder, 2)
-    ops = [give(group, n, rank + 1.0) for rank, group in enumerate(groups)]
+def test_all_reduce_of_every_size(runtime_dir: Path, peer: FakePeer, n: int) -> None:
+    groups = join_all(runtime_dir, 2)
+    ops = [post_all_reduce(group, n, rank + 1.0) for rank, group in enumerate(groups)]
     for op, out in ops:
         op.wait(20)
         assert (out == 3.0).all()
     close_all(groups)
 
 
-def test_large_contribution_is_announced_while_it_is_copied(folder: Path, peer: FakePeer) -> None:
-    groups = join_all(folder, 1)
-    op, _ = give(groups[0], 5_000_000, 1.0)
+def test_large_contribution_reports_progress_while_it_is_copied(runtime_dir: Path, peer: FakePeer) -> None:
+    groups = join_all(runtime_dir, 1)
+    op, _ = post_all_reduce(groups[0], 5_000_000, 1.0)
     op.wait(20)
     post = peer.said(w.Post)[0]
     assert (post.nbytes, post.ready) == (20_000_000, COPY_STEP_BYTES)
@@ -105,8 +105,8 @@ def test_large_contribution_is_announced_while_it_is_copied(folder: Path, peer: 
     close_all(groups)
 
 
-def test_result_goes_to_several_sinks_in_order(folder: Path, peer: FakePeer) -> None:
-    groups = join_all(folder, 1)
+def test_result_fills_multiple_output_buffers_in_order(runtime_dir: Path, peer: FakePeer) -> None:
+    groups = join_all(runtime_dir, 1)
     data = np.arange(100_000, dtype=np.uint8)
     sinks = [np.zeros(n, np.uint8) for n in (1, 0, 49_999, 50_000)]
     descriptor = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "uint8", (100_000,))
@@ -115,10 +115,10 @@ def test_result_goes_to_several_sinks_in_order(folder: Path, peer: FakePeer) -> 
     close_all(groups)
 
 
-def test_ops_beyond_the_window_queue_and_complete(folder: Path, peer: FakePeer) -> None:
+def test_ops_beyond_the_window_queue_and_complete(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
-    groups = join_all(folder, 1)
-    ops = [give(groups[0], 10, float(i)) for i in range(3 * OPS_IN_FLIGHT)]
+    groups = join_all(runtime_dir, 1)
+    ops = [post_all_reduce(groups[0], 10, float(i)) for i in range(3 * OPS_IN_FLIGHT)]
     deadline = time.monotonic() + 10
     while len(peer.held) < OPS_IN_FLIGHT and time.monotonic() < deadline:
         time.sleep(0.01)
@@ -131,10 +131,10 @@ def test_ops_beyond_the_window_queue_and_complete(folder: Path, peer: FakePeer) 
     close_all(groups)
 
 
-def test_ctrl_c_while_a_rank_leaves_does_not_keep_it_in_the_group(folder: Path, peer: FakePeer) -> None:
-    groups = join_all(folder, 2)
-    for value in (1.0, 2.0):  # the second waits for the first, and that for the other rank
-        give(groups[0], 4, value, fence=True)
+def test_rank_leaves_the_group_even_if_close_is_interrupted(runtime_dir: Path, peer: FakePeer) -> None:
+    groups = join_all(runtime_dir, 2)
+    for value in (1.0, 2.0):  # The second operation waits for the first, which waits for the other rank.
+        post_all_reduce(groups[0], 4, value, fence=True)
     main = threading.main_thread().ident
     assert main is not None
     threading.Timer(0.3, signal.pthread_kill, (main, signal.SIGINT)).start()
@@ -144,10 +144,10 @@ def test_ctrl_c_while_a_rank_leaves_does_not_keep_it_in_the_group(folder: Path, 
     close_all(groups)
 
 
-def test_fence_waits_for_earlier_ops(folder: Path, peer: FakePeer) -> None:
+def test_fence_waits_for_earlier_ops(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
-    groups = join_all(folder, 1)
-    first, _ = give(groups[0], 10, 1.0)
+    groups = join_all(runtime_dir, 1)
+    first, _ = post_all_reduce(groups[0], 10, 1.0)
     barrier = groups[0].post(Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,)), fence=True)
     time.sleep(0.3)
     assert [m.seq for m in peer.said(w.Post)] == [1]
@@ -158,32 +158,32 @@ def test_fence_waits_for_earlier_ops(folder: Path, peer: FakePeer) -> None:
     close_all(groups)
 
 
-def test_callbacks_run_once_without_anyone_waiting(folder: Path, peer: FakePeer) -> None:
-    groups = join_all(folder, 2)
-    ops = [give(group, 100_000, 1.0) for group in groups]
-    seen: list[int] = []
-    all_in = threading.Event()
+def test_callbacks_run_once_without_a_call_to_wait(runtime_dir: Path, peer: FakePeer) -> None:
+    groups = join_all(runtime_dir, 2)
+    ops = [post_all_reduce(group, 100_000, 1.0) for group in groups]
+    completed: list[int] = []
+    all_done = threading.Event()
 
-    def watcher(op: object) -> None:
-        seen.append(op.seq)
-        if len(seen) == 2:
-            all_in.set()
+    def on_done(op: object) -> None:
+        completed.append(op.seq)
+        if len(completed) == 2:
+            all_done.set()
 
     for op, _ in ops:
-        op.add_done_callback(watcher)
-    assert all_in.wait(20)
-    assert seen == [1, 1]
+        op.add_done_callback(on_done)
+    assert all_done.wait(20)
+    assert completed == [1, 1]
     assert all((out == 2.0).all() for _, out in ops)
-    late: list[int] = []
-    ops[0][0].add_done_callback(lambda op: late.append(op.seq))
-    assert late == [1]
+    late_calls: list[int] = []
+    ops[0][0].add_done_callback(lambda op: late_calls.append(op.seq))
+    assert late_calls == [1]
     close_all(groups)
 
 
-def test_many_threads_wait_for_one_op(folder: Path, peer: FakePeer) -> None:
+def test_many_threads_wait_for_one_op(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
-    groups = join_all(folder, 1)
-    op, out = give(groups[0], 10, 4.0)
+    groups = join_all(runtime_dir, 1)
+    op, out = post_all_reduce(groups[0], 10, 4.0)
     errors: list[BaseException] = []
 
     def wait() -> None:
@@ -205,11 +205,11 @@ def test_many_threads_wait_for_one_op(folder: Path, peer: FakePeer) -> None:
     close_all(groups)
 
 
-def test_short_wait_leaves_the_op_going_on(folder: Path, peer: FakePeer) -> None:
+def test_wait_timeout_does_not_cancel_the_op(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
     peer.explanation = "rank 9 has not called it"
-    groups = join_all(folder, 1)
-    op, out = give(groups[0], 10, 1.0)
+    groups = join_all(runtime_dir, 1)
+    op, out = post_all_reduce(groups[0], 10, 1.0)
     with pytest.raises(DeadlineExceeded, match="op 1 .*all_reduce.*rank 9 has not called it"):
         op.wait(0.05)
     peer.release()
@@ -218,37 +218,37 @@ def test_short_wait_leaves_the_op_going_on(folder: Path, peer: FakePeer) -> None
     close_all(groups)
 
 
-def test_ops_own_timeout_names_who_is_missing_and_breaks_the_group(folder: Path, peer: FakePeer) -> None:
+def test_op_timeout_names_the_missing_rank_and_breaks_the_group(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
     peer.explanation = "rank 9 has not called it"
-    groups = join_all(folder, 1)
-    op, _ = give(groups[0], 10, 1.0, timeout_s=0.3)
+    groups = join_all(runtime_dir, 1)
+    op, _ = post_all_reduce(groups[0], 10, 1.0, timeout_s=0.3)
     with pytest.raises(DeadlineExceeded, match=r"op 1 of group 'test'.*float32\[10\].*rank 9 has not"):
         op.wait()
     with pytest.raises(DeadlineExceeded):
-        give(groups[0], 10, 1.0)
+        post_all_reduce(groups[0], 10, 1.0)
     leave = peer.said(w.Leave)[0]
     assert not leave.clean
     assert "DeadlineExceeded" in leave.reason
     close_all(groups)
 
 
-def test_timeout_is_noticed_though_nobody_waits(folder: Path, peer: FakePeer) -> None:
+def test_op_times_out_without_a_call_to_wait(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
-    groups = join_all(folder, 1)
+    groups = join_all(runtime_dir, 1)
     failed = threading.Event()
-    op, _ = give(groups[0], 10, 1.0, timeout_s=0.3)
+    op, _ = post_all_reduce(groups[0], 10, 1.0, timeout_s=0.3)
     op.add_done_callback(lambda _: failed.set())
     assert failed.wait(10)
     assert isinstance(op.error, DeadlineExceeded)
     close_all(groups)
 
 
-def test_failure_hits_ops_from_its_number_on(folder: Path, peer: FakePeer) -> None:
+def test_failure_affects_later_ops_but_not_earlier_ones(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
-    groups = join_all(folder, 1)
-    first, out = give(groups[0], 10, 1.0)
-    second, untouched = give(groups[0], 10, 1.0)
+    groups = join_all(runtime_dir, 1)
+    first, out = post_all_reduce(groups[0], 10, 1.0)
+    second, untouched = post_all_reduce(groups[0], 10, 1.0)
     while len(peer.held) < 2:
         time.sleep(0.01)
     peer.fail(2, "RankLost", "rank 3 was killed")
@@ -258,95 +258,97 @@ def test_failure_hits_ops_from_its_number_on(folder: Path, peer: FakePeer) -> No
         second.wait()
     assert not untouched.any()
     with pytest.raises(RankLost):
-        give(groups[0], 10, 1.0)
+        post_all_reduce(groups[0], 10, 1.0)
     peer.release()
     first.wait(20)
     assert out[0] == 1.0
     close_all(groups)
 
 
-def test_an_op_in_segments_fails_as_a_whole(
-    folder: Path, peer: FakePeer, monkeypatch: pytest.MonkeyPatch
+def test_segmented_op_fails_as_soon_as_one_segment_fails(
+    runtime_dir: Path, peer: FakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first segments have been called by all, and may take minutes on a thin line."""
-    monkeypatch.setattr(series, "SEGMENT_BYTES", 1 << 20)
+    """The error is raised without waiting for earlier segments, which may take minutes on a slow link."""
+    monkeypatch.setattr(group_module, "SEGMENT_BYTES", 1 << 20)
     peer.hold = True
-    groups = join_all(folder, 1)
-    before, _ = give(groups[0], 10, 1.0)
-    large, out = give(groups[0], 1 << 20, 1.0)
+    groups = join_all(runtime_dir, 1)
+    earlier, _ = post_all_reduce(groups[0], 10, 1.0)
+    large, out = post_all_reduce(groups[0], 1 << 20, 1.0)
     peer.fail(4, "RankLost", "rank 3 was killed")
     with pytest.raises(RankLost, match="rank 3 was killed"):
         large.wait(10)
     peer.hold = False
     peer.release()
-    before.wait(10)
-    assert not out.any()  # what comes of its first segments is not written any more
+    earlier.wait(10)
+    assert not out.any()  # Results of the earlier segments are discarded after the failure.
     close_all(groups)
 
 
-def test_lost_peer_fails_everything(folder: Path, peer: FakePeer) -> None:
+def test_losing_the_peer_fails_pending_and_new_ops(runtime_dir: Path, peer: FakePeer) -> None:
     peer.hold = True
-    groups = join_all(folder, 1)
-    op, _ = give(groups[0], 10, 1.0)
+    groups = join_all(runtime_dir, 1)
+    op, _ = post_all_reduce(groups[0], 10, 1.0)
     threading.Timer(0.2, peer.kill).start()
     with pytest.raises(PeerUnreachable, match="this machine's peer"):
         op.wait(20)
     with pytest.raises(PeerUnreachable):
-        give(groups[0], 10, 1.0)
+        post_all_reduce(groups[0], 10, 1.0)
     close_all(groups)
 
 
-def test_full_arena_fails_the_op_and_tells_the_others(folder: Path) -> None:
-    with FakePeer(folder, max_lease=1 << 20) as peer:
-        groups = join_all(folder, 1)
-        op, _ = give(groups[0], 1_000_000, 1.0)
+def test_full_arena_fails_the_op_and_reports_the_reason_to_the_peer(runtime_dir: Path) -> None:
+    with FakePeer(runtime_dir, max_lease=1 << 20) as peer:
+        groups = join_all(runtime_dir, 1)
+        op, _ = post_all_reduce(groups[0], 1_000_000, 1.0)
         with pytest.raises(StoreFull, match="the arena is full"):
             op.wait(20)
         close_all(groups)
         assert "StoreFull" in peer.said(w.Leave)[0].reason
 
 
-def test_arena_for_one_op_at_a_time_still_completes_many(folder: Path) -> None:
-    with FakePeer(folder, max_lease=1 << 20):
-        groups = join_all(folder, 1)
-        ops = [give(groups[0], 200_000, float(i)) for i in range(10)]
+def test_queued_ops_complete_if_the_arena_fits_only_one_at_a_time(runtime_dir: Path) -> None:
+    with FakePeer(runtime_dir, max_lease=1 << 20):
+        groups = join_all(runtime_dir, 1)
+        ops = [post_all_reduce(groups[0], 200_000, float(i)) for i in range(10)]
         for i, (op, out) in enumerate(ops):
             op.wait(20)
             assert out[0] == i
         close_all(groups)
 
 
-def test_notes_are_logged(folder: Path, peer: FakePeer, caplog: pytest.LogCaptureFixture) -> None:
+def test_notes_from_the_peer_are_logged(
+    runtime_dir: Path, peer: FakePeer, caplog: pytest.LogCaptureFixture
+) -> None:
     with caplog.at_level(logging.WARNING, logger="frogzmq"):
-        close_all(join_all(folder, 1))
+        close_all(join_all(runtime_dir, 1))
     assert "group 'test': rank 0 is here" in caplog.text
 
 
-def test_incomplete_group_fails_in_its_time(
-    folder: Path, peer: FakePeer, monkeypatch: pytest.MonkeyPatch
+def test_join_times_out_if_a_rank_is_missing(
+    runtime_dir: Path, peer: FakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("frogzmq.client.client.JOIN_GRACE_S", 0.1)
-    client = Client(folder)
+    client = Client(runtime_dir)
     with pytest.raises(DeadlineExceeded, match="group 'test' was not complete"):
         client.join(join_request(0, 2, timeout_s=0.2))
     assert client.groups() == []
     client.close()
 
 
-def test_peek_takes_split_messages(folder: Path, peer: FakePeer) -> None:
-    client = Client(folder)
+def test_peek_reassembles_a_fragmented_reply(runtime_dir: Path, peer: FakePeer) -> None:
+    client = Client(runtime_dir)
     assert len(client.peek()["filler"]) == 100_000
     client.close()
 
 
-def test_closing_leaves_no_thread_and_says_goodbye(folder: Path, peer: FakePeer) -> None:
-    groups = join_all(folder, 1)
-    op, _ = give(groups[0], 10, 1.0)
+def test_close_stops_all_threads_and_disconnects_cleanly(runtime_dir: Path, peer: FakePeer) -> None:
+    groups = join_all(runtime_dir, 1)
+    op, _ = post_all_reduce(groups[0], 10, 1.0)
     op.add_done_callback(lambda _: None)
     op.wait(20)
     groups[0].close()
     with pytest.raises(GroupBroken, match="destroyed"):
-        give(groups[0], 10, 1.0)
+        post_all_reduce(groups[0], 10, 1.0)
     groups[0].client.close()
     assert not [t for t in threading.enumerate() if t.name.startswith("frogzmq")]
     time.sleep(0.1)
@@ -354,28 +356,30 @@ def test_closing_leaves_no_thread_and_says_goodbye(folder: Path, peer: FakePeer)
     assert peer.said(w.LocalBye)[0].clean
 
 
-def test_forked_child_is_refused_and_parent_goes_on(folder: Path, peer: FakePeer) -> None:
-    groups = join_all(folder, 1)
-    op, _ = give(groups[0], 10, 1.0)
+def test_client_raises_in_a_forked_child_and_still_works_in_the_parent(
+    runtime_dir: Path, peer: FakePeer
+) -> None:
+    groups = join_all(runtime_dir, 1)
+    op, _ = post_all_reduce(groups[0], 10, 1.0)
     op.wait(20)
     child = os.fork()
     if child == 0:
         code = 1
         try:
-            give(groups[0], 10, 1.0)
+            post_all_reduce(groups[0], 10, 1.0)
         except RuntimeError as error:
             code = 0 if "fork" in str(error) else 2
         finally:
             groups[0].client.close()
             os._exit(code)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
-    op, out = give(groups[0], 10, 2.0)
+    op, out = post_all_reduce(groups[0], 10, 2.0)
     op.wait(20)
     assert out[0] == 2.0
     close_all(groups)
 
 
-def start_script(folder: Path, body: str, **env: str) -> subprocess.Popen[str]:
+def start_script(runtime_dir: Path, body: str, **env: str) -> subprocess.Popen[str]:
     script = """
 import os, sys, time
 sys.path.insert(0, os.environ["TESTS"])
@@ -390,7 +394,7 @@ print("joined", flush=True)
         **os.environ,
         "PYTHONPATH": str(ROOT),
         "TESTS": str(ROOT / "tests"),
-        "FROGZMQ_RUNTIME_DIR": str(folder),
+        "FROGZMQ_RUNTIME_DIR": str(runtime_dir),
         **env,
     }
     return subprocess.Popen(
@@ -402,21 +406,21 @@ print("joined", flush=True)
     )
 
 
-def test_uncaught_error_is_told_before_exit_handlers(folder: Path, peer: FakePeer) -> None:
+def test_uncaught_exception_is_reported_before_exit_handlers_run(runtime_dir: Path, peer: FakePeer) -> None:
     body = """
     import atexit
     atexit.register(lambda: time.sleep(0.2))
     raise ValueError("bad batch")
     """
-    process = start_script(folder, body)
+    process = start_script(runtime_dir, body)
     _, stderr = process.communicate(timeout=20)
     assert process.returncode == 1
     assert "bad batch" in stderr
     assert [(m.clean, m.reason) for m in peer.said(w.LocalBye)] == [(False, "ValueError: bad batch")]
 
 
-def test_interrupt_is_told(folder: Path, peer: FakePeer) -> None:
-    process = start_script(folder, "time.sleep(30)")
+def test_keyboard_interrupt_is_reported_to_the_peer(runtime_dir: Path, peer: FakePeer) -> None:
+    process = start_script(runtime_dir, "time.sleep(30)")
     assert process.stdout.readline() == "joined\n"
     process.send_signal(signal.SIGINT)
     process.communicate(timeout=20)
@@ -424,14 +428,14 @@ def test_interrupt_is_told(folder: Path, peer: FakePeer) -> None:
     assert [(m.clean, m.reason) for m in peer.said(w.LocalBye)] == [(False, "interrupted")]
 
 
-def test_normal_end_without_close_is_clean(folder: Path, peer: FakePeer) -> None:
-    process = start_script(folder, "pass")
+def test_normal_exit_without_close_is_reported_as_clean(runtime_dir: Path, peer: FakePeer) -> None:
+    process = start_script(runtime_dir, "pass")
     process.communicate(timeout=20)
     assert process.returncode == 0
     assert [(m.clean, m.reason) for m in peer.said(w.LocalBye)] == [(True, "exited")]
 
 
-def test_rank_ends_when_its_launcher_dies(folder: Path, peer: FakePeer) -> None:
+def test_rank_exits_when_its_launcher_is_killed(runtime_dir: Path, peer: FakePeer) -> None:
     launcher = """
 import os, subprocess, sys
 child = subprocess.Popen([sys.executable, "-c", sys.argv[1]])
@@ -450,7 +454,7 @@ time.sleep(60)
         **os.environ,
         "PYTHONPATH": str(ROOT),
         "TESTS": str(ROOT / "tests"),
-        "FROGZMQ_RUNTIME_DIR": str(folder),
+        "FROGZMQ_RUNTIME_DIR": str(runtime_dir),
         "TORCHELASTIC_RUN_ID": "x",
     }
     process = subprocess.Popen(
@@ -468,16 +472,18 @@ time.sleep(60)
     assert "launcher" in peer.said(w.LocalBye)[0].reason
 
 
-def test_peer_that_does_not_come_up_is_quoted(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    fake = folder / "python"
-    fake.write_text("#!/bin/sh\necho 'no room for frogs' >&2\nexit 3\n")
+def test_peer_startup_error_includes_the_peer_output(
+    runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake = runtime_dir / "python"
+    fake.write_text("#!/bin/sh\necho 'example startup error' >&2\nexit 3\n")
     fake.chmod(0o700)
     monkeypatch.setattr(sys, "executable", str(fake))
-    with pytest.raises(PeerUnreachable, match=r"(?s)ended at once with code 3.*no room for frogs"):
-        Client(folder)
+    with pytest.raises(PeerUnreachable, match=r"(?s)ended at once with code 3.*example startup error"):
+        Client(runtime_dir)
 
 
-def test_options_name_what_is_allowed() -> None:
+def test_options_are_resolved_and_errors_list_the_valid_choices() -> None:
     with pytest.raises(ConfigError, match=r"unknown option 'mod'.*did you mean 'mode'.*mode, order"):
         Options(mod="shard")
     with pytest.raises(ConfigError, match=r"'sharp'.*'shard'.*auto, shard, faithful"):
@@ -494,17 +500,17 @@ def test_options_name_what_is_allowed() -> None:
         options_from(None).resolve({"FROGZMQ_ORDER": "ring"})
 
 
-def test_a_connection_that_ends_while_a_message_is_handled_raises_nothing_in_whoever_reads() -> None:
-    """The background thread may be about to answer when another thread closes the connection."""
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+def test_closing_the_connection_during_a_handler_does_not_raise_in_the_reader() -> None:
+    """The background thread may be about to reply when another thread closes the connection."""
+    client_socket, peer_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     lost: list[FrogError] = []
 
-    def answer(_: object) -> None:
+    def on_message(_: object) -> None:
         connection.close(PeerUnreachable("closed"))
         connection.send(w.encode_consumed(1, 1))
 
-    connection = PeerConnection(ours, answer, lambda now: None, lost.append, lambda now: None)
-    theirs.send(w.encode_freed(1, 1))
+    connection = PeerConnection(client_socket, on_message, lambda now: None, lost.append, lambda now: None)
+    peer_socket.send(w.encode_freed(1, 1))
     connection.pump()
     assert [str(error) for error in lost] == ["closed"]
-    theirs.close()
+    peer_socket.close()

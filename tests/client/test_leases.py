@@ -1,4 +1,4 @@
-"""Blocks of the arena: sizes, reuse, refusals."""
+"""The client's pool of leased arena blocks: block sizes, reuse and refused leases."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from frogzmq.memory.client import (
 from frogzmq.wire.local import Lease, LeaseReply, ReleaseLease, decode
 
 
-class Peer:
+class StubPeer:
     def __init__(self) -> None:
         self.sent: list[object] = []
         self.pool = LeasePool(lambda datagram: self.sent.append(decode(datagram)))
@@ -38,8 +38,8 @@ def test_block_is_large_enough_and_wastes_less_than_half(nbytes: int) -> None:
     assert nbytes < MAX_POWER_OF_TWO_BYTES or size - nbytes < MAX_POWER_OF_TWO_BYTES
 
 
-def test_block_is_reused_after_it_was_given_back() -> None:
-    peer = Peer()
+def test_released_block_is_reused() -> None:
+    peer = StubPeer()
     assert peer.pool.take(3 << 20) is None
     assert peer.sent == [Lease(1, 4 << 20)]
     peer.grant(off=4096)
@@ -51,15 +51,15 @@ def test_block_is_reused_after_it_was_given_back() -> None:
     assert len(peer.sent) == 1
 
 
-def test_same_size_is_asked_for_once() -> None:
-    peer = Peer()
+def test_pending_lease_of_the_same_size_is_not_requested_again() -> None:
+    peer = StubPeer()
     assert peer.pool.take(1) is None
     assert peer.pool.take(MIN_BLOCK_BYTES) is None
     assert len(peer.sent) == 1
 
 
-def test_idle_blocks_beyond_the_bound_go_back() -> None:
-    peer = Peer()
+def test_idle_blocks_over_the_limit_are_returned_to_the_peer() -> None:
+    peer = StubPeer()
     blocks = []
     for i in range(5):
         assert peer.pool.take(MAX_IDLE_BYTES // 4) is None
@@ -70,27 +70,27 @@ def test_idle_blocks_beyond_the_bound_go_back() -> None:
     assert [m for m in peer.sent if isinstance(m, ReleaseLease)] == [ReleaseLease(0, 0)]
 
 
-def test_refusal_is_raised_when_nothing_of_ours_can_come_free() -> None:
-    peer = Peer()
+def test_refused_lease_raises_if_the_pool_has_no_blocks_to_free() -> None:
+    peer = StubPeer()
     assert peer.pool.take(1) is None
     assert peer.pool.on_refused(1, StoreFull("full"))
     with pytest.raises(StoreFull, match="full"):
         peer.pool.take(1)
-    assert peer.pool.take(1) is None, "the next op asks again"
+    assert peer.pool.take(1) is None, "the next operation must request a new lease"
 
 
-def test_refusal_waits_for_busy_blocks_and_returns_idle_ones() -> None:
-    peer = Peer()
+def test_refused_lease_is_retried_after_busy_blocks_are_freed_and_returned() -> None:
+    peer = StubPeer()
     assert peer.pool.take(MIN_BLOCK_BYTES) is None
     peer.grant(off=7)
     small = peer.pool.take(MIN_BLOCK_BYTES)
     assert peer.pool.take(2 * MIN_BLOCK_BYTES) is None
     peer.pool.on_refused(2, StoreFull("full"))
-    assert peer.pool.take(2 * MIN_BLOCK_BYTES) is None, "the busy block may come free"
+    assert peer.pool.take(2 * MIN_BLOCK_BYTES) is None, "must not raise while a busy block may still be freed"
     peer.pool.release(small)
     assert peer.pool.take(2 * MIN_BLOCK_BYTES) is None
     assert peer.sent[-2:] == [ReleaseLease(0, 7), Lease(3, 2 * MIN_BLOCK_BYTES)]
 
 
-def test_unknown_refusal_is_not_ours() -> None:
-    assert not Peer().pool.on_refused(0, StoreFull("x"))
+def test_refusal_of_an_unknown_request_is_not_handled() -> None:
+    assert not StubPeer().pool.on_refused(0, StoreFull("x"))

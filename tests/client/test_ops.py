@@ -1,4 +1,4 @@
-"""How an op puts its result together: from one place or several, in prefixes, own bytes from its own."""
+"""How an operation assembles its result from arena extents and from the data that a rank sends to itself."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from frogzmq.types import Descriptor, OpKind, ReduceOp
 SIZES = st.lists(st.integers(0, 7), min_size=1, max_size=5)
 
 
-class Arena:
-    """One segment; stands in for ``ArenaMap``."""
+class StubArena:
+    """A stub of ``ArenaMap`` with a single segment."""
 
     def __init__(self, data: np.ndarray) -> None:
         self.data = data
@@ -26,54 +26,56 @@ class Arena:
         return self.data[off : off + size]
 
 
-class Group:
+class StubGroup:
     rank = 1
     size = 3
     name = "g"
 
 
 @given(SIZES, SIZES, st.data())
-def test_prefixes_of_runs_fill_the_sinks(runs: list[int], cuts: list[int], data: st.DataObject) -> None:
+def test_result_is_copied_incrementally_from_extents_to_output_buffers(
+    runs: list[int], sink_sizes: list[int], data: st.DataObject
+) -> None:
     total = sum(runs)
     result = np.arange(1, total + 1, dtype=np.uint8)
-    arena: Any = Arena(np.zeros(total + 9, np.uint8))
-    order = data.draw(st.permutations(range(len(runs))))  # runs stand in any order in the arena
-    places = {}
-    at = 3
+    arena: Any = StubArena(np.zeros(total + 9, np.uint8))
+    order = data.draw(st.permutations(range(len(runs))))  # The runs can be in any order in the arena.
+    extents = {}
+    offset = 3
     for index in order:
-        places[index] = (0, at, runs[index])
+        extents[index] = (0, offset, runs[index])
         start = sum(runs[:index])
-        arena.data[at : at + runs[index]] = result[start : start + runs[index]]
-        at += runs[index]
+        arena.data[offset : offset + runs[index]] = result[start : start + runs[index]]
+        offset += runs[index]
     sinks = []
-    left = total
-    for cut in cuts:
-        sinks.append(np.zeros(min(cut, left), np.uint8))
-        left -= len(sinks[-1])
-    sinks.append(np.zeros(left, np.uint8))
-    group: Any = Group()
+    remaining = total
+    for sink_size in sink_sizes:
+        sinks.append(np.zeros(min(sink_size, remaining), np.uint8))
+        remaining -= len(sinks[-1])
+    sinks.append(np.zeros(remaining, np.uint8))
+    group: Any = StubGroup()
     op = OpHandle(group, Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,), -1), None, sinks, 1.0)
     if data.draw(st.booleans()):
         first = data.draw(st.integers(0, total))
         last = data.draw(st.integers(first, total))
         op.own = result[first:last].copy()
         op.own_at = first
-        for place, start in zip([places[i] for i in range(len(runs))], np.cumsum([0, *runs]), strict=False):
+        for extent, start in zip([extents[i] for i in range(len(runs))], np.cumsum([0, *runs]), strict=False):
             low = max(first, start)
-            high = min(last, start + place[2])
-            if low < high:  # what the arena has there is not the rank's own
-                arena.data[place[1] + low - start : place[1] + high - start] = 0
+            high = min(last, start + extent[2])
+            if low < high:  # Erase this range in the arena, so that it can only come from ``op.own``.
+                arena.data[extent[1] + low - start : extent[1] + high - start] = 0
     for ready in [*sorted(data.draw(st.lists(st.integers(0, total), max_size=4))), total]:
-        op.put_runs(arena, [places[i] for i in range(len(runs))], ready)
+        op.put_runs(arena, [extents[i] for i in range(len(runs))], ready)
         assert op.taken == ready
     assert np.concatenate(sinks).tolist() == result.tolist()
 
 
-def test_own_bytes_are_found_in_an_inline_result() -> None:
-    group: Any = Group()
+def test_data_sent_to_self_is_merged_into_an_inline_result() -> None:
+    group: Any = StubGroup()
     sink = np.zeros(6, np.uint8)
     src = np.arange(10, 22, dtype=np.uint8)
-    splits = (0, 1, 0, 4, 2, 6, 0, 3, 0)  # rank 1 gives 4, 2 and 6 bytes and gets 1, 2 and 3
+    splits = (0, 1, 0, 4, 2, 6, 0, 3, 0)  # Rank 1 sends 4, 2 and 6 bytes, and receives 1, 2 and 3.
     op = OpHandle(
         group, Descriptor(OpKind.ALL_TO_ALL, ReduceOp.NONE, "uint8", (16,), -1, splits), src, [sink], 1.0
     )

@@ -1,4 +1,4 @@
-"""What people write as the address of a job's machines, and what it means."""
+"""How the rendezvous address that a user enters is resolved to endpoints."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from frogzmq.client import jobs as module
+from frogzmq.client import jobs
 from frogzmq.client.jobs import resolve_host, resolve_rendezvous_endpoints
 from frogzmq.errors import ConfigError, PeerUnreachable
 
 
 @pytest.fixture
-def names(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One name of one host, and a resolver that is silent about another."""
+def fake_dns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Install a resolver that knows only the host ``box``, and hangs when asked for ``silent``."""
 
     def getaddrinfo(host: str, port: Any, **_: Any) -> list[tuple[Any, ...]]:
         if host.lower() == "silent":
@@ -24,17 +24,17 @@ def names(monkeypatch: pytest.MonkeyPatch) -> None:
             raise socket.gaierror(-2, "Name or service not known")
         return [(2, 1, 6, "", ("192.168.1.7", 0)), (10, 1, 6, "", ("fd00::7", 0, 0, 0))]
 
-    monkeypatch.setattr(module.socket, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(jobs.socket, "getaddrinfo", getaddrinfo)
 
 
 @pytest.mark.parametrize("text", ["box", "BOX", "box.example.net", " box:29650 ", "box:0"])
-@pytest.mark.usefixtures("names")
-def test_every_spelling_leads_to_the_same_places(text: str) -> None:
+@pytest.mark.usefixtures("fake_dns")
+def test_equivalent_addresses_resolve_to_the_same_endpoints(text: str) -> None:
     assert resolve_rendezvous_endpoints(text) == ["tcp://192.168.1.7:29650", "tcp://[fd00::7]:29650"]
 
 
-@pytest.mark.usefixtures("names")
-def test_another_port_is_tried_beside_the_usual_one() -> None:
+@pytest.mark.usefixtures("fake_dns")
+def test_custom_port_is_tried_in_addition_to_the_default_port() -> None:
     assert resolve_rendezvous_endpoints("192.168.1.7:29400") == [
         "tcp://192.168.1.7:29400",
         "tcp://192.168.1.7:29650",
@@ -42,13 +42,13 @@ def test_another_port_is_tried_beside_the_usual_one() -> None:
     assert resolve_rendezvous_endpoints("[fd00::7]:0") == ["tcp://[fd00::7]:29650"]
 
 
-def test_this_machines_loopback_is_no_place_to_look() -> None:
+def test_loopback_addresses_give_no_endpoints() -> None:
     assert resolve_rendezvous_endpoints("localhost:0") == []
     assert resolve_rendezvous_endpoints("127.0.1.1") == []
 
 
-@pytest.mark.usefixtures("names")
-def test_a_name_that_leads_nowhere_is_quoted() -> None:
+@pytest.mark.usefixtures("fake_dns")
+def test_unresolvable_or_invalid_address_raises_a_descriptive_error() -> None:
     with pytest.raises(PeerUnreachable, match="'bocks' leads nowhere .* Name or service not known"):
         resolve_rendezvous_endpoints("bocks:29650")
     with pytest.raises(PeerUnreachable, match="'silent' .* no name server has answered in 0.05 s"):

@@ -1,4 +1,4 @@
-"""Large ops cut into segments: the cuts, and what one of them says."""
+"""How large operations are split into segments, and how a segment's descriptor is validated."""
 
 from __future__ import annotations
 
@@ -25,22 +25,22 @@ def all_reduce(*shape: int, dtype: str = "uint8") -> Descriptor:
 @given(
     st.integers(LIMIT + 1, 40 * LIMIT), st.integers(1, 5), st.sampled_from(["uint8", "float16", "complex128"])
 )
-def test_segments_cover_the_tensor_once_and_are_about_equal(nbytes: int, rows: int, dtype: str) -> None:
-    whole = all_reduce(rows, nbytes // rows // dtype_of(dtype).itemsize + 1, dtype=dtype)
-    cut = list(group.split_descriptor(whole))
-    at = 0
-    for each in cut:
-        assert each.segment[0] == at
-        assert each.nbytes == each.input_bytes(0, 2) == each.output_bytes(1, 2) <= LIMIT
-        assert decode_descriptor(each.encoded) == each
-        at += each.numel
-    assert at == whole.numel
-    assert {each.numel for each in cut[:-1]} <= {cut[0].numel}
-    assert cut[-1].numel > cut[0].numel - len(cut)
-    assert len({each.digest(1) for each in cut}) == len(cut)
+def test_segments_partition_the_tensor_into_nearly_equal_sizes(nbytes: int, rows: int, dtype: str) -> None:
+    original = all_reduce(rows, nbytes // rows // dtype_of(dtype).itemsize + 1, dtype=dtype)
+    segments = list(group.split_descriptor(original))
+    offset = 0
+    for segment in segments:
+        assert segment.segment[0] == offset
+        assert segment.nbytes == segment.input_bytes(0, 2) == segment.output_bytes(1, 2) <= LIMIT
+        assert decode_descriptor(segment.encoded) == segment
+        offset += segment.numel
+    assert offset == original.numel
+    assert {segment.numel for segment in segments[:-1]} <= {segments[0].numel}
+    assert segments[-1].numel > segments[0].numel - len(segments)
+    assert len({segment.digest(1) for segment in segments}) == len(segments)
 
 
-def test_which_ops_are_cut() -> None:
+def test_segmentation_depends_on_size_order_and_kind() -> None:
     large = all_reduce(LIMIT + 1)
     assert group.needs_segments(large, Order.MACHINE)
     assert group.needs_segments(large, Order.RANK)
@@ -53,7 +53,7 @@ def test_which_ops_are_cut() -> None:
 
 
 @given(st.lists(st.integers(0, 9), max_size=6), st.data())
-def test_sinks_are_cut_into_views_of_themselves(lengths: list[int], data: st.DataObject) -> None:
+def test_output_buffers_are_split_into_views_without_copying(lengths: list[int], data: st.DataObject) -> None:
     sinks = [np.zeros(n, np.uint8) for n in lengths]
     total = sum(lengths)
     sizes = []
@@ -69,7 +69,7 @@ def test_sinks_are_cut_into_views_of_themselves(lengths: list[int], data: st.Dat
 
 
 @pytest.mark.parametrize(
-    ("segment", "complaint"),
+    ("segment", "error_text"),
     [
         ("[0,8]", ""),
         ("[7,1]", ""),
@@ -81,20 +81,20 @@ def test_sinks_are_cut_into_views_of_themselves(lengths: list[int], data: st.Dat
         ("[-1,2]", "wrong types"),
     ],
 )
-def test_what_no_segment_can_be_is_refused(segment: str, complaint: str) -> None:
+def test_invalid_segments_are_rejected(segment: str, error_text: str) -> None:
     encoded = f'[{OpKind.ALL_REDUCE:d},{ReduceOp.SUM:d},"uint8",[8],-1,[],{segment}]'.encode()
-    if not complaint:
+    if not error_text:
         assert list(decode_descriptor(encoded).segment) == json.loads(segment)
         return
     with pytest.raises(WireError) as caught:
         decode_descriptor(encoded)
-    assert complaint in str(caught.value)
-    gathers = f'[{OpKind.ALL_GATHER:d},{ReduceOp.NONE:d},"uint8",[8],-1,[],[0,8]]'.encode()
+    assert error_text in str(caught.value)
+    all_gather = f'[{OpKind.ALL_GATHER:d},{ReduceOp.NONE:d},"uint8",[8],-1,[],[0,8]]'.encode()
     with pytest.raises(WireError, match="no segment"):
-        decode_descriptor(gathers)
+        decode_descriptor(all_gather)
 
 
-def test_a_segment_is_described_within_its_tensor() -> None:
+def test_segment_description_includes_its_range_in_the_tensor() -> None:
     assert Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4, 5), segment=(10, 5)).describe() == (
         "all_reduce(SUM) of float32[4, 5] (elements 10 to 14 of 20)"
     )

@@ -1,4 +1,4 @@
-"""One thread starts what waits; news that arrives meanwhile is never lost."""
+"""``QueueDrainer`` starts queued operations in one thread at a time, and never loses a wakeup."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 from frogzmq.client.connection import QueueDrainer
 
 
-def test_what_comes_free_while_a_thread_gives_up_is_used() -> None:
-    """A block is granted between the question for it and the end of the thread's turn."""
-    starter = QueueDrainer()
+def test_wakeup_during_a_failed_attempt_causes_a_retry() -> None:
+    """A block is granted after the draining thread has requested it, but before that thread returns."""
+    drainer = QueueDrainer()
     waiting = ["op"]
     blocks = list[str]()
 
@@ -19,39 +19,39 @@ def test_what_comes_free_while_a_thread_gives_up_is_used() -> None:
         return waiting[0] if waiting else None
 
     def start(op: str) -> bool:
-        if not blocks:  # asked for; the receiving thread is told of it before this one returns
+        if not blocks:  # Simulate a request whose reply reaches the receiving thread before this returns.
             blocks.append("block")
-            other = threading.Thread(target=lambda: starter.run(head, start))
-            other.start()
-            other.join(20)
-            assert not other.is_alive(), "who receives must not wait for who starts"
+            receiver = threading.Thread(target=lambda: drainer.run(head, start))
+            receiver.start()
+            receiver.join(20)
+            assert not receiver.is_alive(), "the receiving thread must not block on the draining thread"
             return False
         waiting.remove(op)
         return True
 
-    starter.run(head, start)
+    drainer.run(head, start)
     assert not waiting
 
 
-def test_without_news_a_thread_that_is_stuck_ends_its_turn() -> None:
-    starter = QueueDrainer()
-    tries = list[int]()
+def test_failed_attempt_is_not_retried_without_a_wakeup() -> None:
+    drainer = QueueDrainer()
+    attempts = list[int]()
 
     def start(op: str) -> bool:
-        tries.append(1)
+        attempts.append(1)
         return False
 
-    starter.run(lambda: "op", start)
-    assert len(tries) == 1
-    assert not starter.lock.locked()
+    drainer.run(lambda: "op", start)
+    assert len(attempts) == 1
+    assert not drainer.lock.locked()
 
 
-def test_an_error_leaves_the_turn_free() -> None:
-    starter = QueueDrainer()
+def test_exception_releases_the_lock() -> None:
+    drainer = QueueDrainer()
 
     def start(op: str) -> bool:
         raise ValueError("no block")
 
     with pytest.raises(ValueError, match="no block"):
-        starter.run(lambda: "op", start)
-    assert not starter.lock.locked()
+        drainer.run(lambda: "op", start)
+    assert not drainer.lock.locked()

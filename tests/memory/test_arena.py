@@ -1,4 +1,4 @@
-"""The shared-memory files: what is given out, what is refused, what is left behind."""
+"""The arena's shared memory files: leases, errors, the fallback directory and cleanup."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from frogzmq.memory.client import ArenaMap
 MIB = 1 << 20
 
 
-class Setup:
-    """An arena in two directories of ``tmp_path`` and the warnings it gave."""
+class ArenaSetup:
+    """An arena with a primary and a fallback directory in ``tmp_path``, and the warnings that it issued."""
 
     def __init__(self, tmp_path: Path, **options: int) -> None:
         self.warnings: list[str] = []
@@ -33,23 +33,23 @@ class Setup:
 
 @pytest.fixture
 def small(tmp_path: Path):
-    setup = Setup(tmp_path, max_bytes=8 * MIB)
+    setup = ArenaSetup(tmp_path, max_bytes=8 * MIB)
     yield setup
     setup.arena.close()
 
 
-def test_a_rank_sees_what_the_peer_writes_and_the_other_way_round(small: Setup) -> None:
+def test_rank_and_peer_see_each_others_writes(small: ArenaSetup) -> None:
     extent = small.arena.lease("rank", 100_000)
-    mine = small.arena.view(extent.seg, extent.off, 100_000, owner="rank")
+    peer_view = small.arena.view(extent.seg, extent.off, 100_000, owner="rank")
     rank = ArenaMap(small.arena.paths)
-    theirs = rank.view(extent.seg, extent.off, 100_000)
-    theirs[:] = np.arange(100_000, dtype=np.uint32).astype(np.uint8)
-    assert np.array_equal(mine, theirs)
-    mine[7] = 99
-    assert theirs[7] == 99
+    rank_view = rank.view(extent.seg, extent.off, 100_000)
+    rank_view[:] = np.arange(100_000, dtype=np.uint32).astype(np.uint8)
+    assert np.array_equal(peer_view, rank_view)
+    peer_view[7] = 99
+    assert rank_view[7] == 99
 
 
-def test_segments_that_appear_later_are_found(small: Setup) -> None:
+def test_rank_finds_segments_that_are_created_later(small: ArenaSetup) -> None:
     rank = ArenaMap(small.arena.paths)  # before the first segment exists
     extent = small.arena.lease("rank", 10)
     small.arena.view(*extent)[0] = 5
@@ -60,7 +60,7 @@ def test_segments_that_appear_later_are_found(small: Setup) -> None:
         rank.view(extent.seg, arena_module.SEGMENT_BYTES, 1)
 
 
-def test_only_leased_bytes_can_be_viewed(small: Setup) -> None:
+def test_only_leased_bytes_can_be_viewed(small: ArenaSetup) -> None:
     extent = small.arena.lease("rank", PAGE_BYTES)
     for seg, off, size in (
         (0, 0, PAGE_BYTES + 1),
@@ -77,7 +77,7 @@ def test_only_leased_bytes_can_be_viewed(small: Setup) -> None:
     assert small.arena.locate(np.zeros(8, np.uint8)) is None
 
 
-def test_full_says_how_much_is_needed_and_where(small: Setup) -> None:
+def test_out_of_space_error_reports_sizes_and_directory(small: ArenaSetup) -> None:
     small.arena.lease("a", 6 * MIB)
     with pytest.raises(StoreFull) as caught:
         small.arena.lease("b", 3 * MIB)
@@ -85,10 +85,10 @@ def test_full_says_how_much_is_needed_and_where(small: Setup) -> None:
     for part in (str(3 * MIB), str(6 * MIB), str(8 * MIB), str(small.first), "bytes free", "arena_bytes"):
         assert part in text
     assert small.warnings == []
-    assert small.arena.lease("b", 2 * MIB).size == 2 * MIB, "a refusal must not cost room"
+    assert small.arena.lease("b", 2 * MIB).size == 2 * MIB, "a failed lease must not use up space"
 
 
-def test_idle_bytes_make_way_for_other_sizes(small: Setup) -> None:
+def test_idle_space_is_reused_for_leases_of_other_sizes(small: ArenaSetup) -> None:
     for _ in range(3):
         for size in (3 * MIB, 5 * MIB, 8 * MIB, 100_000):
             extents = [
@@ -100,7 +100,7 @@ def test_idle_bytes_make_way_for_other_sizes(small: Setup) -> None:
     assert small.arena.usage()["leased_bytes"] == 0
 
 
-def test_a_dead_owner_frees_all_but_what_is_pinned(small: Setup) -> None:
+def test_reclaim_frees_all_leases_of_an_owner_except_pinned_ones(small: ArenaSetup) -> None:
     kept = small.arena.lease("rank", MIB)
     small.arena.lease("rank", MIB)
     pinned = small.arena.pin(kept.seg, kept.off + 5)
@@ -112,11 +112,11 @@ def test_a_dead_owner_frees_all_but_what_is_pinned(small: Setup) -> None:
     assert small.arena.lease("other", MIB) == kept
 
 
-def test_idle_bytes_beyond_the_bound_go_back_to_the_system(
+def test_idle_bytes_over_the_limit_are_returned_to_the_os(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(arena_module, "MIN_IDLE_BYTES", 2 * MIB)
-    setup = Setup(tmp_path, max_bytes=8 * MIB)
+    setup = ArenaSetup(tmp_path, max_bytes=8 * MIB)
     extents = [setup.arena.lease("a", MIB) for _ in range(8)]
     for extent in extents:
         setup.arena.view(*extent)[:] = 1
@@ -127,14 +127,14 @@ def test_idle_bytes_beyond_the_bound_go_back_to_the_system(
     assert setup.arena.usage()["idle_bytes"] == 2 * MIB
     assert path.stat().st_blocks * 512 < 4 * MIB
     again = [setup.arena.lease("a", MIB) for _ in range(2)]
-    assert again == [extents[7], extents[6]], "the block used last is kept and handed out first"
+    assert again == [extents[7], extents[6]], "the most recently used blocks are kept and leased first"
     setup.arena.reclaim("a")
     assert setup.arena.trim() == 2 * MIB
     assert path.stat().st_blocks * 512 < MIB
     setup.arena.close()
 
 
-def test_everything_is_private_and_gone_after_close(small: Setup) -> None:
+def test_files_are_private_and_removed_on_close(small: ArenaSetup) -> None:
     extent = small.arena.lease("a", MIB)
     view = small.arena.view(*extent)
     assert small.first.stat().st_mode & 0o777 == 0o700
@@ -142,12 +142,12 @@ def test_everything_is_private_and_gone_after_close(small: Setup) -> None:
     small.arena.close()
     assert not small.first.exists()
     assert not small.second.exists()
-    view[:] = 3  # still mapped: no bus error, no fault
+    view[:] = 3  # The memory is still mapped, so this causes neither SIGBUS nor SIGSEGV.
     assert view.sum() == 3 * MIB
     small.arena.close()
 
 
-LEAVE_BEHIND = """
+CRASH_SCRIPT = """
 import os, sys
 from pathlib import Path
 from frogzmq.memory.arena import Arena
@@ -159,74 +159,76 @@ os._exit(9)
 """
 
 
-def test_what_a_dead_peer_left_is_removed_at_the_next_start(tmp_path: Path) -> None:
+def test_segments_of_a_crashed_peer_are_removed_at_the_next_start(tmp_path: Path) -> None:
     first = tmp_path / "first"
     second = tmp_path / "second"
-    done = subprocess.run(
-        [sys.executable, "-c", LEAVE_BEHIND, first, second],
+    process = subprocess.run(
+        [sys.executable, "-c", CRASH_SCRIPT, first, second],
         check=False,
         capture_output=True,
         text=True,
         timeout=60,
     )
-    assert done.returncode == 9, done.stderr
-    left = Path(done.stdout.strip())
-    assert left.exists()
+    assert process.returncode == 9, process.stderr
+    stale_segment = Path(process.stdout.strip())
+    assert stale_segment.exists()
     (second / "arena.4").write_bytes(b"x")
-    other = first / "something-else"
-    other.write_text("not ours")
-    setup = Setup(tmp_path)
-    assert not left.exists()
+    unrelated = first / "something-else"
+    unrelated.write_text("not ours")
+    setup = ArenaSetup(tmp_path)
+    assert not stale_segment.exists()
     assert not (second / "arena.4").exists()
-    assert other.exists()
+    assert unrelated.exists()
     setup.arena.close()
 
 
-def test_what_dead_peers_left_goes_wherever_the_next_one_starts(tmp_path: Path) -> None:
-    """Also what an earlier release left; not what lives, nor what is somebody else's."""
+def test_startup_removes_stale_arenas_of_other_runtime_directories(tmp_path: Path) -> None:
+    """This includes arenas of earlier releases, but not arenas in use or unrelated directories."""
     base = tmp_path / "shm"
-    mark = f"frogzmq-{os.getuid()}-"
-    dead, living, other = (base / f"{mark}{name}" for name in ("0123456789ab", "ba9876543210", "with-more"))
-    done = subprocess.run(
-        [sys.executable, "-c", LEAVE_BEHIND, dead, tmp_path / "no"], check=False, timeout=60
+    prefix = f"frogzmq-{os.getuid()}-"
+    stale_dir, active_dir, unrelated_dir = (
+        base / f"{prefix}{name}" for name in ("0123456789ab", "ba9876543210", "with-more")
     )
-    assert done.returncode == 9
-    other.mkdir(0o700)
-    (other / "notes").write_text("not ours")
-    alive = Arena(living, fallback=tmp_path / "second", warn=print)
-    kept = alive.lease("a", 10)
-    new = Arena(base / f"{mark}new", fallback=tmp_path / "third", warn=print)
-    assert not dead.exists()
-    assert (other / "notes").exists()
-    assert Path(alive.paths[kept.seg]).exists()
-    assert not remove_stale_arena(living)
+    process = subprocess.run(
+        [sys.executable, "-c", CRASH_SCRIPT, stale_dir, tmp_path / "no"], check=False, timeout=60
+    )
+    assert process.returncode == 9
+    unrelated_dir.mkdir(0o700)
+    (unrelated_dir / "notes").write_text("not ours")
+    active = Arena(active_dir, fallback=tmp_path / "second", warn=print)
+    kept = active.lease("a", 10)
+    new = Arena(base / f"{prefix}new", fallback=tmp_path / "third", warn=print)
+    assert not stale_dir.exists()
+    assert (unrelated_dir / "notes").exists()
+    assert Path(active.paths[kept.seg]).exists()
+    assert not remove_stale_arena(active_dir)
     new.close()
-    alive.close()
+    active.close()
 
 
-def test_who_clears_a_folder_does_not_keep_its_next_peer_from_starting(tmp_path: Path) -> None:
+def test_concurrent_cleanup_does_not_prevent_an_arena_from_starting(tmp_path: Path) -> None:
     stop = threading.Event()
 
-    def clears() -> None:
+    def clean_up() -> None:
         while not stop.is_set():
             remove_stale_arena(tmp_path / "first")
 
-    others = [threading.Thread(target=clears) for _ in range(2)]
-    for other in others:
-        other.start()
+    threads = [threading.Thread(target=clean_up) for _ in range(2)]
+    for thread in threads:
+        thread.start()
     try:
         for _ in range(100):
-            setup = Setup(tmp_path)
+            setup = ArenaSetup(tmp_path)
             extent = setup.arena.lease("a", 10)
             assert Path(setup.arena.paths[extent.seg]).exists()
             setup.arena.close()
     finally:
         stop.set()
-        for other in others:
-            other.join()
+        for thread in threads:
+            thread.join()
 
 
-def test_two_living_arenas_do_not_share_a_directory(small: Setup, tmp_path: Path) -> None:
+def test_two_open_arenas_cannot_share_a_directory(small: ArenaSetup, tmp_path: Path) -> None:
     extent = small.arena.lease("a", 10)
     with pytest.raises(DuplicateIdentity, match="another living peer"):
         Arena(small.first, fallback=tmp_path / "third", warn=print)
@@ -234,9 +236,9 @@ def test_two_living_arenas_do_not_share_a_directory(small: Setup, tmp_path: Path
     assert not (tmp_path / "third").exists()
 
 
-def test_a_directory_that_others_can_enter_is_not_used(tmp_path: Path) -> None:
+def test_directory_accessible_to_other_users_is_not_used(tmp_path: Path) -> None:
     (tmp_path / "first").mkdir(mode=0o755)
-    setup = Setup(tmp_path)
+    setup = ArenaSetup(tmp_path)
     extent = setup.arena.lease("a", 10)
     assert Path(setup.arena.paths[extent.seg]).parent == setup.second
     assert len(setup.warnings) == 1
@@ -244,26 +246,28 @@ def test_a_directory_that_others_can_enter_is_not_used(tmp_path: Path) -> None:
     setup.arena.close()
 
 
-def test_with_no_usable_directory_the_refusal_names_both(tmp_path: Path) -> None:
+def test_error_names_both_directories_if_neither_is_usable(tmp_path: Path) -> None:
     for name in ("first", "second"):
         (tmp_path / name).write_text("a file")
-    setup = Setup(tmp_path)
+    setup = ArenaSetup(tmp_path)
     with pytest.raises(StoreFull, match=r"first.*second"):
         setup.arena.lease("a", 10)
     setup.arena.close()
 
 
-def test_one_warning_when_the_file_system_says_no(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The room that was measured at the start may be gone by the time it is needed."""
-    setup = Setup(tmp_path)
+def test_full_file_system_causes_a_fallback_and_one_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Space that was free at startup may be gone by the time it is needed."""
+    setup = ArenaSetup(tmp_path)
 
-    def refuse(fd: int, off: int, size: int) -> None:
+    def fail_in_first_directory(fd: int, off: int, size: int) -> None:
         if "first" in os.readlink(f"/proc/self/fd/{fd}"):
             raise OSError(errno.ENOSPC, "No space left on device")
         allocate(fd, off, size)
 
     allocate = arena_module.allocate
-    monkeypatch.setattr(arena_module, "allocate", refuse)
+    monkeypatch.setattr(arena_module, "allocate", fail_in_first_directory)
     extents = [setup.arena.lease("a", MIB) for _ in range(3)]
     assert {Path(setup.arena.paths[e.seg]).parent for e in extents} == {setup.second}
     assert len(setup.warnings) == 1
@@ -272,7 +276,7 @@ def test_one_warning_when_the_file_system_says_no(tmp_path: Path, monkeypatch: p
     setup.arena.close()
 
 
-def test_the_place_follows_the_runtime_directory(tmp_path: Path) -> None:
+def test_arena_directory_is_derived_from_the_runtime_directory(tmp_path: Path) -> None:
     one = arena_directory(tmp_path / "a", tmp_path)
     two = arena_directory(tmp_path / "b", tmp_path)
     assert one == arena_directory(tmp_path / "a", tmp_path)
@@ -281,12 +285,14 @@ def test_the_place_follows_the_runtime_directory(tmp_path: Path) -> None:
     assert str(os.getuid()) in one.name
 
 
-def test_extents_larger_than_a_segment_get_their_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_extent_larger_than_the_segment_size_gets_its_own_segment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(arena_module, "SEGMENT_BYTES", MIB)
-    setup = Setup(tmp_path, max_bytes=16 * MIB)
+    setup = ArenaSetup(tmp_path, max_bytes=16 * MIB)
     extents = [setup.arena.lease("a", size) for size in (MIB // 2, 5 * MIB, MIB // 2, MIB)]
     assert [e.seg for e in extents] == [0, 1, 0, 2]
-    rank = ArenaMap(setup.arena.paths[:1])  # told of segment 0 only: the others stand beside it
+    rank = ArenaMap(setup.arena.paths[:1])  # It is given only segment 0, and finds the others next to it.
     setup.arena.view(*extents[3])[-1] = 77
     assert rank.view(*extents[3])[-1] == 77
     assert isinstance(extents[0], Extent)

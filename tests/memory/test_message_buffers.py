@@ -1,4 +1,4 @@
-"""Where the bytes of messages stand, and that no thread writes where they no longer do."""
+"""Buffers of point-to-point messages: where they are stored, and that none is freed during a write."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from frogzmq.wire.frames import encode_tag_and_dtype, message_seq
 from frogzmq.wire.messages import ChunkHeader
 
 KEY = MessageKey(GroupId(bytes(16)), 3, 1, 7)
-STEP = 64 << 10
+CHUNK_BYTES = 64 << 10
 
 
 @pytest.fixture
@@ -28,23 +28,25 @@ def arena(tmp_path: Path) -> Iterator[Arena]:
     arena.close()
 
 
-def chunk(index: int, data: np.ndarray) -> ChunkHeader:
+def chunk_header(index: int, data: np.ndarray) -> ChunkHeader:
     seq = message_seq(KEY.dst, KEY.number)
-    where = encode_tag_and_dtype(0, "uint8")
-    return ChunkHeader(KEY.gid, seq, Role.MESSAGE, KEY.src, index, len(data), Digest(bytes(32)), where, 0)
+    tag_and_dtype = encode_tag_and_dtype(0, "uint8")
+    return ChunkHeader(
+        KEY.gid, seq, Role.MESSAGE, KEY.src, index, len(data), Digest(bytes(32)), tag_and_dtype, 0
+    )
 
 
-def test_a_header_names_its_message() -> None:
-    assert key_of(chunk(5, np.zeros(1, np.uint8))) == KEY
+def test_message_key_is_derived_from_the_chunk_header() -> None:
+    assert key_of(chunk_header(5, np.zeros(1, np.uint8))) == KEY
 
 
-def test_chunks_are_put_where_the_rank_reads(arena: Arena) -> None:
+def test_chunks_are_assembled_in_shared_memory(arena: Arena) -> None:
     buffers = MessageBuffers(arena)
     data = np.arange(150_000).astype(np.uint8)
-    buffers.open(KEY, len(data), STEP)
+    buffers.open(KEY, len(data), CHUNK_BYTES)
     for index in (2, 0, 1):
-        part = data[index * STEP : (index + 1) * STEP]
-        buffers.put_chunk(chunk(index, part), part)
+        part = data[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES]
+        buffers.put_chunk(chunk_header(index, part), part)
     seg, off = buffers.locate(KEY)
     assert (arena.view(seg, off, len(data), OWNER) == data).all()
     assert buffers.usage()["room_bytes"] >= len(data)
@@ -54,58 +56,58 @@ def test_chunks_are_put_where_the_rank_reads(arena: Arena) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 10, 32 << 10, (32 << 10) + 1])
-def test_a_message_that_comes_whole(arena: Arena, size: int) -> None:
+def test_single_chunk_message_uses_the_arena_only_if_large(arena: Arena, size: int) -> None:
     buffers = MessageBuffers(arena)
     data = np.arange(size).astype(np.uint8)
-    buffers.put_chunk(chunk(0, data), data)
+    buffers.put_chunk(chunk_header(0, data), data)
     assert (buffers.message_bytes(KEY) == data).all()
-    assert (arena.usage()["leased_bytes"] != 0) == (size > 32 << 10), "large ones stand where ranks read"
+    assert (arena.usage()["leased_bytes"] != 0) == (size > 32 << 10), "only large messages use the arena"
     buffers.close(KEY)
     assert arena.usage()["leased_bytes"] == 0
 
 
-def test_a_message_that_comes_whole_waits_for_room(arena: Arena) -> None:
+def test_single_chunk_message_is_kept_until_the_arena_has_space(arena: Arena) -> None:
     buffers = MessageBuffers(arena)
     data = np.ones(300_000, np.uint8)
-    full = arena.lease("others", 800_000)
-    buffers.put_chunk(chunk(0, data), data)
+    other_lease = arena.lease("others", 800_000)
+    buffers.put_chunk(chunk_header(0, data), data)
     assert (buffers.message_bytes(KEY) == 1).all()
     with pytest.raises(StoreFull):
         buffers.locate(KEY)
-    arena.release(full)
+    arena.release(other_lease)
     seg, off = buffers.locate(KEY)
     assert (arena.view(seg, off, len(data), OWNER) == 1).all()
 
 
-def test_room_stays_while_a_thread_writes_there(arena: Arena) -> None:
+def test_closed_buffer_is_not_freed_until_all_writes_have_ended(arena: Arena) -> None:
     buffers = MessageBuffers(arena)
-    part = np.ones(STEP, np.uint8)
-    buffers.open(KEY, 2 * STEP, STEP)
-    first = buffers.begin_write(chunk(0, part))
-    second = buffers.begin_write(chunk(1, part))
+    part = np.ones(CHUNK_BYTES, np.uint8)
+    buffers.open(KEY, 2 * CHUNK_BYTES, CHUNK_BYTES)
+    first = buffers.begin_write(chunk_header(0, part))
+    second = buffers.begin_write(chunk_header(1, part))
     assert first is not None
     assert second is not None
     buffers.close(KEY)
     first[:] = part
-    buffers.end_write(chunk(0, part))
+    buffers.end_write(chunk_header(0, part))
     assert arena.usage()["leased_bytes"] != 0
     second[:] = part
-    buffers.end_write(chunk(1, part))
+    buffers.end_write(chunk_header(1, part))
     assert arena.usage()["leased_bytes"] == 0
-    assert buffers.begin_write(chunk(0, part)) is None
+    assert buffers.begin_write(chunk_header(0, part)) is None
 
 
-def test_a_rank_s_message_is_read_from_where_it_stands(arena: Arena) -> None:
+def test_outgoing_message_is_sent_from_the_ranks_lease_without_copying(arena: Arena) -> None:
     buffers = MessageBuffers(arena)
     lease = arena.lease("rank", 100_000)
     view = arena.view(lease.seg, lease.off, 100_000)
     buffers.put(KEY, view)
     view[:] = 9
     assert buffers.locate(KEY) == (lease.seg, lease.off)
-    assert buffers.digest(KEY, STEP, 100_000) == digest_chunk(view[STEP:])
-    sent = buffers.payload(chunk(1, view[STEP:]), STEP)
+    assert buffers.digest(KEY, CHUNK_BYTES, 100_000) == digest_chunk(view[CHUNK_BYTES:])
+    sent = buffers.payload(chunk_header(1, view[CHUNK_BYTES:]), CHUNK_BYTES)
     assert np.shares_memory(sent, view)
-    assert len(sent) == 100_000 - STEP
+    assert len(sent) == 100_000 - CHUNK_BYTES
     buffers.close(KEY)
     assert buffers.digest(KEY, 0, 1) is None
-    assert arena.usage()["leased_bytes"] != 0, "it is the rank's to give back"
+    assert arena.usage()["leased_bytes"] != 0, "only the rank may release its lease"

@@ -1,4 +1,4 @@
-"""Aliasing, bounds, early and wrong chunks, and closing while a reduction runs."""
+"""Operation buffers: aliasing, memory limits, early and invalid chunks, and closing during a reduction."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from frogzmq.types import Descriptor, Digest, GroupId, Mode, OpKind, Order, Peer
 from frogzmq.wire.messages import ChunkHeader
 
 GID = GroupId(b"g" * 16)
-OTHER = GroupId(b"h" * 16)
+OTHER_GID = GroupId(b"h" * 16)
 MIB = 1 << 20
 
 
 @pytest.fixture
 def arena(tmp_path: Path):
-    made = Arena(tmp_path / "shm", max_bytes=16 * MIB, fallback=tmp_path / "disk", warn=print)
-    yield made
-    made.close()
+    arena = Arena(tmp_path / "shm", max_bytes=16 * MIB, fallback=tmp_path / "disk", warn=print)
+    yield arena
+    arena.close()
 
 
 def plan_for(
-    places: str, kind: OpKind, numel: int = MIB // 4, root: int = -1, mode: Mode = Mode.FAITHFUL
+    placement: str, kind: OpKind, numel: int = MIB // 4, root: int = -1, mode: Mode = Mode.FAITHFUL
 ) -> Plan:
     reduce = ReduceOp.SUM if kind in (OpKind.ALL_REDUCE, OpKind.REDUCE) else ReduceOp.NONE
-    hosts = make_hosts(dict(enumerate(map(PeerId, places))))
+    hosts = make_hosts(dict(enumerate(map(PeerId, placement))))
     descriptor = Descriptor(kind, reduce, "float32", (numel,), root)
     return make_plan(descriptor, hosts, mode, Order.MACHINE, chunk_bytes=MIB // 4, small_bytes=0)
 
@@ -45,37 +45,37 @@ def contribute(arena: Arena, plane: DataPlane, seq: int, rank: int, value: float
     return extent.seg, extent.off
 
 
-def test_on_one_machine_a_reduction_needs_no_room_of_its_own(arena: Arena) -> None:
+def test_single_machine_reduction_needs_no_extra_buffer(arena: Arena) -> None:
     plane = DataPlane(arena)
     plan = plan_for("aaaa", OpKind.ALL_REDUCE)
-    where = {rank: contribute(arena, plane, 1, rank, rank + 1.0) for rank in (2, 0, 3, 1)}
+    locations = {rank: contribute(arena, plane, 1, rank, rank + 1.0) for rank in (2, 0, 3, 1)}
     plane.open(GID, 1, LocalPlan(plan, 0))
     assert arena.usage()["leased_bytes"] == 4 * MIB
     for piece in range(plan.num_pieces):
         assert plane.reduce(GID, 1, piece, False) is None
     result = plane.result(GID, 1, 1)
-    assert (result.seg, result.off) == where[0]
+    assert (result.seg, result.off) == locations[0]
     assert (arena.view(result.seg, result.off, MIB).view(np.float32) == 10.0).all()
     assert plane.close(GID, 1) == [2, 0, 3, 1]
 
 
-def test_on_the_root_machine_a_broadcast_is_not_copied(arena: Arena) -> None:
-    for places in ("aaa", "aab"):
+def test_broadcast_is_not_copied_on_the_root_machine(arena: Arena) -> None:
+    for placement in ("aaa", "aab"):
         plane = DataPlane(arena)
-        plan = plan_for(places, OpKind.BROADCAST, root=1)
+        plan = plan_for(placement, OpKind.BROADCAST, root=1)
         plane.open(GID, 1, LocalPlan(plan, plan.root_host))
-        where = contribute(arena, plane, 1, 1, 7.0)
+        location = contribute(arena, plane, 1, 1, 7.0)
         before = arena.usage()["leased_bytes"]
         for piece in range(plan.num_pieces):
             plane.reduce(GID, 1, piece, False)
         result = plane.result(GID, 1, 0)
-        assert (result.seg, result.off) == where
+        assert (result.seg, result.off) == location
         assert arena.usage()["leased_bytes"] == before
         assert plane.close(GID, 1) == [1]
         assert arena.reclaim("rank1") == MIB
 
 
-def test_a_part_of_several_ranks_is_reduced_in_place_and_counts_when_made(arena: Arena) -> None:
+def test_multi_rank_part_is_reduced_in_place_and_available_span_by_span(arena: Arena) -> None:
     plane = DataPlane(arena)
     plan = plan_for("aab", OpKind.ALL_REDUCE)
     plane.open(GID, 1, LocalPlan(plan, 0))
@@ -96,32 +96,38 @@ def test_a_part_of_several_ranks_is_reduced_in_place_and_counts_when_made(arena:
     plane.close(GID, 1)
 
 
-def test_where_owners_reduce_a_result_takes_no_room_of_its_own(arena: Arena) -> None:
+def test_result_needs_no_extra_buffer_in_shard_mode(arena: Arena) -> None:
     plane = DataPlane(arena)
     plan = plan_for("aab", OpKind.ALL_REDUCE, mode=Mode.SHARD)
-    mine, theirs = (next(i for i, span in enumerate(plan.spans) if span.owner == host) for host in (0, 1))
+    local_piece, remote_piece = (
+        next(i for i, span in enumerate(plan.spans) if span.owner == host) for host in (0, 1)
+    )
     plane.open(GID, 1, LocalPlan(plan, 0))
     contribute(arena, plane, 1, 1, 2.0)
-    where = contribute(arena, plane, 1, 0, 1.0)
+    location = contribute(arena, plane, 1, 0, 1.0)
     before = arena.usage()["leased_bytes"]
-    size = plan.spans[mine].stop - plan.spans[mine].start
-    plane.put_chunk(GID, 1, Role.PART, 1, mine, np.full(size // 4, 4, np.float32).tobytes())
-    assert plane.reduce(GID, 1, mine, True) is not None, "local ranks are folded with the rest"
-    assert plane.usage()["heap_bytes"] == 0, "nobody else could ask for what has come"
+    size = plan.spans[local_piece].stop - plan.spans[local_piece].start
+    plane.put_chunk(GID, 1, Role.PART, 1, local_piece, np.full(size // 4, 4, np.float32).tobytes())
+    assert plane.reduce(GID, 1, local_piece, True) is not None, (
+        "local inputs are reduced along with remote parts"
+    )
+    assert plane.usage()["heap_bytes"] == 0, "the received chunk is freed, as no other machine needs it"
 
-    assert plane.reduce_part(GID, 1, 0, theirs) is not None
-    start, stop = plan.bounds(theirs)
-    plane.put_chunk(GID, 1, Role.RESULT, 0, theirs, np.full((stop - start) // 4, 7, np.float32).tobytes())
+    assert plane.reduce_part(GID, 1, 0, remote_piece) is not None
+    start, stop = plan.bounds(remote_piece)
+    plane.put_chunk(
+        GID, 1, Role.RESULT, 0, remote_piece, np.full((stop - start) // 4, 7, np.float32).tobytes()
+    )
     result = plane.result(GID, 1, 1)
-    assert (result.seg, result.off) == where
+    assert (result.seg, result.off) == location
     assert arena.usage()["leased_bytes"] == before
-    for piece in (mine, theirs):
+    for piece in (local_piece, remote_piece):
         start, stop = plan.bounds(piece)
         assert (plane.result_bytes(GID, 1)[start:stop].view(np.float32) == 7.0).all()
     plane.close(GID, 1)
 
 
-def test_chunks_that_the_plan_does_not_have_are_refused(arena: Arena) -> None:
+def test_chunks_that_do_not_match_the_plan_are_rejected(arena: Arena) -> None:
     plane = DataPlane(arena)
     plan = plan_for("ab", OpKind.ALL_REDUCE)
     plane.open(GID, 1, LocalPlan(plan, 0))
@@ -138,19 +144,19 @@ def test_chunks_that_the_plan_does_not_have_are_refused(arena: Arena) -> None:
         with pytest.raises(WireError, match="float32"):
             plane.put_chunk(GID, 1, role, part, index, data)
     assert plane.usage()["heap_bytes"] == 0
-    plane.put_chunk(GID, 1, Role.PART, 0, 0, good)  # our own part, sent by somebody else
+    plane.put_chunk(GID, 1, Role.PART, 0, 0, good)  # this machine's own part, sent by another machine
     assert not plane.has(GID, 1, Role.PART, 0, 0)
     plane.close(GID, 1)
 
 
-def test_chunks_before_the_op_are_bounded_and_placed_when_it_opens(arena: Arena) -> None:
+def test_early_chunks_are_buffered_up_to_a_limit_until_the_op_opens(arena: Arena) -> None:
     plane = DataPlane(arena, early_bytes=MIB // 2)
     plan = plan_for("ab", OpKind.ALL_REDUCE)
     chunk = bytes(MIB // 4)
     assert plane.put_chunk(GID, 1, Role.PART, 1, 0, chunk)
-    assert plane.put_chunk(GID, 1, Role.PART, 1, 1, chunk[:5])  # wrong, as will turn out
+    assert plane.put_chunk(GID, 1, Role.PART, 1, 1, chunk[:5])  # The wrong size is only detected by open().
     assert not plane.put_chunk(GID, 2, Role.PART, 1, 0, chunk)
-    assert plane.put_chunk(GID, 1, Role.PART, 1, 0, chunk), "a duplicate costs nothing"
+    assert plane.put_chunk(GID, 1, Role.PART, 1, 0, chunk), "a duplicate does not count toward the limit"
     assert plane.usage()["early_bytes"] == MIB // 4 + 5
     assert plane.usage()["ops"] == 1
     plane.open(GID, 1, LocalPlan(plan, 0))
@@ -164,7 +170,7 @@ def test_chunks_before_the_op_are_bounded_and_placed_when_it_opens(arena: Arena)
     assert arena.usage()["leased_bytes"] == 0
 
 
-def test_ops_that_need_more_than_there_is_are_refused_and_cost_nothing(arena: Arena) -> None:
+def test_op_that_exceeds_available_memory_is_rejected_without_leaking(arena: Arena) -> None:
     plan = plan_for("abc", OpKind.ALL_REDUCE)
     plane = DataPlane(arena, max_bytes=3 * MIB)
     plane.open(GID, 1, LocalPlan(plan, 0))
@@ -183,13 +189,13 @@ def test_ops_that_need_more_than_there_is_are_refused_and_cost_nothing(arena: Ar
     assert plane.usage()["reserved_bytes"] == 0
 
 
-def test_a_group_is_closed_whole_and_others_stay(arena: Arena) -> None:
+def test_close_group_closes_all_ops_of_that_group_only(arena: Arena) -> None:
     plane = DataPlane(arena)
     plan = plan_for("aa", OpKind.ALL_REDUCE)
     for seq in (1, 2):
         contribute(arena, plane, seq, 1, 1.0)
         plane.open(GID, seq, LocalPlan(plan, 0))
-    plane.put_input(OTHER, 1, 0, bytes(4))
+    plane.put_input(OTHER_GID, 1, 0, bytes(4))
     assert plane.close_group(GID) == {1: [1], 2: [1]}
     assert plane.usage()["ops"] == 1
     assert plane.reduce(GID, 1, 0, True) is None
@@ -197,15 +203,15 @@ def test_a_group_is_closed_whole_and_others_stay(arena: Arena) -> None:
     assert plane.close(GID, 1) == []
 
 
-def test_a_reduction_that_was_queued_does_nothing_to_what_comes_after_the_close(arena: Arena) -> None:
-    """The call of a slow rank, or a chunk on its way, reaches an op that has just been closed."""
+def test_queued_reduction_ignores_data_that_arrives_after_close(arena: Arena) -> None:
+    """A slow rank's input, or a chunk that was in flight, arrives just after the operation was closed."""
     plane = DataPlane(arena)
     plan = plan_for("ab", OpKind.ALL_REDUCE)
-    for late in ("call", "chunk"):
+    for late in ("input", "chunk"):
         contribute(arena, plane, 1, 0, 1.0)
         plane.open(GID, 1, LocalPlan(plan, 0))
         plane.close(GID, 1)
-        if late == "call":
+        if late == "input":
             plane.put_input(GID, 1, 0, bytes(MIB))
         else:
             assert plane.put_chunk(GID, 1, Role.PART, 1, 0, bytes(MIB // 4))
@@ -217,8 +223,8 @@ def test_a_reduction_that_was_queued_does_nothing_to_what_comes_after_the_close(
     assert plane.usage()["early_bytes"] == 0
 
 
-def test_close_waits_for_a_reduction_that_runs(arena: Arena, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the bytes would be leased again while a thread still writes to them."""
+def test_close_waits_for_a_running_reduction(arena: Arena, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the memory could be leased again while a thread is still writing to it."""
     plane = DataPlane(arena)
     plan = plan_for("ab", OpKind.ALL_REDUCE)
     plane.open(GID, 1, LocalPlan(plan, 0))
@@ -227,17 +233,17 @@ def test_close_waits_for_a_reduction_that_runs(arena: Arena, monkeypatch: pytest
     started = threading.Event()
     proceed = threading.Event()
     events = []
-    real = op_buffers.reduce_into
+    real_reduce = op_buffers.reduce_into
 
-    def slow(*args: object) -> None:
+    def slow_reduce(*args: object) -> None:
         started.set()
         assert proceed.wait(30)
-        real(*args)  # type: ignore[arg-type]
-        events.append("folded")
+        real_reduce(*args)  # type: ignore[arg-type]
+        events.append("reduced")
 
-    monkeypatch.setattr(op_buffers, "reduce_into", slow)
-    folder = threading.Thread(target=plane.reduce, args=(GID, 1, 0, False))
-    folder.start()
+    monkeypatch.setattr(op_buffers, "reduce_into", slow_reduce)
+    reducer = threading.Thread(target=plane.reduce, args=(GID, 1, 0, False))
+    reducer.start()
     assert started.wait(30)
 
     def close() -> None:
@@ -249,8 +255,8 @@ def test_close_waits_for_a_reduction_that_runs(arena: Arena, monkeypatch: pytest
     closer.join(0.1)
     assert events == []
     proceed.set()
-    for thread in (folder, closer):
+    for thread in (reducer, closer):
         thread.join(30)
         assert not thread.is_alive()
-    assert events == ["folded", "closed"]
+    assert events == ["reduced", "closed"]
     assert arena.usage()["owners"] == {"rank0": MIB}

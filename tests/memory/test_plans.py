@@ -1,4 +1,4 @@
-"""Whole plans carried out in memory: one data plane for each machine, chunks handed over by hand."""
+"""Complete plans executed in memory, with one data plane per machine and chunks passed directly."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from frogzmq.wire.messages import ChunkHeader
 
 GID = GroupId(b"g" * 16)
 CHUNK = 4096
-PLACES = {
+PLACEMENTS = {
     "one host": "aaa",
     "one rank": "a",
     "two hosts": "aabb",
@@ -58,7 +58,7 @@ OPS = [
 
 
 def make_inputs(descriptor: Descriptor, size: int, seed: int) -> list[np.ndarray]:
-    """One uint8 array for each rank, with values that show in which order they were added."""
+    """Return one uint8 array per rank, with values whose sum depends on the order of addition."""
     rng = np.random.default_rng(seed)
     dtype = dtype_of(descriptor.dtype)
     counts = [descriptor.input_bytes(rank, size) // dtype.itemsize for rank in range(size)]
@@ -70,7 +70,7 @@ def make_inputs(descriptor: Descriptor, size: int, seed: int) -> list[np.ndarray
 
 
 class Machines:
-    """The machines of one op; stands in for the core, the network and the ranks."""
+    """Executes one operation on all machines, standing in for the core, the network and the ranks."""
 
     def __init__(self, plan: Plan, arenas: list[Arena | None], seq: int = 1, seed: int = 0) -> None:
         self.plan = plan
@@ -96,52 +96,53 @@ class Machines:
     def header(self, role: Role, part: int, index: int, size: int, digest: Digest) -> ChunkHeader:
         return ChunkHeader(GID, self.seq, role, part, index, size, digest, b"", 0)
 
-    def send(self, here: int, there: int, role: Role, part: int, index: int, digest: Digest) -> None:
-        """Hand one chunk over, checking it as the receiver does."""
-        assert self.planes[here].has(GID, self.seq, role, part, index)
-        payload = self.planes[here].payload(self.header(role, part, index, 0, digest))
+    def send(self, source: int, destination: int, role: Role, part: int, index: int, digest: Digest) -> None:
+        """Transfer one chunk, and verify its digest as a receiver would."""
+        assert self.planes[source].has(GID, self.seq, role, part, index)
+        payload = self.planes[source].payload(self.header(role, part, index, 0, digest))
         assert digest_chunk(payload) == digest
         received = memoryview(bytes(payload))
-        for _ in range(2):  # a duplicate changes nothing
-            assert self.planes[there].put_chunk(GID, self.seq, role, part, index, received)
-        assert self.planes[there].has(GID, self.seq, role, part, index)
+        for _ in range(2):  # A duplicate must have no effect.
+            assert self.planes[destination].put_chunk(GID, self.seq, role, part, index, received)
+        assert self.planes[destination].has(GID, self.seq, role, part, index)
 
-    def run(self, inputs: list[np.ndarray], early: int) -> None:
-        """Everything of the op. Machine ``early`` is opened only when the others have sent their parts."""
+    def run(self, inputs: list[np.ndarray], late_host: int) -> None:
+        """Execute the operation. ``late_host`` opens it only after the other machines have sent their
+        parts."""
         plan = self.plan
         hosts = range(len(self.plan.hosts))
-        late = {early} if len(hosts) > 1 else set()
+        late = {late_host} if len(hosts) > 1 else set()
         for host in hosts:
             self.contribute_all(host, inputs, opens=host not in late)
         parts = [(part, span.index) for part in plan.parts for span in plan.part_spans[part.index]]
         self.random.shuffle(parts)
-        # Parts of the machine that opens late are made and sent after those of the others have arrived.
+        # The machine that opens late reduces and sends its parts after all other parts have arrived.
         parts.sort(key=lambda item: item[0].host in late)
-        lacking = {piece: set(plan.sources(piece)) for piece in range(plan.num_pieces)}
+        missing_sources = {piece: set(plan.sources(piece)) for piece in range(plan.num_pieces)}
         for part, span in parts:
             if part.host in late:
                 for host in late:
                     self.planes[host].open(GID, self.seq, LocalPlan(plan, host))
                 late = set()
-            self.make_and_send(part.index, span)
-            for sources in lacking.values():
+            self.reduce_and_send_part(part.index, span)
+            for sources in missing_sources.values():
                 sources.discard((part.index, span))
-            if not late and self.random.random() < 0.5:  # results come while other parts are still to leave
-                self.fold([piece for piece, sources in lacking.items() if not sources])
-                lacking = {piece: sources for piece, sources in lacking.items() if sources}
+            if not late and self.random.random() < 0.5:  # Results may arrive before all parts are sent.
+                self.reduce_pieces([piece for piece, sources in missing_sources.items() if not sources])
+                missing_sources = {piece: sources for piece, sources in missing_sources.items() if sources}
         for host in late:
             self.planes[host].open(GID, self.seq, LocalPlan(plan, host))
-        self.fold(list(lacking))
+        self.reduce_pieces(list(missing_sources))
 
-    def fold(self, pieces: list[int]) -> None:
-        """Reduce these on the machines that do, and hand the results out."""
+    def reduce_pieces(self, pieces: list[int]) -> None:
+        """Reduce the pieces on their reducer machines, and send the results to their receivers."""
         plan = self.plan
-        folders = [(host, piece) for piece in pieces for host in plan.reducers(piece)]
-        self.random.shuffle(folders)
-        for host, piece in folders:
-            leaves = bool(plan.receivers(piece)) and plan.sender(piece) == host
-            digest = self.planes[host].reduce(GID, self.seq, piece, leaves)
-            assert (digest is not None) == leaves
+        reductions = [(host, piece) for piece in pieces for host in plan.reducers(piece)]
+        self.random.shuffle(reductions)
+        for host, piece in reductions:
+            is_sent = bool(plan.receivers(piece)) and plan.sender(piece) == host
+            digest = self.planes[host].reduce(GID, self.seq, piece, is_sent)
+            assert (digest is not None) == is_sent
             if digest is not None:
                 for receiver in plan.receivers(piece):
                     self.send(host, receiver, Role.RESULT, 0, piece, digest)
@@ -154,10 +155,10 @@ class Machines:
             rooted = plan.descriptor.kind in (OpKind.BROADCAST, OpKind.SCATTER)
             if not rooted or rank == plan.descriptor.root:
                 self.contribute(host, rank, inputs[rank])
-            if index == 0 and opens:  # opened by the first rank that calls, as the core does
+            if index == 0 and opens:  # As in the core, the first rank to call the operation opens it.
                 self.planes[host].open(GID, self.seq, LocalPlan(plan, host))
 
-    def make_and_send(self, part: int, span: int) -> None:
+    def reduce_and_send_part(self, part: int, span: int) -> None:
         plan = self.plan
         host = plan.parts[part].host
         targets = plan.part_targets(part, span)
@@ -168,7 +169,7 @@ class Machines:
                 self.send(host, target, Role.PART, part, span, digest)
 
     def check(self, expected: list[bytes | None]) -> None:
-        """Every rank's result stands where ``result`` says; a machine that needs none has none."""
+        """Check each rank's result, and that machines that need no result have none."""
         for host, (plane, arena) in enumerate(zip(self.planes, self.arenas, strict=True)):
             for rank in self.plan.hosts[host].ranks:
                 if not self.plan.needs_result(host):
@@ -194,7 +195,7 @@ class Machines:
             assert bool(result.runs) <= plane.is_zero_copy(GID, self.seq)
 
     def close(self) -> None:
-        """Everything is free again, and the ranks whose regions were used are named."""
+        """Close the operation. Check that it reports the ranks that hold leases, and frees all memory."""
         for plane, arena, host in zip(self.planes, self.arenas, self.plan.hosts, strict=True):
             freed = plane.close(GID, self.seq)
             assert sorted(freed) == [rank for rank in host.ranks if rank in self.leases]
@@ -209,7 +210,7 @@ class Machines:
                 assert arena.usage()["leased_bytes"] == 0
 
 
-def describe(
+def make_descriptor(
     kind: OpKind, reduce: ReduceOp, dtype: str, nbytes: int, root: int, world: int, uneven: bool
 ) -> Descriptor:
     count = 0 if kind == OpKind.BARRIER else nbytes // dtype_of(dtype).itemsize
@@ -224,42 +225,42 @@ def describe(
 
 
 @pytest.mark.parametrize("mode", [Mode.FAITHFUL, Mode.SHARD])
-@pytest.mark.parametrize("places", PLACES.values(), ids=PLACES)
+@pytest.mark.parametrize("placement", PLACEMENTS.values(), ids=PLACEMENTS)
 @pytest.mark.parametrize(("kind", "reduce"), OPS, ids=lambda value: value.name.lower())
 def test_every_kind_matches_the_reference(
-    kind: OpKind, reduce: ReduceOp, places: str, mode: Mode, tmp_path: Path
+    kind: OpKind, reduce: ReduceOp, placement: str, mode: Mode, tmp_path: Path
 ) -> None:
-    hosts = make_hosts({rank: PeerId(place) for rank, place in enumerate(places)})
+    hosts = make_hosts({rank: PeerId(machine) for rank, machine in enumerate(placement)})
     arenas = [
         Arena(tmp_path / f"shm{i}", max_bytes=64 << 20, fallback=tmp_path / f"disk{i}", warn=print)
         for i in range(len(hosts))
     ]
     for dtype in ("float32", "int64", "bfloat16"):
         for case, nbytes in enumerate((0, 8, 3 * CHUNK + 1000, INLINE_BYTES + 3 * CHUNK + 200)):
-            root = case % len(places) if kind in ROOTED else -1
+            root = case % len(placement) if kind in ROOTED else -1
             order = Order.RANK if case == 2 else Order.MACHINE
             uneven = dtype != "float32"
-            descriptor = describe(kind, reduce, dtype, nbytes, root, len(places), uneven)
+            descriptor = make_descriptor(kind, reduce, dtype, nbytes, root, len(placement), uneven)
             plan = make_plan(descriptor, hosts, mode, order, chunk_bytes=CHUNK, small_bytes=0)
-            inputs = make_inputs(descriptor, len(places), case)
+            inputs = make_inputs(descriptor, len(placement), case)
             expected = results(descriptor, inputs, [host.ranks for host in hosts], order)
             for backing in (arenas, [None] * len(hosts)):
                 machines = Machines(plan, list(backing), seed=case)
-                machines.run(inputs, early=case % len(hosts))
+                machines.run(inputs, late_host=case % len(hosts))
                 machines.check(expected)
                 machines.close()
     for arena in arenas:
         arena.close()
 
 
-def test_reducing_leaves_contributions_of_other_machines_untouched_until_close() -> None:
-    """A third machine may ask for any part long after it was reduced."""
+def test_parts_of_other_machines_stay_intact_until_close() -> None:
+    """A third machine may request any part long after it was reduced."""
     descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (3000,))
     hosts = make_hosts(dict(enumerate(map(PeerId, "aabbc"))))
     plan = make_plan(descriptor, hosts, Mode.FAITHFUL, Order.MACHINE, chunk_bytes=CHUNK, small_bytes=0)
     inputs = make_inputs(descriptor, 5, 1)
     machines = Machines(plan, [None] * 3)
-    machines.run(inputs, early=1)
+    machines.run(inputs, late_host=1)
     sums = [
         reference(descriptor, [inputs[rank] for rank in host.ranks], [range(len(host.ranks))])
         for host in hosts
@@ -274,7 +275,7 @@ def test_reducing_leaves_contributions_of_other_machines_untouched_until_close()
 
 
 @pytest.mark.parametrize("kind", [OpKind.ALL_GATHER, OpKind.BROADCAST])
-def test_received_bytes_that_stand_in_the_result_are_not_held_twice(kind: OpKind) -> None:
+def test_received_chunks_that_are_copied_to_the_result_are_not_stored_twice(kind: OpKind) -> None:
     assert kind not in REDUCING
     root = 0 if kind == OpKind.BROADCAST else -1
     descriptor = Descriptor(kind, ReduceOp.NONE, "uint8", (5 * CHUNK,), root)
@@ -282,7 +283,7 @@ def test_received_bytes_that_stand_in_the_result_are_not_held_twice(kind: OpKind
     plan = make_plan(descriptor, hosts, Mode.FAITHFUL, Order.MACHINE, chunk_bytes=CHUNK, small_bytes=0)
     inputs = [np.full(5 * CHUNK, rank, np.uint8) for rank in range(3)]
     machines = Machines(plan, [None] * 3)
-    machines.run(inputs, early=2)
+    machines.run(inputs, late_host=2)
     for plane in machines.planes:
         assert plane.usage()["heap_bytes"] == 0
         header = machines.header(Role.PART, 0, 2, 0, Digest(b""))

@@ -1,4 +1,4 @@
-"""Containers give /dev/shm 64 MB or 16 MB: everything must still work, with one warning and no bus error."""
+"""The arena works with a container's 64 MB or 16 MB /dev/shm, with one warning and without SIGBUS."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ for step in range(3):
     extents = [arena.lease(f"rank{i}", size) for i in range(2)]
     for rank, extent in enumerate(extents):
         region = ranks[rank].view(*extent)
-        region[:] = rank + step          # touches every page: a bus error would end this process
+        region[:] = rank + step  # This touches every page, so an unallocated page would cause SIGBUS.
     total = arena.view(*extents[0])
     np.add(total, arena.view(*extents[1]), out=total)
     for rank in ranks:
@@ -38,7 +38,7 @@ for step in range(3):
     arena.view(*small)[:] = 1
     for extent in [*extents, small]:
         arena.release(extent)
-if len(sys.argv) > 4:                    # somebody else fills the rest while the arena is in use
+if len(sys.argv) > 4:  # Simulate another program that fills the file system while the arena is in use.
     with open(shm / "late", "wb") as file:
         try:
             while True:
@@ -52,21 +52,21 @@ if len(sys.argv) > 4:                    # somebody else fills the rest while th
 print(len(warnings), arena.usage()["places"], flush=True)
 print(*warnings)
 arena.close()
-left = [p.name for p in shm.iterdir() if p.name.startswith("frogzmq")]
-assert not left, left
+leftovers = [p.name for p in shm.iterdir() if p.name.startswith("frogzmq")]
+assert not leftovers, leftovers
 """
 
 
 def can_mount() -> bool:
     if os.getuid() != 0 or not shutil.which("unshare"):
         return False
-    done = subprocess.run(
+    process = subprocess.run(
         ["unshare", "-m", "sh", "-c", "mount -t tmpfs -o size=1m tmpfs /mnt"],
         check=False,
         capture_output=True,
         timeout=30,
     )
-    return done.returncode == 0
+    return process.returncode == 0
 
 
 pytestmark = pytest.mark.skipif(
@@ -75,20 +75,23 @@ pytestmark = pytest.mark.skipif(
 
 
 @pytest.mark.parametrize(
-    ("size", "filled", "late"), [("64m", 0, ""), ("16m", 0, ""), ("16m", 16 << 20, ""), ("16m", 0, "late")]
+    ("size", "filled", "fill_later"),
+    [("64m", 0, ""), ("16m", 0, ""), ("16m", 16 << 20, ""), ("16m", 0, "late")],
 )
-def test_small_or_full_shared_memory(tmp_path: Path, size: str, filled: int, late: str) -> None:
+def test_arena_falls_back_to_disk_if_shared_memory_is_small_or_full(
+    tmp_path: Path, size: str, filled: int, fill_later: str
+) -> None:
     shm = tmp_path / "shm"
     fallback = tmp_path / "fallback"
     shm.mkdir()
-    mounted = f'mount -t tmpfs -o size={size} tmpfs "{shm}" && exec "$@"'
-    done = subprocess.run(
+    mount_command = f'mount -t tmpfs -o size={size} tmpfs "{shm}" && exec "$@"'
+    process = subprocess.run(
         [
             "unshare",
             "-m",
             "sh",
             "-c",
-            mounted,
+            mount_command,
             "sh",
             sys.executable,
             "-c",
@@ -96,16 +99,16 @@ def test_small_or_full_shared_memory(tmp_path: Path, size: str, filled: int, lat
             str(shm),
             str(fallback),
             str(filled),
-            *([late] if late else []),
+            *([fill_later] if fill_later else []),
         ],
         check=False,
         capture_output=True,
         text=True,
         timeout=100,
     )
-    assert done.returncode == 0, f"exit {done.returncode}\n{done.stdout}\n{done.stderr}"
-    first, warning = done.stdout.splitlines()
-    assert first.startswith("1 "), done.stdout
+    assert process.returncode == 0, f"exit {process.returncode}\n{process.stdout}\n{process.stderr}"
+    summary, warning = process.stdout.splitlines()
+    assert summary.startswith("1 "), process.stdout
     assert str(shm) in warning
     assert str(fallback) in warning
     assert not fallback.exists(), "segments and their directory are removed at close"

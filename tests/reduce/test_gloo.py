@@ -1,4 +1,4 @@
-"""Reducing as Gloo's ring does, against a plain model that goes element by element."""
+"""Compares the emulation of Gloo's ring reduction with a simple element-by-element model."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ NUMPY = {"float32": np.float32, "float64": np.float64, "float16": np.float16}
 SPECIAL = [0.0, -0.0, 1.0, -1.5, 6e-8, -1e-40, 65504.0, 3e38, float("inf"), float("-inf"), float("nan")]
 
 
-def step(local, received, op: ReduceOp):
-    """What a rank makes of its own value and the one that it was sent."""
+def ring_step(local, received, op: ReduceOp):
+    """Combine a rank's local value with the value that it received from the previous rank in the ring."""
     if op == MAX:
         return received if local < received else local
     if op == MIN:
@@ -35,14 +35,14 @@ def as_float32(bits: int) -> np.float32:
     return np.uint32(bits << 16).view(np.float32)
 
 
-def rounded(value: np.float32) -> int:
-    """The bfloat16 nearest to a float32, even of two; there is one NaN."""
+def round_to_bfloat16(value: np.float32) -> int:
+    """Round a float32 to the nearest bfloat16, with ties to even. All NaNs become the canonical NaN."""
     bits = int(value.view(np.uint32))
     return 0x7FC0 if np.isnan(value) else (bits + 0x7FFF + (bits >> 16 & 1)) >> 16
 
 
 @st.composite
-def columns(draw):
+def rank_inputs(draw):
     world = draw(st.integers(2, 6))
     n = draw(st.integers(1, 40))
     value = st.one_of(st.sampled_from(SPECIAL), st.floats(width=32))
@@ -52,33 +52,33 @@ def columns(draw):
 @pytest.mark.parametrize("op", [SUM, PRODUCT, MIN, MAX], ids=lambda op: op.name)
 @pytest.mark.parametrize("name", NUMPY)
 @settings(max_examples=25, deadline=None)
-@given(columns())
-def test_as_the_ring_does(name: str, op: ReduceOp, values) -> None:
+@given(rank_inputs())
+def test_result_matches_the_ring_model(name: str, op: ReduceOp, values) -> None:
     with np.errstate(all="ignore"):
         rows = values.astype(NUMPY[name])
         expected = rows[0].copy()
         for row in rows[1:]:
             for i, local in enumerate(row):
-                expected[i] = step(local, expected[i], op)
+                expected[i] = ring_step(local, expected[i], op)
     out = np.empty(rows[0].nbytes, np.uint8)
     reduce_ring(out, [row.view(np.uint8) for row in rows], dtype_of(name), op)
-    got = out.view(NUMPY[name])
-    np.testing.assert_array_equal(got, expected)
-    numbers = ~np.isnan(expected)
-    np.testing.assert_array_equal(np.signbit(got[numbers]), np.signbit(expected[numbers]))
+    actual = out.view(NUMPY[name])
+    np.testing.assert_array_equal(actual, expected)
+    not_nan = ~np.isnan(expected)
+    np.testing.assert_array_equal(np.signbit(actual[not_nan]), np.signbit(expected[not_nan]))
 
 
 @pytest.mark.parametrize("op", [SUM, PRODUCT, MIN, MAX], ids=lambda op: op.name)
 @settings(max_examples=25, deadline=None)
-@given(columns())
+@given(rank_inputs())
 def test_bfloat16_is_rounded_after_every_step(op: ReduceOp, values) -> None:
     with np.errstate(all="ignore"):
-        rows = [[rounded(value) for value in row] for row in values.astype(np.float32)]
+        rows = [[round_to_bfloat16(value) for value in row] for row in values.astype(np.float32)]
         expected = list(rows[0])
         for row in rows[1:]:
             for i, local in enumerate(row):
-                made = step(as_float32(local), as_float32(expected[i]), op)
-                expected[i] = rounded(np.float32(made))
+                combined = ring_step(as_float32(local), as_float32(expected[i]), op)
+                expected[i] = round_to_bfloat16(np.float32(combined))
     out = np.empty(2 * len(expected), np.uint8)
     reduce_ring(out, [np.array(row, np.uint16).view(np.uint8) for row in rows], dtype_of("bfloat16"), op)
     assert out.view(np.uint16).tolist() == expected
@@ -92,23 +92,23 @@ def test_bfloat16_is_rounded_after_every_step(op: ReduceOp, values) -> None:
     ],
 )
 @pytest.mark.parametrize("op", [SUM, PRODUCT], ids=lambda op: op.name)
-def test_of_two_nans_the_local_one_is_handed_on_at_every_place(name, unsigned, quiet, op) -> None:
+def test_local_nan_takes_precedence_at_every_position(name, unsigned, quiet, op) -> None:
     for n in range(1, 70):
         rows = [np.full(n, quiet + 5 + rank, unsigned) for rank in range(3)]
         rows[1] |= unsigned(1 << (8 * rows[1].itemsize - 1))
-        out = rows[0].view(np.uint8)  # one of the inputs
+        out = rows[0].view(np.uint8)  # The output aliases an input.
         reduce_ring(out, [row.view(np.uint8) for row in rows], dtype_of(name), op)
         assert set(out.view(unsigned).tolist()) == {quiet + 7}
 
 
-def test_a_signalling_nan_comes_out_quiet() -> None:
+def test_signaling_nan_becomes_quiet() -> None:
     rows = [np.array([0x7F800000 + 3 + rank], np.uint32) for rank in range(2)]
     out = np.empty(4, np.uint8)
     reduce_ring(out, [row.view(np.uint8) for row in rows], dtype_of("float32"), SUM)
     assert out.view(np.uint32)[0] == 0x7FC00004
 
 
-def test_integers_wrap() -> None:
+def test_integer_overflow_wraps_around() -> None:
     rows = [np.array([200, 7], np.uint8), np.array([100, 8], np.uint8)]
     out = np.empty(2, np.uint8)
     reduce_ring(out, rows, dtype_of("uint8"), SUM)

@@ -1,28 +1,27 @@
-"""float8: every code, every tie, and random floats, against torch's own conversions."""
+"""Compares float8 conversions with PyTorch's, for every code, every tie and random floats."""
 
 from __future__ import annotations
 
 import numpy as np
 import pytest
 
-from frogzmq.reduce import kernels as halves
-from frogzmq.reduce import kernels as quarters
+from frogzmq.reduce import kernels
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.torch
-FORMATS = sorted(quarters.FLOAT8_FORMATS)
+FORMATS = sorted(kernels.FLOAT8_FORMATS)
 CODES = np.arange(256, dtype=np.uint8)
 
 
 def widen(name: str, codes: np.ndarray) -> np.ndarray:
     out = np.empty(codes.size, np.float32)
-    quarters.float8_converters(name)[0](codes, out, halves.Scratch(codes.size))
+    kernels.float8_converters(name)[0](codes, out, kernels.Scratch(codes.size))
     return out
 
 
 def narrow(name: str, values: np.ndarray) -> np.ndarray:
     out = np.empty(values.size, np.uint8)
-    quarters.float8_converters(name)[1](values.copy(), out, halves.Scratch(values.size))
+    kernels.float8_converters(name)[1](values.copy(), out, kernels.Scratch(values.size))
     return out
 
 
@@ -31,33 +30,33 @@ def torch_values(name: str, codes: np.ndarray) -> np.ndarray:
 
 
 def torch_codes(name: str, values: np.ndarray) -> np.ndarray:
-    """torch's codes, its NaNs made positive."""
+    """Return torch's float8 codes for the values, with every NaN replaced by the canonical NaN."""
     codes = torch.from_numpy(values).to(getattr(torch, name)).view(torch.uint8).numpy()
-    nan = np.uint8(quarters.FLOAT8_FORMATS[name].nan_code)
+    nan = np.uint8(kernels.FLOAT8_FORMATS[name].nan_code)
     return np.where(np.isnan(torch_values(name, codes)), nan, codes)
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_every_code_has_torchs_value(name: str) -> None:
-    ours = widen(name, CODES)
-    theirs = torch_values(name, CODES)
-    assert np.array_equal(ours, theirs, equal_nan=True)
-    assert np.array_equal(np.signbit(ours[~np.isnan(ours)]), np.signbit(theirs[~np.isnan(theirs)]))
+def test_every_code_widens_as_torch_does(name: str) -> None:
+    actual = widen(name, CODES)
+    expected = torch_values(name, CODES)
+    assert np.array_equal(actual, expected, equal_nan=True)
+    assert np.array_equal(np.signbit(actual[~np.isnan(actual)]), np.signbit(expected[~np.isnan(expected)]))
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_every_code_comes_back(name: str) -> None:
+def test_every_code_round_trips(name: str) -> None:
     nan = np.isnan(torch_values(name, CODES))
     assert np.array_equal(
-        narrow(name, widen(name, CODES)), np.where(nan, quarters.FLOAT8_FORMATS[name].nan_code, CODES)
+        narrow(name, widen(name, CODES)), np.where(nan, kernels.FLOAT8_FORMATS[name].nan_code, CODES)
     )
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_every_tie_and_its_neighbours_round_as_torch_does(name: str) -> None:
+def test_every_tie_and_its_neighbors_round_as_torch_does(name: str) -> None:
     finite = np.unique(widen(name, CODES)[np.isfinite(widen(name, CODES))]).astype(np.float64)
     step = finite[-1] - finite[-2]
-    finite = np.concatenate([[finite[0] - step], finite, [finite[-1] + step]])  # up to what overflows
+    finite = np.concatenate([[finite[0] - step], finite, [finite[-1] + step]])  # Add values that overflow.
     exact = np.concatenate([finite, (finite[1:] + finite[:-1]) / 2]).astype(np.float32)
     bits = exact.view(np.uint32)
     values = np.concatenate([bits, bits - np.uint32(1), bits + np.uint32(1)]).view(np.float32)

@@ -1,4 +1,4 @@
-"""Which cells are refused, and that the refusal names what it refuses."""
+"""Which reduce ops each dtype supports, and the error messages for unsupported combinations."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from frogzmq.types import DTYPES, SUPPORTED_REDUCE_OPS, OpKind, ReduceOp, dtype_
 @pytest.mark.parametrize("dtype", DTYPES.values(), ids=lambda dtype: dtype.name)
 @pytest.mark.parametrize("op", list(ReduceOp)[1:])
 @pytest.mark.parametrize("kind", [OpKind.ALL_REDUCE, OpKind.REDUCE])
-def test_refusal_names_dtype_and_op(kind, op, dtype):
+def test_error_names_dtype_and_op(kind, op, dtype):
     text = unsupported_reason(kind, op, dtype)
     if op in SUPPORTED_REDUCE_OPS[dtype.kind]:
         assert text is None
@@ -21,7 +21,7 @@ def test_refusal_names_dtype_and_op(kind, op, dtype):
 
 @pytest.mark.parametrize("dtype", DTYPES.values(), ids=lambda dtype: dtype.name)
 @pytest.mark.parametrize("kind", [OpKind.BROADCAST, OpKind.ALL_GATHER])
-def test_every_dtype_moves(kind, dtype):
+def test_every_dtype_can_be_broadcast_and_gathered(kind, dtype):
     assert unsupported_reason(kind, ReduceOp.NONE, dtype) is None
     assert "SUM" in unsupported_reason(kind, ReduceOp.SUM, dtype)
 
@@ -40,15 +40,15 @@ def test_every_dtype_moves(kind, dtype):
         ("uint4", ""),
     ],
 )
-def test_the_table(name, ops):
+def test_supported_ops_of_each_dtype(name, ops):
     assert {op.name for op in SUPPORTED_REDUCE_OPS[dtype_of(name).kind]} == set(ops.split())
 
 
-def test_average_of_bools_says_what_to_do():
+def test_error_for_average_of_bools_suggests_a_conversion():
     assert "convert to an integer or a float type" in unsupported_reason(
         OpKind.ALL_REDUCE, ReduceOp.AVG, dtype_of("bool")
     )
 
 
-def test_reducing_without_an_op_is_refused():
+def test_reduction_without_a_reduce_op_is_rejected():
     assert "NONE" in unsupported_reason(OpKind.ALL_REDUCE, ReduceOp.NONE, dtype_of("float32"))

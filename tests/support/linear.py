@@ -1,8 +1,8 @@
-"""Is there an order of these operations that explains what each of them returned?
+"""A linearizability checker for the history of a single key that holds an integer.
 
-The checker of Wing and Gong (1993) with Lowe's memory of configurations (2017), for one key that holds a
-number: an operation may take effect at any moment between its call and its return, and one that ended with an
-error at any later moment, or never.
+It uses the algorithm of Wing and Gong (1993), with Lowe's memoization of configurations (2017). An operation
+may take effect at any time between its call and its return. An operation that failed with an error may take
+effect at any time after its call, or never.
 """
 
 from __future__ import annotations
@@ -14,44 +14,46 @@ from typing import Literal
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
-    """One operation. ``got`` is what it returned; None after an error: it may have been done, or not."""
+class Operation:
+    """One operation in a history."""
 
     op: Literal["add", "compare_set", "get"]
     called: float
     returned: float
     amount: int = 0
-    """Added, or the new value of compare_set."""
+    """The increment of ``add``, or the new value of ``compare_set``."""
     expected: int = 0
-    got: int | None = None
+    result: int | None = None
+    """The returned value, or None after an error. A failed operation may still have been applied."""
 
 
-def _apply(done: Done, value: int) -> tuple[int, int]:
-    """(value afterwards, what is returned)."""
-    if done.op == "add":
-        return value + done.amount, value + done.amount
-    if done.op == "compare_set" and value == done.expected:
-        return done.amount, done.amount
+def _apply(operation: Operation, value: int) -> tuple[int, int]:
+    """Return the key's value after the operation, and the operation's result."""
+    if operation.op == "add":
+        return value + operation.amount, value + operation.amount
+    if operation.op == "compare_set" and value == operation.expected:
+        return operation.amount, operation.amount
     return value, value
 
 
-def linearizable(history: Sequence[Done], start: int = 0) -> bool:
-    """Whether some order explains the history of a key that had the value ``start``."""
-    ops = sorted(history, key=lambda done: done.called)
-    ends = [math.inf if done.got is None else done.returned for done in ops]
-    must = sum(done.got is not None for done in ops)
-    # A configuration: operations before `low` are all in, `extra` are those in beyond it, and the value.
+def linearizable(history: Sequence[Operation], start: int = 0) -> bool:
+    """Return whether some sequential order explains the history of a key whose initial value is ``start``."""
+    ops = sorted(history, key=lambda operation: operation.called)
+    ends = [math.inf if operation.result is None else operation.returned for operation in ops]
+    required = sum(operation.result is not None for operation in ops)
+    # A configuration is the set of linearized operations (all before `prefix`, plus the indices in `extra`)
+    # and the key's value. `count` is the number of those operations that have a known result.
     stack: list[tuple[int, frozenset[int], int, int]] = [(0, frozenset(), start, 0)]
     seen = set()
     while stack:
-        low, extra, value, count = stack.pop()
-        if count == must:
+        prefix, extra, value, count = stack.pop()
+        if count == required:
             return True
-        if (low, extra, value) in seen:
+        if (prefix, extra, value) in seen:
             continue
-        seen.add((low, extra, value))
+        seen.add((prefix, extra, value))
         first_end = math.inf
-        index = low
+        index = prefix
         candidates = []
         while index < len(ops) and ops[index].called <= first_end:
             if index not in extra:
@@ -61,14 +63,14 @@ def linearizable(history: Sequence[Done], start: int = 0) -> bool:
         for index in candidates:
             if ops[index].called > first_end:
                 continue
-            after, returned = _apply(ops[index], value)
-            known = ops[index].got is not None
-            if known and returned != ops[index].got:
+            next_value, returned = _apply(ops[index], value)
+            known = ops[index].result is not None
+            if known and returned != ops[index].result:
                 continue
-            inside = extra | {index}
-            next_low = low
-            while next_low in inside:
-                inside = inside - {next_low}
-                next_low = next_low + 1
-            stack.append((next_low, inside, after, count + known))
+            next_extra = extra | {index}
+            next_prefix = prefix
+            while next_prefix in next_extra:
+                next_extra = next_extra - {next_prefix}
+                next_prefix = next_prefix + 1
+            stack.append((next_prefix, next_extra, next_value, count + known))
     return False

@@ -1,4 +1,7 @@
-"""One fixed example of every message, for the golden vectors; and encoding without knowing the kind."""
+"""A fixed sample of every message, and a helper that encodes a local message of any kind.
+
+The samples determine the golden vectors in tests/wire/vectors/, so their values must not change.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +10,6 @@ from typing import Any
 
 from frogzmq.types import Digest, GroupId, Role
 from frogzmq.wire import frames, limits, local, messages
-from frogzmq.wire import messages as jobs
-from frogzmq.wire import messages as swarm
 from frogzmq.wire.messages import PROTOCOL, ChunkHeader
 
 VECTORS = Path(__file__).resolve().parents[1] / "wire" / "vectors"
@@ -45,23 +46,23 @@ CHUNK = ChunkHeader(
     done=6,
 )
 
-PARTY = jobs.Participant(
+PARTICIPANT = messages.Participant(
     id=5,
     pid=4711,
     slots=2,
     place=-1,
     low=2,
     high=3,
-    state=jobs.ParticipantState.RUNNING,
+    state=messages.ParticipantState.RUNNING,
     round=GID,
     waited_s=1.5,
     text="",
 )
-BEAT = jobs.Heartbeat(id=WHO.peer, pid=4711, setup="digits", step=3, lineage=GID, held=[(64, 96)])
-CALL = jobs.StoreCall(
-    op=jobs.StoreOp.COMPARE_SET, key="lock", value=PAYLOAD, expected=b"\xff", amount=-1, wait_s=300.0
+HEARTBEAT = messages.Heartbeat(id=WHO.peer, pid=4711, setup="digits", step=3, lineage=GID, held=[(64, 96)])
+CALL = messages.StoreCall(
+    op=messages.StoreOp.COMPARE_SET, key="lock", value=PAYLOAD, expected=b"\xff", amount=-1, wait_s=300.0
 )
-OUTCOME = jobs.StoreOutcome(value=PAYLOAD, number=3, keys=["lock"])
+OUTCOME = messages.StoreOutcome(value=PAYLOAD, number=3, keys=["lock"])
 
 CONTROLS: tuple[messages.Message, ...] = (
     messages.Hello(who=WHO),
@@ -102,38 +103,40 @@ CONTROLS: tuple[messages.Message, ...] = (
     messages.OpReceipt(
         gid=GID, seq=7, op=DIGEST, given=[(1, DIGEST)], held="", result=DIGEST, odd=[(3, DIGEST)]
     ),
-    jobs.JobRecordMessage(
-        job="digits", who=WHO, version=9, lifetime_s=42.5, parties=[PARTY], denies=["ab" * 8]
+    messages.JobRecordMessage(
+        job="digits", who=WHO, version=9, lifetime_s=42.5, parties=[PARTICIPANT], denies=["ab" * 8]
     ),
-    jobs.ReportRequest(after=1.5),
-    jobs.ReportReply(after=1.5, news=b"packed"),
-    jobs.TeamHeartbeat(job="team digits", instance=WHO.instance, beat=BEAT),
-    jobs.RoundPropose(job="digits", round=GID, peers=[WHO.peer], seats=[(0, 5, 2)]),
-    jobs.RoundVote(job="digits", round=GID, yes=False, text="node-b does not reach node-c yet"),
-    jobs.RoundDecide(job="digits", round=GID, go=True),
-    jobs.RemoteStoreRequest(round=GID, n=8, once=3, upto=2, call=CALL),
-    jobs.RemoteStoreReply(round=GID, n=8, outcome=OUTCOME),
+    messages.ReportRequest(after=1.5),
+    messages.ReportReply(after=1.5, news=b"packed"),
+    messages.TeamHeartbeat(job="team digits", instance=WHO.instance, beat=HEARTBEAT),
+    messages.RoundPropose(job="digits", round=GID, peers=[WHO.peer], seats=[(0, 5, 2)]),
+    messages.RoundVote(job="digits", round=GID, yes=False, text="node-b does not reach node-c yet"),
+    messages.RoundDecide(job="digits", round=GID, go=True),
+    messages.RemoteStoreRequest(round=GID, n=8, once=3, upto=2, call=CALL),
+    messages.RemoteStoreReply(round=GID, n=8, outcome=OUTCOME),
 )
-OTHER = "fedcba9876543210"
-ROW = (OTHER, 111_411_200_000_000_000, 1, WHO.peer, "no answer")
+OTHER_PEER = "fedcba9876543210"
+MEMBER_ROW = (OTHER_PEER, 111_411_200_000_000_000, 1, WHO.peer, "no answer")
 DIGESTS = [1 << 50, 1 << 49, 0]
 BUCKETS = [(1 << 52) + bucket for bucket in range(limits.SYNC_BUCKETS)]
-SPOT = (0.0125, -0.003, 0.0001, 0.25)
+COORDINATES = (0.0125, -0.003, 0.0001, 0.25)
 CONTROLS += (
-    swarm.Probe(nonce=5, digests=DIGESTS, spot=SPOT, others=[(OTHER, 4.5, SPOT)], rows=[ROW]),
-    swarm.Alive(nonce=5, digests=DIGESTS, spot=SPOT, others=[], rows=[]),
-    swarm.ProbeFor(nonce=6, target=OTHER),
-    swarm.ProbedFor(nonce=6, target=OTHER, alive=True),
-    swarm.News(rows=[ROW, (WHO.peer, 111_411_200_000_000_001, 3, WHO.peer, "stopped")]),
-    swarm.Digests(digests=DIGESTS),
-    swarm.Compare(table=swarm.TableId.JOBS, buckets=BUCKETS, start=3),
-    swarm.Compared(table=swarm.TableId.JOBS, buckets=BUCKETS, start=3, stop=64),
-    swarm.Share(living=2, doubt=1, rows=[ROW]),
-    swarm.AskCards(peers=[OTHER]),
-    swarm.Card(incarnation=111_411_200_000_000_000, who=WHO),
-    swarm.CloseLink(agreed=True),
+    messages.Probe(
+        nonce=5, digests=DIGESTS, spot=COORDINATES, others=[(OTHER_PEER, 4.5, COORDINATES)], rows=[MEMBER_ROW]
+    ),
+    messages.Alive(nonce=5, digests=DIGESTS, spot=COORDINATES, others=[], rows=[]),
+    messages.ProbeFor(nonce=6, target=OTHER_PEER),
+    messages.ProbedFor(nonce=6, target=OTHER_PEER, alive=True),
+    messages.News(rows=[MEMBER_ROW, (WHO.peer, 111_411_200_000_000_001, 3, WHO.peer, "stopped")]),
+    messages.Digests(digests=DIGESTS),
+    messages.Compare(table=messages.TableId.JOBS, buckets=BUCKETS, start=3),
+    messages.Compared(table=messages.TableId.JOBS, buckets=BUCKETS, start=3, stop=64),
+    messages.Share(living=2, doubt=1, rows=[MEMBER_ROW]),
+    messages.AskCards(peers=[OTHER_PEER]),
+    messages.Card(incarnation=111_411_200_000_000_000, who=WHO),
+    messages.CloseLink(agreed=True),
 )
-RANKS: tuple[local.Datagram, ...] = (
+LOCAL_MESSAGES: tuple[local.Datagram, ...] = (
     local.LocalHello(protocol=PROTOCOL, pid=4711, version="0.1.0", torch="2.13.0", python="3.11.7"),
     local.LocalJoin(
         gid=GID,
@@ -197,8 +200,8 @@ RANKS: tuple[local.Datagram, ...] = (
     local.RoundQuery(req=5, round=GID),
     local.RoundAnswer(req=5, waiting=1),
     local.ProgressReport(steps=7, steps_per_s=2.0, elapsed_s=3.0, left_s=0.0, waiting_share=0.25),
-    local.SendHeartbeat(beat=BEAT),
-    local.HeartbeatReceived(who=WHO, beat=BEAT),
+    local.SendHeartbeat(beat=HEARTBEAT),
+    local.HeartbeatReceived(who=WHO, beat=HEARTBEAT),
     local.JobClose(job="digits", reason="done"),
     local.StoreRequest(req=2, round=GID, call=CALL),
     local.JobFormed(
@@ -248,9 +251,9 @@ def encode_datagrams(message: local.Datagram) -> list[bytes]:
 
 
 def vectors() -> dict[str, bytes]:
-    """Return file name -> bytes of every golden vector; the chunk's frames stand one behind the other."""
-    found = {f"peer-{type(message).__name__}.bin": frames.encode(message) for message in CONTROLS}
-    found["peer-chunk.bin"] = frames.encode_chunk(CHUNK) + PAYLOAD
-    for message in RANKS:
-        found[f"rank-{type(message).__name__}.bin"] = b"".join(encode_datagrams(message))
-    return found
+    """Return the contents of every golden vector by file name. The chunk's two frames are concatenated."""
+    contents = {f"peer-{type(message).__name__}.bin": frames.encode(message) for message in CONTROLS}
+    contents["peer-chunk.bin"] = frames.encode_chunk(CHUNK) + PAYLOAD
+    for message in LOCAL_MESSAGES:
+        contents[f"rank-{type(message).__name__}.bin"] = b"".join(encode_datagrams(message))
+    return contents

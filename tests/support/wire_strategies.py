@@ -1,6 +1,6 @@
-"""Hypothesis strategies for every message, derived from the models themselves.
+"""Hypothesis strategies for every wire message.
 
-A message added to the catalogue is therefore tested without a change here.
+The strategies for JSON messages are derived from their models, so new ones are covered automatically.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ JSON_VALUES = st.recursive(
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(TEXT, max_size=4), inner, max_size=3),
     max_leaves=8,
 )
-LIST_LIMIT = 4  # lists stay short here; tests of the bounds use full ones
+LIST_LIMIT = 4  # Generated lists are short. Maximum lengths are covered by the tests of size limits.
 
 
 def model(cls: type[BaseModel]) -> st.SearchStrategy[Any]:
-    """Return valid instances of a model."""
+    """Return a strategy for valid instances of a model."""
     fields = {name: _annotation(info.annotation, info.metadata) for name, info in cls.model_fields.items()}
     if "protocol" in fields:
         fields["protocol"] = st.just(PROTOCOL)
@@ -40,7 +40,7 @@ def model(cls: type[BaseModel]) -> st.SearchStrategy[Any]:
 
 
 def _annotation(kind: Any, metadata: list[Any]) -> st.SearchStrategy[Any]:
-    kind = getattr(kind, "__supertype__", kind)  # of a NewType
+    kind = getattr(kind, "__supertype__", kind)  # Unwrap a NewType.
     origin = typing.get_origin(kind)
     args = typing.get_args(kind)
     if origin is typing.Annotated:
@@ -49,9 +49,13 @@ def _annotation(kind: Any, metadata: list[Any]) -> st.SearchStrategy[Any]:
             flat += item.metadata if isinstance(item, FieldInfo) else [item]
         return _annotation(args[0], flat)
     if origin is list:
-        least = next((item.min_length for item in metadata if isinstance(item, at.MinLen)), 0)
-        most = min((item.max_length for item in metadata if isinstance(item, at.MaxLen)), default=LIST_LIMIT)
-        return st.lists(_annotation(args[0], []), min_size=least, max_size=max(least, min(most, LIST_LIMIT)))
+        min_size = next((item.min_length for item in metadata if isinstance(item, at.MinLen)), 0)
+        max_size = min(
+            (item.max_length for item in metadata if isinstance(item, at.MaxLen)), default=LIST_LIMIT
+        )
+        return st.lists(
+            _annotation(args[0], []), min_size=min_size, max_size=max(min_size, min(max_size, LIST_LIMIT))
+        )
     if origin is tuple:
         return st.tuples(*(_annotation(arg, []) for arg in args))
     if origin is dict and args == (str, JsonValue):
@@ -75,12 +79,12 @@ def _scalar(kind: Any, metadata: list[Any]) -> st.SearchStrategy[Any]:
         return _integers(metadata)
     if kind is str:
         pattern = next((item.pattern for item in metadata if hasattr(item, "pattern")), None)
-        longest = next((item.max_length for item in metadata if isinstance(item, at.MaxLen)), None)
+        max_length = next((item.max_length for item in metadata if isinstance(item, at.MaxLen)), None)
         if pattern:
-            found = st.from_regex(pattern.replace("$", r"\Z"), fullmatch=True)
-            return found.filter(lambda text: longest is None or len(text) <= longest)
-        assert longest, "every string on the wire has a bound"
-        return st.text(TEXT, max_size=min(longest, 40))
+            strings = st.from_regex(pattern.replace("$", r"\Z"), fullmatch=True)
+            return strings.filter(lambda text: max_length is None or len(text) <= max_length)
+        assert max_length, "every string on the wire must have a maximum length"
+        return st.text(TEXT, max_size=min(max_length, 40))
     raise AssertionError(f"no strategy for {kind}")
 
 
@@ -89,8 +93,8 @@ def _integers(metadata: list[Any]) -> st.SearchStrategy[int]:
     for item in metadata:
         low = item.ge if isinstance(item, at.Ge) else low
         high = item.le if isinstance(item, at.Le) else item.lt - 1 if isinstance(item, at.Lt) else high
-    assert low is not None, "every integer on the wire has a lower bound"
-    assert high is not None, "every integer on the wire has an upper bound"
+    assert low is not None, "every integer on the wire must have a lower bound"
+    assert high is not None, "every integer on the wire must have an upper bound"
     return st.integers(low, high)
 
 
@@ -111,7 +115,7 @@ _inline = st.binary(max_size=300) | st.just(bytes(limits.INLINE_BYTES))
 
 @st.composite
 def chunks(draw: st.DrawFn) -> tuple[ChunkHeader, bytes]:
-    """Return a valid chunk header with a payload of the size it says."""
+    """Return a valid chunk header and a payload of the size that it declares."""
     payload = draw(st.binary(max_size=200))
     header = ChunkHeader(
         gid=GroupId(draw(st.binary(min_size=16, max_size=16))),

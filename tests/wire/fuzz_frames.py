@@ -1,8 +1,8 @@
 """Fuzz the decoders: ``python tests/wire/fuzz_frames.py --seconds 60 [--seed N]``.
 
-The oracle is one sentence: whatever bytes come in, there is a message or a ``WireError``, and a message
-that was decoded survives being encoded and decoded again. With atheris installed the search is guided by
-coverage; otherwise the golden vectors are mutated at random from a seed that is printed.
+The fuzzer checks that any input either decodes to a message or raises ``WireError``, and that a decoded
+message round-trips through the encoder. If atheris is installed, fuzzing is coverage-guided. Otherwise the
+golden vectors are mutated at random, and the seed is printed.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ from frogzmq.wire import frames, local
 LOCAL = 0
 PEER = 1
 SPLIT = 2
-"""First byte of an input: datagram, one frame, or two frames (then two bytes say where frame 1 ends)."""
+"""The first byte of an input selects its form: a datagram, one frame, or two frames.
+
+For two frames, the next two bytes hold the length of the first frame.
+"""
 TOKENS = (
     b"null",
     b"-1",
@@ -50,7 +53,7 @@ TOKENS = (
 
 
 def check(data: bytes) -> bool:
-    """Decode one input; True where it was a message. Any exception but ``WireError`` is a finding."""
+    """Decode one input and return whether it is a valid message. Any exception that escapes is a bug."""
     if not data:
         return False
     mode = data[0] % 3
@@ -58,8 +61,8 @@ def check(data: bytes) -> bool:
     try:
         if mode == LOCAL:
             return _check_datagram(body)
-        cut = int.from_bytes(body[:2], "little") if mode == SPLIT else 0
-        parts = [body[2 : 2 + cut], body[2 + cut :]] if mode == SPLIT else [body]
+        first_length = int.from_bytes(body[:2], "little") if mode == SPLIT else 0
+        parts = [body[2 : 2 + first_length], body[2 + first_length :]] if mode == SPLIT else [body]
         message = frames.decode(parts)
     except WireError:
         return False
@@ -73,27 +76,27 @@ def check(data: bytes) -> bool:
 
 def _check_datagram(body: bytes) -> bool:
     message = local.decode(body)
-    again = encode_datagrams(message)
+    encoded = encode_datagrams(message)
     if isinstance(message, tuple):
-        assert again == [body]
+        assert encoded == [body]
         assert local.Assembler().feed(body) == message
     return True
 
 
 def corpus() -> list[bytes]:
     """Return the golden vectors as fuzz inputs."""
-    found = []
+    inputs = []
     for path in sorted(VECTORS.glob("*.bin")):
         data = path.read_bytes()
         if path.name == "peer-chunk.bin":
-            found.append(bytes([SPLIT]) + frames.CHUNK_HEADER_BYTES.to_bytes(2, "little") + data)
+            inputs.append(bytes([SPLIT]) + frames.CHUNK_HEADER_BYTES.to_bytes(2, "little") + data)
         else:
-            found.append(bytes([PEER if path.name.startswith("peer-") else LOCAL]) + data)
-    return found
+            inputs.append(bytes([PEER if path.name.startswith("peer-") else LOCAL]) + data)
+    return inputs
 
 
 def mutate(data: bytes, rng: random.Random) -> bytes:
-    """Return ``data`` with one to four random edits behind its first byte."""
+    """Return ``data`` with one to four random edits after its first byte."""
     changed = bytearray(data)
     for _ in range(rng.randint(1, 4)):
         at = rng.randint(1, len(changed))
@@ -115,12 +118,12 @@ def mutate(data: bytes, rng: random.Random) -> bytes:
 
 
 def run(seconds: float, seed: int) -> tuple[int, int]:
-    """Mutate for so long; return inputs tried and how many were messages."""
+    """Fuzz for ``seconds``, and return the number of inputs tried and the number that were valid."""
     rng = random.Random(seed)
     seeds = corpus()
     tried = accepted = 0
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
         for _ in range(200):
             data = mutate(rng.choice(seeds), rng)
             try:
@@ -133,7 +136,7 @@ def run(seconds: float, seed: int) -> tuple[int, int]:
 
 
 def run_atheris(corpus_dir: str, seconds: float, seed: int) -> None:
-    """Hand over to libFuzzer, which ends the process."""
+    """Run libFuzzer, which exits the process when it finishes."""
     import atheris
 
     options = [sys.argv[0], f"-max_total_time={max(1, int(seconds))}", f"-seed={seed}", "-max_len=4096"]
@@ -141,28 +144,28 @@ def run_atheris(corpus_dir: str, seconds: float, seed: int) -> None:
     atheris.Fuzz()
 
 
-def guided(seconds: float, seed: int) -> int:
-    """Run this file under atheris with the golden vectors as its first inputs; return the exit status."""
+def run_coverage_guided(seconds: float, seed: int) -> int:
+    """Run this script under atheris with the golden vectors as its corpus, and return the exit status."""
     with tempfile.TemporaryDirectory(prefix="frogzmq-fuzz-") as directory:
         for number, data in enumerate(corpus()):
             (Path(directory) / str(number)).write_bytes(data)
-        again = [sys.executable, __file__, "--seconds", str(seconds), "--seed", str(seed)]
-        return subprocess.run([*again, "--corpus", directory], check=False).returncode
+        command = [sys.executable, __file__, "--seconds", str(seconds), "--seed", str(seed)]
+        return subprocess.run([*command, "--corpus", directory], check=False).returncode
 
 
 def main() -> None:
-    """Read the command line and fuzz."""
+    """Parse the command line and run the fuzzer."""
     parser = argparse.ArgumentParser(description="Fuzz the wire decoders.")
     parser.add_argument("--seconds", type=float, default=10.0)
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(1 << 31))
-    parser.add_argument("--corpus", help="directory of inputs, for the process that runs under atheris")
+    parser.add_argument("--corpus", help="corpus directory (used internally to run under atheris)")
     options = parser.parse_args()
     if options.corpus:
         run_atheris(options.corpus, options.seconds, options.seed)
     elif importlib.util.find_spec("atheris"):
-        sys.exit(guided(options.seconds, options.seed))
+        sys.exit(run_coverage_guided(options.seconds, options.seed))
     tried, accepted = run(options.seconds, options.seed)
-    print(f"seed {options.seed}: {tried} inputs, {accepted} of them messages, no finding")
+    print(f"Seed {options.seed}: tried {tried} inputs, {accepted} were valid messages. No failures.")
 
 
 if __name__ == "__main__":

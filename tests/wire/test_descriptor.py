@@ -1,4 +1,4 @@
-"""Descriptors: canonical bytes there and back; whatever else comes in is a WireError."""
+"""Descriptors round-trip through their canonical encoding, and any other input raises ``WireError``."""
 
 from __future__ import annotations
 
@@ -60,16 +60,16 @@ json_values = st.recursive(
     lambda inner: st.lists(inner, max_size=6) | st.dictionaries(st.text(max_size=3), inner, max_size=3),
     max_leaves=12,
 )
-GOOD = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (100, 2560))
+VALID = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (100, 2560))
 
 
-def refused(encoded: bytes) -> bool:
-    """Whether the bytes are refused; any error but WireError fails the test."""
+def is_rejected(encoded: bytes) -> bool:
+    """Return whether decoding raises ``WireError``. Any other exception fails the test."""
     try:
-        found = decode_descriptor(encoded)
+        decoded = decode_descriptor(encoded)
     except WireError:
         return True
-    assert found.encoded == encoded, "what is taken is canonical"
+    assert decoded.encoded == encoded, "only the canonical encoding may be accepted"
     return False
 
 
@@ -81,39 +81,39 @@ def test_round_trip(descriptor):
 
 
 @given(descriptors, descriptors, st.integers(1, 3), st.integers(1, 3))
-def test_digests_agree_exactly_when_op_and_descriptor_do(first, second, seq, other_seq):
+def test_digests_are_equal_only_for_the_same_op_number_and_descriptor(first, second, seq, other_seq):
     same = first == second and seq == other_seq
     assert (first.digest(seq) == second.digest(other_seq)) == same
 
 
 def test_golden_bytes_and_digest():
-    """These are on the wire: a change is a new protocol version."""
-    assert GOOD.encoded == b'[1,1,"float32",[100,2560],-1]'
-    assert GOOD.digest(7).hex() == "cf65d07956250f1efd7abb478ce13a67eec10107bdef294a44209646e6c56429"
+    """These bytes are part of the wire format, so changing them requires a new protocol version."""
+    assert VALID.encoded == b'[1,1,"float32",[100,2560],-1]'
+    assert VALID.digest(7).hex() == "cf65d07956250f1efd7abb478ce13a67eec10107bdef294a44209646e6c56429"
 
 
 @given(st.binary(max_size=1100))
-def test_random_bytes_are_refused(data):
-    refused(data)
+def test_random_bytes_are_rejected_or_canonical(data):
+    is_rejected(data)
 
 
 @given(json_values)
-def test_random_json_is_refused(value):
-    refused(json.dumps(value).encode())
+def test_random_json_is_rejected_or_canonical(value):
+    is_rejected(json.dumps(value).encode())
 
 
 @given(st.lists(json_values, min_size=5, max_size=6))
-def test_five_or_six_random_fields_are_refused(fields):
-    refused(json.dumps(fields, separators=(",", ":")).encode())
+def test_five_or_six_random_fields_are_rejected_or_canonical(fields):
+    is_rejected(json.dumps(fields, separators=(",", ":")).encode())
 
 
 @given(descriptors, st.integers(0, 1 << 16), st.binary(min_size=1, max_size=2))
-def test_damaged_bytes_are_refused_or_canonical(descriptor, place, junk):
+def test_corrupted_bytes_are_rejected_or_canonical(descriptor, position, junk):
     encoded = descriptor.encoded
-    place %= len(encoded)
-    refused(encoded[:place] + junk + encoded[place + 1 :])
-    assert refused(encoded[:place]), "a cut-off descriptor"
-    assert refused(encoded + junk.replace(b" ", b"x")), "something behind it"
+    position %= len(encoded)
+    is_rejected(encoded[:position] + junk + encoded[position + 1 :])
+    assert is_rejected(encoded[:position]), "a truncated descriptor must be rejected"
+    assert is_rejected(encoded + junk.replace(b" ", b"x")), "trailing bytes must be rejected"
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,7 @@ def test_damaged_bytes_are_refused_or_canonical(descriptor, place, junk):
         b"",
         b"null",
         b"[" * 1000,
-        b" " + GOOD.encoded,
+        b" " + VALID.encoded,
         b'[1, 1, "float32", [100], -1]',
         b'[1.0,1,"float32",[100],-1]',
         b'[true,1,"float32",[100],-1]',
@@ -157,12 +157,12 @@ def test_damaged_bytes_are_refused_or_canonical(descriptor, place, junk):
         b'[1,1,"uint8",[1' + b"0" * 5000 + b"],-1]",
     ],
 )
-def test_garbage_gives_wire_error(encoded):
+def test_malformed_descriptor_raises_wire_error(encoded):
     with pytest.raises(WireError):
         decode_descriptor(encoded)
 
 
-def test_the_largest_size_is_taken():
+def test_maximum_tensor_size_is_accepted():
     largest = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "uint8", (limits.TENSOR_BYTES,), 0)
     assert decode_descriptor(largest.encoded).nbytes == limits.TENSOR_BYTES
 
@@ -170,7 +170,7 @@ def test_the_largest_size_is_taken():
 @pytest.mark.parametrize(
     ("descriptor", "text"),
     [
-        (GOOD, "all_reduce(SUM) of float32[100, 2560]"),
+        (VALID, "all_reduce(SUM) of float32[100, 2560]"),
         (Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "int64", (), 2), "broadcast of int64[] root 2"),
         (Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,)), "barrier"),
         (
@@ -184,7 +184,7 @@ def test_describe(descriptor, text):
 
 
 @given(st.sampled_from(list(DTYPES)))
-def test_scalars_and_empty_tensors_have_sizes(name):
+def test_sizes_of_scalars_and_empty_tensors(name):
     assert Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, name, ()).numel == 1
     assert Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, name, (5, 0)).nbytes == 0
 
@@ -193,7 +193,7 @@ MATRIX = (1, 2, 0, 3)
 
 
 @pytest.mark.parametrize(
-    ("descriptor", "gives", "gets"),
+    ("descriptor", "input_sizes", "output_sizes"),
     [
         (Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "int16", (3,)), [6, 6], [6, 6]),
         (Descriptor(OpKind.REDUCE, ReduceOp.SUM, "int16", (3,), 1), [6, 6], [-1, 6]),
@@ -211,12 +211,12 @@ MATRIX = (1, 2, 0, 3)
     ],
     ids=lambda value: value.describe() if isinstance(value, Descriptor) else "",
 )
-def test_what_each_rank_gives_and_gets(descriptor, gives, gets):
+def test_input_and_output_sizes_of_each_rank(descriptor, input_sizes, output_sizes):
     assert not descriptor.group_mismatch(range(2))
-    assert [descriptor.input_bytes(rank, 2) for rank in range(2)] == gives
-    assert [descriptor.output_bytes(rank, 2) for rank in range(2)] == gets
-    assert [sum(descriptor.block_sizes(rank, 2)) for rank in range(2) if gives[rank]] == [
-        n for n in gives if n
+    assert [descriptor.input_bytes(rank, 2) for rank in range(2)] == input_sizes
+    assert [descriptor.output_bytes(rank, 2) for rank in range(2)] == output_sizes
+    assert [sum(descriptor.block_sizes(rank, 2)) for rank in range(2) if input_sizes[rank]] == [
+        n for n in input_sizes if n
     ]
 
 
@@ -231,11 +231,11 @@ def test_what_each_rank_gives_and_gets(descriptor, gives, gets):
         (Descriptor(OpKind.ALL_TO_ALL, ReduceOp.NONE, "int8", (3,)), "cannot be dealt out evenly"),
     ],
 )
-def test_ops_that_no_group_of_two_can_run_say_why(descriptor, text):
+def test_group_mismatch_explains_why_two_ranks_cannot_run_the_op(descriptor, text):
     assert re.search(text, descriptor.group_mismatch(range(2)))
 
 
-def test_long_splits_are_described_briefly_and_told_apart():
+def test_descriptions_of_long_splits_are_short_but_distinct():
     first = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "int8", (400,), -1, (1,) * 400)
     other = Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "int8", (400,), -1, (*(1,) * 398, 2, 0))
     assert len(first.describe()) < 200
@@ -243,7 +243,7 @@ def test_long_splits_are_described_briefly_and_told_apart():
 
 
 @given(st.integers(1, 6), st.data())
-def test_what_a_rank_deals_out_to_itself(world, data):
+def test_self_send_range_covers_the_bytes_that_a_rank_sends_to_itself(world, data):
     uneven = data.draw(st.booleans())
     kind = data.draw(st.sampled_from([OpKind.SCATTER, OpKind.ALL_TO_ALL]))
     splits = ()
@@ -252,21 +252,23 @@ def test_what_a_rank_deals_out_to_itself(world, data):
     count = sum(splits) if splits else 3 * (world if kind == OpKind.ALL_TO_ALL else 1)
     root = data.draw(st.integers(0, world - 1)) if kind == OpKind.SCATTER else -1
     descriptor = Descriptor(kind, ReduceOp.NONE, "int32", (count,), root, splits)
-    # Every byte is named by who gives it, to whom, and which of those it is.
-    given_by = [
-        [(rank, to, n) for to, size in enumerate(descriptor.block_sizes(rank, world)) for n in range(size)]
+    # Label every byte with its source rank, its destination rank and its index within that block.
+    sent_by = [
+        [(rank, dst, n) for dst, size in enumerate(descriptor.block_sizes(rank, world)) for n in range(size)]
         if descriptor.input_bytes(rank, world)
         else []
         for rank in range(world)
     ]
     for rank in range(world):
-        got = [item for items in given_by for item in items if item[1] == rank]
-        start, stop, at = descriptor.self_send_range(rank, world)
-        own = [item for item in got if item[0] == rank]
-        assert given_by[rank][start:stop] == own == got[at : at + stop - start]
+        received = [item for items in sent_by for item in items if item[1] == rank]
+        start, stop, result_offset = descriptor.self_send_range(rank, world)
+        from_self = [item for item in received if item[0] == rank]
+        assert (
+            sent_by[rank][start:stop] == from_self == received[result_offset : result_offset + stop - start]
+        )
 
 
-def test_what_others_need_too_is_not_ones_own():
+def test_self_send_range_is_empty_if_no_input_is_only_for_the_rank_itself():
     for kind in (OpKind.ALL_REDUCE, OpKind.ALL_GATHER, OpKind.REDUCE_SCATTER, OpKind.BROADCAST):
         reduce = ReduceOp.SUM if kind in (OpKind.ALL_REDUCE, OpKind.REDUCE_SCATTER) else ReduceOp.NONE
         root = 0 if kind == OpKind.BROADCAST else -1

@@ -14,13 +14,13 @@ wiredoc = importlib.util.module_from_spec(_spec)
 _spec.loader.exec_module(wiredoc)
 
 
-def test_it_is_up_to_date() -> None:
+def test_protocol_reference_is_up_to_date() -> None:
     assert (ROOT / "docs" / "reference" / "protocol.md").read_text() == wiredoc.document(), (
         "run python tools/wiredoc.py"
     )
 
 
-def test_it_names_every_kind_and_every_limit() -> None:
+def test_protocol_reference_lists_every_message_kind_and_limit() -> None:
     text = wiredoc.document()
     kinds = [(cls.KIND, cls.__name__) for cls in frames.CONTROL]
     kinds += [(kind, cls.__name__) for kind, cls in local.DATAGRAMS.items()]

@@ -1,4 +1,4 @@
-"""Peer-to-peer frames: round trips, every refusal by name, and bounds before work."""
+"""Peer-to-peer frames: round trips, error messages, and size limits that apply before parsing."""
 
 from __future__ import annotations
 
@@ -12,20 +12,18 @@ from support.wire_samples import CHUNK, CONTROLS, DIGEST, GID, PAYLOAD, WHO
 
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.wire import frames, limits, messages
-from frogzmq.wire import messages as jobs
-from frogzmq.wire import messages as swarm
 from frogzmq.wire.messages import CHUNK_KIND, PROTOCOL, ChunkHeader
 
-HEAD = frames.encode_chunk(CHUNK)
+HEADER = frames.encode_chunk(CHUNK)
 OFFSETS = {
     name: struct.calcsize("<" + "".join(code for _, code in frames.CHUNK_LAYOUT[:i]))
     for i, (name, _) in enumerate(frames.CHUNK_LAYOUT)
 }
 
 
-def patched(name: str, value: int) -> bytes:
+def header_with(name: str, value: int) -> bytes:
     """Return the sample chunk header with one integer field overwritten."""
-    head = bytearray(HEAD)
+    head = bytearray(HEADER)
     struct.pack_into("<" + dict(frames.CHUNK_LAYOUT)[name], head, OFFSETS[name], value)
     return bytes(head)
 
@@ -35,8 +33,8 @@ def patched(name: str, value: int) -> bytes:
 def test_control_round_trip(message: messages.Message) -> None:
     frame = frames.encode(message)
     assert frame[:4] == b"FZ" + bytes((PROTOCOL, message.KIND))
-    for given_frame in (frame, memoryview(frame)):
-        decoded = frames.decode([given_frame])
+    for buffer in (frame, memoryview(frame)):
+        decoded = frames.decode([buffer])
         assert decoded == message
         assert type(decoded) is type(message)
 
@@ -50,7 +48,7 @@ def test_chunk_round_trip(chunk: tuple[ChunkHeader, bytes]) -> None:
     decoded = frames.decode([memoryview(head), view])
     assert isinstance(decoded, frames.ChunkFrame)
     assert decoded.header == header
-    assert decoded.payload is view, "the payload is handed on, not copied"
+    assert decoded.payload is view, "the payload must not be copied"
 
 
 @given(ws.chunks())
@@ -63,14 +61,14 @@ def test_small_chunk_in_one_frame(chunk: tuple[ChunkHeader, bytes]) -> None:
 
 @pytest.mark.parametrize("kind", [*(cls.KIND for cls in frames.CONTROL), CHUNK_KIND, 200])
 @pytest.mark.parametrize("version", [0, PROTOCOL + 1, 255])
-def test_other_versions_are_named_whatever_follows(kind: int, version: int) -> None:
+def test_version_mismatch_is_reported_regardless_of_kind_and_body(kind: int, version: int) -> None:
     with pytest.raises(VersionMismatch) as caught:
-        frames.decode([b"FZ" + bytes((version, kind)) + b"a layout of tomorrow"])
+        frames.decode([b"FZ" + bytes((version, kind)) + b"some future layout"])
     assert (caught.value.ours, caught.value.theirs) == (PROTOCOL, version)
 
 
 @pytest.mark.parametrize(
-    ("parts", "complaint"),
+    ("parts", "error_text"),
     [
         ([], "0 frames"),
         ([b"x"] * 3, "3 frames"),
@@ -79,19 +77,19 @@ def test_other_versions_are_named_whatever_follows(kind: int, version: int) -> N
         ([b"GET / HTTP/1.1"], "does not begin with"),
         ([b"FZ" + bytes((PROTOCOL, 31)) + b"{}"], "unknown message kind 31"),
         ([frames.encode(CONTROLS[3]), b""], "Ping in 2 frames"),
-        ([HEAD], "chunk says 32 bytes and has 0"),
-        ([HEAD + PAYLOAD + b"x"], "chunk says 32 bytes and has 33"),
-        ([HEAD + bytes(limits.SINGLE_FRAME_BYTES + 1)], "chunk in one frame of 1113 bytes"),
-        ([HEAD[:-1], PAYLOAD], "chunk header of 87 bytes"),
-        ([HEAD + b"x", PAYLOAD], "chunk header of 89 bytes"),
-        ([HEAD, PAYLOAD[:-1]], "chunk says 32 bytes and has 31"),
-        ([HEAD, PAYLOAD + b"x"], "chunk says 32 bytes and has 33"),
-        ([patched("role", 3), PAYLOAD], "role 3"),
-        ([patched("width", 4), PAYLOAD], "chunk says 32 bytes and has 32"),
-        ([patched("width", 3), PAYLOAD[:-1]], "numbers of 3"),
-        ([patched("width", 4), PAYLOAD[:-1]], "has parts of"),
-        ([patched("seq", 1 << 63), PAYLOAD], "63 bits"),
-        ([patched("done", (1 << 64) - 1), PAYLOAD], "63 bits"),
+        ([HEADER], "chunk says 32 bytes and has 0"),
+        ([HEADER + PAYLOAD + b"x"], "chunk says 32 bytes and has 33"),
+        ([HEADER + bytes(limits.SINGLE_FRAME_BYTES + 1)], "chunk in one frame of 1113 bytes"),
+        ([HEADER[:-1], PAYLOAD], "chunk header of 87 bytes"),
+        ([HEADER + b"x", PAYLOAD], "chunk header of 89 bytes"),
+        ([HEADER, PAYLOAD[:-1]], "chunk says 32 bytes and has 31"),
+        ([HEADER, PAYLOAD + b"x"], "chunk says 32 bytes and has 33"),
+        ([header_with("role", 3), PAYLOAD], "role 3"),
+        ([header_with("width", 4), PAYLOAD], "chunk says 32 bytes and has 32"),
+        ([header_with("width", 3), PAYLOAD[:-1]], "numbers of 3"),
+        ([header_with("width", 4), PAYLOAD[:-1]], "has parts of"),
+        ([header_with("seq", 1 << 63), PAYLOAD], "63 bits"),
+        ([header_with("done", (1 << 64) - 1), PAYLOAD], "63 bits"),
         ([frames.encode(CONTROLS[3])[:-1]], "Ping is malformed"),
         ([b"FZ" + bytes((PROTOCOL, 4)) + b'{"nonce":-1,"sent":0}'], "Ping is malformed at nonce"),
         ([b"FZ" + bytes((PROTOCOL, 4)) + b'{"nonce":1,"sent":NaN}'], "Ping is malformed at sent"),
@@ -103,29 +101,29 @@ def test_other_versions_are_named_whatever_follows(kind: int, version: int) -> N
         ([b"FZ" + bytes((PROTOCOL, 6)) + b'{"reason":"\xff"}'], "Bye is malformed"),
     ],
 )
-def test_refusals(parts: list[bytes], complaint: str) -> None:
+def test_invalid_frames_are_rejected_with_a_specific_error(parts: list[bytes], error_text: str) -> None:
     with pytest.raises(WireError) as caught:
         frames.decode(parts)
-    assert complaint in str(caught.value)
+    assert error_text in str(caught.value)
     assert not isinstance(caught.value, VersionMismatch)
     assert len(str(caught.value)) <= 320
 
 
-def test_many_wrong_fields_are_counted_not_listed() -> None:
+def test_many_invalid_fields_are_counted_instead_of_listed() -> None:
     body = "{" + ",".join(f'"x{i}":0' for i in range(10_000)) + "}"
     with pytest.raises(WireError, match=r"Ping has \d+ wrong fields"):
         frames.decode([b"FZ" + bytes((PROTOCOL, 4)) + body.encode()])
 
 
-def longest(cls: type[messages.Control]) -> messages.Control:
-    """Build the message of a kind whose JSON is as long as its model allows."""
+def longest_message(cls: type[messages.Control]) -> messages.Control:
+    """Build the message of type ``cls`` with the longest JSON encoding that its model allows."""
     text = "\0" * limits.TEXT_CHARS
     name = "\0" * limits.NAME_CHARS
     number = -1.2345678901234567e-300
     endpoints = ["\0" * limits.ENDPOINT_CHARS] * limits.ENDPOINTS
-    who = dict(WHO, endpoints=endpoints, pub_endpoints=endpoints, local_endpoint=endpoints[0])
-    who |= dict.fromkeys(("instance", "name", "key", "netns", "python", "version"), name)
-    who |= dict.fromkeys(("uplink", "downlink"), 1.2345678901234567e-300)
+    identity = dict(WHO, endpoints=endpoints, pub_endpoints=endpoints, local_endpoint=endpoints[0])
+    identity |= dict.fromkeys(("instance", "name", "key", "netns", "python", "version"), name)
+    identity |= dict.fromkeys(("uplink", "downlink"), 1.2345678901234567e-300)
     u63 = (1 << 63) - 1
     rank = limits.RANKS - 1
     u32 = (1 << 32) - 1
@@ -133,7 +131,7 @@ def longest(cls: type[messages.Control]) -> messages.Control:
         "arrived": True,
         "after": number,
         "news": b"x" * limits.MACHINE_UPDATE_BYTES,
-        "who": messages.Identity(**who),
+        "who": messages.Identity(**identity),
         "code": name,
         "text": text,
         "reason": text,
@@ -189,7 +187,7 @@ def longest(cls: type[messages.Control]) -> messages.Control:
         "endpoint": endpoints[0],
     }
     if issubclass(cls, messages.GossipControl):
-        values |= longest_of_members(cls)
+        values |= longest_membership_fields(cls)
     if cls is messages.HostRecords:
         host = "\0" * limits.HOST_NAME_CHARS
         record = messages.HostRecord(
@@ -202,23 +200,23 @@ def longest(cls: type[messages.Control]) -> messages.Control:
             endpoints=endpoints[: limits.HOST_ENDPOINTS],
         )
         return messages.HostRecords(rows=[record] * limits.HOST_ROWS)
-    values |= longest_of_jobs(cls, text, values["who"])
+    values |= longest_job_fields(cls, text, values["who"])
     return cls(**{field: values[field] for field in cls.model_fields})
 
 
-def longest_of_members(cls: type[messages.Control]) -> dict[str, object]:
-    """The fields that only messages about members have, or that mean something else there."""
+def longest_membership_fields(cls: type[messages.Control]) -> dict[str, object]:
+    """Return the longest values of the fields that are specific to membership messages."""
     u63 = (1 << 63) - 1
     u32 = (1 << 32) - 1
     tiny = 1.2345678901234567e-300
     row = (WHO.peer, u63, 3, WHO.peer, "x" * limits.MEMBER_REASON_CHARS)
-    riding = cls in (swarm.Probe, swarm.Alive)
+    piggybacked = cls in (messages.Probe, messages.Alive)
     return {
-        "digests": [u63] * len(swarm.TableId),
+        "digests": [u63] * len(messages.TableId),
         "spot": (tiny, tiny, tiny, tiny),
         "others": [(WHO.peer, tiny, (tiny, tiny, tiny, tiny))] * 4,
-        "rows": [row] * (limits.PIGGYBACKED_UPDATES if riding else limits.MEMBER_ROWS),
-        "table": swarm.TableId.JOBS,
+        "rows": [row] * (limits.PIGGYBACKED_UPDATES if piggybacked else limits.MEMBER_ROWS),
+        "table": messages.TableId.JOBS,
         "buckets": [u63] * limits.SYNC_BUCKETS,
         "start": limits.SYNC_BUCKETS,
         "stop": limits.SYNC_BUCKETS,
@@ -232,30 +230,38 @@ def longest_of_members(cls: type[messages.Control]) -> dict[str, object]:
     }
 
 
-def longest_of_jobs(cls: type[messages.Control], text: str, who: object) -> dict[str, object]:
-    """The same for messages about jobs, whose fields are other things by the same names."""
+def longest_job_fields(cls: type[messages.Control], text: str, identity: object) -> dict[str, object]:
+    """Return the longest values of the fields of job messages, or nothing if ``cls`` is not one.
+
+    Some of these fields share a name with a different field of other messages.
+    """
     u63 = (1 << 63) - 1
     u32 = (1 << 32) - 1
     job = '"' * 64
     seconds = 123456789.12345678
-    party = jobs.Participant(
+    participant = messages.Participant(
         id=u32,
         pid=u32,
         slots=limits.GROUP_RANKS,
         place=limits.GROUP_RANKS - 1,
         low=limits.GROUP_RANKS,
         high=limits.GROUP_RANKS,
-        state=jobs.ParticipantState.WAITING,
+        state=messages.ParticipantState.WAITING,
         round=GID,
         waited_s=seconds,
         text="\0" * limits.PARTICIPANT_CHARS,
     )
     key = "\0" * limits.KEY_CHARS
     value = b"x" * limits.VALUE_BYTES
-    call = jobs.StoreCall(
-        op=jobs.StoreOp.COMPARE_SET, key=key, value=value, expected=value, amount=-(1 << 63), wait_s=seconds
+    call = messages.StoreCall(
+        op=messages.StoreOp.COMPARE_SET,
+        key=key,
+        value=value,
+        expected=value,
+        amount=-(1 << 63),
+        wait_s=seconds,
     )
-    outcome = jobs.StoreOutcome(
+    outcome = messages.StoreOutcome(
         code="\0" * limits.NAME_CHARS,
         text=text,
         value=value,
@@ -263,12 +269,12 @@ def longest_of_jobs(cls: type[messages.Control], text: str, who: object) -> dict
         keys=[key] * limits.STORE_KEYS_PAGE,
     )
     common: dict[str, object] = {"job": job, "round": GID, "call": call, "outcome": outcome, "n": u63}
-    common |= {"who": who, "once": u63, "version": u63, "yes": False, "go": False}
-    common |= {"parties": [party] * limits.PARTICIPANTS, "peers": [WHO.peer] * limits.ROUND_PEERS}
+    common |= {"who": identity, "once": u63, "version": u63, "yes": False, "go": False}
+    common |= {"parties": [participant] * limits.PARTICIPANTS, "peers": [WHO.peer] * limits.ROUND_PEERS}
     common |= {"seats": [(limits.ROUND_PEERS, u32, limits.GROUP_RANKS)] * limits.GROUP_RANKS}
     common |= {"lifetime_s": 299.99999999999994, "denies": [WHO.peer] * limits.JOB_DENIALS}
     name = common["instance"] = "\0" * limits.NAME_CHARS
-    common["beat"] = jobs.Heartbeat(
+    common["beat"] = messages.Heartbeat(
         id=WHO.peer,
         pid=u32,
         setup=name,
@@ -294,22 +300,22 @@ def longest_of_jobs(cls: type[messages.Control], text: str, who: object) -> dict
 
 
 @pytest.mark.parametrize("cls", frames.CONTROL, ids=lambda cls: cls.__name__)
-def test_every_allowed_message_fits_the_frame_limit(cls: type[messages.Control]) -> None:
-    message = longest(cls)
+def test_longest_valid_message_fits_the_frame_limit(cls: type[messages.Control]) -> None:
+    message = longest_message(cls)
     frame = frames.encode(message)  # type: ignore[arg-type]
     assert len(frame) <= limits.CONTROL_BYTES
     assert frames.decode([frame]) == message
 
 
-def test_an_oversized_control_message_is_refused_unparsed() -> None:
+def test_oversized_control_message_is_rejected_before_parsing() -> None:
     frame = b"FZ" + bytes((PROTOCOL, 6)) + b" " * limits.CONTROL_BYTES
     with pytest.raises(WireError, match="limit 262144"):
         frames.decode([frame])
 
 
 @pytest.mark.parametrize("size", [limits.CHUNK_BYTES, limits.CHUNK_BYTES + 1, (1 << 32) - 1])
-def test_a_claimed_size_allocates_nothing(size: int) -> None:
-    head = patched("size", size)
+def test_declared_chunk_size_causes_no_allocation(size: int) -> None:
+    head = header_with("size", size)
     tracemalloc.start()
     try:
         with pytest.raises(WireError, match="both must agree"):
@@ -319,14 +325,14 @@ def test_a_claimed_size_allocates_nothing(size: int) -> None:
         tracemalloc.stop()
 
 
-def test_an_honest_chunk_above_the_limit_is_refused() -> None:
+def test_well_formed_chunk_over_the_size_limit_is_rejected() -> None:
     size = limits.CHUNK_BYTES + 1
     with pytest.raises(WireError, match="limit 4194304"):
-        frames.decode([patched("size", size), bytes(size)])
-    assert frames.decode([patched("size", size - 1), bytes(size - 1)])
+        frames.decode([header_with("size", size), bytes(size)])
+    assert frames.decode([header_with("size", size - 1), bytes(size - 1)])
 
 
-def test_encoding_nonsense_is_our_own_bug() -> None:
+def test_encoding_an_invalid_header_fails_an_assertion() -> None:
     with pytest.raises(AssertionError, match="fixed lengths"):
         frames.encode_chunk(CHUNK._replace(digest=b"short"))
     with pytest.raises(AssertionError, match="chunk of"):

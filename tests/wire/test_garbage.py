@@ -1,4 +1,4 @@
-"""Whatever bytes come in: a message or a ``WireError``, never another exception."""
+"""Decoding arbitrary bytes returns a message or raises ``WireError``, and never raises anything else."""
 
 from __future__ import annotations
 
@@ -24,28 +24,28 @@ assert _spec is not None and _spec.loader is not None  # noqa: PT018
 fuzz = importlib.util.module_from_spec(_spec)
 _spec.loader.exec_module(fuzz)
 
-heads = st.integers(0, 40).map(lambda kind: b"FZ" + bytes((PROTOCOL, kind)))
+prefixes = st.integers(0, 40).map(lambda kind: b"FZ" + bytes((PROTOCOL, kind)))
 edits = st.lists(
     st.tuples(st.sampled_from(["flip", "cut", "insert", "truncate"]), st.integers(0), st.integers(1, 255))
 )
 
 
-def edited(data: bytes, changes: list[tuple[str, int, int]]) -> bytes:
+def apply_edits(data: bytes, changes: list[tuple[str, int, int]]) -> bytes:
     changed = bytearray(data)
-    for what, where, value in changes[:4]:
-        at = where % (len(changed) + 1)
-        if what == "flip" and at < len(changed):
+    for action, position, value in changes[:4]:
+        at = position % (len(changed) + 1)
+        if action == "flip" and at < len(changed):
             changed[at] ^= value
-        elif what == "cut":
+        elif action == "cut":
             del changed[at : at + value]
-        elif what == "insert":
+        elif action == "insert":
             changed[at:at] = bytes([value])
-        elif what == "truncate":
+        elif action == "truncate":
             del changed[at:]
     return bytes(changed)
 
 
-def take_frames(parts: list[bytes]) -> None:
+def check_frames(parts: list[bytes]) -> None:
     try:
         message = frames.decode(parts)
     except WireError:
@@ -56,59 +56,59 @@ def take_frames(parts: list[bytes]) -> None:
         assert frames.decode([frames.encode(message)]) == message
 
 
-def take_datagram(datagram: bytes) -> None:
+def check_datagram(datagram: bytes) -> None:
     try:
         message = local.decode(datagram)
     except WireError:
         return
     if isinstance(message, tuple):
-        assert encode_datagrams(message) == [datagram], "one message, one form"
+        assert encode_datagrams(message) == [datagram], "each message must have exactly one encoding"
 
 
 @given(st.lists(st.binary(max_size=200), max_size=4))
 def test_random_frames(parts: list[bytes]) -> None:
-    take_frames(parts)
+    check_frames(parts)
 
 
-@given(heads, st.lists(st.binary(max_size=200), min_size=1, max_size=3))
-def test_random_bodies_behind_a_valid_head(head: bytes, parts: list[bytes]) -> None:
-    take_frames([head + parts[0], *parts[1:]])
+@given(prefixes, st.lists(st.binary(max_size=200), min_size=1, max_size=3))
+def test_random_bodies_after_a_valid_prefix(prefix: bytes, parts: list[bytes]) -> None:
+    check_frames([prefix + parts[0], *parts[1:]])
 
 
-@given(heads, ws.JSON_VALUES)
-def test_any_json_behind_a_valid_head(head: bytes, value: object) -> None:
+@given(prefixes, ws.JSON_VALUES)
+def test_random_json_after_a_valid_prefix(prefix: bytes, value: object) -> None:
     import json
 
-    take_frames([head + json.dumps(value).encode()])
+    check_frames([prefix + json.dumps(value).encode()])
 
 
 @given(ws.CONTROLS, edits)
 def test_mutated_control_messages(message: Message, changes: list[tuple[str, int, int]]) -> None:
-    take_frames([edited(frames.encode(message), changes)])
+    check_frames([apply_edits(frames.encode(message), changes)])
 
 
 @given(ws.chunks(), edits, edits)
 def test_mutated_chunks(
     chunk: tuple[ChunkHeader, bytes], first: list[tuple[str, int, int]], second: list[tuple[str, int, int]]
 ) -> None:
-    take_frames([edited(frames.encode_chunk(chunk[0]), first), edited(chunk[1], second)])
+    check_frames([apply_edits(frames.encode_chunk(chunk[0]), first), apply_edits(chunk[1], second)])
 
 
 @given(st.integers(0, 80), st.binary(max_size=200))
 def test_random_datagrams(kind: int, rest: bytes) -> None:
-    take_datagram(bytes([kind]) + rest)
-    take_datagram(rest)
+    check_datagram(bytes([kind]) + rest)
+    check_datagram(rest)
 
 
 @given(ws.BINARIES | ws.RANK_JSON, edits)
 def test_mutated_datagrams(message: local.Datagram, changes: list[tuple[str, int, int]]) -> None:
-    take_datagram(edited(encode_datagrams(message)[0], changes))
+    check_datagram(apply_edits(encode_datagrams(message)[0], changes))
 
 
 @given(
     st.lists(st.tuples(st.sampled_from([0, 3, 4, 10, 65, 71, 71, 200]), st.binary(max_size=20)), max_size=12)
 )
-def test_any_sequence_into_an_assembler(stream: list[tuple[int, bytes]]) -> None:
+def test_assembler_recovers_from_any_sequence_of_datagrams(stream: list[tuple[int, bytes]]) -> None:
     assembler = local.Assembler()
     for kind, rest in stream:
         try:
@@ -116,35 +116,35 @@ def test_any_sequence_into_an_assembler(stream: list[tuple[int, bytes]]) -> None
         except WireError:
             continue
     try:
-        assembler.feed(b"\x00")  # an error drops what is held, so the next message is read as such
+        assembler.feed(b"\x00")  # An error discards buffered fragments, so the next message starts afresh.
     except WireError:
         pass
     assert assembler.feed(local.encode_json(local.Peek())[0]) == local.Peek()
 
 
-def test_the_fuzz_corpus_is_made_of_messages() -> None:
+def test_fuzz_corpus_contains_only_valid_messages() -> None:
     seeds = fuzz.corpus()
     assert len(seeds) >= 39
     assert all(fuzz.check(data) for data in seeds)
 
 
-def test_mutants_are_neither_all_messages_nor_all_refused() -> None:
+def test_mutation_produces_both_valid_and_invalid_inputs() -> None:
     rng = random.Random(7)
     seeds = fuzz.corpus()
     accepted = sum(fuzz.check(fuzz.mutate(rng.choice(seeds), rng)) for _ in range(5000))
     assert 100 < accepted < 4900
 
 
-def test_the_fuzz_target_runs_by_itself() -> None:
-    done = subprocess.run(
+def test_fuzzer_runs_as_a_script() -> None:
+    process = subprocess.run(
         [sys.executable, str(FUZZ), "--seconds", "1", "--seed", "1"],
         capture_output=True,
         text=True,
         timeout=60,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
+    assert process.returncode == 0, process.stderr
     if importlib.util.find_spec("atheris") is None:
-        found = re.search(r"(\d+) inputs, (\d+) of them messages, no finding", done.stdout)
-        assert found is not None, done.stdout
-        assert int(found[1]) >= 200
+        summary = re.search(r"tried (\d+) inputs, (\d+) were valid messages\. No failures\.", process.stdout)
+        assert summary is not None, process.stdout
+        assert int(summary[1]) >= 200

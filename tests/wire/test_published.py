@@ -28,13 +28,13 @@ def tables() -> str:
     lines = []
     for topic, model in published.TOPICS.items():
         lines += [f"### `{topic}`", "", inspect.cleandoc(model.__doc__ or ""), ""]
-        own = [name for name in model.model_fields if name not in published.Published.model_fields]
-        rows = [(f"`{name}`", docs[f"{model.__name__}.{name}"]) for name in own]
+        topic_fields = [name for name in model.model_fields if name not in published.Published.model_fields]
+        rows = [(f"`{name}`", docs[f"{model.__name__}.{name}"]) for name in topic_fields]
         lines += wiredoc.table(("Field", "Meaning"), *rows)
     return "\n".join(lines)
 
 
-def test_the_page_has_every_topic_and_field(rewrite: bool) -> None:
+def test_events_reference_lists_every_topic_and_field(rewrite: bool) -> None:
     prose, heading, _ = PAGE.read_text().partition("## Topics\n\n")
     text = prose + heading + tables()
     if rewrite:
@@ -42,7 +42,7 @@ def test_the_page_has_every_topic_and_field(rewrite: bool) -> None:
     assert PAGE.read_text() == text, "run pytest tests/wire/test_published.py --rewrite"
 
 
-def test_the_example_prints_events(tmp_path: Path) -> None:
+def test_documented_example_prints_events(tmp_path: Path) -> None:
     (example,) = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
     assert len(example.splitlines()) <= 10
     with Fleet(tmp_path) as fleet:
@@ -51,8 +51,8 @@ def test_the_example_prints_events(tmp_path: Path) -> None:
         (tmp_path / "example.py").write_text(example.replace("/run/user/1000/frogzmq/pub.sock", path))
         with subprocess.Popen(
             [sys.executable, "-u", tmp_path / "example.py"], stdout=subprocess.PIPE, text=True
-        ) as running:
-            assert running.stdout is not None
-            seen = [running.stdout.readline().split()[0] for _ in range(8)]
-            running.kill()
-    assert {"member", "counters"} <= set(seen)
+        ) as process:
+            assert process.stdout is not None
+            topics = [process.stdout.readline().split()[0] for _ in range(8)]
+            process.kill()
+    assert {"member", "counters"} <= set(topics)

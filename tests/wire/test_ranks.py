@@ -1,4 +1,4 @@
-"""The local socket's datagrams: round trips, refusals by name, split JSON, bounds."""
+"""Datagrams between a rank and its peer: round trips, error messages, JSON fragments and size limits."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support import wire_strategies as ws
-from support.wire_samples import DESCRIPTOR, PAYLOAD, RANKS, encode_datagrams
+from support.wire_samples import DESCRIPTOR, LOCAL_MESSAGES, PAYLOAD, encode_datagrams
 
 from frogzmq.errors import VersionMismatch, WireError
 from frogzmq.wire import limits, local
 from frogzmq.wire.messages import PROTOCOL, JoinGroup
 
-N = len(PAYLOAD)
-F = local.INLINE
-D = local.NODATA
-L = local.FINAL
-M = local.MAPPED
-RUN = local.encode_extents([(0, 4096, 5)])
-HUGE = limits.TENSOR_BYTES + 1
-BEYOND = 1 << 63
+SIZE = len(PAYLOAD)
+INLINE = local.INLINE
+NODATA = local.NODATA
+FINAL = local.FINAL
+MAPPED = local.MAPPED
+EXTENT = local.encode_extents([(0, 4096, 5)])
+TOO_LARGE = limits.TENSOR_BYTES + 1
+OUT_OF_RANGE = 1 << 63
 
 
 @given(ws.BINARIES)
@@ -46,46 +46,46 @@ def test_json_round_trip(message: local.Json) -> None:
     assert type(decoded) is type(message)
 
 
-def test_an_inline_payload_is_a_view_of_the_datagram() -> None:
-    datagram = bytearray(local.encode_post(1, 1, F, 0, 0, N, N, DESCRIPTOR, PAYLOAD))
+def test_inline_payload_is_a_view_of_the_datagram() -> None:
+    datagram = bytearray(local.encode_post(1, 1, INLINE, 0, 0, SIZE, SIZE, DESCRIPTOR, PAYLOAD))
     post = local.decode(datagram)
     assert isinstance(post, local.Post)
     datagram[-1] ^= 0xFF
     assert post.payload[-1] == PAYLOAD[-1] ^ 0xFF
 
 
-def test_heads_and_payloads_can_be_sent_apart() -> None:
-    assert local.encode_post(1, 1, F, 0, 0, N, N, DESCRIPTOR) + PAYLOAD == local.encode_post(
-        1, 1, F, 0, 0, N, N, DESCRIPTOR, PAYLOAD
+def test_header_and_payload_can_be_encoded_separately() -> None:
+    assert local.encode_post(1, 1, INLINE, 0, 0, SIZE, SIZE, DESCRIPTOR) + PAYLOAD == local.encode_post(
+        1, 1, INLINE, 0, 0, SIZE, SIZE, DESCRIPTOR, PAYLOAD
     )
-    assert local.encode_result(1, 1, F | L, 0, 0, N, N) + PAYLOAD == local.encode_result(
-        1, 1, F | L, 0, 0, N, N, PAYLOAD
+    assert local.encode_result(1, 1, INLINE | FINAL, 0, 0, SIZE, SIZE) + PAYLOAD == local.encode_result(
+        1, 1, INLINE | FINAL, 0, 0, SIZE, SIZE, PAYLOAD
     )
 
 
-def test_places_of_a_result_follow_it() -> None:
-    runs = [(seg, seg << 40, seg) for seg in range(limits.RESULT_EXTENTS)]
+def test_mapped_result_carries_its_extents_as_payload() -> None:
+    extents = [(seg, seg << 40, seg) for seg in range(limits.RESULT_EXTENTS)]
     total = sum(range(limits.RESULT_EXTENTS))
-    for flags, ready in ((M | L, total), (M, 7)):
-        datagram = local.encode_result(1, 1, flags, 0, 0, ready, total, local.encode_extents(runs))
+    for flags, ready in ((MAPPED | FINAL, total), (MAPPED, 7)):
+        datagram = local.encode_result(1, 1, flags, 0, 0, ready, total, local.encode_extents(extents))
         assert len(datagram) <= limits.DATAGRAM_BYTES
         result = local.decode(datagram)
         assert isinstance(result, local.Result)
-        assert (result.ready, local.decode_extents(result.payload)) == (ready, runs)
+        assert (result.ready, local.decode_extents(result.payload)) == (ready, extents)
 
 
-def test_the_largest_post_and_result_fit() -> None:
+def test_largest_post_and_result_fit_in_a_datagram() -> None:
     size = limits.INLINE_BYTES
-    room = limits.POST_BODY_BYTES - size
-    post = local.encode_post(1, 1, F, 0, 0, size, size, bytes(room), bytes(size))
-    result = local.encode_result(1, 1, F | L, 0, 0, size, size, bytes(size))
+    descriptor_bytes = limits.POST_BODY_BYTES - size
+    post = local.encode_post(1, 1, INLINE, 0, 0, size, size, bytes(descriptor_bytes), bytes(size))
+    result = local.encode_result(1, 1, INLINE | FINAL, 0, 0, size, size, bytes(size))
     assert max(len(post), len(result)) <= limits.DATAGRAM_BYTES
     assert local.decode(post)
     assert local.decode(result)
 
 
 @pytest.mark.parametrize(
-    ("datagram", "complaint"),
+    ("datagram", "error_text"),
     [
         (b"", "datagram of 0 bytes"),
         (bytes(limits.DATAGRAM_BYTES + 1), "allowed are 1 to 65536"),
@@ -94,59 +94,80 @@ def test_the_largest_post_and_result_fit() -> None:
         (b"\x04", "kind 4 has 1 bytes, its struct 42"),
         (local.encode_ready(1, 1, 1) + b"x", "kind 5 has 22 bytes, its struct 21"),
         (local.encode_ready(1, 0, 1), "Ready of op 0"),
-        (local.encode_ready(1, BEYOND, 1), "Ready of op"),
-        (local.encode_ready(1, 1, HUGE), "sizes at most"),
+        (local.encode_ready(1, OUT_OF_RANGE, 1), "Ready of op"),
+        (local.encode_ready(1, 1, TOO_LARGE), "sizes at most"),
         (local.encode_consumed(1, 0), "Consumed of op 0"),
-        (local.encode_freed(1, BEYOND), "Freed of op"),
+        (local.encode_freed(1, OUT_OF_RANGE), "Freed of op"),
         (local.encode_explain(1, 0), "Explain of op 0"),
-        (local.encode_lease(1, HUGE), "Lease of"),
-        (local.encode_lease_reply(1, 0, 0, HUGE), f"Leased at 0 of {HUGE} bytes"),
-        (local.encode_lease_reply(1, 0, BEYOND, 1), f"Leased at {BEYOND}"),
-        (local.encode_release_lease(0, BEYOND), "Unlease at"),
+        (local.encode_lease(1, TOO_LARGE), "Lease of"),
+        (local.encode_lease_reply(1, 0, 0, TOO_LARGE), f"Leased at 0 of {TOO_LARGE} bytes"),
+        (local.encode_lease_reply(1, 0, OUT_OF_RANGE, 1), f"Leased at {OUT_OF_RANGE}"),
+        (local.encode_release_lease(0, OUT_OF_RANGE), "Unlease at"),
         (local.encode_post(1, 0, 0, 0, 0, 1, 1, DESCRIPTOR), "Post of op 0"),
-        (local.encode_post(1, 1, 0, 0, 0, HUGE, 1, DESCRIPTOR), "sizes at most"),
-        (local.encode_post(1, 1, 0, 0, BEYOND, 1, 1, DESCRIPTOR), "offsets below"),
+        (local.encode_post(1, 1, 0, 0, 0, TOO_LARGE, 1, DESCRIPTOR), "sizes at most"),
+        (local.encode_post(1, 1, 0, 0, OUT_OF_RANGE, 1, 1, DESCRIPTOR), "offsets below"),
         (local.encode_post(1, 1, 0, 0, 0, 1, 2, DESCRIPTOR), "2 of 1 bytes ready"),
         (local.encode_post(1, 1, 0, 0, 0, 1, 1, DESCRIPTOR, b"x"), "flags 0 and 1 bytes"),
-        (local.encode_post(1, 1, D, 0, 0, 1, 1, DESCRIPTOR, b"x"), "flags 2 and 1 bytes"),
-        (local.encode_post(1, 1, F | D, 0, 0, 0, 0, DESCRIPTOR), "flags 3"),
+        (local.encode_post(1, 1, NODATA, 0, 0, 1, 1, DESCRIPTOR, b"x"), "flags 2 and 1 bytes"),
+        (local.encode_post(1, 1, INLINE | NODATA, 0, 0, 0, 0, DESCRIPTOR), "flags 3"),
         (local.encode_post(1, 1, 8, 0, 0, 0, 0, DESCRIPTOR), "flags 8"),
-        (local.encode_post(1, 1, F, 0, 0, N, N, DESCRIPTOR), "inline Post says 32 of 32 bytes and has 0"),
-        (local.encode_post(1, 1, F, 0, 0, N, N - 1, DESCRIPTOR, PAYLOAD), "inline Post says 31 of 32"),
-        (local.encode_post(1, 1, F, 0, 0, 40000, 40000, DESCRIPTOR, bytes(40000)), "limit 32768"),
+        (
+            local.encode_post(1, 1, INLINE, 0, 0, SIZE, SIZE, DESCRIPTOR),
+            "inline Post says 32 of 32 bytes and has 0",
+        ),
+        (
+            local.encode_post(1, 1, INLINE, 0, 0, SIZE, SIZE - 1, DESCRIPTOR, PAYLOAD),
+            "inline Post says 31 of 32",
+        ),
+        (local.encode_post(1, 1, INLINE, 0, 0, 40000, 40000, DESCRIPTOR, bytes(40000)), "limit 32768"),
         (local.encode_post(1, 1, 0, 0, 0, 1, 1, bytes((48 << 10) + 1)), "descriptor of 49153 bytes"),
         (local.encode_post(1, 1, 0, 0, 0, 1, 1, DESCRIPTOR)[:-1], "descriptor of 29 bytes in a datagram"),
-        (local.encode_result(1, 0, L, 0, 0, 1, 1), "Result of op 0"),
-        (local.encode_result(1, 1, L, 0, 0, 1, 2), "flags 4, 1 of 2 bytes ready"),
+        (local.encode_result(1, 0, FINAL, 0, 0, 1, 1), "Result of op 0"),
+        (local.encode_result(1, 1, FINAL, 0, 0, 1, 2), "flags 4, 1 of 2 bytes ready"),
         (local.encode_result(1, 1, 0, 0, 0, 3, 2), "3 of 2 bytes ready"),
-        (local.encode_result(1, 1, 0, 0, 0, 1, HUGE), "sizes at most"),
-        (local.encode_result(1, 1, F, 0, 0, N, N, PAYLOAD), "flags 1"),
-        (local.encode_result(1, 1, M | L, 0, 0, 5, 5, RUN + RUN[1:]), "lists its places in 35 bytes"),
-        (local.encode_result(1, 1, M, 0, 0, 5, 5 * 1025, RUN * 1025), "at most 1024, of 18 bytes"),
-        (local.encode_result(1, 1, M, 0, 0, 5, 9, RUN * 2), "places for other bytes"),
-        (local.encode_result(1, 1, M, 0, 0, 1, 1), "places for other bytes"),
-        (local.encode_result(1, 1, M, 0, 0, 1, 1, local.encode_extents([(0, BEYOND, 1)])), "sizes add up"),
-        (local.encode_result(1, 1, M | L, 0, 0, 4, 5, RUN), "final Result of op 1 with 4 of 5"),
-        (local.encode_result(1, 1, M | F | L, 0, 0, 5, 5, RUN), "flags 13"),
-        (local.encode_result(1, 1, D, 0, 0, 0, 0), "flags 2"),
-        (local.encode_result(1, 1, F | D | L, 0, 0, 0, 0), "flags 7"),
-        (local.encode_result(1, 1, F | L, 0, 0, N, N, PAYLOAD[1:]), "32 of 32 bytes and has 31"),
-        (local.encode_result(1, 1, L, 0, 0, 1, 1, b"x"), "1 bytes behind it"),
+        (local.encode_result(1, 1, 0, 0, 0, 1, TOO_LARGE), "sizes at most"),
+        (local.encode_result(1, 1, INLINE, 0, 0, SIZE, SIZE, PAYLOAD), "flags 1"),
+        (
+            local.encode_result(1, 1, MAPPED | FINAL, 0, 0, 5, 5, EXTENT + EXTENT[1:]),
+            "lists its places in 35 bytes",
+        ),
+        (local.encode_result(1, 1, MAPPED, 0, 0, 5, 5 * 1025, EXTENT * 1025), "at most 1024, of 18 bytes"),
+        (local.encode_result(1, 1, MAPPED, 0, 0, 5, 9, EXTENT * 2), "places for other bytes"),
+        (local.encode_result(1, 1, MAPPED, 0, 0, 1, 1), "places for other bytes"),
+        (
+            local.encode_result(1, 1, MAPPED, 0, 0, 1, 1, local.encode_extents([(0, OUT_OF_RANGE, 1)])),
+            "sizes add up",
+        ),
+        (local.encode_result(1, 1, MAPPED | FINAL, 0, 0, 4, 5, EXTENT), "final Result of op 1 with 4 of 5"),
+        (local.encode_result(1, 1, MAPPED | INLINE | FINAL, 0, 0, 5, 5, EXTENT), "flags 13"),
+        (local.encode_result(1, 1, NODATA, 0, 0, 0, 0), "flags 2"),
+        (local.encode_result(1, 1, INLINE | NODATA | FINAL, 0, 0, 0, 0), "flags 7"),
+        (
+            local.encode_result(1, 1, INLINE | FINAL, 0, 0, SIZE, SIZE, PAYLOAD[1:]),
+            "32 of 32 bytes and has 31",
+        ),
+        (local.encode_result(1, 1, FINAL, 0, 0, 1, 1, b"x"), "1 bytes behind it"),
         (local.encode_send_message(1, 0, 0, 1, 0, 1, "int8"), "SendMessage 0 of 1 bytes"),
-        (local.encode_send_message(1, 1, 0, 1, 0, HUGE, "int8"), "sizes at most"),
+        (local.encode_send_message(1, 1, 0, 1, 0, TOO_LARGE, "int8"), "sizes at most"),
         (local.encode_send_message(1, limits.MESSAGE_NUMBER, 0, 1, 0, 1, "int8"), "numbers are 1 to"),
         (local.encode_send_message(1, 1, 2, 1, 0, 1, "int8"), "SendMessage with flags 2"),
         (local.encode_send_message(1, 1, 0, local.ANY_SOURCE, 0, 1, "int8"), "to rank 65535"),
-        (local.encode_send_message(1, 1, F, 1, 0, N, "int8", PAYLOAD[1:]), "says 32 bytes and has 31"),
-        (local.encode_send_message(1, 1, 0, 1, 0, N, "int8", PAYLOAD), "flags 0 and 32 bytes behind it"),
-        (local.encode_send_message(1, 1, F, 1, 0, 40000, "int8", bytes(40000)), "limit 32768"),
+        (
+            local.encode_send_message(1, 1, INLINE, 1, 0, SIZE, "int8", PAYLOAD[1:]),
+            "says 32 bytes and has 31",
+        ),
+        (local.encode_send_message(1, 1, 0, 1, 0, SIZE, "int8", PAYLOAD), "flags 0 and 32 bytes behind it"),
+        (local.encode_send_message(1, 1, INLINE, 1, 0, 40000, "int8", bytes(40000)), "limit 32768"),
         (local.encode_send_message(1, 1, 0, 1, 0, 1, "int8").replace(b"int8", b"\xff\xfe--"), "is called"),
         (local.encode_message_bytes(1, 1, 4, 1, 0, 0, 1), "MessageBytes with flags 4"),
-        (local.encode_message_bytes(1, 1, 0, 1, 0, BEYOND, 1), f"MessageBytes 1 at {BEYOND}"),
+        (local.encode_message_bytes(1, 1, 0, 1, 0, OUT_OF_RANGE, 1), f"MessageBytes 1 at {OUT_OF_RANGE}"),
         (local.encode_receive_message(1, 0, 1, 0, 1, "int8"), "ReceiveMessage 0"),
         (local.encode_message_arrived(1, 1, 0, 1, 0, 0, 3, 2), "MessageArrived with flags 0, 3 of 2"),
-        (local.encode_message_arrived(1, 1, L, 1, 0, 0, 1, 2), "MessageArrived with flags 4, 1 of 2"),
-        (local.encode_message_arrived(1, 1, F, 1, 0, 0, N, N, PAYLOAD), "MessageArrived with flags 1"),
+        (local.encode_message_arrived(1, 1, FINAL, 1, 0, 0, 1, 2), "MessageArrived with flags 4, 1 of 2"),
+        (
+            local.encode_message_arrived(1, 1, INLINE, 1, 0, 0, SIZE, SIZE, PAYLOAD),
+            "MessageArrived with flags 1",
+        ),
         (local.encode_message_consumed(1, 0), "MessageTaken 0"),
         (local.encode_message_done(1, 0, 3), "MessageDone 0"),
         (local.encode_message_bytes_request(1, 1, 3) + b"x", "kind 85 has 16 bytes, its struct 15"),
@@ -160,60 +181,60 @@ def test_the_largest_post_and_result_fit() -> None:
         (b"\x0a\x00" + bytes(limits.JSON_FRAGMENT_BYTES + 1), "kind 10 is malformed"),
     ],
 )
-def test_refusals(datagram: bytes, complaint: str) -> None:
+def test_invalid_datagrams_are_rejected_with_a_specific_error(datagram: bytes, error_text: str) -> None:
     with pytest.raises(WireError) as caught:
         local.decode(datagram)
-    assert complaint in str(caught.value)
+    assert error_text in str(caught.value)
     assert len(str(caught.value)) <= 320
-    if "piece" not in complaint:
+    if "piece" not in error_text:
         with pytest.raises(WireError):
             local.Assembler().feed(datagram)
 
 
 @pytest.mark.parametrize("kind", [local.KINDS[local.LocalHello], local.KINDS[local.LocalWelcome]])
-def test_another_version_is_named_before_its_fields(kind: int) -> None:
+def test_version_mismatch_is_reported_before_fields_are_validated(kind: int) -> None:
     with pytest.raises(VersionMismatch) as caught:
-        local.decode(bytes((kind, 0)) + b'{"field of tomorrow":[1],"protocol":%d}' % (PROTOCOL + 1))
+        local.decode(bytes((kind, 0)) + b'{"future field":[1],"protocol":%d}' % (PROTOCOL + 1))
     assert (caught.value.ours, caught.value.theirs) == (PROTOCOL, PROTOCOL + 1)
     with pytest.raises(WireError, match="malformed at"):
         local.decode(bytes((kind, 0)) + b'{"protocol":%d}' % PROTOCOL)
 
 
-def test_join_without_its_handle_is_the_join_of_the_core() -> None:
-    join = next(message for message in RANKS if isinstance(message, local.LocalJoin))
+def test_local_join_converts_to_join_group_without_its_handle() -> None:
+    join = next(message for message in LOCAL_MESSAGES if isinstance(message, local.LocalJoin))
     plain = join.group()
     assert type(plain) is JoinGroup
     assert plain == JoinGroup(**{name: getattr(join, name) for name in JoinGroup.model_fields})
 
 
-# ------------------------------------------------------------- split messages
-def big(chars: int) -> local.PeekReply:
+# -------------------------------------------------------- fragmented messages
+def large_reply(chars: int) -> local.PeekReply:
     return local.PeekReply(snapshot={"text": "x" * chars})
 
 
 @pytest.mark.parametrize("extra", [-1, 0, 1])
-@pytest.mark.parametrize("pieces", [1, 2, 3])
-def test_json_is_split_at_the_piece_size(pieces: int, extra: int) -> None:
+@pytest.mark.parametrize("fragments", [1, 2, 3])
+def test_json_is_split_at_the_fragment_size(fragments: int, extra: int) -> None:
     overhead = len('{"snapshot":{"text":""}}')
-    message = big(pieces * limits.JSON_FRAGMENT_BYTES - overhead + extra)
+    message = large_reply(fragments * limits.JSON_FRAGMENT_BYTES - overhead + extra)
     datagrams = local.encode_json(message)
-    assert len(datagrams) == pieces + (extra > 0)
+    assert len(datagrams) == fragments + (extra > 0)
     assert [datagram[1] for datagram in datagrams] == [1] * (len(datagrams) - 1) + [0]
     assembler = local.Assembler(local.FROM_PEER)
     assert [assembler.feed(datagram) for datagram in datagrams[:-1]] == [None] * (len(datagrams) - 1)
     assert assembler.feed(datagrams[-1]) == message
 
 
-def test_binary_datagrams_may_come_between_pieces() -> None:
-    first, last = local.encode_json(big(60_000))
+def test_binary_datagrams_may_arrive_between_fragments() -> None:
+    first, last = local.encode_json(large_reply(60_000))
     assembler = local.Assembler(local.FROM_PEER)
     assert assembler.feed(first) is None
     assert assembler.feed(local.encode_freed(1, 2)) == local.Freed(1, 2)
-    assert assembler.feed(last) == big(60_000)
+    assert assembler.feed(last) == large_reply(60_000)
 
 
-def test_other_json_between_pieces_is_refused_and_drops_them() -> None:
-    first, last = local.encode_json(big(60_000))
+def test_other_json_between_fragments_is_rejected_and_discards_them() -> None:
+    first, last = local.encode_json(large_reply(60_000))
     [joined] = local.encode_json(local.LocalJoined(handle=1))
     assembler = local.Assembler()
     assembler.feed(first)
@@ -225,37 +246,37 @@ def test_other_json_between_pieces_is_refused_and_drops_them() -> None:
 
 
 @pytest.mark.parametrize(
-    ("accept", "wrong"), [("FROM_RANK", local.FROM_PEER), ("FROM_PEER", local.FROM_RANK)]
+    ("accept", "rejected_kinds"), [("FROM_RANK", local.FROM_PEER), ("FROM_PEER", local.FROM_RANK)]
 )
-def test_kinds_of_the_other_direction_are_refused(accept: str, wrong: frozenset[int]) -> None:
-    for message in RANKS:
+def test_kinds_for_the_opposite_direction_are_rejected(accept: str, rejected_kinds: frozenset[int]) -> None:
+    for message in LOCAL_MESSAGES:
         [datagram] = encode_datagrams(message)
         assembler = local.Assembler(getattr(local, accept))
-        if datagram[0] in wrong:
+        if datagram[0] in rejected_kinds:
             with pytest.raises(WireError, match=f"unexpected kind {datagram[0]}"):
                 assembler.feed(datagram)
         else:
             assert assembler.feed(datagram) == message
 
 
-def test_the_sum_of_pieces_is_bounded() -> None:
-    piece = b"\x47\x01" + bytes(limits.JSON_FRAGMENT_BYTES)
+def test_total_size_of_fragments_is_limited() -> None:
+    fragment = b"\x47\x01" + bytes(limits.JSON_FRAGMENT_BYTES)
     assembler = local.Assembler()
-    fed = 0
+    fed_bytes = 0
     tracemalloc.start()
     try:
         with pytest.raises(WireError, match="longer than 16777216 bytes"):  # noqa: PT012
-            while fed < 10 * limits.JSON_BYTES:
-                assert assembler.feed(piece) is None
-                fed += limits.JSON_FRAGMENT_BYTES
-        assert fed <= limits.JSON_BYTES
+            while fed_bytes < 10 * limits.JSON_BYTES:
+                assert assembler.feed(fragment) is None
+                fed_bytes += limits.JSON_FRAGMENT_BYTES
+        assert fed_bytes <= limits.JSON_BYTES
         assert tracemalloc.get_traced_memory()[1] < 3 * limits.JSON_BYTES
-        assert tracemalloc.get_traced_memory()[0] < 1 << 20, "what was held is let go"
+        assert tracemalloc.get_traced_memory()[0] < 1 << 20, "the buffered fragments must be freed"
     finally:
         tracemalloc.stop()
 
 
-def test_endless_empty_pieces_hold_nothing() -> None:
+def test_empty_fragments_do_not_accumulate_memory() -> None:
     assembler = local.Assembler()
     tracemalloc.start()
     try:
@@ -267,7 +288,7 @@ def test_endless_empty_pieces_hold_nothing() -> None:
 
 
 @given(st.integers(0, 65535), st.integers(0, (1 << 64) - 1), st.integers(0, 7))
-def test_claimed_lengths_allocate_nothing(length: int, nbytes: int, flags: int) -> None:
+def test_declared_lengths_cause_no_allocation(length: int, nbytes: int, flags: int) -> None:
     datagram = struct.pack("<BIQBHQQQH", 4, 1, 1, flags, 0, 0, nbytes, nbytes, length)
     try:
         post = local.decode(datagram)
@@ -275,17 +296,17 @@ def test_claimed_lengths_allocate_nothing(length: int, nbytes: int, flags: int) 
         return
     assert isinstance(post, local.Post)
     assert (length, len(post.payload)) == (0, 0)
-    assert nbytes <= (0 if flags == F else limits.TENSOR_BYTES)
+    assert nbytes <= (0 if flags == INLINE else limits.TENSOR_BYTES)
 
 
-def test_json_that_is_too_long_or_not_unicode_is_not_sent() -> None:
+def test_encoding_rejects_oversized_json_and_invalid_unicode() -> None:
     with pytest.raises(WireError, match=r"Peeked of \d+ bytes, limit 16777216"):
-        local.encode_json(big(limits.JSON_BYTES))
+        local.encode_json(large_reply(limits.JSON_BYTES))
     with pytest.raises(WireError, match="cannot be written as JSON"):
         local.encode_json(local.PeekReply.model_construct(snapshot={"bad": "\ud800"}))
 
 
-def test_the_table_of_limits_is_consistent() -> None:
+def test_limits_are_consistent() -> None:
     assert limits.JSON_FRAGMENT_BYTES + 2 <= limits.DATAGRAM_BYTES
     assert max(limits.CHUNK_BYTES, limits.CONTROL_BYTES) <= limits.FRAME_BYTES
     assert limits.clip("x" * limits.TEXT_CHARS) == "x" * limits.TEXT_CHARS

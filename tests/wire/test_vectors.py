@@ -1,12 +1,11 @@
-"""Golden vectors: the bytes on the wire do not change by accident."""
+"""Golden vectors that detect accidental changes to the wire format."""
 
 from __future__ import annotations
 
 import pytest
-from support.wire_samples import CHUNK, CONTROLS, PAYLOAD, RANKS, VECTORS, encode_datagrams, vectors
+from support.wire_samples import CHUNK, CONTROLS, LOCAL_MESSAGES, PAYLOAD, VECTORS, encode_datagrams, vectors
 
-from frogzmq.wire import frames, messages
-from frogzmq.wire import local as ranks
+from frogzmq.wire import frames, local, messages
 from frogzmq.wire.frames import (
     ANNOUNCE_ENCRYPTED_KIND,
     ANNOUNCE_KIND,
@@ -17,27 +16,27 @@ from frogzmq.wire.frames import (
     decode_announcement,
 )
 
-HINT = "the wire format changed; if on purpose: raise PROTOCOL and run tools/wirevectors.py"
+HINT = "The wire format changed. If this is intended, increment PROTOCOL and run tools/wirevectors.py."
 
 
 def name_of(message: object) -> str:
     return type(message).__name__
 
 
-def test_there_is_one_vector_per_kind() -> None:
+def test_every_message_kind_has_a_vector() -> None:
     assert {type(message) for message in CONTROLS} == set(frames.CONTROL)
-    assert {type(message) for message in RANKS} == set(ranks.KINDS)
+    assert {type(message) for message in LOCAL_MESSAGES} == set(local.KINDS)
     assert {path.name for path in VECTORS.iterdir()} == set(vectors())
 
 
 @pytest.mark.parametrize("message", CONTROLS, ids=name_of)
-def test_control(message: messages.Message) -> None:
+def test_control_message_matches_its_vector(message: messages.Message) -> None:
     stored = (VECTORS / f"peer-{name_of(message)}.bin").read_bytes()
     assert frames.encode(message) == stored, HINT
     assert frames.decode([stored]) == message
 
 
-def test_chunk() -> None:
+def test_chunk_matches_its_vector() -> None:
     stored = (VECTORS / "peer-chunk.bin").read_bytes()
     head = stored[: frames.CHUNK_HEADER_BYTES]
     payload = stored[frames.CHUNK_HEADER_BYTES :]
@@ -45,7 +44,7 @@ def test_chunk() -> None:
     assert frames.decode([head, payload]) == frames.ChunkFrame(CHUNK, PAYLOAD)
 
 
-def test_announcement_of_a_chunk() -> None:
+def test_chunk_announcement_format() -> None:
     head = frames.encode_chunk(CHUNK)
     assert announce(head) == b"FZ\x03\x22" + head[4:], HINT
     assert decode_announcement(announce(head)) == ChunkAnnouncement(head, head)
@@ -55,11 +54,11 @@ def test_announcement_of_a_chunk() -> None:
     assert decode_announcement(announce_encrypted(name, key, head)) == ChunkAnnouncement(name, head, key)
 
 
-@pytest.mark.parametrize("message", RANKS, ids=name_of)
-def test_datagram(message: ranks.Datagram) -> None:
+@pytest.mark.parametrize("message", LOCAL_MESSAGES, ids=name_of)
+def test_datagram_matches_its_vector(message: local.Datagram) -> None:
     stored = (VECTORS / f"rank-{name_of(message)}.bin").read_bytes()
     assert encode_datagrams(message) == [stored], HINT
-    decoded = ranks.decode(stored)
+    decoded = local.decode(stored)
     assert decoded == message
     assert type(decoded) is type(message)
 
@@ -72,4 +71,4 @@ def test_kind_numbers_are_unique() -> None:
         ANNOUNCE_ENCRYPTED_KIND,
     ]
     assert len(set(peer)) == len(peer)
-    assert len(ranks.KINDS) == len(ranks.DATAGRAMS) == len(ranks.FROM_RANK) + len(ranks.FROM_PEER)
+    assert len(local.KINDS) == len(local.DATAGRAMS) == len(local.FROM_RANK) + len(local.FROM_PEER)
