@@ -107,8 +107,7 @@ class Machines:
         assert self.planes[destination].has(GID, self.seq, role, part, index)
 
     def run(self, inputs: list[np.ndarray], late_host: int) -> None:
-        """Execute the operation. ``late_host`` opens it only after the other machines have sent their
-        parts."""
+        """Execute the operation. ``late_host`` opens it only after the others have sent their parts."""
         plan = self.plan
         hosts = range(len(self.plan.hosts))
         late = {late_host} if len(hosts) > 1 else set()

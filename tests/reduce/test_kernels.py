@@ -75,8 +75,7 @@ def test_output_may_alias_any_input_across_blocks(name, out_index):
 @pytest.mark.parametrize("name", ["float32", "float64", "float16", "bfloat16", "complex64"])
 @pytest.mark.parametrize("op", [ReduceOp.SUM, ReduceOp.PRODUCT, ReduceOp.MIN, ReduceOp.MAX])
 def test_nan_bits_are_independent_of_position_and_input_order(name, op):
-    """Adding two NaNs returns either one, depending on position and CPU. A reduction must be
-    deterministic."""
+    """Adding two NaNs returns either one, depending on position and CPU. The kernels must hide this."""
     dtype = dtype_of(name)
     if dtype.kind == "complex" and op in (ReduceOp.MIN, ReduceOp.MAX):
         pytest.skip("complex numbers have no order")
