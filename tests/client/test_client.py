@@ -210,7 +210,7 @@ def test_wait_timeout_does_not_cancel_the_op(runtime_dir: Path, peer: FakePeer) 
     peer.explanation = "rank 9 has not called it"
     groups = join_all(runtime_dir, 1)
     op, out = post_all_reduce(groups[0], 10, 1.0)
-    with pytest.raises(DeadlineExceeded, match="op 1 .*all_reduce.*rank 9 has not called it"):
+    with pytest.raises(DeadlineExceeded, match="operation 1 .*all_reduce.*rank 9 has not called it"):
         op.wait(0.05)
     peer.release()
     op.wait(20)
@@ -223,7 +223,7 @@ def test_op_timeout_names_the_missing_rank_and_breaks_the_group(runtime_dir: Pat
     peer.explanation = "rank 9 has not called it"
     groups = join_all(runtime_dir, 1)
     op, _ = post_all_reduce(groups[0], 10, 1.0, timeout_s=0.3)
-    with pytest.raises(DeadlineExceeded, match=r"op 1 of group 'test'.*float32\[10\].*rank 9 has not"):
+    with pytest.raises(DeadlineExceeded, match=r"operation 1 of group 'test'.*float32\[10\].*rank 9 has not"):
         op.wait()
     with pytest.raises(DeadlineExceeded):
         post_all_reduce(groups[0], 10, 1.0)
@@ -321,7 +321,7 @@ def test_notes_from_the_peer_are_logged(
 ) -> None:
     with caplog.at_level(logging.WARNING, logger="frogzmq"):
         close_all(join_all(runtime_dir, 1))
-    assert "group 'test': rank 0 is here" in caplog.text
+    assert "Group 'test': rank 0 is here" in caplog.text
 
 
 def test_join_times_out_if_a_rank_is_missing(
@@ -329,7 +329,7 @@ def test_join_times_out_if_a_rank_is_missing(
 ) -> None:
     monkeypatch.setattr("frogzmq.client.client.JOIN_GRACE_S", 0.1)
     client = Client(runtime_dir)
-    with pytest.raises(DeadlineExceeded, match="group 'test' was not complete"):
+    with pytest.raises(DeadlineExceeded, match="Group 'test' did not form"):
         client.join(join_request(0, 2, timeout_s=0.2))
     assert client.groups() == []
     client.close()
@@ -479,18 +479,20 @@ def test_peer_startup_error_includes_the_peer_output(
     fake.write_text("#!/bin/sh\necho 'example startup error' >&2\nexit 3\n")
     fake.chmod(0o700)
     monkeypatch.setattr(sys, "executable", str(fake))
-    with pytest.raises(PeerUnreachable, match=r"(?s)ended at once with code 3.*example startup error"):
+    with pytest.raises(
+        PeerUnreachable, match=r"(?s)failed to start: it exited with code 3.*example startup error"
+    ):
         Client(runtime_dir)
 
 
 def test_options_are_resolved_and_errors_list_the_valid_choices() -> None:
-    with pytest.raises(ConfigError, match=r"unknown option 'mod'.*did you mean 'mode'.*mode, order"):
+    with pytest.raises(ConfigError, match=r"has no option 'mod'.*did you mean 'mode'.*mode, order"):
         Options(mod="shard")
     with pytest.raises(ConfigError, match=r"'sharp'.*'shard'.*auto, shard, faithful"):
         Options(mode="sharp")
     with pytest.raises(ConfigError, match=r"'glo'.*'gloo'.*machine, rank, gloo"):
         Options(order="glo")
-    with pytest.raises(ConfigError, match="expected frogzmq.Options"):
+    with pytest.raises(ConfigError, match="must be a frogzmq.Options"):
         options_from(3)
     assert options_from({"order": "rank"}).resolve({}).order == Order.RANK
     assert options_from(None).resolve({"FROGZMQ_ORDER": "rank"}).order == Order.RANK

@@ -123,7 +123,7 @@ def test_peer_decodes_a_large_descriptor_and_reports_its_wrong_split_count(
     with LightJob(tmp_path) as job:
         ranks = job.start(rank, 2, fleet.peers, LARGE_DESCRIPTOR)
         for process in ranks:
-            with pytest.raises(Mismatch, match="11000 splits in a group of 2 ranks"):
+            with pytest.raises(Mismatch, match="11000 split sizes, but a group of 2 ranks"):
                 process.finish(30)
 
 
@@ -132,7 +132,7 @@ def test_too_many_splits_are_rejected_before_they_are_sent(tmp_path: Path) -> No
     with FakePeer(tmp_path):
         client = Client(tmp_path)
         group = client.join(join_request(0, 1, timeout_s=20.0))
-        with pytest.raises(WireError, match="25000 splits .* limit 49152"):
+        with pytest.raises(WireError, match="25000 splits .* limit is 49152"):
             group.post(descriptor, np.zeros(100, np.uint8), [])
         assert group.error() is None
         client.close()

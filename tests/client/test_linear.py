@@ -49,7 +49,7 @@ while not os.path.exists(f"{out}/stop") and time.monotonic() < deadline and clie
         outcome = client.jobs.store(formed.round, call)
         result = last_values[key] = outcome.number if op == "add" else int(outcome.value)
     except FrogError as error:
-        if "may have been done" not in str(error) and client.connection.lost is None:
+        if "may have been applied" not in str(error) and client.connection.lost is None:
             open(f"{out}/refused.{number}", "w").close()
             refused.append([key, called, str(error)])
             time.sleep(0.01)
@@ -85,7 +85,7 @@ def test_store_stays_linearizable_when_one_of_three_machines_fails(tmp_path: Pat
         assert [worker.wait(30) for worker in workers] == [0] * 8
     reports = [json.loads((tmp_path / f"history.{number}").read_text()) for number in range(8)]
     rows = [row for history, _ in reports for row in history]
-    refused = {key for _, rows in reports for key, _, text in rows if "machine c, which has this key" in text}
+    refused = {key for _, rows in reports for key, _, text in rows if "machine c, which owns the key" in text}
     keys = {row[0] for row in rows}
     assert len(rows) > 300
     assert refused

@@ -49,9 +49,11 @@ def test_loopback_addresses_give_no_endpoints() -> None:
 
 @pytest.mark.usefixtures("fake_dns")
 def test_unresolvable_or_invalid_address_raises_a_descriptive_error() -> None:
-    with pytest.raises(PeerUnreachable, match="'bocks' leads nowhere .* Name or service not known"):
+    with pytest.raises(
+        PeerUnreachable, match="Cannot resolve the host name 'bocks' .* Name or service not known"
+    ):
         resolve_rendezvous_endpoints("bocks:29650")
-    with pytest.raises(PeerUnreachable, match="'silent' .* no name server has answered in 0.05 s"):
+    with pytest.raises(PeerUnreachable, match="'silent' .* no name server answered within 0.05 s"):
         resolve_host("silent", 0.05)
-    with pytest.raises(ConfigError, match="no address of a machine"):
+    with pytest.raises(ConfigError, match="is not a valid address"):
         resolve_rendezvous_endpoints("box:port")

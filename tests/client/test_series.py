@@ -73,8 +73,8 @@ def test_output_buffers_are_split_into_views_without_copying(lengths: list[int],
     [
         ("[0,8]", ""),
         ("[7,1]", ""),
-        ("[8,1]", "no segment"),
-        ("[0,9]", "no segment"),
+        ("[8,1]", "(elements 8 to 8 of 8) is invalid for its kind or shape"),
+        ("[0,9]", "(elements 0 to 8 of 8) is invalid for its kind or shape"),
         ("[0,0]", "not [0, 0]"),
         ("[3]", "not [3]"),
         ("[0,1,2]", "not [0, 1, 2]"),
@@ -90,7 +90,7 @@ def test_invalid_segments_are_rejected(segment: str, error_text: str) -> None:
         decode_descriptor(encoded)
     assert error_text in str(caught.value)
     all_gather = f'[{OpKind.ALL_GATHER:d},{ReduceOp.NONE:d},"uint8",[8],-1,[],[0,8]]'.encode()
-    with pytest.raises(WireError, match="no segment"):
+    with pytest.raises(WireError, match="The segment of all_gather .* is invalid for its kind or shape"):
         decode_descriptor(all_gather)
 
 

@@ -54,9 +54,9 @@ def test_rank_finds_segments_that_are_created_later(small: ArenaSetup) -> None:
     extent = small.arena.lease("rank", 10)
     small.arena.view(*extent)[0] = 5
     assert rank.view(extent.seg, extent.off, 1)[0] == 5
-    with pytest.raises(PeerUnreachable, match=r"segment 9 is not in .*first.*second"):
+    with pytest.raises(PeerUnreachable, match=r"Cannot find .* segment 9 .*first.*second"):
         rank.view(9, 0, 1)
-    with pytest.raises(WireError, match="outside"):
+    with pytest.raises(WireError, match="out of range"):
         rank.view(extent.seg, arena_module.SEGMENT_BYTES, 1)
 
 
@@ -69,7 +69,7 @@ def test_only_leased_bytes_can_be_viewed(small: ArenaSetup) -> None:
         (0, 1 << 50, 1),
         (0, -8, 4),
     ):
-        with pytest.raises(WireError, match="leased to nobody"):
+        with pytest.raises(WireError, match="not within one lease"):
             small.arena.view(seg, off, size)
     with pytest.raises(WireError, match="the peer or another rank"):
         small.arena.view(*extent, owner="other")
@@ -230,7 +230,7 @@ def test_concurrent_cleanup_does_not_prevent_an_arena_from_starting(tmp_path: Pa
 
 def test_two_open_arenas_cannot_share_a_directory(small: ArenaSetup, tmp_path: Path) -> None:
     extent = small.arena.lease("a", 10)
-    with pytest.raises(DuplicateIdentity, match="another living peer"):
+    with pytest.raises(DuplicateIdentity, match="in use by another running peer"):
         Arena(small.first, fallback=tmp_path / "third", warn=print)
     assert Path(small.arena.paths[extent.seg]).exists()
     assert not (tmp_path / "third").exists()

@@ -89,7 +89,7 @@ def test_multi_rank_part_is_reduced_in_place_and_available_span_by_span(arena: A
     assert arena.locate(payload) == (seg, off + MIB // 4)
     assert (payload.view(np.float32) == 3.0).all()
     assert (arena.view(seg, off, MIB // 4).view(np.float32) == 1.0).all(), "other spans are untouched"
-    with pytest.raises(LookupError, match="op 1 has no PART 0, 2"):
+    with pytest.raises(LookupError, match="Operation 1 has no PART chunk for part 0, index 2"):
         plane.payload(header._replace(index=2))
     with pytest.raises(LookupError):
         plane.payload(header._replace(seq=9))
@@ -164,7 +164,7 @@ def test_early_chunks_are_buffered_up_to_a_limit_until_the_op_opens(arena: Arena
     assert plane.has(GID, 1, Role.PART, 1, 0)
     assert not plane.has(GID, 1, Role.PART, 1, 1)
     plane.put_input(GID, 1, 0, bytes(MIB))
-    with pytest.raises(LookupError, match="part 1, span 1 is not here"):
+    with pytest.raises(LookupError, match="Span 1 of part 1 is not available"):
         plane.reduce(GID, 1, 1, False)
     plane.close(GID, 1)
     assert arena.usage()["leased_bytes"] == 0
@@ -182,7 +182,7 @@ def test_op_that_exceeds_available_memory_is_rejected_without_leaking(arena: Are
     plane.close(GID, 2)
     large = plan_for("ab", OpKind.ALL_REDUCE, numel=5 * MIB)
     plane = DataPlane(arena)
-    with pytest.raises(StoreFull, match="no room for a tensor"):
+    with pytest.raises(StoreFull, match="no space for a tensor"):
         plane.open(GID, 3, LocalPlan(large, 0))
     plane.close(GID, 3)
     assert arena.usage()["leased_bytes"] == 0

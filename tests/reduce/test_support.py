@@ -45,7 +45,7 @@ def test_supported_ops_of_each_dtype(name, ops):
 
 
 def test_error_for_average_of_bools_suggests_a_conversion():
-    assert "convert to an integer or a float type" in unsupported_reason(
+    assert "Convert the tensor to an integer or floating-point dtype" in unsupported_reason(
         OpKind.ALL_REDUCE, ReduceOp.AVG, dtype_of("bool")
     )
 

@@ -223,12 +223,21 @@ def test_input_and_output_sizes_of_each_rank(descriptor, input_sizes, output_siz
 @pytest.mark.parametrize(
     ("descriptor", "text"),
     [
-        (Descriptor(OpKind.GATHER, ReduceOp.NONE, "int8", (3,), 2), r"no such root rank .*\[0, 1\]"),
-        (Descriptor(OpKind.SCATTER, ReduceOp.NONE, "int8", (3,)), "no such root rank"),
-        (Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "int8", (3,), -1, (1, 1, 1)), "3 splits .* needs 2"),
-        (Descriptor(OpKind.ALL_TO_ALL, ReduceOp.NONE, "int8", (3,), -1, (1, 2)), "2 splits .* needs 4"),
-        (Descriptor(OpKind.REDUCE_SCATTER, ReduceOp.SUM, "int8", (3,)), "3 elements .* 2 ranks; give splits"),
-        (Descriptor(OpKind.ALL_TO_ALL, ReduceOp.NONE, "int8", (3,)), "cannot be dealt out evenly"),
+        (
+            Descriptor(OpKind.GATHER, ReduceOp.NONE, "int8", (3,), 2),
+            r"root is not one of this group's ranks \[0, 1\]",
+        ),
+        (Descriptor(OpKind.SCATTER, ReduceOp.NONE, "int8", (3,)), "root is not one of this group's ranks"),
+        (
+            Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "int8", (3,), -1, (1, 1, 1)),
+            "3 split sizes, .* needs 2",
+        ),
+        (Descriptor(OpKind.ALL_TO_ALL, ReduceOp.NONE, "int8", (3,), -1, (1, 2)), "2 split sizes, .* needs 4"),
+        (
+            Descriptor(OpKind.REDUCE_SCATTER, ReduceOp.SUM, "int8", (3,)),
+            r"3 elements .* 2 ranks\. Pass split sizes",
+        ),
+        (Descriptor(OpKind.ALL_TO_ALL, ReduceOp.NONE, "int8", (3,)), "cannot be divided evenly"),
     ],
 )
 def test_group_mismatch_explains_why_two_ranks_cannot_run_the_op(descriptor, text):

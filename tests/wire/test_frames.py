@@ -72,22 +72,22 @@ def test_version_mismatch_is_reported_regardless_of_kind_and_body(kind: int, ver
     [
         ([], "0 frames"),
         ([b"x"] * 3, "3 frames"),
-        ([b""], "does not begin with"),
-        ([b"FZ" + bytes([PROTOCOL])], "does not begin with"),
-        ([b"GET / HTTP/1.1"], "does not begin with"),
-        ([b"FZ" + bytes((PROTOCOL, 31)) + b"{}"], "unknown message kind 31"),
-        ([frames.encode(CONTROLS[3]), b""], "Ping in 2 frames"),
-        ([HEADER], "chunk says 32 bytes and has 0"),
-        ([HEADER + PAYLOAD + b"x"], "chunk says 32 bytes and has 33"),
-        ([HEADER + bytes(limits.SINGLE_FRAME_BYTES + 1)], "chunk in one frame of 1113 bytes"),
-        ([HEADER[:-1], PAYLOAD], "chunk header of 87 bytes"),
-        ([HEADER + b"x", PAYLOAD], "chunk header of 89 bytes"),
-        ([HEADER, PAYLOAD[:-1]], "chunk says 32 bytes and has 31"),
-        ([HEADER, PAYLOAD + b"x"], "chunk says 32 bytes and has 33"),
+        ([b""], "does not start with"),
+        ([b"FZ" + bytes([PROTOCOL])], "does not start with"),
+        ([b"GET / HTTP/1.1"], "does not start with"),
+        ([b"FZ" + bytes((PROTOCOL, 31)) + b"{}"], "message has unknown kind 31"),
+        ([frames.encode(CONTROLS[3]), b""], "Ping has 2 frames"),
+        ([HEADER], "declares 32 bytes and the payload has 0"),
+        ([HEADER + PAYLOAD + b"x"], "declares 32 bytes and the payload has 33"),
+        ([HEADER + bytes(limits.SINGLE_FRAME_BYTES + 1)], "single-frame chunk has 1113 bytes"),
+        ([HEADER[:-1], PAYLOAD], "chunk header has 87 bytes"),
+        ([HEADER + b"x", PAYLOAD], "chunk header has 89 bytes"),
+        ([HEADER, PAYLOAD[:-1]], "declares 32 bytes and the payload has 31"),
+        ([HEADER, PAYLOAD + b"x"], "declares 32 bytes and the payload has 33"),
         ([header_with("role", 3), PAYLOAD], "role 3"),
-        ([header_with("width", 4), PAYLOAD], "chunk says 32 bytes and has 32"),
-        ([header_with("width", 3), PAYLOAD[:-1]], "numbers of 3"),
-        ([header_with("width", 4), PAYLOAD[:-1]], "has parts of"),
+        ([header_with("width", 4), PAYLOAD], "declares 32 bytes and the payload has 32"),
+        ([header_with("width", 3), PAYLOAD[:-1]], "element size 3"),
+        ([header_with("width", 4), PAYLOAD[:-1]], "plane lengths are"),
         ([header_with("seq", 1 << 63), PAYLOAD], "63 bits"),
         ([header_with("done", (1 << 64) - 1), PAYLOAD], "63 bits"),
         ([frames.encode(CONTROLS[3])[:-1]], "Ping is malformed"),
@@ -111,7 +111,7 @@ def test_invalid_frames_are_rejected_with_a_specific_error(parts: list[bytes], e
 
 def test_many_invalid_fields_are_counted_instead_of_listed() -> None:
     body = "{" + ",".join(f'"x{i}":0' for i in range(10_000)) + "}"
-    with pytest.raises(WireError, match=r"Ping has \d+ wrong fields"):
+    with pytest.raises(WireError, match=r"Ping has \d+ invalid fields"):
         frames.decode([b"FZ" + bytes((PROTOCOL, 4)) + body.encode()])
 
 
@@ -309,7 +309,7 @@ def test_longest_valid_message_fits_the_frame_limit(cls: type[messages.Control])
 
 def test_oversized_control_message_is_rejected_before_parsing() -> None:
     frame = b"FZ" + bytes((PROTOCOL, 6)) + b" " * limits.CONTROL_BYTES
-    with pytest.raises(WireError, match="limit 262144"):
+    with pytest.raises(WireError, match="limit is 262144"):
         frames.decode([frame])
 
 
@@ -318,7 +318,7 @@ def test_declared_chunk_size_causes_no_allocation(size: int) -> None:
     head = header_with("size", size)
     tracemalloc.start()
     try:
-        with pytest.raises(WireError, match="both must agree"):
+        with pytest.raises(WireError, match="sizes must be consistent"):
             frames.decode([head, PAYLOAD])
         assert tracemalloc.get_traced_memory()[1] < 64 << 10
     finally:
@@ -327,7 +327,7 @@ def test_declared_chunk_size_causes_no_allocation(size: int) -> None:
 
 def test_well_formed_chunk_over_the_size_limit_is_rejected() -> None:
     size = limits.CHUNK_BYTES + 1
-    with pytest.raises(WireError, match="limit 4194304"):
+    with pytest.raises(WireError, match="at most 4194304"):
         frames.decode([header_with("size", size), bytes(size)])
     assert frames.decode([header_with("size", size - 1), bytes(size - 1)])
 

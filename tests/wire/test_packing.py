@@ -66,12 +66,12 @@ def test_plane_larger_than_expected_is_not_decompressed(declares_size: bool) -> 
     body = zstandard.ZstdCompressor(write_content_size=declares_size).compress(bytes(50_000_000))
     planes = struct.pack("<2I", len(body), len(body)) + body * 2
     with pytest.raises(
-        WireError, match=f"has {50_000_000 if declares_size else -1} bytes in a place for 100000"
+        WireError, match=f"declares {50_000_000 if declares_size else -1} bytes; expected 100000"
     ):
         decompress_floats(planes, 2, 200_000)
 
 
 @pytest.mark.parametrize("width", WIDTHS)
 def test_decompressing_to_zero_bytes_is_rejected(width: int) -> None:
-    with pytest.raises(WireError, match="cannot be 0 bytes"):
+    with pytest.raises(WireError, match="cannot expand to 0 bytes"):
         decompress_floats(bytes(16), width, 0)

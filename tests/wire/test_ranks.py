@@ -87,12 +87,12 @@ def test_largest_post_and_result_fit_in_a_datagram() -> None:
 @pytest.mark.parametrize(
     ("datagram", "error_text"),
     [
-        (b"", "datagram of 0 bytes"),
-        (bytes(limits.DATAGRAM_BYTES + 1), "allowed are 1 to 65536"),
-        (b"\x00", "unknown datagram kind 0"),
-        (b"\xff\x00{}", "unknown datagram kind 255"),
-        (b"\x04", "kind 4 has 1 bytes, its struct 42"),
-        (local.encode_ready(1, 1, 1) + b"x", "kind 5 has 22 bytes, its struct 21"),
+        (b"", "datagram has 0 bytes"),
+        (bytes(limits.DATAGRAM_BYTES + 1), "expected 1 to 65536"),
+        (b"\x00", "datagram has unknown kind 0"),
+        (b"\xff\x00{}", "datagram has unknown kind 255"),
+        (b"\x04", "kind 4 has 1 bytes, but its struct has 42"),
+        (local.encode_ready(1, 1, 1) + b"x", "kind 5 has 22 bytes, but its struct has 21"),
         (local.encode_ready(1, 0, 1), "Ready of op 0"),
         (local.encode_ready(1, OUT_OF_RANGE, 1), "Ready of op"),
         (local.encode_ready(1, 1, TOO_LARGE), "sizes at most"),
@@ -100,10 +100,10 @@ def test_largest_post_and_result_fit_in_a_datagram() -> None:
         (local.encode_freed(1, OUT_OF_RANGE), "Freed of op"),
         (local.encode_explain(1, 0), "Explain of op 0"),
         (local.encode_lease(1, TOO_LARGE), "Lease of"),
-        (local.encode_lease_reply(1, 0, 0, TOO_LARGE), f"Leased at 0 of {TOO_LARGE} bytes"),
-        (local.encode_lease_reply(1, 0, OUT_OF_RANGE, 1), f"Leased at {OUT_OF_RANGE}"),
-        (local.encode_release_lease(0, OUT_OF_RANGE), "Unlease at"),
-        (local.encode_post(1, 0, 0, 0, 0, 1, 1, DESCRIPTOR), "Post of op 0"),
+        (local.encode_lease_reply(1, 0, 0, TOO_LARGE), f"LeaseReply at 0 of {TOO_LARGE} bytes"),
+        (local.encode_lease_reply(1, 0, OUT_OF_RANGE, 1), f"LeaseReply at {OUT_OF_RANGE}"),
+        (local.encode_release_lease(0, OUT_OF_RANGE), "ReleaseLease at"),
+        (local.encode_post(1, 0, 0, 0, 0, 1, 1, DESCRIPTOR), "Post of operation 0"),
         (local.encode_post(1, 1, 0, 0, 0, TOO_LARGE, 1, DESCRIPTOR), "sizes at most"),
         (local.encode_post(1, 1, 0, 0, OUT_OF_RANGE, 1, 1, DESCRIPTOR), "offsets below"),
         (local.encode_post(1, 1, 0, 0, 0, 1, 2, DESCRIPTOR), "2 of 1 bytes ready"),
@@ -113,71 +113,86 @@ def test_largest_post_and_result_fit_in_a_datagram() -> None:
         (local.encode_post(1, 1, 8, 0, 0, 0, 0, DESCRIPTOR), "flags 8"),
         (
             local.encode_post(1, 1, INLINE, 0, 0, SIZE, SIZE, DESCRIPTOR),
-            "inline Post says 32 of 32 bytes and has 0",
+            "inline Post declares 32 of 32 bytes ready and carries 0",
         ),
         (
             local.encode_post(1, 1, INLINE, 0, 0, SIZE, SIZE - 1, DESCRIPTOR, PAYLOAD),
-            "inline Post says 31 of 32",
+            "inline Post declares 31 of 32",
         ),
-        (local.encode_post(1, 1, INLINE, 0, 0, 40000, 40000, DESCRIPTOR, bytes(40000)), "limit 32768"),
-        (local.encode_post(1, 1, 0, 0, 0, 1, 1, bytes((48 << 10) + 1)), "descriptor of 49153 bytes"),
-        (local.encode_post(1, 1, 0, 0, 0, 1, 1, DESCRIPTOR)[:-1], "descriptor of 29 bytes in a datagram"),
-        (local.encode_result(1, 0, FINAL, 0, 0, 1, 1), "Result of op 0"),
+        (local.encode_post(1, 1, INLINE, 0, 0, 40000, 40000, DESCRIPTOR, bytes(40000)), "at most 32768"),
+        (local.encode_post(1, 1, 0, 0, 0, 1, 1, bytes((48 << 10) + 1)), "descriptor length of 49153"),
+        (local.encode_post(1, 1, 0, 0, 0, 1, 1, DESCRIPTOR)[:-1], "descriptor length of 29 in 70 bytes"),
+        (local.encode_result(1, 0, FINAL, 0, 0, 1, 1), "Result of operation 0"),
         (local.encode_result(1, 1, FINAL, 0, 0, 1, 2), "flags 4, 1 of 2 bytes ready"),
         (local.encode_result(1, 1, 0, 0, 0, 3, 2), "3 of 2 bytes ready"),
         (local.encode_result(1, 1, 0, 0, 0, 1, TOO_LARGE), "sizes at most"),
         (local.encode_result(1, 1, INLINE, 0, 0, SIZE, SIZE, PAYLOAD), "flags 1"),
         (
             local.encode_result(1, 1, MAPPED | FINAL, 0, 0, 5, 5, EXTENT + EXTENT[1:]),
-            "lists its places in 35 bytes",
+            "extent list of 35 bytes",
         ),
-        (local.encode_result(1, 1, MAPPED, 0, 0, 5, 5 * 1025, EXTENT * 1025), "at most 1024, of 18 bytes"),
-        (local.encode_result(1, 1, MAPPED, 0, 0, 5, 9, EXTENT * 2), "places for other bytes"),
-        (local.encode_result(1, 1, MAPPED, 0, 0, 1, 1), "places for other bytes"),
+        (
+            local.encode_result(1, 1, MAPPED, 0, 0, 5, 5 * 1025, EXTENT * 1025),
+            "at most 1024 entries of 18 bytes",
+        ),
+        (local.encode_result(1, 1, MAPPED, 0, 0, 5, 9, EXTENT * 2), "invalid extents for its 9 bytes"),
+        (local.encode_result(1, 1, MAPPED, 0, 0, 1, 1), "invalid extents for its 1 bytes"),
         (
             local.encode_result(1, 1, MAPPED, 0, 0, 1, 1, local.encode_extents([(0, OUT_OF_RANGE, 1)])),
             "sizes add up",
         ),
-        (local.encode_result(1, 1, MAPPED | FINAL, 0, 0, 4, 5, EXTENT), "final Result of op 1 with 4 of 5"),
+        (
+            local.encode_result(1, 1, MAPPED | FINAL, 0, 0, 4, 5, EXTENT),
+            "final Result of operation 1 has only 4 of 5",
+        ),
         (local.encode_result(1, 1, MAPPED | INLINE | FINAL, 0, 0, 5, 5, EXTENT), "flags 13"),
         (local.encode_result(1, 1, NODATA, 0, 0, 0, 0), "flags 2"),
         (local.encode_result(1, 1, INLINE | NODATA | FINAL, 0, 0, 0, 0), "flags 7"),
         (
             local.encode_result(1, 1, INLINE | FINAL, 0, 0, SIZE, SIZE, PAYLOAD[1:]),
-            "32 of 32 bytes and has 31",
+            "32 of 32 bytes ready and carries 31",
         ),
-        (local.encode_result(1, 1, FINAL, 0, 0, 1, 1, b"x"), "1 bytes behind it"),
+        (local.encode_result(1, 1, FINAL, 0, 0, 1, 1, b"x"), "1 trailing bytes"),
         (local.encode_send_message(1, 0, 0, 1, 0, 1, "int8"), "SendMessage 0 of 1 bytes"),
         (local.encode_send_message(1, 1, 0, 1, 0, TOO_LARGE, "int8"), "sizes at most"),
-        (local.encode_send_message(1, limits.MESSAGE_NUMBER, 0, 1, 0, 1, "int8"), "numbers are 1 to"),
-        (local.encode_send_message(1, 1, 2, 1, 0, 1, "int8"), "SendMessage with flags 2"),
-        (local.encode_send_message(1, 1, 0, local.ANY_SOURCE, 0, 1, "int8"), "to rank 65535"),
+        (local.encode_send_message(1, limits.MESSAGE_NUMBER, 0, 1, 0, 1, "int8"), "message numbers 1 to"),
+        (local.encode_send_message(1, 1, 2, 1, 0, 1, "int8"), "SendMessage is invalid: it has flags 2"),
+        (local.encode_send_message(1, 1, 0, local.ANY_SOURCE, 0, 1, "int8"), "destination 65535"),
         (
             local.encode_send_message(1, 1, INLINE, 1, 0, SIZE, "int8", PAYLOAD[1:]),
-            "says 32 bytes and has 31",
+            "declares 32 bytes and carries 31",
         ),
-        (local.encode_send_message(1, 1, 0, 1, 0, SIZE, "int8", PAYLOAD), "flags 0 and 32 bytes behind it"),
-        (local.encode_send_message(1, 1, INLINE, 1, 0, 40000, "int8", bytes(40000)), "limit 32768"),
-        (local.encode_send_message(1, 1, 0, 1, 0, 1, "int8").replace(b"int8", b"\xff\xfe--"), "is called"),
-        (local.encode_message_bytes(1, 1, 4, 1, 0, 0, 1), "MessageBytes with flags 4"),
+        (
+            local.encode_send_message(1, 1, 0, 1, 0, SIZE, "int8", PAYLOAD),
+            "(flags 0) but has 32 trailing bytes",
+        ),
+        (local.encode_send_message(1, 1, INLINE, 1, 0, 40000, "int8", bytes(40000)), "at most 32768"),
+        (local.encode_send_message(1, 1, 0, 1, 0, 1, "int8").replace(b"int8", b"\xff\xfe--"), "is not ASCII"),
+        (local.encode_message_bytes(1, 1, 4, 1, 0, 0, 1), "MessageBytes has invalid flags 4"),
         (local.encode_message_bytes(1, 1, 0, 1, 0, OUT_OF_RANGE, 1), f"MessageBytes 1 at {OUT_OF_RANGE}"),
         (local.encode_receive_message(1, 0, 1, 0, 1, "int8"), "ReceiveMessage 0"),
-        (local.encode_message_arrived(1, 1, 0, 1, 0, 0, 3, 2), "MessageArrived with flags 0, 3 of 2"),
-        (local.encode_message_arrived(1, 1, FINAL, 1, 0, 0, 1, 2), "MessageArrived with flags 4, 1 of 2"),
+        (
+            local.encode_message_arrived(1, 1, 0, 1, 0, 0, 3, 2),
+            "MessageArrived is invalid: flags 0 with 3 of 2",
+        ),
+        (
+            local.encode_message_arrived(1, 1, FINAL, 1, 0, 0, 1, 2),
+            "MessageArrived is invalid: flags 4 with 1 of 2",
+        ),
         (
             local.encode_message_arrived(1, 1, INLINE, 1, 0, 0, SIZE, SIZE, PAYLOAD),
-            "MessageArrived with flags 1",
+            "MessageArrived is invalid: flags 1",
         ),
-        (local.encode_message_consumed(1, 0), "MessageTaken 0"),
+        (local.encode_message_consumed(1, 0), "MessageConsumed 0"),
         (local.encode_message_done(1, 0, 3), "MessageDone 0"),
-        (local.encode_message_bytes_request(1, 1, 3) + b"x", "kind 85 has 16 bytes, its struct 15"),
+        (local.encode_message_bytes_request(1, 1, 3) + b"x", "kind 85 has 16 bytes, but its struct has 15"),
         (b"\x0a", "kind 10 is malformed (1 bytes)"),
         (b"\x0a\x02{}", "kind 10 is malformed"),
-        (b"\x0a\x01{}", "kind 10 is a piece of a longer message"),
+        (b"\x0a\x01{}", "kind 10 is a fragment of a longer message"),
         (b"\x0a\x00", "Peek is malformed at the top"),
         (b"\x0a\x00[]", "Peek is malformed"),
         (b'\x0a\x00{"x":1}', "Peek is malformed at x"),
-        (b"\x47\x00" + b'{"snapshot":' + b'{"a":' * 5000, "Peeked is malformed"),
+        (b"\x47\x00" + b'{"snapshot":' + b'{"a":' * 5000, "PeekReply is malformed"),
         (b"\x0a\x00" + bytes(limits.JSON_FRAGMENT_BYTES + 1), "kind 10 is malformed"),
     ],
 )
@@ -186,7 +201,7 @@ def test_invalid_datagrams_are_rejected_with_a_specific_error(datagram: bytes, e
         local.decode(datagram)
     assert error_text in str(caught.value)
     assert len(str(caught.value)) <= 320
-    if "piece" not in error_text:
+    if "fragment" not in error_text:
         with pytest.raises(WireError):
             local.Assembler().feed(datagram)
 
@@ -238,10 +253,10 @@ def test_other_json_between_fragments_is_rejected_and_discards_them() -> None:
     [joined] = local.encode_json(local.LocalJoined(handle=1))
     assembler = local.Assembler()
     assembler.feed(first)
-    with pytest.raises(WireError, match="in the middle of one of kind 71"):
+    with pytest.raises(WireError, match="interrupted a message of kind 71"):
         assembler.feed(joined)
     assert assembler.feed(joined) == local.LocalJoined(handle=1)
-    with pytest.raises(WireError, match="Peeked is malformed"):
+    with pytest.raises(WireError, match="PeekReply is malformed"):
         assembler.feed(last)
 
 
@@ -300,9 +315,9 @@ def test_declared_lengths_cause_no_allocation(length: int, nbytes: int, flags: i
 
 
 def test_encoding_rejects_oversized_json_and_invalid_unicode() -> None:
-    with pytest.raises(WireError, match=r"Peeked of \d+ bytes, limit 16777216"):
+    with pytest.raises(WireError, match=r"PeekReply has \d+ bytes; the limit is 16777216"):
         local.encode_json(large_reply(limits.JSON_BYTES))
-    with pytest.raises(WireError, match="cannot be written as JSON"):
+    with pytest.raises(WireError, match="cannot be serialized as JSON"):
         local.encode_json(local.PeekReply.model_construct(snapshot={"bad": "\ud800"}))
 
 
