@@ -55,7 +55,7 @@ from frogzmq.wire.messages import (
 
 MAX_STEPS = 100_000
 SAID: dict[type, str] = {
-    effects.OpenOp: "op {e.seq} opens: {what}, {e.local.plan.mode}, {e.local.plan.pieces} pieces",
+    effects.OpenOp: "op {e.seq} opens: {what}, {e.local_plan.plan.mode}, {e.local_plan.plan.num_pieces} pieces",
     effects.ReducePart: "op {e.seq}: make part {e.part} span {e.span}",
     effects.ReducePiece: "op {e.seq}: reduce piece {e.piece}",
     effects.Deliver: "rank {e.rank}: op {e.seq} {grows}",
@@ -64,12 +64,12 @@ SAID: dict[type, str] = {
     effects.SendNotice: "rank {e.rank} note: {e.text}",
     effects.Fail: "rank {e.rank} fails from op {e.seq}: {e.code}: {e.text}",
     effects.CloseGroup: "group closes",
-    effects.RequestPayload: "rank {e.key.src}: give message {e.key.n} to {e.key.dst}",
-    effects.OpenMessage: "room for message {e.key.n} from {e.key.src} to {e.key.dst}, {e.size} bytes",
-    effects.DeliverMessage: "rank {e.key.dst}: receive {e.n} has {e.upto} of {e.size} bytes from {e.key.src}",
-    effects.CloseMessage: "message {e.key.n} from {e.key.src} to {e.key.dst} is over",
-    effects.FailReceive: "rank {e.rank}: receive {e.n} fails: {e.code}: {e.text}",
-    effects.FailMessage: "rank {e.key.src}: message {e.key.n} to {e.key.dst} fails: {e.code}: {e.text}",
+    effects.RequestPayload: "rank {e.key.src}: give message {e.key.number} to {e.key.dst}",
+    effects.OpenMessage: "room for message {e.key.number} from {e.key.src} to {e.key.dst}, {e.size} bytes",
+    effects.DeliverMessage: "rank {e.key.dst}: receive {e.receive_number} has {e.ready_bytes} of {e.size} bytes from {e.key.src}",
+    effects.CloseMessage: "message {e.key.number} from {e.key.src} to {e.key.dst} is over",
+    effects.FailReceive: "rank {e.rank}: receive {e.receive_number} fails: {e.code}: {e.text}",
+    effects.FailMessage: "rank {e.key.src}: message {e.key.number} to {e.key.dst} fails: {e.code}: {e.text}",
     events.PeerUp: "{peer} is up, epoch {e.epoch}",
     events.PeerDown: "{peer} is down: {e.reason}",
 }
