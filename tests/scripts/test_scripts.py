@@ -1,4 +1,4 @@
-"""Every text script in this folder does what it has recorded (``pytest --rewrite`` records anew)."""
+"""Each script in this directory reproduces its recorded output. ``pytest --rewrite`` records it again."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ SCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_script(path: Path, rewrite: bool) -> None:
-    recorded, fresh = check_script(path, rewrite=rewrite)
-    assert fresh == recorded
+def test_script_reproduces_its_recorded_output(path: Path, rewrite: bool) -> None:
+    recorded, actual = check_script(path, rewrite=rewrite)
+    assert actual == recorded
 
 
-def test_there_are_scripts():
+def test_scripts_are_discovered():
     assert len(SCRIPTS) >= 6
