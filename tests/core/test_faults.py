@@ -1,4 +1,4 @@
-"""A bug that the core meets is an effect that says what it ended; the rest of the core goes on."""
+"""An internal error becomes a ``Fault`` effect that lists what it affected, and the core keeps running."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def core() -> PeerCore:
     return PeerCore(identity(1, "a"), CoreSettings(), random.Random(1))
 
 
-def bug(*_: Any, **__: Any) -> Any:
+def raise_bug(*_: Any, **__: Any) -> Any:
     raise KeyError("bug")
 
 
@@ -39,8 +39,8 @@ def faults(effects: list[Any]) -> list[Fault]:
     return [effect for effect in effects if isinstance(effect, Fault)]
 
 
-def alone(core: PeerCore, gid: str, name: str) -> GroupId:
-    """A group of one rank, which is complete."""
+def form_single_rank_group(core: PeerCore, gid: str, name: str) -> GroupId:
+    """Form a group with a single rank and return its id."""
     members = [Member(rank=0, pid=1, host="a", who=core.me)]
     join = JoinGroup(
         gid=gid, job="", name=name, rank=0, size=1, timeout_s=30.0, options=GroupOptions(), members=members
@@ -49,16 +49,16 @@ def alone(core: PeerCore, gid: str, name: str) -> GroupId:
     return GroupId(bytes.fromhex(gid))
 
 
-def test_a_bug_about_a_job_disconnects_who_takes_part_in_it_and_nobody_else(
+def test_internal_error_in_a_job_disconnects_only_its_participants(
     core: PeerCore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for conn, job in ((1, "bad"), (2, "bad"), (3, "good")):
         join = JobJoin(job=job, slots=1, place=-1, low=5, high=5, last_call_s=0.0, timeout_s=60.0)
         assert not faults(core.handle(JobRequestReceived(ConnId(conn), 100 + conn, join), 0.0))
-    monkeypatch.setattr(core.jobs, "_depart", bug)
+    monkeypatch.setattr(core.jobs, "_depart", raise_bug)
     (fault,) = faults(core.handle(JobClosed(ConnId(1), False, "killed"), 0.1))
     assert fault.conns == (1,)
-    assert [place.conn for place in core.jobs.participants.values()] == [2, 3]
+    assert [participant.conn for participant in core.jobs.participants.values()] == [2, 3]
     message = type("Odd", (), {"job": "bad"})()
     (fault,) = faults(
         core.handle_internal_error(Received(PeerId("b"), "1", b"", message), KeyError("bug"), 0.2)
@@ -67,51 +67,51 @@ def test_a_bug_about_a_job_disconnects_who_takes_part_in_it_and_nobody_else(
     assert core.stats.internal_errors == 2
 
 
-def test_a_deadline_that_always_fails_is_met_now_and_then_and_delays_no_group(
+def test_timer_that_always_raises_is_retried_with_backoff_and_does_not_block_groups(
     core: PeerCore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(core.jobs, "tick", bug)
+    monkeypatch.setattr(core.jobs, "tick", raise_bug)
     core.jobs.deadline = 1.0
-    now = met = 0.0
+    now = num_faults = 0.0
     while core.deadline < 11.0:
         now = max(now, core.deadline)
-        met += len(faults(core.handle(Tick(), now)))
-    assert 5 <= met <= 10 / ERROR_BACKOFF_S + 1
-    alone(core, "ab" * 16, "well")
+        num_faults += len(faults(core.handle(Tick(), now)))
+    assert 5 <= num_faults <= 10 / ERROR_BACKOFF_S + 1
+    form_single_rank_group(core, "ab" * 16, "well")
 
 
-def test_a_bug_about_one_machine_that_is_gone_hides_no_other_one(
+def test_internal_error_for_one_failed_peer_does_not_hide_other_failures(
     core: PeerCore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    gone = [PeerDown(PeerId(name), "it was killed") for name in "bc"]
-    met: list[PeerDown] = []
-    monkeypatch.setattr(core.peers, "handle", lambda event, now: gone)
+    failures = [PeerDown(PeerId(name), "it was killed") for name in "bc"]
+    handled: list[PeerDown] = []
+    monkeypatch.setattr(core.peers, "handle", lambda event, now: failures)
     monkeypatch.setattr(
-        core.jobs, "peer_down", lambda down, *_: met.append(down) or (down is gone[0] and bug())
+        core.jobs, "peer_down", lambda down, *_: handled.append(down) or (down is failures[0] and raise_bug())
     )
     effects = core.handle(LinkDown("tcp://b:1", "closed"), 0.0)
-    assert met == gone
+    assert handled == failures
     assert len(faults(effects)) == 1
-    assert [effect for effect in effects if isinstance(effect, PeerDown)] == gone
+    assert [effect for effect in effects if isinstance(effect, PeerDown)] == failures
 
 
-def test_what_a_rank_may_be_reading_stays_until_it_has_left(
+def test_aborted_group_keeps_its_buffers_until_its_ranks_have_left(
     core: PeerCore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bad = alone(core, "ab" * 16, "bad")
-    well = alone(core, "cd" * 16, "well")
-    monkeypatch.setattr(core.groups[bad], "left", bug)
-    effects = core.handle_internal_error(JoinGroup.model_construct(gid=bad.hex()), KeyError("bug"), 0.0)
+    broken = form_single_rank_group(core, "ab" * 16, "bad")
+    healthy = form_single_rank_group(core, "cd" * 16, "well")
+    monkeypatch.setattr(core.groups[broken], "left", raise_bug)
+    effects = core.handle_internal_error(JoinGroup.model_construct(gid=broken.hex()), KeyError("bug"), 0.0)
     (failed,) = [effect for effect in effects if isinstance(effect, Fail)]
-    assert (failed.gid, failed.code) == (bad, "InternalError")
+    assert (failed.gid, failed.code) == (broken, "InternalError")
     assert "machine a" in failed.text
     assert not any(isinstance(effect, CloseGroup) for effect in effects)
-    assert CloseGroup(bad) in core.handle(RankLeft(bad, 0, False, "it ended"), 1.0)
-    assert list(core.groups) == [well]
+    assert CloseGroup(broken) in core.handle(RankLeft(broken, 0, False, "it ended"), 1.0)
+    assert list(core.groups) == [healthy]
 
 
-def test_what_another_machine_sends_wrongly_is_its_own_fault(core: PeerCore) -> None:
-    gid = alone(core, "ab" * 16, "well")
+def test_malformed_message_is_counted_against_its_sender_and_is_not_an_internal_error(core: PeerCore) -> None:
+    gid = form_single_rank_group(core, "ab" * 16, "well")
     core.groups[gid].host_of[PeerId("b")] = 0
     message = OpDescriptor(gid=gid.hex(), seq=1, rank=0, descriptor="no descriptor")
     assert core.handle(Received(PeerId("b"), "1", b"", message), 0.0) == []

@@ -1,4 +1,4 @@
-"""Messages between ranks, the machine alone: whatever a network does to what machines say to each other."""
+"""The state machine for point-to-point messages, on a network that drops, duplicates and reorders packets."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ CHUNK = 1000
 SETTINGS = CoreSettings(chunk_bytes=CHUNK)
 
 
-def group_of(hosts: list[int], here: int) -> Group:
-    """A settled group as machine ``here`` knows it; ``hosts[i]`` ranks live on machine i."""
+def group_of(hosts: list[int], my_host: int) -> Group:
+    """Return a formed group as seen by machine ``my_host``. Machine i runs ``hosts[i]`` ranks."""
     members = []
     for host, count in enumerate(hosts):
-        who = Identity(peer=f"{host:016x}", instance=f"i{host}", name=f"m{host}", endpoints=[])
+        identity = Identity(peer=f"{host:016x}", instance=f"i{host}", name=f"m{host}", endpoints=[])
         members += [
-            Member(rank=len(members) + i, pid=100 + len(members) + i, host=f"m{host}", who=who)
+            Member(rank=len(members) + i, pid=100 + len(members) + i, host=f"m{host}", who=identity)
             for i in range(count)
         ]
     join = JoinGroup(
@@ -67,41 +67,41 @@ def group_of(hosts: list[int], here: int) -> Group:
         options=GroupOptions(),
         members=members,
     )
-    group = Group(join, PeerId(f"{here:016x}"), SETTINGS, FlowControl(1 << 40), Counters(), {})
+    group = Group(join, PeerId(f"{my_host:016x}"), SETTINGS, FlowControl(1 << 40), Counters(), {})
     group.local_ranks = dict.fromkeys(group.hosts[group.my_host].ranks, True)
     return group
 
 
-class Net:
-    """Machines, what they have said to each other and nobody has heard yet, and what ranks got."""
+class Network:
+    """Simulated machines, the packets in flight between them, and the outcome of each rank's receives."""
 
     def __init__(self, hosts: list[int]) -> None:
         self.now = 0.0
-        self.groups = [group_of(hosts, here) for here in range(len(hosts))]
+        self.groups = [group_of(hosts, my_host) for my_host in range(len(hosts))]
         self.host_of = {
             rank: g.host_of[PeerId(m.who.peer)] for g in self.groups for rank, m in g.members.items()
         }
-        self.under_way: list[tuple[int, int, Any]] = []
-        self.got: dict[tuple[int, int], MessageKey] = {}
+        self.in_flight: list[tuple[int, int, Any]] = []
+        self.received: dict[tuple[int, int], MessageKey] = {}
         self.failed: dict[tuple[int, int], str] = {}
         self.errors: dict[int, str] = {}
-        self.given: dict[MessageKey, int] = {}
+        self.sizes: dict[MessageKey, int] = {}
         self.open: dict[tuple[int, MessageKey], bool] = {}
-        self.read: dict[int, int] = defaultdict(int)
-        self.number: dict[tuple[int, int], int] = defaultdict(int)
-        self.receives: dict[int, int] = defaultdict(int)
+        self.inline_reads: dict[int, int] = defaultdict(int)
+        self.send_counts: dict[tuple[int, int], int] = defaultdict(int)
+        self.receive_counts: dict[int, int] = defaultdict(int)
 
     # ---------------------------------------------------------------------- ranks
-    def send(self, src: int, dst: int, tag: int, size: int, given: bool = True) -> MessageKey:
-        self.number[src, dst] += 1
-        key = MessageKey(GID, src, dst, self.number[src, dst])
-        self.given[key] = size
-        self.event(self.host_of[src], MessagePosted(key, tag, "uint8", size, given))
+    def send(self, src: int, dst: int, tag: int, size: int, has_payload: bool = True) -> MessageKey:
+        self.send_counts[src, dst] += 1
+        key = MessageKey(GID, src, dst, self.send_counts[src, dst])
+        self.sizes[key] = size
+        self.event(self.host_of[src], MessagePosted(key, tag, "uint8", size, has_payload))
         return key
 
     def receive(self, rank: int, src: int, tag: int, size: int) -> tuple[int, int]:
-        self.receives[rank] += 1
-        n = self.receives[rank]
+        self.receive_counts[rank] += 1
+        n = self.receive_counts[rank]
         self.event(self.host_of[rank], ReceivePosted(GID, rank, n, src, tag, "uint8", size))
         return rank, n
 
@@ -109,36 +109,36 @@ class Net:
     def event(self, host: int, event: object) -> None:
         pending = [event]
         while pending:
-            one = pending.pop(0)
+            current = pending.pop(0)
             out: list[Effect] = []
-            self.groups[host].messages.handle(one, self.now, out)
-            pending += self.carry_out(host, out)
+            self.groups[host].messages.handle(current, self.now, out)
+            pending += self.apply_effects(host, out)
 
-    def carry_out(self, host: int, out: list[Effect]) -> list[object]:  # noqa: C901 - one case per effect
+    def apply_effects(self, host: int, out: list[Effect]) -> list[object]:  # noqa: C901 - one case per effect
         events: list[object] = []
         for effect in out:
             match effect:
                 case Send() | SendChunk():
-                    what = effect.message if isinstance(effect, Send) else effect.header
-                    self.under_way.append((host, int(effect.peer, 16), what))
+                    packet = effect.message if isinstance(effect, Send) else effect.header
+                    self.in_flight.append((host, int(effect.peer, 16), packet))
                 case HashMessage(key, index, _, stop):
-                    assert stop <= self.given[key]
+                    assert stop <= self.sizes[key]
                     digest = Digest(hashlib.sha256(repr((key, index)).encode()).digest())
                     events.append(MessageHashed(key, index, digest))
                 case RequestPayload(key):
-                    events.append(MessageReady(key, self.given[key]))
+                    events.append(MessageReady(key, self.sizes[key]))
                 case OpenMessage(key):
                     assert (host, key) not in self.open
                     self.open[host, key] = True
-                case DeliverMessage(key, n, upto, size, inline):
-                    assert size == self.given[key]
-                    if upto == size:
-                        assert (key.dst, n) not in self.got, "one receive, one message"
-                        assert key not in self.got.values(), "one message, one receive"
-                        self.got[key.dst, n] = key
-                        self.read[key.dst] += inline
+                case DeliverMessage(key, n, ready_bytes, size, inline):
+                    assert size == self.sizes[key]
+                    if ready_bytes == size:
+                        assert (key.dst, n) not in self.received, "a receive must match only one message"
+                        assert key not in self.received.values(), "a message must match only one receive"
+                        self.received[key.dst, n] = key
+                        self.inline_reads[key.dst] += inline
                         if inline:
-                            events.append(MessagesRead(GID, key.dst, self.read[key.dst]))
+                            events.append(MessagesRead(GID, key.dst, self.inline_reads[key.dst]))
                         else:
                             events.append(MessageCopied(GID, key.dst, n))
                 case CloseMessage(key):
@@ -149,19 +149,19 @@ class Net:
                     self.errors.setdefault(rank, f"{code}: {text}")
         return events
 
-    def hear(self, index: int) -> None:
-        """A machine takes one of the things that are under way."""
-        source, target, what = self.under_way.pop(index)
+    def deliver(self, index: int) -> None:
+        """Deliver the in-flight packet at ``index`` to its destination."""
+        source, target, packet = self.in_flight.pop(index)
         group = self.groups[target]
         out = []
         peer = PeerId(f"{source:016x}")
-        if isinstance(what, GroupFailed):
-            group.fail(what.seq, what.code, what.text, self.now, out, notify_peers=False)
-        elif not isinstance(what, ChunkHeader):
-            group.messages.on_control(peer, what, self.now, out)
-        elif group.accepts(peer, what):
-            group.on_chunk(ChunkReceived(peer, what), self.now, out)
-        for event in self.carry_out(target, out):
+        if isinstance(packet, GroupFailed):
+            group.fail(packet.seq, packet.code, packet.text, self.now, out, notify_peers=False)
+        elif not isinstance(packet, ChunkHeader):
+            group.messages.on_control(peer, packet, self.now, out)
+        elif group.accepts(peer, packet):
+            group.on_chunk(ChunkReceived(peer, packet), self.now, out)
+        for event in self.apply_effects(target, out):
             self.event(target, event)
 
     def tick(self, seconds: float) -> None:
@@ -169,65 +169,65 @@ class Net:
         for host, group in enumerate(self.groups):
             out: list[Effect] = []
             group.messages.tick(self.now, out)
-            for event in self.carry_out(host, out):
+            for event in self.apply_effects(host, out):
                 self.event(host, event)
 
-    def calm(self, rounds: int = 60) -> None:
-        """From now on everything arrives; run until nothing is left to say."""
+    def run_until_idle(self, rounds: int = 60) -> None:
+        """Deliver all packets without loss until the machines have nothing left to send."""
         for _ in range(rounds):
-            while self.under_way:
-                self.hear(0)
+            while self.in_flight:
+                self.deliver(0)
             self.tick(1.0)
-        assert not self.under_way or all(not g.messages.pending() for g in self.groups)
+        assert not self.in_flight or all(not g.messages.pending() for g in self.groups)
 
 
-def chaos(net: Net, data: st.DataObject) -> None:
-    """Some of what is under way is heard (twice, out of order) or lost; or time passes."""
+def inject_faults(net: Network, data: st.DataObject) -> None:
+    """Deliver, duplicate or drop random in-flight packets, or advance the clock if there are none."""
     for _ in range(data.draw(st.integers(0, 6))):
-        if not net.under_way:
+        if not net.in_flight:
             net.tick(data.draw(st.sampled_from([0.0, 0.03, 0.6])))
             continue
-        index = data.draw(st.integers(0, len(net.under_way) - 1))
-        fate = data.draw(st.sampled_from(["hear", "hear", "twice", "lose"]))
-        if fate == "lose":
-            net.under_way.pop(index)
+        index = data.draw(st.integers(0, len(net.in_flight) - 1))
+        action = data.draw(st.sampled_from(["deliver", "deliver", "duplicate", "drop"]))
+        if action == "drop":
+            net.in_flight.pop(index)
             continue
-        if fate == "twice":
-            net.under_way.append(net.under_way[index])
-        net.hear(index)
+        if action == "duplicate":
+            net.in_flight.append(net.in_flight[index])
+        net.deliver(index)
 
 
 @settings(max_examples=150, deadline=None)
 @given(st.data())
-def test_every_message_arrives_once_and_in_order_whatever_is_lost(data: st.DataObject) -> None:
-    net = Net(data.draw(st.sampled_from([[1, 1], [2, 1], [1, 1, 1]])))
+def test_every_message_arrives_once_and_in_order_despite_packet_loss(data: st.DataObject) -> None:
+    net = Network(data.draw(st.sampled_from([[1, 1], [2, 1], [1, 1, 1]])))
     ranks = st.integers(0, len(net.host_of) - 1)
     sizes = st.sampled_from([0, 10, CHUNK, CHUNK + 1, 3500, 40_000])
     size_of = {tag: data.draw(sizes) for tag in range(3)}
     sent: dict[tuple[int, int, int], list[MessageKey]] = defaultdict(list)
-    wanted: dict[tuple[int, int, int], list[tuple[int, int]]] = defaultdict(list)
+    posted: dict[tuple[int, int, int], list[tuple[int, int]]] = defaultdict(list)
     calls: list[tuple[str, int, int, int]] = []
     for _ in range(data.draw(st.integers(1, 12))):
         src = data.draw(ranks)
         dst = data.draw(ranks)
         tag = data.draw(st.integers(0, 2))
-        # Tag 2 is received from whomever, always, so that no receive is left without a message.
+        # Tag 2 is always received from any rank. Mixing both kinds of receive could leave one unmatched.
         calls += [("send", src, dst, tag), ("recv", ANY_RANK if tag == 2 else src, dst, tag)]
-    for what, src, dst, tag in data.draw(st.permutations(calls)):
-        if what == "send":
+    for call, src, dst, tag in data.draw(st.permutations(calls)):
+        if call == "send":
             sent[src, dst, tag].append(net.send(src, dst, tag, size_of[tag], data.draw(st.booleans())))
         else:
-            wanted[src, dst, tag].append(net.receive(dst, src, tag, size_of[tag]))
-        chaos(net, data)
-    net.calm()
+            posted[src, dst, tag].append(net.receive(dst, src, tag, size_of[tag]))
+        inject_faults(net, data)
+    net.run_until_idle()
     assert not net.failed
     assert not net.errors
     for (src, dst, tag), keys in sent.items():
         if tag == 2:
-            got = [net.got[one] for one in wanted[ANY_RANK, dst, tag]]
-            assert [key for key in got if key.src == src] == keys
+            received = [net.received[receive] for receive in posted[ANY_RANK, dst, tag]]
+            assert [key for key in received if key.src == src] == keys
         else:
-            assert [net.got[one] for one in wanted[src, dst, tag]] == keys
+            assert [net.received[receive] for receive in posted[src, dst, tag]] == keys
     for group in net.groups:
         assert not group.messages.pending()
         assert not group.messages.sender.has_undelivered
@@ -237,69 +237,71 @@ def test_every_message_arrives_once_and_in_order_whatever_is_lost(data: st.DataO
     assert not net.open
 
 
-def test_nothing_is_said_when_everything_has_been_said() -> None:
-    net = Net([1, 1])
+def test_no_traffic_or_timers_remain_after_all_messages_are_delivered() -> None:
+    net = Network([1, 1])
     net.receive(1, 0, 0, 10)
     net.send(0, 1, 0, 10)
-    net.calm()
+    net.run_until_idle()
     assert all(group.messages.deadline == float("inf") for group in net.groups)
-    assert not net.under_way
+    assert not net.in_flight
 
 
-def test_a_message_that_nobody_receives_costs_one_question_in_a_while() -> None:
-    net = Net([1, 1])
+def test_unmatched_message_causes_only_occasional_ack_requests() -> None:
+    net = Network([1, 1])
     net.send(0, 1, 0, 50_000)
-    net.calm(3)
-    said = 0
+    net.run_until_idle(3)
+    num_packets = 0
     for _ in range(400):
         net.tick(0.1)
-        said += len(net.under_way)
-        while net.under_way:
-            net.hear(0)
-    assert 10 <= said <= 30, "40 seconds, a question and an answer each"
+        num_packets += len(net.in_flight)
+        while net.in_flight:
+            net.deliver(0)
+    assert 10 <= num_packets <= 30, "expected one request and one ack every few seconds, for 40 seconds"
 
 
-def test_what_a_stranger_says_changes_nothing() -> None:
-    net = Net([1, 1, 1])
+def test_chunks_with_invalid_headers_are_not_accepted() -> None:
+    net = Network([1, 1, 1])
     group = net.groups[1]
     header = ChunkHeader(
         GID, message_seq(1, 1), Role.MESSAGE, 0, 0, 4, Digest(bytes(32)), encode_tag_and_dtype(0, "uint8"), 0
     )
     cases = {
-        "the peer of another rank": (2, header),
-        "a rank that is not in the group": (0, header._replace(part=9)),
-        "for a rank of another machine": (0, header._replace(seq=message_seq(2, 1))),
-        "number 0": (0, header._replace(seq=message_seq(1, 0))),
-        "far ahead": (0, header._replace(seq=message_seq(1, 1 << 20))),
-        "the second chunk of a message that was not offered": (0, header._replace(index=1)),
-        "more than a chunk": (0, header._replace(size=CHUNK + 1)),
+        "sent by a peer that does not host the source rank": (2, header),
+        "source rank is not in the group": (0, header._replace(part=9)),
+        "destination rank is on another machine": (0, header._replace(seq=message_seq(2, 1))),
+        "message number is 0": (0, header._replace(seq=message_seq(1, 0))),
+        "message number is too far ahead": (0, header._replace(seq=message_seq(1, 1 << 20))),
+        "second chunk of a message that was not offered": (0, header._replace(index=1)),
+        "larger than the chunk size": (0, header._replace(size=CHUNK + 1)),
     }
-    for why, (source, one) in cases.items():
-        assert not group.accepts(PeerId(f"{source:016x}"), one), why
+    for problem, (source, invalid) in cases.items():
+        assert not group.accepts(PeerId(f"{source:016x}"), invalid), problem
     assert group.accepts(PeerId(f"{0:016x}"), header)
 
 
-def test_damage_is_repaired_twice_and_then_named() -> None:
-    net = Net([1, 1])
+def test_corrupted_chunk_is_repaired_twice_and_then_reported() -> None:
+    net = Network([1, 1])
     net.receive(1, 0, 0, 10)
     net.send(0, 1, 0, 10)
     for _ in range(3):
-        places = [i for i, (_, _, what) in enumerate(net.under_way) if isinstance(what, ChunkHeader)]
-        source, _, header = net.under_way.pop(places[0])
+        chunk_indices = [
+            i for i, (_, _, packet) in enumerate(net.in_flight) if isinstance(packet, ChunkHeader)
+        ]
+        source, _, header = net.in_flight.pop(chunk_indices[0])
         out: list[Effect] = []
         net.groups[1].on_chunk_rejected(PeerId(f"{source:016x}"), header, net.now, out)
-        net.carry_out(1, out)
-        while any(to == 0 for _, to, _ in net.under_way):
-            net.hear(next(i for i, (_, to, _) in enumerate(net.under_way) if to == 0))
+        net.apply_effects(1, out)
+        while any(target == 0 for _, target, _ in net.in_flight):
+            net.deliver(next(i for i, (_, target, _) in enumerate(net.in_flight) if target == 0))
     assert (
         "IntegrityError: a chunk of message 1 from rank 0 to rank 1 arrived damaged 3 times" in net.errors[1]
     )
     assert "machine m0 (rank 0)" in net.errors[1]
 
 
-# ------------------------------------------------------------------ small parts
-def test_the_matching_queue_matches_in_the_order_of_calls() -> None:
-    box = MatchingQueue()
+# ------------------------------------------------------------------- components
+def test_matching_queue_matches_in_call_order() -> None:
+    queue = MatchingQueue()
 
     def message(src: int, tag: int, n: int) -> RankMessage:
         return RankMessage(MessageKey(GID, src, 9, n), tag, "uint8", 4, 0.0, True)
@@ -310,29 +312,31 @@ def test_the_matching_queue_matches_in_the_order_of_calls() -> None:
     first = message(1, 5, 1)
     second = message(2, 5, 1)
     other = message(1, 6, 2)
-    assert [box.add_message(one) for one in (first, second, other)] == [None] * 3
-    assert box.messages() == [first, second, other]
-    assert box.add_receive(receive(1, 2, 5)) is second
-    assert box.add_receive(receive(2, ANY_RANK, 5)) is first
-    assert box.add_receive(receive(3, ANY_RANK, 5)) is None
-    assert box.add_receive(receive(4, 1, 5)) is None
-    assert box.num_receives == 2
-    met = [box.add_message(message(1, 5, n)) for n in (3, 4)]
-    assert [one.receive_number for one in met if one is not None] == [3, 4], "the earlier call first"
-    assert box.add_receive(receive(5, 7, 1)) is None
-    assert [one.receive_number for one in box.drop_receives(7)] == [5]
-    assert box.num_receives == 0
-    assert box.messages() == [other]
+    assert [queue.add_message(entry) for entry in (first, second, other)] == [None] * 3
+    assert queue.messages() == [first, second, other]
+    assert queue.add_receive(receive(1, 2, 5)) is second
+    assert queue.add_receive(receive(2, ANY_RANK, 5)) is first
+    assert queue.add_receive(receive(3, ANY_RANK, 5)) is None
+    assert queue.add_receive(receive(4, 1, 5)) is None
+    assert queue.num_receives == 2
+    matched = [queue.add_message(message(1, 5, n)) for n in (3, 4)]
+    assert [entry.receive_number for entry in matched if entry is not None] == [3, 4], (
+        "earlier receives match first"
+    )
+    assert queue.add_receive(receive(5, 7, 1)) is None
+    assert [entry.receive_number for entry in queue.drop_receives(7)] == [5]
+    assert queue.num_receives == 0
+    assert queue.messages() == [other]
 
 
 @given(st.integers(0, (1 << 16) - 1), st.integers(1, (1 << 40) - 1))
-def test_names_in_chunk_headers(rank: int, n: int) -> None:
+def test_message_seq_round_trips_and_cannot_collide_with_collectives(rank: int, n: int) -> None:
     seq = message_seq(rank, n)
-    assert 1 << 62 <= seq < 1 << 63, "beyond every collective"
+    assert 1 << 62 <= seq < 1 << 63, "must be above the sequence number of any collective"
     assert split_seq(seq) == (rank, n)
 
 
-def test_dtypes_have_different_marks() -> None:
+def test_dtype_hashes_are_distinct_and_round_trip() -> None:
     from frogzmq.types import DTYPES
 
     assert len({dtype_hash(name) for name in DTYPES}) == len(DTYPES)
@@ -343,10 +347,10 @@ def test_dtypes_have_different_marks() -> None:
 
 
 @pytest.mark.parametrize("hosts", [[1, 1], [8, 8], [1] * 64, [64, 512]])
-def test_unasked_messages_fit_into_the_room_for_them(hosts: list[int]) -> None:
+def test_eager_limits_of_all_rank_pairs_fit_in_the_eager_buffer(hosts: list[int]) -> None:
     group = group_of(hosts, 0)
-    for host, there in enumerate(hosts):
-        room = eager_limit(group, host)
-        assert room * there * (sum(hosts) - there) <= EAGER_BUFFER_BYTES
-        assert 0 < room <= MAX_PAIR_EAGER_BYTES
+    for host, num_ranks in enumerate(hosts):
+        limit = eager_limit(group, host)
+        assert limit * num_ranks * (sum(hosts) - num_ranks) <= EAGER_BUFFER_BYTES
+        assert 0 < limit <= MAX_PAIR_EAGER_BYTES
     assert eager_limit(group_of([1, 1], 0), 1) >= 32 * INLINE_BYTES

@@ -1,4 +1,4 @@
-"""Errors name machines as the commands do."""
+"""Errors use the same machine names as the command-line tools."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.workbench.simulator.cluster import Cluster
 
 
-def test_an_error_tells_machines_with_one_name_apart() -> None:
+def test_error_distinguishes_machines_with_the_same_host_name() -> None:
     cluster = Cluster([1, 1])
     for peer in cluster.peers.values():
         peer.me = peer.me.model_copy(update={"name": "ubuntu"})

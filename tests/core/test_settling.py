@@ -1,4 +1,4 @@
-"""A group is settled, and its ops may run, only when each of its machines can be sent to."""
+"""A group forms, and can run operations, only once this peer can send to each of its machines."""
 
 from __future__ import annotations
 
@@ -16,13 +16,15 @@ from frogzmq.types import ConnId, PeerId
 from frogzmq.wire.messages import GroupOptions, GroupReady, Hello, Identity, JoinGroup, Member, Welcome
 
 
-def joining() -> tuple[Identity, PeerCore, JoinGroup, GroupReady]:
-    """Machine b, the core of machine a, what a's rank says to join, and what b says of its own."""
+def two_machine_setup() -> tuple[Identity, PeerCore, JoinGroup, GroupReady]:
+    """Return b's identity, a's core, the join request of a's rank, and b's ``GroupReady`` message."""
     settings = CoreSettings()
     a = identity(1, "a")
     b = identity(2, "b")
     core = PeerCore(a, settings, random.Random(1))
-    members = [Member(rank=rank, pid=rank + 1, host=who.name, who=who) for rank, who in enumerate((a, b))]
+    members = [
+        Member(rank=rank, pid=rank + 1, host=machine.name, who=machine) for rank, machine in enumerate((a, b))
+    ]
     join = JoinGroup(
         gid="ab" * 16,
         job="",
@@ -43,10 +45,10 @@ def joining() -> tuple[Identity, PeerCore, JoinGroup, GroupReady]:
     return b, core, join, ready
 
 
-def test_a_machine_that_cuts_tensors_by_other_rules_is_refused_at_once() -> None:
-    b, core, join, ready = joining()
-    theirs = ready.options.replace(f"rules={PLAN_VERSION}", f"rules={PLAN_VERSION + 1}")
-    ready = ready.model_copy(update={"options": theirs})
+def test_machine_with_a_different_plan_version_is_rejected_immediately() -> None:
+    b, core, join, ready = two_machine_setup()
+    other_options = ready.options.replace(f"rules={PLAN_VERSION}", f"rules={PLAN_VERSION + 1}")
+    ready = ready.model_copy(update={"options": other_options})
     effects = core.handle(RankJoined(ConnId(1), join), 0.0)
     for message in (Hello(who=b), ready):
         effects += core.handle(Received(PeerId(b.peer), b.instance, b"route", message), 0.1)
@@ -55,11 +57,11 @@ def test_a_machine_that_cuts_tensors_by_other_rules_is_refused_at_once() -> None
     assert "all machines the same release" in failed.text
 
 
-def test_who_is_heard_before_it_can_be_reached_does_not_settle_the_group() -> None:
-    b, core, join, ready = joining()
+def test_group_does_not_form_until_the_outbound_connection_is_up() -> None:
+    b, core, join, ready = two_machine_setup()
     endpoint = b.endpoints[0]
     effects = core.handle(RankJoined(ConnId(1), join), 0.0)
-    for message in (Hello(who=b), ready):  # b reaches us first
+    for message in (Hello(who=b), ready):  # The connection from b to a comes up first.
         effects += core.handle(Received(PeerId(b.peer), b.instance, b"route", message), 0.1)
     assert not any(isinstance(effect, NotifyJoined) for effect in effects)
     effects = core.handle(LinkUp(endpoint), 0.2)

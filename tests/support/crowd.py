@@ -1,8 +1,8 @@
-"""Machines with many groups at once, whose ranks may contradict each other: the core under the simulator.
+"""Runs the core in the simulator with many concurrent groups, whose ranks may disagree with each other.
 
-A *party* is one group id and the ranks that were told of it, each with a member table of its own. What the
-rank service guarantees of its callers holds here, too: a rank has one seat, calls ops only after it has
-joined, and numbers them one by one.
+The ranks of a group share a group id, but each has its own copy of the member table, which a test can alter.
+The guarantees that the rank service gives the core also hold here: a rank joins only once, calls operations
+only after it has joined, and numbers them consecutively.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LARGE = INLINE_BYTES * 2
 
 @dataclass
 class Seat:
-    """One rank of one party."""
+    """The state of one rank in one group."""
 
     peer: SimPeer
     join: JoinGroup
@@ -38,70 +38,77 @@ class Seat:
     left: bool = False
     errors: list[effects.Fail] = field(default_factory=list)
     seq: int = 0
-    given: dict[int, bytes] = field(default_factory=dict)
+    inputs: dict[int, bytes] = field(default_factory=dict)
     results: dict[int, bytes | None] = field(default_factory=dict)
     starts: int = 0
-    """Which instance of its machine it joined."""
+    """The instance of its machine's peer that the rank joined, as a count of that peer's starts."""
 
     @property
     def here(self) -> bool:
-        """Whether it takes part in something, as far as it knows."""
+        """Whether the rank has asked to join, has not left, and its peer is still running."""
         return self.asked and not self.left and self.peer.alive and self.peer.starts == self.starts
 
     @property
     def runs(self) -> bool:
-        """Whether it may call ops."""
+        """Whether the rank may call operations."""
         return self.here and self.joined and not self.errors
 
 
 class CrowdPeer(SimPeer):
-    """Remembers what it has said."""
+    """A simulated peer that records the messages it sends, so that a test can replay them."""
 
     cluster: Any
 
     def post(self, endpoint: str, message: Message, *, reply_link: str = "") -> None:
-        self.cluster.said.append(
-            lambda: super(CrowdPeer, self).post(endpoint, message, reply_link=reply_link)
-        )
+        cluster: Crowd = self.cluster
+        cluster.said.append(lambda: super(CrowdPeer, self).post(endpoint, message, reply_link=reply_link))
         super().post(endpoint, message, reply_link=reply_link)
 
 
 class CrowdMessages(SimMessages):
-    """Messages between ranks of many groups."""
+    """Point-to-point messages between ranks, for any number of groups."""
 
     def __init__(self, crowd: Any) -> None:
         super().__init__(crowd)
-        self.crowd = crowd
+        self.crowd: Crowd = crowd
         self.counts: dict[tuple[object, ...], int] = {}
 
-    def _next(self, *what: object) -> int:
-        self.counts[what] = self.counts.get(what, 0) + 1
-        return self.counts[what]
+    def _next(self, *counter: object) -> int:
+        self.counts[counter] = self.counts.get(counter, 0) + 1
+        return self.counts[counter]
 
-    def send(self, seat: Seat, dst: int, size: int, withhold: bool) -> None:
-        gid = GroupId(bytes.fromhex(seat.join.gid))
-        key = events.MessageKey(gid, seat.join.rank, dst, self._next("sent", gid, seat.join.rank, dst))
+    def send(self, sim_rank: Seat, dst: int, size: int, withhold: bool) -> None:
+        gid = GroupId(bytes.fromhex(sim_rank.join.gid))
+        key = events.MessageKey(
+            gid, sim_rank.join.rank, dst, self._next("sent", gid, sim_rank.join.rank, dst)
+        )
         if not withhold:
-            seat.peer.driver.messages.put(key, bytes(size))
-        seat.peer.event(events.MessagePosted(key, 0, "uint8", size, not withhold))
+            sim_rank.peer.driver.messages.put(key, bytes(size))
+        sim_rank.peer.event(events.MessagePosted(key, 0, "uint8", size, not withhold))
 
-    def receive(self, seat: Seat, src: int, size: int) -> None:
-        gid = GroupId(bytes.fromhex(seat.join.gid))
-        rank = seat.join.rank
+    def receive(self, sim_rank: Seat, src: int, size: int) -> None:
+        gid = GroupId(bytes.fromhex(sim_rank.join.gid))
+        rank = sim_rank.join.rank
         n = self._next("received", gid, rank)
-        seat.peer.event(events.ReceivePosted(gid, rank, n, src, 0, "uint8", size))
+        sim_rank.peer.event(events.ReceivePosted(gid, rank, n, src, 0, "uint8", size))
 
     def supply_data(self, key: events.MessageKey) -> None:
-        """A rank is asked for bytes that it withheld (always the same ones here)."""
-        for seat in self.crowd.seats.values():
-            if seat.runs and (GroupId(bytes.fromhex(seat.join.gid)), seat.join.rank) == key[:2]:
-                sent = seat.peer.core.groups[key.gid].messages if key.gid in seat.peer.core.groups else None
-                found = (
-                    (sent.local_messages.get(key) or sent.sender.message(key)) if sent is not None else None
+        """Supply the payload of a message that was only announced. Payloads are all zeros here."""
+        for sim_rank in self.crowd.seats.values():
+            if sim_rank.runs and (GroupId(bytes.fromhex(sim_rank.join.gid)), sim_rank.join.rank) == key[:2]:
+                messages = (
+                    sim_rank.peer.core.groups[key.gid].messages
+                    if key.gid in sim_rank.peer.core.groups
+                    else None
                 )
-                if found is not None and found.ready_bytes < 0:
-                    seat.peer.driver.messages.put(key, bytes(found.size))
-                    seat.peer.event(events.MessageReady(key, found.size))
+                message = (
+                    (messages.local_messages.get(key) or messages.sender.message(key))
+                    if messages is not None
+                    else None
+                )
+                if message is not None and message.ready_bytes < 0:
+                    sim_rank.peer.driver.messages.put(key, bytes(message.size))
+                    sim_rank.peer.event(events.MessageReady(key, message.size))
 
     def _on_delivered(self, peer: SimPeer, effect: effects.DeliverMessage, data: bytes) -> None:
         gid = effect.key.gid
@@ -114,7 +121,7 @@ class CrowdMessages(SimMessages):
 
 
 class Crowd:
-    """What ``SimPeer`` expects of a cluster, for any number of groups."""
+    """Implements the cluster interface that ``SimPeer`` needs, for any number of groups."""
 
     def __init__(self, names: str, seed: str) -> None:
         self.world = World(seed)
@@ -123,95 +130,98 @@ class Crowd:
         self.messages = CrowdMessages(self)
         self.seats: dict[tuple[GroupId, int, str], Seat] = {}
         self.said: list[Callable[[], None]] = []
-        """What machines have told each other: called again, it is repeated."""
+        """One callback per message sent between machines. Calling it sends that message again."""
         self.on_process_message: Callable[[SimPeer, effects.SendToProcess], None] = lambda peer, effect: None
         self.peers: dict[str, SimPeer] = {}
-        self._parties = 0
+        self._num_groups = 0
         for name in names:
             peer = PeerId(blake3(name.encode()).hexdigest()[:16])
             self.peers[name] = CrowdPeer(self, name, peer, CoreSettings())  # type: ignore[arg-type]
 
     def peer_at(self, endpoint: str) -> SimPeer | None:
-        """The peer that listens there."""
+        """Return the peer that listens on ``endpoint``."""
         return self.peers.get(endpoint.removeprefix("tcp://").partition(":")[0])
 
     # ---------------------------------------------------------------------- ranks
-    def party(self, places: str, options: GroupOptions | None = None) -> list[Seat]:
-        """Ranks on these machines are about to form a group. Change their ``join`` before they ``enter``."""
-        self._parties += 1
-        gid = GroupId(blake3(f"party {self._parties}".encode()).digest()[:16])
-        members = [self.member(rank, name) for rank, name in enumerate(places)]
-        seats = []
-        for rank, name in enumerate(places):
+    def party(self, machines: str, options: GroupOptions | None = None) -> list[Seat]:
+        """Create the ranks of a new group, one per machine name in the string, without joining yet.
+
+        A test can alter each rank's ``join`` request before calling ``request_join``.
+        """
+        self._num_groups += 1
+        gid = GroupId(blake3(f"party {self._num_groups}".encode()).digest()[:16])
+        members = [self.member(rank, name) for rank, name in enumerate(machines)]
+        sim_ranks = []
+        for rank, name in enumerate(machines):
             join = JoinGroup(
                 gid=gid.hex(),
                 job="",
-                name=f"party {self._parties}",
+                name=f"party {self._num_groups}",
                 rank=rank,
-                size=len(places),
+                size=len(machines),
                 timeout_s=TIMEOUT_S,
                 options=options or GroupOptions(),
                 members=members,
             )
-            seats.append(Seat(self.peers[name], join))
-            self.seats[gid, rank, name] = seats[-1]
-        return seats
+            sim_ranks.append(Seat(self.peers[name], join))
+            self.seats[gid, rank, name] = sim_ranks[-1]
+        return sim_ranks
 
     def member(self, rank: int, name: str) -> Member:
-        """A row of a member table."""
+        """Return the member table entry for ``rank`` on machine ``name``."""
         return Member(rank=rank, pid=1000 + rank, host=name, who=self.peers[name].me)
 
-    def enter(self, seat: Seat) -> None:
-        """A rank joins."""
-        seat.asked = True
-        seat.starts = seat.peer.starts
-        seat.peer.event(events.RankJoined(ConnId(len(self.seats)), seat.join))
+    def enter(self, sim_rank: Seat) -> None:
+        """Send the rank's join request to its peer."""
+        sim_rank.asked = True
+        sim_rank.starts = sim_rank.peer.starts
+        sim_rank.peer.event(events.RankJoined(ConnId(len(self.seats)), sim_rank.join))
 
-    def leave(self, seat: Seat, *, clean: bool) -> None:
-        """A rank goes; one that never joined was seen to end all the same."""
-        seat.left = True
-        gid = GroupId(bytes.fromhex(seat.join.gid))
-        seat.peer.event(events.RankLeft(gid, seat.join.rank, clean and seat.asked, "it ended"))
+    def leave(self, sim_rank: Seat, *, clean: bool) -> None:
+        """Make the rank leave. Its peer notices the exit even if the rank never asked to join."""
+        sim_rank.left = True
+        gid = GroupId(bytes.fromhex(sim_rank.join.gid))
+        sim_rank.peer.event(events.RankLeft(gid, sim_rank.join.rank, clean and sim_rank.asked, "it ended"))
 
-    def call(self, seat: Seat, descriptor: Descriptor, data: bytes) -> int:
-        """A rank calls its next op."""
-        seat.seq += 1
-        gid = GroupId(bytes.fromhex(seat.join.gid))
-        rank = seat.join.rank
-        seq = seat.seq
-        peer = seat.peer
+    def call(self, sim_rank: Seat, descriptor: Descriptor, data: bytes) -> int:
+        """Call the rank's next operation and return its sequence number."""
+        sim_rank.seq += 1
+        gid = GroupId(bytes.fromhex(sim_rank.join.gid))
+        rank = sim_rank.join.rank
+        seq = sim_rank.seq
+        peer = sim_rank.peer
         size = (
             0
-            if descriptor.group_mismatch(range(seat.join.size))
-            else descriptor.input_bytes(rank, seat.join.size)
+            if descriptor.group_mismatch(range(sim_rank.join.size))
+            else descriptor.input_bytes(rank, sim_rank.join.size)
         )
-        seat.given[seq] = data[:size]
+        sim_rank.inputs[seq] = data[:size]
         if size:
             peer.plane.put_input(gid, seq, rank, np.frombuffer(bytearray(data[:size]), np.uint8))
         peer.event(events.RankPosted(gid, rank, seq, descriptor, size))
         return seq
 
-    def run(self, seats: Sequence[Seat], done: Callable[[Seat], bool], limit_s: float = 60.0) -> None:
-        """Let time pass until this is true of all."""
-        self.world.run(lambda: all(done(seat) for seat in seats), limit_s)
+    def run(self, sim_ranks: Sequence[Seat], done: Callable[[Seat], bool], limit_s: float = 60.0) -> None:
+        """Advance the simulation until ``done`` is true for all of the given ranks."""
+        self.world.run(lambda: all(done(sim_rank) for sim_rank in sim_ranks), limit_s)
 
-    # ------------------------------------------------------------- what peers say
+    # ------------------------------------------------------- callbacks from peers
     def on_result(self, peer: SimPeer, gid: GroupId, rank: int, seq: int, data: bytes | None) -> None:
-        """A rank has a result, perhaps one that it must copy out."""
-        seat = self.seats[gid, rank, peer.name]
-        assert seq not in seat.results, "a rank gets one result"
-        seat.results[seq] = data
+        """Record a rank's result. A result too large to be delivered inline is consumed shortly after."""
+        sim_rank = self.seats[gid, rank, peer.name]
+        assert seq not in sim_rank.results, "a rank must get only one result per operation"
+        sim_rank.results[seq] = data
         if data is not None and len(data) > INLINE_BYTES:
             peer.schedule(1e-5, lambda: peer.event(events.RankConsumed(gid, rank, seq)))
 
     def on_rank_notification(
         self, peer: SimPeer, effect: effects.NotifyJoined | effects.Fail | effects.SendNotice
     ) -> None:
-        """A rank is told that its group is complete, that it failed, or what is waited for."""
-        seat = self.seats.get((effect.gid, effect.rank, peer.name))
-        assert seat is not None, f"{effect} for nobody"
+        """Record that a rank's group has formed or failed. Progress notices are ignored."""
+        sim_rank = self.seats.get((effect.gid, effect.rank, peer.name))
+        assert sim_rank is not None, f"{effect} is addressed to an unknown rank"
         if isinstance(effect, effects.NotifyJoined):
-            assert not seat.errors, "a group that has failed is not complete"
-            seat.joined = True
+            assert not sim_rank.errors, "a group must not form after it has failed"
+            sim_rank.joined = True
         elif isinstance(effect, effects.Fail):
-            seat.errors.append(effect)
+            sim_rank.errors.append(effect)

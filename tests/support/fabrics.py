@@ -1,7 +1,7 @@
-"""One face for both fabrics, so that one conformance suite runs on the simulated and the real one.
+"""A common interface to the simulated and the real fabric, so that one conformance suite runs on both.
 
-``SimFabric`` runs the core under a virtual clock; ``ZmqFabric`` uses real peers and real (torch-free)
-rank connections, one thread for each rank.
+``SimFabric`` runs the core on a virtual clock. ``ZmqFabric`` uses real peers and real rank connections,
+without torch and with one thread per rank.
 """
 
 from __future__ import annotations
@@ -23,33 +23,33 @@ from frogzmq.workbench.simulator.cluster import Cluster
 
 WAIT_S = 30.0
 Result = bytes | None | FrogError
-"""What a rank gets: its bytes, nothing (by right), or an error."""
+"""A rank's outcome: the result bytes, None if the operation has no result for that rank, or an error."""
 
 
 class Fabric(Protocol):
-    """Ranks on machines, in one group."""
+    """One process group whose ranks are placed on several machines."""
 
     placement: list[int]
 
     def run(self, calls: Sequence[tuple[Descriptor, bytes] | None]) -> list[Result]:
-        """Every rank makes its call (None: it does not) and waits; returns what each got."""
+        """Run one call per rank, skipping ranks whose entry is None, and return each rank's outcome."""
         ...
 
     def leave(self, rank: int, reason: str) -> None:
-        """A rank fails with a reason."""
+        """Make a rank fail and report ``reason``."""
         ...
 
     def die(self, rank: int) -> None:
-        """A rank is gone without a word."""
+        """Make a rank disappear without notifying its peer."""
         ...
 
     def close(self) -> None:
-        """Take everything down."""
+        """Release all resources."""
         ...
 
 
 class SimFabric:
-    """The simulated arm."""
+    """The fabric in the simulator."""
 
     def __init__(self, placement: list[int], mode: Mode, order: Order) -> None:
         self.placement = placement
@@ -83,14 +83,14 @@ class SimFabric:
         self.cluster.world.advance(0.5)
 
     def die(self, rank: int) -> None:
-        self.leave(rank, "died without saying goodbye")
+        self.leave(rank, "exited without leaving the group")
 
     def close(self) -> None:
         pass
 
 
 class ZmqFabric:
-    """The real arm: ``machines`` are running peers, ranks are connections with a thread each."""
+    """The real fabric. ``machines`` are running peers, and each rank is a client connection with a thread."""
 
     def __init__(
         self, placement: list[int], mode: Mode, order: Order, machines: Sequence[PeerProcess]
@@ -125,7 +125,7 @@ class ZmqFabric:
             )
             for rank in range(len(members))
         ]
-        self.groups = self._each(
+        self.groups = self._run_in_threads(
             [lambda c=c, j=j: c.join(j) for c, j in zip(self.clients, joins, strict=True)]
         )
         failed = [group for group in self.groups if isinstance(group, FrogError)]
@@ -134,7 +134,7 @@ class ZmqFabric:
     def _logs(self) -> str:
         return "\n".join(f"--- {machine.log.name}\n{machine.text()}" for machine in self.machines)
 
-    def _each(self, actions: Sequence[Callable[[], object] | None]) -> list:
+    def _run_in_threads(self, actions: Sequence[Callable[[], object] | None]) -> list:
         results: list = [None] * len(actions)
 
         def work(index: int, action: Callable[[], object]) -> None:
@@ -152,21 +152,21 @@ class ZmqFabric:
             thread.start()
         for thread in threads:
             thread.join(WAIT_S + 10)
-            assert not thread.is_alive(), f"a rank hangs\n{self._logs()}"
+            assert not thread.is_alive(), f"A rank did not finish in time.\n{self._logs()}"
         return results
 
     def _call(self, rank: int, descriptor: Descriptor, data: bytes) -> Result:
-        world = len(self.placement)
-        gives = descriptor.input_bytes(rank, world)
-        gets = descriptor.output_bytes(rank, world)
-        sink = np.zeros(max(gets, 0), np.uint8)
-        src = np.frombuffer(data, np.uint8) if gives else None
-        op = self.groups[rank].post(descriptor, src, [sink] if gets >= 0 else [])
+        world_size = len(self.placement)
+        input_bytes = descriptor.input_bytes(rank, world_size)
+        output_bytes = descriptor.output_bytes(rank, world_size)
+        output = np.zeros(max(output_bytes, 0), np.uint8)
+        src = np.frombuffer(data, np.uint8) if input_bytes else None
+        op = self.groups[rank].post(descriptor, src, [output] if output_bytes >= 0 else [])
         op.wait(WAIT_S)
-        return sink.tobytes() if gets >= 0 else None
+        return output.tobytes() if output_bytes >= 0 else None
 
     def run(self, calls: Sequence[tuple[Descriptor, bytes] | None]) -> list[Result]:
-        return self._each(
+        return self._run_in_threads(
             [
                 None if call is None else (lambda r=rank, c=call: self._call(r, *c))
                 for rank, call in enumerate(calls)

@@ -1,4 +1,4 @@
-"""Small simulated swarms for tests of membership."""
+"""Small simulated clusters for tests of the membership protocol."""
 
 from __future__ import annotations
 
@@ -9,22 +9,26 @@ from frogzmq.workbench.simulator.scenario import Links
 from frogzmq.workbench.simulator.swarm import Node, Swarm
 
 
-class Watched(Swarm):
-    """A swarm in which everyone knows everyone, and what its peers were told."""
+class RecordingSwarm(Swarm):
+    """A cluster whose members all know each other from the start. It records every membership notice."""
 
     def __init__(self, count: int, seed: str = "1", **links: Any) -> None:
         super().__init__(count, Links(**links), seed)
-        self.said: list[tuple[float, Node, Notice]] = []
-        self.notify = lambda node, notice, now: self.said.append((now, node, notice))
+        self.notice_log: list[tuple[float, Node, Notice]] = []
+        self.notify = lambda node, notice, now: self.notice_log.append((now, node, notice))
         for node in self.nodes:
             self.start_node(node)
         self.introduce_all()
 
-    def told(self, kind: type, node: Node | None = None) -> list[Any]:
-        """Notices of one kind, to everyone or to one peer."""
-        return [notice for _, who, notice in self.said if type(notice) is kind and node in (None, who)]
+    def notices(self, kind: type, node: Node | None = None) -> list[Any]:
+        """Return the notices of type ``kind`` that ``node`` emitted, or that any node emitted by default."""
+        return [
+            notice
+            for _, observer, notice in self.notice_log
+            if type(notice) is kind and node in (None, observer)
+        ]
 
     def check(self) -> None:
-        """Invariants of every living peer."""
+        """Check the invariants of every live peer."""
         for node in self.live_nodes():
             node.swim.check()

@@ -1,4 +1,4 @@
-"""Windows towards one peer: what waits, what is under way, and when that is believed to be lost."""
+"""The send window for one peer: which chunks are queued or in flight, and when they are presumed lost."""
 
 from __future__ import annotations
 
@@ -32,152 +32,152 @@ def chunk(index: int, seq: int = 1, size: int = SIZE) -> SendChunk:
     return SendChunk(BOB, header)
 
 
-def sent(out: list[Effect]) -> list[tuple[int, int]]:
+def sent_chunks(out: list[Effect]) -> list[tuple[int, int]]:
     return [(e.header.seq, e.header.index) for e in out if isinstance(e, SendChunk)]
 
 
-def asked(transfer: FlowControl, index: int, now: float, arrived: bool = False) -> bool:
+def is_pending(flow: FlowControl, index: int, now: float, arrived: bool = False) -> bool:
     key = (int(Role.PART), 0, index)
-    return transfer.is_pending(BOB, GID, 1, key, now, arrived=arrived)
+    return flow.is_pending(BOB, GID, 1, key, now, arrived=arrived)
 
 
-def filled(count: int) -> tuple[FlowControl, list[Effect]]:
-    """A link that was given ``count`` chunks, of which it takes two at a time."""
-    transfer = FlowControl(WINDOW)
+def with_chunks(count: int) -> tuple[FlowControl, list[Effect]]:
+    """Send ``count`` chunks through a window that holds two, and return the flow control and its effects."""
+    flow = FlowControl(WINDOW)
     out = list[Effect]()
     for index in range(count):
-        transfer.send(chunk(index), out)
-    return transfer, out
+        flow.send(chunk(index), out)
+    return flow, out
 
 
-def test_more_than_the_window_waits_for_credit_and_earlier_ops_go_first() -> None:
-    transfer, out = filled(3)
-    transfer.send(chunk(0, seq=9), out)
-    transfer.send(chunk(3), out)
-    assert sent(out) == [(1, 0), (1, 1)]
-    transfer.on_credit(BOB, SIZE, out)
-    transfer.on_credit(BOB, 3 * SIZE, out)
-    assert sent(out)[2:] == [(1, 2), (1, 3), (9, 0)]
-    assert transfer.snapshot() == {BOB: {"under_way": 2 * SIZE, "queued": 0}}
+def test_chunks_beyond_the_window_wait_for_credit_and_earlier_ops_go_first() -> None:
+    flow, out = with_chunks(3)
+    flow.send(chunk(0, seq=9), out)
+    flow.send(chunk(3), out)
+    assert sent_chunks(out) == [(1, 0), (1, 1)]
+    flow.on_credit(BOB, SIZE, out)
+    flow.on_credit(BOB, 3 * SIZE, out)
+    assert sent_chunks(out)[2:] == [(1, 2), (1, 3), (9, 0)]
+    assert flow.snapshot() == {BOB: {"under_way": 2 * SIZE, "queued": 0}}
 
 
-def test_what_is_under_way_or_waits_for_credit_is_coming() -> None:
-    transfer, _ = filled(3)
-    assert [asked(transfer, index, 0.0) for index in range(4)] == [True, True, True, False]
-    assert not transfer.is_pending(PeerId("c" * 16), GID, 1, (int(Role.PART), 0, 0), 0.0, arrived=False)
-    assert not transfer.is_pending(BOB, GID, 2, (int(Role.PART), 0, 0), 0.0, arrived=False)
+def test_in_flight_and_queued_chunks_are_pending() -> None:
+    flow, _ = with_chunks(3)
+    assert [is_pending(flow, index, 0.0) for index in range(4)] == [True, True, True, False]
+    assert not flow.is_pending(PeerId("c" * 16), GID, 1, (int(Role.PART), 0, 0), 0.0, arrived=False)
+    assert not flow.is_pending(BOB, GID, 2, (int(Role.PART), 0, 0), 0.0, arrived=False)
 
 
-def test_what_arrived_and_was_of_no_use_is_sent_again_unless_it_waits() -> None:
-    transfer, _ = filled(3)
-    assert [asked(transfer, index, 0.0, arrived=True) for index in range(3)] == [False, False, True]
+def test_chunk_that_arrived_unusable_is_pending_only_if_a_copy_is_queued() -> None:
+    flow, _ = with_chunks(3)
+    assert [is_pending(flow, index, 0.0, arrived=True) for index in range(3)] == [False, False, True]
 
 
-def test_what_was_taken_is_not_coming() -> None:
-    transfer, out = filled(2)
-    transfer.on_credit(BOB, 2 * SIZE, out)
-    assert not asked(transfer, 0, 0.0)
-    assert not asked(transfer, 1, 0.0)
+def test_credited_chunks_are_not_pending() -> None:
+    flow, out = with_chunks(2)
+    flow.on_credit(BOB, 2 * SIZE, out)
+    assert not is_pending(flow, 0, 0.0)
+    assert not is_pending(flow, 1, 0.0)
 
 
-def test_a_link_that_brings_nothing_has_lost_what_was_on_it() -> None:
-    transfer, out = filled(3)
-    assert asked(transfer, 0, 10.0)
-    assert asked(transfer, 0, 10.0 + 0.9 * STALL_TIMEOUT_S)
-    assert sent(out) == [(1, 0), (1, 1)]
-    assert not asked(transfer, 0, 10.0 + STALL_TIMEOUT_S)
-    assert not asked(transfer, 1, 10.0 + STALL_TIMEOUT_S)
-    assert asked(transfer, 2, 10.0 + STALL_TIMEOUT_S)  # it waits still, and goes with the next chance
-    transfer.send(chunk(0), out)
-    assert sent(out)[2:] == [(1, 2), (1, 0)]
+def test_in_flight_chunks_are_presumed_lost_after_the_stall_timeout() -> None:
+    flow, out = with_chunks(3)
+    assert is_pending(flow, 0, 10.0)
+    assert is_pending(flow, 0, 10.0 + 0.9 * STALL_TIMEOUT_S)
+    assert sent_chunks(out) == [(1, 0), (1, 1)]
+    assert not is_pending(flow, 0, 10.0 + STALL_TIMEOUT_S)
+    assert not is_pending(flow, 1, 10.0 + STALL_TIMEOUT_S)
+    assert is_pending(flow, 2, 10.0 + STALL_TIMEOUT_S)  # Still queued. It goes out with the next send.
+    flow.send(chunk(0), out)
+    assert sent_chunks(out)[2:] == [(1, 2), (1, 0)]
 
 
-def test_a_link_that_had_nothing_to_bring_is_given_its_time() -> None:
-    transfer, out = filled(2)
-    transfer.on_want(BOB, 1.0, out)
-    transfer.on_credit(BOB, 2 * SIZE, out)
-    transfer.on_want(BOB, 1.1, out)
-    transfer.send(chunk(2), out)
-    assert asked(transfer, 2, 100.0)
-    assert not asked(transfer, 2, 100.0 + STALL_TIMEOUT_S)
+def test_idle_time_does_not_count_toward_the_stall_timeout() -> None:
+    flow, out = with_chunks(2)
+    flow.on_want(BOB, 1.0, out)
+    flow.on_credit(BOB, 2 * SIZE, out)
+    flow.on_want(BOB, 1.1, out)
+    flow.send(chunk(2), out)
+    assert is_pending(flow, 2, 100.0)
+    assert not is_pending(flow, 2, 100.0 + STALL_TIMEOUT_S)
 
 
-def test_what_waits_behind_lost_chunks_goes_when_the_other_side_asks() -> None:
-    transfer, out = filled(3)  # two are lost, and nobody asks for these two
+def test_repair_request_releases_chunks_queued_behind_lost_ones() -> None:
+    flow, out = with_chunks(3)  # The first two are lost, and the receiver never requests those two.
     for now in (10.0, 10.0 + 0.9 * STALL_TIMEOUT_S):
-        transfer.on_want(BOB, now, out)
-    assert sent(out) == [(1, 0), (1, 1)]
-    transfer.on_want(BOB, 10.0 + STALL_TIMEOUT_S, out)
-    assert sent(out)[2:] == [(1, 2)]
+        flow.on_want(BOB, now, out)
+    assert sent_chunks(out) == [(1, 0), (1, 1)]
+    flow.on_want(BOB, 10.0 + STALL_TIMEOUT_S, out)
+    assert sent_chunks(out)[2:] == [(1, 2)]
 
 
-def test_a_slow_link_that_moves_is_believed() -> None:
-    transfer, out = filled(8)
+def test_slow_link_that_makes_progress_is_not_stalled() -> None:
+    flow, out = with_chunks(8)
     for step in range(1, 6):
-        assert asked(transfer, step + 1, 2.9 * step)
-        transfer.on_credit(BOB, step * SIZE, out)
+        assert is_pending(flow, step + 1, 2.9 * step)
+        flow.on_credit(BOB, step * SIZE, out)
 
 
-def test_a_new_link_has_nothing_under_way() -> None:
-    transfer, out = filled(3)
-    transfer.on_chunk_received(BOB, chunk(0, size=10).header, out)
+def test_nothing_is_in_flight_after_a_reconnect() -> None:
+    flow, out = with_chunks(3)
+    flow.on_chunk_received(BOB, chunk(0, size=10).header, out)
     out.clear()
-    transfer.on_reconnected(BOB, out)
+    flow.on_reconnected(BOB, out)
     assert Send(BOB, Credit(cost=MIN_COST)) in out
-    assert sent(out) == [(1, 2)]
-    assert not asked(transfer, 0, 0.0)
-    assert asked(transfer, 2, 0.0)
+    assert sent_chunks(out) == [(1, 2)]
+    assert not is_pending(flow, 0, 0.0)
+    assert is_pending(flow, 2, 0.0)
 
 
 @given(st.lists(st.integers(0, 3 * SIZE), max_size=30), st.randoms(use_true_random=False))
-def test_all_goes_once_in_order_and_never_beyond_the_window(sizes: list[int], random: object) -> None:
-    transfer = FlowControl(WINDOW)
+def test_every_chunk_is_sent_once_in_order_and_within_the_window(sizes: list[int], random: object) -> None:
+    flow = FlowControl(WINDOW)
     out = list[Effect]()
     for index, size in enumerate(sizes):
-        transfer.send(chunk(index, size=size), out)
-    taken = known = 0
+        flow.send(chunk(index, size=size), out)
+    consumed = credited = 0
     order: list[int] = []
     while out:
         effect = out.pop(0)
         assert isinstance(effect, SendChunk)
         order.append(effect.header.index)
-        under_way = transfer.snapshot()[BOB]["under_way"]
-        assert under_way < WINDOW + max(3 * SIZE, MIN_COST)
-        taken += max(effect.header.size, MIN_COST)
+        in_flight = flow.snapshot()[BOB]["under_way"]
+        assert in_flight < WINDOW + max(3 * SIZE, MIN_COST)
+        consumed += max(effect.header.size, MIN_COST)
         if random.random() < 0.5 or not out:  # type: ignore[attr-defined]
-            known = taken
-            transfer.on_credit(BOB, known, out)
+            credited = consumed
+            flow.on_credit(BOB, credited, out)
     assert order == list(range(len(sizes)))
-    assert not sizes or transfer.snapshot()[BOB] == {"under_way": 0, "queued": 0}
-    assert not any(asked(transfer, index, 0.0) for index in range(len(sizes)))
+    assert not sizes or flow.snapshot()[BOB] == {"under_way": 0, "queued": 0}
+    assert not any(is_pending(flow, index, 0.0) for index in range(len(sizes)))
 
 
-def test_a_chunk_that_takes_long_is_not_lost_while_its_bytes_arrive() -> None:
-    transfer, _ = filled(2)
-    assert asked(transfer, 0, 10.0)
+def test_slow_chunk_is_not_presumed_lost_while_its_bytes_keep_arriving() -> None:
+    flow, _ = with_chunks(2)
+    assert is_pending(flow, 0, 10.0)
     for second in range(11, 60):
-        transfer.on_progress(BOB, float(second))
-        assert asked(transfer, 0, second + 0.9 * STALL_TIMEOUT_S)
-    assert not asked(transfer, 0, 59 + STALL_TIMEOUT_S)
+        flow.on_progress(BOB, float(second))
+        assert is_pending(flow, 0, second + 0.9 * STALL_TIMEOUT_S)
+    assert not is_pending(flow, 0, 59 + STALL_TIMEOUT_S)
 
 
-def test_chunks_that_never_left_open_the_window_to_others() -> None:
-    transfer, out = filled(4)
-    assert sent(out) == [(1, 0), (1, 1)]
-    transfer.on_unsent(BOB, SIZE, out)
-    assert sent(out) == [(1, 0), (1, 1), (1, 2)]
-    transfer.on_credit(BOB, 2 * SIZE, out)
-    transfer.on_unsent(BOB, 99 * SIZE, out)
-    assert transfer.snapshot() == {BOB: {"under_way": 0, "queued": 0}}, "no more than was under way"
+def test_unsent_chunks_free_their_share_of_the_window() -> None:
+    flow, out = with_chunks(4)
+    assert sent_chunks(out) == [(1, 0), (1, 1)]
+    flow.on_unsent(BOB, SIZE, out)
+    assert sent_chunks(out) == [(1, 0), (1, 1), (1, 2)]
+    flow.on_credit(BOB, 2 * SIZE, out)
+    flow.on_unsent(BOB, 99 * SIZE, out)
+    assert flow.snapshot() == {BOB: {"under_way": 0, "queued": 0}}, "the count must not become negative"
 
 
-def test_counts_go_on_with_a_machine_that_slept_and_begin_anew_with_one_that_restarted() -> None:
-    for instance, told in (("first", [Send(BOB, Credit(cost=SIZE))]), ("second", [])):
-        transfer = FlowControl(WINDOW)
+def test_credit_count_continues_after_a_suspend_and_resets_after_a_restart() -> None:
+    for instance, expected in (("first", [Send(BOB, Credit(cost=SIZE))]), ("second", [])):
+        flow = FlowControl(WINDOW)
         out = list[Effect]()
-        transfer.on_peer_up(BOB, "first")
-        transfer.on_chunk_received(BOB, chunk(0).header, [])
-        transfer.on_peer_down(BOB)
-        transfer.on_peer_up(BOB, instance)
-        transfer.on_reconnected(BOB, out)
-        assert out == told
+        flow.on_peer_up(BOB, "first")
+        flow.on_chunk_received(BOB, chunk(0).header, [])
+        flow.on_peer_down(BOB)
+        flow.on_peer_up(BOB, instance)
+        flow.on_reconnected(BOB, out)
+        assert out == expected

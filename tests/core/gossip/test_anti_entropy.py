@@ -1,4 +1,4 @@
-"""Replicas of any table converge, and the traffic depends on their difference."""
+"""Replicas of any table converge, with traffic that depends on how much they differ."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ OTHER = PeerId("0" * 16)
 
 
 class Replica(ReplicatedTable[tuple[int, int]]):
-    """Versions by key. It rejects keys in ``rejects``, as a full table would."""
+    """A table that maps keys to versions. It ignores the keys in ``rejects``, as a full table would."""
 
     TABLE = TableId.JOBS
 
@@ -61,7 +61,7 @@ class Replica(ReplicatedTable[tuple[int, int]]):
 
 
 def probe(one: Replica, other: Replica, now: float = 0.0) -> None:
-    """``one`` sees the digests of ``other``; all that follows is delivered."""
+    """Pass the digests of ``other`` to ``one`` and deliver all messages of the resulting exchange."""
     one.sync.check_digests(OTHER, other.sync.digests(OTHER), now)
     for _ in range(200):
         for sender, receiver in ((one, other), (other, one)):
@@ -71,7 +71,7 @@ def probe(one: Replica, other: Replica, now: float = 0.0) -> None:
                 receiver.receive(message, now)
         if not one.runtime.out and not other.runtime.out:
             return
-    raise AssertionError("the exchange does not end")
+    raise AssertionError("The exchange did not terminate.")
 
 
 VERSIONS = st.dictionaries(st.integers(0, 200), st.integers(0, 5), max_size=40)
@@ -87,13 +87,13 @@ def test_one_exchange_makes_two_replicas_equal(mine: dict[int, int], theirs: dic
     assert one.digest.buckets == other.digest.buckets
 
 
-def test_tables_larger_than_one_step_converge_in_both_directions() -> None:
+def test_tables_larger_than_one_batch_converge_in_both_directions() -> None:
     one, other = (Replica(dict.fromkeys(range(start, 6 * SYNC_ROWS, 2), 1)) for start in (0, 1))
     probe(one, other)
     assert one.versions == other.versions == dict.fromkeys(range(6 * SYNC_ROWS), 1)
 
 
-def test_one_changed_record_costs_one_bucket_and_equal_tables_cost_nothing() -> None:
+def test_one_changed_record_transfers_one_bucket_and_equal_tables_transfer_nothing() -> None:
     one, other = (Replica(dict.fromkeys(range(1000), 1)) for _ in range(2))
     probe(one, other)
     assert not one.sent + other.sent
@@ -104,7 +104,7 @@ def test_one_changed_record_costs_one_bucket_and_equal_tables_cost_nothing() -> 
     assert one.sent == {Compare: 1}
 
 
-def test_a_difference_that_cannot_be_removed_is_retried_with_backoff_until_something_changes() -> None:
+def test_persistent_difference_is_retried_with_backoff_until_the_table_changes() -> None:
     one = Replica({}, rejects={1})
     other = Replica({1: 1})
     for second in range(600):
@@ -115,7 +115,7 @@ def test_a_difference_that_cannot_be_removed_is_retried_with_backoff_until_somet
     assert one.versions == {2: 1}
 
 
-def test_a_table_is_not_revealed_to_a_peer_that_it_is_not_shared_with() -> None:
+def test_table_is_not_revealed_to_a_peer_that_it_is_not_shared_with() -> None:
     one = Replica({1: 1})
     other = Replica({2: 1})
     other.shared = False

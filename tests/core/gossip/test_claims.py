@@ -1,4 +1,4 @@
-"""What counts of several claims, and what follows for the rings, the digest, suspicions and distances."""
+"""SWIM's components: merging updates, choosing members to monitor, suspicion timeouts and RTT estimation."""
 
 from __future__ import annotations
 
@@ -33,41 +33,41 @@ from frogzmq.wire.limits import WORST_HEALTH_SCORE
 from frogzmq.wire.messages import Identity
 
 
-def name(number: int) -> PeerId:
+def peer_id(number: int) -> PeerId:
     return PeerId(blake3(str(number).encode()).hexdigest()[:16])
 
 
-ME = name(0)
-NAMES = [name(number) for number in range(1, 5)]
+ME = peer_id(0)
+PEERS = [peer_id(number) for number in range(1, 5)]
 
 
-def told_of(peers: list[PeerId], me: PeerId = ME) -> Dissemination:
-    who = Identity(peer=me, instance="1", name="me", endpoints=[])
-    told = Dissemination(Runtime(Random(1)), MemberList(me, 1, who))
+def dissemination_with(peers: list[PeerId], me: PeerId = ME) -> Dissemination:
+    identity = Identity(peer=me, instance="1", name="me", endpoints=[])
+    dissemination = Dissemination(Runtime(Random(1)), MemberList(me, 1, identity))
     for peer in peers:
-        told.apply((peer, 0, ALIVE, peer, ""), peer, 0.0)
-    return told
+        dissemination.apply((peer, 0, ALIVE, peer, ""), peer, 0.0)
+    return dissemination
 
 
-CLAIMS = st.lists(
-    st.tuples(st.sampled_from(NAMES), st.integers(0, 3), st.sampled_from([ALIVE, SUSPECT, DEAD, LEFT])),
+UPDATES = st.lists(
+    st.tuples(st.sampled_from(PEERS), st.integers(0, 3), st.sampled_from([ALIVE, SUSPECT, DEAD, LEFT])),
     max_size=12,
 )
 
 
 @settings(deadline=None)
-@given(CLAIMS, st.randoms(use_true_random=False))
-def test_the_order_and_the_number_of_claims_do_not_matter(claims: list, random: Random) -> None:
-    shuffled = claims + random.sample(claims, len(claims) // 2)
+@given(UPDATES, st.randoms(use_true_random=False))
+def test_merging_updates_is_order_independent_and_idempotent(updates: list, random: Random) -> None:
+    shuffled = updates + random.sample(updates, len(updates) // 2)
     random.shuffle(shuffled)
-    lists = []
-    for order in (claims, shuffled):
-        told = told_of(NAMES)
-        for peer, incarnation, standing in order:
-            told.apply((peer, incarnation, standing, NAMES[0], ""), NAMES[0], 1.0)
-        told.members.check()
-        lists.append(told.members)
-    one, other = lists
+    member_lists = []
+    for order in (updates, shuffled):
+        dissemination = dissemination_with(PEERS)
+        for peer, incarnation, status in order:
+            dissemination.apply((peer, incarnation, status, PEERS[0], ""), PEERS[0], 1.0)
+        dissemination.members.check()
+        member_lists.append(dissemination.members)
+    one, other = member_lists
     assert {p: m[:2] for p, m in one.records.items()} == {p: m[:2] for p, m in other.records.items()}
     assert (one.digest.total, one.digest.buckets, one.live_count, one.monitored) == (
         other.digest.total,
@@ -75,29 +75,29 @@ def test_the_order_and_the_number_of_claims_do_not_matter(claims: list, random: 
         other.live_count,
         other.monitored,
     )
-    for peer in NAMES:
-        heard = [(0, ALIVE), *(claim[1:] for claim in claims if claim[0] == peer)]
-        assert one.records[peer][:2] == max(heard)
+    for peer in PEERS:
+        received = [(0, ALIVE), *(update[1:] for update in updates if update[0] == peer)]
+        assert one.records[peer][:2] == max(received)
 
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.integers(0, 9), st.sampled_from([ALIVE, SUSPECT, DEAD, LEFT])), max_size=8))
-def test_a_peer_outbids_whatever_is_said_of_itself(claims: list[tuple[int, int]]) -> None:
-    told = told_of(NAMES)
-    for incarnation, standing in claims:
-        told.apply((ME, incarnation, standing, NAMES[0], ""), NAMES[0], 1.0)
-        assert (told.incarnation, ALIVE) >= (incarnation, standing)
-        assert told.members.records[ME].status == ALIVE
+def test_peer_refutes_any_update_that_reports_it_as_not_alive(updates: list[tuple[int, int]]) -> None:
+    dissemination = dissemination_with(PEERS)
+    for incarnation, status in updates:
+        dissemination.apply((ME, incarnation, status, PEERS[0], ""), PEERS[0], 1.0)
+        assert (dissemination.incarnation, ALIVE) >= (incarnation, status)
+        assert dissemination.members.records[ME].status == ALIVE
 
 
-def test_a_goodbye_from_somebody_unknown_is_no_news() -> None:
-    told = told_of([])
-    told.apply((NAMES[0], 5, DEAD, NAMES[1], ""), NAMES[1], 0.0)
-    assert not told.updates.active
-    assert NAMES[0] not in told.members.records
+def test_failure_of_an_unknown_member_is_neither_stored_nor_forwarded() -> None:
+    dissemination = dissemination_with([])
+    dissemination.apply((PEERS[0], 5, DEAD, PEERS[1], ""), PEERS[1], 0.0)
+    assert not dissemination.updates.active
+    assert PEERS[0] not in dissemination.members.records
 
 
-def test_a_later_start_is_another_life() -> None:
+def test_restarted_process_has_a_distinct_and_higher_incarnation() -> None:
     first = first_incarnation(1000)
     second = first_incarnation(1001)
     assert same_process(first, first + 7)
@@ -107,47 +107,55 @@ def test_a_later_start_is_another_life() -> None:
 
 @settings(max_examples=30, deadline=None)
 @given(st.integers(2, 40), st.integers(0, 10), st.randoms(use_true_random=False))
-def test_watching_is_mutual_and_follows_from_the_list_alone(count: int, leave: int, random: Random) -> None:
-    peers = [name(number) for number in range(count)]
-    stay = peers[: max(2, count - leave)]
-    lists = {}
-    for me in stay:
+def test_monitoring_is_mutual_and_determined_by_the_member_list(
+    count: int, num_failed: int, random: Random
+) -> None:
+    peers = [peer_id(number) for number in range(count)]
+    survivors = peers[: max(2, count - num_failed)]
+    member_lists = {}
+    for me in survivors:
         others = [peer for peer in peers if peer != me]
         random.shuffle(others)
-        told = told_of(others, me)
+        dissemination = dissemination_with(others, me)
         for peer in others:
-            if peer not in stay:
-                told.apply((peer, 0, DEAD, me, ""), me, 1.0)
-        told.members.check()
-        lists[me] = told.members
-    for me, members in lists.items():
+            if peer not in survivors:
+                dissemination.apply((peer, 0, DEAD, me, ""), me, 1.0)
+        dissemination.members.check()
+        member_lists[me] = dissemination.members
+    for me, members in member_lists.items():
         assert members.monitored
         assert len(members.monitored) <= 8
-        assert len(stay) > 9 or set(members.monitored) == set(stay) - {me}
+        assert len(survivors) > 9 or set(members.monitored) == set(survivors) - {me}
         for other in members.monitored:
-            assert me in lists[other].monitored
-            assert set(members.monitors_of(other)) == set(lists[other].monitored) - {me}
-    reached = {stay[0]}
-    edge = [stay[0]]
-    while edge:
-        edge = [peer for peer in {p for at in edge for p in lists[at].monitored} if peer not in reached]
-        reached.update(edge)
-    assert reached == set(stay), "one piece"
+            assert me in member_lists[other].monitored
+            assert set(members.monitors_of(other)) == set(member_lists[other].monitored) - {me}
+    reached = {survivors[0]}
+    frontier = [survivors[0]]
+    while frontier:
+        frontier = [
+            peer
+            for peer in {p for node in frontier for p in member_lists[node].monitored}
+            if peer not in reached
+        ]
+        reached.update(frontier)
+    assert reached == set(survivors), "the monitoring graph must be connected"
 
 
-def test_a_suspicion_shrinks_with_each_accuser() -> None:
+def test_suspicion_timeout_shrinks_with_each_confirmation() -> None:
     suspicion = Suspicion(1, 10.0, 3.0, 9.0, needed=3)
     deadlines = []
-    for peer in NAMES:
+    for peer in PEERS:
         assert suspicion.confirm(peer, "")
-        assert not suspicion.confirm(peer, ""), "nobody counts twice"
+        assert not suspicion.confirm(peer, ""), "each member must count only once"
         deadlines.append(suspicion.deadline)
     assert deadlines == sorted(deadlines, reverse=True)
     assert (deadlines[0], deadlines[-1]) == (19.0, 13.0)
-    assert Suspicion(1, 10.0, 3.0, 9.0, needed=0, accusers={ME: ""}).deadline == 13.0, "nobody else to ask"
+    assert Suspicion(1, 10.0, 3.0, 9.0, needed=0, accusers={ME: ""}).deadline == 13.0, (
+        "the minimum timeout applies if no other member can confirm"
+    )
 
 
-def test_self_doubt_is_bounded() -> None:
+def test_local_health_score_is_bounded() -> None:
     runtime = Runtime(Random(1))
     for _ in range(20):
         runtime.adjust_health(1)
@@ -158,68 +166,70 @@ def test_self_doubt_is_bounded() -> None:
 
 
 @pytest.mark.parametrize("members", [2, 9, 1000, 10_000])
-def test_a_rumour_is_passed_on_a_bounded_number_of_times(members: int) -> None:
-    rumours = UpdateQueue()
+def test_update_is_forwarded_a_bounded_number_of_times(members: int) -> None:
+    queue = UpdateQueue()
     limit = retransmit_limit(members)
-    told = 0
-    rumours.add((NAMES[0], 1, DEAD, ME, ""), NAMES[1])
-    for _, rows in rumours.flush(tuple(NAMES), limit):
-        told += len(rows)
-    assert told == 3, "not back to where it came from"
+    times_sent = 0
+    queue.add((PEERS[0], 1, DEAD, ME, ""), PEERS[1])
+    for _, rows in queue.flush(tuple(PEERS), limit):
+        times_sent += len(rows)
+    assert times_sent == 3, "an update must not be sent back to its source"
     for _ in range(100):
-        told += len(rumours.take_piggyback(NAMES[3], limit))
-    assert told <= limit
-    assert not rumours.active
+        times_sent += len(queue.take_piggyback(PEERS[3], limit))
+    assert times_sent <= limit
+    assert not queue.active
 
 
-def test_a_newer_rumour_takes_the_place_of_the_older() -> None:
-    rumours = UpdateQueue()
+def test_newer_update_replaces_the_queued_older_one() -> None:
+    queue = UpdateQueue()
     for incarnation in range(5):
-        rumours.add((NAMES[0], incarnation, ALIVE, ME, ""), ME)
-    assert [row[1] for _, rows in rumours.flush((NAMES[1],), 9) for row in rows] == [4]
+        queue.add((PEERS[0], incarnation, ALIVE, ME, ""), ME)
+    assert [row[1] for _, rows in queue.flush((PEERS[1],), 9) for row in rows] == [4]
 
 
-def test_the_pace_follows_the_round_trip_and_does_not_flutter() -> None:
+def test_timing_profile_follows_the_round_trip_time_with_hysteresis() -> None:
     assert timing_for(0.001, WAN) is LAN
     assert timing_for(0.1, LAN) is WAN
     assert (timing_for(0.010, LAN), timing_for(0.010, WAN)) == (LAN, WAN)
 
 
-def test_round_trips_are_estimated_from_a_few() -> None:
+def test_coordinates_predict_all_round_trip_times_from_a_few_neighbors() -> None:
     rng = Random("places")
-    true = [(rng.uniform(0, 0.1), rng.uniform(0, 0.1), rng.uniform(0.001, 0.01)) for _ in range(40)]
+    true_positions = [(rng.uniform(0, 0.1), rng.uniform(0, 0.1), rng.uniform(0.001, 0.01)) for _ in range(40)]
 
     def rtt(a: int, b: int) -> float:
-        (x, y, h), (u, v, k) = true[a], true[b]
+        (x, y, h), (u, v, k) = true_positions[a], true_positions[b]
         return ((x - u) ** 2 + (y - v) ** 2) ** 0.5 + h + k
 
-    spots = [INITIAL_COORDINATES] * len(true)
-    neighbours = [rng.sample([b for b in range(40) if b != a], 8) for a in range(40)]
+    coordinates = [INITIAL_COORDINATES] * len(true_positions)
+    neighbors = [rng.sample([b for b in range(40) if b != a], 8) for a in range(40)]
     for _ in range(1200):
         for a in range(40):
-            b = rng.choice(neighbours[a])
-            spots[a] = update_coordinates(spots[a], spots[b], rtt(a, b), rng)
-    wrong = sorted(
-        abs(round_trip(spots[a], spots[b]) - rtt(a, b)) / rtt(a, b) for a in range(40) for b in range(a)
+            b = rng.choice(neighbors[a])
+            coordinates[a] = update_coordinates(coordinates[a], coordinates[b], rtt(a, b), rng)
+    relative_errors = sorted(
+        abs(round_trip(coordinates[a], coordinates[b]) - rtt(a, b)) / rtt(a, b)
+        for a in range(40)
+        for b in range(a)
     )
-    assert wrong[len(wrong) // 2] < 0.05
-    assert wrong[len(wrong) * 9 // 10] < 0.2
+    assert relative_errors[len(relative_errors) // 2] < 0.05
+    assert relative_errors[len(relative_errors) * 9 // 10] < 0.2
 
 
-def test_members_that_were_never_watched_are_forgotten_in_time() -> None:
-    told = told_of(NAMES)
-    told.apply((NAMES[0], 0, DEAD, ME, ""), ME, 10.0)
-    told.members.forget(LAN, 10.0 + LAN.forget_s - 1)
-    assert told.members.records[NAMES[0]].status == DEAD
-    told.members.forget(LAN, 10.0 + LAN.forget_s)
-    assert NAMES[0] not in told.members.records
-    told.members.check()
-    assert isinstance(told.members.records[ME], MemberState)
+def test_failed_member_is_forgotten_after_the_retention_period() -> None:
+    dissemination = dissemination_with(PEERS)
+    dissemination.apply((PEERS[0], 0, DEAD, ME, ""), ME, 10.0)
+    dissemination.members.forget(LAN, 10.0 + LAN.forget_s - 1)
+    assert dissemination.members.records[PEERS[0]].status == DEAD
+    dissemination.members.forget(LAN, 10.0 + LAN.forget_s)
+    assert PEERS[0] not in dissemination.members.records
+    dissemination.members.check()
+    assert isinstance(dissemination.members.records[ME], MemberState)
 
 
 @settings(deadline=None)
 @given(st.text())
-def test_reasons_are_made_fit_for_the_wire(text: str) -> None:
+def test_sanitized_reason_is_always_valid_on_the_wire(text: str) -> None:
     from frogzmq.wire.messages import News
 
     News(rows=[(ME, 1, 2, ME, sanitize_reason(text))])

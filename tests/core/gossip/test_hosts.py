@@ -1,4 +1,4 @@
-"""The known-hosts table on the anti-entropy engine, in virtual time."""
+"""Replication of the known-hosts table by anti-entropy, on a virtual clock."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def key_of(number: int) -> str:
 
 
 class Machine:
-    """A table and its engine. ``file`` stands in for the known-hosts file and survives restarts."""
+    """A known-hosts table with anti-entropy. ``file`` models the known-hosts file and survives restarts."""
 
     def __init__(self, number: int) -> None:
         self.key = key_of(number)
@@ -98,7 +98,7 @@ class Network:
                     online[target].receive(sender, frames.decode([frames.encode(message)]), self.now)
 
 
-def test_a_chain_of_pairings_becomes_a_mesh_and_then_sends_no_records() -> None:
+def test_chain_of_pairings_becomes_a_full_mesh_and_then_only_digests_are_sent() -> None:
     network = Network(6)
     for machine in network.machines:
         others = {other.name for other in network.machines if other is not machine}
@@ -108,18 +108,18 @@ def test_a_chain_of_pairings_becomes_a_mesh_and_then_sends_no_records() -> None:
     assert set(network.sent) == {Digests}
 
 
-def test_a_rename_wins_after_a_restart_whichever_name_sorts_first() -> None:
+def test_new_name_propagates_after_a_restart_regardless_of_sort_order() -> None:
     network = Network(3)
     one, two, renamed = network.machines
     for name in ("zebra", "ant", "zebra"):
-        former = renamed.name
+        old_name = renamed.name
         renamed.restart(name)
         network.run(30)
         assert one.entry(renamed).name == two.entry(renamed).name == name
-        assert former in one.entry(renamed).other_names
+        assert old_name in one.entry(renamed).other_names
 
 
-def test_a_machine_that_was_offline_cannot_undo_a_revocation_that_it_has_not_seen() -> None:
+def test_offline_machine_cannot_undo_a_revocation_that_it_has_not_seen() -> None:
     network = Network(4)
     one, two, offline, stolen = network.machines
     offline.online = False
@@ -127,24 +127,24 @@ def test_a_machine_that_was_offline_cannot_undo_a_revocation_that_it_has_not_see
     network.run(30)
     offline.entry(stolen).set_forgotten(True)
     offline.file.allow(stolen.key)
-    # the revocation arrives through a third machine
+    # The revocation arrives through a third machine.
     offline.online = True
     one.online = False
     network.run(30)
     assert [each.entry(stolen).revoked for each in (one, two, offline)] == [True] * 3
 
 
-def test_records_count_only_from_trusted_machines_and_not_for_their_own_revocation() -> None:
+def test_records_are_accepted_only_from_trusted_machines_and_never_for_their_own_revocation() -> None:
     one, two, three = Network(3).machines
-    undone = HostRecords(rows=[HostRecord(key=three.key, name="", revocations=2, endpoints=[])])
-    one.receive(three, undone, 0.0)
-    one.receive(Machine(9), undone, 0.0)
+    unrevoke = HostRecords(rows=[HostRecord(key=three.key, name="", revocations=2, endpoints=[])])
+    one.receive(three, unrevoke, 0.0)
+    one.receive(Machine(9), unrevoke, 0.0)
     assert one.entry(three).revocations == 0
-    one.receive(two, undone, 0.0)
+    one.receive(two, unrevoke, 0.0)
     assert one.entry(three).revocations == 2
 
 
-def test_a_local_denial_stays_local_and_is_not_compared_on_every_probe() -> None:
+def test_local_denial_is_not_replicated_and_not_compared_on_every_probe() -> None:
     network = Network(3)
     one, two, denied = network.machines
     one.entry(denied).allowed = False
@@ -158,7 +158,7 @@ def test_a_local_denial_stays_local_and_is_not_compared_on_every_probe() -> None
     assert network.sent[Compare] < network.sent[Digests] / 20
 
 
-def test_a_full_table_evicts_a_forgotten_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_table_evicts_a_forgotten_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HOSTS", 3)
     one, two = Network(2).machines
     for number, removals in ((10, 1), (11, 0), (12, 1), (13, 0), (14, 0)):

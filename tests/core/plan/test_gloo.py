@@ -1,4 +1,4 @@
-"""Order ``gloo`` in the plan: chunks, turns and spans, against a plain model of the ring."""
+"""Plans with order ``gloo``: chunk sizes, reduction order and spans, checked against a model of the ring."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from frogzmq.core.plan import LARGE_TENSOR_CHUNKS, make_hosts, make_plan, ring_c
 from frogzmq.types import Descriptor, Mode, OpKind, Order, PeerId, ReduceOp
 
 
-def test_chunks_as_gloo_cuts_them() -> None:
-    # Seen with torch 2.13: two segments a rank at least, a megabyte a segment at most, whole elements.
+def test_ring_chunk_sizes_match_gloo() -> None:
+    # Observed with torch 2.13: at least two segments per rank, at most 1 MiB each, and only whole elements.
     assert ring_chunk_nbytes(OpKind.ALL_REDUCE, 4, 4, 2) == 8
     assert ring_chunk_nbytes(OpKind.ALL_REDUCE, 4000, 4, 3) == 2 * 668
     assert ring_chunk_nbytes(OpKind.ALL_REDUCE, 20_000_000, 4, 2) == 10 * 1_000_000
@@ -20,39 +20,39 @@ def test_chunks_as_gloo_cuts_them() -> None:
 
 @st.composite
 def plans(draw):
-    world = draw(st.integers(1, 6))
-    places = {rank: PeerId(f"{draw(st.integers(0, 2)):016x}") for rank in range(world)}
+    world_size = draw(st.integers(1, 6))
+    peer_of_rank = {rank: PeerId(f"{draw(st.integers(0, 2)):016x}") for rank in range(world_size)}
     kind = draw(st.sampled_from([OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.REDUCE_SCATTER]))
     dtype, itemsize = draw(st.sampled_from([("float32", 4), ("float16", 2), ("float64", 8)]))
     splits: tuple[int, ...] = ()
     count = draw(st.integers(0, 3000))
     if kind == OpKind.REDUCE_SCATTER:
         if draw(st.booleans()):
-            splits = tuple(draw(st.lists(st.integers(0, 900), min_size=world, max_size=world)))
+            splits = tuple(draw(st.lists(st.integers(0, 900), min_size=world_size, max_size=world_size)))
             count = sum(splits)
         else:
-            count -= count % world
+            count -= count % world_size
         splits = splits if any(splits) else ()
-    root = draw(st.integers(0, world - 1)) if kind == OpKind.REDUCE else -1
+    root = draw(st.integers(0, world_size - 1)) if kind == OpKind.REDUCE else -1
     descriptor = Descriptor(kind, ReduceOp.SUM, dtype, (count,), root, splits)
     mode = draw(st.sampled_from([Mode.SHARD, Mode.FAITHFUL, Mode.AUTO]))
-    plan = make_plan(descriptor, make_hosts(places), mode, Order.GLOO, chunk_bytes=512, small_bytes=0)
-    return plan, itemsize, world
+    plan = make_plan(descriptor, make_hosts(peer_of_rank), mode, Order.GLOO, chunk_bytes=512, small_bytes=0)
+    return plan, itemsize, world_size
 
 
 @given(plans())
-def test_every_element_is_reduced_in_the_order_of_its_ring(made) -> None:
-    plan, itemsize, world = made
+def test_every_element_is_reduced_in_ring_order(case) -> None:
+    plan, itemsize, world_size = case
     descriptor = plan.descriptor
     blocks = [n * itemsize for n in descriptor.splits] or [descriptor.nbytes]
-    # What the ring does with the byte at an offset, worked out one by one.
+    # Compute the order in which the ring reduces the ranks, separately for each element's offset.
     expected: dict[int, list[int]] = {}
     base = 0
     for nbytes in blocks:
-        size = ring_chunk_nbytes(descriptor.kind, nbytes, itemsize, world)
+        size = ring_chunk_nbytes(descriptor.kind, nbytes, itemsize, world_size)
         for offset in range(0, nbytes, itemsize):
             chunk = offset // size
-            expected[base + offset] = [(chunk - 1 - step) % world for step in range(world)]
+            expected[base + offset] = [(chunk - 1 - step) % world_size for step in range(world_size)]
         base += nbytes
     seen: set[int] = set()
     for piece in range(plan.num_pieces):
@@ -67,6 +67,6 @@ def test_every_element_is_reduced_in_the_order_of_its_ring(made) -> None:
     assert len(seen) * itemsize == descriptor.nbytes
 
 
-def test_integers_need_no_ring() -> None:
+def test_integer_reductions_do_not_use_the_ring_order() -> None:
     descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "int64", (1000,))
     assert ring_ranges(descriptor, 3) == ()

@@ -1,4 +1,4 @@
-"""What must hold for every plan: all bytes, once, reduced from everything, handed to all who need them."""
+"""Invariants of all plans: each byte is covered once, reduced from all inputs and delivered where needed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def peer(number: int) -> PeerId:
 
 
 def hosts_of(*sizes: int) -> tuple[Machine, ...]:
-    """Machines with so many ranks each, ranks counted through."""
+    """Return machines with the given numbers of ranks, which are numbered consecutively."""
     owner = [machine for machine, size in enumerate(sizes) for _ in range(size)]
     return make_hosts({rank: peer(machine) for rank, machine in enumerate(owner)})
 
@@ -71,18 +71,18 @@ def test_pieces_cover_what_each_rank_reads_once(plan):
 
 
 @given(plans())
-def test_a_machine_makes_room_for_its_own_ranks_only(plan):
+def test_result_buffer_holds_only_the_results_of_local_ranks(plan):
     for index, host in enumerate(plan.hosts):
-        reads = {i for rank in host.ranks if (i := plan.interval(rank)) is not None}
-        room = plan.result_nbytes(index)
-        assert all(i.stop <= room for i in reads)
+        intervals = {i for rank in host.ranks if (i := plan.interval(rank)) is not None}
+        buffer_bytes = plan.result_nbytes(index)
+        assert all(i.stop <= buffer_bytes for i in intervals)
         if plan.layout is None or (plan.descriptor.kind == OpKind.SCATTER and index == plan.root_host):
-            continue  # there the result is the root's own contribution
-        assert room == sum(i.stop - i.start for i in reads)
+            continue  # On a scatter's root machine, the result buffer is the root's own contribution.
+        assert buffer_bytes == sum(i.stop - i.start for i in intervals)
 
 
 @given(plans((OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)))
-def test_dealt_out_spans_do_not_cross_borders_and_go_to_their_reader_alone(plan):
+def test_scattered_spans_stay_within_one_block_and_go_only_to_its_reader(plan):
     for part in plan.parts:
         ends = list(accumulate(plan.descriptor.block_sizes(part.ranks[0], plan.size)))
         for span in plan.part_spans[part.index]:
@@ -94,12 +94,12 @@ def test_dealt_out_spans_do_not_cross_borders_and_go_to_their_reader_alone(plan)
 
 
 @given(plans())
-def test_every_machine_hears_of_every_part_that_it_could_get_something_of(plan):
+def test_every_machine_receives_a_chunk_of_every_part_that_could_hold_data_for_it(plan):
     if plan.layout is None or plan.descriptor.kind == OpKind.GATHER:
         return
     for part, spans in enumerate(plan.part_spans):
-        heard = {h for span in spans for h in plan.reducers(plan.piece_of(part, span.index))}
-        assert heard == set(range(len(plan.hosts)))
+        recipients = {h for span in spans for h in plan.reducers(plan.piece_of(part, span.index))}
+        assert recipients == set(range(len(plan.hosts)))
 
 
 @given(plans())
@@ -115,18 +115,18 @@ def test_every_part_chunk_goes_into_exactly_one_piece(plan):
 @given(plans())
 def test_every_piece_reaches_every_machine_that_needs_it(plan):
     for piece in range(plan.num_pieces):
-        folders = plan.reducers(piece)
+        reducers = plan.reducers(piece)
         receivers = plan.receivers(piece)
-        assert folders
-        assert len({*folders, *receivers}) == len(folders) + len(receivers), "nobody gets it twice"
-        needy = {h for h in range(len(plan.hosts)) if plan.needs_result(h)}
-        assert needy <= {*folders, *receivers} or plan.layout is not None
+        assert reducers
+        assert len({*reducers, *receivers}) == len(reducers) + len(receivers), "no machine may get it twice"
+        need_result = {h for h in range(len(plan.hosts)) if plan.needs_result(h)}
+        assert need_result <= {*reducers, *receivers} or plan.layout is not None
         assert all(plan.needs_result(host) for host in receivers)
-        assert not receivers or plan.sender(piece) in folders
+        assert not receivers or plan.sender(piece) in reducers
 
 
 @given(plans())
-def test_parts_are_pushed_to_those_who_reduce_them_and_to_nobody_else(plan):
+def test_parts_are_sent_only_to_their_reducers(plan):
     for piece in range(plan.num_pieces):
         for part, span in plan.sources(piece):
             origin = plan.parts[part].host
@@ -137,7 +137,7 @@ def test_parts_are_pushed_to_those_who_reduce_them_and_to_nobody_else(plan):
 
 
 @given(plans())
-def test_parts_hold_every_rank_once_and_stay_on_their_machine(plan):
+def test_each_contributing_rank_is_in_one_part_on_its_own_machine(plan):
     ranks = [rank for part in plan.parts for rank in part.ranks]
     assert [part.index for part in plan.parts] == list(range(len(plan.parts)))
     if plan.descriptor.kind in (OpKind.BROADCAST, OpKind.SCATTER):
@@ -151,11 +151,11 @@ def test_parts_hold_every_rank_once_and_stay_on_their_machine(plan):
 
 
 @given(st.dictionaries(st.integers(0, 30), st.integers(0, 5).map(peer), min_size=1))
-def test_hosts_do_not_depend_on_the_order_of_the_members(places):
-    hosts = make_hosts(places)
-    assert hosts == make_hosts(dict(reversed(places.items())))
+def test_hosts_do_not_depend_on_the_order_of_the_members(peer_of_rank):
+    hosts = make_hosts(peer_of_rank)
+    assert hosts == make_hosts(dict(reversed(peer_of_rank.items())))
     assert [host.ranks[0] for host in hosts] == sorted(min(host.ranks) for host in hosts)
-    assert {rank: host.peer for host in hosts for rank in host.ranks} == places
+    assert {rank: host.peer for host in hosts for rank in host.ranks} == peer_of_rank
 
 
 @settings(max_examples=200)
@@ -164,13 +164,13 @@ def test_hosts_do_not_depend_on_the_order_of_the_members(places):
     st.lists(st.just(0.0) | st.floats(0, 1e6), min_size=1, max_size=6),
     st.integers(1, 5000),
 )
-def test_cut_keeps_to_shares_and_sizes(nbytes, shares, chunk):
+def test_split_spans_respects_the_shares_and_the_chunk_size(nbytes, shares, chunk):
     spans = split_spans(nbytes, range(len(shares)), shares, chunk)
     weights = shares if any(shares) else [1.0] * len(shares)
     for owner, weight in enumerate(weights):
         owned = sum(span.stop - span.start for span in spans if span.owner == owner)
         assert abs(owned - nbytes * weight / sum(weights)) <= (len(weights) + 1) * ALIGN
-        assert weight > 0 or owned == 0, "no share, no span"
+        assert weight > 0 or owned == 0, "a machine without a share must own no bytes"
     assert all(span.stop - span.start <= max(chunk, ALIGN) for span in spans)
     assert [span.start for span in spans] == [0, *(span.stop for span in spans[:-1])]
     assert spans[-1].stop == nbytes
@@ -180,30 +180,30 @@ def test_cut_keeps_to_shares_and_sizes(nbytes, shares, chunk):
 def test_owners_take_turns_along_a_tensor(nbytes, shares):
     spans = split_spans(nbytes, range(len(shares)), shares, 256 << 10, 64 << 10)
     turns = min(TARGET_TURNS, nbytes // ((64 << 10) * len(shares)))
-    wide = nbytes / max(turns, 1)  # a turn
+    turn_bytes = nbytes / max(turns, 1)  # The bytes in which every owner has one turn.
     for owner, weight in enumerate(shares):
-        part = weight / sum(shares)
+        fraction = weight / sum(shares)
         stops = [0, *(span.stop for span in spans if span.owner == owner), nbytes]
-        # An owner with so small a share that a turn is not worth a span waits until it is.
+        # An owner with a very small share skips turns until it has accumulated enough for a span.
         gap = max(b - a for a, b in pairwise(stops))
-        assert gap <= wide * (2 + 1 / (2 * part * len(shares))) + (len(shares) + 1) * ALIGN
+        assert gap <= turn_bytes * (2 + 1 / (2 * fraction * len(shares))) + (len(shares) + 1) * ALIGN
     bound = 2 * max(nbytes / (256 << 10) * max(shares) / sum(shares), TARGET_TURNS) * len(shares)
     assert len(spans) <= 2 * bound + len(shares)
 
 
-def test_chunks_are_of_full_size_where_turns_need_not_be_short():
+def test_chunks_have_full_size_unless_short_turns_are_needed():
     assert [span.stop - span.start for span in split_spans(4 << 20, [0, 1], [1, 1], 1 << 20)] == [1 << 20] * 4
     assert [span.stop - span.start for span in split_spans(3 << 20, [7], [1], 1 << 20, 1)] == [1 << 20] * 3
     assert len(split_spans(4 << 20, [0, 1], [1, 1], 1 << 20, 1 << 18)) == 16
 
 
-def test_owners_take_eight_turns_however_fast_their_lines():
+def test_owners_take_up_to_eight_turns_even_on_very_fast_links():
     for nbytes, turns in [(8 << 20, 8), (64 << 20, 8), (2 << 20, 4), (256 << 10, 1)]:
         spans = split_spans(nbytes, range(4), [1] * 4, 4 << 20, 1 << 30)
         assert [span.owner for span in spans] == [0, 1, 2, 3] * turns
 
 
-def test_no_bytes_are_still_one_span():
+def test_empty_tensor_has_one_empty_span():
     assert [(span.start, span.stop) for span in split_spans(0, [0, 1], [1, 1], 100)] == [(0, 0)]
 
 
@@ -221,14 +221,14 @@ def test_no_bytes_are_still_one_span():
         (OpKind.ALL_TO_ALL, 9, 1 << 20, Mode.FAITHFUL),
     ],
 )
-def test_auto_chooses_by_size_and_machines(kind, hosts, nbytes, expected):
+def test_auto_mode_depends_on_tensor_size_and_machine_count(kind, hosts, nbytes, expected):
     descriptor = Descriptor(kind, ReduceOp.NONE, "uint8", (nbytes,), 0)
     assert resolve_mode(descriptor, hosts, Mode.AUTO, 1000) == expected
     assert resolve_mode(descriptor, hosts, Mode.SHARD, 1000) == Mode.SHARD
     assert resolve_mode(descriptor, hosts, Mode.FAITHFUL, 1000) == Mode.FAITHFUL
 
 
-def test_machine_order_gives_one_part_a_machine():
+def test_machine_order_has_one_part_per_machine():
     plan = plan_of(sizes=(2, 3))
     assert [part.ranks for part in plan.parts] == [(0, 1), (2, 3, 4)]
     assert [part.ranks for part in plan_of(sizes=(2, 3), order=Order.RANK).parts] == [
@@ -238,7 +238,7 @@ def test_machine_order_gives_one_part_a_machine():
         (3,),
         (4,),
     ]
-    assert len(plan_of(sizes=(4,)).parts) == 4, "one machine folds its ranks in one level"
+    assert len(plan_of(sizes=(4,)).parts) == 4, "a single machine reduces its ranks in one level"
 
 
 def test_only_the_root_machine_gets_a_reduced_result():
@@ -251,18 +251,18 @@ def test_only_the_root_machine_gets_a_reduced_result():
 
 
 @pytest.mark.parametrize("root", [0, 1, 2])
-def test_broadcast_source_owns_nothing_in_shard(root):
+def test_broadcast_source_owns_no_shard(root):
     plan = plan_of(OpKind.BROADCAST, root=root, numel=6145)
     assert root not in {span.owner for span in plan.spans}
 
 
 @pytest.mark.parametrize("kind", [OpKind.BROADCAST, OpKind.REDUCE])
-def test_a_root_outside_the_group_is_named(kind):
+def test_root_outside_the_group_is_reported(kind):
     with pytest.raises(Mismatch, match=r"root 7: no such root rank .*\[0, 1, 2\]"):
         plan_of(kind, root=7)
 
 
-def test_all_gather_is_not_cut_by_owner():
+def test_all_gather_is_not_split_by_owner():
     plan = plan_of(OpKind.ALL_GATHER, numel=1000)
     assert len(plan.spans) == 1
     assert plan.result_nbytes(0) == 3000
@@ -270,7 +270,7 @@ def test_all_gather_is_not_cut_by_owner():
 
 @pytest.mark.parametrize("kind", [OpKind.ALL_REDUCE, OpKind.BROADCAST])
 @pytest.mark.parametrize("mode", [Mode.SHARD, Mode.FAITHFUL])
-def test_tensors_beyond_four_gib_are_cut_without_a_gap(kind, mode):
+def test_tensors_larger_than_four_gib_are_split_without_gaps(kind, mode):
     numel = (9 << 30) + 1
     root = 1 if kind == OpKind.BROADCAST else -1
     plan = plan_of(kind, numel=numel, mode=mode, root=root, chunk_bytes=1 << 20)

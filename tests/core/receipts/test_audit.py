@@ -1,4 +1,4 @@
-"""Testimonies of machines about one op: nobody is odd where all agree, and the right one where not."""
+"""Comparing the machines' digests for one operation finds the machine or rank that diverged, if any."""
 
 from __future__ import annotations
 
@@ -10,71 +10,80 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from frogzmq.core.collectives.receipts import OpDigests as Said
-from frogzmq.core.collectives.receipts import compare, describe, digest_parts, receipt_digest
+from frogzmq.core.collectives.receipts import OpDigests, compare, describe, digest_parts, receipt_digest
 from frogzmq.digests import CHUNK_BYTES, TensorHasher, digest_chunk, tensor_root
 from frogzmq.types import Digest
 
 
-def named(text: str) -> Digest:
+def digest_of(text: str) -> Digest:
     return digest_chunk(text.encode())
 
 
-OP = named("op")
-SUM = named("sum")
-PARTS = [named(text) for text in "abc"]
-CASE = (((0, 1), (2,), (3,)), 3)
-GOOD = {host: Said(OP, ((host, PARTS[host]),), digest_parts(PARTS), SUM) for host in range(3)}
+OP = digest_of("op")
+SUM = digest_of("sum")
+PARTS = [digest_of(text) for text in "abc"]
+PLACEMENT = (((0, 1), (2,), (3,)), 3)
+AGREEING = {host: OpDigests(OP, ((host, PARTS[host]),), digest_parts(PARTS), SUM) for host in range(3)}
 NAMES = ["machine ada (ranks 0, 1)", "machine bob (rank 2)", "machine cyd (rank 3)"]
 
 
-def test_all_agree() -> None:
-    assert compare(*CASE, GOOD) is None
-    assert compare(*CASE, {host: replace(each, all_parts=None) for host, each in GOOD.items()}) is None
+def test_no_divergence_if_all_machines_agree() -> None:
+    assert compare(*PLACEMENT, AGREEING) is None
+    assert (
+        compare(*PLACEMENT, {host: replace(digests, all_parts=None) for host, digests in AGREEING.items()})
+        is None
+    )
 
 
-def test_a_result_of_its_own_names_the_machine_and_its_ranks() -> None:
-    found = compare(*CASE, {**GOOD, 1: replace(GOOD[1], result=named("bad"))})
-    assert found is not None
-    assert (found.aspect, found.hosts, found.ranks, found.certain) == ("result", (1,), (2,), True)
-    assert describe(found, NAMES) == "machine bob (rank 2) has another result than it should"
+def test_divergent_result_is_attributed_to_its_machine_and_ranks() -> None:
+    divergence = compare(*PLACEMENT, {**AGREEING, 1: replace(AGREEING[1], result=digest_of("bad"))})
+    assert divergence is not None
+    assert (divergence.aspect, divergence.hosts, divergence.ranks, divergence.certain) == (
+        "result",
+        (1,),
+        (2,),
+        True,
+    )
+    assert describe(divergence, NAMES) == "machine bob (rank 2) has another result than it should"
 
 
-def test_a_rank_that_got_something_else_is_named_alone() -> None:
-    found = compare(*CASE, {**GOOD, 0: replace(GOOD[0], deviating_ranks=((1, named("bad")),))})
-    assert found is not None
-    assert (found.aspect, found.hosts, found.ranks) == ("rank", (), (1,))
-    assert "rank 1 got other bytes" in describe(found, NAMES)
+def test_rank_that_received_different_bytes_is_reported_without_its_machine() -> None:
+    divergence = compare(
+        *PLACEMENT, {**AGREEING, 0: replace(AGREEING[0], deviating_ranks=((1, digest_of("bad")),))}
+    )
+    assert divergence is not None
+    assert (divergence.aspect, divergence.hosts, divergence.ranks) == ("rank", (), (1,))
+    assert "rank 1 got other bytes" in describe(divergence, NAMES)
 
 
-def test_two_results_without_a_majority_name_both() -> None:
-    case = (((0,), (1,)), 2)
-    heard = {0: Said(OP, result=SUM), 1: Said(OP, result=named("bad"))}
-    found = compare(*case, heard)
-    assert found is not None
-    assert (found.ranks, found.certain) == ((0, 1), False)
-    assert "no majority" in describe(found, NAMES)
-    source = compare(*case, heard, source=1)
+def test_both_machines_are_reported_if_there_is_no_majority() -> None:
+    placement = (((0,), (1,)), 2)
+    reports = {0: OpDigests(OP, result=SUM), 1: OpDigests(OP, result=digest_of("bad"))}
+    divergence = compare(*placement, reports)
+    assert divergence is not None
+    assert (divergence.ranks, divergence.certain) == ((0, 1), False)
+    assert "no majority" in describe(divergence, NAMES)
+    source = compare(*placement, reports, source=1)
     assert source is not None
     assert (source.hosts, source.certain) == ((0,), True)
 
 
-def test_a_machine_whose_ranks_all_got_something_else_is_odd_itself() -> None:
-    """Its memory changed after the ranks had read it."""
-    case = (((0, 1, 2),), 3)
-    odd = tuple((rank, SUM) for rank in range(3))
-    found = compare(*case, {0: Said(OP, result=named("bad"), deviating_ranks=odd)})
-    assert found is not None
-    assert (found.aspect, found.hosts) == ("result", (0,))
+def test_machine_is_reported_if_all_of_its_ranks_disagree_with_it() -> None:
+    """This happens if the machine's copy of the result changes after the ranks have read it."""
+    placement = (((0, 1, 2),), 3)
+    deviating = tuple((rank, SUM) for rank in range(3))
+    divergence = compare(*placement, {0: OpDigests(OP, result=digest_of("bad"), deviating_ranks=deviating)})
+    assert divergence is not None
+    assert (divergence.aspect, divergence.hosts) == ("result", (0,))
 
 
-def test_golden_receipt() -> None:
-    """Receipts are compared between machines: a change is a new protocol version."""
+def test_receipt_digest_is_stable_and_depends_on_every_input() -> None:
+    """Machines compare receipts with each other, so changing this digest requires a new protocol version."""
     digest = receipt_digest(7, OP, PARTS, SUM)
     assert digest.hex() == "223196fd42add2e60756fe55de965c395315fc0cf4706f7883ddf3ddb11e1fbe"
     others = [
         (8, OP, PARTS, SUM),
-        (7, named("other"), PARTS, SUM),
+        (7, digest_of("other"), PARTS, SUM),
         (7, OP, PARTS[:2], SUM),
         (7, OP, PARTS, OP),
         (7, OP, [PARTS[0], OP, PARTS[2]], SUM),
@@ -82,26 +91,30 @@ def test_golden_receipt() -> None:
     assert len({digest, *(receipt_digest(*other) for other in others)}) == 6
 
 
-def test_who_reduced_other_contributions_than_were_given() -> None:
-    wrong = replace(GOOD[2], all_parts=digest_parts([named("A"), *PARTS[1:]]), result=named("bad"))
-    found = compare(*CASE, {**GOOD, 2: wrong})
-    assert found is not None
-    assert (found.aspect, found.hosts) == ("parts", (2,))
+def test_machine_that_reduced_the_wrong_contributions_is_reported() -> None:
+    wrong = replace(
+        AGREEING[2], all_parts=digest_parts([digest_of("A"), *PARTS[1:]]), result=digest_of("bad")
+    )
+    divergence = compare(*PLACEMENT, {**AGREEING, 2: wrong})
+    assert divergence is not None
+    assert (divergence.aspect, divergence.hosts) == ("parts", (2,))
 
 
 @given(st.integers(0, 2), st.sampled_from(["descriptor", "result"]))
-def test_one_of_three_is_always_found(host: int, field: str) -> None:
-    found = compare(*CASE, {**GOOD, host: replace(GOOD[host], **{field: named("other")})})
-    assert found is not None
-    assert found.aspect == field
-    assert found.hosts == (host,)
+def test_one_divergent_machine_among_three_is_always_identified(host: int, field: str) -> None:
+    divergence = compare(
+        *PLACEMENT, {**AGREEING, host: replace(AGREEING[host], **{field: digest_of("other")})}
+    )
+    assert divergence is not None
+    assert divergence.aspect == field
+    assert divergence.hosts == (host,)
 
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES])
-def test_a_tally_is_the_root_of_the_whole_however_it_is_cut(size: int) -> None:
+def test_incremental_hash_equals_the_tensor_root_however_the_data_is_split(size: int) -> None:
     data = np.random.default_rng(size).integers(0, 256, size, np.uint8)
-    cuts = sorted({0, size, size // 3, min(size, CHUNK_BYTES), size - size // 7})
-    tally = TensorHasher()
-    for start, stop in pairwise(cuts):
-        tally.feed(data[start:stop])
-    assert tally.root() == tensor_root(data)
+    boundaries = sorted({0, size, size // 3, min(size, CHUNK_BYTES), size - size // 7})
+    hasher = TensorHasher()
+    for start, stop in pairwise(boundaries):
+        hasher.feed(data[start:stop])
+    assert hasher.root() == tensor_root(data)
