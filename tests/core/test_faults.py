@@ -100,7 +100,7 @@ def test_aborted_group_keeps_its_buffers_until_its_ranks_have_left(
 ) -> None:
     broken = form_single_rank_group(core, "ab" * 16, "bad")
     healthy = form_single_rank_group(core, "cd" * 16, "well")
-    monkeypatch.setattr(core.groups[broken], "left", raise_bug)
+    monkeypatch.setattr(core.groups[broken], "on_rank_left", raise_bug)
     effects = core.handle_internal_error(JoinGroup.model_construct(gid=broken.hex()), KeyError("bug"), 0.0)
     (failed,) = [effect for effect in effects if isinstance(effect, Fail)]
     assert (failed.gid, failed.code) == (broken, "InternalError")

@@ -294,7 +294,8 @@ def test_corrupted_chunk_is_repaired_twice_and_then_reported() -> None:
         while any(target == 0 for _, target, _ in net.in_flight):
             net.deliver(next(i for i, (_, target, _) in enumerate(net.in_flight) if target == 0))
     assert (
-        "IntegrityError: a chunk of message 1 from rank 0 to rank 1 arrived damaged 3 times" in net.errors[1]
+        "IntegrityError: A chunk of message 1 from rank 0 to rank 1 arrived corrupted 3 times"
+        in net.errors[1]
     )
     assert "machine m0 (rank 0)" in net.errors[1]
 

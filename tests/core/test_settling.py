@@ -54,7 +54,7 @@ def test_machine_with_a_different_plan_version_is_rejected_immediately() -> None
         effects += core.handle(Received(PeerId(b.peer), b.instance, b"route", message), 0.1)
     (failed,) = [effect for effect in effects if isinstance(effect, Fail)]
     assert failed.code == "Mismatch"
-    assert "all machines the same release" in failed.text
+    assert "Install the same frogzmq release on all machines" in failed.text
 
 
 def test_group_does_not_form_until_the_outbound_connection_is_up() -> None:

@@ -40,12 +40,12 @@ def path(route: Route, rtt_ms: float, measured: float = 0.0, *, relayed: bool = 
         (path(WIFI, 3), path(INTERNET, 25), "on the same network"),
         (path(CABLE, 0.3), path(WIFI, 3), "eth0 is faster than wlan0"),
         (path(FAST_CABLE, 0.1), path(CABLE, 0.3), "eth1 is faster than eth0"),
-        (path(TAILSCALE, 4), path(INTERNET, 31), "4 ms instead of 31 ms by H"),
-        (path(INTERNET, 30), path(TAILSCALE, 120), "30 ms instead of 120 ms by H"),
+        (path(TAILSCALE, 4), path(INTERNET, 31), "RTT 4 ms instead of 31 ms via H"),
+        (path(INTERNET, 30), path(TAILSCALE, 120), "RTT 30 ms instead of 120 ms via H"),
         (path(INTERNET, 30), path(Route(), 45, relayed=True), "eth0 is faster than H"),
-        (path(EMULATED, 0.6), path(EMULATED_VPN, 30), "0.6 ms instead of 30 ms by H"),
+        (path(EMULATED, 0.6), path(EMULATED_VPN, 30), "RTT 0.6 ms instead of 30 ms via H"),
         (path(BRIDGE, 0.05), path(INTERNET, 0.1), "on the same network"),
-        (path(WIFI, 2, 2e8), path(CABLE, 3, 3e7), "200 Mbit/s instead of 30 by H"),
+        (path(WIFI, 2, 2e8), path(CABLE, 3, 3e7), "200 Mbit/s instead of 30 via H"),
     ],
     ids=[
         "LAN and Tailscale over it",
@@ -189,7 +189,7 @@ def test_traffic_moves_from_a_slow_path_to_a_fast_one_and_stays_there() -> None:
     assert sim.status["endpoint"] == VPN
     sim.run(5.0)
     assert sim.status["endpoint"] == LAN
-    assert sim.status["why"] == "0.6 ms instead of 30 ms by 100.64.0.2"
+    assert sim.status["why"] == "RTT 0.6 ms instead of 30 ms via 100.64.0.2"
     sim.run(1000.0)
     assert [type(notice) for notice in sim.notices] == [PeerUp, PeerUp]
     assert len(sim.open) == 1
@@ -216,7 +216,7 @@ def test_fails_over_to_another_path_and_returns_when_the_better_one_recovers() -
     del sim.rtts[LAN]
     sim.run(15.0)
     assert sim.status["endpoint"] == VPN
-    assert sim.status["why"] == "192.168.1.2 fell silent"
+    assert sim.status["why"] == "192.168.1.2 stopped responding"
     sim.rtts[LAN] = 0.0003
     sim.run(60.0)
     assert sim.status["endpoint"] == LAN
@@ -258,7 +258,7 @@ def test_address_that_refuses_connections_does_not_change_the_path() -> None:
     sim.apply_effects(sim.alice.handle(LinkDown(name, "connection refused"), sim.now))
     sim.run(300.0)
     assert sim.status["endpoint"] == VPN
-    assert sim.status["why"] == "the only address that answers"
+    assert sim.status["why"] == "the only address that responds"
     assert sim.status["state"] == "up"
     assert 3 <= len(sim.dials) <= 12
 

@@ -204,7 +204,7 @@ def test_unreachable_error_reports_the_direction_and_the_outcome_for_each_addres
     assert "alice -> bob" in reason
     assert "tcp://10.0.0.2:7000: connection refused" in reason
     assert "tcp://192.168.0.2:7000: no connection in time" in reason
-    assert "nothing came from it to us" in reason
+    assert "No connection arrived from it either" in reason
     assert not alice.is_up(BOB_ID)
 
 
@@ -215,14 +215,17 @@ def test_unreachable_error_reports_if_only_the_outbound_direction_is_blocked():
     assert out == [ReplyOn(b"r", Welcome(who=ALICE))]
     downs = of_type(advance(alice, 1.0, 21.0), PeerDown)
     assert len(downs) == 1
-    assert "only the way from here to there is blocked" in downs[0].reason
+    assert "only the outbound direction is blocked" in downs[0].reason
 
 
 def test_peer_without_addresses_gets_time_to_connect_inbound():
     alice = table()
     assert alice.connect_for_job(identity(2, "bob", endpoints=[]), 0.0) == []
     out = of_type(advance(alice, 0.0, 21.0), PeerDown)
-    assert "no address that alice can dial, and has not called in 20.0 s" in out[0].reason
+    assert (
+        "no address that alice can connect to (alice -> bob), and no connection from it arrived in 20.0 s"
+        in out[0].reason
+    )
 
 
 def test_address_that_reaches_a_different_peer_is_rejected():
@@ -232,7 +235,7 @@ def test_address_that_reaches_a_different_peer_is_rejected():
     out = alice.handle(LinkReceived(BOB_ENDPOINT, Welcome(who=identity(3, "carol"))), 0.1)
     assert not of_type(out, PeerUp)
     assert Hangup(BOB_ENDPOINT) in out
-    assert "answered by carol" in str(alice.snapshot(0.1)[0]["tried"])
+    assert "reached carol (0000000000000003) instead of bob" in str(alice.snapshot(0.1)[0]["tried"])
 
 
 def test_address_that_reaches_this_peer_itself_is_not_dialed_again():
@@ -250,7 +253,7 @@ def test_unresponsive_peer_is_first_marked_slow_and_then_down():
     assert alice.snapshot(14.9)[0]["state"] == "slow"
     assert alice.is_up(BOB_ID)
     downs = of_type(advance(alice, 14.9, 15.1), PeerDown)
-    assert "nothing heard for 15.0 s" in downs[0].reason
+    assert "nothing was received for 15.0 s" in downs[0].reason
     assert not alice.is_up(BOB_ID)
 
 
@@ -319,7 +322,8 @@ def test_peer_is_down_if_its_connection_stays_closed():
     downs = of_type(advance(alice, 1.0, 3.6), PeerDown)
     assert len(downs) == 1
     assert (
-        "connection to tcp://10.0.0.2:7000 closed 2.5 s ago (connection lost); it is not" in downs[0].reason
+        "connection to tcp://10.0.0.2:7000 closed 2.5 s ago (connection lost); it has not come back"
+        in downs[0].reason
     )
     assert "bob" in downs[0].reason
 
@@ -331,7 +335,7 @@ def test_peer_is_down_immediately_if_reconnecting_is_refused():
         alice.handle(LinkDown(BOB_ENDPOINT, "cannot connect: connection refused"), 1.1), PeerDown
     )
     assert "closed 0.1 s ago" in down.reason
-    assert "nobody listens there any more" in down.reason
+    assert "nothing is listening there anymore" in down.reason
 
 
 def test_restart_is_distinguished_from_a_reconnect():
@@ -801,13 +805,13 @@ def test_link_to_an_active_relay_is_kept_like_a_link_that_a_job_uses():
     assert alice.is_relaying(BOB_ID)
     out = advance(alice, 1.0, 9.0)
     assert of_type(out, Dial)
-    assert not of_type(alice.mark_failed(BOB_ID, "no answer", 9.0), PeerDown)
+    assert not of_type(alice.mark_failed(BOB_ID, "no response", 9.0), PeerDown)
     alice.handle(LinkReceived(BOB_ENDPOINT, Pong(nonce=1, sent=0.0)), 9.1)
     for second in range(10, 40):
         advance(alice, second, second + 0.9)
         alice.on_traffic(BOB_ID, second + 0.9)
     assert not alice.is_relaying(BOB_ID)
-    assert of_type(alice.mark_failed(BOB_ID, "no answer", 41.0), PeerDown)
+    assert of_type(alice.mark_failed(BOB_ID, "no response", 41.0), PeerDown)
 
 
 def test_send_progress_keeps_a_link_that_returns_no_pongs():

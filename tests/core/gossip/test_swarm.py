@@ -25,7 +25,7 @@ def test_all_members_detect_an_unresponsive_machine_within_ten_seconds_without_f
     departed = swarm.notices(MemberDeparted)
     assert {notice.peer for notice in departed} == {swarm.nodes[7].peer}
     assert len(departed) == 59
-    assert all("no answer (says node" in notice.reason for notice in departed)
+    assert all("no response (reported by node" in notice.reason for notice in departed)
     assert swarm.has_converged()
     swarm.check()
 
@@ -91,7 +91,7 @@ def test_all_members_recognize_a_restart_and_see_the_member_rejoin() -> None:
         if notice == MemberJoined(node.peer, notice[1])
     ]
     assert sorted(saw_rejoin) == [index for index in range(20) if index != 3]
-    assert {notice.reason for notice in swarm.notices(MemberDeparted)} == {"it was started again"}
+    assert {notice.reason for notice in swarm.notices(MemberDeparted)} == {"it restarted"}
 
 
 def test_join_notices_for_a_flapping_member_are_damped() -> None:

@@ -247,7 +247,7 @@ def test_only_the_root_machine_gets_a_reduced_result():
     assert [plan.needs_result(host) for host in range(3)] == [False, True, False]
     assert {plan.receivers(piece) for piece in range(plan.num_pieces)} == {(), (1,)}
     faithful = plan_of(OpKind.REDUCE, sizes=(1, 2, 1), root=2, mode=Mode.FAITHFUL)
-    assert {faithful.reducers(piece) for piece in range(faithful.pieces)} == {(1,)}
+    assert {faithful.reducers(piece) for piece in range(faithful.num_pieces)} == {(1,)}
 
 
 @pytest.mark.parametrize("root", [0, 1, 2])
@@ -258,7 +258,7 @@ def test_broadcast_source_owns_no_shard(root):
 
 @pytest.mark.parametrize("kind", [OpKind.BROADCAST, OpKind.REDUCE])
 def test_root_outside_the_group_is_reported(kind):
-    with pytest.raises(Mismatch, match=r"root 7: no such root rank .*\[0, 1, 2\]"):
+    with pytest.raises(Mismatch, match=r"root 7: The root is not one of this group's ranks \[0, 1, 2\]"):
         plan_of(kind, root=7)
 
 

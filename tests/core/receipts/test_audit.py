@@ -44,7 +44,7 @@ def test_divergent_result_is_attributed_to_its_machine_and_ranks() -> None:
         (2,),
         True,
     )
-    assert describe(divergence, NAMES) == "machine bob (rank 2) has another result than it should"
+    assert describe(divergence, NAMES) == "machine bob (rank 2) has an incorrect result"
 
 
 def test_rank_that_received_different_bytes_is_reported_without_its_machine() -> None:
@@ -53,7 +53,7 @@ def test_rank_that_received_different_bytes_is_reported_without_its_machine() ->
     )
     assert divergence is not None
     assert (divergence.aspect, divergence.hosts, divergence.ranks) == ("rank", (), (1,))
-    assert "rank 1 got other bytes" in describe(divergence, NAMES)
+    assert "the bytes received by rank 1 differ" in describe(divergence, NAMES)
 
 
 def test_both_machines_are_reported_if_there_is_no_majority() -> None:
