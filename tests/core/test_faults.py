@@ -59,7 +59,7 @@ def test_internal_error_in_a_job_disconnects_only_its_participants(
     (fault,) = faults(core.handle(JobClosed(ConnId(1), False, "killed"), 0.1))
     assert fault.conns == (1,)
     assert [participant.conn for participant in core.jobs.participants.values()] == [2, 3]
-    message = type("Odd", (), {"job": "bad"})()
+    message = type("FakeJobMessage", (), {"job": "bad"})()
     (fault,) = faults(
         core.handle_internal_error(Received(PeerId("b"), "1", b"", message), KeyError("bug"), 0.2)
     )
@@ -77,7 +77,7 @@ def test_timer_that_always_raises_is_retried_with_backoff_and_does_not_block_gro
         now = max(now, core.deadline)
         num_faults += len(faults(core.handle(Tick(), now)))
     assert 5 <= num_faults <= 10 / ERROR_BACKOFF_S + 1
-    form_single_rank_group(core, "ab" * 16, "well")
+    form_single_rank_group(core, "ab" * 16, "healthy")
 
 
 def test_internal_error_for_one_failed_peer_does_not_hide_other_failures(
@@ -98,8 +98,8 @@ def test_internal_error_for_one_failed_peer_does_not_hide_other_failures(
 def test_aborted_group_keeps_its_buffers_until_its_ranks_have_left(
     core: PeerCore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    broken = form_single_rank_group(core, "ab" * 16, "bad")
-    healthy = form_single_rank_group(core, "cd" * 16, "well")
+    broken = form_single_rank_group(core, "ab" * 16, "broken")
+    healthy = form_single_rank_group(core, "cd" * 16, "healthy")
     monkeypatch.setattr(core.groups[broken], "on_rank_left", raise_bug)
     effects = core.handle_internal_error(JoinGroup.model_construct(gid=broken.hex()), KeyError("bug"), 0.0)
     (failed,) = [effect for effect in effects if isinstance(effect, Fail)]
@@ -111,7 +111,7 @@ def test_aborted_group_keeps_its_buffers_until_its_ranks_have_left(
 
 
 def test_malformed_message_is_counted_against_its_sender_and_is_not_an_internal_error(core: PeerCore) -> None:
-    gid = form_single_rank_group(core, "ab" * 16, "well")
+    gid = form_single_rank_group(core, "ab" * 16, "healthy")
     core.groups[gid].host_of[PeerId("b")] = 0
     message = OpDescriptor(gid=gid.hex(), seq=1, rank=0, descriptor="no descriptor")
     assert core.handle(Received(PeerId("b"), "1", b"", message), 0.0) == []

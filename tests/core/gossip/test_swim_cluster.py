@@ -201,15 +201,15 @@ def test_distant_members_are_measured_although_their_first_ack_is_late() -> None
 def test_new_member_requests_identities_from_several_members() -> None:
     """If many members start at once, the few that a new member monitors may not know the identities."""
 
-    def observer(peer: PeerId) -> Identity:
-        return Identity(peer=peer, instance="1", name="somebody", endpoints=[])
+    def identity_of(peer: PeerId) -> Identity:
+        return Identity(peer=peer, instance="1", name="member", endpoints=[])
 
     peers = [PeerId(f"{number:016x}") for number in range(200)]
-    swim = Swim(observer(peers[0]), first_incarnation(1_700_000_000_000), random.Random(1))
+    swim = Swim(identity_of(peers[0]), first_incarnation(1_700_000_000_000), random.Random(1))
     swim.start(0.0)
     incarnation = first_incarnation(1_700_000_000_001)
     for peer in peers[1:30]:
-        swim.on_connected(observer(peer), incarnation, 0.0)
+        swim.on_connected(identity_of(peer), incarnation, 0.0)
     departed = peers[10:30]
     swim.receive(peers[1], News(rows=[(peer, incarnation, DEAD, peer, "killed") for peer in departed]), 0.0)
     swim.receive(peers[1], News(rows=[(peer, incarnation, ALIVE, peer, "") for peer in peers[30:]]), 0.0)
