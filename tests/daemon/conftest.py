@@ -11,6 +11,6 @@ from support.fleet import Fleet
 
 @pytest.fixture
 def fleet(tmp_path: Path) -> Iterator[Fleet]:
-    """Real peers below the test's folder; none is left at its end."""
+    """A fleet of real peers in the test's temporary directory. All are stopped after the test."""
     with Fleet(tmp_path) as fleet:
         yield fleet

@@ -1,4 +1,4 @@
-"""The worker pool: order, outcomes, errors, end."""
+"""The worker thread pool: ordering, results, exceptions and shutdown."""
 
 from __future__ import annotations
 
@@ -24,26 +24,26 @@ WAIT_S = 10.0
 
 
 def collect(workers: WorkerThreads, count: int) -> list[Outcome]:
-    """Wait for ``count`` outcomes as the loop does: by the descriptor."""
+    """Wait for ``count`` outcomes by polling the pool's file descriptor, as the event loop does."""
     poller = select.poll()
     poller.register(workers.fd, select.POLLIN)
     outcomes: list[Outcome] = []
     while len(outcomes) < count:
-        assert poller.poll(WAIT_S * 1000), f"only {len(outcomes)} of {count} outcomes came"
+        assert poller.poll(WAIT_S * 1000), f"only {len(outcomes)} of {count} outcomes arrived"
         outcomes += workers.finished()
     return outcomes
 
 
-def test_what_is_done_is_handed_over_in_small_numbers() -> None:
+def test_outcomes_are_returned_in_bounded_batches() -> None:
     workers = WorkerThreads(1)
     for number in range(3 * MAX_OUTCOMES_PER_POLL):
         workers.post_result(number, None)
     poller = select.poll()
     poller.register(workers.fd, select.POLLIN)
-    for turn in range(3):
-        assert poller.poll(0), "what is left wakes the loop again"
+    for batch in range(3):
+        assert poller.poll(0), "remaining outcomes must wake the event loop again"
         assert [o.tag for o in workers.finished()] == list(
-            range(turn * MAX_OUTCOMES_PER_POLL, (turn + 1) * MAX_OUTCOMES_PER_POLL)
+            range(batch * MAX_OUTCOMES_PER_POLL, (batch + 1) * MAX_OUTCOMES_PER_POLL)
         )
     assert workers.finished() == []
     assert workers.close()
@@ -68,7 +68,7 @@ def test_every_task_has_one_outcome() -> None:
     assert workers.close()
 
 
-def test_lower_numbers_go_first_and_equal_ones_in_order(single: WorkerThreads) -> None:
+def test_tasks_run_by_priority_then_in_submission_order(single: WorkerThreads) -> None:
     gate = threading.Event()
     single.submit(0, "first", gate.wait)
     while single.num_queued:
@@ -79,7 +79,7 @@ def test_lower_numbers_go_first_and_equal_ones_in_order(single: WorkerThreads) -
     assert [o.tag for o in collect(single, 6)] == ["first", "a", "b", "c", "e", "f"]
 
 
-def test_what_a_task_raises_is_its_outcome_and_the_thread_goes_on(single: WorkerThreads) -> None:
+def test_exception_becomes_the_outcome_and_the_thread_survives(single: WorkerThreads) -> None:
     single.submit(1, "bad", lambda: 1 // 0)
     single.submit(2, "good", lambda: 7)
     bad, good = collect(single, 2)
@@ -87,7 +87,7 @@ def test_what_a_task_raises_is_its_outcome_and_the_thread_goes_on(single: Worker
     assert (good.value, good.error) == (7, None)
 
 
-def test_close_drops_what_waits_and_tells_of_a_task_that_hangs() -> None:
+def test_close_drops_queued_tasks_and_reports_a_hung_task() -> None:
     gate = threading.Event()
     workers = WorkerThreads(1)
     ran: list[int] = []
@@ -102,7 +102,7 @@ def test_close_drops_what_waits_and_tells_of_a_task_that_hangs() -> None:
 
 
 @pytest.mark.parametrize(
-    ("cores", "wanted", "threads", "worth"),
+    ("cores", "configured", "threads", "threshold_bytes"),
     [
         (1, 0, 1, FEW_CORES_OFFLOAD_THRESHOLD_BYTES),
         (2, 0, 2, FEW_CORES_OFFLOAD_THRESHOLD_BYTES),
@@ -111,16 +111,16 @@ def test_close_drops_what_waits_and_tells_of_a_task_that_hangs() -> None:
         (2, 5, 5, OFFLOAD_THRESHOLD_BYTES),
     ],
 )
-def test_where_all_cores_are_busy_only_large_work_is_handed_over(
-    cores: int, wanted: int, threads: int, worth: int
+def test_machines_with_few_cores_offload_only_large_tasks(
+    cores: int, configured: int, threads: int, threshold_bytes: int
 ) -> None:
-    workers = WorkerThreads.for_machine(cores, wanted)
-    assert (workers.size, workers.offload_threshold_bytes) == (threads, worth)
+    workers = WorkerThreads.for_machine(cores, configured)
+    assert (workers.size, workers.offload_threshold_bytes) == (threads, threshold_bytes)
     assert workers.close()
 
 
 @pytest.mark.parametrize("mode", [Mode.FAITHFUL, Mode.SHARD])
-def test_peers_give_work_to_the_threads_they_were_told_to_have(fleet: Fleet, mode: Mode) -> None:
+def test_peers_offload_work_to_the_configured_worker_threads(fleet: Fleet, mode: Mode) -> None:
     peers = [fleet.start(config="workers = 2") for _ in range(2)]
     data = np.arange(1_500_000, dtype=np.float32)
     fabric = ZmqFabric([0, 0, 1, 1], mode, Order.MACHINE, peers)

@@ -1,4 +1,4 @@
-"""The network sides of two peers in one process, joined by a real encrypted link, without cores."""
+"""Runs the transports of two peers in one process, without their cores, over a real encrypted link."""
 
 from __future__ import annotations
 
@@ -25,86 +25,89 @@ WAIT_S = 30.0
 
 
 def free_port(host: str) -> int:
-    """A port of ``host`` that nobody has."""
+    """Return an unused TCP port on ``host``."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family) as sock:
         sock.bind((host, 0))
         return int(sock.getsockname()[1])
 
 
-class End:
-    """One machine; ``heard`` and ``chunks`` are what came. It answers Hello with Welcome, and no more."""
+class Node:
+    """The transport of one peer. It answers ``Hello`` with ``Welcome`` and sends nothing else by itself.
 
-    def __init__(self, folder: Path, host: str = "127.0.0.1", port: int = 0) -> None:
+    Incoming messages are collected in ``received``, and incoming chunks in ``chunks``.
+    """
+
+    def __init__(self, directory: Path, host: str = "127.0.0.1", port: int = 0) -> None:
         public, secret = zmq.curve_keypair()
         peer = peer_id_of(public.decode())
         settings = TransportSettings(host, port, pub_port=free_port(host), aes_chunks=False)
         self.epoll = select.epoll()
         self.workers = WorkerThreads(1)
-        folder.mkdir(exist_ok=True)
-        caller = Credentials(peer, "1-x", public, secret)
-        self.fabric = Transport(caller, settings, Counters(), self.epoll, folder, self.workers)
-        self.fabric.frames.sink = self._sink
-        self.fabric.frames.on_chunk = self._chunk
-        self.at = tcp_endpoint(host, self.fabric.listener.port)
-        pub = tcp_endpoint(host, self.fabric.listener.pub_port)
+        directory.mkdir(exist_ok=True)
+        credentials = Credentials(peer, "1-x", public, secret)
+        self.transport = Transport(credentials, settings, Counters(), self.epoll, directory, self.workers)
+        self.transport.frames.sink = self._on_event
+        self.transport.frames.on_chunk = self._on_chunk
+        self.endpoint = tcp_endpoint(host, self.transport.listener.port)
+        pub = tcp_endpoint(host, self.transport.listener.pub_port)
         self.who = Identity(
             peer=peer,
             instance="1-x",
-            name=folder.name,
-            endpoints=[self.at],
+            name=directory.name,
+            endpoints=[self.endpoint],
             pub_endpoints=[pub],
             key=public.decode(),
         )
         self.events: list[Event] = []
-        self.heard: list[Message] = []
+        self.received: list[Message] = []
         self.chunks: list[tuple[ChunkHeader, bytes]] = []
 
-    def _sink(self, event: Event) -> None:
+    def _on_event(self, event: Event) -> None:
         self.events.append(event)
         if isinstance(event, LinkUp):
-            self.fabric.send_link(event.endpoint, Hello(who=self.who))
+            self.transport.send_link(event.endpoint, Hello(who=self.who))
         elif isinstance(event, Received):
-            self.heard.append(event.message)
+            self.received.append(event.message)
             if isinstance(event.message, Hello):
-                self.fabric.reply(event.route, Welcome(who=self.who))
+                self.transport.reply(event.route, Welcome(who=self.who))
 
-    def _chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
+    def _on_chunk(self, peer: PeerId, header: ChunkHeader, payload: memoryview) -> None:
         self.chunks.append((header, bytes(payload)))
 
-    def turn(self, timeout: float = 0.01) -> None:
-        """Read what has come."""
+    def poll(self, timeout: float = 0.01) -> None:
+        """Process pending socket events and finished worker tasks."""
         for fd, _ in self.epoll.poll(timeout):
-            self.fabric.sockets.mark_ready(fd)
-        self.fabric.sockets.drain()
+            self.transport.sockets.mark_ready(fd)
+        self.transport.sockets.drain()
         for (done, subject), value, _ in self.workers.finished():
             done(subject, value)
 
     def welcomed(self) -> list[Identity]:
-        """Who has answered us."""
-        said = [event.message for event in self.events if isinstance(event, LinkReceived)]
-        return [message.who for message in said if isinstance(message, Welcome)]
+        """Return the identities of the peers that have sent a ``Welcome``."""
+        messages = [event.message for event in self.events if isinstance(event, LinkReceived)]
+        return [message.who for message in messages if isinstance(message, Welcome)]
 
     def close(self) -> None:
-        """Release everything."""
+        """Stop the worker threads and close all sockets."""
         self.workers.close()
-        self.fabric.close()
+        self.transport.close()
         self.epoll.close()
 
 
-def until(done: Callable[[], object], *ends: End) -> None:
-    """Let these machines work until ``done`` says so."""
-    late = time.monotonic() + WAIT_S
+def poll_until(done: Callable[[], object], *nodes: Node) -> None:
+    """Poll the given nodes until ``done()`` is true."""
+    deadline = time.monotonic() + WAIT_S
     while not done():
-        assert time.monotonic() < late, [end.events[-5:] for end in ends]
-        for end in ends:
-            end.turn()
+        assert time.monotonic() < deadline, [node.events[-5:] for node in nodes]
+        for node in nodes:
+            node.poll()
 
 
-def join(one: End, two: End, endpoint: str = "", pub: str = "") -> None:
-    """Have ``one`` dial ``two`` and hear its announcements."""
-    endpoint = endpoint or two.at
-    two.fabric.allow_list.allow(one.who.key)
-    one.fabric.dial(endpoint, two.who.key)
-    until(one.welcomed, one, two)
-    one.fabric.attach(two.who.peer, endpoint, pub or two.who.pub_endpoints[0])
+def connect_nodes(one: Node, two: Node, endpoint: str = "", pub: str = "") -> None:
+    """Connect ``one`` to ``two`` and subscribe it to the announcements of ``two``."""
+    endpoint = endpoint or two.endpoint
+    two.transport.allow_list.allow(one.who.key)
+    one.transport.dial(endpoint, two.who.key)
+    poll_until(one.welcomed, one, two)
+    one.transport.attach(two.who.peer, endpoint, pub or two.who.pub_endpoints[0])

@@ -1,7 +1,7 @@
-"""A peer for one machine in one thread: enough to test the client without the daemon.
+"""A fake single-machine peer that runs in one thread, for testing the client without the daemon.
 
-Reduces with numpy in rank order when all ranks have given everything. ``hold`` keeps results back,
-``kill`` drops all connections.
+It reduces with NumPy in rank order once all contributions are complete. Set ``hold`` to withhold results, and
+call ``kill`` to drop all connections.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from frogzmq.wire import local as w
 from frogzmq.wire.messages import PROTOCOL, Identity, JoinGroup, Member, decode_descriptor
 
 ARENA_BYTES = 1 << 30
-FOLDS = {
+REDUCE_FUNCTIONS = {
     ReduceOp.SUM: np.add,
     ReduceOp.PRODUCT: np.multiply,
     ReduceOp.MIN: np.minimum,
@@ -34,7 +34,7 @@ IDENTITY = Identity(peer="ab" * 8, instance="i", name="fake", endpoints=["tcp://
 
 
 def join_request(rank: int, size: int, gid: str = "0" * 32, timeout_s: float = 20.0) -> JoinGroup:
-    """What a rank of a group on this one machine sends."""
+    """Build the join request of one rank in a single-machine group."""
     members = [Member(rank=r, pid=1000 + r, host="fake", who=IDENTITY) for r in range(size)]
     return JoinGroup(
         gid=gid, job="", name="test", rank=rank, size=size, timeout_s=timeout_s, options={}, members=members
@@ -50,22 +50,22 @@ class _Op:
 
 
 class FakePeer:
-    """Listens in ``folder``; use as a context manager."""
+    """A fake peer that listens in ``directory``. Use it as a context manager."""
 
-    def __init__(self, folder: Path, *, max_lease: int = ARENA_BYTES) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, *, max_lease: int = ARENA_BYTES) -> None:
+        self.directory = directory
         self.max_lease = max_lease
         self.hold = False
         self.explanation = ""
         self.log: list[object] = []
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.sock.bind(os.fspath(folder / "peer.sock"))
+        self.sock.bind(os.fspath(directory / "peer.sock"))
         self.sock.listen(64)
-        self.path = folder / "arena.0"
+        self.path = directory / "arena.0"
         with open(self.path, "wb") as file:
             file.truncate(ARENA_BYTES)
         self.arena = np.memmap(self.path, np.uint8, "r+")
-        self.top = 0
+        self.next_offset = 0
         self.leased = 0
         self.sizes: dict[int, int] = {}
         self.free: dict[int, list[int]] = {}
@@ -94,10 +94,10 @@ class FakePeer:
             conn.close()
         self.conns.clear()
         self.selector.close()
-        (self.folder / "peer.sock").unlink(missing_ok=True)
+        (self.directory / "peer.sock").unlink(missing_ok=True)
 
     def said(self, kind: type) -> list:
-        """Messages of one kind that arrived; waits a little for the first."""
+        """Return the received messages of one type, waiting up to five seconds for the first."""
         deadline = time.monotonic() + 5
         while time.monotonic() < deadline and not any(type(m) is kind for m in self.log):
             time.sleep(0.01)
@@ -105,16 +105,16 @@ class FakePeer:
         return [message for message in self.log if type(message) is kind]
 
     def release(self) -> None:
-        """Let go of what ``hold`` kept back."""
+        """Deliver the results that ``hold`` has withheld."""
         self.hold = False
         for gid, seq in self.held:
             self._finish(gid, seq)
         self.held.clear()
 
     def fail(self, seq: int, code: str, text: str) -> None:
-        """Fail every group from ``seq`` on."""
+        """Fail every group, starting at operation ``seq``."""
         for (conn, handle), _ in list(self.joins.items()):
-            self._json(conn, w.Failed(handle=handle, seq=seq, code=code, text=text))
+            self._send_json(conn, w.Failed(handle=handle, seq=seq, code=code, text=text))
 
     def _run(self) -> None:
         while self.running:
@@ -127,12 +127,12 @@ class FakePeer:
                     try:
                         self._read(key.fileobj)
                     except OSError:  # the client has closed its end
-                        self._forget(key.fileobj)
+                        self._disconnect(key.fileobj)
 
     def _read(self, conn: socket.socket) -> None:
         data = conn.recv(limits.DATAGRAM_BYTES + 1)
         if not data:
-            self._forget(conn)
+            self._disconnect(conn)
             return
         message = self.conns[conn].feed(data)
         if message is not None:
@@ -141,18 +141,18 @@ class FakePeer:
             if handler is not None:
                 handler(conn, message)
 
-    def _forget(self, conn: socket.socket) -> None:
+    def _disconnect(self, conn: socket.socket) -> None:
         self.selector.unregister(conn)
         del self.conns[conn]
         conn.close()
 
-    def _json(self, conn: socket.socket, message: object) -> None:
+    def _send_json(self, conn: socket.socket, message: object) -> None:
         for piece in w.encode_json(message):
             conn.send(piece)
 
     def _on_hello(self, conn: socket.socket, message: w.LocalHello) -> None:
         arena = [os.fspath(self.path)]
-        self._json(
+        self._send_json(
             conn,
             w.LocalWelcome(who=IDENTITY, pid=os.getpid(), arena=arena, protocol=PROTOCOL, ephemeral=False),
         )
@@ -161,30 +161,32 @@ class FakePeer:
         group = self.groups.setdefault(message.gid, {})
         group[message.rank] = (conn, message.handle)
         self.joins[conn, message.handle] = message
-        self._json(conn, w.LocalNote(handle=message.handle, text=f"rank {message.rank} is here"))
+        self._send_json(conn, w.LocalNote(handle=message.handle, text=f"rank {message.rank} is here"))
         if len(group) == message.size:
-            for where, handle in group.values():
-                self._json(where, w.LocalJoined(handle=handle))
+            for rank_conn, handle in group.values():
+                self._send_json(rank_conn, w.LocalJoined(handle=handle))
 
     def _on_leave(self, conn: socket.socket, message: w.Leave) -> None:
         self.joins.pop((conn, message.handle), None)
 
     def _on_peek(self, conn: socket.socket, message: w.Peek) -> None:
-        self._json(conn, w.PeekReply(snapshot={"groups": len(self.groups), "filler": "x" * 100_000}))
+        self._send_json(conn, w.PeekReply(snapshot={"groups": len(self.groups), "filler": "x" * 100_000}))
 
     def _on_explain(self, conn: socket.socket, message: w.Explain) -> None:
         if self.explanation:
-            self._json(conn, w.ExplainReply(handle=message.handle, seq=message.seq, text=self.explanation))
+            self._send_json(
+                conn, w.ExplainReply(handle=message.handle, seq=message.seq, text=self.explanation)
+            )
 
     def _on_lease(self, conn: socket.socket, message: w.Lease) -> None:
         pool = self.free.setdefault(message.size, [])
         if not pool and self.leased + message.size > self.max_lease:
-            self._json(conn, w.Error(code="StoreFull", text="the arena is full", req=message.req))
+            self._send_json(conn, w.Error(code="StoreFull", text="the arena is full", req=message.req))
             return
         if pool:
             off = pool.pop()
         else:
-            off, self.top = self.top, self.top + message.size
+            off, self.next_offset = self.next_offset, self.next_offset + message.size
         self.leased += message.size
         self.sizes[off] = message.size
         conn.send(w.encode_lease_reply(message.req, 0, off, message.size))
@@ -207,14 +209,14 @@ class FakePeer:
             op.data[join.rank] = None
         else:
             op.data[join.rank] = self.arena[message.off : message.off + message.nbytes]
-        self._settle(join, message.seq)
+        self._finish_if_complete(join, message.seq)
 
     def _on_ready(self, conn: socket.socket, message: w.Ready) -> None:
         join = self.joins[conn, message.handle]
         self.ops[join.gid, message.seq].ready[join.rank] = message.ready
-        self._settle(join, message.seq)
+        self._finish_if_complete(join, message.seq)
 
-    def _settle(self, join: w.LocalJoin, seq: int) -> None:
+    def _finish_if_complete(self, join: w.LocalJoin, seq: int) -> None:
         op = self.ops[join.gid, seq]
         complete = len(op.posts) == join.size
         if not complete or any(op.ready[r] < post.nbytes for r, post in op.posts.items()):
@@ -226,14 +228,14 @@ class FakePeer:
 
     def _finish(self, gid: str, seq: int) -> None:
         op = self.ops.pop((gid, seq))
-        result = _fold(op)
+        result = _compute_result(op)
         off = -1
         for rank, (conn, handle) in sorted(self.groups[gid].items()):
             d = op.descriptor
-            wanted = d.kind in (OpKind.ALL_REDUCE, OpKind.ALL_GATHER)
-            wanted |= d.kind == OpKind.BROADCAST and rank != d.root
-            wanted |= d.kind == OpKind.REDUCE and rank == d.root
-            if not wanted:
+            gets_result = d.kind in (OpKind.ALL_REDUCE, OpKind.ALL_GATHER)
+            gets_result |= d.kind == OpKind.BROADCAST and rank != d.root
+            gets_result |= d.kind == OpKind.REDUCE and rank == d.root
+            if not gets_result:
                 conn.send(w.encode_result(handle, seq, w.NODATA | w.FINAL, 0, 0, 0, 0))
             elif len(result) <= limits.INLINE_BYTES:
                 size = len(result)
@@ -242,7 +244,7 @@ class FakePeer:
                 )
             else:
                 if off < 0:
-                    off, self.top = self.top, self.top + len(result)
+                    off, self.next_offset = self.next_offset, self.next_offset + len(result)
                     self.arena[off : off + len(result)] = result
                 half = len(result) // 2
                 conn.send(w.encode_result(handle, seq, 0, 0, off, half, len(result)))
@@ -251,7 +253,7 @@ class FakePeer:
                 conn.send(w.encode_freed(handle, seq))
 
 
-def _fold(op: _Op) -> np.ndarray:
+def _compute_result(op: _Op) -> np.ndarray:
     d = op.descriptor
     inputs = [op.data[rank] for rank in sorted(op.data)]
     if d.kind == OpKind.BARRIER:
@@ -262,8 +264,8 @@ def _fold(op: _Op) -> np.ndarray:
         return np.concatenate(inputs)
     typed = [data.view(d.dtype) for data in inputs]
     total = typed[0].copy()
-    for more in typed[1:]:
-        total = FOLDS[ReduceOp.SUM if d.reduce == ReduceOp.AVG else d.reduce](total, more)
+    for operand in typed[1:]:
+        total = REDUCE_FUNCTIONS[ReduceOp.SUM if d.reduce == ReduceOp.AVG else d.reduce](total, operand)
     if d.reduce == ReduceOp.AVG:
         total = np.trunc(total / len(typed)) if total.dtype.kind in "iu" else total / len(typed)
     return total.astype(d.dtype).view(np.uint8)

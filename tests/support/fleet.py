@@ -1,4 +1,4 @@
-"""Starts real peers, each in a runtime directory of its own, and sees to it that nothing is left of them."""
+"""Starts real peer processes, each in its own runtime directory, and checks that they shut down cleanly."""
 
 from __future__ import annotations
 
@@ -25,27 +25,27 @@ STOP_S = 10.0
 
 @dataclass
 class PeerProcess:
-    """One started peer."""
+    """A peer process that a ``Fleet`` has started."""
 
     process: subprocess.Popen[bytes]
     runtime_dir: Path
     log: Path
-    spoilt: bool = False
-    """Whether the test has put bugs into it. Any other peer has none to outlive."""
-    opened: list[Local] = field(default_factory=list)
+    has_injected_bugs: bool = False
+    """Whether the test injected bugs into this peer. If not, logging an internal error fails the test."""
+    connections: list[Local] = field(default_factory=list)
 
     @property
     def socket_path(self) -> Path:
-        """The machine-local socket."""
+        """Path of the Unix socket that ranks connect to."""
         return self.runtime_dir / "peer.sock"
 
     @property
     def pid(self) -> int:
-        """Process id."""
+        """The peer's process id."""
         return self.process.pid
 
     def answers(self) -> bool:
-        """Whether the local socket accepts connections."""
+        """Return whether the local socket accepts connections."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
             try:
                 sock.connect(os.fspath(self.socket_path))
@@ -54,66 +54,72 @@ class PeerProcess:
             return True
 
     def wait_ready(self) -> PeerProcess:
-        """Return once the local socket accepts; ``AssertionError`` with the log where it never does."""
-        until = time.monotonic() + START_S
+        """Wait until the local socket accepts connections. Fails with the peer's log on exit or timeout."""
+        deadline = time.monotonic() + START_S
         while not self.answers():
             assert self.process.poll() is None, (
-                f"the peer ended with {self.process.returncode}\n{self.text()}"
+                f"the peer exited with status {self.process.returncode}\n{self.text()}"
             )
-            assert time.monotonic() < until, f"the peer is not ready\n{self.text()}"
+            assert time.monotonic() < deadline, f"the peer is not ready\n{self.text()}"
             time.sleep(0.01)
         return self
 
     def local(self, *, torch: str = "", hello: bool = True) -> Local:
-        """A raw connection to the local socket, greeted unless told otherwise; closed with the fleet."""
+        """Open a raw connection to the local socket. It is closed together with the fleet.
+
+        The handshake is skipped if ``hello`` is False.
+        """
         local = Local(self.socket_path, torch=torch, hello=hello)
-        self.opened.append(local)
+        self.connections.append(local)
         return local
 
     def peek(self) -> dict[str, Any]:
-        """The peer's snapshot."""
+        """Return the peer's status snapshot."""
         with self.local() as local:
             return local.peek()
 
-    def wait_for(self, what: Any, seconds: float = 15.0) -> dict[str, Any]:
-        """Peek until ``what(snapshot)`` is true, and return that snapshot."""
-        until = time.monotonic() + seconds
+    def wait_for(self, condition: Any, seconds: float = 15.0) -> dict[str, Any]:
+        """Poll until ``condition(snapshot)`` is true, and return that snapshot."""
+        deadline = time.monotonic() + seconds
         while True:
             snapshot = self.peek()
-            if what(snapshot):
+            if condition(snapshot):
                 return snapshot
-            assert time.monotonic() < until, f"never came true; last snapshot {snapshot}\n{self.text()}"
+            assert time.monotonic() < deadline, f"timed out; last snapshot: {snapshot}\n{self.text()}"
             time.sleep(0.05)
 
     def stop(self, number: int = signal.SIGTERM) -> int:
-        """Send a signal and wait for the end; returns the exit status."""
+        """Send a signal, wait for the peer to exit, and return its exit status."""
         if self.process.poll() is None:
             self.process.send_signal(number)
         return self.wait()
 
     def wait(self, seconds: float = STOP_S) -> int:
-        """Wait for the end by itself; returns the exit status."""
+        """Wait for the peer to exit on its own, and return its exit status."""
         try:
             return self.process.wait(seconds)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"peer {self.pid} did not end in {seconds} s\n{self.text()}") from None
+            raise AssertionError(f"peer {self.pid} did not exit in {seconds} s\n{self.text()}") from None
 
     def text(self) -> str:
-        """Everything that it wrote."""
+        """Return the peer's stdout and stderr so far."""
         return self.log.read_text(errors="replace") if self.log.exists() else ""
 
     @property
     def shared_memory(self) -> Path:
-        """Where its arena stands."""
+        """The directory that holds the peer's arena."""
         name = hashlib.sha256(os.fsencode(self.runtime_dir.resolve())).hexdigest()[:12]
         return Path("/dev/shm") / f"frogzmq-{os.getuid()}-{name}"
 
 
 class Fleet:
-    """Peers below ``folder``; a context manager that ends them all and checks that nothing stays."""
+    """A set of peers whose files are under ``directory``.
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    As a context manager, it stops all peers on exit and checks that they leave nothing behind.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self.folder = directory
         self.peers: list[PeerProcess] = []
 
     def start(
@@ -126,24 +132,29 @@ class Fleet:
         runtime_dir: Path | None = None,
         ready: bool = True,
         before: str = "pass",
-        spoilt: bool = False,
+        has_injected_bugs: bool = False,
     ) -> PeerProcess:
-        """Start a peer; ``config`` is the text of its TOML file. ``ready``: wait until it accepts ranks.
+        """Start a peer.
 
-        ``before``: Python statements that run before the peer does. If they mention frogzmq, the peer is
-        not forked, so that they can patch one of its modules before the others import from it.
+        Args:
+            config: The text of its TOML configuration file.
+            ready: Whether to wait until it accepts ranks.
+            before: Python statements to run in the process before the peer starts. If they mention frogzmq,
+                the peer starts in a new interpreter instead of being forked, so that they can patch a module
+                before other modules import from it.
+            has_injected_bugs: Whether the peer is expected to log internal errors.
         """
         number = len(self.peers)
         directory = runtime_dir or self.folder / f"m{number}"
         directory.mkdir(mode=0o700, exist_ok=True)
         settings = self.folder / f"m{number}.toml"
-        # Paired peers announce themselves by multicast, which must not reach the network of the test run.
-        quiet = "" if "setns" in before or "discover" in config else "discover = false\n"
-        settings.write_text(f'name = "{name or f"machine{number}"}"\n{quiet}{config}\n')
+        # Paired peers announce themselves by multicast, which must not reach the test machine's real network.
+        no_discovery = "" if "setns" in before or "discover" in config else "discover = false\n"
+        settings.write_text(f'name = "{name or f"machine{number}"}"\n{no_discovery}{config}\n')
         log = self.folder / f"m{number}.log"
         code = f"{before}\nimport sys\nfrom frogzmq.daemon.main import main\nsys.exit(main())"
-        how = ["-m", "frogzmq.daemon"] if before == "pass" else ["-c", code]
-        command = [sys.executable, "-P", *how, "--config", os.fspath(settings)]
+        entry_point = ["-m", "frogzmq.daemon"] if before == "pass" else ["-c", code]
+        command = [sys.executable, "-P", *entry_point, "--config", os.fspath(settings)]
         cold = {COLD: "1"} if "frogzmq" in before else {}
         with open(log, "wb") as out:
             process = subprocess.Popen(
@@ -154,20 +165,20 @@ class Fleet:
                 env=_environment(directory) | cold | dict(env or {}),
                 cwd=self.folder,
             )
-        peer = PeerProcess(process, directory, log, spoilt)
+        peer = PeerProcess(process, directory, log, has_injected_bugs)
         self.peers.append(peer)
         return peer.wait_ready() if ready else peer
 
     def logs(self) -> str:
-        """What all peers wrote, for messages of failing tests."""
+        """Return the logs of all peers, for use in assertion messages."""
         return "\n".join(f"--- {peer.log.name} (pid {peer.pid})\n{peer.text()}" for peer in self.peers)
 
     def close(self) -> None:
-        """End every peer; ``AssertionError`` where one does not end, or something is left of it."""
-        print(self.logs())  # shown by pytest where the test failed
+        """Stop all peers. Fails if a peer hangs, has logged an internal error, or leaks shared memory."""
+        print(self.logs())  # pytest shows this if the test failed
         stuck = []
         for peer in self.peers:
-            for local in peer.opened:
+            for local in peer.connections:
                 local.close()
             if peer.process.poll() is None:
                 peer.process.terminate()
@@ -178,18 +189,22 @@ class Fleet:
                 peer.process.kill()
                 peer.process.wait()
                 stuck.append(peer.pid)
-        left = [peer.shared_memory for peer in self.peers if peer.shared_memory.exists()]
+        leftover = [peer.shared_memory for peer in self.peers if peer.shared_memory.exists()]
         killed = [peer for peer in self.peers if peer.process.returncode == -signal.SIGKILL]
-        for peer in killed:  # nobody could clean up after those
+        for peer in killed:  # a killed peer cannot remove its own shared memory
             for path in sorted(peer.shared_memory.glob("*")) if peer.shared_memory.exists() else []:
                 path.unlink()
             if peer.shared_memory.exists():
                 peer.shared_memory.rmdir()
         allowed = {peer.shared_memory for peer in killed}
-        assert not stuck, f"peers {stuck} did not end on SIGTERM"
-        bugs = [peer.text() for peer in self.peers if not peer.spoilt and "internal error (" in peer.text()]
-        assert not bugs, f"a peer has met a bug of its own:\n{bugs[0][-4000:]}"
-        assert not [path for path in left if path not in allowed], f"shared memory is left: {left}"
+        assert not stuck, f"peers {stuck} did not exit on SIGTERM"
+        bugs = [
+            peer.text()
+            for peer in self.peers
+            if not peer.has_injected_bugs and "internal error (" in peer.text()
+        ]
+        assert not bugs, f"a peer logged an internal error:\n{bugs[0][-4000:]}"
+        assert not [path for path in leftover if path not in allowed], f"leaked shared memory: {leftover}"
 
     def __enter__(self) -> Fleet:
         return self
@@ -202,7 +217,7 @@ class Fleet:
 
 def _environment(directory: Path) -> dict[str, str]:
     env = {key: value for key, value in os.environ.items() if not key.startswith("FROGZMQ_")}
-    before = env.get("PYTHONPATH")
-    env["PYTHONPATH"] = f"{ROOT}{os.pathsep}{before}" if before else os.fspath(ROOT)
+    python_path = env.get("PYTHONPATH")
+    env["PYTHONPATH"] = f"{ROOT}{os.pathsep}{python_path}" if python_path else os.fspath(ROOT)
     env["FROGZMQ_RUNTIME_DIR"] = os.fspath(directory)
     return env

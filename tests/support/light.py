@@ -1,7 +1,8 @@
-"""Ranks without torch, for tests of life and death: a client and numpy, in a thread of the test or a process.
+"""Lightweight ranks for lifecycle and failure tests. They use only the client and NumPy, not torch.
 
-A rank runs ``function(me, *args)`` with a ``LightRank``; in a process it is shipped as source, and may use
-``np``, ``me`` and what it imports. It tells the test something with ``me.say``, and waits with ``me.pause``.
+Each rank runs ``function(me, *args)``, where ``me`` is a ``LightRank``, in a thread of the test or in a
+separate process. For a process, the function is sent as source code, so it can use only ``np``, ``me`` and
+its own imports. A rank signals the test with ``me.report`` and waits for the test with ``me.pause``.
 """
 
 from __future__ import annotations
@@ -34,22 +35,24 @@ ROOT = Path(__file__).resolve().parents[2]
 TESTS = ROOT / "tests"
 Test = TypeVar("Test", bound=Callable[..., None])
 END = "\0"
-"""What a rank is taken to say at its end."""
+"""Marks the end of a rank's output."""
 BARRIER = Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))
 
 
 class LightRank:
-    """Lives in the rank's process (or in a thread of the test): its number, its client and its groups."""
+    """The rank's side of a test: its rank number, its client, and helpers to run operations."""
 
     def __init__(self, spec: dict[str, Any]) -> None:
-        self.rank, self.size, self.gid, self.folder = (spec[k] for k in ("rank", "size", "gid", "folder"))
+        self.rank, self.size, self.gid, self.runtime_dir = (
+            spec[k] for k in ("rank", "size", "gid", "runtime_dir")
+        )
         self.members = [Member.model_validate(member) for member in spec["members"]]
-        self.client = Client(self.folder)
+        self.client = Client(self.runtime_dir)
 
     def join(
         self, name: str = "default", timeout_s: float = 1800.0, ranks: Sequence[int] = ()
     ) -> GroupHandle:
-        """Join a group of ``ranks`` (default: all); the same ``name`` on all of them makes one group."""
+        """Join a group of ``ranks`` (default: all ranks). All of them must pass the same ``name``."""
         chosen = list(ranks) or list(range(self.size))
         gid = f"{self.gid[:16]}{abs(hash_text(name)) % (1 << 64):016x}"
         members = [self.members[r].model_copy(update={"rank": i}) for i, r in enumerate(chosen)]
@@ -73,19 +76,19 @@ class LightRank:
         return group.post(descriptor, flat, [flat])
 
     def barrier(self, group: GroupHandle) -> None:
-        """Wait for all."""
+        """Block until all ranks of the group have reached the barrier."""
         group.post(BARRIER, fence=True).wait()
 
     def say(self, text: str) -> None:
-        """Tell the test."""
+        """Send a line to the test, which can wait for it with ``expect``."""
         print(text, flush=True)
 
     def pause(self) -> None:
-        """Wait until the test says ``go`` (or for ever)."""
+        """Block until the test calls ``go``. There is no timeout."""
         sys.stdin.readline()
 
     def error_of(self, call: Callable[[], object]) -> tuple[str, str, float]:
-        """Class and text of the ``FrogError`` that ``call`` raises, and the wall clock's time of it."""
+        """Return the class name, message and wall-clock time of the ``FrogError`` that ``call`` raises."""
         try:
             call()
         except FrogError as error:
@@ -94,7 +97,7 @@ class LightRank:
 
 
 def hash_text(text: str) -> int:
-    """A number that is the same in all processes."""
+    """Return a hash of ``text`` that, unlike ``hash()``, is the same in all processes."""
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "little")
 
 
@@ -113,41 +116,41 @@ with open(spec["out"], "wb") as file:
 """
 
 
-class _Told:
-    """Lines that a rank says, as the test reads them."""
+class _RankOutput:
+    """Collects the lines that a rank reports, so that the test can wait for them."""
 
     def __init__(self) -> None:
         self.lines: queue.Queue[str] = queue.Queue()
 
     @property
     def stderr(self) -> str:
-        """What the rank wrote."""
+        """The rank's error output, for use in assertion messages."""
         return ""
 
     def expect(self, text: str, seconds: float = 30.0) -> None:
-        """Wait until the rank says a line that begins with ``text``."""
-        until = time.monotonic() + seconds
+        """Wait until the rank reports a line that starts with ``text``."""
+        deadline = time.monotonic() + seconds
         while True:
             try:
-                line = self.lines.get(timeout=max(0.01, until - time.monotonic()))
+                line = self.lines.get(timeout=max(0.01, deadline - time.monotonic()))
             except queue.Empty:
-                raise AssertionError(f"rank never said {text!r}\n{self.stderr}") from None
-            assert line != END, f"the rank ended before it said {text!r}\n{self.stderr}"
+                raise AssertionError(f"the rank never reported {text!r}\n{self.stderr}") from None
+            assert line != END, f"the rank exited before it reported {text!r}\n{self.stderr}"
             if line.startswith(text):
                 return
 
 
-class LightProcess(_Told):
-    """The test's side of a rank that is a process."""
+class LightProcess(_RankOutput):
+    """The test's handle to a rank that runs in a separate process."""
 
-    def __init__(self, out: Path, folder: Path) -> None:
+    def __init__(self, out: Path, runtime_dir: Path) -> None:
         super().__init__()
         self.out = out
-        self.folder = folder
+        self.runtime_dir = runtime_dir
         env = {
             **{k: v for k, v in os.environ.items() if not k.startswith("FROGZMQ_")},
             "PYTHONPATH": f"{ROOT}{os.pathsep}{TESTS}",
-            "FROGZMQ_RUNTIME_DIR": str(folder),
+            "FROGZMQ_RUNTIME_DIR": str(runtime_dir),
             "OMP_NUM_THREADS": "1",
             "OPENBLAS_NUM_THREADS": "1",
         }
@@ -171,13 +174,13 @@ class LightProcess(_Told):
         self.lines.put(END)
 
     def begin(self, function: Callable[..., Any], args: tuple[object, ...], spec: dict[str, Any]) -> None:
-        """Tell the rank who it is: from now on it runs."""
+        """Send the function and the rank's configuration to the process, which then runs it."""
         source = textwrap.dedent(inspect.getsource(function))
         shipped = {"source": source, "name": function.__name__, "args": pickle.dumps(args).hex()}
         self._write(json.dumps(spec | shipped | {"out": str(self.out)}))
 
     def go(self) -> None:
-        """End the rank's ``pause``."""
+        """Resume the rank from ``pause``."""
         self._write("go")
 
     def _write(self, line: str) -> None:
@@ -186,31 +189,31 @@ class LightProcess(_Told):
         self.process.stdin.flush()
 
     def kill(self, number: int = signal.SIGKILL) -> float:
-        """Send a signal; returns the wall clock's time of it."""
-        at = time.time()
+        """Send a signal and return the wall-clock time at which it was sent."""
+        sent_at = time.time()
         self.process.send_signal(number)
-        return at
+        return sent_at
 
     def finish(self, seconds: float = 30.0) -> Any:
-        """What the function returned; fails where the rank did, or did not end."""
+        """Return the function's result. Fails if the rank failed or does not exit in time."""
         code = self.code(seconds)
-        assert code == 0, f"the rank ended with {code}\n{self.stderr}"
+        assert code == 0, f"the rank exited with status {code}\n{self.stderr}"
         return pickle.loads(self.out.read_bytes())
 
     def code(self, seconds: float = 30.0) -> int:
-        """Wait for the end; returns the exit status."""
+        """Wait for the process to exit, and return its exit status."""
         try:
             return self.process.wait(seconds)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"the rank did not end in {seconds} s\n{self.stderr}") from None
+            raise AssertionError(f"the rank did not exit in {seconds} s\n{self.stderr}") from None
 
     @property
     def stderr(self) -> str:
-        """What the rank wrote."""
+        """The process's stderr so far."""
         return Path(f"{self.out}.stderr").read_text(errors="replace")
 
     def close(self) -> None:
-        """Kill it if it lives, and let go of its pipes."""
+        """Kill the process if it is still running, and close its pipes."""
         if self.process.poll() is None:
             self.process.kill()
             self.process.wait()
@@ -220,19 +223,19 @@ class LightProcess(_Told):
             pipe.close()
 
 
-class LightThread(_Told, LightRank):
-    """A rank that is a thread of the test, with a connection of its own."""
+class LightThread(_RankOutput, LightRank):
+    """A rank that runs in a thread of the test process, with its own connection to the peer."""
 
-    def __init__(self, folder: Path) -> None:
-        _Told.__init__(self)
-        self.folder = folder
+    def __init__(self, runtime_dir: Path) -> None:
+        _RankOutput.__init__(self)
+        self.runtime_dir = runtime_dir
         self.pid = os.getpid()
         self._go = threading.Event()
         self._value: Any = None
         self._error: BaseException | None = None
 
     def begin(self, function: Callable[..., Any], args: tuple[object, ...], spec: dict[str, Any]) -> None:
-        """Run ``function`` from now on."""
+        """Start running ``function`` in a new thread."""
         LightRank.__init__(self, spec)
         self._thread = threading.Thread(target=self._run, args=(function, args), daemon=True)
         self._thread.start()
@@ -250,37 +253,37 @@ class LightThread(_Told, LightRank):
         return repr(self._error)
 
     def say(self, text: str) -> None:
-        """Tell the test."""
+        """Send a line to the test, which can wait for it with ``expect``."""
         self.lines.put(text)
 
     def pause(self) -> None:
-        """Wait until the test says ``go``."""
+        """Block until the test calls ``go``."""
         assert self._go.wait(60)
         self._go.clear()
 
     def go(self) -> None:
-        """End the ``pause``."""
+        """Resume the rank from ``pause``."""
         self._go.set()
 
     def finish(self, seconds: float = 30.0) -> Any:
-        """What the function returned; raises what it raised."""
+        """Return the function's result, or re-raise its exception."""
         self._thread.join(seconds)
-        assert not self._thread.is_alive(), f"rank {self.rank} did not end in {seconds} s"
+        assert not self._thread.is_alive(), f"rank {self.rank} did not finish in {seconds} s"
         if self._error is not None:
             raise self._error
         return self._value
 
     def close(self) -> None:
-        """Say goodbye."""
+        """Disconnect cleanly from the peer."""
         if hasattr(self, "client"):
             self.client.close()
 
 
 class LightJob:
-    """Starts ranks at peers that run already; a context manager that leaves no process behind."""
+    """Starts ranks on running peers. As a context manager, it closes all ranks on exit."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._ranks: list[LightProcess | LightThread] = []
 
     def start(
@@ -291,27 +294,34 @@ class LightJob:
         *args: object,
         processes: Container[int] = (),
     ) -> list[Any]:
-        """Rank i runs ``function`` at ``peers[i * len(peers) // size]`` (a started ``PeerProcess``).
+        """Start ``size`` ranks that run ``function``, and return their handles.
 
-        Ranks in ``processes`` are processes, the others threads of this one.
+        Rank i connects to ``peers[i * len(peers) // size]``, which must be a running ``PeerProcess``. The
+        ranks listed in ``processes`` run in separate processes, and the others in threads of this process.
         """
-        known = [Identity.model_validate(peer.peek()["me"]) for peer in peers]
-        where = [i * len(peers) // size for i in range(size)]
+        identities = [Identity.model_validate(peer.peek()["me"]) for peer in peers]
+        peer_index = [i * len(peers) // size for i in range(size)]
         gid = secrets.token_hex(16)
         ranks: list[LightProcess | LightThread] = []
         for i in range(size):
-            folder = peers[where[i]].runtime_dir
-            out = self._folder / f"rank{i}.{gid[:8]}"
-            ranks.append(LightProcess(out, folder) if i in processes else LightThread(folder))
+            runtime_dir = peers[peer_index[i]].runtime_dir
+            out = self._directory / f"rank{i}.{gid[:8]}"
+            ranks.append(LightProcess(out, runtime_dir) if i in processes else LightThread(runtime_dir))
             self._ranks.append(ranks[i])
         members = [
-            Member(rank=i, pid=rank.pid, host=known[where[i]].name, who=known[where[i]]).model_dump(
-                mode="json"
-            )
+            Member(
+                rank=i, pid=rank.pid, host=identities[peer_index[i]].name, who=identities[peer_index[i]]
+            ).model_dump(mode="json")
             for i, rank in enumerate(ranks)
         ]
         for i, rank in enumerate(ranks):
-            spec = {"rank": i, "size": size, "members": members, "gid": gid, "folder": str(rank.folder)}
+            spec = {
+                "rank": i,
+                "size": size,
+                "members": members,
+                "gid": gid,
+                "runtime_dir": str(rank.runtime_dir),
+            }
             rank.begin(function, args, spec)
         return ranks
 
@@ -323,11 +333,11 @@ class LightJob:
             rank.close()
 
 
-def repeated(most: int, least: int = 1) -> Callable[[Test], Test]:
-    """Run a test with ``run`` = 0, 1, ..: ``least`` times, or with ``--repeats`` as its case asks."""
+def repeated(max_runs: int, min_runs: int = 1) -> Callable[[Test], Test]:
+    """Run a test with ``run`` = 0, 1, ...: ``min_runs`` times, or ``max_runs`` with ``--repeats``."""
 
     def mark(test: Test) -> Test:
-        test.repeats = (least, most)  # type: ignore[attr-defined]
+        test.repeats = (min_runs, max_runs)  # type: ignore[attr-defined]
         return test
 
     return mark

@@ -1,4 +1,4 @@
-"""A bare connection to a peer's local socket: sends any datagram, reads what comes back."""
+"""A raw connection to a peer's local socket, which can send arbitrary datagrams and decode the replies."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ WAIT_S = 20.0
 
 
 class Local:
-    """Use as a context manager. ``torch``: what its Hello says (a rank's is not empty)."""
+    """A raw client of the local socket. Use it as a context manager.
+
+    ``torch`` is the torch version to report in the handshake. Ranks report a non-empty version.
+    """
 
     def __init__(self, path: Path, *, torch: str = "", hello: bool = True) -> None:
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -41,7 +44,7 @@ class Local:
         self.sock.send(datagram)
 
     def receive(self) -> local.Datagram | None:
-        """The next message; None at the end of the connection."""
+        """Return the next message, or None if the connection is closed."""
         while True:
             try:
                 datagram = self.sock.recv(limits.DATAGRAM_BYTES + 1)
@@ -54,16 +57,16 @@ class Local:
                 return message
 
     def expect(self, kind: type) -> Any:
-        """Read until a message of ``kind`` comes; others are kept in ``seen``."""
+        """Return the next message of type ``kind``. Other messages are appended to ``seen``."""
         while True:
             message = self.receive()
-            assert message is not None, f"the peer hung up before {kind.__name__}; it said {self.seen}"
+            assert message is not None, f"the peer disconnected before {kind.__name__}; it sent {self.seen}"
             if isinstance(message, kind):
                 return message
             self.seen.append(message)
 
     def ends(self) -> bool:
-        """Read to the end of the connection."""
+        """Read until the peer closes the connection, then return True."""
         while True:
             message = self.receive()
             if message is None:
@@ -71,16 +74,18 @@ class Local:
             self.seen.append(message)
 
     def peek(self) -> dict[str, Any]:
-        """The peer's snapshot."""
+        """Return the peer's status snapshot."""
         self.say(local.Peek())
         snapshot: dict[str, Any] = self.expect(local.PeekReply).snapshot
         return snapshot
 
     def join(
-        self, rank: int, who: list[Identity], *, handle: int = 1, gid: str = "ab" * 16, pid: int = 0
+        self, rank: int, identities: list[Identity], *, handle: int = 1, gid: str = "ab" * 16, pid: int = 0
     ) -> None:
-        """Ask to be ``rank`` of a group whose rank i lives at ``who[i]``; the answer is not awaited."""
-        members = [Member(rank=i, pid=pid or os.getpid(), host=w.name, who=w) for i, w in enumerate(who)]
+        """Request to join as ``rank`` a group whose rank i is on peer ``identities[i]``. Does not wait."""
+        members = [
+            Member(rank=i, pid=pid or os.getpid(), host=w.name, who=w) for i, w in enumerate(identities)
+        ]
         self.say(
             local.LocalJoin(
                 handle=handle,
@@ -88,7 +93,7 @@ class Local:
                 job="test",
                 name="default",
                 rank=rank,
-                size=len(who),
+                size=len(identities),
                 timeout_s=30.0,
                 options=GroupOptions(),
                 members=members,
@@ -96,13 +101,13 @@ class Local:
         )
 
     def post(self, seq: int, descriptor: Descriptor, data: bytes, *, handle: int = 1) -> None:
-        """Call an op with its bytes inline."""
+        """Post an operation with an inline contribution."""
         self.send(
             local.encode_post(handle, seq, local.INLINE, 0, 0, len(data), len(data), descriptor.encoded, data)
         )
 
     def close(self) -> None:
-        """Hang up without a word, as a process that is killed does."""
+        """Close the socket without sending ``LocalBye``, as a killed process would."""
         self.sock.close()
 
     def __enter__(self) -> Local:

@@ -1,4 +1,4 @@
-"""A sender that is far faster than its receiver: nothing is lost, and memory stays bounded."""
+"""Backpressure: if the sender is much faster than the receiver, no data is lost and memory stays bounded."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ from frogzmq.wire.messages import GroupOptions, Identity, JoinGroup, Member
 rank, gid, small, large = int(sys.argv[1]), sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
 client = Client(os.environ["FROGZMQ_RUNTIME_DIR"])
 print(client.welcome.who.model_dump_json(), flush=True)
-who = [Identity.model_validate(row) for row in json.loads(sys.stdin.readline())]
+identities = [Identity.model_validate(row) for row in json.loads(sys.stdin.readline())]
 group = client.join(JoinGroup(
     gid=gid, job="", name="default", rank=rank, size=2, timeout_s=100.0, options=GroupOptions(),
-    members=[Member(rank=r, pid=1, host="test", who=w) for r, w in enumerate(who)],
+    members=[Member(rank=r, pid=1, host="test", who=identity) for r, identity in enumerate(identities)],
 ))
 
 def resident(field):
@@ -43,8 +43,8 @@ before = resident("VmRSS")
 ops = []
 for tensor in tensors:
     raw = tensor.view(np.uint8)
-    shape = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", tensor.shape)
-    ops.append(group.post(shape, raw, [raw]))
+    descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", tensor.shape)
+    ops.append(group.post(descriptor, raw, [raw]))
 print("posted", flush=True)
 sys.stdin.readline()
 for op in ops:
@@ -55,8 +55,8 @@ client.close()
 """
 
 
-def start(rank: int, folder: Path, gid: str, small: int, large: int) -> subprocess.Popen[str]:
-    env = os.environ | {"PYTHONPATH": os.fspath(ROOT), "FROGZMQ_RUNTIME_DIR": os.fspath(folder)}
+def start_rank(rank: int, runtime_dir: Path, gid: str, small: int, large: int) -> subprocess.Popen[str]:
+    env = os.environ | {"PYTHONPATH": os.fspath(ROOT), "FROGZMQ_RUNTIME_DIR": os.fspath(runtime_dir)}
     return subprocess.Popen(
         [sys.executable, "-c", RANK, str(rank), gid, str(small), str(large)],
         stdin=subprocess.PIPE,
@@ -66,49 +66,51 @@ def start(rank: int, folder: Path, gid: str, small: int, large: int) -> subproce
     )
 
 
-def say(rank: subprocess.Popen[str], line: str) -> None:
+def write_line(rank: subprocess.Popen[str], line: str) -> None:
     assert rank.stdin is not None
     rank.stdin.write(line + "\n")
     rank.stdin.flush()
 
 
-def hear(rank: subprocess.Popen[str]) -> str:
+def read_line(rank: subprocess.Popen[str]) -> str:
     assert rank.stdout is not None
     line = rank.stdout.readline()
-    assert line, "the rank has ended"
+    assert line, "the rank has exited"
     return line
 
 
-@pytest.mark.cold_start  # it measures memory
+@pytest.mark.cold_start  # because the test measures memory
 def test_nothing_is_lost_while_the_receiver_is_stopped(fleet: Fleet, pytestconfig: pytest.Config) -> None:
     full = pytestconfig.getoption("--repeats")
     small, large, pause_s = (10_000, 300, 10.0) if full else (1000, 40, 2.0)
     peers = [fleet.start(ready=False) for _ in range(2)]
     gid = secrets.token_hex(16)
-    ranks = [start(n, peer.wait_ready().runtime_dir, gid, small, large) for n, peer in enumerate(peers)]
+    ranks = [start_rank(n, peer.wait_ready().runtime_dir, gid, small, large) for n, peer in enumerate(peers)]
     try:
-        who = [json.loads(hear(rank)) for rank in ranks]
-        idle = peers[0].peek()["process"]["rss_bytes"]
+        identities = [json.loads(read_line(rank)) for rank in ranks]
+        idle_rss = peers[0].peek()["process"]["rss_bytes"]
         for rank in ranks:
-            say(rank, json.dumps(who))
-        assert hear(ranks[0]) == "posted\n"
+            write_line(rank, json.dumps(identities))
+        assert read_line(ranks[0]) == "posted\n"
         peers[1].process.send_signal(signal.SIGSTOP)
         try:
-            most = 0
-            until = time.monotonic() + pause_s
-            while time.monotonic() < until:
-                most = max(most, peers[0].peek()["process"]["rss_bytes"])
+            peak_rss = 0
+            deadline = time.monotonic() + pause_s
+            while time.monotonic() < deadline:
+                peak_rss = max(peak_rss, peers[0].peek()["process"]["rss_bytes"])
                 time.sleep(0.2)
         finally:
             peers[1].process.send_signal(signal.SIGCONT)
-        assert hear(ranks[1]) == "posted\n"
+        assert read_line(ranks[1]) == "posted\n"
         for rank in ranks:
-            say(rank, "wait")
-        facts = [json.loads(hear(rank)) for rank in ranks]
-        assert [fact["wrong"] for fact in facts] == [[], []]
-        most = max(most, peers[0].peek()["process"]["rss_bytes"])
-        print(f"beyond the tensors: rank {facts[0]['extra'] >> 20} MiB, peer {(most - idle) >> 20} MiB")
-        assert facts[0]["extra"] + most - idle < GIGABYTE
+            write_line(rank, "wait")
+        reports = [json.loads(read_line(rank)) for rank in ranks]
+        assert [report["wrong"] for report in reports] == [[], []]
+        peak_rss = max(peak_rss, peers[0].peek()["process"]["rss_bytes"])
+        print(
+            f"memory overhead: rank {reports[0]['extra'] >> 20} MiB, peer {(peak_rss - idle_rss) >> 20} MiB"
+        )
+        assert reports[0]["extra"] + peak_rss - idle_rss < GIGABYTE
         for peer in peers:
             counters = peer.peek()["counters"]
             assert counters["drops"] == 0, counters

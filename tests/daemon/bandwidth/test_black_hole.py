@@ -1,4 +1,4 @@
-"""When a path is said to swallow large packets, and when not; and segments of a chosen size."""
+"""Detection of path MTU black holes, and setting the TCP maximum segment size (MSS)."""
 
 from __future__ import annotations
 
@@ -29,125 +29,143 @@ OTHER = ("10.0.0.3", 29650, 5002)
 BACKLOG = 80_000
 
 
-def reading(acked: int, waiting: int, repeats: int, silent_s: float, rtt_s: float) -> TcpInfo:
+def make_tcp_info(acked: int, unsent: int, retransmits: int, silent_s: float, rtt_s: float) -> TcpInfo:
     silent_ms = round(silent_s * 1e3)
-    least_rtt_us = round(rtt_s * 1e6)
+    min_rtt_us = round(rtt_s * 1e6)
     return TcpInfo(
         acked_bytes=acked,
-        unsent_bytes=waiting,
-        retransmits=repeats,
+        unsent_bytes=unsent,
+        retransmits=retransmits,
         since_last_ack_ms=silent_ms,
-        min_rtt_us=least_rtt_us,
+        min_rtt_us=min_rtt_us,
     )
 
 
-def stands_still(
-    judge: StallAnalyzer, seconds: int, *, arrived: bool | None, silent_s: float = 0.0
+def simulate_stall(
+    analyzer: StallAnalyzer, seconds: int, *, arrived: bool | None, silent_s: float = 0.0
 ) -> list[Diagnosis]:
-    """Readings of a connection that stands still, with two probes after each; None: they do not open."""
-    said = []
+    """Simulate a stalled connection and return one diagnosis per second.
+
+    Two probes are recorded after each sample that has a suspect. ``arrived`` is their outcome, or None if
+    they cannot connect.
+    """
+    diagnoses = []
     for now in range(seconds):
-        said.append(
-            judge.analyze({BULK: reading(619, BACKLOG, min(now, 5), silent_s + now, 0.02)}, float(now))
+        diagnoses.append(
+            analyzer.analyze(
+                {BULK: make_tcp_info(619, BACKLOG, min(now, 5), silent_s + now, 0.02)}, float(now)
+            )
         )
-        for _ in range(2 if arrived is not None and said[-1].suspects else 0):
-            judge.record_probe(BOB, arrived=arrived is True)
-    return said
+        for _ in range(2 if arrived is not None and diagnoses[-1].suspects else 0):
+            analyzer.record_probe(BOB, arrived=arrived is True)
+    return diagnoses
 
 
-def test_where_no_full_packet_arrives_it_is_the_path() -> None:
-    said = stands_still(StallAnalyzer(), 12, arrived=False)
-    assert said[-1] == Diagnosis({BOB: RTT_MARGIN_S + 0.0225}, set(), {BOB})
-    assert not any(verdict.black_holes for verdict in said[: MIN_LOST_PROBES // 2])
+def test_path_that_drops_all_full_size_packets_is_a_black_hole() -> None:
+    diagnoses = simulate_stall(StallAnalyzer(), 12, arrived=False)
+    assert diagnoses[-1] == Diagnosis({BOB: RTT_MARGIN_S + 0.0225}, set(), {BOB})
+    assert not any(diagnosis.black_holes for diagnosis in diagnoses[: MIN_LOST_PROBES // 2])
 
 
-def replaced(judge: StallAnalyzer, seconds: int, *, arrived: bool | None) -> list[Diagnosis]:
-    """Connections that stand still and are replaced every three seconds, with three probes a second."""
-    said = []
+def simulate_reconnects(analyzer: StallAnalyzer, seconds: int, *, arrived: bool | None) -> list[Diagnosis]:
+    """Simulate stalled connections that are replaced every three seconds, with three probes per second."""
+    diagnoses = []
     for now in range(seconds):
         key = (BOB, 29650, 5001 + now // 3)
         age = now % 3
-        readings = {key: reading(900 + now // 3, BACKLOG if age else 0, age, 0.1 + age, 0.02)}
-        said.append(judge.analyze(readings, float(now)))
-        for _ in range(3 if arrived is not None and said[-1].suspects else 0):
-            judge.record_probe(BOB, arrived=arrived)
-    return said
+        samples = {key: make_tcp_info(900 + now // 3, BACKLOG if age else 0, age, 0.1 + age, 0.02)}
+        diagnoses.append(analyzer.analyze(samples, float(now)))
+        for _ in range(3 if arrived is not None and diagnoses[-1].suspects else 0):
+            analyzer.record_probe(BOB, arrived=arrived)
+    return diagnoses
 
 
-def test_a_path_is_judged_though_its_connections_are_replaced_meanwhile() -> None:
-    said = replaced(StallAnalyzer(), 12, arrived=False)
-    assert said[-1].black_holes == {BOB}
-    assert not any(verdict.black_holes for verdict in said[:7])
+def test_black_hole_is_detected_across_reconnects() -> None:
+    diagnoses = simulate_reconnects(StallAnalyzer(), 12, arrived=False)
+    assert diagnoses[-1].black_holes == {BOB}
+    assert not any(diagnosis.black_holes for diagnosis in diagnoses[:7])
 
 
 @pytest.mark.parametrize("arrived", [None, True])
-def test_an_outage_in_which_connections_are_replaced_is_no_black_hole(arrived: bool | None) -> None:
+def test_outage_with_reconnects_is_not_a_black_hole(arrived: bool | None) -> None:
     assert all(
-        not said.black_holes and not said.stale for said in replaced(StallAnalyzer(), 60, arrived=arrived)
+        not diagnosis.black_holes and not diagnosis.stale
+        for diagnosis in simulate_reconnects(StallAnalyzer(), 60, arrived=arrived)
     )
 
 
-def test_what_is_known_of_a_path_ends_with_time() -> None:
-    judge = StallAnalyzer()
-    assert replaced(judge, 12, arrived=False)[-1].black_holes
+def test_stall_history_expires() -> None:
+    analyzer = StallAnalyzer()
+    assert simulate_reconnects(analyzer, 12, arrived=False)[-1].black_holes
     later = 12 + STALL_HISTORY_TTL_S
-    assert not judge.analyze({}, later).black_holes
-    assert not judge.analyze({BULK: reading(619, BACKLOG, MIN_RETRANSMITS, 0.1, 0.02)}, later + 1).black_holes
+    assert not analyzer.analyze({}, later).black_holes
+    assert not analyzer.analyze(
+        {BULK: make_tcp_info(619, BACKLOG, MIN_RETRANSMITS, 0.1, 0.02)}, later + 1
+    ).black_holes
 
 
-def test_a_machine_that_is_gone_is_no_black_hole() -> None:
+def test_unreachable_machine_is_not_a_black_hole() -> None:
     assert all(
-        not said.black_holes and not said.stale for said in stands_still(StallAnalyzer(), 60, arrived=None)
+        not diagnosis.black_holes and not diagnosis.stale
+        for diagnosis in simulate_stall(StallAnalyzer(), 60, arrived=None)
     )
 
 
-def test_where_one_arrives_a_connection_that_was_idle_is_opened_anew() -> None:
-    assert stands_still(StallAnalyzer(), 12, arrived=True, silent_s=NAT_IDLE_S)[-1].stale == {BULK}
-    assert stands_still(StallAnalyzer(), 12, arrived=True)[-1].stale == set()
+def test_previously_idle_connection_is_stale_if_a_probe_arrives() -> None:
+    assert simulate_stall(StallAnalyzer(), 12, arrived=True, silent_s=NAT_IDLE_S)[-1].stale == {BULK}
+    assert simulate_stall(StallAnalyzer(), 12, arrived=True)[-1].stale == set()
 
 
 @given(st.lists(st.tuples(st.integers(1, 3), st.booleans()), min_size=20, max_size=60), st.integers(1, 3))
-def test_a_thin_line_is_no_black_hole(steps: list[tuple[int, bool]], gap: int) -> None:
-    """One of two connections gets a packet through every few seconds, perhaps to another machine."""
-    judge = StallAnalyzer()
+def test_slow_link_is_not_a_black_hole(steps: list[tuple[int, bool]], gap: int) -> None:
+    """Every few seconds, one of two connections delivers a packet, possibly to a different machine."""
+    analyzer = StallAnalyzer()
     acked = {BULK: 619, OTHER: 619}
-    for step, (repeats, which) in enumerate(steps):
+    for step, (retransmits, to_bob) in enumerate(steps):
         if step % gap == 0:
-            acked[BULK if which else OTHER] += 1448
-        readings: dict[ConnectionKey, TcpInfo] = {
-            key: reading(count, BACKLOG, 3 + repeats, 1.0, 0.02) for key, count in acked.items()
+            acked[BULK if to_bob else OTHER] += 1448
+        samples: dict[ConnectionKey, TcpInfo] = {
+            key: make_tcp_info(count, BACKLOG, 3 + retransmits, 1.0, 0.02) for key, count in acked.items()
         }
-        said = judge.analyze(readings, float(step))
-        assert not said.black_holes
-        assert not said.stale
+        diagnosis = analyzer.analyze(samples, float(step))
+        assert not diagnosis.black_holes
+        assert not diagnosis.stale
         for _ in range(3):
-            judge.record_probe(BOB, arrived=False)
+            analyzer.record_probe(BOB, arrived=False)
 
 
-@pytest.mark.parametrize("secrecy", ["full", "off"])
-def test_a_peer_takes_a_full_packet_of_a_probe_and_stays_well(fleet: Fleet, secrecy: str) -> None:
-    peer = fleet.start(config=f'secrecy = "{secrecy}"\nport = 0')
+@pytest.mark.parametrize("encryption", ["full", "off"])
+def test_peer_accepts_a_full_size_probe_and_keeps_running(fleet: Fleet, encryption: str) -> None:
+    peer = fleet.start(config=f'encryption = "{encryption}"\nport = 0')
     probe = MtuProbe("127.0.0.1", peer.peek()["fabric"]["port"], 10.0, time.monotonic())
     try:
         outcome = None
-        until = time.monotonic() + 20
-        while outcome is None and time.monotonic() < until:
+        deadline = time.monotonic() + 20
+        while outcome is None and time.monotonic() < deadline:
             time.sleep(0.1)
-            outcome = probe.poll(0.0)  # time does not pass: only an answer counts
+            outcome = probe.poll(0.0)  # The clock is frozen, so the probe cannot time out.
         assert outcome is True
         assert peer.peek()["fabric"]["port"]
-        assert "WARNING" not in peer.text() or secrecy == "off"
+        assert "WARNING" not in peer.text() or encryption == "off"
     finally:
         probe.sock.close()
 
 
-def test_both_ends_of_a_connection_keep_to_the_size_that_one_has_set() -> None:
+def test_mss_set_on_a_listener_applies_to_both_ends_of_its_connections() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_server(("127.0.0.1", 0)) as other:
         set_tcp_mss(1180, {server.getsockname()[1]})
         sizes = []
         for listener in (server, other):
-            with socket.create_connection(listener.getsockname()) as near, listener.accept()[0] as far:
-                near.sendall(b"x" * 5000)  # sizes are settled with the first bytes
-                sizes.append([end.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) for end in (near, far)])
+            with (
+                socket.create_connection(listener.getsockname()) as client_end,
+                listener.accept()[0] as server_end,
+            ):
+                client_end.sendall(b"x" * 5000)  # The segment size is final once data has been sent.
+                sizes.append(
+                    [
+                        end.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
+                        for end in (client_end, server_end)
+                    ]
+                )
         assert max(sizes[0]) <= 1180
         assert min(sizes[1]) > 1180

@@ -1,4 +1,4 @@
-"""What the kernel's counts say of an uplink, and what they do not."""
+"""Estimating uplink bandwidth from the kernel's TCP statistics, and ignoring misleading samples."""
 
 from __future__ import annotations
 
@@ -11,33 +11,37 @@ from frogzmq.daemon.bandwidth.meter import UplinkMeter
 from frogzmq.daemon.transport.sockets import TcpInfo
 
 
-@pytest.mark.parametrize(("taken", "rates"), [(0, set()), (1_000_000, {8})])
-def test_talk_beside_a_silent_machine_is_not_what_the_uplink_takes(taken: int, rates: set[int]) -> None:
+@pytest.mark.parametrize(("acked_per_s", "rates"), [(0, set()), (1_000_000, {8})])
+def test_control_traffic_during_a_stall_is_not_measured_as_bandwidth(
+    acked_per_s: int, rates: set[int]
+) -> None:
     meter = UplinkMeter()
-    meter.rtt_s = {"full": 0.01, "talks": 0.01}
+    meter.rtt_s = {"backlogged": 0.01, "control": 0.01}
     meter._read_all = lambda now: {
-        (1, ("full",)): TcpInfo(acked_bytes=int(now * taken), unsent_bytes=1 << 20, busy_us=int(now * 1e6)),
-        (2, ("talks",)): TcpInfo(acked_bytes=int(now * 6000)),
+        (1, ("backlogged",)): TcpInfo(
+            acked_bytes=int(now * acked_per_s), unsent_bytes=1 << 20, busy_us=int(now * 1e6)
+        ),
+        (2, ("control",)): TcpInfo(acked_bytes=int(now * 6000)),
     }
     meter.start_sampling(0.0)
-    readings = [meter.sample(tenth / 10) for tenth in range(1, 100)]
-    assert {round(rate / 1e6) for rate in readings if rate is not None} == rates
+    samples = [meter.sample(tenth / 10) for tenth in range(1, 100)]
+    assert {round(rate / 1e6) for rate in samples if rate is not None} == rates
 
 
-def test_an_uplink_that_is_full_for_less_than_a_second_is_measured() -> None:
-    """With equal shares the fastest line of a group is no longer busy, and a new plan waits for its rate."""
+def test_uplink_saturated_for_less_than_a_second_is_measured() -> None:
+    """With equal shards, a group's fastest uplink is busy only briefly, but a better plan needs its rate."""
     meter = UplinkMeter()
     meter.rtt_s = {"home": 0.01}
     meter._read_all = lambda now: {
         (1, ("home",)): TcpInfo(acked_bytes=int(now * 5e6), unsent_bytes=1 << 20, busy_us=int(now * 1e6))
     }
     meter.start_sampling(0.0)
-    readings = [meter.sample(tenth / 10) for tenth in range(1, 9)]
-    assert [round(rate / 1e6) for rate in readings if rate is not None] == [40]
+    samples = [meter.sample(tenth / 10) for tenth in range(1, 9)]
+    assert [round(rate / 1e6) for rate in samples if rate is not None] == [40]
 
 
 def rates_with_a_second_destination(rtt_s: float, queue_s: float, interval_s: float = 0.3) -> list[float]:
-    """The finite rates measured in ten seconds with two destinations.
+    """Return the finite rates measured in ten seconds with two destinations.
 
     One is backlogged at 3.6 Mbit/s behind a queue of 90 ms. The other has no backlog and receives one small
     chunk every ``interval_s``, over a path with a minimum RTT of ``rtt_s`` and a queue of ``queue_s``.
@@ -53,13 +57,13 @@ def rates_with_a_second_destination(rtt_s: float, queue_s: float, interval_s: fl
         ),
     }
     meter.start_sampling(0.0)
-    readings = [meter.sample(tenth / 10) for tenth in range(1, 101)]
-    return [rate for rate in readings if rate is not None and rate < math.inf]
+    samples = [meter.sample(tenth / 10) for tenth in range(1, 101)]
+    return [rate for rate in samples if rate is not None and rate < math.inf]
 
 
 @pytest.mark.parametrize("interval_s", [0.1, 0.3, 2.0])
 def test_a_queue_on_one_path_is_not_the_limit_of_the_uplink(interval_s: float) -> None:
-    """A slow machine's full uplink delays its acknowledgments, and its rate was measured as the sender's."""
+    """A slow machine's saturated uplink delays its ACKs. That rate used to be attributed to the sender."""
     assert rates_with_a_second_destination(rtt_s=0.01, queue_s=0.002, interval_s=interval_s) == []
 
 
@@ -70,7 +74,7 @@ def test_a_queue_on_one_path_is_not_the_limit_of_the_uplink(interval_s: float) -
         pytest.param(0.0003, 0.0, id="the-other-machine-is-on-the-same-lan"),
     ],
 )
-def test_a_full_uplink_is_measured_while_another_machine_gets_small_chunks(
+def test_saturated_uplink_is_measured_while_another_machine_gets_small_chunks(
     rtt_s: float, queue_s: float
 ) -> None:
     rates = rates_with_a_second_destination(rtt_s, queue_s)
@@ -78,7 +82,7 @@ def test_a_full_uplink_is_measured_while_another_machine_gets_small_chunks(
     assert all(3.6e6 <= rate <= 5.0e6 for rate in rates), rates
 
 
-def test_a_connection_may_close_while_it_is_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_may_close_while_it_is_sampled(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as closed:
         pass
     monkeypatch.setattr("frogzmq.daemon.bandwidth.meter.connections", lambda: [(closed, ("gone", 1), True)])

@@ -1,4 +1,4 @@
-"""Which connection takes a chunk, and how fast chunks leave."""
+"""The send scheduler: choosing a lane for each chunk, ordering chunks, and pacing them."""
 
 from __future__ import annotations
 
@@ -34,15 +34,15 @@ CHUNKS = 100
 SO_MAX_PACING_RATE = 47
 
 
-def lane(waiting: int, rate: float) -> ChunkConnection:
-    made = ChunkConnection(cast(Any, Wire()))
-    made.unsent_bytes = waiting
-    made.rate = rate
-    return made
+def lane(unsent_bytes: int, rate: float) -> ChunkConnection:
+    connection = ChunkConnection(cast(Any, FakeSocket()))
+    connection.unsent_bytes = unsent_bytes
+    connection.rate = rate
+    return connection
 
 
-class Wire:
-    """Takes whatever is sent."""
+class FakeSocket:
+    """A fake socket that records every frame sent."""
 
     def __init__(self) -> None:
         self.parts: list[Any] = []
@@ -55,7 +55,7 @@ lanes = st.lists(st.builds(lane, st.integers(0, 10 << 20), st.floats(1e3, 1e9)),
 
 
 @given(lanes, st.integers(1, 1 << 20), st.integers(0, 32 << 20))
-def test_a_chunk_goes_where_it_arrives_first_or_at_least_holds_nobody_up(
+def test_chunk_takes_the_fastest_lane_or_one_that_does_not_delay_completion(
     lanes: list[ChunkConnection], size: int, others: int
 ) -> None:
     queued = size + others
@@ -65,21 +65,23 @@ def test_a_chunk_goes_where_it_arrives_first_or_at_least_holds_nobody_up(
         assert all(not one.has_capacity for one in lanes if one.completion_time_s(size) == best)
         return
     assert chosen.has_capacity
-    everything = queued + sum(one.unsent_bytes for one in lanes)
-    together = everything / sum(one.rate for one in lanes)
-    assert chosen.completion_time_s(size) <= max(best, together) * (1 + 1e-9)
+    total_bytes = queued + sum(one.unsent_bytes for one in lanes)
+    all_done_s = total_bytes / sum(one.rate for one in lanes)
+    assert chosen.completion_time_s(size) <= max(best, all_done_s) * (1 + 1e-9)
 
 
-def test_a_connection_that_crawls_gets_nothing_while_another_delivers_sooner() -> None:
-    """Seen on a path of 80 ms: BBR thought that one of four connections took 1.4 Mbit/s, and half a megabyte
-    waited there for a second."""
+def test_slow_lane_is_unused_while_another_would_deliver_sooner() -> None:
+    """Regression test from a path with an RTT of 80 ms.
+
+    BBR estimated one of four connections at 1.4 Mbit/s, and half a megabyte was stuck on it for a second.
+    """
     fast = lane(2 * LANE_BACKLOG_BYTES, 4e6)
     slow = lane(0, 175e3)
     assert choose_lane([fast, slow], CHUNK, CHUNK) is None
-    assert choose_lane([fast, slow], CHUNK, 40 * CHUNK) is slow, "there is enough to do for both"
+    assert choose_lane([fast, slow], CHUNK, 40 * CHUNK) is slow, "the backlog is large enough for both lanes"
 
 
-def test_earlier_ops_leave_first() -> None:
+def test_chunks_of_earlier_ops_are_sent_first() -> None:
     lanes = ChunkConnections("there")
     one = lane(0, math.inf)
     lanes.lanes.append(one)
@@ -87,12 +89,12 @@ def test_earlier_ops_leave_first() -> None:
         lanes.put(seq, b"%d" % seq, b"x" * seq)
     while lanes.has_backlog:
         assert lanes.send_next(0.0)
-    assert cast(Wire, one.socket).parts[::2] == [b"1", b"1", b"2", b"3"]
+    assert cast(FakeSocket, one.socket).parts[::2] == [b"1", b"1", b"2", b"3"]
     assert lanes.queued_bytes == 0
 
 
-class Gone(Wire):
-    """A ROUTER whose receiver has hung up."""
+class DisconnectedSocket(FakeSocket):
+    """A fake ROUTER socket whose receiver has disconnected."""
 
     def send(self, part: Any, flags: int = 0, copy: bool = True) -> None:
         raise zmq.ZMQError(zmq.EHOSTUNREACH)
@@ -101,108 +103,112 @@ class Gone(Wire):
         return 0
 
 
-def test_a_connection_that_has_gone_leaves_the_chunk_to_the_others() -> None:
+def test_chunk_moves_to_another_lane_if_its_lane_has_disconnected() -> None:
     lanes = ChunkConnections("there")
-    gone = ChunkConnection(cast(Any, Gone()), b"route")
+    gone = ChunkConnection(cast(Any, DisconnectedSocket()), b"route")
     other = lane(0, 1e3)
     gone.rate = 1e9
     lanes.lanes += [gone, other]
-    packed = iter([(b"head", bytes(CHUNK // 2))])  # asked for once
-    lanes.put(1, b"", bytes(CHUNK), build_frames=lambda: next(packed))
+    compressed = iter([(b"head", bytes(CHUNK // 2))])  # The frames must be built only once.
+    lanes.put(1, b"", bytes(CHUNK), build_frames=lambda: next(compressed))
     assert not lanes.send_next(0.0)
     assert lanes.queued_bytes == CHUNK // 2
     assert lanes.send_next(0.0) == CHUNK // 2
-    assert cast(Wire, other.socket).parts == [b"head", bytes(CHUNK // 2)]
+    assert cast(FakeSocket, other.socket).parts == [b"head", bytes(CHUNK // 2)]
     assert lanes.lanes == [other]
 
 
-def scheduler(rate: float, *hosts: str) -> tuple[SendScheduler, list[ChunkConnections]]:
-    """One that lets go ``rate`` bytes per second, and a connection to each of ``hosts``."""
-    made = SendScheduler(Counters(), lambda socket: None)
-    found = []
-    made.pacer.rate = rate
+def make_scheduler(rate: float, *hosts: str) -> tuple[SendScheduler, list[ChunkConnections]]:
+    """Return a scheduler paced at ``rate`` bytes per second, and one single-lane link per host."""
+    scheduler = SendScheduler(Counters(), lambda socket: None)
+    links = []
+    scheduler.pacer.rate = rate
     for host in hosts:
         lanes = ChunkConnections(host)
         lanes.lanes.append(lane(0, 1e9))
-        made.uplink.fd_by_tag[lanes.lanes[0].tag] = 0
-        found.append(lanes)
-    return made, found
+        scheduler.uplink.fd_by_tag[lanes.lanes[0].tag] = 0
+        links.append(lanes)
+    return scheduler, links
 
 
 def sent(lanes: ChunkConnections) -> int:
-    return sum(len(part) for part in cast(Wire, lanes.lanes[0].socket).parts)
+    return sum(len(part) for part in cast(FakeSocket, lanes.lanes[0].socket).parts)
 
 
-def test_chunks_leave_as_fast_as_the_line_takes_them_and_to_all_machines_alike() -> None:
-    out, (near, far) = scheduler(10e6, "near", "far")
+def test_chunks_are_paced_and_shared_fairly_between_machines() -> None:
+    scheduler, (near, far) = make_scheduler(10e6, "near", "far")
     now = 100.0
     for lanes in (near, far):
         for _ in range(20):
-            assert out.put(lanes, 1, b"", bytes(CHUNK), now)
-    began = now
-    while out.deadline < math.inf:
-        assert out.backlogged_hosts() <= {"near", "far"}
+            assert scheduler.put(lanes, 1, b"", bytes(CHUNK), now)
+    started = now
+    while scheduler.deadline < math.inf:
+        assert scheduler.backlogged_hosts() <= {"near", "far"}
         now += POLL_INTERVAL_S
         for lanes in (near, far):
-            lanes.lanes[0].handoff_bytes = 0  # it has left
-        out.dispatch(now)
-        assert sent(near) + sent(far) <= 10e6 * (now - began + BURST_S) + CHUNK
-        assert abs(sent(near) - sent(far)) <= 2 * CHUNK, "what left before there was more"
+            lanes.lanes[0].handoff_bytes = 0  # The kernel has sent everything.
+        scheduler.dispatch(now)
+        assert sent(near) + sent(far) <= 10e6 * (now - started + BURST_S) + CHUNK
+        assert abs(sent(near) - sent(far)) <= 2 * CHUNK, "only the initial burst may be uneven"
     assert sent(near) == sent(far) == 20 * CHUNK
-    assert not out.backlogged_hosts()
+    assert not scheduler.backlogged_hosts()
 
 
-def test_a_chunk_that_comes_right_after_another_leaves_soon_though_no_more_come() -> None:
-    out, (lanes,) = scheduler(1e9, "there")
+def test_second_of_two_back_to_back_chunks_is_sent_promptly() -> None:
+    scheduler, (lanes,) = make_scheduler(1e9, "there")
     for _ in range(2):
-        out.put(lanes, 1, b"", bytes(CHUNK), 1.0)
+        scheduler.put(lanes, 1, b"", bytes(CHUNK), 1.0)
     assert sent(lanes) == CHUNK
-    assert 1.0 < out.deadline <= 1.0 + MIN_DISPATCH_INTERVAL_S
+    assert 1.0 < scheduler.deadline <= 1.0 + MIN_DISPATCH_INTERVAL_S
     lanes.lanes[0].handoff_bytes = 0
-    out.dispatch(out.deadline)
+    scheduler.dispatch(scheduler.deadline)
     assert sent(lanes) == 2 * CHUNK
 
 
-def test_what_is_left_of_an_old_op_goes_before_what_is_new() -> None:
-    """Ops of different groups have numbers that say nothing about each other."""
-    out, (lanes,) = scheduler(1e6, "there")
-    out.put(lanes, ("a", 900), b"old", bytes(CHUNK), 1.0)
+def test_chunks_of_an_older_op_are_sent_first_across_groups() -> None:
+    """Sequence numbers of different groups are not comparable, so they cannot determine the order."""
+    scheduler, (lanes,) = make_scheduler(1e6, "there")
+    scheduler.put(lanes, ("a", 900), b"old", bytes(CHUNK), 1.0)
     for number in range(5):
-        out.put(lanes, ("b", number), b"new", bytes(CHUNK), 1.0)
-        out.put(lanes, ("a", 900), b"old", bytes(CHUNK), 1.0)
+        scheduler.put(lanes, ("b", number), b"new", bytes(CHUNK), 1.0)
+        scheduler.put(lanes, ("a", 900), b"old", bytes(CHUNK), 1.0)
     for step in range(1, 200):
         lanes.lanes[0].handoff_bytes = 0
-        out.dispatch(1.0 + step * POLL_INTERVAL_S)
+        scheduler.dispatch(1.0 + step * POLL_INTERVAL_S)
     assert not lanes.has_backlog
-    assert cast(Wire, lanes.lanes[0].socket).parts[::2] == [b"old"] * 6 + [b"new"] * 5
+    assert cast(FakeSocket, lanes.lanes[0].socket).parts[::2] == [b"old"] * 6 + [b"new"] * 5
 
 
-def test_what_is_packed_while_it_waits_read_all_as_it_leaves() -> None:
-    out, (lanes,) = scheduler(1e6, "there")
+def test_chunk_compressed_at_send_time_counts_with_its_compressed_size() -> None:
+    scheduler, (lanes,) = make_scheduler(1e6, "there")
     for _ in range(3):
-        out.put(lanes, 1, b"whole", bytes(CHUNK), 1.0, build_frames=lambda: (b"packed", bytes(CHUNK // 2)))
+        scheduler.put(
+            lanes, 1, b"raw", bytes(CHUNK), 1.0, build_frames=lambda: (b"compressed", bytes(CHUNK // 2))
+        )
     assert lanes.queued_bytes == 2 * CHUNK
     lanes.lanes[0].handoff_bytes = 0
     assert lanes.send_next(2.0) == CHUNK // 2
-    assert cast(Wire, lanes.lanes[0].socket).parts == [b"packed", bytes(CHUNK // 2)] * 2
+    assert cast(FakeSocket, lanes.lanes[0].socket).parts == [b"compressed", bytes(CHUNK // 2)] * 2
     assert lanes.queued_bytes == lanes.saved_bytes == CHUNK
 
 
-def test_what_an_op_that_is_over_held_of_the_window_is_told() -> None:
-    out, (lanes,) = scheduler(1e6, "there")
+def test_dropped_chunks_report_their_flow_control_cost() -> None:
+    scheduler, (lanes,) = make_scheduler(1e6, "there")
     for op in (1, 2):
         for _ in range(3):
-            out.put(lanes, (b"g", op), b"", bytes(CHUNK), 1.0, cost=op)
-    assert sent(lanes) == CHUNK, "one has left, the others wait"
+            scheduler.put(lanes, (b"g", op), b"", bytes(CHUNK), 1.0, cost=op)
+    assert sent(lanes) == CHUNK, "one chunk is sent and the others are queued"
     assert lanes.dropped_cost == 0
-    out.drop_chunks(b"g", 1)
+    scheduler.drop_chunks(b"g", 1)
     assert lanes.dropped_cost == 2
-    out.drop_chunks(b"g")
+    scheduler.drop_chunks(b"g")
     assert lanes.dropped_cost == 2 + 3 * 2
     assert not lanes.has_backlog
 
 
-def test_a_pause_says_nothing_about_the_way_to_a_near_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_time_is_not_evidence_that_a_nearby_machine_bypasses_the_uplink(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     meter = UplinkMeter()
     monkeypatch.setattr(meter, "_read_all", lambda now: {})
     meter.rtt_s["near"] = 0.001
@@ -210,41 +216,41 @@ def test_a_pause_says_nothing_about_the_way_to_a_near_machine(monkeypatch: pytes
     meter.sampled_at = 10.0
     assert not meter.bypasses_uplink("near")
     meter.start_sampling(1000.0)
-    assert not meter.bypasses_uplink("near"), "its last chunks stood in a queue"
+    assert not meter.bypasses_uplink("near"), "its most recent chunks saw a queueing delay"
     meter.sampled_at += LAN_DETECTION_S
     assert meter.bypasses_uplink("near")
 
 
-def test_whatever_is_thought_of_the_line_chunks_leave_while_nothing_is_under_way() -> None:
-    """After an outage it may have been measured at a few bytes per second."""
-    out, (idle, stuck) = scheduler(1.0, "idle", "stuck")
+def test_chunks_are_sent_on_an_idle_link_regardless_of_the_pacing_rate() -> None:
+    """After an outage, the bandwidth estimate may be as low as a few bytes per second."""
+    scheduler, (idle, stuck) = make_scheduler(1.0, "idle", "stuck")
     now = 100.0
     for lanes in (idle, stuck):
         for _ in range(3):
-            out.put(lanes, 1, b"", bytes(CHUNK), now)
+            scheduler.put(lanes, 1, b"", bytes(CHUNK), now)
     stuck.lanes[0].in_flight_bytes = 1
-    while out.deadline < now + 10.0:
-        now = out.deadline
+    while scheduler.deadline < now + 10.0:
+        now = scheduler.deadline
         idle.lanes[0].handoff_bytes = 0
-        out.dispatch(now)
+        scheduler.dispatch(now)
         if not idle.has_backlog:
             break
     assert not idle.has_backlog
     assert now <= 104.0
 
 
-def test_an_outage_says_nothing_of_what_a_line_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outage_does_not_lower_the_bandwidth_estimate(monkeypatch: pytest.MonkeyPatch) -> None:
     meter = UplinkMeter()
     now = 0.0
     rates = list[float]()
 
-    def compare(at: float, passed: float) -> bool:
-        out = 2.05 < at < 12.05
-        meter.acked_bytes = {"home": 20 if out else 100_000}
+    def update_stats(at: float, elapsed_s: float) -> bool:
+        in_outage = 2.05 < at < 12.05
+        meter.acked_bytes = {"home": 20 if in_outage else 100_000}
         meter.sampled_at = at
         return True
 
-    monkeypatch.setattr(meter, "_compare", compare)
+    monkeypatch.setattr(meter, "_compare", update_stats)
     for _ in range(200):
         now += 0.1
         rate = meter.sample(now)
@@ -253,83 +259,84 @@ def test_an_outage_says_nothing_of_what_a_line_takes(monkeypatch: pytest.MonkeyP
     assert min(rates) > 0.99 * max(rates)
 
 
-def test_bytes_that_arrive_behind_a_router_speak_for_all_machines_there() -> None:
-    told = []
+def test_progress_to_an_address_counts_for_all_machines_behind_that_nat() -> None:
+    progressed = []
     links = {
         name: SimpleNamespace(bulk=SimpleNamespace(host=host))
         for name, host in (("a", "203.0.113.7"), ("b", "203.0.113.7"), ("c", "203.0.113.9"))
     }
-    line = Mock(due=0.0, read_at=0.0, moving=frozenset(), total={"203.0.113.7": 5000}, queues={})
-    line.read.return_value = None
-    fabric = Mock(attached=links, scheduler=Mock(due=math.inf, waits=set))
-    fabric.behind.return_value = []
+    uplink = Mock(due=0.0, read_at=0.0, moving=frozenset(), total={"203.0.113.7": 5000}, queues={})
+    uplink.read.return_value = None
+    transport = Mock(attached=links, scheduler=Mock(due=math.inf, waits=set))
+    transport.behind.return_value = []
     core = Mock()
-    core.peers.on_send_progress = lambda peer, now, took: told.append(peer)
-    network = Mock(uplink=line, transport=fabric, core=core, _moved={})
-    for now in (0.1, 0.2):  # the second reading finds nothing new
+    core.peers.on_send_progress = lambda peer, now, rate_bps: progressed.append(peer)
+    network = Mock(uplink=uplink, transport=transport, core=core, _moved={})
+    for now in (0.1, 0.2):  # The second sample shows no further progress.
         PeerNetwork.poll_uplink(network, now)
-        assert told == ["a", "b"]
+        assert progressed == ["a", "b"]
 
 
-def test_a_closed_link_takes_its_chunks_along() -> None:
-    out, (lanes,) = scheduler(125.0, "one")
+def test_closing_a_link_drops_its_queued_chunks() -> None:
+    scheduler, (lanes,) = make_scheduler(125.0, "one")
     for _ in range(3):
-        out.put(lanes, 1, b"", bytes(CHUNK), 1.0)
-    assert out.backlogged_hosts() == {"one"}
+        scheduler.put(lanes, 1, b"", bytes(CHUNK), 1.0)
+    assert scheduler.backlogged_hosts() == {"one"}
     lanes.clear()
-    out.dispatch(2.0)
-    assert out.deadline == math.inf
+    scheduler.dispatch(2.0)
+    assert scheduler.deadline == math.inf
 
 
-def test_connections_within_a_machine_do_without_bbr() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as server, socket.socket() as caller:
-        caller.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
-        caller.connect(server.getsockname())
-        for steers, control in ((False, b"reno"), (True, b"cubic")):
+def test_loopback_connections_are_switched_to_cubic_if_tuning_is_enabled() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.socket() as client:
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
+        client.connect(server.getsockname())
+        for tuning, control in ((False, b"reno"), (True, b"cubic")):
             meter = UplinkMeter()
-            meter.tunes_congestion_control = steers
+            meter.tunes_congestion_control = tuning
             meter.start_sampling(time.monotonic())
-            assert caller.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0") == control
+            assert client.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0") == control
 
 
-def test_real_connections_of_which_one_is_slow() -> None:
-    """The kernel tells of each, by the mark that ZeroMQ was given."""
+def test_slow_tcp_connection_gets_few_chunks() -> None:
+    """The kernel's statistics are matched to each lane by the tag that was set on its ZeroMQ socket."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     try:
         lanes = ChunkConnections("127.0.0.2")
-        takers = []
+        receivers = []
         for _ in range(2):
-            taker = context.socket(zmq.PULL)
-            giver = context.socket(zmq.PUSH)
-            port = taker.bind_to_random_port("tcp://127.0.0.2")  # not where it comes from: another machine's
-            lanes.lanes.append(ChunkConnection(giver))
-            giver.setsockopt(zmq.TCP_KEEPALIVE, 1)
-            giver.setsockopt(zmq.TCP_KEEPALIVE_IDLE, lanes.lanes[-1].tag)
-            giver.connect(f"tcp://127.0.0.2:{port}")
-            giver.send(b"hello")
-            assert taker.recv() == b"hello"
-            takers.append(taker)
+            receiver = context.socket(zmq.PULL)
+            sender = context.socket(zmq.PUSH)
+            # The destination differs from the source address, so it counts as another machine.
+            port = receiver.bind_to_random_port("tcp://127.0.0.2")
+            lanes.lanes.append(ChunkConnection(sender))
+            sender.setsockopt(zmq.TCP_KEEPALIVE, 1)
+            sender.setsockopt(zmq.TCP_KEEPALIVE_IDLE, lanes.lanes[-1].tag)
+            sender.connect(f"tcp://127.0.0.2:{port}")
+            sender.send(b"hello")
+            assert receiver.recv() == b"hello"
+            receivers.append(receiver)
         meter = UplinkMeter()
         meter.start_sampling(time.monotonic())
         assert meter.fd_by_tag.keys() == {lane.tag for lane in lanes.lanes}
 
         with borrow_socket(meter.fd_by_tag[lanes.lanes[1].tag]) as sock:
             sock.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, 50_000)
-        got = [0, 0]
+        received = [0, 0]
         for _ in range(CHUNKS):
             lanes.put(1, b"", bytes(CHUNK))
-        until = time.monotonic() + 60
-        while sum(got) < CHUNKS:
-            assert time.monotonic() < until, f"only {got} chunks came"
+        deadline = time.monotonic() + 60
+        while sum(received) < CHUNKS:
+            assert time.monotonic() < deadline, f"only {received} chunks arrived"
             now = time.monotonic()
             lanes.refresh(meter.fd_by_tag, now)
             while lanes.has_backlog and lanes.send_next(now):
                 pass
-            for number, taker in enumerate(takers):
-                while taker.poll(1):
-                    assert len(taker.recv_multipart()) == 2
-                    got[number] += 1
-        assert got[0] >= CHUNKS - 3, "the slow one had to do more than its part"
+            for number, receiver in enumerate(receivers):
+                while receiver.poll(1):
+                    assert len(receiver.recv_multipart()) == 2
+                    received[number] += 1
+        assert received[0] >= CHUNKS - 3, "the slow lane was assigned too many chunks"
         for lane in lanes.lanes:
             lane.socket.close(0)
     finally:
@@ -337,14 +344,14 @@ def test_real_connections_of_which_one_is_slow() -> None:
 
 
 @pytest.mark.parametrize(("nbytes", "rate"), [(BULK_BYTES - 1, None), (BULK_BYTES, math.inf)])
-def test_only_what_could_fill_a_line_tells_that_it_has_plenty(
+def test_uplink_counts_as_unlimited_only_after_a_bulk_transfer(
     monkeypatch: pytest.MonkeyPatch, nbytes: int, rate: float | None
 ) -> None:
-    def compare(self: UplinkMeter, now: float, passed: float) -> bool:
+    def update_stats(self: UplinkMeter, now: float, elapsed_s: float) -> bool:
         self.acked_bytes = {"there": nbytes}
         return False
 
-    monkeypatch.setattr(UplinkMeter, "_update_stats", compare)
+    monkeypatch.setattr(UplinkMeter, "_update_stats", update_stats)
     meter = UplinkMeter()
-    readings = [meter.sample(0.1 * i) for i in range(4 * INITIAL_SAMPLES)]
-    assert [seen for seen in readings if seen is not None] == ([] if rate is None else [rate])
+    samples = [meter.sample(0.1 * i) for i in range(4 * INITIAL_SAMPLES)]
+    assert [sample for sample in samples if sample is not None] == ([] if rate is None else [rate])

@@ -1,4 +1,4 @@
-"""Real peers that know one address form one fabric, cheaply, and know who is gone and why."""
+"""Real peers form a cluster from one seed address, use few resources, and detect failures and departures."""
 
 from __future__ import annotations
 
@@ -9,35 +9,35 @@ from pathlib import Path
 import pytest
 from support.fleet import Fleet, PeerProcess
 
-PLAIN = 'secrecy = "off"\nbind = "127.0.0.1"\n'
+PLAINTEXT_CONFIG = 'encryption = "off"\nbind = "127.0.0.1"\n'
 
 
-def start(fleet: Fleet, count: int, patience_s: float) -> tuple[list[PeerProcess], float]:
-    """Peers that all know the first one's address; returns them and the seconds until all know all."""
+def start_cluster(fleet: Fleet, count: int, timeout_s: float) -> tuple[list[PeerProcess], float]:
+    """Start peers with the first as their seed. Return them and the seconds until membership converged."""
     started = time.monotonic()
-    first = fleet.start(config=PLAIN)
-    seed = f'{PLAIN}peers = ["tcp://127.0.0.1:{first.peek()["fabric"]["port"]}"]'
+    first = fleet.start(config=PLAINTEXT_CONFIG)
+    seed = f'{PLAINTEXT_CONFIG}peers = ["tcp://127.0.0.1:{first.peek()["fabric"]["port"]}"]'
     peers = [first, *(fleet.start(config=seed, ready=False) for _ in range(count - 1))]
     for peer in peers:
-        until = time.monotonic() + patience_s
+        deadline = time.monotonic() + timeout_s
         while not peer.answers():
-            assert time.monotonic() < until, peer.text()
+            assert time.monotonic() < deadline, peer.text()
             time.sleep(0.05)
     for peer in peers:
-        peer.wait_for(lambda snapshot: snapshot["swarm"]["living"] == count, patience_s)
+        peer.wait_for(lambda snapshot: snapshot["swarm"]["living"] == count, timeout_s)
     return peers, time.monotonic() - started
 
 
 def cpu_s(peer: PeerProcess) -> float:
-    """CPU seconds of a peer so far, by the kernel: to ask the peer itself would cost it some."""
+    """Return a peer's CPU time in seconds. It is read from /proc, because querying the peer would use CPU."""
     tasks = Path(f"/proc/{peer.pid}/task").iterdir()
     return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1e9
 
 
-def test_peers_that_know_one_address_form_one_fabric(fleet: Fleet) -> None:
-    peers, _ = start(fleet, 6, 30.0)
+def test_peers_form_a_cluster_from_one_seed_address(fleet: Fleet) -> None:
+    peers, _ = start_cluster(fleet, 6, 30.0)
     names = {f"machine{number}" for number in range(6)}
-    # Who lives is known a moment before what it is called.
+    # A member is known to be alive shortly before its name is known.
     peers[5].wait_for(lambda snapshot: {row["name"] for row in snapshot["swarm"]["members"]} == names, 30.0)
     peers[2].stop(signal.SIGKILL)
     peers[3].stop(signal.SIGTERM)
@@ -55,12 +55,12 @@ def test_peers_that_know_one_address_form_one_fabric(fleet: Fleet) -> None:
 
 @pytest.mark.usefixtures("exhaustive")
 @pytest.mark.timeout(900)
-@pytest.mark.cold_start  # it measures the peer's memory
+@pytest.mark.cold_start  # because the test measures the peers' memory
 def test_fifty_peers_on_one_machine(fleet: Fleet) -> None:
-    """One fabric, each below 60 MB, and below a tenth of a core together when idle."""
-    peers, took = start(fleet, 50, 300.0)
-    spent = sum(peer.peek()["process"]["cpu_s"] for peer in peers)
-    time.sleep(90.0)  # links that were only needed to meet are closed
+    """They form one cluster, use less than 60 MB each, and together use about 10% of a core when idle."""
+    peers, converged_s = start_cluster(fleet, 50, 300.0)
+    startup_cpu_s = sum(peer.peek()["process"]["cpu_s"] for peer in peers)
+    time.sleep(90.0)  # Wait until the links that were needed only for discovery are closed.
     before = sum(map(cpu_s, peers))
     since = time.monotonic()
     time.sleep(30.0)
@@ -69,10 +69,11 @@ def test_fifty_peers_on_one_machine(fleet: Fleet) -> None:
     memory = sorted(snapshot["process"]["rss_bytes"] / 1e6 for snapshot in after)
     links = sorted(len(snapshot["fabric"]["links"]) for snapshot in after)
     print(
-        f"one fabric in {took:.1f} s and {spent:.1f} s of CPU; idle at {100 * cpu:.1f} % of a core together, "
+        f"converged in {converged_s:.1f} s using {startup_cpu_s:.1f} s of CPU; "
+        f"idle load {100 * cpu:.1f} % of a core in total, "
         f"{memory[0]:.1f} to {memory[-1]:.1f} MB each, {links[0]} to {links[-1]} links"
     )
     assert {snapshot["swarm"]["living"] for snapshot in after} == {50}
-    assert memory[-1] < 55, "pydantic and Python take 42 of them"
+    assert memory[-1] < 55, "Python and pydantic alone use 42 MB"
     assert links[-1] <= 9
-    assert cpu < 0.15, "a tenth on a machine that does nothing else"
+    assert cpu < 0.15, "expected about 0.1 on an otherwise idle machine"

@@ -1,4 +1,4 @@
-"""What ``peek`` says of the traffic with each peer is what has left and arrived."""
+"""The per-peer traffic that ``peek`` reports matches the bytes that were sent and received."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (COUNT,))
 
 
 def post(local: Local, seq: int) -> None:
-    """Call an op with new bytes, which cannot be packed."""
+    """Post an operation with random bytes, which are incompressible."""
     local.send(ranks.encode_lease(seq, SIZE))
     lease = local.expect(ranks.LeaseReply)
     arena = ArenaMap(local.welcome.arena)
@@ -26,13 +26,13 @@ def post(local: Local, seq: int) -> None:
 
 
 def finish(local: Local, seq: int) -> None:
-    """Take the result, unread."""
+    """Wait for the complete result and release it without reading it."""
     while not local.expect(ranks.Result).flags & ranks.FINAL:
         pass
     local.send(ranks.encode_consumed(1, seq))
 
 
-def test_rates_and_totals_of_each_peer_are_fed(fleet: Fleet) -> None:
+def test_peek_reports_rates_and_totals_for_each_peer(fleet: Fleet) -> None:
     peers = [fleet.start() for _ in range(2)]
     both = [peer.local() for peer in peers]
     for rank, local in enumerate(both):
@@ -45,7 +45,7 @@ def test_rates_and_totals_of_each_peer_are_fed(fleet: Fleet) -> None:
         for local in both:
             finish(local, seq)
     for peer in peers:
-        row = peer.wait_for(lambda now: now["peers"][0]["sent_bytes"] >= OPS * SIZE)["peers"][0]
-        for way in ("sent", "received"):
-            assert row[f"{way}_bytes_per_s"] > 0
-            assert OPS * SIZE <= row[f"{way}_bytes"] <= 1.2 * OPS * SIZE
+        row = peer.wait_for(lambda status: status["peers"][0]["sent_bytes"] >= OPS * SIZE)["peers"][0]
+        for direction in ("sent", "received"):
+            assert row[f"{direction}_bytes_per_s"] > 0
+            assert OPS * SIZE <= row[f"{direction}_bytes"] <= 1.2 * OPS * SIZE

@@ -1,4 +1,4 @@
-"""Which members of a forming group are given up because their process has ended."""
+"""Detecting ranks whose process exits before they have joined a group that is forming."""
 
 from __future__ import annotations
 
@@ -9,43 +9,43 @@ A = GroupId(b"a" * 16)
 B = GroupId(b"b" * 16)
 
 
-def test_a_process_that_ends_gives_up_every_seat_it_was_awaited_for() -> None:
-    absent = EarlyExitTracker()
-    absent.on_connect(7)
-    assert absent.expect_joins(A, [(1, 7), (2, 8)]) == []
-    assert absent.expect_joins(B, [(0, 7)]) == []
-    assert absent.on_exit(7, "killed") == [(A, 1), (B, 0)]
-    assert absent.on_exit(7, "killed") == []
+def test_exit_fails_every_rank_that_the_process_was_expected_to_join_as() -> None:
+    tracker = EarlyExitTracker()
+    tracker.on_connect(7)
+    assert tracker.expect_joins(A, [(1, 7), (2, 8)]) == []
+    assert tracker.expect_joins(B, [(0, 7)]) == []
+    assert tracker.on_exit(7, "killed") == [(A, 1), (B, 0)]
+    assert tracker.on_exit(7, "killed") == []
 
 
-def test_a_seat_that_is_taken_is_not_given_up() -> None:
-    absent = EarlyExitTracker()
-    absent.expect_joins(A, [(1, 7)])
-    absent.on_join(A, 1, 7)
-    assert absent.on_exit(7, "killed") == []
+def test_rank_that_has_joined_is_not_reported_as_an_early_exit() -> None:
+    tracker = EarlyExitTracker()
+    tracker.expect_joins(A, [(1, 7)])
+    tracker.on_join(A, 1, 7)
+    assert tracker.on_exit(7, "killed") == []
 
 
-def test_a_group_that_lists_a_process_that_has_ended_is_told_why() -> None:
-    absent = EarlyExitTracker()
-    absent.on_connect(7)
-    absent.on_exit(7, "killed")
-    assert absent.expect_joins(A, [(1, 7), (2, 8)]) == [(1, "killed")]
+def test_group_that_lists_an_exited_process_gets_the_exit_reason() -> None:
+    tracker = EarlyExitTracker()
+    tracker.on_connect(7)
+    tracker.on_exit(7, "killed")
+    assert tracker.expect_joins(A, [(1, 7), (2, 8)]) == [(1, "killed")]
 
 
-def test_a_process_that_was_never_seen_may_still_come() -> None:
+def test_process_that_has_never_connected_may_still_join() -> None:
     assert EarlyExitTracker().expect_joins(A, [(1, 7)]) == []
 
 
-def test_a_number_that_comes_again_is_another_process() -> None:
-    absent = EarlyExitTracker()
-    absent.on_exit(7, "killed")
-    absent.on_connect(7)
-    assert absent.expect_joins(A, [(1, 7)]) == []
+def test_reused_pid_counts_as_a_new_process() -> None:
+    tracker = EarlyExitTracker()
+    tracker.on_exit(7, "killed")
+    tracker.on_connect(7)
+    assert tracker.expect_joins(A, [(1, 7)]) == []
 
 
-def test_what_is_remembered_is_bounded() -> None:
-    absent = EarlyExitTracker()
+def test_history_of_exited_processes_is_bounded() -> None:
+    tracker = EarlyExitTracker()
     for pid in range(MAX_EXITED_PROCESSES + 10):
-        absent.on_exit(pid, "killed")
-    assert absent.expect_joins(A, [(1, 0)]) == []
-    assert absent.expect_joins(A, [(1, MAX_EXITED_PROCESSES)]) == [(1, "killed")]
+        tracker.on_exit(pid, "killed")
+    assert tracker.expect_joins(A, [(1, 0)]) == []
+    assert tracker.expect_joins(A, [(1, MAX_EXITED_PROCESSES)]) == [(1, "killed")]

@@ -1,4 +1,4 @@
-"""How a connection between a rank and its peer ends: last words are heard, whatever else was unread."""
+"""Disconnects between a rank and its peer: the final message is delivered even if other data was unread."""
 
 from __future__ import annotations
 
@@ -20,21 +20,22 @@ from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
 
 
-def test_a_goodbye_counts_though_the_rank_had_not_read_everything(fleet: Fleet) -> None:
+def test_bye_is_delivered_even_if_the_rank_has_unread_messages(fleet: Fleet) -> None:
     peer = fleet.start()
     other = peer.local()
     local = peer.local()
     for rank, conn in enumerate((other, local)):
         conn.join(rank, [conn.welcome.who] * 2)
     other.expect(ranks.LocalJoined)
-    other.peek()  # Joined went to both: what local does not read makes the kernel report a reset
+    # Both ranks have now been sent LocalJoined. Closing with it unread makes the kernel report a reset.
+    other.peek()
     local.say(ranks.LocalBye(clean=False, reason="ValueError: boom"))
     local.close()
     other.post(1, SUM, bytes(16))
     assert "ValueError: boom" in other.expect(ranks.Failed).text
 
 
-def test_a_rank_hears_why_though_the_peer_had_not_read_everything(fleet: Fleet) -> None:
+def test_rank_gets_an_error_even_if_the_peer_has_unread_messages(fleet: Fleet) -> None:
     peer = fleet.start()
     client = Client(peer.runtime_dir)
     member = Member(rank=0, pid=os.getpid(), host="test", who=client.welcome.who)
@@ -50,8 +51,8 @@ def test_a_rank_hears_why_though_the_peer_had_not_read_everything(fleet: Fleet) 
             members=[member],
         )
     )
-    client.connection.send(b"garbage" * 10)  # answered, and the connection is closed ...
-    for _ in range(50):  # ... with some of these unread
+    client.connection.send(b"garbage" * 10)  # The peer replies with an error and closes the connection.
+    for _ in range(50):  # Some of these requests are still unread at that point.
         try:
             client.connection.send(ranks.encode_explain(1, 1))
         except PeerUnreachable:
@@ -62,17 +63,17 @@ def test_a_rank_hears_why_though_the_peer_had_not_read_everything(fleet: Fleet) 
     assert peer.peek()["counters"]["rejected_frames"] == 1
 
 
-def test_a_client_that_is_abandoned_says_nothing(fleet: Fleet) -> None:
+def test_abandoned_client_sends_no_more_messages(fleet: Fleet) -> None:
     peer = fleet.start()
     client = Client(peer.runtime_dir)
     client.abandon()
     client.close()
     with pytest.raises(PeerUnreachable):
         client.peek()
-    assert peer.wait_for(lambda now: len(now["processes"]) == 1)
+    assert peer.wait_for(lambda status: len(status["processes"]) == 1)
 
 
-def test_ctrl_c_ends_the_wait_for_a_group(fleet: Fleet) -> None:
+def test_ctrl_c_interrupts_joining_a_group(fleet: Fleet) -> None:
     peer = fleet.start()
     client = Client(peer.runtime_dir)
     members = [Member(rank=r, pid=os.getpid(), host="test", who=client.welcome.who) for r in range(2)]

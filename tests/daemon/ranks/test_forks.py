@@ -1,4 +1,4 @@
-"""A process that is forked while its other threads are in the middle of something."""
+"""Fork safety: a process forks while its other threads hold locks."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from frogzmq.types import Descriptor, OpKind, ReduceOp
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
-STUCK_S = 20
+CHILD_TIMEOUT_S = 20
 
 
-def in_a_child(work: Callable[[], None]) -> int:
-    """Fork, do it there, and return the child's status: a signal's number if it was stuck."""
+def run_in_child(work: Callable[[], None]) -> int:
+    """Run ``work`` in a forked child and return its wait status. A child that hangs dies of SIGALRM."""
     pid = os.fork()
     if pid == 0:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(STUCK_S)
+        signal.alarm(CHILD_TIMEOUT_S)
         code = 1
         try:
             work()
@@ -41,17 +41,17 @@ def in_a_child(work: Callable[[], None]) -> int:
 
 
 @contextmanager
-def held_elsewhere(locks: list[threading.Lock]) -> Iterator[None]:
-    """Another thread has them."""
+def held_by_another_thread(locks: list[threading.Lock]) -> Iterator[None]:
+    """Hold ``locks`` in another thread for the duration of the context."""
     ready = threading.Event()
-    over = threading.Event()
+    release = threading.Event()
 
     def hold() -> None:
-        taken = [each for each in locks if each.acquire(timeout=5.0)]
+        acquired = [lock for lock in locks if lock.acquire(timeout=5.0)]
         ready.set()
-        over.wait()
-        for each in taken:
-            each.release()
+        release.wait()
+        for lock in acquired:
+            lock.release()
 
     thread = threading.Thread(target=hold)
     thread.start()
@@ -59,12 +59,12 @@ def held_elsewhere(locks: list[threading.Lock]) -> Iterator[None]:
     try:
         yield
     finally:
-        over.set()
+        release.set()
         thread.join()
 
 
-def alone(client: Client) -> GroupHandle:
-    """A group of this process only."""
+def join_single_rank_group(client: Client) -> GroupHandle:
+    """Join a group whose only rank is this process."""
     members = [Member(rank=0, pid=os.getpid(), host="test", who=client.welcome.who)]
     return client.join(
         JoinGroup(
@@ -80,10 +80,10 @@ def alone(client: Client) -> GroupHandle:
     )
 
 
-def test_a_child_finds_every_lock_free(fleet: Fleet) -> None:
+def test_forked_child_does_not_inherit_held_locks(fleet: Fleet) -> None:
     peer = fleet.start()
     client = Client(peer.runtime_dir)
-    group = alone(client)
+    group = join_single_rank_group(client)
     data = np.ones(16, np.uint8)
 
     def work() -> None:
@@ -97,24 +97,24 @@ def test_a_child_finds_every_lock_free(fleet: Fleet) -> None:
                 call()
         group.leave(True, "done")
         client.close()
-        mine = Client(peer.runtime_dir)
-        alone(mine).post(SUM, data, [data]).wait()
-        mine.close()
+        child_client = Client(peer.runtime_dir)
+        join_single_rank_group(child_client).post(SUM, data, [data]).wait()
+        child_client.close()
 
     try:
         locks = list(forks._locks)
         assert len(locks) > 10
-        with held_elsewhere(locks):
-            assert in_a_child(work) == 0
-        group.post(SUM, data, [data]).wait()  # the parent did not notice
+        with held_by_another_thread(locks):
+            assert run_in_child(work) == 0
+        group.post(SUM, data, [data]).wait()  # The parent is unaffected.
     finally:
         client.close()
 
 
-def test_the_locks_of_a_training_process_come_from_one_place() -> None:
-    for folder in ("backend", "client", "memory"):
-        for path in (ROOT / "frogzmq" / folder).glob("*.py"):
+def test_code_that_runs_in_ranks_creates_only_fork_safe_locks() -> None:
+    for package in ("backend", "client", "memory"):
+        for path in (ROOT / "frogzmq" / package).glob("*.py"):
             if path.name == "op_buffers.py":
-                continue  # only peers have it
+                continue  # used only by the peer
             for node in ast.walk(ast.parse(path.read_text())):
                 assert not isinstance(node, ast.Attribute) or node.attr not in ("Lock", "RLock"), path

@@ -1,4 +1,4 @@
-"""Ranks of one machine do small ops among themselves, and the peer is there for whoever needs it."""
+"""The intranode fast path: ranks on one machine run operations in shared memory or fall back to the peer."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from frogzmq.reduce.kernels import PartKernel
 from frogzmq.types import Descriptor, OpKind, Order, ReduceOp
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 
-pytestmark = pytest.mark.skipif(not shared_buffer.supported(), reason="shared buffers are for x86-64")
+pytestmark = pytest.mark.skipif(not shared_buffer.supported(), reason="shared buffers require x86-64")
 
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
 BARRIER = Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))
 LARGE = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (2 << 20,))
-KINDS = [
+DESCRIPTORS = [
     SUM,
     BARRIER,
     Descriptor(OpKind.ALL_REDUCE, ReduceOp.AVG, "bfloat16", (8192,)),
@@ -47,7 +47,7 @@ KINDS = [
     Descriptor(OpKind.ALL_REDUCE, ReduceOp.AVG, "bfloat16", (90_001,)),
     Descriptor(OpKind.ALL_REDUCE, ReduceOp.BXOR, "int32", (200_000,)),
     Descriptor(OpKind.ALL_REDUCE, ReduceOp.MIN, "float32", (200_000,)),
-    Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (600_000,)),  # where cores are few, for the peer
+    Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (600_000,)),  # uses the peer if cores are scarce
     Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "float32", (300_001,)),
     Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "int16", (700_001,), splits=(1, 0, 700_000)),
     Descriptor(OpKind.REDUCE_SCATTER, ReduceOp.AVG, "float32", (600_000,)),
@@ -58,7 +58,7 @@ KINDS = [
     Descriptor(
         OpKind.ALL_TO_ALL, ReduceOp.NONE, "int32", (270_036,), splits=(0, 1, 2, 3, 4, 90_000, 6, 180_013, 7)
     ),
-    # Not everybody waits for everybody:
+    # Rooted operations, in which some ranks need not wait for the others:
     Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 1),
     Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (700_001,), 0),
     Descriptor(OpKind.REDUCE, ReduceOp.AVG, "float32", (5,), 2),
@@ -72,7 +72,7 @@ KINDS = [
 
 
 class Ranks:
-    """Ranks of one group, each in a thread of this process."""
+    """The ranks of one group, each running in a thread of this process."""
 
     def __init__(self, peer: PeerProcess, size: int, options: GroupOptions | None = None) -> None:
         self.clients = [Client(peer.runtime_dir) for _ in range(size)]
@@ -96,17 +96,17 @@ class Ranks:
         ]
         self.groups = self.each(lambda rank: self.clients[rank].join(joins[rank]))
 
-    def each(self, do: Callable[[int], object]) -> list:
-        """What ``do(rank)`` returned or raised, by rank; all at once."""
+    def each(self, action: Callable[[int], object]) -> list:
+        """Run ``action(rank)`` for all ranks concurrently. Return each rank's result or ``FrogError``."""
         got: list = [None] * len(self.clients)
 
-        def one(rank: int) -> None:
+        def run_rank(rank: int) -> None:
             try:
-                got[rank] = do(rank)
+                got[rank] = action(rank)
             except FrogError as error:
                 got[rank] = error
 
-        threads = [threading.Thread(target=one, args=(rank,)) for rank in range(len(self.clients))]
+        threads = [threading.Thread(target=run_rank, args=(rank,)) for rank in range(len(self.clients))]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -114,32 +114,37 @@ class Ranks:
             assert not thread.is_alive(), "a rank hangs"
         return got
 
-    def call(self, rank: int, what: Descriptor, seed: int, *, waits: bool | None = True) -> bytes:
-        """Call an op with bytes that depend on rank and seed, and return what comes out."""
-        return self.post(rank, what, seed, waits=waits)()
+    def call(self, rank: int, descriptor: Descriptor, seed: int, *, waits: bool | None = True) -> bytes:
+        """Run an operation on an input derived from ``rank`` and ``seed``, and return its output."""
+        return self.post(rank, descriptor, seed, waits=waits)()
 
     def post(
-        self, rank: int, what: Descriptor, seed: int, *, waits: bool | None = False
+        self, rank: int, descriptor: Descriptor, seed: int, *, waits: bool | None = False
     ) -> Callable[[], bytes]:
-        """Call it, and return what waits for the outcome.
+        """Post an operation, and return a function that waits for its output.
 
-        ``waits``: at once; False: never, so that it goes to the peer; None: perhaps later.
+        ``waits`` is True if the caller waits immediately, and None if it may wait later. If it is False, the
+        operation is submitted to the peer.
         """
         world = len(self.clients)
-        given = what.input_bytes(rank, world)
-        gets = what.output_bytes(rank, world)
-        values = np.random.default_rng([rank, seed]).integers(1, 100, 1 + given // what.itemsize)
-        kinds = {"bfloat16": np.uint16}
-        raw = values.astype(kinds.get(what.dtype, what.dtype)).view(np.uint8)[:given].copy()
-        out = np.zeros(max(gets, 0), np.uint8)
-        silent = what.kind == OpKind.BARRIER or (
-            what.kind in (OpKind.BROADCAST, OpKind.SCATTER) and rank != what.root
+        input_bytes = descriptor.input_bytes(rank, world)
+        output_bytes = descriptor.output_bytes(rank, world)
+        values = np.random.default_rng([rank, seed]).integers(1, 100, 1 + input_bytes // descriptor.itemsize)
+        numpy_dtypes = {"bfloat16": np.uint16}
+        raw = (
+            values.astype(numpy_dtypes.get(descriptor.dtype, descriptor.dtype))
+            .view(np.uint8)[:input_bytes]
+            .copy()
         )
-        fence = what.kind == OpKind.BARRIER
+        out = np.zeros(max(output_bytes, 0), np.uint8)
+        has_no_input = descriptor.kind == OpKind.BARRIER or (
+            descriptor.kind in (OpKind.BROADCAST, OpKind.SCATTER) and rank != descriptor.root
+        )
+        fence = descriptor.kind == OpKind.BARRIER
         group = self.groups[rank]
-        given = None if silent else raw
-        sinks = [out] if gets >= 0 else ()
-        op = group.post(what, given, sinks, fence=fence, waits=bool(waits))
+        contribution = None if has_no_input else raw
+        sinks = [out] if output_bytes >= 0 else ()
+        op = group.post(descriptor, contribution, sinks, fence=fence, waits=bool(waits))
         if waits is False:
             group.release(group.seq)
 
@@ -154,22 +159,26 @@ class Ranks:
             client.close()
 
 
-def suppressed(call: Callable[..., object], *arguments: object) -> None:
+def call_ignoring_errors(call: Callable[..., object], *arguments: object) -> None:
     with suppress(FrogError):
         call(*arguments)
 
 
 @pytest.mark.parametrize("order", list(Order))
-def test_the_bits_are_those_of_the_peer(fleet: Fleet, order: Order) -> None:
+def test_results_are_bitwise_identical_to_the_peers(fleet: Fleet, order: Order) -> None:
     ranks = Ranks(fleet.start(), 3, GroupOptions(order=order))
-    for seed, what in enumerate(KINDS):
-        intranode = ranks.each(lambda rank, what=what, seed=seed: ranks.call(rank, what, seed))
-        posted = ranks.each(lambda rank, what=what, seed=seed: ranks.call(rank, what, seed, waits=False))
-        assert intranode == posted, what.describe()
+    for seed, descriptor in enumerate(DESCRIPTORS):
+        intranode = ranks.each(
+            lambda rank, descriptor=descriptor, seed=seed: ranks.call(rank, descriptor, seed)
+        )
+        posted = ranks.each(
+            lambda rank, descriptor=descriptor, seed=seed: ranks.call(rank, descriptor, seed, waits=False)
+        )
+        assert intranode == posted, descriptor.describe()
     ranks.close()
 
 
-def test_most_ops_need_no_peer_and_are_counted(fleet: Fleet) -> None:
+def test_most_ops_bypass_the_peer_and_are_still_counted(fleet: Fleet) -> None:
     peer = fleet.start()
     ranks = Ranks(peer, 2)
     ranks.each(lambda rank: [ranks.call(rank, SUM, n) for n in range(500)])
@@ -179,15 +188,15 @@ def test_most_ops_need_no_peer_and_are_counted(fleet: Fleet) -> None:
     ranks.close()
 
 
-def test_a_root_that_is_ahead_waits_for_nobody(fleet: Fleet) -> None:
+def test_broadcast_root_does_not_wait_for_late_receivers(fleet: Fleet) -> None:
     ranks = Ranks(fleet.start(), 3)
-    what = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 1)
+    descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 1)
     ahead = threading.Event()
 
     def run(rank: int) -> list[bytes]:
         if rank != 1:
             assert ahead.wait(30)
-        got = [ranks.call(rank, what, number) for number in range(50)]
+        got = [ranks.call(rank, descriptor, number) for number in range(50)]
         ahead.set()
         return got
 
@@ -197,33 +206,33 @@ def test_a_root_that_is_ahead_waits_for_nobody(fleet: Fleet) -> None:
     ranks.close()
 
 
-def stalling(side: IntranodeOps, name: str, pause_s: Callable[[], float]) -> None:
-    """Have the rank of ``side`` preempted before and after its calls of one method."""
-    real = getattr(side, name)
+def inject_stalls(fast_path: IntranodeOps, name: str, pause_s: Callable[[], float]) -> None:
+    """Simulate preemption by sleeping before and after each call of the method ``name``."""
+    real = getattr(fast_path, name)
 
-    def slow(*given: Any, **named: Any) -> Any:
+    def slow(*args: Any, **kwargs: Any) -> Any:
         time.sleep(pause_s())
-        got = real(*given, **named)
+        got = real(*args, **kwargs)
         time.sleep(pause_s())
         return got
 
-    setattr(side, name, slow)
+    setattr(fast_path, name, slow)
 
 
 @pytest.mark.parametrize(("name", "before", "after"), [("_exchange", 0, 1), ("_page_of", 1, 0)])
-def test_what_a_rank_shows_stays_until_all_have_read_it(
+def test_contribution_is_not_overwritten_until_all_ranks_have_read_it(
     fleet: Fleet, name: str, before: int, after: int
 ) -> None:
-    """Rank 2 has yet to do the first op, and the others go on, as they do not need it in the second."""
+    """Rank 2 is stalled in the first operation. The others run ahead, since the second does not need it."""
     ranks = Ranks(fleet.start(), 3)
-    side = ranks.groups[2].intranode
-    assert side is not None
+    fast_path = ranks.groups[2].intranode
+    assert fast_path is not None
     between = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
     pauses = iter([before * 2 * MAX_OPTIONAL_WAIT_S, after * 2 * MAX_OPTIONAL_WAIT_S])
-    stalling(side, name, lambda: next(pauses, 0.0))
+    inject_stalls(fast_path, name, lambda: next(pauses, 0.0))
 
     def run(rank: int) -> list[bytes]:
-        got = [ranks.call(rank, what, number) for number, what in enumerate((SUM, between, SUM))]
+        got = [ranks.call(rank, descriptor, number) for number, descriptor in enumerate((SUM, between, SUM))]
         return [got[0], got[2]]
 
     got = ranks.each(run)
@@ -232,18 +241,18 @@ def test_what_a_rank_shows_stays_until_all_have_read_it(
     ranks.close()
 
 
-def test_who_is_late_keeps_no_other_receiver(fleet: Fleet) -> None:
-    """Rank 0 comes to the broadcast when rank 2 is through with it."""
+def test_late_receiver_does_not_block_other_receivers(fleet: Fleet) -> None:
+    """Rank 0 calls the broadcast only after rank 2 has completed it."""
     ranks = Ranks(fleet.start(), 3)
-    what = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 1)
-    through = threading.Event()
+    descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 1)
+    completed = threading.Event()
 
     def run(rank: int) -> bytes:
         if rank == 0:
-            assert through.wait(10)
-        got = ranks.call(rank, what, 0)
+            assert completed.wait(10)
+        got = ranks.call(rank, descriptor, 0)
         if rank == 2:
-            through.set()
+            completed.set()
         return got
 
     first, _, third = ranks.each(run)
@@ -251,19 +260,19 @@ def test_who_is_late_keeps_no_other_receiver(fleet: Fleet) -> None:
     ranks.close()
 
 
-def test_who_is_ahead_is_not_taken_for_who_is_here(fleet: Fleet) -> None:
-    """Rank 2 has posted the first op and begun the second, while rank 1 still looks who is at the first."""
+def test_rank_at_a_later_op_is_not_counted_as_ready_for_the_current_one(fleet: Fleet) -> None:
+    """Rank 2 posts the first operation and starts the second while rank 1 is still polling for the first."""
     ranks = Ranks(fleet.start(), 3)
-    side = ranks.groups[1].intranode
-    assert side is not None
+    fast_path = ranks.groups[1].intranode
+    assert fast_path is not None
     pauses = iter([5 * FALLBACK_TIMEOUT_S])
-    stalling(side, "_all_at", lambda: next(pauses, 0.0))
-    what = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
+    inject_stalls(fast_path, "_all_at", lambda: next(pauses, 0.0))
+    descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
 
     def run(rank: int) -> list[bytes]:
         if rank != 2:
             time.sleep(3 * FALLBACK_TIMEOUT_S)
-        return [ranks.call(rank, what, number) for number in range(3)]
+        return [ranks.call(rank, descriptor, number) for number in range(3)]
 
     _, second, third = ranks.each(run)
     assert second == third
@@ -271,44 +280,50 @@ def test_who_is_ahead_is_not_taken_for_who_is_here(fleet: Fleet) -> None:
     ranks.close()
 
 
-def test_a_wait_that_ends_because_another_posts_is_counted(fleet: Fleet) -> None:
+def test_wait_cut_short_by_a_fallback_is_charged_to_the_wait_budget(fleet: Fleet) -> None:
     ranks = Ranks(fleet.start(), 2)
-    side = ranks.groups[0].intranode
-    what = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
-    assert side is not None
+    fast_path = ranks.groups[0].intranode
+    descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
+    assert fast_path is not None
 
     def run(rank: int) -> float:
-        # less than it may wait; what starts late here waits shorter
+        # Rank 1 is late by less than the budget. If rank 0 also starts late, its wait is shorter.
         time.sleep(rank * MAX_OPTIONAL_WAIT_S * 0.8)
-        ranks.call(rank, what, 0, waits=rank == 0)
-        return side._budget.available_s(time.monotonic())
+        ranks.call(rank, descriptor, 0, waits=rank == 0)
+        return fast_path._budget.available_s(time.monotonic())
 
-    left, _ = ranks.each(run)
-    assert left < MAX_OPTIONAL_WAIT_S / 2
+    remaining_s, _ = ranks.each(run)
+    assert remaining_s < MAX_OPTIONAL_WAIT_S / 2
     ranks.close()
 
 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.soak
-def test_any_mixture_of_late_and_absent_minded_ranks_ends_well(fleet: Fleet, seed: int) -> None:
-    """Ranks choose for themselves whether they wait at once, and are late, some by more than the patience."""
+def test_random_mix_of_late_and_asynchronous_ranks_gives_correct_results(fleet: Fleet, seed: int) -> None:
+    """Each rank randomly chooses whether to wait immediately. Some delays exceed the fallback timeout."""
     peer = fleet.start()
     ranks = Ranks(peer, 3)
-    plan = random.Random(seed)
-    whats = [plan.choice(KINDS) for _ in range(150)]
+    shared_rng = random.Random(seed)
+    descriptors = [shared_rng.choice(DESCRIPTORS) for _ in range(150)]
 
     def run(rank: int) -> list[bytes]:
-        own = random.Random(f"{seed} {rank}")
-        side = ranks.groups[rank].intranode
-        assert side is not None
+        rank_rng = random.Random(f"{seed} {rank}")
+        fast_path = ranks.groups[rank].intranode
+        assert fast_path is not None
         for name in ("_exchange", "_page_of", "_through"):
-            stalling(side, name, lambda: own.choice((0.0003, 0.001, 0.006, 0.03)) * (own.random() < 0.03))
+            inject_stalls(
+                fast_path,
+                name,
+                lambda: rank_rng.choice((0.0003, 0.001, 0.006, 0.03)) * (rank_rng.random() < 0.03),
+            )
         got: list[Callable[[], bytes]] = []
-        for number, what in enumerate(whats):
-            if own.random() < 0.15:
-                time.sleep(own.choice((0.2, 0.9, 1.0, 1.1, 2.0)) * FALLBACK_TIMEOUT_S)
-            got.append(ranks.post(rank, what, number, waits=own.choice((True, True, None, None, False))))
-            if own.random() < 0.7:  # else they go on, some of them for long
+        for number, descriptor in enumerate(descriptors):
+            if rank_rng.random() < 0.15:
+                time.sleep(rank_rng.choice((0.2, 0.9, 1.0, 1.1, 2.0)) * FALLBACK_TIMEOUT_S)
+            got.append(
+                ranks.post(rank, descriptor, number, waits=rank_rng.choice((True, True, None, None, False)))
+            )
+            if rank_rng.random() < 0.7:  # Otherwise the rank runs ahead, sometimes by many operations.
                 got[-1]()
         return [outcome() for outcome in got]
 
@@ -317,23 +332,27 @@ def test_any_mixture_of_late_and_absent_minded_ranks_ends_well(fleet: Fleet, see
     peer.wait_for(lambda snapshot: not snapshot["groups"] and not snapshot["open_ops"])
     again = Ranks(peer, 3)
     posted = again.each(
-        lambda rank: [again.call(rank, what, number, waits=False) for number, what in enumerate(whats)]
+        lambda rank: [
+            again.call(rank, descriptor, number, waits=False) for number, descriptor in enumerate(descriptors)
+        ]
     )
     assert mixed == posted
     again.close()
 
 
-def test_who_waits_for_several_does_them_without_the_peer(fleet: Fleet) -> None:
-    """As DDP does: a few calls that do not wait, and then waits for all."""
+def test_several_async_ops_that_are_awaited_together_bypass_the_peer(fleet: Fleet) -> None:
+    """This is DDP's pattern: several asynchronous calls, followed by a wait for all of them."""
     peer = fleet.start()
     ranks = Ranks(peer, 3)
     for group in ranks.groups:
-        group._ddp_hold_s = 20.0  # on a busy machine one may come late
+        group._ddp_hold_s = 20.0  # On a busy machine, a rank may be late.
 
     def run(rank: int) -> list[bytes]:
         got = []
         for number in range(0, 60, 3):
-            outcomes = [ranks.post(rank, KINDS[(number + n) % 12], number + n, waits=None) for n in range(3)]
+            outcomes = [
+                ranks.post(rank, DESCRIPTORS[(number + n) % 12], number + n, waits=None) for n in range(3)
+            ]
             for op in ranks.groups[rank]._queue:
                 op.held += 20.0
             got += [outcome() for outcome in outcomes[:: -1 if number % 2 else 1]]
@@ -347,8 +366,8 @@ def test_who_waits_for_several_does_them_without_the_peer(fleet: Fleet) -> None:
     ranks.close()
 
 
-def test_an_op_that_nobody_waits_for_is_done(fleet: Fleet) -> None:
-    """Its callback runs; so does one that was added while somebody was to wait for it later."""
+def test_op_completes_even_if_it_is_never_awaited(fleet: Fleet) -> None:
+    """Its callback runs, even if it was registered with the promise of a later wait."""
     ranks = Ranks(fleet.start(), 2)
     for waited in (False, True):
         done = [threading.Event() for _ in ranks.groups]
@@ -357,8 +376,8 @@ def test_an_op_that_nobody_waits_for_is_done(fleet: Fleet) -> None:
             tensor = np.full(50_000, rank + 1, np.float32)
             raw = tensor.view(np.uint8)
             group = ranks.groups[rank]
-            what = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (50_000,))
-            op = group.post(what, raw, [raw])
+            descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (50_000,))
+            op = group.post(descriptor, raw, [raw])
             op.add_done_callback(lambda _: done[rank].set(), waited=waited)
             assert done[rank].wait(20)
             return float(tensor[-1])
@@ -367,14 +386,14 @@ def test_an_op_that_nobody_waits_for_is_done(fleet: Fleet) -> None:
     ranks.close()
 
 
-@pytest.mark.parametrize("asks", ["wait", "wait for a time", "poll", "callback"])
-def test_who_asks_for_an_op_behind_a_held_one_gets_it(fleet: Fleet, asks: str) -> None:
-    """DDP's buckets are held for long, and the pass may call something in between that is not."""
+@pytest.mark.parametrize("completion", ["wait", "wait with timeout", "poll", "callback"])
+def test_op_queued_behind_a_held_op_completes_promptly(fleet: Fleet, completion: str) -> None:
+    """DDP's buckets are held for a long time, but the backward pass may call other collectives meanwhile."""
     ranks = Ranks(fleet.start(), 2)
 
     def run(rank: int) -> float:
         group = ranks.groups[rank]
-        began = time.monotonic()
+        started = time.monotonic()
         assert group.intranode is not None
         ranks.post(rank, SUM, 0, waits=None)
         with group._lock:
@@ -383,21 +402,21 @@ def test_who_asks_for_an_op_behind_a_held_one_gets_it(fleet: Fleet, asks: str) -
         group.intranode.should_hold = lambda *_: False  # type: ignore[method-assign]
         raw = np.ones(4, np.float32).view(np.uint8)
         op = group.post(SUM, raw, [raw])
-        if asks == "poll":
+        if completion == "poll":
             while not op.is_done():
                 time.sleep(0.001)
-        elif asks == "callback":
+        elif completion == "callback":
             done = threading.Event()
             op.add_done_callback(lambda _: done.set())
             assert done.wait(20)
-        op.wait(None if asks == "wait" else 20.0)
-        return time.monotonic() - began
+        op.wait(None if completion == "wait" else 20.0)
+        return time.monotonic() - started
 
     assert max(ranks.each(run)) < 10
     ranks.close()
 
 
-def test_what_was_held_is_given_before_a_rank_ends(fleet: Fleet) -> None:
+def test_held_ops_are_submitted_before_a_rank_exits(fleet: Fleet) -> None:
     ranks = Ranks(fleet.start(), 2)
 
     def run(rank: int) -> bytes | None:
@@ -413,8 +432,8 @@ def test_what_was_held_is_given_before_a_rank_ends(fleet: Fleet) -> None:
     ranks.close()
 
 
-def test_who_never_waits_in_time_gives_its_ops_at_once(fleet: Fleet) -> None:
-    """After a few trials; and it tries again now and then, at the same calls as the others."""
+def test_holding_backs_off_if_ranks_never_wait_in_time(fleet: Fleet) -> None:
+    """Holding is retried at exponentially growing intervals, on the same operations on all ranks."""
     ranks = Ranks(fleet.start(), 2)
 
     def run(rank: int) -> list[bool]:
@@ -433,7 +452,7 @@ def test_who_never_waits_in_time_gives_its_ops_at_once(fleet: Fleet) -> None:
     ranks.close()
 
 
-def test_segments_of_a_large_tensor_need_no_peer(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_segments_of_a_large_tensor_bypass_the_peer(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_module, "SEGMENT_BYTES", 1 << 20)
     monkeypatch.setattr(intranode, "FALLBACK_TIMEOUT_S", 20.0)
     peer = fleet.start()
@@ -446,8 +465,8 @@ def test_segments_of_a_large_tensor_need_no_peer(fleet: Fleet, monkeypatch: pyte
     ranks.close()
 
 
-def test_a_posted_op_leaves_nothing_behind(fleet: Fleet) -> None:
-    """One rank has given up on the others and posted; they are through with the op without the peer."""
+def test_fallback_leaves_no_open_op_in_the_peer(fleet: Fleet) -> None:
+    """A rank times out and posts to the peer, while the late rank completes the operation without it."""
     peer = fleet.start()
     ranks = Ranks(peer, 3)
 
@@ -464,14 +483,14 @@ def test_a_posted_op_leaves_nothing_behind(fleet: Fleet) -> None:
     ranks.close()
 
 
-def test_a_rank_that_dies_while_it_waits_has_given(fleet: Fleet) -> None:
+def test_contribution_of_a_rank_that_dies_while_waiting_still_counts(fleet: Fleet) -> None:
     peer = fleet.start()
     ranks = Ranks(peer, 3)
     ranks.each(lambda rank: ranks.call(rank, SUM, 0))
 
     def run(rank: int) -> object:
         if rank == 0:
-            waiting = threading.Thread(target=lambda: suppressed(ranks.call, 0, SUM, 1))
+            waiting = threading.Thread(target=lambda: call_ignoring_errors(ranks.call, 0, SUM, 1))
             waiting.start()
             time.sleep(FALLBACK_TIMEOUT_S / 4)
             ranks.clients[0].abandon()
@@ -490,12 +509,12 @@ def test_a_rank_that_dies_while_it_waits_has_given(fleet: Fleet) -> None:
     ranks.close()
 
 
-def test_who_leaves_after_the_last_op_keeps_nobody(fleet: Fleet) -> None:
+def test_rank_that_leaves_after_its_last_op_does_not_block_the_others(fleet: Fleet) -> None:
     ranks = Ranks(fleet.start(), 3)
 
     def run(rank: int) -> bytes:
         if rank == 1:
-            time.sleep(2 * FALLBACK_TIMEOUT_S)  # the others have posted by then
+            time.sleep(2 * FALLBACK_TIMEOUT_S)  # By then, the others have fallen back to the peer.
         got = ranks.call(rank, SUM, 0)
         ranks.groups[rank].close()
         return got
@@ -505,7 +524,7 @@ def test_who_leaves_after_the_last_op_keeps_nobody(fleet: Fleet) -> None:
     ranks.close()
 
 
-def test_ranks_that_call_different_things_are_told(fleet: Fleet) -> None:
+def test_ranks_that_call_different_ops_get_a_mismatch_error(fleet: Fleet) -> None:
     ranks = Ranks(fleet.start(), 2)
     started = time.monotonic()
     errors = ranks.each(lambda rank: ranks.call(rank, (SUM, BARRIER)[rank], 0))
@@ -521,45 +540,44 @@ def test_groups_that_keep_receipts_have_no_shared_buffer(fleet: Fleet) -> None:
     ranks.close()
 
 
-def hooked(monkeypatch: pytest.MonkeyPatch, hook: Callable[[int], None]) -> None:
-    """Call ``hook(n)`` before reduction n of a rank whose thread has the name "odd"."""
+def hook_reductions(monkeypatch: pytest.MonkeyPatch, hook: Callable[[int], None]) -> None:
+    """Call ``hook(n)`` before the n-th reduction on the thread named "faulty"."""
     real = intranode.shard_kernel
     count = [0]
 
-    def share_kernel(plan: Plan) -> PartKernel:
-        fold = real(plan)
+    def shard_kernel(plan: Plan) -> PartKernel:
+        kernel = real(plan)
 
-        def folding(out: np.ndarray, inputs: Sequence[np.ndarray]) -> None:
-            if threading.current_thread().name == "odd":
+        def hooked_kernel(out: np.ndarray, inputs: Sequence[np.ndarray]) -> None:
+            if threading.current_thread().name == "faulty":
                 count[0] += 1
                 hook(count[0])
-            fold(out, inputs)
+            kernel(out, inputs)
 
-        return folding
+        return hooked_kernel
 
-    monkeypatch.setattr(intranode, "shard_kernel", share_kernel)
-    monkeypatch.setattr(
-        intranode, "FALLBACK_TIMEOUT_S", 20.0
-    )  # on a busy machine one may begin late; none is to post
+    monkeypatch.setattr(intranode, "shard_kernel", shard_kernel)
+    # On a busy machine a rank may start late, which must not cause a fallback to the peer.
+    monkeypatch.setattr(intranode, "FALLBACK_TIMEOUT_S", 20.0)
 
 
-def interrupts(fold: int) -> Callable[[int], None]:
-    """A hook that ends reduction number ``fold`` as Ctrl-C does."""
+def interrupt_at(reduction: int) -> Callable[[int], None]:
+    """Return a hook that simulates Ctrl-C during the given reduction."""
 
     def hook(number: int) -> None:
-        if number == fold:
+        if number == reduction:
             raise KeyboardInterrupt
 
     return hook
 
 
-def test_a_rank_that_fails_half_way_fails_the_others(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
-    hooked(monkeypatch, interrupts(3))
+def test_rank_interrupted_mid_op_fails_the_others(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    hook_reductions(monkeypatch, interrupt_at(3))
     ranks = Ranks(fleet.start(), 2)
 
     def run(rank: int) -> None:
         if rank == 1:
-            threading.current_thread().name = "odd"
+            threading.current_thread().name = "faulty"
             with pytest.raises(KeyboardInterrupt):
                 ranks.call(rank, LARGE, 0)
         else:
@@ -570,14 +588,16 @@ def test_a_rank_that_fails_half_way_fails_the_others(fleet: Fleet, monkeypatch: 
     ranks.close()
 
 
-def test_a_rank_that_is_interrupted_at_first_goes_on(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its tensor is whole: the op goes by the peer, and the next one as usual."""
-    hooked(monkeypatch, interrupts(1))
+def test_rank_interrupted_before_any_output_can_continue(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its tensor is unmodified, so the operation falls back to the peer and the next one runs normally."""
+    hook_reductions(monkeypatch, interrupt_at(1))
     ranks = Ranks(fleet.start(), 2)
 
     def run(rank: int) -> list[bytes]:
         if rank == 1:
-            threading.current_thread().name = "odd"
+            threading.current_thread().name = "faulty"
             with pytest.raises(KeyboardInterrupt):
                 ranks.call(rank, LARGE, 0)
             return [ranks.call(rank, LARGE, number) for number in (1, 2)]
@@ -588,14 +608,14 @@ def test_a_rank_that_is_interrupted_at_first_goes_on(fleet: Fleet, monkeypatch: 
     ranks.close()
 
 
-def test_a_rank_that_stands_still_half_way_is_named(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
-    hooked(monkeypatch, lambda number: time.sleep(4 if number == 3 else 0))
+def test_timeout_names_the_rank_that_hangs_mid_op(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    hook_reductions(monkeypatch, lambda number: time.sleep(4 if number == 3 else 0))
     ranks = Ranks(fleet.start(), 2)
     ranks.groups[0].timeout_s = 1.0
 
     def run(rank: int) -> None:
         if rank == 1:
-            threading.current_thread().name = "odd"
+            threading.current_thread().name = "faulty"
             with pytest.raises(RankLost, match="rank 0"):
                 ranks.call(rank, LARGE, 0)
         else:
@@ -606,22 +626,22 @@ def test_a_rank_that_stands_still_half_way_is_named(fleet: Fleet, monkeypatch: p
     ranks.close()
 
 
-def test_an_interrupt_after_the_result_stands_ends_the_group(fleet: Fleet) -> None:
-    """Posting the op after that would give the others a result in place of a contribution."""
+def test_interrupt_after_the_result_is_written_breaks_the_group(fleet: Fleet) -> None:
+    """Falling back to the peer at that point would send the result as if it were the rank's contribution."""
     ranks = Ranks(fleet.start(), 2)
-    own = ranks.groups[0].intranode
-    assert own is not None
+    fast_path = ranks.groups[0].intranode
+    assert fast_path is not None
 
     def interrupted(seq: int) -> None:
         raise KeyboardInterrupt
 
-    own._mark_completed = interrupted  # type: ignore[method-assign]
+    fast_path._mark_completed = interrupted  # type: ignore[method-assign]
 
     def run(rank: int) -> float:
         tensor = np.full(4, rank + 1, np.float32)
         raw = tensor.view(np.uint8)
         if rank == 0:
-            time.sleep(2 * FALLBACK_TIMEOUT_S)  # the other one has posted by then
+            time.sleep(2 * FALLBACK_TIMEOUT_S)  # By then, the other rank has fallen back to the peer.
             with pytest.raises(KeyboardInterrupt):
                 ranks.groups[0].post(SUM, raw, [raw], waits=True)
             with pytest.raises(FrogError, match="interrupted"):
@@ -636,21 +656,21 @@ def test_an_interrupt_after_the_result_stands_ends_the_group(fleet: Fleet) -> No
     ranks.close()
 
 
-def test_threads_that_call_at_the_same_time_take_turns(fleet: Fleet) -> None:
-    """Another thread's op gets its number between the look at the queue and this one's number."""
+def test_concurrent_calls_from_two_threads_are_serialized(fleet: Fleet) -> None:
+    """A second thread enqueues an operation after the first has checked the queue, but before it enqueues."""
     ranks = Ranks(fleet.start(), 2)
     group = ranks.groups[0]
-    number = group._enqueue
+    enqueue = group._enqueue
 
-    def late(ops: Sequence[OpHandle]) -> None:
-        group._enqueue = number  # type: ignore[method-assign]
+    def delayed(ops: Sequence[OpHandle]) -> None:
+        group._enqueue = enqueue  # type: ignore[method-assign]
         other = threading.Thread(target=lambda: got.append(ranks.post(0, SUM, 1)))
         other.start()
         other.join()
-        number(ops)
+        enqueue(ops)
 
     got: list[Callable[[], bytes]] = []
-    group._enqueue = late  # type: ignore[method-assign]
+    group._enqueue = delayed  # type: ignore[method-assign]
 
     def run(rank: int) -> list[bytes]:
         if rank == 1:
@@ -663,35 +683,35 @@ def test_threads_that_call_at_the_same_time_take_turns(fleet: Fleet) -> None:
     ranks.close()
 
 
-def test_who_is_preempted_does_not_take_the_next_op_for_this_one(fleet: Fleet) -> None:
-    """Rank 0 has seen that rank 1 is not through with a large op; then that is, and posts another one."""
+def test_preempted_rank_does_not_mistake_the_next_op_for_the_current_one(fleet: Fleet) -> None:
+    """Rank 0 sees that rank 1 is still in a large operation. Rank 1 then completes it and posts the next."""
     ranks = Ranks(fleet.start(), 2)
-    first_side, second_side = (group.intranode for group in ranks.groups)
-    assert first_side is not None
-    assert second_side is not None
-    shared = first_side._buffer
-    run_second = second_side._run_pipeline
+    first_fast_path, second_fast_path = (group.intranode for group in ranks.groups)
+    assert first_fast_path is not None
+    assert second_fast_path is not None
+    shared = first_fast_path._buffer
+    run_second = second_fast_path._run_pipeline
     real = shared.words
     second_row = shared_buffer.ROW_WORDS
 
-    class Slow:
-        def __getitem__(self, at: int) -> int:
+    class SlowWords:
+        def __getitem__(self, index: int) -> int:
             if (
-                at == second_row + shared_buffer.POSTED
+                index == second_row + shared_buffer.POSTED
                 and real[shared_buffer.STEP] > real[second_row + shared_buffer.STEP]
             ):
                 time.sleep(10 * FALLBACK_TIMEOUT_S)
-            return real[at]
+            return real[index]
 
-        def __setitem__(self, at: int, value: int) -> None:
-            real[at] = value
+        def __setitem__(self, index: int, value: int) -> None:
+            real[index] = value
 
-    def late(*given: Any) -> bool:
+    def delayed(*args: Any) -> bool:
         time.sleep(FALLBACK_TIMEOUT_S / 2)
-        return run_second(*given)
+        return run_second(*args)
 
-    shared.words = Slow()  # type: ignore[assignment]
-    second_side._run_pipeline = late  # type: ignore[method-assign]
+    shared.words = SlowWords()  # type: ignore[assignment]
+    second_fast_path._run_pipeline = delayed  # type: ignore[method-assign]
     one_chunk = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (20_000,))
 
     def run(rank: int) -> list[bytes]:

@@ -1,4 +1,4 @@
-"""Thousands of ops in a row leave no trace: the memory of ranks and peers is flat."""
+"""The memory usage of ranks and peers stays flat over thousands of consecutive operations."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from frogzmq.wire.messages import GroupOptions, Identity, JoinGroup, Member
 rank, gid, warm, count = int(sys.argv[1]), sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
 client = Client(os.environ["FROGZMQ_RUNTIME_DIR"])
 print(client.welcome.who.model_dump_json(), flush=True)
-who = [Identity.model_validate(row) for row in json.loads(sys.stdin.readline())]
+identities = [Identity.model_validate(row) for row in json.loads(sys.stdin.readline())]
 group = client.join(JoinGroup(
     gid=gid, job="", name="default", rank=rank, size=2, timeout_s=100.0, options=GroupOptions(),
-    members=[Member(rank=r, pid=1, host="test", who=w) for r, w in enumerate(who)],
+    members=[Member(rank=r, pid=1, host="test", who=identity) for r, identity in enumerate(identities)],
 ))
 tensor = np.empty(16, np.float32)
 raw = tensor.view(np.uint8)
-shape = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (16,))
+descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (16,))
 
 def resident():
     rows = [row.split() for row in open("/proc/self/status") if row.startswith(("RssAnon", "VmRSS"))]
@@ -43,7 +43,7 @@ for amount in (warm, count):
     started = time.monotonic()
     for number in range(amount):
         tensor[:] = number + rank
-        group.post(shape, raw, [raw]).wait()
+        group.post(descriptor, raw, [raw]).wait()
         assert (tensor == 2 * number + 1).all(), (number, tensor)
     peer = client.peek()
     print(json.dumps({
@@ -55,8 +55,8 @@ client.close()
 """
 
 
-def start(rank: int, folder: os.PathLike[str], *arguments: object) -> subprocess.Popen[str]:
-    env = os.environ | {"PYTHONPATH": os.fspath(ROOT), "FROGZMQ_RUNTIME_DIR": os.fspath(folder)}
+def start_rank(rank: int, runtime_dir: os.PathLike[str], *arguments: object) -> subprocess.Popen[str]:
+    env = os.environ | {"PYTHONPATH": os.fspath(ROOT), "FROGZMQ_RUNTIME_DIR": os.fspath(runtime_dir)}
     return subprocess.Popen(
         [sys.executable, "-c", RANK, str(rank), *map(str, arguments)],
         stdin=subprocess.PIPE,
@@ -67,20 +67,20 @@ def start(rank: int, folder: os.PathLike[str], *arguments: object) -> subprocess
 
 
 @pytest.mark.parametrize("machines", [[0, 0], [0, 1]], ids=["one peer", "two peers"])
-@pytest.mark.cold_start  # it measures memory
+@pytest.mark.cold_start  # because the test measures memory
 def test_memory_is_flat(fleet: Fleet, machines: list[int], pytestconfig: pytest.Config) -> None:
     count = 10_000 if pytestconfig.getoption("--repeats") else 1500
     peers = [fleet.start(ready=False) for _ in range(max(machines) + 1)]
     gid = secrets.token_hex(16)
     ranks = [
-        start(rank, peers[machine].wait_ready().runtime_dir, gid, 500, count)
+        start_rank(rank, peers[machine].wait_ready().runtime_dir, gid, 500, count)
         for rank, machine in enumerate(machines)
     ]
     try:
-        who = [json.loads(rank.stdout.readline()) for rank in ranks if rank.stdout]
+        identities = [json.loads(rank.stdout.readline()) for rank in ranks if rank.stdout]
         for rank in ranks:
             assert rank.stdin is not None
-            rank.stdin.write(json.dumps(who) + "\n")
+            rank.stdin.write(json.dumps(identities) + "\n")
             rank.stdin.flush()
         for rank in ranks:
             lines = rank.communicate(timeout=100)[0].splitlines()

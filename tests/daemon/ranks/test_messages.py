@@ -1,4 +1,4 @@
-"""Messages between ranks without torch, over real peers: order, tags, sizes, many at once, endings."""
+"""Point-to-point messages over real peers, without torch: ordering, tags, sizes, buffering and failures."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from frogzmq.core.events import ANY_RANK
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
-    with Fleet(tmp_path_factory.mktemp("mail")) as fleet:
+    with Fleet(tmp_path_factory.mktemp("messages")) as fleet:
         fleet.start()
         fleet.start()
         yield fleet
@@ -33,7 +33,7 @@ def job(tmp_path: Path) -> Iterator[LightJob]:
         yield job
 
 
-def test_sizes(job: LightJob, peers: list[Any]) -> None:
+def test_messages_of_all_sizes_arrive_intact(job: LightJob, peers: list[Any]) -> None:
     def rank(me: LightRank) -> None:
         group = me.join(timeout_s=30)
         for size in (0, 4, 32768, 32769, 5_000_000, 64 << 20):
@@ -47,22 +47,22 @@ def test_sizes(job: LightJob, peers: list[Any]) -> None:
         group.close()
 
     ranks = job.start(rank, 2, peers)
-    for one in ranks:
-        one.finish(60)
+    for handle in ranks:
+        handle.finish(60)
 
 
-def test_order_tags_and_any_source(job: LightJob, peers: list[Any]) -> None:
+def test_messages_are_matched_by_order_tag_and_source(job: LightJob, peers: list[Any]) -> None:
     def rank(me: LightRank) -> None:
         group = me.join(timeout_s=30)
         rng = np.random.default_rng(1)
         sizes = rng.integers(0, 100_000, 100)
         if me.rank == 0:
             sinks = [np.zeros(size, np.uint8) for size in sizes]
-            late = [group.messages.receive(1, 1, "uint8", [sink]) for sink in sinks]
+            pending = [group.messages.receive(1, 1, "uint8", [sink]) for sink in sinks]
             first = np.zeros(4, np.uint8)
             group.messages.receive(1, 2, "uint8", [first]).wait()
             assert (first == 2).all()
-            for number, (message, sink) in enumerate(zip(late, sinks, strict=True)):
+            for number, (message, sink) in enumerate(zip(pending, sinks, strict=True)):
                 message.wait()
                 assert (sink == number).all()
             seen = []
@@ -87,45 +87,45 @@ def test_order_tags_and_any_source(job: LightJob, peers: list[Any]) -> None:
         group.close()
 
     ranks = job.start(rank, 4, peers)
-    for one in ranks:
-        one.finish(60)
+    for handle in ranks:
+        handle.finish(60)
 
 
-def test_a_killed_rank_fails_the_messages_of_all(job: LightJob, peers: list[Any]) -> None:
+def test_killed_rank_fails_the_messages_of_all_other_ranks(job: LightJob, peers: list[Any]) -> None:
     def rank(me: LightRank) -> Any:
         group = me.join(timeout_s=60)
         if me.rank == 1:
-            me.say("here")
+            me.say("joined")
             me.pause()
             return None
-        waits = [group.messages.receive(1, 5, "uint8", [np.zeros(100_000, np.uint8)])]
-        waits.append(group.messages.receive(ANY_RANK, 6, "uint8", [np.zeros(4, np.uint8)]))
-        sent = group.messages.send(1, 7, "uint8", np.zeros(300 << 20, np.uint8))  # more than is given unasked
-        me.say("waits")
-        found = [me.error_of(message.wait) for message in (*waits, sent)]
-        return [*found, me.error_of(lambda: group.messages.send(0, 0, "uint8", np.zeros(4, np.uint8)))]
+        receives = [group.messages.receive(1, 5, "uint8", [np.zeros(100_000, np.uint8)])]
+        receives.append(group.messages.receive(ANY_RANK, 6, "uint8", [np.zeros(4, np.uint8)]))
+        sent = group.messages.send(1, 7, "uint8", np.zeros(300 << 20, np.uint8))  # exceeds the eager limit
+        me.say("waiting")
+        errors = [me.error_of(message.wait) for message in (*receives, sent)]
+        return [*errors, me.error_of(lambda: group.messages.send(0, 0, "uint8", np.zeros(4, np.uint8)))]
 
     ranks = job.start(rank, 3, peers, processes=[1])
-    for one in ranks:
-        one.expect("here" if one is ranks[1] else "waits")
+    for handle in ranks:
+        handle.expect("joined" if handle is ranks[1] else "waiting")
     ranks[1].kill()
-    for one in (ranks[0], ranks[2]):
-        for name, text, _ in one.finish(30):
+    for handle in (ranks[0], ranks[2]):
+        for name, text, _ in handle.finish(30):
             assert name == "RankLost"
             assert f"rank 1 (process {ranks[1].pid} on" in text
 
 
-def test_a_killed_peer_fails_the_messages_to_its_ranks(job: LightJob, fleet: Fleet) -> None:
+def test_killed_peer_fails_the_messages_of_its_ranks(job: LightJob, fleet: Fleet) -> None:
     def rank(me: LightRank) -> Any:
         group = me.join(timeout_s=60)
         message = group.messages.receive(1 - me.rank, 5, "uint8", [np.zeros(4, np.uint8)])
-        me.say("waits")
+        me.say("waiting")
         return me.error_of(message.wait)
 
     extra = fleet.start()
     ranks = job.start(rank, 2, [fleet.peers[0], extra])
-    for one in ranks:
-        one.expect("waits")
+    for handle in ranks:
+        handle.expect("waiting")
     extra.process.kill()
     assert ranks[0].finish(30)[0] == "RankLost"
     assert ranks[1].finish(30)[0] == "PeerUnreachable"
@@ -133,8 +133,8 @@ def test_a_killed_peer_fails_the_messages_to_its_ranks(job: LightJob, fleet: Fle
     extra.process.wait()
 
 
-def test_what_nobody_reads_is_bounded(job: LightJob, peers: list[Any]) -> None:
-    """Receives posted long before, messages of all sizes, and a receiver that reads nothing meanwhile."""
+def test_delivery_to_a_rank_that_does_not_read_is_bounded(job: LightJob, peers: list[Any]) -> None:
+    """The receiver posts many receives in advance, then reads nothing while the messages arrive."""
 
     def rank(me: LightRank) -> None:
         group = me.join(timeout_s=60)
@@ -148,9 +148,9 @@ def test_what_nobody_reads_is_bounded(job: LightJob, peers: list[Any]) -> None:
                 message.wait()
         else:
             sinks = [np.zeros(30_000, np.uint8) for _ in range(count)]
-            waits = [group.messages.receive(0, 0, "uint8", [sink]) for sink in sinks]
+            receives = [group.messages.receive(0, 0, "uint8", [sink]) for sink in sinks]
             me.pause()
-            for number, (message, sink) in enumerate(zip(waits, sinks, strict=True)):
+            for number, (message, sink) in enumerate(zip(receives, sinks, strict=True)):
                 message.wait()
                 assert (sink == number % 251).all()
         group.close()
@@ -158,33 +158,35 @@ def test_what_nobody_reads_is_bounded(job: LightJob, peers: list[Any]) -> None:
     first, second = job.start(rank, 2, peers)
     first.expect("sent")
     state = peers[-1].peek()["groups"][-1]["mail"]
-    assert state["received"] <= 64, "no more is on its way to a rank that does not read"
+    assert state["received"] <= 64, "too many messages are in flight to a rank that does not read"
     second.go()
     first.finish(30)
     second.finish(30)
 
 
-@pytest.mark.parametrize("what", ["skips", "unknown", "dtype", "early bytes", "too many bytes", "receive"])
-def test_a_rank_that_breaks_the_protocol_is_disconnected(job: LightJob, fleet: Fleet, what: str) -> None:
-    def rank(me: LightRank, what: str) -> Any:
+@pytest.mark.parametrize(
+    "violation", ["skipped number", "unknown rank", "dtype", "early bytes", "too many bytes", "receive"]
+)
+def test_a_rank_that_breaks_the_protocol_is_disconnected(job: LightJob, fleet: Fleet, violation: str) -> None:
+    def rank(me: LightRank, violation: str) -> Any:
         from frogzmq.wire import local as wire
 
         group = me.join(timeout_s=30)
         if me.rank == 0:
             datagrams = {
-                "skips": wire.encode_send_message(group.handle, 2, 0, 1, 0, 4, "uint8"),
-                "unknown": wire.encode_send_message(group.handle, 1, 0, 7, 0, 4, "uint8"),
+                "skipped number": wire.encode_send_message(group.handle, 2, 0, 1, 0, 4, "uint8"),
+                "unknown rank": wire.encode_send_message(group.handle, 1, 0, 7, 0, 4, "uint8"),
                 "dtype": wire.encode_send_message(group.handle, 1, 0, 1, 0, 4, "nothing"),
                 "early bytes": wire.encode_message_bytes(group.handle, 1, 0, 1, 0, 0, 4),
                 "too many bytes": wire.encode_send_message(group.handle, 1, 0, 1, 0, 4, "uint8"),
                 "receive": wire.encode_receive_message(group.handle, 5, 1, 0, 4, "uint8"),
             }
-            me.client.connection.send(datagrams[what])
-            if what == "too many bytes":
+            me.client.connection.send(datagrams[violation])
+            if violation == "too many bytes":
                 me.client.connection.send(wire.encode_message_bytes(group.handle, 1, 0, 1, 0, 0, 5))
         sink = np.zeros(4, np.uint8)
         return me.error_of(lambda: group.messages.receive(1 - me.rank, 0, "uint8", [sink]).wait())
 
-    first, second = job.start(rank, 2, fleet.peers[:1], what)
+    first, second = job.start(rank, 2, fleet.peers[:1], violation)
     assert first.finish(30)[0] in ("PeerUnreachable", "RankLost")
     assert second.finish(30)[0] == "RankLost"

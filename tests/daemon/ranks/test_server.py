@@ -1,4 +1,4 @@
-"""The machine-local socket: ranks, what they may do, and what happens to who does something else."""
+"""The peer's local socket: valid requests from ranks, protocol violations and rank failures."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from frogzmq.wire.messages import PROTOCOL
 SUM4 = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
 
 
-def ones(value: float, count: int = 4) -> bytes:
+def filled(value: float, count: int = 4) -> bytes:
     return np.full(count, value, np.float32).tobytes()
 
 
-def pair(peer: PeerProcess, gid: str = "ab" * 16) -> tuple[Local, Local]:
-    """Two ranks of one group, joined."""
+def form_group(peer: PeerProcess, gid: str = "ab" * 16) -> tuple[Local, Local]:
+    """Form a group of two ranks on one peer, and return their connections."""
     both = peer.local(), peer.local()
     for rank, local in enumerate(both):
         local.join(rank, [local.welcome.who] * 2, gid=gid)
@@ -38,27 +38,27 @@ def pair(peer: PeerProcess, gid: str = "ab" * 16) -> tuple[Local, Local]:
 
 
 def test_two_ranks_get_the_sum(fleet: Fleet) -> None:
-    a, b = pair(fleet.start())
+    a, b = form_group(fleet.start())
     for seq in range(1, 4):
-        a.post(seq, SUM4, ones(1))
-        b.post(seq, SUM4, ones(2))
+        a.post(seq, SUM4, filled(1))
+        b.post(seq, SUM4, filled(2))
         for local in (a, b):
             result = local.expect(ranks.Result)
             assert result.seq == seq
             assert result.flags == ranks.INLINE | ranks.FINAL
-            assert bytes(result.payload) == ones(3)
+            assert bytes(result.payload) == filled(3)
 
 
 def test_large_contributions_go_through_the_arena_and_are_freed(fleet: Fleet) -> None:
     peer = fleet.start()
     count = 3 << 20
     descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (count,))
-    both = pair(peer)
+    both = form_group(peer)
     arenas = [ArenaMap(local.welcome.arena) for local in both]
     for value, (local, arena) in enumerate(zip(both, arenas, strict=True), 1):
         local.send(ranks.encode_lease(value, count * 4))
         lease = local.expect(ranks.LeaseReply)
-        arena.view(lease.seg, lease.off, count * 4)[:] = np.frombuffer(ones(value, count), np.uint8)
+        arena.view(lease.seg, lease.off, count * 4)[:] = np.frombuffer(filled(value, count), np.uint8)
         half = count * 2
         local.send(ranks.encode_post(1, 1, 0, lease.seg, lease.off, count * 4, half, descriptor.encoded))
         local.send(ranks.encode_ready(1, 1, count * 4))
@@ -74,13 +74,14 @@ def test_large_contributions_go_through_the_arena_and_are_freed(fleet: Fleet) ->
     for local in both:
         local.close()
     assert peer.wait_for(lambda snapshot: snapshot["arena"]["leased_bytes"] == 0)["arena"]["idle_bytes"] > 0
-    peer.wait_for(lambda snapshot: snapshot["arena"]["idle_bytes"] == 0)  # kept for a while, not for ever
+    # Idle memory is cached for a while and then released.
+    peer.wait_for(lambda snapshot: snapshot["arena"]["idle_bytes"] == 0)
 
 
-def test_a_rank_that_vanishes_is_named_to_the_others(fleet: Fleet) -> None:
+def test_error_names_the_rank_that_disconnected(fleet: Fleet) -> None:
     peer = fleet.start(name="alpha")
-    a, b = pair(peer)
-    a.post(1, SUM4, ones(1))
+    a, b = form_group(peer)
+    a.post(1, SUM4, filled(1))
     b.close()
     failed = a.expect(ranks.Failed)
     assert (failed.code, failed.seq) == ("RankLost", 1)
@@ -89,7 +90,7 @@ def test_a_rank_that_vanishes_is_named_to_the_others(fleet: Fleet) -> None:
     assert "without saying goodbye" in failed.text
 
 
-def test_a_rank_that_is_killed_gives_its_leases_back(fleet: Fleet) -> None:
+def test_leases_of_a_killed_rank_are_reclaimed(fleet: Fleet) -> None:
     peer = fleet.start()
     code = (
         "import os, signal, sys; sys.path.insert(0, sys.argv[1] + '/tests'); "
@@ -105,8 +106,8 @@ def test_a_rank_that_is_killed_gives_its_leases_back(fleet: Fleet) -> None:
     peer.wait_for(lambda snapshot: snapshot["arena"]["leased_bytes"] == 0)
 
 
-def test_a_killed_rank_is_noticed_though_its_child_holds_the_socket_open(fleet: Fleet) -> None:
-    """Workers of a data loader are forked and may outlive their rank."""
+def test_killed_rank_is_detected_even_if_its_child_holds_the_socket_open(fleet: Fleet) -> None:
+    """DataLoader workers are forked and may outlive their rank."""
     peer = fleet.start(name="alpha")
     code = (
         "import os, signal, sys, time; sys.path.insert(0, sys.argv[1] + '/tests'); "
@@ -126,15 +127,15 @@ def test_a_killed_rank_is_noticed_though_its_child_holds_the_socket_open(fleet: 
     child = int(rank.stdout.readline())
     try:
         assert "rank 1" in a.expect(ranks.Failed).text
-        os.kill(child, 0)  # it still lives
+        os.kill(child, 0)  # The child is still running.
     finally:
         os.kill(child, signal.SIGKILL)
         rank.stdout.close()
         rank.wait()
 
 
-def test_bye_with_a_reason_is_passed_on(fleet: Fleet) -> None:
-    a, b = pair(fleet.start())
+def test_reason_in_bye_is_forwarded_to_the_other_ranks(fleet: Fleet) -> None:
+    a, b = form_group(fleet.start())
     b.say(ranks.LocalBye(clean=False, reason="ValueError: bad batch"))
     assert "ValueError: bad batch" in a.expect(ranks.Failed).text
 
@@ -150,7 +151,7 @@ GARBAGE = {
 }
 
 
-def test_garbage_is_answered_counted_and_ends_that_connection_only(fleet: Fleet) -> None:
+def test_malformed_datagram_is_rejected_counted_and_closes_only_its_connection(fleet: Fleet) -> None:
     peer = fleet.start()
     bystander = peer.local()
     for count, (name, datagram) in enumerate(GARBAGE.items(), 1):
@@ -161,7 +162,7 @@ def test_garbage_is_answered_counted_and_ends_that_connection_only(fleet: Fleet)
         assert bystander.peek()["counters"]["rejected_frames"] == count, name
 
 
-def test_whoever_does_not_greet_is_disconnected(fleet: Fleet) -> None:
+def test_client_that_skips_the_handshake_is_disconnected(fleet: Fleet) -> None:
     peer = fleet.start()
     with peer.local(hello=False) as local:
         local.say(ranks.Peek())
@@ -169,7 +170,7 @@ def test_whoever_does_not_greet_is_disconnected(fleet: Fleet) -> None:
         assert local.ends()
 
 
-def test_another_protocol_version_is_shown_both_versions(fleet: Fleet) -> None:
+def test_protocol_mismatch_reports_both_versions(fleet: Fleet) -> None:
     peer = fleet.start()
     with peer.local(hello=False) as local:
         hello = ranks.LocalHello.model_construct(
@@ -183,49 +184,49 @@ def test_another_protocol_version_is_shown_both_versions(fleet: Fleet) -> None:
     assert f"this side speaks {PROTOCOL}, the rank or command speaks {PROTOCOL + 1};" in peer.text()
 
 
-def wrong_posts() -> dict[str, bytes]:
+def invalid_posts() -> dict[str, bytes]:
     encoded = SUM4.encoded
-    data = ones(1)
-    bad_cell = Descriptor(OpKind.ALL_REDUCE, ReduceOp.BXOR, "float32", (4,)).encoded
+    data = filled(1)
+    float_bxor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.BXOR, "float32", (4,)).encoded
     inline = ranks.INLINE
     return {
         "number skipped": ranks.encode_post(1, 5, inline, 0, 0, 16, 16, encoded, data),
         "wrong size": ranks.encode_post(1, 1, inline, 0, 0, 12, 12, encoded, data[:12]),
         "memory that is not leased": ranks.encode_post(1, 1, 0, 0, 0, 16, 16, encoded),
-        "no data though it owes some": ranks.encode_post(1, 1, ranks.NODATA, 0, 0, 0, 0, encoded),
-        "unsupported cell": ranks.encode_post(1, 1, inline, 0, 0, 16, 16, bad_cell, data),
+        "missing contribution": ranks.encode_post(1, 1, ranks.NODATA, 0, 0, 0, 0, encoded),
+        "unsupported reduce op": ranks.encode_post(1, 1, inline, 0, 0, 16, 16, float_bxor, data),
         "no descriptor": ranks.encode_post(1, 1, inline, 0, 0, 16, 16, b"[1", data),
     }
 
 
-def test_a_post_that_makes_no_sense_fails_its_rank_and_spares_the_peer(fleet: Fleet) -> None:
+def test_invalid_post_fails_its_rank_but_not_the_peer(fleet: Fleet) -> None:
     peer = fleet.start()
-    for number, (name, post) in enumerate(wrong_posts().items()):
-        a, b = pair(peer, f"{number:032x}")
+    for number, (name, post) in enumerate(invalid_posts().items()):
+        a, b = form_group(peer, f"{number:032x}")
         b.send(post)
         assert b.expect(ranks.Error).code == "WireError", name
         assert a.expect(ranks.Failed).code == "RankLost", name
-    a, b = pair(peer)
-    a.post(1, SUM4, ones(1))
-    b.post(1, SUM4, ones(1))
-    assert bytes(b.expect(ranks.Result).payload) == ones(2)
+    a, b = form_group(peer)
+    a.post(1, SUM4, filled(1))
+    b.post(1, SUM4, filled(1))
+    assert bytes(b.expect(ranks.Result).payload) == filled(2)
 
 
-def test_one_rank_twice_is_refused(fleet: Fleet) -> None:
+def test_duplicate_rank_is_refused(fleet: Fleet) -> None:
     peer = fleet.start()
     first = peer.local()
     second = peer.local()
     first.join(0, [first.welcome.who] * 2)
-    first.peek()  # its answer comes after the join was taken in
+    first.peek()  # The reply proves that the join has been processed.
     second.join(0, [first.welcome.who] * 2)
     failed = second.expect(ranks.Failed)
     assert (failed.code, failed.seq) == ("DuplicateIdentity", 0)
     assert f"process {os.getpid()}" in failed.text
     second.send(*ranks.encode_json(ranks.Leave(handle=failed.handle, clean=False, reason="refused")))
-    assert len(second.peek()["groups"]) == 1  # it is still connected
+    assert len(second.peek()["groups"]) == 1  # The refused client is still connected.
 
 
-def test_a_lease_that_is_too_large_is_refused_with_numbers(fleet: Fleet) -> None:
+def test_oversized_lease_is_refused_with_the_requested_size(fleet: Fleet) -> None:
     peer = fleet.start(config='arena_bytes = "16MiB"')
     with peer.local() as local:
         local.send(ranks.encode_lease(9, 1 << 30))
@@ -234,40 +235,40 @@ def test_a_lease_that_is_too_large_is_refused_with_numbers(fleet: Fleet) -> None
         assert str(1 << 30) in error.text
 
 
-def test_a_process_that_never_reads_does_not_stop_the_others(fleet: Fleet) -> None:
+def test_client_that_never_reads_does_not_block_the_others(fleet: Fleet) -> None:
     peer = fleet.start()
-    deaf = peer.local()
+    stalled = peer.local()
     for _ in range(20_000):
         try:
-            deaf.sock.send(ranks.encode_json(ranks.Peek())[0], 0x40)
+            stalled.sock.send(ranks.encode_json(ranks.Peek())[0], 0x40)
         except BlockingIOError:
             break
-    a, b = pair(peer)
-    a.post(1, SUM4, ones(1))
-    b.post(1, SUM4, ones(2))
-    assert bytes(a.expect(ranks.Result).payload) == ones(3)
-    deaf.close()
+    a, b = form_group(peer)
+    a.post(1, SUM4, filled(1))
+    b.post(1, SUM4, filled(2))
+    assert bytes(a.expect(ranks.Result).payload) == filled(3)
+    stalled.close()
 
 
-def test_explain_says_who_is_missing(fleet: Fleet) -> None:
-    a, _ = pair(fleet.start())
-    a.post(1, SUM4, ones(1))
+def test_explain_names_the_missing_rank(fleet: Fleet) -> None:
+    a, _ = form_group(fleet.start())
+    a.post(1, SUM4, filled(1))
     a.send(ranks.encode_explain(1, 1))
     assert "rank 1 alive, not arrived" in a.expect(ranks.ExplainReply).text
 
 
-def test_ranks_hear_that_the_peer_stops(fleet: Fleet) -> None:
+def test_ranks_are_notified_when_the_peer_stops(fleet: Fleet) -> None:
     peer = fleet.start(name="alpha")
-    a, _ = pair(peer)
-    a.post(1, SUM4, ones(1))
+    a, _ = form_group(peer)
+    a.post(1, SUM4, filled(1))
     assert peer.stop() == 0
     failed = a.expect(ranks.Failed)
     assert failed.code == "PeerUnreachable"
     assert "alpha stops: SIGTERM" in failed.text
 
 
-def test_who_connects_while_another_process_ends_is_not_taken_for_it(fleet: Fleet) -> None:
-    """The peer hears of it all at once: a connection closed, a new one, the end of the first process."""
+def test_new_client_is_not_confused_with_a_process_that_exits_at_the_same_time(fleet: Fleet) -> None:
+    """One poll reports a closed connection, new connections, and the exit of the first process."""
     peer = fleet.start()
     code = (
         "import sys; from pathlib import Path; from support.local import Local\n"
@@ -287,18 +288,18 @@ def test_who_connects_while_another_process_ends_is_not_taken_for_it(fleet: Flee
                 rank.stdin.write(b"close\n")
                 rank.stdin.flush()
                 assert rank.stdout.readline() == b"closed\n"
-                callers = [peer.local(hello=False) for _ in range(4)]
+                clients = [peer.local(hello=False) for _ in range(4)]
                 rank.stdin.close()
                 rank.wait()
             finally:
                 os.kill(peer.pid, signal.SIGCONT)
-        for caller in callers:
-            caller.say(hello)
-            caller.expect(ranks.LocalWelcome)
-            assert caller.peek()["me"]["name"]
+        for client in clients:
+            client.say(hello)
+            client.expect(ranks.LocalWelcome)
+            assert client.peek()["me"]["name"]
 
 
-def test_a_process_that_has_just_ended_is_not_said_to_read_nothing() -> None:
+def test_sending_to_a_closed_connection_is_not_reported_as_a_full_queue() -> None:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with select.epoll() as epoll:
         conn = RankConnection(1, ours, epoll)

@@ -1,4 +1,4 @@
-"""Jobs go on, exactly, while others send what they should not; who sends damaged bytes is named."""
+"""Jobs produce exact results despite malformed traffic, and a machine that sends corrupt chunks is named."""
 
 from __future__ import annotations
 
@@ -23,48 +23,48 @@ from frogzmq.wire.messages import PROTOCOL, Hello, Identity, Refuse, Welcome
 
 ME = Identity(peer="00000000000000aa", instance="1-x", name="tester", endpoints=[])
 
-FLIP = """
-import frogzmq.daemon.transport.transport as fabric
-real = fabric.Transport.send_chunk
-def send_chunk(self, peer, header, payload, width=0, late=None):
+FLIP_A_BIT = """
+import frogzmq.daemon.transport.transport as transport
+real = transport.Transport.send_chunk
+def send_chunk(self, peer, header, payload, width=0, build_frames=None):
     if peer in {victims!r} or not {victims!r}:
         payload = bytearray(payload)
         payload[len(payload) // 2] ^= 1
     return real(self, peer, header, payload)
-fabric.Transport.send_chunk = send_chunk
+transport.Transport.send_chunk = send_chunk
 """
 
 
 @pytest.fixture
 def context() -> Iterator[zmq.Context]:
-    """A ZeroMQ context whose sockets are gone after the test."""
+    """A ZeroMQ context whose sockets are closed after the test."""
     context = zmq.Context()
     yield context
     context.destroy(linger=0)
 
 
 def all_reduce(fabric: ZmqFabric, count: int) -> list:
-    """Whole numbers, so that the sum is exact in any order; what every rank got."""
+    """Run an all-reduce and return each rank's result. Integer values make the sum exact in any order."""
     descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (count,))
     data = [np.arange(count, dtype=np.float32) + rank for rank in range(len(fabric.placement))]
-    return fabric.run([(descriptor, mine.tobytes()) for mine in data])
+    return fabric.run([(descriptor, contribution.tobytes()) for contribution in data])
 
 
-def exact(world: int, count: int) -> list[bytes]:
-    """What ``all_reduce`` must give."""
+def expected_sums(world: int, count: int) -> list[bytes]:
+    """Return the expected results of ``all_reduce``."""
     total = sum((np.arange(count, dtype=np.float32) + rank for rank in range(world)), np.float32(0))
     return [np.asarray(total, np.float32).tobytes()] * world
 
 
 @pytest.mark.parametrize("count", [100, 700_000])
-def test_a_damaged_chunk_is_dropped_counted_and_fetched_elsewhere(fleet: Fleet, count: int) -> None:
+def test_corrupt_chunk_is_dropped_counted_and_fetched_from_another_peer(fleet: Fleet, count: int) -> None:
     a = fleet.start(name="alpha")
     b = fleet.start(name="beta")
     victim = a.peek()["me"]["peer"]
-    c = fleet.start(name="gamma", before=FLIP.format(victims=[victim]))
+    c = fleet.start(name="gamma", before=FLIP_A_BIT.format(victims=[victim]))
     fabric = ZmqFabric([0, 1, 2], Mode.FAITHFUL, Order.MACHINE, [a, b, c])
     try:
-        assert all_reduce(fabric, count) == exact(3, count)
+        assert all_reduce(fabric, count) == expected_sums(3, count)
     finally:
         fabric.close()
     bad = c.peek()["me"]["peer"]
@@ -77,33 +77,33 @@ def test_a_damaged_chunk_is_dropped_counted_and_fetched_elsewhere(fleet: Fleet, 
 
 
 @pytest.mark.parametrize("mode", [Mode.FAITHFUL, Mode.SHARD])
-def test_with_no_honest_holder_the_machine_is_named(fleet: Fleet, mode: Mode) -> None:
+def test_error_names_the_machine_if_no_intact_copy_exists(fleet: Fleet, mode: Mode) -> None:
     peers = [fleet.start(name="alpha"), fleet.start(name="beta")]
-    peers.append(fleet.start(name="gamma", before=FLIP.format(victims=[])))
+    peers.append(fleet.start(name="gamma", before=FLIP_A_BIT.format(victims=[])))
     fabric = ZmqFabric([0, 1, 2], mode, Order.MACHINE, peers)
     try:
-        # In faithful mode the bad machine itself has got what it needs, from the others.
+        # In faithful mode, the faulty machine succeeds, because it receives intact parts from the others.
         for error in all_reduce(fabric, 300_000)[: 2 if mode == Mode.FAITHFUL else 3]:
             assert isinstance(error, IntegrityError)
             assert "machine gamma (rank 2)" in str(error)
             assert "damaged" in str(error)
     finally:
         fabric.close()
-    again = ZmqFabric([0, 1], mode, Order.MACHINE, peers)  # who has nothing to do with it goes on
+    healthy = ZmqFabric([0, 1], mode, Order.MACHINE, peers)  # A group without the faulty machine still works.
     try:
-        assert all_reduce(again, 300_000) == exact(2, 300_000)
+        assert all_reduce(healthy, 300_000) == expected_sums(2, 300_000)
     finally:
-        again.close()
+        healthy.close()
 
 
-class Nuisance:
+class GarbageSender:
     """Sends garbage to all ports of a peer until stopped."""
 
     def __init__(self, peer: PeerProcess) -> None:
         snapshot = peer.peek()
         fabric = snapshot["fabric"]
         self.ports = [fabric["port"], fabric["local_port"]]
-        self.inner = snapshot["me"]["local_endpoint"]
+        self.local_endpoint = snapshot["me"]["local_endpoint"]
         self.peer = peer
         self.rounds = 0
         self._stop = threading.Event()
@@ -116,7 +116,7 @@ class Nuisance:
         with zmq.Context() as context:
             while not self._stop.is_set():
                 noise = self._random.randbytes(self._random.randrange(1, 3000))
-                frame = b"\x02" + (1 << 62).to_bytes(8, "big") + noise  # "four exabytes follow"
+                frame = b"\x02" + (1 << 62).to_bytes(8, "big") + noise  # declares a frame of four exabytes
                 for port in self.ports:
                     for data in (noise, greeting + noise, greeting + frame, b"GET / HTTP/1.1\r\n\r\n", b""):
                         self._tcp(port, data)
@@ -143,7 +143,7 @@ class Nuisance:
                 sock.linger = 50
                 if route:
                     sock.identity = route
-                sock.connect(self.inner)
+                sock.connect(self.local_endpoint)
                 sock.send(frames.encode(Hello(who=ME)))
                 sock.send_multipart([frames.MAGIC + bytes((PROTOCOL, 32)) + noise, noise])
                 sock.send_multipart([noise] * self._random.randrange(1, 20))
@@ -151,30 +151,30 @@ class Nuisance:
                 sock.poll(20)
 
     def stop(self) -> int:
-        """End it; how many rounds there were."""
+        """Stop sending and return the number of completed rounds."""
         self._stop.set()
         self._thread.join(20)
         assert not self._thread.is_alive()
         return self.rounds
 
 
-@pytest.mark.cold_start  # it measures memory
-def test_garbage_at_every_port_while_a_job_runs(fleet: Fleet) -> None:
+@pytest.mark.cold_start  # because the test measures memory
+def test_job_is_unaffected_by_garbage_on_every_port(fleet: Fleet) -> None:
     peers = [fleet.start(ready=False) for _ in range(2)]
     peers = [peer.wait_ready() for peer in peers]
     fabric = ZmqFabric([0, 1], Mode.AUTO, Order.MACHINE, peers)
     before = peers[0].peek()["process"]
-    nuisance = Nuisance(peers[0])
+    garbage_sender = GarbageSender(peers[0])
     try:
-        until = time.monotonic() + 4
+        deadline = time.monotonic() + 4
         jobs = 0
-        while time.monotonic() < until or nuisance.rounds < 3:
+        while time.monotonic() < deadline or garbage_sender.rounds < 3:
             for count in (100, 300_000):
-                assert all_reduce(fabric, count) == exact(2, count)
+                assert all_reduce(fabric, count) == expected_sums(2, count)
             jobs += 1
-            assert time.monotonic() < until + 60
+            assert time.monotonic() < deadline + 60
     finally:
-        rounds = nuisance.stop()
+        rounds = garbage_sender.stop()
         fabric.close()
     after = peers[0].peek()
     print(f"{jobs} rounds of the job in {rounds} rounds of garbage: {after['counters']}")
@@ -185,8 +185,8 @@ def test_garbage_at_every_port_while_a_job_runs(fleet: Fleet) -> None:
     assert "Traceback" not in peers[0].text()
 
 
-@pytest.mark.cold_start  # it measures memory
-def test_a_message_that_is_too_large_is_cut_off(fleet: Fleet, context: zmq.Context) -> None:
+@pytest.mark.cold_start  # because the test measures memory
+def test_oversized_message_closes_the_connection(fleet: Fleet, context: zmq.Context) -> None:
     peer = fleet.start()
     before = peer.peek()
     with context.socket(zmq.DEALER) as sock:
@@ -207,7 +207,7 @@ def test_a_message_that_is_too_large_is_cut_off(fleet: Fleet, context: zmq.Conte
     a.expect(ranks.LocalJoined)
 
 
-def test_a_job_with_a_machine_of_another_version_fails_and_shows_both(
+def test_protocol_mismatch_fails_the_job_and_reports_both_versions(
     fleet: Fleet, context: zmq.Context
 ) -> None:
     peer = fleet.start()
@@ -217,9 +217,9 @@ def test_a_job_with_a_machine_of_another_version_fails_and_shows_both(
         local = peer.local()
         me = local.welcome.who
         endpoint = f"tcp://127.0.0.1:{port}"
-        far = ME.model_copy(update={"name": "delta", "netns": me.netns, "local_endpoint": endpoint})
-        local.join(0, [me, far])
-        assert router.poll(20_000), "the job's peer must be dialled"
+        remote = ME.model_copy(update={"name": "delta", "netns": me.netns, "local_endpoint": endpoint})
+        local.join(0, [me, remote])
+        assert router.poll(20_000), "the peer must connect to the job's other machine"
         route, hello = router.recv_multipart()
         assert isinstance(frames.decode([hello]), Hello)
         refuse = bytearray(frames.encode(Refuse(code="VersionMismatch", text="no")))

@@ -1,4 +1,4 @@
-"""Addresses that were dead are asked by one connection attempt before ZeroMQ is set on them."""
+"""An address that has failed is probed with a single TCP connect before ZeroMQ sockets are opened to it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from frogzmq.daemon.transport.connect import ConnectProbe
 
 
 class Epoll:
-    """Watches descriptors as the fabric does."""
+    """Watches file descriptors, as the transport does."""
 
     def __init__(self) -> None:
         self.ready: dict[int, Callable[[], bool]] = {}
@@ -26,60 +26,60 @@ class Epoll:
             self.ready[fd] = ready
             self._epoll.register(fd, events)
 
-    def turn(self) -> None:
+    def dispatch(self) -> None:
         for fd, _ in self._epoll.poll(5.0):
             self.ready[fd]()
 
 
 @pytest.fixture
 def listener() -> Iterator[socket.socket]:
-    """Somebody who listens, on a port of its own."""
+    """A TCP socket that listens on an ephemeral port."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield server
 
 
-def knock(endpoint: str) -> list[str]:
+def run_probe(endpoint: str) -> list[str]:
     epoll = Epoll()
-    said = []
-    knocker = ConnectProbe(epoll)
-    knocker.start(endpoint, endpoint, said.append)
-    while not said:
-        epoll.turn()
+    results = []
+    probe = ConnectProbe(epoll)
+    probe.start(endpoint, endpoint, results.append)
+    while not results:
+        epoll.dispatch()
     assert not epoll.ready
-    return said
+    return results
 
 
-def test_who_listens_is_found_and_who_does_not_is_told_why(listener: socket.socket) -> None:
+def test_probe_reports_success_or_the_reason_for_failure(listener: socket.socket) -> None:
     endpoint = f"tcp://127.0.0.1:{listener.getsockname()[1]}"
-    assert knock(endpoint) == [""]
+    assert run_probe(endpoint) == [""]
     listener.close()
-    assert knock(endpoint) == ["cannot connect: connection refused, nobody listens there"]
-    assert "cannot connect" in knock("tcp://nonsense:x")[0]
+    assert run_probe(endpoint) == ["cannot connect: connection refused, nobody listens there"]
+    assert "cannot connect" in run_probe("tcp://nonsense:x")[0]
 
 
-def test_nothing_is_heard_of_an_attempt_that_was_given_up() -> None:
+def test_canceled_probe_does_not_call_back() -> None:
     epoll = Epoll()
-    said = []
-    knocker = ConnectProbe(epoll)
+    results = []
+    probe = ConnectProbe(epoll)
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full:
         endpoint = f"tcp://127.0.0.1:{full.getsockname()[1]}"
-        others = [socket.socket() for _ in range(4)]  # fill its queue: further attempts wait
+        others = [socket.socket() for _ in range(4)]  # Fill the listen backlog, so that new attempts hang.
         for other in others:
             other.setblocking(False)
             other.connect_ex(full.getsockname())
-        knocker.start(endpoint, endpoint, said.append)
-        knocker.cancel(endpoint)
-        knocker.cancel(endpoint)
+        probe.start(endpoint, endpoint, results.append)
+        probe.cancel(endpoint)
+        probe.cancel(endpoint)
         for other in others:
             other.close()
     assert not epoll.ready
-    assert said == []
+    assert results == []
 
 
-def test_only_addresses_are_remembered_as_dead() -> None:
-    knocker = ConnectProbe(Epoll())
+def test_only_tcp_endpoints_are_remembered_as_dead() -> None:
+    probe = ConnectProbe(Epoll())
     for endpoint in ("tcp://10.0.0.1:1", "via://a/b", "from://a"):
-        knocker.record_result(endpoint, dead=True)
-    assert [knocker.is_dead(e) for e in ("tcp://10.0.0.1:1", "via://a/b", "from://a")] == [True, False, False]
-    knocker.record_result("tcp://10.0.0.1:1", dead=False)
-    assert not knocker.is_dead("tcp://10.0.0.1:1")
+        probe.record_result(endpoint, dead=True)
+    assert [probe.is_dead(e) for e in ("tcp://10.0.0.1:1", "via://a/b", "from://a")] == [True, False, False]
+    probe.record_result("tcp://10.0.0.1:1", dead=False)
+    assert not probe.is_dead("tcp://10.0.0.1:1")

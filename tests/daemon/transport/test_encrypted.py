@@ -1,4 +1,4 @@
-"""What the limits allow, through a real encrypted connection: ZeroMQ counts its own bytes, too."""
+"""Messages of maximum size pass through a real encrypted connection, despite ZeroMQ's own overhead."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.encrypted import End, join, until
+from support.encrypted import Node, connect_nodes, poll_until
 from support.wire_samples import CHUNK, GID
 
 from frogzmq.core.events import LinkDown
@@ -19,65 +19,66 @@ from frogzmq.wire.messages import Bye, Control, Have
 
 
 @pytest.fixture
-def ends(tmp_path: Path) -> Iterator[tuple[End, End]]:
-    """Two machines; the first has dialled the second."""
-    one = End(tmp_path / "one")
-    two = End(tmp_path / "two")
-    join(one, two)
+def nodes(tmp_path: Path) -> Iterator[tuple[Node, Node]]:
+    """Two nodes. The first has connected to the second."""
+    one = Node(tmp_path / "one")
+    two = Node(tmp_path / "two")
+    connect_nodes(one, two)
     yield one, two
     one.close()
     two.close()
 
 
 def padded(message: Control) -> bytes:
-    """The largest frame that is still this message: JSON may end in blanks."""
+    """Encode ``message`` and pad it to the maximum frame size. JSON allows trailing spaces."""
     return encode(message).ljust(limits.CONTROL_BYTES)
 
 
-def test_the_largest_chunk_arrives_whichever_side_has_dialled(ends: tuple[End, End]) -> None:
-    one, two = ends
+def test_largest_chunk_arrives_in_both_directions(nodes: tuple[Node, Node]) -> None:
+    one, two = nodes
     payload = os.urandom(limits.CHUNK_BYTES)
     header = CHUNK._replace(size=len(payload), digest=Digest(bytes(32)))
-    two.fabric.dial(f"from://{one.who.peer}", "")
-    two.fabric.attach(one.who.peer, f"from://{one.who.peer}", "")
+    two.transport.dial(f"from://{one.who.peer}", "")
+    two.transport.attach(one.who.peer, f"from://{one.who.peer}", "")
     for sender, receiver in ((one, two), (two, one)):
-        assert sender.fabric.send_chunk(receiver.who.peer, header, payload)
-        until(lambda receiver=receiver: receiver.chunks, one, two)
+        assert sender.transport.send_chunk(receiver.who.peer, header, payload)
+        poll_until(lambda receiver=receiver: receiver.chunks, one, two)
         assert receiver.chunks == [(header, payload)]
 
 
-def test_the_largest_message_and_announcement_arrive(ends: tuple[End, End]) -> None:
-    one, two = ends
+def test_the_largest_message_and_announcement_arrive(nodes: tuple[Node, Node]) -> None:
+    one, two = nodes
     bye = Bye(reason="enough")
     have = Have(peer=two.who.peer, gid=GID, seq=1, parts=[0])
-    one.fabric.attached[two.who.peer].control.send(padded(bye))
-    until(lambda: bye in two.heard, one, two)
+    one.transport.attached[two.who.peer].control.send(padded(bye))
+    poll_until(lambda: bye in two.received, one, two)
 
     def announced() -> bool:
-        time.sleep(0.05)  # the subscription comes meanwhile, and sending takes the word of it
-        two.fabric.sockets.publish(two.fabric.listener.pub, padded(have))
-        return have in one.heard
+        # The subscription arrives during the sleep, and sending consumes its edge-triggered notification.
+        time.sleep(0.05)
+        two.transport.sockets.publish(two.transport.listener.pub, padded(have))
+        return have in one.received
 
-    until(announced, one, two)
+    poll_until(announced, one, two)
 
 
-def test_a_caller_that_tried_another_connection_is_reached_by_the_one_that_it_kept(
-    ends: tuple[End, End],
+def test_peer_is_reached_over_its_first_connection_after_closing_a_second_one(
+    nodes: tuple[Node, Node],
 ) -> None:
-    one, two = ends
-    back, more = f"from://{one.who.peer}", f"{two.at}#1"
-    two.fabric.dial(back, "")
-    one.fabric.dial(more, two.who.key)
-    until(lambda: len(one.welcomed()) == 2, one, two)  # and so it is the latest that the other side knows
-    two.fabric.attach(one.who.peer, back, "")
-    one.fabric.hangup(more)
-    enough = Bye(reason="enough")
+    one, two = nodes
+    return_endpoint, second_endpoint = f"from://{one.who.peer}", f"{two.endpoint}#1"
+    two.transport.dial(return_endpoint, "")
+    one.transport.dial(second_endpoint, two.who.key)
+    poll_until(lambda: len(one.welcomed()) == 2, one, two)  # The second connection is now the most recent.
+    two.transport.attach(one.who.peer, return_endpoint, "")
+    one.transport.hangup(second_endpoint)
+    bye = Bye(reason="enough")
 
     def arrived() -> bool:
-        two.fabric.send(one.who.peer, enough)
-        return enough in one.heard
+        two.transport.send(one.who.peer, bye)
+        return bye in one.received
 
-    until(arrived, one, two)
+    poll_until(arrived, one, two)
     assert not any(isinstance(event, LinkDown) for event in two.events)
-    one.fabric.hangup(two.at)
-    until(lambda: two.fabric.send(one.who.peer, enough) or LinkDown in map(type, two.events), one, two)
+    one.transport.hangup(two.endpoint)
+    poll_until(lambda: two.transport.send(one.who.peer, bye) or LinkDown in map(type, two.events), one, two)

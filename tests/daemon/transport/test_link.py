@@ -1,4 +1,4 @@
-"""A dialled connection and its lanes for chunks, against a plain ROUTER."""
+"""An outbound link and its lanes, tested against a plain ROUTER socket."""
 
 from __future__ import annotations
 
@@ -23,43 +23,43 @@ def router() -> Iterator[tuple[ZmqContext, ZmqSocket]]:
 
 
 def wait_up(link: Link) -> None:
-    until = time.monotonic() + 20
+    deadline = time.monotonic() + 20
     while not any(up for up, _ in link.poll_state_changes()):
-        assert time.monotonic() < until, "never connected"
+        assert time.monotonic() < deadline, "never connected"
         link.monitor.poll(100)
 
 
-@pytest.mark.parametrize("first", ["the lanes", "the other side"])
-def test_the_other_side_is_heard_on_every_lane(router: tuple[ZmqContext, ZmqSocket], first: str) -> None:
-    """Whichever comes first, the lanes or the other side's wish to use them; and after a lost connection."""
+@pytest.mark.parametrize("first", ["open_bulk", "share"])
+def test_shared_link_receives_on_every_lane(router: tuple[ZmqContext, ZmqSocket], first: str) -> None:
+    """This holds whether the lanes are opened before or after the link is shared, and after a reconnect."""
     context, listener = router
     port = listener.bind_to_random_port("tcp://127.0.0.1")
     link = Link(context, Credentials("a", "1", b"", b""), f"tcp://127.0.0.1:{port}", "", LANES)
-    heard: list[ZmqSocket] = []
-    link.on_shared = heard.append
-    link.on_drop = lambda lane: heard.remove(lane) if lane in heard else None
+    watched: list[ZmqSocket] = []
+    link.on_shared = watched.append
+    link.on_drop = lambda lane: watched.remove(lane) if lane in watched else None
     wait_up(link)
-    if first == "the lanes":
+    if first == "open_bulk":
         link.open_bulk()
-        assert not heard, "a lane by which nothing comes needs no reader"
+        assert not watched, "a send-only lane must not be watched"
         link.share()
     else:
         link.share()
         link.open_bulk()
     link.share()
-    assert heard == [lane.socket for lane in link.bulk.lanes]
-    assert len(heard) == LANES
+    assert watched == [lane.socket for lane in link.bulk.lanes]
+    assert len(watched) == LANES
 
     listener.close(0)
-    until = time.monotonic() + 20
+    deadline = time.monotonic() + 20
     while link.up:
-        assert time.monotonic() < until, "the loss was never noticed"
+        assert time.monotonic() < deadline, "the disconnect was never detected"
         link.poll_state_changes()
-    assert not heard
-    again = context.socket(zmq.ROUTER)
-    again.bind(f"tcp://127.0.0.1:{port}")
+    assert not watched
+    new_listener = context.socket(zmq.ROUTER)
+    new_listener.bind(f"tcp://127.0.0.1:{port}")
     wait_up(link)
-    assert heard == [lane.socket for lane in link.bulk.lanes]
-    assert len(heard) == LANES
+    assert watched == [lane.socket for lane in link.bulk.lanes]
+    assert len(watched) == LANES
     link.close()
-    again.close(0)
+    new_listener.close(0)

@@ -1,4 +1,4 @@
-"""Relayed connections while any piece may be lost: nobody goes on believing in one that is dead."""
+"""Relayed connections under message loss: both ends always detect that a connection is dead."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from frogzmq.wire.frames import RelayAction, decode_relay_header
 
 A, MIDDLE, B = (f"00000000000000{name}" for name in ("aa", "cc", "bb"))
 ROUNDS = MAX_MISSED_HEARTBEATS + 3
-"""Pulses after which everything must be settled."""
+"""Number of heartbeats after which both ends must agree."""
 
 
 class Machine:
-    """A relay with its carrier: what it sends waits in ``out`` of the net."""
+    """A ``Relay`` with a fake transport, which queues outgoing messages in the ``Network``."""
 
-    def __init__(self, net: Net, name: str, folder: Path) -> None:
+    def __init__(self, net: Network, name: str, directory: Path) -> None:
         self.net = net
         self.name = name
         self.attached: dict[str, Any] = {}
@@ -36,14 +36,14 @@ class Machine:
         self.epoll = select.epoll()
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.listener.setblocking(False)
-        folder.mkdir(exist_ok=True)
-        self.folder = folder
-        self.relay = Relay(self, self, folder, forwards=True)
+        directory.mkdir(exist_ok=True)
+        self.directory = directory
+        self.relay = Relay(self, self, directory, forwards=True)
 
     def send_piece(self, peer: str, head: bytes, payload: Any) -> bool:
         if peer not in self.attached:
             return False
-        self.net.sent(self.name, peer, head, bytes(payload))
+        self.net.send_message(self.name, peer, head, bytes(payload))
         return True
 
     def watch_fd(self, fd: int, ready: Callable[[], bool] | None, events: int = select.EPOLLIN) -> None:
@@ -59,18 +59,18 @@ class Machine:
         host, port = self.listener.getsockname()
         return host, port
 
-    def turn(self) -> bool:
-        came = self.epoll.poll(0)
-        for fd, _ in came:
+    def poll(self) -> bool:
+        ready_fds = self.epoll.poll(0)
+        for fd, _ in ready_fds:
             if fd in self.ready:
                 self.ready[fd]()
-        return bool(came)
+        return bool(ready_fds)
 
     def restart(self) -> None:
-        """Its process dies, and another one takes its place."""
+        """Simulate a crash and restart of the peer process."""
         self.relay.stop()
-        assert not self.ready, "a descriptor is watched that belongs to nobody"
-        self.relay = Relay(self, self, self.folder, forwards=True)
+        assert not self.ready, "a file descriptor is still watched after the relay stopped"
+        self.relay = Relay(self, self, self.directory, forwards=True)
 
     def close(self) -> None:
         self.relay.stop()
@@ -78,15 +78,18 @@ class Machine:
         self.epoll.close()
 
 
-class Net:
-    """Two machines that see only the third; ``loses`` is asked about every piece that travels."""
+class Network:
+    """Two machines that can reach each other only through a third.
 
-    def __init__(self, folder: Path) -> None:
-        self.way: deque[tuple[str, str, bytes, bytes]] = deque()
-        self.loses: Callable[[], bool] = lambda: False
-        self.said: list[RelayAction] = []
-        self.asleep: set[str] = set()
-        self.machines = {name: Machine(self, name, folder / name) for name in (A, MIDDLE, B)}
+    ``should_drop`` is called for every relay message and decides whether it is lost.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self.in_flight: deque[tuple[str, str, bytes, bytes]] = deque()
+        self.should_drop: Callable[[], bool] = lambda: False
+        self.sent_actions: list[RelayAction] = []
+        self.suspended: set[str] = set()
+        self.machines = {name: Machine(self, name, directory / name) for name in (A, MIDDLE, B)}
         self.now = 0.0
         self.link(A)
         self.link(B)
@@ -96,73 +99,73 @@ class Net:
             self.machines[one].attached[two] = SimpleNamespace(endpoint="tcp://10.0.0.1:1")
 
     def cut(self, end: str) -> None:
-        """Both notice that the link between them is lost."""
+        """Break the link between ``end`` and the middle machine, and notify both."""
         for one, two in ((end, MIDDLE), (MIDDLE, end)):
             del self.machines[one].attached[two]
             self.machines[one].relay.on_peer_down(PeerId(two))
 
-    def sent(self, sender: str, receiver: str, head: bytes, payload: bytes) -> None:
-        self.said.append(RelayAction(decode_relay_header(head, len(payload)).action))
-        if not self.loses():
-            self.way.append((sender, receiver, head, payload))
+    def send_message(self, sender: str, receiver: str, head: bytes, payload: bytes) -> None:
+        self.sent_actions.append(RelayAction(decode_relay_header(head, len(payload)).action))
+        if not self.should_drop():
+            self.in_flight.append((sender, receiver, head, payload))
 
     def settle(self) -> None:
-        """Let everything happen that can without a pulse."""
+        """Deliver messages and socket events until the network is idle, without advancing the clock."""
         idle = 0
         while idle < 3:
-            waiting = [piece for piece in self.way if piece[1] not in self.asleep]
+            waiting = [piece for piece in self.in_flight if piece[1] not in self.suspended]
             idle = idle + 1 if not waiting else 0
-            time.sleep(0.0002 * idle)  # the kernel delivers a little later
-            self.way = deque(piece for piece in self.way if piece[1] in self.asleep)
+            time.sleep(0.0002 * idle)  # The kernel delivers with a short delay.
+            self.in_flight = deque(piece for piece in self.in_flight if piece[1] in self.suspended)
             for sender, receiver, head, payload in waiting:
                 self.machines[receiver].relay.on_piece(sender, head, payload)
             for name, machine in self.machines.items():
-                if name not in self.asleep and machine.turn():
+                if name not in self.suspended and machine.poll():
                     idle = 0
 
-    def pulse(self, times: int = 1) -> None:
+    def heartbeat(self, times: int = 1) -> None:
         for _ in range(times):
             self.now += 2
             for name, machine in self.machines.items():
-                if name not in self.asleep:
+                if name not in self.suspended:
                     machine.relay.run(self.now)
             self.settle()
 
     def streams(self) -> tuple[set[int], set[int]]:
-        """Connections that each end believes in."""
+        """Return the connections that A and B each consider open."""
         one, two = ({s.number for s in self.machines[name].relay._streams.values()} for name in (A, B))
         return one, two
 
 
 @pytest.fixture
-def net(tmp_path: Path) -> Iterator[Net]:
-    """A and B, each with a link to the middle."""
-    net = Net(tmp_path)
+def net(tmp_path: Path) -> Iterator[Network]:
+    """A network in which A and B each have a link to the middle machine."""
+    net = Network(tmp_path)
     yield net
     for machine in net.machines.values():
         machine.close()
 
 
-class Talk:
-    """A dials B, and both send the same bytes."""
+class Transfer:
+    """A relayed connection from A to B, over which both ends send the same bytes."""
 
-    def __init__(self, net: Net) -> None:
+    def __init__(self, net: Network) -> None:
         self.net = net
-        self.words = random.Random(1).randbytes(limits.RELAY_WINDOW_BYTES // 4 + 1)
-        here = socket.socket(socket.AF_UNIX)
-        here.connect(net.machines[A].relay.open(f"via://{MIDDLE}/{B}").removeprefix("ipc://"))
-        here.setblocking(False)
-        self.socks = [here]
-        self.got = [bytearray(), bytearray()]
-        self.left = [self.words, self.words]
-        self.over = False
+        self.data = random.Random(1).randbytes(limits.RELAY_WINDOW_BYTES // 4 + 1)
+        client = socket.socket(socket.AF_UNIX)
+        client.connect(net.machines[A].relay.open(f"via://{MIDDLE}/{B}").removeprefix("ipc://"))
+        client.setblocking(False)
+        self.socks = [client]
+        self.received = [bytearray(), bytearray()]
+        self.unsent = [self.data, self.data]
+        self.closed = False
 
     @property
-    def whole(self) -> bool:
-        return all(got == self.words for got in self.got)
+    def complete(self) -> bool:
+        return all(data_received == self.data for data_received in self.received)
 
     def step(self) -> None:
-        """Accept, write and read what can be."""
+        """Accept, write and read as much as possible without blocking."""
         self.net.settle()
         if len(self.socks) == 1:
             with suppress(BlockingIOError):
@@ -171,111 +174,111 @@ class Talk:
         for index, sock in enumerate(self.socks):
             try:
                 with suppress(BlockingIOError):
-                    self.left[index] = self.left[index][sock.send(self.left[index]) :]
+                    self.unsent[index] = self.unsent[index][sock.send(self.unsent[index]) :]
                 self.net.settle()
                 with suppress(BlockingIOError):
                     while data := sock.recv(1 << 20):
-                        self.got[index] += data
-                    self.over = True
+                        self.received[index] += data
+                    self.closed = True
             except ConnectionError:
-                self.over = True
-            assert self.words.startswith(self.got[index]), "bytes are missing in the middle"
+                self.closed = True
+            assert self.data.startswith(self.received[index]), "bytes are missing in the middle"
 
     def run(self) -> None:
-        """Until all has arrived or an end was told that it is over."""
-        late = time.monotonic() + 20
-        while not (self.whole or self.over):
-            assert time.monotonic() < late, "both ends wait for ever"
+        """Run until all data has arrived or one end sees the connection close."""
+        deadline = time.monotonic() + 20
+        while not (self.complete or self.closed):
+            assert time.monotonic() < deadline, "both ends are waiting forever"
             for _ in range(20):
                 self.step()
-            self.net.pulse()
+            self.net.heartbeat()
 
     def close(self) -> None:
         for sock in self.socks:
             sock.close()
 
 
-def agrees(net: Net) -> None:
-    """Some pulses later, both ends believe in the same connections, and a new one works."""
-    net.loses = lambda: False
-    net.pulse(ROUNDS)
+def check_recovery(net: Network) -> None:
+    """Check that both ends agree on the open connections after a few heartbeats, and that a new one works."""
+    net.should_drop = lambda: False
+    net.heartbeat(ROUNDS)
     one, two = net.streams()
     assert one == two
-    talk = Talk(net)
-    talk.run()
-    assert talk.whole
-    talk.close()
-    over(net)
+    transfer = Transfer(net)
+    transfer.run()
+    assert transfer.complete
+    transfer.close()
+    check_all_closed(net)
 
 
-def over(net: Net) -> None:
-    """Soon nobody believes in any connection."""
+def check_all_closed(net: Network) -> None:
+    """Check that both ends drop all connections within a few heartbeats."""
     for _ in range(ROUNDS):
-        net.pulse()
+        net.heartbeat()
         if net.streams() == (set(), set()):
             return
     raise AssertionError(net.streams())
 
 
-def test_any_one_piece_may_be_lost(net: Net) -> None:
-    def talk() -> int:
-        begun = len(net.said)
-        one = Talk(net)
-        one.run()
-        one.close()
-        over(net)
-        return len(net.said) - begun
+def test_any_single_message_may_be_lost(net: Network) -> None:
+    def run_transfer() -> int:
+        sent_before = len(net.sent_actions)
+        transfer = Transfer(net)
+        transfer.run()
+        transfer.close()
+        check_all_closed(net)
+        return len(net.sent_actions) - sent_before
 
-    pieces = talk()
-    assert {RelayAction.OPEN, RelayAction.DATA, RelayAction.CLOSE} == set(net.said)
-    for number in range(pieces):
+    num_messages = run_transfer()
+    assert {RelayAction.OPEN, RelayAction.DATA, RelayAction.CLOSE} == set(net.sent_actions)
+    for number in range(num_messages):
         lost = iter([False] * number + [True])
-        net.loses = lambda lost=lost: next(lost, False)
-        talk()
-    agrees(net)
+        net.should_drop = lambda lost=lost: next(lost, False)
+        run_transfer()
+    check_recovery(net)
 
 
-def test_who_slept_hears_that_its_connection_is_over(net: Net) -> None:
-    """The others have given it up meanwhile, and the word for that was lost with their links."""
-    talk = Talk(net)
-    talk.step()
-    net.asleep.add(A)
+def test_resumed_machine_learns_that_its_connection_was_closed(net: Network) -> None:
+    """The other end closed the connection during the suspension, and the notification was lost."""
+    transfer = Transfer(net)
+    transfer.step()
+    net.suspended.add(A)
     net.machines[B].relay.on_peer_down(PeerId(MIDDLE))
-    net.way.clear()
-    net.pulse(3)
-    net.asleep.clear()
+    net.in_flight.clear()
+    net.heartbeat(3)
+    net.suspended.clear()
     one, two = net.streams()
     assert (len(one), len(two)) == (1, 0)
-    net.pulse()
+    net.heartbeat()
     while net.streams() != (set(), set()):
-        talk.step()  # reads what came before that
-    assert talk.over
-    talk.close()
-    agrees(net)
+        transfer.step()  # Read the data that arrived before the close.
+    assert transfer.closed
+    transfer.close()
+    check_recovery(net)
 
 
-def test_an_end_that_is_silent_is_given_up_and_sleep_is_no_silence(net: Net) -> None:
-    talk = Talk(net)
-    talk.run()
-    net.pulse(2)
-    net.asleep.add(B)
-    net.machines[A].relay.run(1e9)  # A itself woke up late: it has not listened for long
+def test_silent_end_times_out_but_own_suspension_does_not_count_as_silence(net: Network) -> None:
+    transfer = Transfer(net)
+    transfer.run()
+    net.heartbeat(2)
+    net.suspended.add(B)
+    net.machines[A].relay.run(1e9)  # A resumes from a long suspension, during which it could not receive.
     net.settle()
     assert len(net.streams()[0]) == 1
-    net.pulse(ROUNDS)
+    net.heartbeat(ROUNDS)
     assert net.streams()[0] == set()
-    net.asleep.clear()
-    talk.close()
-    agrees(net)
+    net.suspended.clear()
+    transfer.close()
+    check_recovery(net)
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_is_lost_cut_asleep_or_started_anew(net: Net, seed: int) -> None:
+def test_ends_agree_after_random_loss_link_failures_suspensions_and_restarts(net: Network, seed: int) -> None:
     rng = random.Random(seed)
-    talks: list[Talk] = []
+    transfers: list[Transfer] = []
     for _ in range(60):
-        share = rng.choice((0.0, 0.1, 0.5))
-        net.loses = lambda share=share: rng.random() < share
+        loss_rate = rng.choice((0.0, 0.1, 0.5))
+        net.should_drop = lambda loss_rate=loss_rate: rng.random() < loss_rate
         match rng.randrange(8):
             case 0:
                 end = rng.choice((A, B))
@@ -284,16 +287,16 @@ def test_whatever_is_lost_cut_asleep_or_started_anew(net: Net, seed: int) -> Non
             case 1:
                 net.machines[rng.choice((A, MIDDLE, B))].restart()
             case 2:
-                net.asleep ^= {rng.choice((A, MIDDLE, B))}
-            case 3 if not net.asleep:
-                talks.append(Talk(net))
-            case 4 if talks:
-                talks.pop(rng.randrange(len(talks))).close()
+                net.suspended ^= {rng.choice((A, MIDDLE, B))}
+            case 3 if not net.suspended:
+                transfers.append(Transfer(net))
+            case 4 if transfers:
+                transfers.pop(rng.randrange(len(transfers))).close()
             case _:
-                net.pulse()
-        for talk in talks:
-            talk.step()
-    net.asleep.clear()
-    agrees(net)
-    for talk in talks:
-        talk.close()
+                net.heartbeat()
+        for transfer in transfers:
+            transfer.step()
+    net.suspended.clear()
+    check_recovery(net)
+    for transfer in transfers:
+        transfer.close()

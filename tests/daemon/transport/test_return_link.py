@@ -1,4 +1,4 @@
-"""Sending on the connections that a caller has opened: they are told apart like our own."""
+"""Return links, which send over a remote peer's inbound connections and tag their lanes like other links."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 import zmq
-from support.encrypted import End
+from support.encrypted import Node
 
 from frogzmq.addresses import tcp_endpoint
 from frogzmq.daemon.bandwidth.meter import UplinkMeter
 from frogzmq.daemon.transport.link import ReturnLink
 from frogzmq.daemon.transport.sockets import ZmqContext, ZmqSocket
 
-CALLER = b"caller:1:7"
+REMOTE_ROUTE = b"caller:1:7"
 
 
 @pytest.fixture
@@ -26,72 +26,78 @@ def context() -> Iterator[ZmqContext]:
     context.destroy(linger=0)
 
 
-def call(context: ZmqContext, port: int, lane: bytes) -> ZmqSocket:
+def connect_lane(context: ZmqContext, port: int, lane: bytes) -> ZmqSocket:
     dealer = context.socket(zmq.DEALER)
-    dealer.setsockopt(zmq.IDENTITY, CALLER + b"." + lane)
+    dealer.setsockopt(zmq.IDENTITY, REMOTE_ROUTE + b"." + lane)
     dealer.setsockopt(zmq.RCVTIMEO, 20_000)
-    dealer.connect(f"tcp://127.0.0.2:{port}")  # another machine's address, to the kernel
+    dealer.connect(f"tcp://127.0.0.2:{port}")  # This differs from the source address, so it counts as remote.
     dealer.send(b"something")
     return dealer
 
 
-def hear(back: ReturnLink, messages: int) -> None:
+def register_lanes(link: ReturnLink, messages: int) -> None:
     for _ in range(messages):
-        assert back.router.poll(20_000)
-        route = back.router.recv()
-        back.register_lane(route, back.router.recv(copy=False))
+        assert link.router.poll(20_000)
+        route = link.router.recv()
+        link.register_lane(route, link.router.recv(copy=False))
 
 
-def marks() -> set[int]:
+def socket_tags() -> set[int]:
     meter = UplinkMeter()
     meter.start_sampling(time.monotonic())
     return set(meter.fd_by_tag)
 
 
-def test_a_lane_is_known_once_something_has_come_by_it_also_when_it_is_new(context: ZmqContext) -> None:
+def test_lane_is_registered_by_its_first_message_and_again_after_a_reconnect(context: ZmqContext) -> None:
     router = context.socket(zmq.ROUTER)
     router.setsockopt(zmq.ROUTER_HANDOVER, 1)
     router.setsockopt(zmq.ROUTER_MANDATORY, 1)
     port = router.bind_to_random_port("tcp://127.0.0.2")
-    back = ReturnLink("back:caller", "caller", "1", router, CALLER + b".c", 2, encrypted=False)
-    control = call(context, port, b"c")
-    lanes = {name: call(context, port, name) for name in (b"b0", b"b1")}
-    hear(back, 3)
-    assert {lane.route for lane in back.bulk.lanes} == {CALLER + b".b0", CALLER + b".b1"}
-    assert marks() == {lane.tag for lane in back.bulk.lanes}
-    assert back.bulk.host == "127.0.0.1"
+    link = ReturnLink("back:caller", "caller", "1", router, REMOTE_ROUTE + b".c", 2, encrypted=False)
+    control = connect_lane(context, port, b"c")
+    lanes = {name: connect_lane(context, port, name) for name in (b"b0", b"b1")}
+    register_lanes(link, 3)
+    assert {lane.route for lane in link.bulk.lanes} == {REMOTE_ROUTE + b".b0", REMOTE_ROUTE + b".b1"}
+    assert socket_tags() == {lane.tag for lane in link.bulk.lanes}
+    assert link.bulk.host == "127.0.0.1"
 
     lanes[b"b0"].close(0)
-    lanes[b"b0"] = call(context, port, b"b0")
-    hear(back, 1)
-    assert marks() == {lane.tag for lane in back.bulk.lanes}, "the new connection has its predecessor's mark"
+    lanes[b"b0"] = connect_lane(context, port, b"b0")
+    register_lanes(link, 1)
+    assert socket_tags() == {lane.tag for lane in link.bulk.lanes}, "the new connection must inherit the tag"
 
     for number in range(8):
-        back.bulk.put(number, b"head %d" % number, b"payload")
-    back.bulk.refresh({}, time.monotonic())
-    while back.bulk.has_backlog:
-        assert back.bulk.send_next(time.monotonic())
-    got = []
-    while len(got) < 8:
+        link.bulk.put(number, b"head %d" % number, b"payload")
+    link.bulk.refresh({}, time.monotonic())
+    while link.bulk.has_backlog:
+        assert link.bulk.send_next(time.monotonic())
+    received = []
+    while len(received) < 8:
         for lane in lanes.values():
             while lane.poll(10):
-                got.append(lane.recv_multipart())
-    assert sorted(got) == [[b"head %d" % number, b"payload"] for number in range(8)]
+                received.append(lane.recv_multipart())
+    assert sorted(received) == [[b"head %d" % number, b"payload"] for number in range(8)]
     assert not control.poll(0)
     for socket in (control, router, *lanes.values()):
         socket.close(0)
 
 
-def test_a_caller_is_not_taken_for_a_machine_at_another_address(tmp_path: Path) -> None:
-    """Else a path that swallows large packets would be blamed for what others wait for."""
-    with closing(End(tmp_path / "one")) as one:
-        fabric = one.fabric
-        fabric.own_endpoints = frozenset({tcp_endpoint("127.0.0.1", fabric.listener.port)})
+def test_inbound_peer_is_not_matched_to_another_address(tmp_path: Path) -> None:
+    """Otherwise, a stall on the path to one machine would be attributed to other machines."""
+    with closing(Node(tmp_path / "one")) as one:
+        transport = one.transport
+        transport.own_endpoints = frozenset({tcp_endpoint("127.0.0.1", transport.listener.port)})
         for peer, host in {"near": "10.0.0.2", "far": "10.0.0.3", "new": "", "relayed": "127.0.0.1"}.items():
-            back = ReturnLink(
-                f"from://{peer}", peer, "1", fabric.listener._external_router.socket, b"r", 1, encrypted=True
+            link = ReturnLink(
+                f"from://{peer}",
+                peer,
+                "1",
+                transport.listener._external_router.socket,
+                b"r",
+                1,
+                encrypted=True,
             )
-            back.bulk.host = host
-            fabric.attached[peer] = back
-        assert fabric.peers_at(frozenset({"10.0.0.2"})) == ["near", "new", "relayed"]
-        fabric.attached.clear()
+            link.bulk.host = host
+            transport.attached[peer] = link
+        assert transport.peers_at(frozenset({"10.0.0.2"})) == ["near", "new", "relayed"]
+        transport.attached.clear()

@@ -1,4 +1,4 @@
-"""Reading what has arrived, whatever goes wrong with one socket."""
+"""Draining ZeroMQ sockets: an error or a spurious wakeup must not cause missed messages."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from frogzmq.core.settings import Counters
 from frogzmq.daemon.transport.sockets import Sockets
 
 
-def test_an_error_in_reading_one_socket_silences_none() -> None:
+def test_error_while_draining_one_socket_does_not_starve_any_socket() -> None:
     with select.epoll() as epoll:
         sockets = Sockets(Counters(), epoll)
         pairs = [sockets.context.socket(0) for _ in range(3)]
@@ -37,7 +37,7 @@ def test_an_error_in_reading_one_socket_silences_none() -> None:
         sockets.context.destroy(linger=0)
 
 
-def test_a_socket_that_is_reported_without_a_message_tells_of_the_next_ones() -> None:
+def test_socket_still_signals_messages_after_a_spurious_wakeup() -> None:
     with select.epoll() as epoll:
         sockets = Sockets(Counters(), epoll)
         reader = sockets.context.socket(zmq.PULL)
@@ -52,7 +52,7 @@ def test_a_socket_that_is_reported_without_a_message_tells_of_the_next_ones() ->
             assert sockets.mark_ready(fd)
             sockets.drain()
 
-        writer.connect("inproc://chunks")  # news for the reader, but no message
+        writer.connect("inproc://chunks")  # This wakes the reader without delivering a message.
         serve()
         assert not read
         for count in (1, 3):

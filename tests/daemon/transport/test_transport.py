@@ -1,4 +1,4 @@
-"""Peers towards each other: strangers, garbage, other versions, encryption, stops under load."""
+"""Connections between peers: unknown peers, garbage, version mismatches, encryption and shutdown."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from frogzmq.wire.messages import PROTOCOL, Hello, Identity, Ping, Refuse, Welco
 
 SUM = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (4,))
 ME = Identity(peer="00000000000000aa", instance="1-x", name="tester", endpoints=[])
-OTHER = PROTOCOL + 1
+OTHER_PROTOCOL = PROTOCOL + 1
 
 
-class Callers:
-    """Callers at a peer's listeners, as other peers would be; all are gone after the test."""
+class RawClients:
+    """Creates raw ZeroMQ connections to a peer's listeners, as another peer would."""
 
     def __init__(self) -> None:
         self.context = zmq.Context()
@@ -32,7 +32,7 @@ class Callers:
     def dealer(
         self, endpoint: str, route: bytes = b"00000000000000aa:1-x:c", keys: tuple = (), server: str = ""
     ) -> zmq.Socket:
-        """Connect to ``endpoint``, encrypted to ``server`` with our ``keys`` if those are given."""
+        """Connect to ``endpoint``. If ``keys`` is set, use CURVE with ``server`` as the server's key."""
         socket = self.context.socket(zmq.DEALER)
         self.sockets.append(socket)
         socket.identity = route
@@ -45,32 +45,32 @@ class Callers:
 
 
 @pytest.fixture
-def callers() -> Iterator[Callers]:
+def clients() -> Iterator[RawClients]:
     """A factory of raw ZeroMQ connections."""
-    callers = Callers()
-    yield callers
-    callers.context.destroy(linger=0)
+    clients = RawClients()
+    yield clients
+    clients.context.destroy(linger=0)
 
 
 def counters(peer: PeerProcess) -> dict:
     return peer.peek()["counters"]
 
 
-def pair(a: PeerProcess, b: PeerProcess, **changes: object) -> tuple[Local, Local]:
-    """A group of one rank on each of two peers, joined; ``changes`` to what is told of both peers."""
+def form_group(a: PeerProcess, b: PeerProcess, **changes: object) -> tuple[Local, Local]:
+    """Form a group with one rank on each peer. ``changes`` overrides fields of both peers' identities."""
     both = a.local(), b.local()
-    who = [local.welcome.who.model_copy(update=changes) for local in both]
+    identities = [local.welcome.who.model_copy(update=changes) for local in both]
     for rank, local in enumerate(both):
-        local.join(rank, who)
+        local.join(rank, identities)
     for local in both:
         local.expect(ranks.LocalJoined)
     return both
 
 
-def test_two_peers_reduce_and_take_leave(fleet: Fleet) -> None:
+def test_two_peers_all_reduce_and_a_shutdown_fails_the_remote_rank(fleet: Fleet) -> None:
     one = fleet.start()
     two = fleet.start()
-    a, b = pair(one, two)
+    a, b = form_group(one, two)
     for seq in range(1, 4):
         for value, local in ((1, a), (2, b)):
             local.post(seq, SUM, np.full(4, value, np.float32).tobytes())
@@ -82,90 +82,95 @@ def test_two_peers_reduce_and_take_leave(fleet: Fleet) -> None:
     assert "machine1" in failed.text
 
 
-def test_peers_on_other_machines_talk_encrypted(fleet: Fleet) -> None:
+def test_links_between_different_machines_are_encrypted(fleet: Fleet) -> None:
     one, two = (fleet.start(config='advertise = ["127.0.0.1"]') for _ in range(2))
     a = one.local()
     b = two.local()
-    who = [local.welcome.who.model_copy(update={"netns": "elsewhere"}) for local in (a, b)]
-    # What a peer says of itself is the truth, and dialled in the clear from then on: so the one looked at
-    # must call first, and the other must let it in.
-    b.join(1, who)
-    one.wait_for(lambda now: now["fabric"]["denied_keys"] >= 1)
-    a.join(0, who)
+    identities = [local.welcome.who.model_copy(update={"netns": "elsewhere"}) for local in (a, b)]
+    # A peer's own handshake overrides the faked identity, after which it would be dialed in plaintext. So the
+    # peer under test must connect first, and the other peer must already have authorized it.
+    b.join(1, identities)
+    one.wait_for(lambda status: status["fabric"]["denied_keys"] >= 1)
+    a.join(0, identities)
     for local in (a, b):
         local.expect(ranks.LocalJoined)
     descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
     a.post(1, descriptor, bytes(range(16)))
     b.send(ranks.encode_post(1, 1, ranks.NODATA, 0, 0, 0, 0, descriptor.encoded))
     assert bytes(b.expect(ranks.Result).payload) == bytes(range(16))
-    links = one.peek()["fabric"]["links"]  # after a second, the search for a better way adds one of no peer's
+    # After a second, the search for a better route adds a link that belongs to no peer yet.
+    links = one.peek()["fabric"]["links"]
     assert [link["encrypted"] for link in links if link["up"] and link["peers"]] == [True]
 
 
-def test_a_key_that_nobody_named_is_not_let_in(fleet: Fleet, callers: Callers) -> None:
+def test_unknown_key_is_rejected(fleet: Fleet, clients: RawClients) -> None:
     peer = fleet.start()
     snapshot = peer.peek()
-    outer = f"tcp://127.0.0.1:{snapshot['fabric']['port']}"
-    socket = callers.dealer(outer, keys=zmq.curve_keypair(), server=snapshot["me"]["key"])
+    external_endpoint = f"tcp://127.0.0.1:{snapshot['fabric']['port']}"
+    socket = clients.dealer(external_endpoint, keys=zmq.curve_keypair(), server=snapshot["me"]["key"])
     socket.send(frames.encode(Hello(who=ME)))
-    snapshot = peer.wait_for(lambda now: now["fabric"]["denied_keys"] >= 1)
+    snapshot = peer.wait_for(lambda status: status["fabric"]["denied_keys"] >= 1)
     assert snapshot["peers"] == []
-    until = time.monotonic() + 15
+    deadline = time.monotonic() + 15
     while "is not allowed here" not in peer.text():
-        assert time.monotonic() < until, peer.text()
+        assert time.monotonic() < deadline, peer.text()
         time.sleep(0.1)
 
 
-def test_a_member_cannot_speak_for_another(fleet: Fleet, callers: Callers) -> None:
+def test_authorized_peer_cannot_impersonate_another(fleet: Fleet, clients: RawClients) -> None:
     peer = fleet.start()
     public, secret = zmq.curve_keypair()
     snapshot = peer.peek()
-    who = Identity.model_validate(snapshot["me"])
-    stranger = ME.model_copy(update={"key": public.decode()})
+    identity = Identity.model_validate(snapshot["me"])
+    remote = ME.model_copy(update={"key": public.decode()})
     rank = peer.local()
-    rank.join(0, [who, stranger])  # a local rank vouches for the key
+    rank.join(0, [identity, remote])  # A local rank's join request authorizes the key.
     rank.peek()
-    outer = f"tcp://127.0.0.1:{snapshot['fabric']['port']}"
-    socket = callers.dealer(outer, b"00000000000000bb:1-x:c", (public, secret), who.key)
+    external_endpoint = f"tcp://127.0.0.1:{snapshot['fabric']['port']}"
+    socket = clients.dealer(external_endpoint, b"00000000000000bb:1-x:c", (public, secret), identity.key)
     socket.send(frames.encode(Hello(who=ME.model_copy(update={"peer": "00000000000000bb"}))))
-    peer.wait_for(lambda now: now["counters"]["strangers"] >= 1)
+    peer.wait_for(lambda status: status["counters"]["strangers"] >= 1)
 
 
-def test_who_has_not_said_hello_is_not_heard(fleet: Fleet, callers: Callers) -> None:
+def test_messages_before_the_handshake_are_ignored(fleet: Fleet, clients: RawClients) -> None:
     peer = fleet.start()
-    socket = callers.dealer(peer.peek()["me"]["local_endpoint"])
+    socket = clients.dealer(peer.peek()["me"]["local_endpoint"])
     ping = frames.encode(Ping(nonce=1, sent=0.0))
     socket.send(ping)
-    peer.wait_for(lambda now: now["counters"]["strangers"] == 1)
+    peer.wait_for(lambda status: status["counters"]["strangers"] == 1)
     socket.send(frames.encode(Hello(who=ME)))
     assert isinstance(frames.decode([socket.recv()]), Welcome)
     socket.send(ping)
-    said = [type(frames.decode([socket.recv()])).__name__ for _ in range(2)]
-    assert sorted(said) == ["Hello", "Pong"]  # it has no address, so its own connection is used both ways
+    replies = [type(frames.decode([socket.recv()])).__name__ for _ in range(2)]
+    # The client advertises no address, so the peer sends its own Hello over the inbound connection.
+    assert sorted(replies) == ["Hello", "Pong"]
     assert counters(peer)["strangers"] == 1
 
 
-def test_a_process_that_another_has_replaced_is_still_heard(fleet: Fleet, callers: Callers) -> None:
-    """It may have slept, or be a copy: what it says is answered with the reason why it must stop."""
+def test_messages_from_a_replaced_instance_are_still_processed(fleet: Fleet, clients: RawClients) -> None:
+    """The old instance may have been suspended, or may be a clone. It must be told why it has to stop."""
     peer = fleet.start()
     endpoint = peer.peek()["me"]["local_endpoint"]
     sockets = []
     for instance in ("1-x", "2-x"):
-        socket = callers.dealer(endpoint, f"{ME.peer}:{instance}:c".encode())
+        socket = clients.dealer(endpoint, f"{ME.peer}:{instance}:c".encode())
         socket.send(frames.encode(Hello(who=ME.model_copy(update={"instance": instance}))))
         while not isinstance(frames.decode([socket.recv()]), Welcome):
             pass
         sockets.append(socket)
-    sockets[0].send(frames.encode(Ping(nonce=1, sent=0.0))[:-1])  # a broken one is counted, if it is heard
-    now = peer.wait_for(lambda now: now["counters"]["rejected_frames"] + now["counters"]["strangers"])
-    assert now["counters"]["strangers"] == 0
+    # A truncated message counts as a rejected frame only if the sender is still accepted.
+    sockets[0].send(frames.encode(Ping(nonce=1, sent=0.0))[:-1])
+    status = peer.wait_for(
+        lambda status: status["counters"]["rejected_frames"] + status["counters"]["strangers"]
+    )
+    assert status["counters"]["strangers"] == 0
 
 
-def test_garbage_is_counted_against_its_sender_and_nobody_else_notices(
-    fleet: Fleet, callers: Callers
+def test_garbage_is_counted_against_its_sender_and_does_not_affect_others(
+    fleet: Fleet, clients: RawClients
 ) -> None:
     peer = fleet.start()
-    socket = callers.dealer(peer.peek()["me"]["local_endpoint"])
+    socket = clients.dealer(peer.peek()["me"]["local_endpoint"])
     socket.send(frames.encode(Hello(who=ME)))
     assert isinstance(frames.decode([socket.recv()]), Welcome)
     chunk = frames.MAGIC + bytes((PROTOCOL, 32))
@@ -182,7 +187,7 @@ def test_garbage_is_counted_against_its_sender_and_nobody_else_notices(
     ]
     for parts in garbage:
         socket.send_multipart(parts)
-    snapshot = peer.wait_for(lambda now: now["counters"]["rejected_frames"] >= len(garbage))
+    snapshot = peer.wait_for(lambda status: status["counters"]["rejected_frames"] >= len(garbage))
     assert snapshot["counters"]["rejected_frames"] == len(garbage)
     assert snapshot["counters"]["rejected_by_peer"] == {ME.peer: len(garbage)}
     a = peer.local()
@@ -190,42 +195,46 @@ def test_garbage_is_counted_against_its_sender_and_nobody_else_notices(
     a.expect(ranks.LocalJoined)
 
 
-def test_another_version_is_refused_with_both_versions(fleet: Fleet, callers: Callers) -> None:
+def test_another_version_is_refused_with_both_versions(fleet: Fleet, clients: RawClients) -> None:
     peer = fleet.start()
-    socket = callers.dealer(peer.peek()["me"]["local_endpoint"])
+    socket = clients.dealer(peer.peek()["me"]["local_endpoint"])
     hello = bytearray(frames.encode(Hello(who=ME)))
-    hello[2] = OTHER
+    hello[2] = OTHER_PROTOCOL
     socket.send(bytes(hello))
     refuse = frames.decode([socket.recv()])
     assert isinstance(refuse, Refuse)
     assert refuse.code == "VersionMismatch"
-    assert f"this side speaks {OTHER}" in refuse.text
+    assert f"this side speaks {OTHER_PROTOCOL}" in refuse.text
     assert f"speaks {PROTOCOL};" in refuse.text
 
 
-def test_peers_of_two_versions_both_say_so(fleet: Fleet) -> None:
+def test_protocol_mismatch_is_logged_by_both_peers(fleet: Fleet) -> None:
     old = fleet.start()
     local = old.peek()["me"]["local_endpoint"]
     new = fleet.start(
-        config=f'peers = ["{local}"]', before=f"import frogzmq.wire.messages as m; m.PROTOCOL = {OTHER}"
+        config=f'peers = ["{local}"]',
+        before=f"import frogzmq.wire.messages as m; m.PROTOCOL = {OTHER_PROTOCOL}",
     )
-    until = time.monotonic() + 15
-    both = f"protocol version {OTHER}, this one {PROTOCOL}", f"protocol version {PROTOCOL}, this one {OTHER}"
+    deadline = time.monotonic() + 15
+    both = (
+        f"protocol version {OTHER_PROTOCOL}, this one {PROTOCOL}",
+        f"protocol version {PROTOCOL}, this one {OTHER_PROTOCOL}",
+    )
     while not (both[0] in old.text() and both[1] in new.text()):
-        assert time.monotonic() < until, fleet.logs()
+        assert time.monotonic() < deadline, fleet.logs()
         time.sleep(0.05)
 
 
-def test_a_configured_address_where_nobody_is_does_no_harm(fleet: Fleet) -> None:
+def test_configured_address_that_refuses_connections_is_reported(fleet: Fleet) -> None:
     peer = fleet.start(config='peers = ["tcp://127.0.0.1:9"]')
-    row = peer.wait_for(lambda now: bool(now["peers"] and now["peers"][0]["tried"]))["peers"][0]
+    row = peer.wait_for(lambda status: bool(status["peers"] and status["peers"][0]["tried"]))["peers"][0]
     assert "connection refused" in row["tried"]["tcp://127.0.0.1:9"]
 
 
-def test_a_killed_peer_is_named_to_the_ranks_that_need_it(fleet: Fleet) -> None:
+def test_error_names_the_peer_that_was_killed(fleet: Fleet) -> None:
     one = fleet.start()
     two = fleet.start(name="beta")
-    a, _ = pair(one, two)
+    a, _ = form_group(one, two)
     a.post(1, SUM, bytes(16))
     started = time.monotonic()
     two.process.kill()
@@ -238,7 +247,7 @@ def test_a_killed_peer_is_named_to_the_ranks_that_need_it(fleet: Fleet) -> None:
 def test_sigterm_under_load_is_clean(fleet: Fleet) -> None:
     one = fleet.start()
     two = fleet.start()
-    a, b = pair(one, two)
+    a, b = form_group(one, two)
     data = np.ones(4, np.float32).tobytes()
     for seq in range(1, 61):
         a.post(seq, SUM, data)
