@@ -21,6 +21,8 @@ from support.local import Local
 ROOT = Path(__file__).resolve().parents[2]
 START_S = 60.0
 STOP_S = 10.0
+INTERNAL_ERROR_TEXT = "An internal error occurred ("
+"""Start of the message that a peer logs when it recovers from a bug."""
 
 
 @dataclass
@@ -201,7 +203,7 @@ class Fleet:
         bugs = [
             peer.text()
             for peer in self.peers
-            if not peer.has_injected_bugs and "internal error (" in peer.text()
+            if not peer.has_injected_bugs and INTERNAL_ERROR_TEXT in peer.text()
         ]
         assert not bugs, f"a peer logged an internal error:\n{bugs[0][-4000:]}"
         assert not [path for path in leftover if path not in allowed], f"leaked shared memory: {leftover}"
