@@ -11,7 +11,7 @@ import time
 
 import numpy as np
 import pytest
-from support.fleet import Fleet, PeerProcess
+from support.fleet import INTERNAL_ERROR_TEXT, Fleet, PeerProcess
 from support.local import Local
 
 from frogzmq.types import Descriptor, OpKind, ReduceOp
@@ -39,19 +39,19 @@ def has_length(n):
         return any(getattr(getattr(arg, "descriptor", arg), "shape", ()) == (n,) for arg in args)
     return triggers
 
-inject_bug(Group, "posted", has_length(2011))
-peer.LOCAL[RankPosted] = Group.posted
+inject_bug(Group, "on_rank_posted", has_length(2011))
+peer.LOCAL_EVENT_HANDLERS[RankPosted] = Group.on_rank_posted
 inject_bug(DataPlane, "open", lambda self, gid, seq, local: local.plan.descriptor.shape == (5013,))
 shape = lambda plane, gid, seq: plane._ops[gid, seq].plan.descriptor.shape
 inject_bug(DataPlane, "reduce", lambda self, gid, seq, *_: shape(self, gid, seq) in ((14,), (4_000_014,)))
-inject_bug(Group, "tick", lambda self, *_: self.done > 6)
-inject_bug(server.RankServer, "_explain", lambda *_: True)
+inject_bug(Group, "tick", lambda self, *_: self.watermark > 6)
+inject_bug(server.RankServer, "_on_explain", lambda *_: True)
 syncs = []
 inject_bug(known_hosts.KnownHostsSync, "run", lambda *_: syncs.append(1) or len(syncs) > 1)
 """
 DEADLINE_BUG = """
 real = Group.deadline
-Group.deadline = property(lambda self: 1 / 0 if self.done > 6 else real.fget(self))
+Group.deadline = property(lambda self: 1 / 0 if self.watermark > 6 else real.fget(self))
 """
 
 
@@ -118,6 +118,7 @@ def test_bug_fails_only_the_affected_group_and_is_named_in_the_error(fleet: Flee
         snapshot = peer.wait_for(lambda status: len(status["groups"]) == 1 and status["plane"]["ops"] == 0)
         assert "Traceback" in peer.text() or not snapshot["counters"]["internal_errors"]
     assert sum(peer.peek()["counters"]["internal_errors"] for peer in peers) >= len(bugs)
+    assert INTERNAL_ERROR_TEXT in fleet.logs(), "Fleet.close relies on this text to detect bugs"
 
 
 @pytest.mark.parametrize("bugs", [BUGS, BUGS + DEADLINE_BUG])
@@ -128,7 +129,9 @@ def test_bug_on_every_tick_fails_one_group_without_busy_looping(fleet: Fleet, bu
     for seq in range(1, 7):  # The watermark passes 6, and the timer that sends it triggers the bug.
         check_all_reduce(both, seq)
     for local in both:
-        assert local.expect(ranks.Failed).code == "InternalError"
+        failed = local.expect(ranks.Failed)
+        assert failed.code == "InternalError"
+        assert "a bug in tick" in failed.text or "ZeroDivisionError" in failed.text
     check_all_reduce(healthy, 1)
     before = peers[0].peek()["process"]["cpu_s"]
     time.sleep(2.0)  # Syncing the known hosts also keeps failing during this time.
@@ -148,7 +151,7 @@ def test_client_whose_request_triggers_a_bug_is_disconnected_with_the_reason(fle
     post(b, 1, 4)
     failed = b.expect(ranks.Failed)
     assert failed.code == "RankLost"
-    assert "a bug in _explain" in failed.text
+    assert "a bug in _on_explain" in failed.text
 
 
 def test_peer_raises_its_open_file_limit_to_the_hard_limit(fleet: Fleet) -> None:
@@ -173,7 +176,7 @@ def test_peer_out_of_file_descriptors_refuses_new_clients_and_keeps_running(flee
         assert len(accepted) < 200
     assert isinstance(answer, ranks.Error)
     assert answer.code == "PeerUnreachable"
-    assert "200 files" in answer.text
+    assert "200 open files" in answer.text
     assert "ulimit -n" in answer.text
     assert local.ends()
     local.close()

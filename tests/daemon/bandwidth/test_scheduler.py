@@ -250,7 +250,7 @@ def test_outage_does_not_lower_the_bandwidth_estimate(monkeypatch: pytest.Monkey
         meter.sampled_at = at
         return True
 
-    monkeypatch.setattr(meter, "_compare", update_stats)
+    monkeypatch.setattr(meter, "_update_stats", update_stats)
     for _ in range(200):
         now += 0.1
         rate = meter.sample(now)
@@ -265,13 +265,19 @@ def test_progress_to_an_address_counts_for_all_machines_behind_that_nat() -> Non
         name: SimpleNamespace(bulk=SimpleNamespace(host=host))
         for name, host in (("a", "203.0.113.7"), ("b", "203.0.113.7"), ("c", "203.0.113.9"))
     }
-    uplink = Mock(due=0.0, read_at=0.0, moving=frozenset(), total={"203.0.113.7": 5000}, queues={})
-    uplink.read.return_value = None
-    transport = Mock(attached=links, scheduler=Mock(due=math.inf, waits=set))
-    transport.behind.return_value = []
+    uplink = Mock(
+        deadline=0.0,
+        sampled_at=0.0,
+        progressing_hosts=frozenset(),
+        total_acked_bytes={"203.0.113.7": 5000},
+        queue_delay_s={},
+    )
+    uplink.sample.return_value = None
+    transport = Mock(attached=links, scheduler=Mock(deadline=math.inf, backlogged_hosts=set))
+    transport.peers_at.return_value = []
     core = Mock()
     core.peers.on_send_progress = lambda peer, now, rate_bps: progressed.append(peer)
-    network = Mock(uplink=uplink, transport=transport, core=core, _moved={})
+    network = Mock(uplink=uplink, transport=transport, core=core, _reported_acked_bytes={})
     for now in (0.1, 0.2):  # The second sample shows no further progress.
         PeerNetwork.poll_uplink(network, now)
         assert progressed == ["a", "b"]

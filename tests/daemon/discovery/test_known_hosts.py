@@ -50,7 +50,7 @@ def test_allow_and_deny_take_effect_on_running_peers(fleet: Fleet) -> None:
     frogzmq(two.runtime_dir, "deny", "alpha")
     two.wait_for(lambda status: not status["peers"])
     one.wait_for(lambda status: status["peers"][0]["state"] in ("lost", "down"), 30)
-    assert "denied there" in str(one.peek()["peers"])
+    assert "denied on the remote machine" in str(one.peek()["peers"])
     assert "denied" in frogzmq(two.runtime_dir, "peers")
     frogzmq(two.runtime_dir, "allow", "alpha")
     two.wait_for(lambda status: status["peers"] and status["peers"][0]["state"] == "up", 60)
@@ -75,7 +75,7 @@ def test_peers_in_the_configuration_behave_like_known_hosts(fleet: Fleet) -> Non
     config = f'peers = ["tcp://{address(one)}/{keys[0]}"]'
     two = fleet.start(name="beta", config=config, runtime_dir=fleet.folder)
     two.wait_for(linked_to("alpha"))
-    assert "denied alpha" in frogzmq(fleet.folder, "deny", "alpha")
+    assert "Denied alpha" in frogzmq(fleet.folder, "deny", "alpha")
     two.wait_for(lambda status: not status["peers"])
     frogzmq(fleet.folder, "allow", "alpha")
     two.wait_for(linked_to("alpha"), 60)
@@ -107,7 +107,9 @@ def test_alternative_spellings_of_an_address_connect(fleet: Fleet, name: str) ->
 def test_unresolvable_host_name_is_reported(fleet: Fleet) -> None:
     frogzmq(fleet.folder, "allow", "ab" * 32, "no-such-name.invalid:1")
     peer = fleet.start(runtime_dir=fleet.folder)
-    peer.wait_for(lambda status: "the name 'no-such-name.invalid' leads nowhere" in str(status["peers"]), 30)
+    peer.wait_for(
+        lambda status: "cannot resolve host name 'no-such-name.invalid'" in str(status["peers"]), 30
+    )
 
 
 def test_allow_and_deny_explain_invalid_arguments(tmp_path: Path) -> None:
@@ -116,7 +118,7 @@ def test_allow_and_deny_explain_invalid_arguments(tmp_path: Path) -> None:
     assert "is not a known machine" in frogzmq(directory, "deny", "nobody", code=2)
     own_key = frogzmq(directory, "keygen").strip()
     assert "own key" in frogzmq(directory, "allow", own_key, code=2)
-    assert "no address of a machine" in frogzmq(directory, "allow", "ab" * 32, "tcp://", code=2)
+    assert "is not a valid address" in frogzmq(directory, "allow", "ab" * 32, "tcp://", code=2)
 
 
 def test_invite_starts_a_peer_that_keeps_running(tmp_path: Path) -> None:
@@ -126,4 +128,4 @@ def test_invite_starts_a_peer_that_keeps_running(tmp_path: Path) -> None:
         assert token.startswith("frog-")
         assert frogzmq(tmp_path, "peek", "--once", "--json")
     finally:
-        assert "stopped peer" in frogzmq(tmp_path, "peer", "--stop")
+        assert "Stopped peer" in frogzmq(tmp_path, "peer", "--stop")

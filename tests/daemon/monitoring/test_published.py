@@ -122,11 +122,14 @@ class PublisherHarness:
     def __init__(self, directory: Path) -> None:
         self.machine = Node(directory)
         transport = self.machine.transport
-        driver = SimpleNamespace(core=SimpleNamespace(groups={}), stirred=False)
+        driver = SimpleNamespace(core=SimpleNamespace(groups={}), deadline_dirty=False)
         network: Any = SimpleNamespace(driver=driver, transport=transport)
         self.polls = 0
         self.publisher = Publisher(
-            network, directory, self.read_state, SimpleNamespace(ask=lambda now: None, told_upto={})
+            network,
+            directory,
+            self.read_state,
+            SimpleNamespace(request_reports=lambda now: None, last_event_at={}),
         )
         self.directory = directory
 

@@ -219,7 +219,7 @@ def inject_stalls(fast_path: IntranodeOps, name: str, pause_s: Callable[[], floa
     setattr(fast_path, name, slow)
 
 
-@pytest.mark.parametrize(("name", "before", "after"), [("_exchange", 0, 1), ("_page_of", 1, 0)])
+@pytest.mark.parametrize(("name", "before", "after"), [("_exchange", 0, 1), ("_wait_for_page", 1, 0)])
 def test_contribution_is_not_overwritten_until_all_ranks_have_read_it(
     fleet: Fleet, name: str, before: int, after: int
 ) -> None:
@@ -266,7 +266,7 @@ def test_rank_at_a_later_op_is_not_counted_as_ready_for_the_current_one(fleet: F
     fast_path = ranks.groups[1].intranode
     assert fast_path is not None
     pauses = iter([5 * FALLBACK_TIMEOUT_S])
-    inject_stalls(fast_path, "_all_at", lambda: next(pauses, 0.0))
+    inject_stalls(fast_path, "_wait_for_step", lambda: next(pauses, 0.0))
     descriptor = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "float32", (4,), 0)
 
     def run(rank: int) -> list[bytes]:
@@ -310,7 +310,7 @@ def test_random_mix_of_late_and_asynchronous_ranks_gives_correct_results(fleet: 
         rank_rng = random.Random(f"{seed} {rank}")
         fast_path = ranks.groups[rank].intranode
         assert fast_path is not None
-        for name in ("_exchange", "_page_of", "_through"):
+        for name in ("_exchange", "_wait_for_page", "_mark_completed"):
             inject_stalls(
                 fast_path,
                 name,
@@ -499,7 +499,7 @@ def test_contribution_of_a_rank_that_dies_while_waiting_still_counts(fleet: Flee
         if rank == 2:
             time.sleep(5 * FALLBACK_TIMEOUT_S)
         got = ranks.call(rank, SUM, 1)
-        with pytest.raises(RankLost, match=r"rank 0 .* failed after op 2"):
+        with pytest.raises(RankLost, match=r"rank 0 .* failed after operation 2"):
             ranks.call(rank, SUM, 2)
         return got
 
@@ -581,7 +581,7 @@ def test_rank_interrupted_mid_op_fails_the_others(fleet: Fleet, monkeypatch: pyt
             with pytest.raises(KeyboardInterrupt):
                 ranks.call(rank, LARGE, 0)
         else:
-            with pytest.raises(RankLost, match=r"rank 1 .* failed after op 0: interrupted"):
+            with pytest.raises(RankLost, match=r"rank 1 .* failed after operation 0: interrupted"):
                 ranks.call(rank, LARGE, 0)
 
     assert ranks.each(run) == [None, None]
@@ -619,7 +619,8 @@ def test_timeout_names_the_rank_that_hangs_mid_op(fleet: Fleet, monkeypatch: pyt
             with pytest.raises(RankLost, match="rank 0"):
                 ranks.call(rank, LARGE, 0)
         else:
-            with pytest.raises(DeadlineExceeded, match=r"op 1 .* on rank 0; waits for rank 1 \(process"):
+            expected = r"rank 0 reached its timeout .* operation 1 .* waiting for rank 1 \(process"
+            with pytest.raises(DeadlineExceeded, match=expected):
                 ranks.call(rank, LARGE, 0)
 
     assert ranks.each(run) == [None, None]

@@ -87,7 +87,7 @@ def test_error_names_the_rank_that_disconnected(fleet: Fleet) -> None:
     assert (failed.code, failed.seq) == ("RankLost", 1)
     assert "rank 1" in failed.text
     assert f"process {os.getpid()} on alpha" in failed.text
-    assert "without saying goodbye" in failed.text
+    assert "exited unexpectedly" in failed.text
 
 
 def test_leases_of_a_killed_rank_are_reclaimed(fleet: Fleet) -> None:
@@ -96,7 +96,7 @@ def test_leases_of_a_killed_rank_are_reclaimed(fleet: Fleet) -> None:
         "import os, signal, sys; sys.path.insert(0, sys.argv[1] + '/tests'); "
         "from pathlib import Path; from support.local import Local; from frogzmq.wire import local as ranks; "
         "l = Local(Path(sys.argv[2]), torch='2'); l.send(ranks.encode_lease(1, 8 << 20)); "
-        "l.expect(ranks.Leased); print('leased', flush=True); os.kill(os.getpid(), signal.SIGKILL)"
+        "l.expect(ranks.LeaseReply); print('leased', flush=True); os.kill(os.getpid(), signal.SIGKILL)"
     )
     env = os.environ | {"PYTHONPATH": os.fspath(ROOT)}
     command = [sys.executable, "-c", code, os.fspath(ROOT), os.fspath(peer.socket_path)]
@@ -166,7 +166,7 @@ def test_client_that_skips_the_handshake_is_disconnected(fleet: Fleet) -> None:
     peer = fleet.start()
     with peer.local(hello=False) as local:
         local.say(ranks.Peek())
-        assert "before Hello" in local.expect(ranks.Error).text
+        assert "before the handshake" in local.expect(ranks.Error).text
         assert local.ends()
 
 
@@ -180,8 +180,8 @@ def test_protocol_mismatch_reports_both_versions(fleet: Fleet) -> None:
         error = local.expect(ranks.Error)
         assert error.code == "VersionMismatch"
         assert f"this side speaks {PROTOCOL + 1}," in error.text
-        assert f"peer speaks {PROTOCOL};" in error.text
-    assert f"this side speaks {PROTOCOL}, the rank or command speaks {PROTOCOL + 1};" in peer.text()
+        assert f"peer speaks {PROTOCOL}." in error.text
+    assert f"this side speaks {PROTOCOL}, the rank or command speaks {PROTOCOL + 1}." in peer.text()
 
 
 def invalid_posts() -> dict[str, bytes]:
@@ -254,7 +254,7 @@ def test_explain_names_the_missing_rank(fleet: Fleet) -> None:
     a, _ = form_group(fleet.start())
     a.post(1, SUM4, filled(1))
     a.send(ranks.encode_explain(1, 1))
-    assert "rank 1 alive, not arrived" in a.expect(ranks.ExplainReply).text
+    assert "rank 1 is alive but has not called the operation" in a.expect(ranks.ExplainReply).text
 
 
 def test_ranks_are_notified_when_the_peer_stops(fleet: Fleet) -> None:
@@ -264,7 +264,7 @@ def test_ranks_are_notified_when_the_peer_stops(fleet: Fleet) -> None:
     assert peer.stop() == 0
     failed = a.expect(ranks.Failed)
     assert failed.code == "PeerUnreachable"
-    assert "alpha stops: SIGTERM" in failed.text
+    assert "alpha is stopping: SIGTERM" in failed.text
 
 
 def test_new_client_is_not_confused_with_a_process_that_exits_at_the_same_time(fleet: Fleet) -> None:

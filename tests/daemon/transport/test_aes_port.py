@@ -141,7 +141,7 @@ def test_encrypted_chunk_may_be_compressed() -> None:
 def test_plaintext_chunks_are_rejected_unless_enabled() -> None:
     receiver = Receiver(clear=False)
     receiver.receive(HEAD, PAYLOAD)
-    with pytest.raises(WireError, match="in the clear"):
+    with pytest.raises(WireError, match="plaintext chunk was announced"):
         receiver.port.on_announcement(ONE, announce(HEAD))
     assert receiver.delivered == []
     assert receiver.port.snapshot() == {
@@ -306,7 +306,7 @@ def test_port_is_not_used_before_it_connects_or_after_it_disconnects(
     for _ in range(BASE_ALLOWED_RETRANSMITS + 2):  # Retransmitting lost chunks is not a second failure.
         assert not sender.send(1)
     assert sender.lost == [WHO.peer]
-    assert "broke" in sender.lanes.link_status("link")["why"]
+    assert "connection to its AES port was lost" in sender.lanes.link_status("link")["why"]
     assert not sender.drains
 
 
@@ -359,7 +359,7 @@ def test_old_successes_do_not_raise_the_retransmit_limit_indefinitely(context: z
 def test_port_of_a_different_peer_rejects_the_connection(context: zmq.Context) -> None:
     sender, port = linked_sender(context, ["sealed"], peer="00000000000000aa", sealed=True)
     assert not sender.send(1)
-    sender.poll_until(lambda: "takes nothing" in str(sender.lanes.link_status("link")["why"]))
+    sender.poll_until(lambda: "rejected this machine" in str(sender.lanes.link_status("link")["why"]))
     assert not sender.send(1), "the port must not be retried immediately"
     assert not port.poll(0)
     port.close(0)
@@ -401,10 +401,10 @@ def test_connection_survives_a_receiver_that_does_not_read_for_ten_seconds(conte
 @pytest.mark.parametrize(
     ("address", "port", "reason"),
     [
-        ("tcp://10.0.0.1:29650", 0, "node-a and this machine have no other way in common"),
-        ("ipc:///run/v1", 7, "through another machine"),
-        ("tcp://8.8.8.8:29650", 7, "not an address of a local network"),
-        ("tcp://[2001:4860:4860::8888]:29650", 7, "not an address of a local network"),
+        ("tcp://10.0.0.1:29650", 0, "node-a and this machine do not both support the AES port"),
+        ("ipc:///run/v1", 7, "the connection is relayed"),
+        ("tcp://8.8.8.8:29650", 7, "is not a LAN address"),
+        ("tcp://[2001:4860:4860::8888]:29650", 7, "is not a LAN address"),
     ],
 )
 def test_fallback_reason_if_the_port_cannot_be_used(

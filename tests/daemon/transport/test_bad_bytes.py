@@ -73,7 +73,7 @@ def test_corrupt_chunk_is_dropped_counted_and_fetched_from_another_peer(fleet: F
     assert counters["rejected_chunks"] >= 1
     assert b.peek()["counters"]["rejected_chunks"] == 0
     assert b.peek()["counters"]["repairs_answered"] >= 1
-    assert f"from {bad} does not match its digest" in a.text()
+    assert f"from {bad} because it does not match its digest" in a.text()
 
 
 @pytest.mark.parametrize("mode", [Mode.FAITHFUL, Mode.SHARD])
@@ -86,7 +86,7 @@ def test_error_names_the_machine_if_no_intact_copy_exists(fleet: Fleet, mode: Mo
         for error in all_reduce(fabric, 300_000)[: 2 if mode == Mode.FAITHFUL else 3]:
             assert isinstance(error, IntegrityError)
             assert "machine gamma (rank 2)" in str(error)
-            assert "damaged" in str(error)
+            assert "corrupted" in str(error)
     finally:
         fabric.close()
     healthy = ZmqFabric([0, 1], mode, Order.MACHINE, peers)  # A group without the faulty machine still works.
@@ -228,6 +228,6 @@ def test_protocol_mismatch_fails_the_job_and_reports_both_versions(
         failed = local.expect(ranks.Failed)
     assert failed.code == "PeerUnreachable"
     assert "delta" in failed.text
-    assert f"speaks {PROTOCOL + 1};" in failed.text
+    assert f"speaks {PROTOCOL + 1}." in failed.text
     assert f"this side speaks {PROTOCOL}," in failed.text
-    assert f"version {PROTOCOL + 1}, this one {PROTOCOL}" in peer.text()
+    assert f"version {PROTOCOL + 1}, but this peer speaks version {PROTOCOL}" in peer.text()

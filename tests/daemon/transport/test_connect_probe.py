@@ -53,7 +53,7 @@ def test_probe_reports_success_or_the_reason_for_failure(listener: socket.socket
     endpoint = f"tcp://127.0.0.1:{listener.getsockname()[1]}"
     assert run_probe(endpoint) == [""]
     listener.close()
-    assert run_probe(endpoint) == ["cannot connect: connection refused, nobody listens there"]
+    assert run_probe(endpoint) == ["cannot connect: connection refused, nothing is listening on that port"]
     assert "cannot connect" in run_probe("tcp://nonsense:x")[0]
 
 

@@ -73,7 +73,7 @@ def test_ipv6_and_ipv4_addresses_are_interleaved(resolver: FakeResolver) -> None
         "tcp://10.0.0.1:7",
         "tcp://[fd00::2]:7",
     ]
-    with pytest.raises(OSError, match="the name 'other.example' leads nowhere: Name or service not known"):
+    with pytest.raises(OSError, match="cannot resolve host name 'other.example': Name or service not known"):
         resolve_endpoint("tcp://other.example:7")
 
 
@@ -87,8 +87,8 @@ def test_unresponsive_address_causes_only_a_short_delay(hanging_port: int) -> No
     winner, reason = race_addresses([dead, refused], 3 * STAGGER_S)
     assert winner == ""
     assert (
-        reason
-        == f"{dead}: no answer in time; {refused}: cannot connect: connection refused, nobody listens there"
+        reason == f"{dead}: timed out; {refused}: cannot connect: connection refused, "
+        "nothing is listening on that port"
     )
     assert race_addresses([dead, refused], still_needed=lambda: False)[0] == ""
 
@@ -139,7 +139,7 @@ def test_concurrent_lookups_are_limited(
         poll_until(lambda: len(refused(one)) == 5, one)  # The name does not resolve.
         one.transport.dial(endpoints[0], "")
         poll_until(lambda: len(refused(one)) == 6, one)
-        assert "leads nowhere" in one.events[-1].reason
+        assert "cannot resolve host name" in one.events[-1].reason
 
 
 def test_name_is_resolved_again_after_its_address_changes(resolver: FakeResolver, tmp_path: Path) -> None:
@@ -194,6 +194,6 @@ def test_invite_token_may_name_a_host_with_several_addresses(
         joining._join(token, endpoints, WHO, 2.0)
     text = str(caught.value)
     assert "tcp://gone.example" in text
-    assert "the name 'gone.example' leads nowhere" in text
+    assert "cannot resolve host name 'gone.example'" in text
     assert f"{endpoints[1]} (127.0.0.1): cannot connect: connection refused" in text
     assert f"{endpoints[1]} ([::1]): cannot connect: connection refused" in text

@@ -205,7 +205,7 @@ def test_another_version_is_refused_with_both_versions(fleet: Fleet, clients: Ra
     assert isinstance(refuse, Refuse)
     assert refuse.code == "VersionMismatch"
     assert f"this side speaks {OTHER_PROTOCOL}" in refuse.text
-    assert f"speaks {PROTOCOL};" in refuse.text
+    assert f"speaks {PROTOCOL}." in refuse.text
 
 
 def test_protocol_mismatch_is_logged_by_both_peers(fleet: Fleet) -> None:
@@ -217,8 +217,8 @@ def test_protocol_mismatch_is_logged_by_both_peers(fleet: Fleet) -> None:
     )
     deadline = time.monotonic() + 15
     both = (
-        f"protocol version {OTHER_PROTOCOL}, this one {PROTOCOL}",
-        f"protocol version {PROTOCOL}, this one {OTHER_PROTOCOL}",
+        f"protocol version {OTHER_PROTOCOL}, but this peer speaks version {PROTOCOL}",
+        f"protocol version {PROTOCOL}, but this peer speaks version {OTHER_PROTOCOL}",
     )
     while not (both[0] in old.text() and both[1] in new.text()):
         assert time.monotonic() < deadline, fleet.logs()
