@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, settings
 from support import forked
 from support.pool import Pool
 
-# No test fails because the machine is busy.
+# Disable Hypothesis's timing checks, so that a busy machine does not fail tests.
 settings.register_profile("frogzmq", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("frogzmq")
 
@@ -25,18 +25,21 @@ FORK_SERVERS = pytest.StashKey[Path]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--rewrite", action="store_true", help="record the text scripts' output anew")
-    parser.addoption("--exhaustive", action="store_true", help="every combination (half an hour more)")
+    parser.addoption("--rewrite", action="store_true", help="regenerate recorded outputs and screenshots")
+    parser.addoption("--exhaustive", action="store_true", help="test every combination (30 minutes longer)")
     parser.addoption(
-        "--repeats", action="store_true", help="repeat what must hold every time as often as users did"
+        "--repeats",
+        action="store_true",
+        help="repeat timing-dependent tests many times to find rare failures",
     )
     parser.addoption("--cold-start", action="store_true", help="start a new interpreter for every process")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Put bytecode beside the sources, as pip does, and start the fork servers that all workers share.
+    """Precompile the package, as pip does, and start the fork servers that all workers share.
 
-    Where PYTHONDONTWRITEBYTECODE is set, each peer and rank that a test starts would compile them anew.
+    Otherwise, if PYTHONDONTWRITEBYTECODE is set, every peer and rank that a test starts would compile the
+    sources again.
     """
     sys.dont_write_bytecode = False  # pytest then caches the test modules with their rewritten assertions
     if hasattr(config, "workerinput"):
@@ -52,7 +55,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_configure_node(node: Any) -> None:
-    """Tell an xdist worker where the fork servers are."""
+    """Pass the directory of the fork servers to an xdist worker."""
     node.workerinput["fork_servers"] = str(node.config.stash[FORK_SERVERS])
 
 
@@ -89,32 +92,39 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 
 def pytest_sessionstart() -> None:
-    """Under ``nohup`` or ``&`` signals are ignored, also by all children; tests of Ctrl-C need them heard."""
+    """Restore the signals that ``nohup`` or ``&`` set to ignored.
+
+    Child processes would inherit that disposition, which breaks the tests of Ctrl-C.
+    """
     for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, lambda *_: None)):
         if signal.getsignal(number) == signal.SIG_IGN:
             signal.signal(number, handler)
 
 
 def pytest_assertrepr_compare(op: str, left: object, right: object) -> list[str] | None:
-    """Tensors' bytes that differ: where, in a few lines. CI would print them whole."""
-    if op != "==" or not (_long(left) or _long(right)):
+    """Summarize where long byte strings differ. In CI, pytest would otherwise print them in full."""
+    if op != "==" or not (_has_long_bytes(left) or _has_long_bytes(right)):
         return None
     if isinstance(left, bytes) and isinstance(right, bytes):
-        return [f"{len(left)} bytes are not the {len(right)} expected", *_first_difference(left, right)]
+        return [f"got {len(left)} bytes, expected {len(right)} bytes", *_first_difference(left, right)]
     if not (isinstance(left, list) and isinstance(right, list)):
-        return [f"{_short(left)} == {_short(right)}"]
+        return [f"{_abbreviate(left)} == {_abbreviate(right)}"]
     pairs = enumerate(zip(left, right, strict=False))
-    at = next((index for index, (mine, its) in pairs if mine != its), min(len(left), len(right)))
-    lines = [f"lists of {len(left)} and {len(right)} differ at item {at}"]
-    return lines + [f"{_short(side[at])}" if at < len(side) else "nothing" for side in (left, right)]
+    position = next(
+        (index for index, (got, expected) in pairs if got != expected), min(len(left), len(right))
+    )
+    lines = [f"lists of {len(left)} and {len(right)} items differ at index {position}"]
+    return lines + [
+        f"{_abbreviate(side[position])}" if position < len(side) else "(no item)" for side in (left, right)
+    ]
 
 
-def _long(value: object) -> bool:
+def _has_long_bytes(value: object) -> bool:
     items = value if isinstance(value, list) else [value]
     return any(isinstance(item, bytes) and len(item) > 200 for item in items)
 
 
-def _short(value: object) -> str:
+def _abbreviate(value: object) -> str:
     if isinstance(value, bytes) and len(value) > 40:
         return f"{value[:32]!r}... ({len(value)} bytes)"
     return repr(value)[:600]
@@ -122,8 +132,13 @@ def _short(value: object) -> str:
 
 def _first_difference(left: bytes, right: bytes) -> list[str]:
     pairs = enumerate(zip(left, right, strict=False))
-    at = next((index for index, (mine, its) in pairs if mine != its), min(len(left), len(right)))
-    return [f"from byte {at} on: {left[at : at + 16]!r}", f"expected: {right[at : at + 16]!r}"]
+    position = next(
+        (index for index, (got, expected) in pairs if got != expected), min(len(left), len(right))
+    )
+    return [
+        f"first difference at byte {position}: {left[position : position + 16]!r}",
+        f"expected: {right[position : position + 16]!r}",
+    ]
 
 
 @pytest.fixture
@@ -133,7 +148,7 @@ def rewrite(request: pytest.FixtureRequest) -> bool:
 
 @pytest.fixture
 def exhaustive(request: pytest.FixtureRequest) -> None:
-    """Skips the test unless ``--exhaustive`` asks for it."""
+    """Skip the test unless pytest runs with ``--exhaustive``."""
     if not request.config.getoption("--exhaustive"):
         pytest.skip("only with --exhaustive")
 
@@ -148,7 +163,7 @@ def pool() -> Iterator[Pool]:
 
 @pytest.fixture
 def own_pool() -> Iterator[Pool]:
-    """For a test that reads its peers' logs or receipts: shared peers remember the tests before it."""
+    """A private pool, for tests that read peer logs or receipts. Shared peers keep those of earlier tests."""
     pool = Pool()
     yield pool
     pool.close()

@@ -1,4 +1,4 @@
-"""Which addresses other machines are told."""
+"""The selection and order of the addresses that a peer advertises to other machines."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from frogzmq.addresses import (
     tcp_endpoint,
 )
 
-FOUND = [
+INTERFACES = [
     InterfaceAddress("lo", "127.0.0.1"),
     InterfaceAddress("lo", "::1"),
     InterfaceAddress("docker0", "172.17.0.1"),
@@ -44,11 +44,11 @@ def run(*command: str) -> subprocess.CompletedProcess[str]:
 
 def test_the_routed_address_is_first_and_bridges_are_last():
     order = ["192.168.1.7", "10.0.0.7", "fd00::7", "172.17.0.1", "172.18.0.1"]
-    assert order_addresses(["192.168.1.7"], FOUND) == order
+    assert order_addresses(["192.168.1.7"], INTERFACES) == order
 
 
-def test_a_bridge_is_first_where_the_route_says_so():
-    assert order_addresses(["172.17.0.1"], FOUND)[0] == "172.17.0.1"
+def test_bridge_is_first_if_it_is_the_routed_address():
+    assert order_addresses(["172.17.0.1"], INTERFACES)[0] == "172.17.0.1"
 
 
 @pytest.mark.parametrize(
@@ -66,53 +66,53 @@ def test_a_bridge_is_first_where_the_route_says_so():
         "host",
     ],
 )
-def test_addresses_that_lead_nowhere_else_are_never_told(address):
+def test_addresses_unreachable_from_other_machines_are_never_advertised(address):
     assert not is_dialable(address)
     assert address not in order_addresses([address], [InterfaceAddress("eth0", "10.0.0.7")])
 
 
-addresses_of_all_kinds = st.lists(
-    st.one_of(st.ip_addresses().map(str), st.sampled_from([row.address for row in FOUND])), max_size=8
+address_lists = st.lists(
+    st.one_of(st.ip_addresses().map(str), st.sampled_from([row.address for row in INTERFACES])), max_size=8
 )
 
 
-@given(preferred=addresses_of_all_kinds, found=addresses_of_all_kinds)
-def test_order_has_no_duplicates_and_nothing_local(preferred, found):
+@given(preferred=address_lists, found=address_lists)
+def test_ordered_addresses_contain_no_duplicates_or_loopback(preferred, found):
     ordered = order_addresses(preferred, [InterfaceAddress("eth0", address) for address in found])
     assert len(ordered) == len(set(ordered))
     assert set(ordered) == {address for address in preferred + found if is_dialable(address)}
     assert not any(ipaddress.ip_address(address).is_loopback for address in ordered)
 
 
-def test_the_machine_s_own_name_plays_no_part(monkeypatch):
+def test_hostname_resolution_does_not_affect_the_candidates(monkeypatch):
     own = candidate_addresses()
 
-    def answer(*_args, **_kwargs):
+    def resolve_to_loopback(*_args, **_kwargs):
         return [(socket.AF_INET, socket.SOCK_DGRAM, 17, "", ("127.0.1.1", 9))]
 
-    monkeypatch.setattr(socket, "getaddrinfo", answer)
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_to_loopback)
     monkeypatch.setattr(socket, "gethostbyname", lambda _name: "127.0.1.1")
     assert candidate_addresses() == own
     assert not any(address.startswith("127.") for address in candidate_addresses(socket.gethostname()))
 
 
-def test_names_that_resolve_nowhere_leave_the_interfaces(monkeypatch):
-    def refuse(*_args, **_kwargs):
+def test_unresolvable_name_falls_back_to_interface_addresses(monkeypatch):
+    def fail_to_resolve(*_args, **_kwargs):
         raise socket.gaierror("no such name")
 
-    monkeypatch.setattr(socket, "getaddrinfo", refuse)
+    monkeypatch.setattr(socket, "getaddrinfo", fail_to_resolve)
     assert source_addresses("no-such-host.invalid") == []
     assert set(candidate_addresses("no-such-host.invalid")) >= set(
         order_addresses([], addresses.interface_addresses())
     )
 
 
-def test_loopback_is_its_own_route():
+def test_loopback_is_a_source_address_but_not_a_candidate():
     assert source_addresses("127.0.0.1") == ["127.0.0.1"]
     assert "127.0.0.1" not in candidate_addresses("127.0.0.1")
 
 
-def test_interfaces_that_are_down_are_left_out(monkeypatch):
+def test_interfaces_that_are_down_are_skipped(monkeypatch):
     rows = {
         "eth0": [SimpleNamespace(family=socket.AF_INET, address="10.0.0.7", netmask=None)],
         "eth1": [
@@ -131,7 +131,7 @@ def test_endpoints_bracket_ipv6():
     assert tcp_endpoint("fd00::7", 7000) == "tcp://[fd00::7]:7000"
 
 
-def test_the_namespace_is_the_same_in_another_process():
+def test_netns_id_is_the_same_in_another_process():
     code = "from frogzmq.addresses import netns_id; print(netns_id())"
     other = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True
@@ -142,35 +142,35 @@ def test_the_namespace_is_the_same_in_another_process():
 
 @pytest.mark.netns
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_another_namespace_is_told_apart():
+def test_netns_id_differs_in_another_namespace():
     code = "from frogzmq.addresses import *; print(netns_id(), candidate_addresses())"
     other = run("unshare", "--net", sys.executable, "-c", code)
     if other.returncode:
-        pytest.skip(f"cannot make a network namespace: {other.stderr.strip()}")
-    found, told = other.stdout.split(maxsplit=1)
-    assert found != netns_id()
-    assert found.split(":")[0] == netns_id().split(":")[0]
-    assert told.strip() == "[]"
+        pytest.skip(f"cannot create a network namespace: {other.stderr.strip()}")
+    other_id, advertised = other.stdout.split(maxsplit=1)
+    assert other_id != netns_id()
+    assert other_id.split(":")[0] == netns_id().split(":")[0]
+    assert advertised.strip() == "[]"
 
 
-def test_which_addresses_are_near(monkeypatch: pytest.MonkeyPatch) -> None:
-    row = type("Row", (), {})
-    mine = []
+def test_local_network_addresses_are_recognized(monkeypatch: pytest.MonkeyPatch) -> None:
+    row_type = type("Row", (), {})
+    interface_rows = []
     for family, address, netmask in (
         (socket.AF_INET, "198.51.100.7", "255.255.255.0"),
         (socket.AF_INET6, "2606:4700:1::7%eth0", "ffff:ffff:ffff:ffff::"),
         (socket.AF_PACKET, "02:00:00:00:00:01", None),
     ):
-        one = row()
-        one.family = family
-        one.address = address
-        one.netmask = netmask
-        mine.append(one)
-    monkeypatch.setattr(addresses.psutil, "net_if_addrs", lambda: {"eth0": mine})
-    for near in ("10.1.2.3", "192.168.7.7", "fd00::7", "2606:4700:1::99"):
-        assert addresses.is_local_network(near), near
-    for far in ("8.8.8.8", "2606:4700:2::1", "somebody.example", "", "100.64.0.1"):
-        assert not addresses.is_local_network(far), far
+        interface_row = row_type()
+        interface_row.family = family
+        interface_row.address = address
+        interface_row.netmask = netmask
+        interface_rows.append(interface_row)
+    monkeypatch.setattr(addresses.psutil, "net_if_addrs", lambda: {"eth0": interface_rows})
+    for local in ("10.1.2.3", "192.168.7.7", "fd00::7", "2606:4700:1::99"):
+        assert addresses.is_local_network(local), local
+    for remote in ("8.8.8.8", "2606:4700:2::1", "somebody.example", "", "100.64.0.1"):
+        assert not addresses.is_local_network(remote), remote
 
 
 # ---------------------------------------------------------------------------------- if psutil fails

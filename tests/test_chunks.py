@@ -1,4 +1,4 @@
-"""Chunk digests: stable, separate from every other digest, and refused when bytes differ."""
+"""Chunk digests are stable, domain-separated from other digests, and detect any change to the data."""
 
 from __future__ import annotations
 
@@ -21,36 +21,36 @@ GOLDEN = {
 
 @pytest.mark.parametrize("data", GOLDEN)
 def test_golden_digests(data):
-    """These are on the wire: a change is a new protocol version."""
+    """These digests are part of the wire protocol. Changing them requires a new protocol version."""
     assert digest_chunk(data).hex() == GOLDEN[data]
 
 
 @given(st.binary(max_size=300))
-def test_any_buffer_gives_the_digest_of_its_bytes(data):
+def test_digest_is_the_same_for_every_buffer_type(data):
     expected = blake3(data, derive_key_context="frogzmq 2026 v1 chunk").digest()
     assert digest_chunk(data) == expected
     assert digest_chunk(memoryview(bytearray(data))) == expected
     assert digest_chunk(np.frombuffer(data, np.uint8)) == expected
-    assert expected != blake3(data).digest(), "another context, another digest"
+    assert expected != blake3(data).digest(), "the derivation context must change the digest"
 
 
 @given(st.binary(min_size=1, max_size=200), st.integers(0, 1 << 20))
-def test_one_flipped_bit_is_refused(data, place):
+def test_flipped_bit_is_detected(data, position):
     digest = digest_chunk(data)
     assert matches(data, digest)
-    wrong = bytearray(data)
-    wrong[place % len(data)] ^= 1 << place % 8
-    assert not matches(wrong, digest)
+    corrupted = bytearray(data)
+    corrupted[position % len(data)] ^= 1 << position % 8
+    assert not matches(corrupted, digest)
 
 
-def test_another_length_is_refused():
+def test_wrong_length_is_detected():
     digest = digest_chunk(bytes(64))
     assert not matches(bytes(65), digest)
     assert not matches(bytes(64), Digest(digest[:16]))
 
 
 @given(st.integers(0, 5000), st.integers(1, 700))
-def test_bounds_cover_all_bytes_once(nbytes, chunk):
+def test_chunk_ranges_cover_every_byte_once(nbytes, chunk):
     ranges = list(chunk_ranges(nbytes, chunk))
     assert ranges[0][0] == 0
     assert ranges[-1][1] == nbytes
@@ -59,5 +59,5 @@ def test_bounds_cover_all_bytes_once(nbytes, chunk):
     assert all(stop > start for start, stop in ranges) or nbytes == 0
 
 
-def test_bounds_default_size():
+def test_chunk_ranges_use_the_default_chunk_size():
     assert list(chunk_ranges(CHUNK_BYTES + 1)) == [(0, CHUNK_BYTES), (CHUNK_BYTES, CHUNK_BYTES + 1)]

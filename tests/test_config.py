@@ -1,3 +1,5 @@
+"""Parsing and validation of the peer's settings file and of the ``FROGZMQ_*`` environment variables."""
+
 from __future__ import annotations
 
 from pathlib import Path
@@ -20,13 +22,13 @@ def toml(tmp_path: Path):
     return write
 
 
-def test_without_a_file_everything_has_a_default() -> None:
+def test_every_setting_has_a_default() -> None:
     settings = load_config(env={})
     assert settings == PeerConfig()
-    assert (settings.bind, settings.port, settings.secrecy) == ("*", None, "full")
+    assert (settings.bind, settings.port, settings.encryption) == ("*", None, "full")
 
 
-def test_the_file_in_the_variable_is_read_and_an_explicit_one_wins(tmp_path: Path, toml) -> None:
+def test_explicit_file_overrides_frogzmq_config(tmp_path: Path, toml) -> None:
     env = {"FROGZMQ_CONFIG": str(toml('name = "by-variable"'))}
     other = tmp_path / "other.toml"
     other.write_text('name = "explicit"')
@@ -51,41 +53,41 @@ def test_sizes_may_have_units(toml, text: str, value: int) -> None:
 @pytest.mark.parametrize(
     "text", ["40Mbit", "40mbit", "40 MBIT/s", "40mbps", "40000kbit", "0.04Gbit", "40 Mbits/s"]
 )
-def test_the_letter_case_of_rates_and_words_does_not_matter(toml, text: str) -> None:
-    read = load_config(toml(f"uplink = '{text}'\nlog_level = 'INFO'\nsecrecy = 'Full'"), {})
-    assert (read.uplink, read.log_level, read.secrecy) == (pytest.approx(40e6), "info", "full")
+def test_rates_and_choices_are_case_insensitive(toml, text: str) -> None:
+    settings = load_config(toml(f"uplink = '{text}'\nlog_level = 'INFO'\nencryption = 'Full'"), {})
+    assert (settings.uplink, settings.log_level, settings.encryption) == (pytest.approx(40e6), "info", "full")
 
 
-def test_paths_are_followed_as_a_shell_would(tmp_path: Path, toml) -> None:
-    env = {"HOME": str(tmp_path), "ROOM": "big", "FROGZMQ_CONFIG": "~/peer.toml"}
-    for text, place in (
+def test_paths_are_expanded_like_in_a_shell(tmp_path: Path, toml) -> None:
+    env = {"HOME": str(tmp_path), "VOLUME": "big", "FROGZMQ_CONFIG": "~/peer.toml"}
+    for text, expected in (
         ("~/arena", tmp_path / "arena"),
         ("$HOME/arena", tmp_path / "arena"),
-        ("/mnt/${ROOM}/x", Path("/mnt/big/x")),
+        ("/mnt/${VOLUME}/x", Path("/mnt/big/x")),
         ("arena", tmp_path / "arena"),
     ):
         toml(f"arena_dir = '{text}'")
-        assert load_config(env=env).arena_dir == str(place)
+        assert load_config(env=env).arena_dir == str(expected)
 
 
-def test_segments_are_left_to_the_system_or_have_a_size_that_works(toml) -> None:
-    assert load_config(toml("segment = 1180"), {}).segment == 1180
-    assert load_config(toml("segment = 0"), {}).segment == 0
+def test_tcp_mss_is_zero_or_a_usable_size(toml) -> None:
+    assert load_config(toml("tcp_mss = 1180"), {}).tcp_mss == 1180
+    assert load_config(toml("tcp_mss = 0"), {}).tcp_mss == 0
     with pytest.raises(ConfigError, match="such as 1180"):
-        load_config(toml("segment = 12"), {})
+        load_config(toml("tcp_mss = 12"), {})
 
 
 @pytest.mark.parametrize("seed", ["tcp://10.0.0.1:29650", "tcp://box.lan:1", "tcp://[fe80::1%eth0]:65535"])
-def test_seeds(toml, seed: str) -> None:
+def test_seed_addresses_are_accepted(toml, seed: str) -> None:
     assert load_config(toml(f"peers = ['{seed}']"), {}).peers == [seed]
 
 
-def test_a_peer_may_be_written_without_its_scheme_and_a_key_in_capitals(toml) -> None:
+def test_peer_address_may_omit_the_scheme_and_use_uppercase(toml) -> None:
     text = f"peers = ['10.0.0.1:29650', 'TCP://Box.lan:1/{'AB' * 32}']"
     assert load_config(toml(text), {}).peers == ["tcp://10.0.0.1:29650", f"tcp://Box.lan:1/{'ab' * 32}"]
 
 
-def test_an_unknown_key_names_the_file_the_key_and_the_nearest_one(toml) -> None:
+def test_unknown_key_error_names_the_file_and_suggests_a_key(toml) -> None:
     path = toml("arena_byte = 5")
     with pytest.raises(ConfigError) as caught:
         load_config(path, {})
@@ -99,7 +101,7 @@ def test_an_unknown_key_names_the_file_the_key_and_the_nearest_one(toml) -> None
         ("port = 70000", ["port = 70000", "less than 65536"]),
         ("port = true", ["port = True", "integer"]),
         ("port = '80'", ["port = '80'", "integer"]),
-        ("secrecy = 'none'", ["secrecy = 'none'", "'full', 'control' or 'off'"]),
+        ("encryption = 'none'", ["encryption = 'none'", "'full', 'control' or 'off'"]),
         ("arena_bytes = '2 frogs'", ["arena_bytes = '2 frogs'", "2GiB"]),
         ("arena_bytes = 5", ["arena_bytes = 5", "1048576"]),
         ("peers = ['1.2.3.4']", ["peers.0 = '1.2.3.4'", "tcp://"]),
@@ -108,7 +110,7 @@ def test_an_unknown_key_names_the_file_the_key_and_the_nearest_one(toml) -> None
             ["'tcp://192.168.1.21:29650/KEY'", "public key instead of 'KEY'", "64 hex", "frogzmq keygen"],
         ),
         ("uplink = '40MB'", ["uplink = '40MB'", "'40Mbit'"]),
-        ("arena_dir = '$NO_SUCH_PLACE/arena'", ["arena_dir", "NO_SUCH_PLACE, which is not set"]),
+        ("arena_dir = '$NO_SUCH_VARIABLE/arena'", ["arena_dir", "NO_SUCH_VARIABLE, which is not set"]),
         ("name = “attic”", ["line 1", "“attic”", "straight"]),
         ("name = attic", ["line 1", "'name = attic'", 'name = "text"']),
         ("peers = ['tcp://a:0']", ["peers.0 = 'tcp://a:0'", "tcp://"]),
@@ -119,7 +121,7 @@ def test_an_unknown_key_names_the_file_the_key_and_the_nearest_one(toml) -> None
         ("port = = 1", ["not a TOML file", "line 1"]),
     ],
 )
-def test_a_wrong_value_names_the_key_the_value_and_what_is_allowed(toml, text: str, parts: list[str]) -> None:
+def test_invalid_value_error_names_the_key_and_the_allowed_values(toml, text: str, parts: list[str]) -> None:
     path = toml(text)
     with pytest.raises(ConfigError) as caught:
         load_config(path, {})
@@ -132,24 +134,24 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
         load_config(tmp_path / "nowhere.toml", {})
 
 
-def test_a_binary_file_is_no_toml(tmp_path: Path) -> None:
+def test_binary_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "x").write_bytes(b"\xff\xfe\x00")
     with pytest.raises(ConfigError, match="not a TOML file"):
         load_config(tmp_path / "x", {})
 
 
-def test_the_log_level_variable_wins(toml) -> None:
+def test_log_level_variable_overrides_the_file(toml) -> None:
     assert load_config(toml("log_level = 'error'"), {"FROGZMQ_LOG_LEVEL": "debug"}).log_level == "debug"
     with pytest.raises(ConfigError, match="FROGZMQ_LOG_LEVEL: 'debgu' .*did you mean 'debug'"):
         load_config(env={"FROGZMQ_LOG_LEVEL": "debgu"})
 
 
-def test_settings_cannot_be_changed() -> None:
+def test_settings_are_immutable() -> None:
     with pytest.raises(ValueError, match="frozen"):
         PeerConfig().port = 5  # type: ignore[misc]
 
 
-def test_group_options_arguments_win_over_variables_and_those_over_defaults() -> None:
+def test_group_options_prefer_arguments_then_variables_then_defaults() -> None:
     env = {"FROGZMQ_MODE": "shard", "FROGZMQ_ORDER": "rank"}
     assert (group_options({}).mode, group_options({}).order) == (Mode.AUTO, Order.MACHINE)
     assert (group_options(env).mode, group_options(env).order) == (Mode.SHARD, Order.RANK)
@@ -157,11 +159,11 @@ def test_group_options_arguments_win_over_variables_and_those_over_defaults() ->
     assert (mixed.mode, mixed.order) == (Mode.FAITHFUL, Order.RANK)
 
 
-def test_a_variable_may_have_capitals_and_a_line_end() -> None:
+def test_variable_may_have_uppercase_letters_and_a_line_ending() -> None:
     assert group_options({"FROGZMQ_MODE": "Shard\r"}).mode == Mode.SHARD
 
 
-def test_an_empty_variable_is_as_good_as_none() -> None:
+def test_empty_variable_counts_as_unset() -> None:
     assert group_options({"FROGZMQ_MODE": "", "FROGZMQ_ORDER": ""}).mode == Mode.AUTO
 
 
@@ -175,12 +177,12 @@ def test_an_empty_variable_is_as_good_as_none() -> None:
         ({}, None, "", "^order: ''"),
     ],
 )
-def test_wrong_options_name_where_they_came_from(env, mode, order, text: str) -> None:
+def test_invalid_option_error_names_its_source(env, mode, order, text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         group_options(env, mode, order)
 
 
-def test_unknown_variables_are_told_with_the_nearest_name() -> None:
+def test_unknown_variables_are_reported_with_a_suggestion() -> None:
     texts = config.unknown_variables(
         {"FROGZMQ_MOD": "1", "FROGZMQ_XYZZY": "1", "FROGZMQ_MODE": "auto", "FROG": "1"}
     )
@@ -193,11 +195,11 @@ def test_an_unknown_variable_is_warned_about_once() -> None:
     env = {"FROGZMQ_ORDERS": "rank"}
     with pytest.warns(UserWarning, match="FROGZMQ_ORDERS .*FROGZMQ_ORDER"):
         config.warn_unknown_variables(env)
-    config.warn_unknown_variables(env)  # a second warning would be an error here
+    config.warn_unknown_variables(env)  # pytest would turn a second warning into an error
 
 
 @pytest.mark.parametrize("name", ["receipts", "verify"])
-def test_receipts_are_off_unless_asked_for(name: str) -> None:
+def test_receipts_are_off_by_default(name: str) -> None:
     from frogzmq.config import group_options
 
     variable = f"FROGZMQ_{name.upper()}"
@@ -208,7 +210,7 @@ def test_receipts_are_off_unless_asked_for(name: str) -> None:
         group_options({variable: "maybe"})
 
 
-def test_a_wrong_file_with_thousands_of_keys_gives_a_short_error(tmp_path: Path) -> None:
+def test_error_for_thousands_of_unknown_keys_is_short(tmp_path: Path) -> None:
     path = tmp_path / "peer.toml"
     path.write_text("".join(f"key{number} = 1\n" for number in range(3000)))
     with pytest.raises(ConfigError, match="and 2995 more problems$") as error:

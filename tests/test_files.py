@@ -1,4 +1,4 @@
-"""Text files in the encodings that people's editors save, paths as they are typed, and full disks."""
+"""File helpers: text encodings, path expansion, atomic writes, full disks, and size and nesting limits."""
 
 from __future__ import annotations
 
@@ -18,24 +18,22 @@ TEXT = 'name = "Größe"\nuplink = "8Mbit"\n'
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
-@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_settings_are_read_in_every_encoding_that_editors_save(
-    tmp_path: Path, encoding: str, end: str
-) -> None:
+@pytest.mark.parametrize("line_ending", ["\n", "\r\n", "\r"])
+def test_settings_are_read_in_all_common_encodings(tmp_path: Path, encoding: str, line_ending: str) -> None:
     path = tmp_path / "peer.toml"
-    path.write_bytes(TEXT.replace("\n", end).encode(encoding))
-    read = load_config(path, {})
-    assert (read.name, read.uplink) == ("Größe", 8e6)
+    path.write_bytes(TEXT.replace("\n", line_ending).encode(encoding))
+    settings = load_config(path, {})
+    assert (settings.name, settings.uplink) == ("Größe", 8e6)
 
 
-def test_bytes_that_are_no_text_are_placed_and_not_guessed(tmp_path: Path) -> None:
+def test_invalid_utf8_is_rejected_with_its_line_number(tmp_path: Path) -> None:
     path = tmp_path / "peer.toml"
     path.write_bytes(b'port = 0\nname = "Gr\xf6\xdfe"\n')
     with pytest.raises(ConfigError, match=r"peer\.toml: .*line 2 .*save it as UTF-8"):
         load_config(path, {})
 
 
-def test_a_path_means_what_a_shell_makes_of_it(tmp_path: Path) -> None:
+def test_paths_are_expanded_like_in_a_shell(tmp_path: Path) -> None:
     env = {"HOME": "/home/ann", "XDG_DATA_HOME": "/data"}
     assert files.expand_path("~", env) == Path("/home/ann")
     assert files.expand_path("~/x/$XDG_DATA_HOME", env) == Path("/home/ann/x//data")
@@ -47,34 +45,34 @@ def test_a_path_means_what_a_shell_makes_of_it(tmp_path: Path) -> None:
         files.expand_path("/x/$NOWHERE", env, "--out")
 
 
-def test_a_file_is_found_by_its_name_or_its_path_in_any_letter_case(tmp_path: Path) -> None:
-    shipped = tmp_path / "shipped"
-    mine = tmp_path / "Mine.TOML"
-    shipped.mkdir()
-    (shipped / "homes.toml").touch()
-    mine.touch()
+def test_toml_file_is_found_by_name_or_path_case_insensitively(tmp_path: Path) -> None:
+    builtin_dir = tmp_path / "shipped"
+    user_file = tmp_path / "Mine.TOML"
+    builtin_dir.mkdir()
+    (builtin_dir / "homes.toml").touch()
+    user_file.touch()
     (tmp_path / "plain").touch()
     for name, path in (
-        ("homes", shipped / "homes.toml"),
-        ("Homes", shipped / "homes.toml"),
-        (mine, mine),
-        ("~/Mine.TOML", mine),
+        ("homes", builtin_dir / "homes.toml"),
+        ("Homes", builtin_dir / "homes.toml"),
+        (user_file, user_file),
+        ("~/Mine.TOML", user_file),
         (tmp_path / "plain", tmp_path / "plain"),
     ):
-        assert files.find_toml(name, [shipped], "layout", {"HOME": str(tmp_path)}) == path
+        assert files.find_toml(name, [builtin_dir], "layout", {"HOME": str(tmp_path)}) == path
     with pytest.raises(ConfigError, match="no layout is called 'home'; known: homes; or give a .toml file"):
-        files.find_toml("home", [shipped], "layout", {})
+        files.find_toml("home", [builtin_dir], "layout", {})
 
 
-def test_a_file_is_replaced_whole_or_not_at_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_atomic_write_keeps_the_old_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "record.json"
     files.write_atomic(path, "old", "record", private=True)
     assert path.stat().st_mode & 0o777 == 0o600
 
-    def full(fd: int) -> None:
+    def fail_with_enospc(fd: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(files.os, "fsync", full)
+    monkeypatch.setattr(files.os, "fsync", fail_with_enospc)
     with pytest.raises(ConfigError, match=r"record\.json: cannot write the record: No space .*on the disk /"):
         files.write_atomic(path, "new", "record")
     monkeypatch.setattr(files, "disk_of", lambda _: files.Disk(Path("/home"), 4096, 1 << 30, True))
@@ -84,9 +82,9 @@ def test_a_file_is_replaced_whole_or_not_at_all(tmp_path: Path, monkeypatch: pyt
     assert os.listdir(tmp_path) == ["record.json"]
 
 
-def test_whatever_meets_a_full_disk_names_it(tmp_path: Path) -> None:
-    told = pytest.raises(StoreFull, match=r"^/dev/full: cannot write: No space")
-    with told, files.report_full_disk(Path("/dev/full")), open("/dev/full", "w") as file:
+def test_full_disk_errors_name_the_path(tmp_path: Path) -> None:
+    raises_store_full = pytest.raises(StoreFull, match=r"^/dev/full: cannot write: No space")
+    with raises_store_full, files.report_full_disk(Path("/dev/full")), open("/dev/full", "w") as file:
         file.write("x")
     with pytest.raises(FileNotFoundError), files.report_full_disk(tmp_path):
         (tmp_path / "none").read_bytes()
@@ -95,7 +93,7 @@ def test_whatever_meets_a_full_disk_names_it(tmp_path: Path) -> None:
     assert disk.total >= disk.free > 0
 
 
-# ------------------------------------------------------------------------- limits of size and nesting
+# ---------------------------------------------------------------------------- size and nesting limits
 COMMANDS = {
     "settings": ["peer", "--config"],
     "layout": ["plan", "100MB", "--machines"],
@@ -111,7 +109,7 @@ def error_of(kind: str, path: Path) -> str:
 
 
 @pytest.mark.parametrize("kind", COMMANDS)
-def test_a_huge_file_given_by_mistake_is_refused(tmp_path: Path, kind: str) -> None:
+def test_oversized_file_is_rejected(tmp_path: Path, kind: str) -> None:
     path = tmp_path / "weights.toml"
     path.touch()
     os.truncate(path, 200_000_000)  # sparse

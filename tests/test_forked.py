@@ -16,7 +16,7 @@ from support import forked
 from support.leftovers import living
 from support.netns import Lan, refusal
 
-# Prints whether it was forked, then everything that must not depend on that.
+# Prints whether the process was forked, then all attributes that must be the same either way.
 DESCRIBE = """
 import os, resource, signal, socket, sys, tempfile, frogzmq
 print(os.getppid() != int(os.environ["TEST_PID"]))
@@ -46,16 +46,16 @@ def python(*arguments: str, **options: Any) -> str:
     ).stdout
 
 
-def compare(command: list[str], **options: Any) -> None:
-    """Run a command forked and then started. Its first line says which; all else must be equal."""
+def assert_same_as_new_interpreter(command: list[str], **options: Any) -> None:
+    """Run a command forked and then in a new interpreter. Only the first line of output may differ."""
     results = []
     for expected in ("True", "False"):
-        done = subprocess.run(
+        result = subprocess.run(
             command, input="typed", capture_output=True, text=True, timeout=100, check=False, **options
         )
-        first, _, rest = done.stdout.partition("\n")
-        assert first == expected, done.stderr
-        results.append([done.returncode, done.stderr, *rest.splitlines()])
+        first, _, rest = result.stdout.partition("\n")
+        assert first == expected, result.stderr
+        results.append([result.returncode, result.stderr, *rest.splitlines()])
         forked.disable()
     assert results[0] == results[1]
 
@@ -64,11 +64,11 @@ def compare(command: list[str], **options: Any) -> None:
     "arguments", [["-c", DESCRIBE], ["-P", "-u", "-c", DESCRIBE], ["-m", "it"], ["it.py"]]
 )
 @pytest.mark.parametrize("options", [{}, {"start_new_session": True}, {"process_group": 0}])
-def test_attributes(arguments: list[str], options: dict[str, Any], tmp_path: Path) -> None:
+def test_process_attributes_match(arguments: list[str], options: dict[str, Any], tmp_path: Path) -> None:
     (tmp_path / "it.py").write_text(DESCRIBE)
     env = {name: text for name, text in os.environ.items() if name != "PYTHONUNBUFFERED"}
     with open(tmp_path / "passed", "wb") as passed:
-        compare(
+        assert_same_as_new_interpreter(
             [sys.executable, *arguments, "two words", ""],
             env=env | {"TMPDIR": os.fspath(tmp_path)},
             cwd=tmp_path,
@@ -78,15 +78,15 @@ def test_attributes(arguments: list[str], options: dict[str, Any], tmp_path: Pat
 
 
 @pytest.mark.netns
-def test_namespaces(tmp_path: Path) -> None:
+def test_namespaces_match(tmp_path: Path) -> None:
     if refusal():
         pytest.skip(refusal())
     with Lan(1) as lan:
-        compare(lan.command(0, [sys.executable, "-c", DESCRIBE], tmp_path))
+        assert_same_as_new_interpreter(lan.command(0, [sys.executable, "-c", DESCRIBE], tmp_path))
 
 
 @pytest.mark.parametrize(
-    "ending",
+    "last_statement",
     [
         "sys.exit(3)",
         "sys.exit('a message')",
@@ -98,9 +98,9 @@ def test_namespaces(tmp_path: Path) -> None:
         "kept = type('Kept', (), {'__del__': lambda _, write=os.write: write(2, b'finalized')})()",
     ],
 )
-def test_endings(ending: str) -> None:
-    code = f"{WAS_FORKED}\nimport atexit, sys, threading\natexit.register(print, 'at exit')\n{ending}"
-    compare([sys.executable, "-c", code])
+def test_exit_behavior_matches(last_statement: str) -> None:
+    code = f"{WAS_FORKED}\nimport atexit, sys, threading\natexit.register(print, 'at exit')\n{last_statement}"
+    assert_same_as_new_interpreter([sys.executable, "-c", code])
 
 
 def test_signals_timeouts_and_leftovers(tmp_path: Path) -> None:
@@ -159,9 +159,9 @@ def test_the_marker_prevents_a_fork() -> None:
     assert python("-c", WAS_FORKED) == "False\n"
 
 
-@pytest.mark.parametrize("turn", [1, 2])
-def test_a_variable_left_by_an_earlier_test_does_not_prevent_a_fork(turn: int) -> None:
-    """Importing Lightning sets such a variable. The first turn leaves one behind for the second."""
+@pytest.mark.parametrize("run_number", [1, 2])
+def test_a_variable_left_by_an_earlier_test_does_not_prevent_a_fork(run_number: int) -> None:
+    """Importing Lightning sets such a variable. This test's first run leaves one behind for the second."""
     assert python("-c", WAS_FORKED) == "True\n"
-    os.environ["PYTHON_LEFT_BY_A_TEST"] = str(turn)
+    os.environ["PYTHON_LEFT_BY_A_TEST"] = str(run_number)
     assert python("-c", WAS_FORKED) == "False\n"

@@ -81,7 +81,7 @@ def test_settings_are_read_only_under_both_names(new: str, old: str, value: Any)
             setattr(PeerConfig(), key, value)
 
 
-def test_num_nodes_waiting_is_exported_beside_waiting() -> None:
+def test_num_nodes_waiting_and_waiting_are_both_exported() -> None:
     assert {"num_nodes_waiting", "waiting"} <= set(frogzmq.__all__)
     assert frogzmq.num_nodes_waiting() == frogzmq.waiting() == 0
 
@@ -127,9 +127,9 @@ def test_a_team_trains_with_either_spelling(tmp_path: Path, arguments: str) -> N
     with Fleet(tmp_path) as fleet:
         env = os.environ | {"FROGZMQ_RUNTIME_DIR": os.fspath(fleet.start().runtime_dir)}
         command = [sys.executable, "-c", TRAIN_ONE_EPOCH.format(arguments=arguments)]
-        done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=100, check=False)
-    assert done.returncode == 0, done.stderr
-    assert [json.loads(line) for line in done.stdout.splitlines()] == [
+        result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=100, check=False)
+    assert result.returncode == 0, result.stderr
+    assert [json.loads(line) for line in result.stdout.splitlines()] == [
         [True, False, [0, 1, 2, 3], [4]],
         [True, True, [4, 5], [2]],
     ]
@@ -152,5 +152,5 @@ def watch_the_other_rank_finish(rank: int, size: int) -> list[tuple[bool, bool]]
 
 
 @pytest.mark.torch
-def test_diloco_is_finished_when_it_is_over(pool: Pool) -> None:
+def test_diloco_finished_and_over_agree(pool: Pool) -> None:
     assert pool.run(watch_the_other_rank_finish, [0, 0])[1] == [(False, False), (True, True)]

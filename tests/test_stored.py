@@ -1,6 +1,7 @@
-"""What release 0.1.0 has written, and what was written for it, is read as that release read it.
+"""Files written by or for release 0.1.0 are still read the way that release read them.
 
-``stored/read.json`` has what it made of each file beside it. A later release may know more keys, none less.
+``stored/read.json`` holds 0.1.0's parsed form of each file in that directory. Later releases may add keys,
+but must not drop or change any.
 """
 
 from __future__ import annotations
@@ -33,46 +34,52 @@ MODELS: dict[str, Callable[[Path], Any]] = {
 }
 
 
-def kept(old: Any, new: Any) -> Any:
-    """``new`` without the keys that ``old`` has not."""
+def without_new_keys(old: Any, new: Any) -> Any:
+    """Return ``new`` without the keys that ``old`` lacks, recursively."""
     if isinstance(old, dict) and isinstance(new, dict):
-        return {key: kept(old[key], new[key]) for key in new if key in old}
+        return {key: without_new_keys(old[key], new[key]) for key in new if key in old}
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        return [kept(*pair) for pair in zip(old, new, strict=True)]
+        return [without_new_keys(*pair) for pair in zip(old, new, strict=True)]
     return new
 
 
 @pytest.fixture(scope="module")
-def before() -> dict[str, Any]:
+def parsed_by_0_1_0() -> dict[str, Any]:
     return dict(json.loads((STORED / "read.json").read_text()))
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_files_of_people_mean_what_they_meant(name: str, before: dict[str, Any]) -> None:
-    now = MODELS[name](STORED / name).model_dump(mode="json")
-    assert kept(before[name], now) == before[name]
+def test_user_files_are_parsed_as_before(name: str, parsed_by_0_1_0: dict[str, Any]) -> None:
+    parsed = MODELS[name](STORED / name).model_dump(mode="json")
+    assert without_new_keys(parsed_by_0_1_0[name], parsed) == parsed_by_0_1_0[name]
 
 
-def test_a_machine_is_who_it_was_and_knows_whom_it_knew(tmp_path: Path, before: dict[str, Any]) -> None:
+def test_key_known_hosts_and_token_are_read_as_before(
+    tmp_path: Path, parsed_by_0_1_0: dict[str, Any]
+) -> None:
     (tmp_path / "keys").mkdir(mode=0o700)
     for name in ("peer.key", "known.json"):
         path = tmp_path / "keys" / name
         path.touch(mode=0o600)
         path.write_bytes((STORED / name).read_bytes())
-    assert list(load(tmp_path / "keys" / "peer.key")) == before["peer.key"]
+    assert list(load(tmp_path / "keys" / "peer.key")) == parsed_by_0_1_0["peer.key"]
     contents = KnownHosts(tmp_path).read()
-    assert kept(before["known.json"], contents.model_dump(mode="json")) == before["known.json"]
+    assert (
+        without_new_keys(parsed_by_0_1_0["known.json"], contents.model_dump(mode="json"))
+        == parsed_by_0_1_0["known.json"]
+    )
     assert [host.trusted for host in contents.machines] == [True, False]
     frogzmq_command(tmp_path, "deny", "--everywhere", "beta")  # rewrites the file
     assert (
-        kept(before["known.json"], json.loads(KnownHosts(tmp_path).path.read_text())) == before["known.json"]
+        without_new_keys(parsed_by_0_1_0["known.json"], json.loads(KnownHosts(tmp_path).path.read_text()))
+        == parsed_by_0_1_0["known.json"]
     )
     token = read_token((STORED / "token.txt").read_text())
-    assert [token.key, token.secret.hex(), list(token.endpoints)] == before["token.txt"]
+    assert [token.key, token.secret.hex(), list(token.endpoints)] == parsed_by_0_1_0["token.txt"]
     assert contents.invites[0].key == token.key_pair().public
 
 
-def test_options_in_a_checkpoint() -> None:
+def test_pickled_options_can_be_loaded() -> None:
     stored = (
         b"\x80\x02cfrogzmq.client.options\nOptions\nq\x00)\x81q\x01N}q\x02(X\x04\x00\x00\x00modeq\x03X\x05"
         b"\x00\x00\x00shardq\x04X\x05\x00\x00\x00orderq\x05X\x04\x00\x00\x00rankq\x06X\x08\x00\x00\x00"
@@ -81,10 +88,10 @@ def test_options_in_a_checkpoint() -> None:
     assert pickle.loads(stored) == frogzmq.Options(mode="shard", order="rank")
 
 
-GO_ON = """
+RESUME_SCRIPT = """
 import json, sys, torch, torch.distributed as dist
 
-def go_on(model, hook=None, outer=None):
+def resume(model, hook=None, outer=None):
     net, inner = model, torch.optim.SGD(model.parameters(), lr=0.25)
     if hook:
         net = torch.nn.parallel.DistributedDataParallel(model)
@@ -98,17 +105,18 @@ def go_on(model, hook=None, outer=None):
     return [*model.weight[0].tolist(), *([outer.report.count] if outer else [])]
 
 dist.init_process_group("frogzmq", store=dist.HashStore(), rank=0, world_size=1)
-print(json.dumps({name: go_on(**each) for name, each in torch.load(sys.argv[1], weights_only=False).items()}))
+saved = torch.load(sys.argv[1], weights_only=False)
+print(json.dumps({name: resume(**state) for name, state in saved.items()}))
 dist.destroy_process_group()
 """
 
 
-def test_variants_in_a_checkpoint_go_on_as_they_would_have() -> None:
-    """``variants.pt``: a model with ``quantized`` and one with ``DiLoCo``, each after three steps."""
-    command = [sys.executable, "-c", GO_ON, str(STORED / "variants.pt")]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-    assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout) == {
+def test_checkpointed_hook_and_diloco_resume_with_the_same_results() -> None:
+    """``variants.pt`` holds a model with the ``quantized`` hook and one with ``DiLoCo``, after 3 steps."""
+    command = [sys.executable, "-c", RESUME_SCRIPT, str(STORED / "variants.pt")]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == 0, result.stderr
+    assert json.loads(result.stdout) == {
         "quantized": pytest.approx([-0.5007207, -0.125, 2.0493445], abs=1e-6),
         "diloco": pytest.approx([-1.81715, -0.7896726, 2.9720044, 3], abs=1e-6),
     }

@@ -1,4 +1,4 @@
-"""What ``frogzmq doctor`` says of a peer's snapshot and of the disks that it writes to."""
+"""The findings that ``frogzmq doctor`` reports about a peer's snapshot and the disks that it writes to."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ from frogzmq import files
 from frogzmq.cli import doctor
 
 
-def test_a_peers_own_bugs_are_bad_and_their_place_is_named() -> None:
+def test_internal_errors_are_reported_with_the_log_path() -> None:
     snapshot = full_snapshot()
     assert not list(doctor._check_internal_errors(snapshot, Path("/run/frogzmq")))
     snapshot["counters"]["internal_errors"] = 2
-    (found,) = doctor._check_internal_errors(snapshot, Path("/run/frogzmq"))
-    assert found.state == "bad"
-    assert "2 bugs" in found.message
-    assert "/run/frogzmq/peer.log" in found.fix
+    (finding,) = doctor._check_internal_errors(snapshot, Path("/run/frogzmq"))
+    assert finding.state == "bad"
+    assert "2 bugs" in finding.message
+    assert "/run/frogzmq/peer.log" in finding.fix
 
 
-def test_the_way_to_another_machine_is_told_with_its_reason_where_there_is_one() -> None:
+def test_route_is_reported_with_its_reason_if_there_is_one() -> None:
     snapshot = full_snapshot()
     assert next(doctor._check_links(snapshot)).message == "beta is up, 31ms away: tcp://192.0.2.2:29650"
     snapshot["peers"][0] |= {"way": "direct", "why": "1.3 ms instead of 48 ms by 10.77.1.2"}
-    told = next(doctor._check_links(snapshot)).message
-    assert told.endswith("tcp://192.0.2.2:29650 (1.3 ms instead of 48 ms by 10.77.1.2)")
+    message = next(doctor._check_links(snapshot)).message
+    assert message.endswith("tcp://192.0.2.2:29650 (1.3 ms instead of 48 ms by 10.77.1.2)")
 
 
 @pytest.mark.parametrize(
-    ("free", "takes", "state", "text"),
+    ("free", "has_free_inodes", "state", "text"),
     [
         (64 << 30, True, "ok", "the disk /home has 64.0 GiB free of 256.0 GiB"),
         (8 << 20, True, "note", "only 8.0 MiB free"),
@@ -38,16 +38,18 @@ def test_the_way_to_another_machine_is_told_with_its_reason_where_there_is_one()
         (64 << 30, False, "bad", "the disk /home is full (it takes no more files)"),
     ],
 )
-def test_a_disk_is_told_of_once_and_before_it_is_full(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free: int, takes: bool, state: str, text: str
+def test_each_disk_is_reported_once_with_a_warning_before_it_is_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free: int, has_free_inodes: bool, state: str, text: str
 ) -> None:
-    monkeypatch.setattr(doctor, "disk_of", lambda _: files.Disk(Path("/home"), free, 256 << 30, takes))
-    (found,) = doctor._check_disks(tmp_path)
-    assert found.state == state
-    assert text in found.message
+    monkeypatch.setattr(
+        doctor, "disk_of", lambda _: files.Disk(Path("/home"), free, 256 << 30, has_free_inodes)
+    )
+    (finding,) = doctor._check_disks(tmp_path)
+    assert finding.state == state
+    assert text in finding.message
 
 
-def test_the_old_entry_of_a_reinstalled_machine_gets_the_advice_to_forget_it() -> None:
+def test_doctor_suggests_forgetting_the_old_entry_of_a_reinstalled_machine() -> None:
     snapshot = full_snapshot()
     new = snapshot["peers"][0]
     old = new | {"peer": "ab" * 8, "state": "down", "reason": "gone"}

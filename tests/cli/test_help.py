@@ -1,4 +1,4 @@
-"""What people read who ask a command for help."""
+"""The help texts and argument parsing of the commands."""
 
 from __future__ import annotations
 
@@ -13,53 +13,55 @@ from frogzmq.cli import run
 from frogzmq.cli.main import app
 from frogzmq.commands import console
 
-OTHERS = ("bench", "campaign", "lab", "service")
-"""Commands with options or commands of their own."""
+COMMAND_GROUPS = ("bench", "campaign", "lab", "service")
+"""Commands that have their own options or subcommands."""
 
 
-def said(*args: str) -> str:
-    done = CliRunner().invoke(app, list(args), prog_name="frogzmq", catch_exceptions=False)
-    assert done.exit_code == 0, done.output
-    return done.output
+def output_of(*args: str) -> str:
+    result = CliRunner().invoke(app, list(args), prog_name="frogzmq", catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.output
 
 
 def commands(*group: str) -> list[list[str]]:
-    """The names of a group's commands, as its help lists them."""
-    listed = said(*group, "--help").partition("Commands:\n")[2]
+    """Return the subcommands that a group's help lists."""
+    listed = output_of(*group, "--help").partition("Commands:\n")[2]
     return [[*group, name] for name in re.findall(r"^  (\w+)  ", listed, re.MULTILINE)]
 
 
-@pytest.mark.parametrize("group", [(), *((name,) for name in OTHERS)])
-def test_every_command_explains_itself_in_whole_sentences(group: tuple[str, ...]) -> None:
-    found = [list(group), *commands(*group)]
-    assert len(found) > 2 or group == ("bench",)
-    for command in found:
-        text = said(*command, "-h")
-        assert text == said(*command, "--help")
+@pytest.mark.parametrize("group", [(), *((name,) for name in COMMAND_GROUPS)])
+def test_every_command_has_untruncated_plain_text_help(group: tuple[str, ...]) -> None:
+    all_commands = [list(group), *commands(*group)]
+    assert len(all_commands) > 2 or group == ("bench",)
+    for command in all_commands:
+        text = output_of(*command, "-h")
+        assert text == output_of(*command, "--help")
         assert text.startswith(f"Usage: {' '.join(['frogzmq', *command])} ")
         assert "`" not in text
         assert not re.search(r"\w\.\.\.$", text, re.MULTILINE), text
-        assert said(*command, "--version").startswith(f"frogzmq {frogzmq.__version__} (protocol ")
+        assert output_of(*command, "--version").startswith(f"frogzmq {frogzmq.__version__} (protocol ")
 
 
-def test_what_follows_the_script_belongs_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    orders = []
+def test_arguments_after_the_script_are_passed_to_the_script(monkeypatch: pytest.MonkeyPatch) -> None:
+    specs = []
 
     class Launcher:
-        def __init__(self, order: run.LaunchSpec, runtime: object) -> None:
-            orders.append(order)
+        def __init__(self, spec: run.LaunchSpec, runtime: object) -> None:
+            specs.append(spec)
 
         def run(self) -> int:
             return 0
 
     monkeypatch.setattr(run, "Launcher", Launcher)
-    assert said("run", "--nproc-per-node", "2", "train.py", "--version", "-h", "--", "--nnodes", "3") == ""
-    assert orders[0].command[1:] == ["train.py", "--version", "-h", "--", "--nnodes", "3"]
-    assert (orders[0].nproc, orders[0].nnodes) == (2, 1)
+    assert (
+        output_of("run", "--nproc-per-node", "2", "train.py", "--version", "-h", "--", "--nnodes", "3") == ""
+    )
+    assert specs[0].command[1:] == ["train.py", "--version", "-h", "--", "--nnodes", "3"]
+    assert (specs[0].nproc, specs[0].nnodes) == (2, 1)
 
 
-def test_tables_are_whole_where_nobody_would_wrap_them(capsys: pytest.CaptureFixture[str]) -> None:
-    table = Table("name", "way")
+def test_tables_are_not_wrapped_if_output_is_not_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+    table = Table("name", "route")
     table.add_row("beta", "x" * 500)
     console().print(table)
     assert "x" * 500 in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""Looking at real peers: keys, the event log, who may ask for the page, and that texts stay texts."""
+"""Monitoring of real peers: key bindings, the event log, the dashboard's host check, and markup escaping."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from support.commands import frogzmq
 from support.fleet import Fleet, PeerProcess
 from support.light import LightJob, LightRank
 from support.pool import Pool
-from support.screens import Terminal, serving
+from support.screens import Terminal, web_dashboard
 
 from frogzmq.cli.monitor.feed import read_state_once
 from frogzmq.cli.monitor.text import ViewChoice, draw
@@ -34,10 +34,10 @@ from frogzmq.errors import WireError
 from frogzmq.wire import limits
 from frogzmq.wire.reports import LogEntry, MachineUpdate
 
-BETA = "[red]<b>"
+BETA = "[red]<b>"  # a machine name that looks like Rich and HTML markup
 
 
-def one_is_missing(me: LightRank) -> None:
+def block_second_all_reduce(me: LightRank) -> None:
     group = me.join(timeout_s=100)
     me.all_reduce(group, np.zeros(10, np.float32)).wait()
     me.say("ready")
@@ -47,85 +47,89 @@ def one_is_missing(me: LightRank) -> None:
 
 
 @pytest.fixture
-def stuck(tmp_path: Path) -> Iterator[tuple[list[PeerProcess], Any]]:
-    """Two peers, and the rank on the second that the other waits for."""
+def blocked_job(tmp_path: Path) -> Iterator[tuple[list[PeerProcess], Any]]:
+    """Yield two peers, and the rank on the second peer that blocks an all-reduce by not calling it."""
     with Fleet(tmp_path) as fleet, LightJob(tmp_path) as job:
         peers = [fleet.start(name="alpha"), fleet.start(name=BETA)]
-        ranks = job.start(one_is_missing, 2, peers, processes=[1])
+        ranks = job.start(block_second_all_reduce, 2, peers, processes=[1])
         ranks[1].expect("ready")
-        peers[0].wait_for(lambda now: any(op["age_s"] > 1.5 for op in now["groups"][0]["ops"]))
+        peers[0].wait_for(lambda snapshot: any(op["age_s"] > 1.5 for op in snapshot["groups"][0]["ops"]))
         yield peers, ranks[1]
 
 
-def test_the_terminal_has_keys_and_ends_with_its_peer(stuck: Any) -> None:
-    peers, _ = stuck
-    with closing(Terminal(peers[1].runtime_dir)) as one, closing(Terminal(peers[0].runtime_dir)) as two:
-        one.shows(
+def test_terminal_responds_to_keys_and_exits_with_its_peer(blocked_job: Any) -> None:
+    peers, _ = blocked_job
+    with (
+        closing(Terminal(peers[1].runtime_dir)) as beta_screen,
+        closing(Terminal(peers[0].runtime_dir)) as alpha_screen,
+    ):
+        beta_screen.wait_for(
             r"for rank 1 on \[red\]<b>: it has not called it.*in op 2 all_reduce\(SUM\) of float32\[1000\]"
         )
-        one.press("s").shows("machines, by CPU")
-        one.press("jmm").shows(r"links of alpha.*as alpha observed.*misses 1")
-        one.press("\x1b[F").shows(r"alpha \| began: its peer")
-        one.press("?").shows("sort machines by the next column")
-        one.press("d").shows("publishes at")
-        assert one.press("\x03").code() == 0
-        two.shows("for rank 1")
+        beta_screen.press("s").wait_for("machines, by CPU")
+        beta_screen.press("jmm").wait_for(r"links of alpha.*as alpha observed.*misses 1")
+        beta_screen.press("\x1b[F").wait_for(r"alpha \| began: its peer")
+        beta_screen.press("?").wait_for("sort machines by the next column")
+        beta_screen.press("d").wait_for("publishes at")
+        assert beta_screen.press("\x03").wait_for_exit() == 0
+        alpha_screen.wait_for("for rank 1")
         peers[0].stop()
-        assert two.code() == 2
-        assert "has gone" in two.text().replace("\n", "")
+        assert alpha_screen.wait_for_exit() == 2
+        assert "has gone" in alpha_screen.text().replace("\n", "")
 
 
-def test_events_tell_who_went_and_why_also_without_a_peer(stuck: Any) -> None:
-    peers, late = stuck
-    folder = peers[0].runtime_dir
-    command = [sys.executable, "-m", "frogzmq", "events", "--follow", "--json", "--runtime-dir", folder]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as following:
+def test_events_report_departures_and_are_readable_without_a_peer(blocked_job: Any) -> None:
+    peers, straggler = blocked_job
+    runtime_dir = peers[0].runtime_dir
+    command = [sys.executable, "-m", "frogzmq", "events", "--follow", "--json", "--runtime-dir", runtime_dir]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as follower:
         try:
-            entries = map(json.loads, following.stdout or ())
+            entries = map(json.loads, follower.stdout or ())
             assert [next(entries)["kind"] for _ in range(3)] == ["began", "joined", "began"]
-            late.kill()
+            straggler.kill()
             assert (
-                "from op 2 on: RankLost" in next(each for each in entries if each["kind"] == "failed")["text"]
+                "from op 2 on: RankLost"
+                in next(entry for entry in entries if entry["kind"] == "failed")["text"]
             )
         finally:
-            following.kill()
-    everywhere = frogzmq(folder, "events", "--all").splitlines()
-    assert len(set(everywhere)) == len(everywhere)
-    assert f"{BETA} | lost: process {late.pid}" in "".join(everywhere)
-    assert "alpha |" not in frogzmq(folder, "events", "--machine", BETA)
-    unknown = frogzmq(folder, "events", "--machine", "gamma", code=2)
+            follower.kill()
+    all_events = frogzmq(runtime_dir, "events", "--all").splitlines()
+    assert len(set(all_events)) == len(all_events)
+    assert f"{BETA} | lost: process {straggler.pid}" in "".join(all_events)
+    assert "alpha |" not in frogzmq(runtime_dir, "events", "--machine", BETA)
+    unknown = frogzmq(runtime_dir, "events", "--machine", "gamma", code=2)
     assert f"Known machines: {BETA} (" in unknown
     assert ", alpha (" in unknown
     peers[1].stop()
-    peers[0].wait_for(lambda now: now["peers"][0]["state"] == "down")
+    peers[0].wait_for(lambda snapshot: snapshot["peers"][0]["state"] == "down")
     peers[0].stop(signal.SIGKILL)
-    assert f"alpha | left: peer {BETA}" in frogzmq(folder, "events")
-    assert "--runtime-dir" in frogzmq(folder / "none", "events", code=2)
+    assert f"alpha | left: peer {BETA}" in frogzmq(runtime_dir, "events")
+    assert "--runtime-dir" in frogzmq(runtime_dir / "none", "events", code=2)
 
 
-def test_the_page_answers_to_its_own_names_and_changes_nothing(stuck: Any) -> None:
-    folder = stuck[0][0].runtime_dir
-    with serving(folder, "--host", "Desk.example", "--bind", "127.0.0.1") as address:
+def test_dashboard_checks_the_host_header_and_is_read_only(blocked_job: Any) -> None:
+    runtime_dir = blocked_job[0][0].runtime_dir
+    with web_dashboard(runtime_dir, "--host", "Desk.example", "--bind", "127.0.0.1") as address:
 
-        def ask(path: str, host: str = "localhost", method: str = "GET") -> tuple[int, str]:
+        def request(path: str, host: str = "localhost", method: str = "GET") -> tuple[int, str]:
             with closing(HTTPConnection(address.split("/")[2], timeout=30)) as connection:
                 connection.request(method, path, headers={"Host": host})
-                answer = connection.getresponse()
-                return answer.status, answer.read().decode()
+                response = connection.getresponse()
+                return response.status, response.read().decode()
 
-        assert {ask("/", host)[0] for host in ("localhost:1", "[::1]:1", "127.0.0.1", "desk.EXAMPLE:80")} == {
-            200
-        }
+        assert {
+            request("/", host)[0] for host in ("localhost:1", "[::1]:1", "127.0.0.1", "desk.EXAMPLE:80")
+        } == {200}
         for host in ("other.example", "localhost.other.example", "x@localhost", "[", ""):
-            assert {ask(path, host)[0] for path in ("/", "/live", "/metrics")} == {403}
-        assert (ask("/../web.py")[0], ask("/", method="POST")[0]) == (404, 501)
-        assert f'frogzmq_machine_up{{machine="{BETA}"' in ask("/metrics")[1]
-        assert "innerHTML" not in ask("/page.js")[1]
-        assert "--port" in frogzmq(folder, "peek", "--web", "--port", address.split(":")[2][:-1], code=2)
+            assert {request(path, host)[0] for path in ("/", "/live", "/metrics")} == {403}
+        assert (request("/../web.py")[0], request("/", method="POST")[0]) == (404, 501)
+        assert f'frogzmq_machine_up{{machine="{BETA}"' in request("/metrics")[1]
+        assert "innerHTML" not in request("/page.js")[1]
+        assert "--port" in frogzmq(runtime_dir, "peek", "--web", "--port", address.split(":")[2][:-1], code=2)
 
 
-def test_the_widest_row_fits_80_columns(stuck: Any) -> None:
-    overview = read_state_once(stuck[0][0].runtime_dir).overview()
+def test_the_widest_row_fits_80_columns(blocked_job: Any) -> None:
+    overview = read_state_once(blocked_job[0][0].runtime_dir).overview()
     overview["machines"][0] |= {
         "name": "workstation-of-the-second-floor-07",
         "cpu": 1.0,
@@ -142,7 +146,9 @@ def test_the_widest_row_fits_80_columns(stuck: Any) -> None:
     assert all(part in text for part in ("-07", "GPU", "24000", "1.23ms", "internal errors: 2"))
 
 
-def test_the_log_is_bounded_and_outlives_a_torn_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_event_log_is_bounded_and_survives_a_truncated_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(event_log, "FILE_BYTES", 2000)
     log = event_log.EventFile(tmp_path, "alpha")
     for number in range(100):
@@ -160,7 +166,9 @@ def test_the_log_is_bounded_and_outlives_a_torn_line(tmp_path: Path, monkeypatch
     )
 
 
-def test_news_fit_one_message_and_others_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_machine_update_fits_one_message_and_invalid_ones_are_rejected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(limits, "MACHINE_UPDATE_BYTES", 5000)
     rates = ("sent_bytes", "received_bytes", "sent_bytes_per_s", "received_bytes_per_s", "uplink", "downlink")
     report = {
@@ -171,27 +179,27 @@ def test_news_fit_one_message_and_others_are_refused(monkeypatch: pytest.MonkeyP
         "groups": [],
     }
     events = [LogEntry(at=n, machine="a", kind="line", text=secrets.token_hex(100)) for n in range(200)]
-    packed = MachineUpdate(report=report, events=events).to_bytes()
-    assert len(packed) <= 5000
-    assert MachineUpdate.from_bytes(packed).events[-9:] == events[-9:]
-    for wrong in (
+    encoded = MachineUpdate(report=report, events=events).to_bytes()
+    assert len(encoded) <= 5000
+    assert MachineUpdate.from_bytes(encoded).events[-9:] == events[-9:]
+    for invalid in (
         b"",
-        packed[:99],
-        zlib.compress(b" " * limits.MACHINE_UPDATE_JSON_BYTES + zlib.decompress(packed)),
+        encoded[:99],
+        zlib.compress(b" " * limits.MACHINE_UPDATE_JSON_BYTES + zlib.decompress(encoded)),
     ):
         with pytest.raises(WireError):
-            MachineUpdate.from_bytes(wrong)
+            MachineUpdate.from_bytes(invalid)
 
 
-def test_gpus_are_read_from_their_driver(monkeypatch: pytest.MonkeyPatch) -> None:
-    said = SimpleNamespace(used=1, total=8, gpu=40)
+def test_gpu_load_is_read_from_nvml(monkeypatch: pytest.MonkeyPatch) -> None:
+    reading = SimpleNamespace(used=1, total=8, gpu=40)
     monkeypatch.setattr(pynvml, "nvmlInit", lambda: None)
     for name, value in {
         "Count": 1,
         "HandleByIndex": 0,
         "Name": "T4",
-        "MemoryInfo": said,
-        "UtilizationRates": said,
+        "MemoryInfo": reading,
+        "UtilizationRates": reading,
     }.items():
         monkeypatch.setattr(pynvml, f"nvmlDeviceGet{name}", lambda *_, value=value: value)
     load = ComputeLoad()
@@ -205,16 +213,16 @@ def count_steps(rank: int, size: int) -> list[dict[str, float]]:
 
     from frogzmq import stats
 
-    layers = torch.nn.Sequential(*(torch.nn.Linear(64, 64) for _ in range(4)))  # buckets that look alike
+    layers = torch.nn.Sequential(*(torch.nn.Linear(64, 64) for _ in range(4)))  # buckets of equal size
     model = torch.nn.parallel.DistributedDataParallel(layers, bucket_cap_mb=0.01)
-    found = []
-    while len(found) < 16:
+    samples = []
+    while len(samples) < 16:
         time.sleep(0.1 * rank)
         with model.no_sync():
             model(torch.ones(64)).sum().backward()
         model(torch.ones(64)).sum().backward()
-        found.append(stats())
-    return found
+        samples.append(stats())
+    return samples
 
 
 @pytest.mark.torch
@@ -229,10 +237,10 @@ def test_stats_count_steps_and_waits(pool: Pool, placement: list[int]) -> None:
     assert [key for key in fast if f"{key}`" not in frogzmq.stats.__doc__] == []
 
 
-def test_a_machine_without_a_job_keeps_its_round_trips_current(tmp_path: Path) -> None:
+def test_idle_machine_refreshes_its_rtt_when_monitored(tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         address = fleet.start().peek()["me"]["local_endpoint"]
         peer = fleet.start(config=f'peers = ["{address}"]')
-        first = peer.wait_for(lambda now: now["peers"][0].get("rtt_s"))["peers"][0]["rtt_s"]
+        first = peer.wait_for(lambda snapshot: snapshot["peers"][0].get("rtt_s"))["peers"][0]["rtt_s"]
         read_state_once(peer.runtime_dir)
-        peer.wait_for(lambda now: now["peers"][0]["rtt_s"] != first)
+        peer.wait_for(lambda snapshot: snapshot["peers"][0]["rtt_s"] != first)

@@ -1,4 +1,4 @@
-"""The Prometheus that ``peers/monitoring/compose.yaml`` starts."""
+"""The Prometheus configuration in ``peers/monitoring/compose.yaml``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from support.torchrun import free_port
 
 
 def allowed_origin(port: int, origin: str) -> str | None:
-    """The CORS header that Prometheus sends to a page from ``origin``, once it is ready."""
+    """Wait until Prometheus is ready, and return the CORS header that it sends to a page from ``origin``."""
     deadline = time.monotonic() + 60
     while time.monotonic() < deadline:
         with suppress(OSError), closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as server:
@@ -38,9 +38,14 @@ def test_other_web_pages_cannot_read_the_metrics(tmp_path: Path) -> None:
     command = ["prometheus", "--config.file=empty.yml", "--storage.tsdb.path=data", *flags]
     with subprocess.Popen(command, cwd=tmp_path) as server:
         try:
-            own = f"http://127.0.0.1:{port}"
-            for other in ("https://example.com", f"{own}.example.com", "http://127.0.0.1:1", "null"):
-                assert allowed_origin(port, other) is None
-            assert allowed_origin(port, own) == own
+            own_origin = f"http://127.0.0.1:{port}"
+            for other_origin in (
+                "https://example.com",
+                f"{own_origin}.example.com",
+                "http://127.0.0.1:1",
+                "null",
+            ):
+                assert allowed_origin(port, other_origin) is None
+            assert allowed_origin(port, own_origin) == own_origin
         finally:
             server.kill()

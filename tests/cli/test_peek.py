@@ -1,4 +1,4 @@
-"""``frogzmq peek`` beside a real peer: it follows what is published, and leaves an idle peer alone."""
+"""``frogzmq peek`` with a real peer: it follows published events and does not poll an idle peer."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ from frogzmq.cli.query import PeerQuery
 
 
 class CountingQuery(PeerQuery):
-    """Knows how often it has asked."""
+    """A ``PeerQuery`` that counts its snapshot requests."""
 
-    asked = 0
+    num_requests = 0
 
     def snapshot(self) -> dict[str, Any]:
-        self.asked += 1
+        self.num_requests += 1
         return super().snapshot()
 
 
-def follow(live: LiveSnapshot, until: Callable[[dict[str, Any]], bool]) -> None:
-    end = time.monotonic() + 20
-    while not until(live.state):
-        assert time.monotonic() < end, live.state
+def refresh_until(live: LiveSnapshot, condition: Callable[[dict[str, Any]], bool]) -> None:
+    deadline = time.monotonic() + 20
+    while not condition(live.state):
+        assert time.monotonic() < deadline, live.state
         live.pause(0.05)
 
 
-def test_an_idle_peer_is_not_asked_and_all_news_are_shown(tmp_path: Path) -> None:
+def test_idle_peer_is_not_polled_but_all_changes_are_shown(tmp_path: Path) -> None:
     def rank(me: LightRank) -> None:
         group = me.join(timeout_s=30)
         me.all_reduce(group, np.zeros(1000, np.float32)).wait()
@@ -42,28 +42,28 @@ def test_an_idle_peer_is_not_asked_and_all_news_are_shown(tmp_path: Path) -> Non
         group.close()
 
     with Fleet(tmp_path) as fleet, LightJob(tmp_path) as job:
-        one = fleet.start()
-        with CountingQuery(one.runtime_dir) as peer, closing(LiveSnapshot(peer)) as live:
-            began = live.state["uptime_s"]
-            follow(live, lambda state: state["uptime_s"] > began + 1)
-            asked = peer.asked
-            follow(live, lambda state: state["uptime_s"] > began + 4)
-            assert peer.asked <= asked + 1  # 60 looks
-            ranks = job.start(rank, 2, [one, fleet.start()])
-            follow(live, lambda state: [group["ops_done"] for group in state["groups"]] == [1])
-            for each in ranks:
-                each.go()
-                each.finish()
-            follow(live, lambda state: not state["groups"])
+        process = fleet.start()
+        with CountingQuery(process.runtime_dir) as peer, closing(LiveSnapshot(peer)) as live:
+            initial_uptime_s = live.state["uptime_s"]
+            refresh_until(live, lambda state: state["uptime_s"] > initial_uptime_s + 1)
+            requests_before = peer.num_requests
+            refresh_until(live, lambda state: state["uptime_s"] > initial_uptime_s + 4)
+            assert peer.num_requests <= requests_before + 1  # in 60 refreshes
+            ranks = job.start(rank, 2, [process, fleet.start()])
+            refresh_until(live, lambda state: [group["ops_done"] for group in state["groups"]] == [1])
+            for rank_process in ranks:
+                rank_process.go()
+                rank_process.finish()
+            refresh_until(live, lambda state: not state["groups"])
 
 
-def test_a_peer_that_ends_is_noticed(tmp_path: Path) -> None:
+def test_peer_exit_is_detected(tmp_path: Path) -> None:
     from frogzmq.errors import PeerUnreachable
 
     with Fleet(tmp_path) as fleet:
-        one = fleet.start()
-        with PeerQuery(one.runtime_dir) as peer, closing(LiveSnapshot(peer)) as live:
+        process = fleet.start()
+        with PeerQuery(process.runtime_dir) as peer, closing(LiveSnapshot(peer)) as live:
             live.pause(0.1)
-            one.stop()
+            process.stop()
             with pytest.raises(PeerUnreachable, match="has gone"):
                 live.pause(0.1)

@@ -1,4 +1,4 @@
-"""``frogzmq plan``."""
+"""The estimates, recommendations and argument errors of ``frogzmq plan``."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from support.commands import frogzmq
 from frogzmq.cli.plan import MachineLink, estimate_costs
 
 
-def test_it_says_what_is_measured_on_homes() -> None:
-    gloo, plain, *_ = estimate_costs(
+def test_estimates_match_measurements_on_the_homes_layout() -> None:
+    gloo, ddp, *_ = estimate_costs(
         64_000_000, [MachineLink("", up * 1e6, up * 5e6) for up in (20, 30, 40, 50)], 1.0
     )
-    assert (gloo.line_s, plain.line_s) == pytest.approx((41.5, 22.7), rel=0.05)
+    assert (gloo.line_s, ddp.line_s) == pytest.approx((41.5, 22.7), rel=0.05)
 
 
 @pytest.mark.parametrize(
-    ("words", "fits"),
+    ("arguments", "recommended"),
     [
         ("100MB --machines 10Gbit,10Gbit", "DDP,"),
         ("25M --machines 1Gbit,1Gbit", "QuantizedState(bits=8)"),
@@ -27,12 +27,14 @@ def test_it_says_what_is_measured_on_homes() -> None:
         ("1.3B --machines homes --step 2", "DiLoCo(every=320, fragments=4, bits=4)"),
     ],
 )
-def test_the_way_nearest_to_ddp_fits(tmp_path: Path, words: str, fits: str) -> None:
-    assert f"Fits: {fits}" in frogzmq(tmp_path, "plan", *words.split())
+def test_recommends_the_viable_method_closest_to_ddp(
+    tmp_path: Path, arguments: str, recommended: str
+) -> None:
+    assert f"Fits: {recommended}" in frogzmq(tmp_path, "plan", *arguments.split())
 
 
 @pytest.mark.parametrize(
-    ("words", "named"),
+    ("arguments", "expected"),
     [
         ("100", "MODEL-SIZE"),
         ("0MB", "MODEL-SIZE"),
@@ -42,5 +44,5 @@ def test_the_way_nearest_to_ddp_fits(tmp_path: Path, words: str, fits: str) -> N
         ("1GB --machines 20Mbit", "two lines"),
     ],
 )
-def test_what_is_wrong_is_named(tmp_path: Path, words: str, named: str) -> None:
-    assert named in frogzmq(tmp_path, "plan", *words.split(), code=2)
+def test_error_names_the_invalid_argument(tmp_path: Path, arguments: str, expected: str) -> None:
+    assert expected in frogzmq(tmp_path, "plan", *arguments.split(), code=2)

@@ -1,4 +1,4 @@
-"""``frogzmq run``: what a launcher does with its ranks, whatever they are (these do not load torch)."""
+"""How ``frogzmq run`` starts, monitors and stops its ranks. Most scripts here do not import torch."""
 
 from __future__ import annotations
 
@@ -25,39 +25,46 @@ pytestmark = pytest.mark.timeout(400)
 
 SCRIPT = """
 import os, sys, time
-what, rank = sys.argv[1], int(os.environ["RANK"])
-print(what, "of", os.environ["WORLD_SIZE"], os.environ["LOCAL_RANK"])
-open(f"{sys.argv[2]}/{what}.{rank}", "w").close()
-if what == "fails":
+scenario, rank = sys.argv[1], int(os.environ["RANK"])
+print(scenario, "of", os.environ["WORLD_SIZE"], os.environ["LOCAL_RANK"])
+open(f"{sys.argv[2]}/{scenario}.{rank}", "w").close()
+if scenario == "fails":
     time.sleep(0.3)
     if rank == 3:
         sys.exit(7)
-if what == "idle" or what == "fails" or (what == "late" and rank > 1):
+if scenario == "idle" or scenario == "fails" or (scenario == "late" and rank > 1):
     time.sleep(600)
 """
 
 
-class Pair:
+class TwoMachines:
     """Two machines with running peers; ``launch`` starts two ranks on each."""
 
-    def __init__(self, folder: Path, fleet: Fleet) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, fleet: Fleet) -> None:
+        self.directory = directory
         self.fleet = fleet
-        self.daemons = [peer.pid for peer in fleet.peers]
-        self.folders = [peer.runtime_dir for peer in fleet.peers]
+        self.peer_pids = [peer.pid for peer in fleet.peers]
+        self.runtime_dirs = [peer.runtime_dir for peer in fleet.peers]
         self.outputs: list[Path] = []
-        (folder / "script.py").write_text(SCRIPT)
+        (directory / "script.py").write_text(SCRIPT)
 
-    def launch(self, what: str, machines: tuple[int, ...] = (0, 1)) -> list[subprocess.Popen[bytes]]:
-        for path in self.folder.glob(f"{what}.*"):
+    def launch(self, scenario: str, machines: tuple[int, ...] = (0, 1)) -> list[subprocess.Popen[bytes]]:
+        for path in self.directory.glob(f"{scenario}.*"):
             path.unlink()
-        arguments = ["--nnodes", "2", "--nproc-per-node", "2", os.fspath(self.folder / "script.py"), what]
+        arguments = [
+            "--nnodes",
+            "2",
+            "--nproc-per-node",
+            "2",
+            os.fspath(self.directory / "script.py"),
+            scenario,
+        ]
         started = []
         self.outputs = []
         for machine in machines:
-            self.outputs.append(self.folder / f"out{machine}")
+            self.outputs.append(self.directory / f"out{machine}")
             env = os.environ | {
-                "FROGZMQ_RUNTIME_DIR": os.fspath(self.folders[machine]),
+                "FROGZMQ_RUNTIME_DIR": os.fspath(self.runtime_dirs[machine]),
                 "PYTHONPATH": os.fspath(ROOT),
             }
             with open(self.outputs[-1], "wb") as out:
@@ -67,110 +74,113 @@ class Pair:
                     "frogzmq",
                     "run",
                     *arguments,
-                    os.fspath(self.folder),
+                    os.fspath(self.directory),
                 ]
                 started.append(subprocess.Popen(command, env=env, stdout=out, stderr=subprocess.STDOUT))
         return started
 
-    def running(self, what: str, count: int = 4) -> None:
-        """Wait until so many ranks run."""
-        until = time.monotonic() + 60
-        while len(list(self.folder.glob(f"{what}.*"))) < count:
-            assert time.monotonic() < until, self.text()
+    def wait_for_ranks(self, scenario: str, count: int = 4) -> None:
+        """Wait until ``count`` ranks have started."""
+        deadline = time.monotonic() + 60
+        while len(list(self.directory.glob(f"{scenario}.*"))) < count:
+            assert time.monotonic() < deadline, self.read_outputs()
             time.sleep(0.02)
 
-    def text(self) -> list[str]:
+    def read_outputs(self) -> list[str]:
         return [path.read_text() for path in self.outputs]
 
-    def clean(self, seconds: float = 30) -> None:
-        """Nothing is left but the peers, which have forgotten the job."""
-        wait_gone(self.folders, seconds, but=self.daemons)
+    def wait_for_cleanup(self, seconds: float = 30) -> None:
+        """Wait until only the peers are running and they have dropped the job's state."""
+        wait_gone(self.runtime_dirs, seconds, but=self.peer_pids)
         for peer in self.fleet.peers:
             peer.wait_for(
-                lambda shot: not shot["stores"] and all(not row["parties"] for row in shot["jobs"]), 15
+                lambda snapshot: (
+                    not snapshot["stores"] and all(not row["parties"] for row in snapshot["jobs"])
+                ),
+                15,
             )
 
 
 @pytest.fixture(scope="module")
-def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    """Machines a and b."""
-    folder = tmp_path_factory.mktemp("run")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TwoMachines]:
+    """Two connected machines, named a and b."""
+    directory = tmp_path_factory.mktemp("run")
     port = free_port()
-    with Fleet(folder) as fleet:
-        fleet.start(name="a", config=f'secrecy = "off"\nport = {port}')
-        fleet.start(name="b", config=f'secrecy = "off"\npeers = ["tcp://127.0.0.1:{port}"]')
-        pair = Pair(folder, fleet)
-        yield pair
-        for pid in set(living(pair.folders)) - set(pair.daemons):
+    with Fleet(directory) as fleet:
+        fleet.start(name="a", config=f'encryption = "off"\nport = {port}')
+        fleet.start(name="b", config=f'encryption = "off"\npeers = ["tcp://127.0.0.1:{port}"]')
+        cluster = TwoMachines(directory, fleet)
+        yield cluster
+        for pid in set(living(cluster.runtime_dirs)) - set(cluster.peer_pids):
             os.kill(pid, signal.SIGKILL)
 
 
-def test_ranks_are_numbered_over_machines_and_their_output_says_who_speaks(pair: Pair) -> None:
-    codes = [launcher.wait(90) for launcher in pair.launch("ends")]
-    assert codes == [0, 0], pair.text()
-    for machine, text in enumerate(pair.text()):
+def test_ranks_are_numbered_across_machines_and_output_is_prefixed(cluster: TwoMachines) -> None:
+    codes = [launcher.wait(90) for launcher in cluster.launch("ends")]
+    assert codes == [0, 0], cluster.read_outputs()
+    for machine, text in enumerate(cluster.read_outputs()):
         for local in range(2):
             assert f"[{2 * machine + local}] ends of 4 {local}\n" in text
         for rank in range(4):
             assert f"rank {rank} on {'aabb'[rank]}: done" in text
-    pair.clean()
+    cluster.wait_for_cleanup()
 
 
-def test_one_rank_that_fails_ends_the_job_on_all_machines(pair: Pair) -> None:
-    codes = [launcher.wait(90) for launcher in pair.launch("fails")]
-    assert codes == [1, 7], pair.text()
-    for text in pair.text():
+def test_failed_rank_stops_the_job_on_all_machines(cluster: TwoMachines) -> None:
+    codes = [launcher.wait(90) for launcher in cluster.launch("fails")]
+    assert codes == [1, 7], cluster.read_outputs()
+    for text in cluster.read_outputs():
         assert "failed (rank 3 on b exited with code 7)" in text
         assert "rank 0 on a: killed by SIGTERM (ended by the launcher)" in text
         assert "rank 3 on b: exited with code 7" in text
-    pair.clean()
+    cluster.wait_for_cleanup()
 
 
-def test_an_interrupt_ends_all_ranks_and_names_itself(pair: Pair) -> None:
-    launchers = pair.launch("idle")
-    pair.running("idle")
+def test_interrupt_stops_all_ranks_and_is_reported_as_the_cause(cluster: TwoMachines) -> None:
+    launchers = cluster.launch("idle")
+    cluster.wait_for_ranks("idle")
     launchers[0].send_signal(signal.SIGINT)
-    assert [launcher.wait(90) for launcher in launchers] == [130, 1], pair.text()
-    for text in pair.text():
+    assert [launcher.wait(90) for launcher in launchers] == [130, 1], cluster.read_outputs()
+    for text in cluster.read_outputs():
         assert "SIGINT on a" in text
-    pair.clean()
-    (alone,) = pair.launch("never", (0,))
-    until = time.monotonic() + 60
-    while "1 of 2 here: a; not started on b" not in pair.text()[0]:
-        assert time.monotonic() < until, pair.text()
+    cluster.wait_for_cleanup()
+    (only_launcher,) = cluster.launch("never", (0,))
+    deadline = time.monotonic() + 60
+    while "1 of 2 here: a; not started on b" not in cluster.read_outputs()[0]:
+        assert time.monotonic() < deadline, cluster.read_outputs()
         time.sleep(0.05)
-    alone.send_signal(signal.SIGINT)
-    assert alone.wait(60) == 130
-    assert not list(pair.folder.glob("never.*"))
-    pair.clean()
+    only_launcher.send_signal(signal.SIGINT)
+    assert only_launcher.wait(60) == 130
+    assert not list(cluster.directory.glob("never.*"))
+    cluster.wait_for_cleanup()
 
 
-def test_who_is_done_waits_for_the_others_and_may_end_them(pair: Pair) -> None:
-    launchers = pair.launch("late")
-    pair.running("late")
-    time.sleep(1.0)  # the ranks of a end at once
+def test_finished_launcher_waits_for_the_others_and_can_interrupt_them(cluster: TwoMachines) -> None:
+    launchers = cluster.launch("late")
+    cluster.wait_for_ranks("late")
+    time.sleep(1.0)  # the ranks on machine a exit immediately
     assert launchers[0].poll() is None
     launchers[0].send_signal(signal.SIGINT)
-    assert [launcher.wait(90) for launcher in launchers] == [130, 1], pair.text()
-    for text in pair.text():
+    assert [launcher.wait(90) for launcher in launchers] == [130, 1], cluster.read_outputs()
+    for text in cluster.read_outputs():
         assert "failed (SIGINT on a)" in text
         assert "rank 0 on a: done" in text
         assert "rank 3 on b: killed by SIGTERM (ended by the launcher)" in text
-    pair.clean()
+    cluster.wait_for_cleanup()
 
 
-def test_a_launcher_that_is_killed_leaves_nothing_and_may_start_at_once(pair: Pair) -> None:
-    launchers = pair.launch("idle")
-    pair.running("idle")
+def test_killed_launcher_leaves_nothing_behind_and_can_restart_immediately(cluster: TwoMachines) -> None:
+    launchers = cluster.launch("idle")
+    cluster.wait_for_ranks("idle")
     launchers[1].kill()
     launchers[1].wait()
-    assert launchers[0].wait(90) == 1, pair.text()
-    assert "b is gone" in pair.text()[0]
-    assert [launcher.wait(90) for launcher in pair.launch("ends")] == [0, 0], pair.text()
-    pair.clean()
+    assert launchers[0].wait(90) == 1, cluster.read_outputs()
+    assert "b is gone" in cluster.read_outputs()[0]
+    assert [launcher.wait(90) for launcher in cluster.launch("ends")] == [0, 0], cluster.read_outputs()
+    cluster.wait_for_cleanup()
 
 
-def test_a_launcher_that_slept_does_not_read_that_it_is_gone_itself(
+def test_resumed_launcher_does_not_report_its_own_machine_as_gone(
     capfd: pytest.CaptureFixture[str],
 ) -> None:
     launcher = object.__new__(Launcher)
@@ -193,7 +203,7 @@ import torch, frogzmq
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 team = frogzmq.Team(model, optimizer)
-for x in team.batches(torch.ones(4, 1), batch=2, epochs=1):
+for x in team.batches(torch.ones(4, 1), global_batch_size=2, epochs=1):
     (team.model(x).sum() * SCALE).backward()
     optimizer.step()
     optimizer.zero_grad()
@@ -215,8 +225,10 @@ session.close(True, "done")
 """
 
 
-def run_copies(pair: Pair, root: Path, path: str, texts: list[str], *arguments: str) -> list[list[str]]:
-    """Run each machine's own copy of a script; the machines that each launcher warns about."""
+def run_copies(
+    cluster: TwoMachines, root: Path, path: str, texts: list[str], *arguments: str
+) -> list[list[str]]:
+    """Run a separate copy of a script on each machine, and return the machines that each warns about."""
     launchers = []
     for machine, text in enumerate(texts):
         script = root / str(machine) / path
@@ -225,7 +237,7 @@ def run_copies(pair: Pair, root: Path, path: str, texts: list[str], *arguments: 
         if "/" in path:
             script.with_name("__init__.py").write_text("import os; os.environ['LOCAL_RANK']  # ranks only")
         env = os.environ | {
-            "FROGZMQ_RUNTIME_DIR": os.fspath(pair.folders[machine]),
+            "FROGZMQ_RUNTIME_DIR": os.fspath(cluster.runtime_dirs[machine]),
             "PYTHONPATH": os.fspath(ROOT),
         }
         command = [sys.executable, "-P", "-m", "frogzmq", "run", *arguments]
@@ -243,15 +255,15 @@ def run_copies(pair: Pair, root: Path, path: str, texts: list[str], *arguments: 
     ("path", "arguments"), [("train.py", ["train.py"]), ("project/train.py", ["-m", "project.train"])]
 )
 def test_both_machines_warn_if_the_script_differs(
-    pair: Pair, tmp_path: Path, path: str, arguments: list[str]
+    cluster: TwoMachines, tmp_path: Path, path: str, arguments: list[str]
 ) -> None:
     texts = ["lr = 0.1\n", "lr = 0.2\n"]
-    assert run_copies(pair, tmp_path, path, texts, "--nnodes", "2", *arguments) == [["b"], ["a"]]
+    assert run_copies(cluster, tmp_path, path, texts, "--nnodes", "2", *arguments) == [["b"], ["a"]]
 
 
-def test_line_endings_are_no_difference(pair: Pair, tmp_path: Path) -> None:
+def test_script_comparison_ignores_line_endings(cluster: TwoMachines, tmp_path: Path) -> None:
     texts = ["lr = 0.1\nsteps = 3\n", "lr = 0.1\r\nsteps = 3\r\n"]
-    assert run_copies(pair, tmp_path, "same.py", texts, "--nnodes", "2", "same.py") == [[], []]
+    assert run_copies(cluster, tmp_path, "same.py", texts, "--nnodes", "2", "same.py") == [[], []]
 
 
 @pytest.mark.parametrize(
@@ -261,12 +273,16 @@ def test_line_endings_are_no_difference(pair: Pair, tmp_path: Path) -> None:
         pytest.param(MEMBER, id="training", marks=[pytest.mark.torch, pytest.mark.soak]),
     ],
 )
-def test_team_members_warn_once_if_the_script_differs(pair: Pair, tmp_path: Path, member: str) -> None:
+def test_team_members_warn_once_if_the_script_differs(
+    cluster: TwoMachines, tmp_path: Path, member: str
+) -> None:
     texts = [member.replace("SCALE", "0.1"), "import time; time.sleep(1)" + member.replace("SCALE", "0.2")]
-    assert run_copies(pair, tmp_path, "team.py", texts, "--nnodes", "2:8", "team.py") == [["b"], ["a"]]
+    assert run_copies(cluster, tmp_path, "team.py", texts, "--nnodes", "2:8", "team.py") == [["b"], ["a"]]
 
 
-def test_the_digest_is_of_the_file_that_python_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_digest_covers_the_file_that_python_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     Path("outer/inner").mkdir(parents=True)  # namespace packages
     Path("outer/inner/__main__.py").write_text("pass\n")

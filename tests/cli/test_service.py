@@ -1,4 +1,4 @@
-"""``frogzmq service``, with real peers and stand-ins for ``systemctl`` and ``loginctl``."""
+"""``frogzmq service``, with real peers and a fake ``systemctl`` and ``loginctl``."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ONE_RANK = JobJoin(job="train", slots=1, place=-1, low=1, high=1, last_call_s=0.
 
 
 class Login:
-    """A user's login shell and systemd instance. PATH has the stand-ins only."""
+    """A user's login shell and systemd instance. PATH contains only the fake commands."""
 
     def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.home = root / "my home 100%"
@@ -68,13 +68,13 @@ class Login:
         return fake_systemd.main_pid(self.state)
 
     def peer(self) -> LocalWelcome | None:
-        """The peer that a job in this shell would use."""
+        """Return the welcome message of the peer that a job in this shell would use, if one is running."""
         with suppress(PeerUnreachable), PeerQuery(locate_runtime_dir()[0], timeout_s=60) as peer:
             return peer.welcome
         return None
 
     def start_peer(self) -> subprocess.Popen[bytes]:
-        """Start a lasting peer outside systemd, as ``frogzmq join`` does."""
+        """Start a persistent peer outside systemd, as ``frogzmq join`` does."""
         command = [sys.executable, "-m", "frogzmq.daemon", "--config", os.fspath(self.settings)]
         self.peers.append(subprocess.Popen(command))
         wait_until(self.peer)
@@ -96,20 +96,20 @@ def wait_until(condition: Callable[[], object]) -> None:
 
 @pytest.fixture
 def login(monkeypatch: pytest.MonkeyPatch) -> Iterator[Login]:
-    short_path = tempfile.TemporaryDirectory(prefix="frs-")  # a socket's path is limited
+    short_path = tempfile.TemporaryDirectory(prefix="frs-")  # Unix socket paths must be short
     with short_path as root, closing(Login(Path(root), monkeypatch)) as login:
         yield login
 
 
-def test_the_service_replaces_the_peer_left_by_join_and_is_the_same_machine(
+def test_service_replaces_the_peer_started_by_join_and_keeps_its_identity(
     login: Login, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", os.fspath(login.home / "state"))  # unknown to systemd
-    left = login.start_peer()
+    old_peer = login.start_peer()
     key = login.peer().who.key
 
-    assert f"Stopped the idle peer that was running (pid {left.pid})" in login.run("service", "install")
-    assert left.wait(30) == 0
+    assert f"Stopped the idle peer that was running (pid {old_peer.pid})" in login.run("service", "install")
+    assert old_peer.wait(30) == 0
     assert (login.peer().pid, login.peer().who.key) == (login.service_pid, key)
     assert (login.state / "enabled").read_text() == os.fspath(login.unit)
     assert (login.state / "linger").exists()
@@ -126,13 +126,13 @@ def test_installing_again_applies_changes_but_never_interrupts_a_job(login: Logi
     login.unit.parent.mkdir(parents=True)
     login.unit.write_text("# copied by hand\n")
     login.run("service", "install")
-    first = login.service_pid
+    first_pid = login.service_pid
     login.settings.write_text(f'{LOOPBACK}name = "renamed"\n')
     with closing(Client(runtime_dir())) as job:
         job.jobs.join(ONE_RANK)
         assert "systemctl --user restart frogzmq-peer" in login.run("service", "install")
         assert "--force" in login.run("service", "uninstall", code=2)
-        assert login.peer().pid == first
+        assert login.peer().pid == first_pid
 
     assert "The peer is running" in login.run("service", "install")
     assert (login.peer().pid, login.peer().who.name) == (login.service_pid, "renamed")
@@ -154,15 +154,15 @@ def test_the_service_takes_over_when_a_busy_peer_exits(login: Login) -> None:
     busy.send_signal(signal.SIGTERM)
     busy.wait(30)
 
-    def restarted_and_answering() -> LocalWelcome | None:
+    def restart_and_query() -> LocalWelcome | None:
         fake_systemd.start(login.state)  # Restart=always
         return login.peer()
 
-    wait_until(restarted_and_answering)
+    wait_until(restart_and_query)
     assert login.peer().pid == login.service_pid
 
 
-def test_a_chosen_runtime_directory_and_relative_settings_reach_the_service(
+def test_custom_runtime_directory_and_relative_config_path_reach_the_service(
     login: Login, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(login.settings.parent)
@@ -177,7 +177,8 @@ def test_a_chosen_runtime_directory_and_relative_settings_reach_the_service(
 
 
 def test_a_peer_that_cannot_start_is_reported_with_its_reason(login: Login) -> None:
-    login.settings.write_text(LOOPBACK.replace("127.0.0.1", "192.0.2.77"))  # an address that comes up late
+    # an address that is not assigned yet
+    login.settings.write_text(LOOPBACK.replace("127.0.0.1", "192.0.2.77"))
     output = login.run("service", "install", "--no-linger", code=2)
     assert "systemd keeps retrying" in output
     assert "192.0.2.77" in output
@@ -212,11 +213,11 @@ def test_systemd_accepts_the_unit(login: Login, monkeypatch: pytest.MonkeyPatch,
     path = login.state / login.unit.name
     path.write_text(login.run("service", "install", "--dry-run"))
     assert os.fspath(python).replace("$", "$$") in directives(path.read_text(), "ExecStart")[:2]
-    done = subprocess.run(
+    result = subprocess.run(
         [ANALYZE, "--user", "verify", path], capture_output=True, text=True, timeout=60, check=False
     )
-    assert done.returncode == 0, done.stderr
-    assert path.name not in done.stderr + done.stdout  # ignored lines are only warnings
+    assert result.returncode == 0, result.stderr
+    assert path.name not in result.stderr + result.stdout  # invalid lines cause only warnings
 
 
 @pytest.mark.parametrize(

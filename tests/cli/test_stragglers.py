@@ -1,4 +1,4 @@
-"""Which ranks a launcher names at the end of a job."""
+"""The stragglers that a launcher reports at the end of a job."""
 
 from __future__ import annotations
 
@@ -14,25 +14,27 @@ from frogzmq.cli.run import Straggler, describe_stragglers, local_wait_shares
         ([], ""),
         ([0.9], ""),
         ([0.04, 0.71], "the others waited for rank 1 on b during 71 % of the time"),
-        ([0.3, 0.35], ""),  # now this one, now that one
+        ([0.3, 0.35], ""),  # similar shares, so neither rank stands out
         ([0.1, 0.7, 0.1, 0.65], "rank 1 on b during 70 % of the time, rank 3 on b during 65 %"),
         ([0.0] * 7 + [0.5] * 6, "rank 10 on a during 50 % and for 2 more ranks"),
     ],
     ids=str,
 )
-def test_ranks_that_stand_out_are_named(shares: list[float], text: str) -> None:
-    said = describe_stragglers([Straggler(rank, "ab"[rank % 2], share) for rank, share in enumerate(shares)])
-    assert said.endswith(text)
-    assert bool(said) == bool(text)
+def test_only_clear_stragglers_are_named(shares: list[float], text: str) -> None:
+    description = describe_stragglers(
+        [Straggler(rank, "ab"[rank % 2], share) for rank, share in enumerate(shares)]
+    )
+    assert description.endswith(text)
+    assert bool(description) == bool(text)
 
 
-def test_a_launcher_speaks_for_its_own_ranks_and_its_own_job() -> None:
+def test_launcher_reports_only_its_own_ranks_and_job() -> None:
     snapshot = full_snapshot() | {"past_groups": []}
 
     def shares(job: str = "run-7", world: int = 4, since: float = 5.0) -> dict[int, float]:
         return local_wait_shares(snapshot, job, range(2), world, since)
 
-    assert shares() == {1: 0.71}  # rank 0 was waited for for a moment only, 2 and 3 are elsewhere
+    assert shares() == {1: 0.71}  # rank 0 caused a negligible wait, and ranks 2 and 3 are remote
     assert shares("run-8") == shares(world=2) == {}
     assert shares(since=11.0) == {}  # an earlier job of the same name
     snapshot["past_groups"], snapshot["groups"] = snapshot["groups"], []

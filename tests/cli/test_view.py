@@ -1,3 +1,5 @@
+"""The details view of ``frogzmq peek``, rendered from sample snapshots."""
+
 from __future__ import annotations
 
 import io
@@ -12,14 +14,14 @@ from support.peek_samples import full_snapshot
 from frogzmq.cli import view
 
 
-def drawn(snapshot: dict[str, Any], width: int = 200) -> str:
+def rendered(snapshot: dict[str, Any], width: int = 200) -> str:
     out = io.StringIO()
     Console(file=out, width=width).print(view.render(snapshot))
     return out.getvalue()
 
 
-def test_the_view_shows_what_there_is_to_know() -> None:
-    text = drawn(full_snapshot())
+def test_view_shows_every_section_of_the_snapshot() -> None:
+    text = rendered(full_snapshot())
     for part in [
         "peer alpha",
         "pid 4242",
@@ -29,14 +31,14 @@ def test_the_view_shows_what_there_is_to_know() -> None:
         "beta",
         "31ms",
         "3.0 MiB",
-        "400ms ago",  # a machine and its path
+        "400ms ago",  # a connected machine
         "protocol 1",
         "python 3.11.7",
-        "0.2.0 (python 3.13.1)",  # what runs where
+        "0.2.0 (python 3.13.1)",  # software versions
         "2 rank processes: torch 2.13.0 · python 3.11.7 · release 0.1.0",
         "1 rank process: torch 2.14.1 · python 3.12.1 · release 0.1.0",
         "silent for 10 s",
-        "tcp://192.0.2.3:1: refused",  # why another one is down
+        "tcp://192.0.2.3:1: refused",  # why a machine is down
         "members: 3 living",
         "~180ms",
         "dead",
@@ -57,7 +59,7 @@ def test_the_view_shows_what_there_is_to_know() -> None:
         "17",
         "5.0 MiB",
         "bfloat16",
-        "recv from any rank",  # messages that wait
+        "recv from any rank",  # pending messages
         "fallback",
         "chunks sent 17",
         "chunk bytes sent 1.0 MiB",
@@ -67,74 +69,74 @@ def test_the_view_shows_what_there_is_to_know() -> None:
     assert "drops" not in text
 
 
-def test_a_far_contribution_that_came_first_stands_first() -> None:
-    assert "2-3 beta +2.10ms > 0-1 here +31ms" in drawn(full_snapshot())
+def test_contributions_are_listed_in_order_of_arrival() -> None:
+    assert "2-3 beta +2.10ms > 0-1 here +31ms" in rendered(full_snapshot())
 
 
-def test_who_was_waited_for_is_shown_while_a_group_runs_and_after_it() -> None:
+def test_stragglers_are_shown_for_running_and_finished_groups() -> None:
     snapshot = full_snapshot()
     waited = "1 here 14.2s (71 %) > 2-3 beta 3.6s (18 %, with its uplink)\n"
-    assert f"waited for: {waited}" in drawn(snapshot).replace(" \n", "\n")
-    over = {"groups": [], "past_groups": snapshot["groups"]}
-    assert f"over: group default of job run-7, waited for {waited}" in drawn(snapshot | over)
+    assert f"waited for: {waited}" in rendered(snapshot).replace(" \n", "\n")
+    finished = {"groups": [], "past_groups": snapshot["groups"]}
+    assert f"over: group default of job run-7, waited for {waited}" in rendered(snapshot | finished)
     snapshot["groups"][0]["waits"]["for"] = []
-    assert "waited for" not in drawn(snapshot)
+    assert "waited for" not in rendered(snapshot)
 
 
-def test_who_takes_part_in_a_job_is_shown() -> None:
-    parties = [{"pid": 7, "ranks": 2, "state": "running"}, {"pid": 8, "ranks": 1, "state": "waiting"}]
-    rows = [{"job": "digits", "machine": name, "parties": parties} for name in ("alpha", "beta")]
-    text = drawn(full_snapshot() | {"jobs": rows})
+def test_job_participants_are_shown() -> None:
+    participants = [{"pid": 7, "ranks": 2, "state": "running"}, {"pid": 8, "ranks": 1, "state": "waiting"}]
+    rows = [{"job": "digits", "machine": name, "parties": participants} for name in ("alpha", "beta")]
+    text = rendered(full_snapshot() | {"jobs": rows})
     assert "job digits: alpha running (2 ranks), alpha waiting, beta running (2 ranks), beta waiting" in text
 
 
-def test_a_peer_without_anything_says_so() -> None:
-    text = drawn({"me": {"name": "lonely"}, "peers": [], "groups": [], "counters": {"drops": 0}})
+def test_empty_sections_show_a_notice() -> None:
+    text = rendered({"me": {"name": "lonely"}, "peers": [], "groups": [], "counters": {"drops": 0}})
     for part in ["peer lonely", "no other peer known", "no job on this machine", "counters: all zero"]:
         assert part in text
 
 
-def test_long_lists_are_cut_and_counted() -> None:
+def test_long_lists_are_truncated_with_a_count() -> None:
     snapshot = full_snapshot()
     group = snapshot["groups"][0]
     snapshot["peers"] = [snapshot["peers"][0]] * (view.MAX_PEERS + 5)
     group["ops"] = [group["ops"][0]] * 30
     group["ops_in_flight"] = 64
     snapshot["groups"] = [group] * (view.MAX_GROUPS + 2)
-    text = drawn(snapshot)
+    text = rendered(snapshot)
     assert "and 5 more" in text
     assert f"and {64 - view.MAX_OPS} more in flight" in text
     assert "and 2 more groups" in text
 
 
-def test_names_are_shown_as_they_are_not_as_markup() -> None:
+def test_names_are_not_interpreted_as_markup() -> None:
     snapshot = full_snapshot()
     snapshot["peers"][0]["name"] = "[red]x[/red]"
     snapshot["groups"][0]["job"] = "[/bold]"
-    text = drawn(snapshot)
+    text = rendered(snapshot)
     assert "[red]x[/red]" in text
     assert "[/bold]" in text
 
 
-def _removals(value: Any, path: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
+def _key_paths(value: Any, path: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
     items = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
-    return [found for key, child in items for found in ((*path, key), *_removals(child, (*path, key)))]
+    return [found for key, child in items for found in ((*path, key), *_key_paths(child, (*path, key)))]
 
 
-@pytest.mark.parametrize("path", _removals(full_snapshot()), ids=lambda path: ".".join(map(str, path)))
+@pytest.mark.parametrize("path", _key_paths(full_snapshot()), ids=lambda path: ".".join(map(str, path)))
 def test_any_key_may_be_missing(path: tuple[Any, ...]) -> None:
     snapshot = full_snapshot()
-    holder: Any = snapshot
+    container: Any = snapshot
     for key in path[:-1]:
-        holder = holder[key]
-    del holder[path[-1]]
-    assert "counters" in drawn(snapshot)
+        container = container[key]
+    del container[path[-1]]
+    assert "counters" in rendered(snapshot)
 
 
 @settings(max_examples=30, deadline=None)
 @given(st.integers(0, 400))
-def test_every_width_can_be_drawn_on(width: int) -> None:
-    assert drawn(full_snapshot(), max(width, 1))
+def test_view_renders_at_any_width(width: int) -> None:
+    assert rendered(full_snapshot(), max(width, 1))
 
 
 @pytest.mark.parametrize(
@@ -152,16 +154,16 @@ def test_sizes(value: int | None, text: str) -> None:
     assert view.format_bytes(value) == text
 
 
-def test_the_peers_own_bugs_and_the_reason_of_a_way_are_shown_where_they_are_told() -> None:
+def test_internal_errors_and_route_reasons_are_shown_if_present() -> None:
     snapshot = full_snapshot()
-    assert "internal" not in drawn(snapshot)
+    assert "internal" not in rendered(snapshot)
     snapshot["counters"]["internal_errors"] = 2
     snapshot["peers"][0] |= {"way": "direct", "why": "it carries more"}
-    assert "internal errors 2" in drawn(snapshot)
-    assert "tcp://192.0.2.2:29650 (it carries more)" in drawn(snapshot)
+    assert "internal errors 2" in rendered(snapshot)
+    assert "tcp://192.0.2.2:29650 (it carries more)" in rendered(snapshot)
 
 
-def test_a_rank_with_two_connections_is_one_process_and_a_launcher_is_none() -> None:
-    software = {"rank": True, "torch": "2.13.0", "python": "3.11.7", "version": "0.2.0", "groups": 0}
-    rows = [{**software, "pid": pid} for pid in (1, 1, 2, 2)] + [{**software, "pid": 3, "torch": ""}]
+def test_rank_count_ignores_duplicate_connections_and_launchers() -> None:
+    versions = {"rank": True, "torch": "2.13.0", "python": "3.11.7", "version": "0.2.0", "groups": 0}
+    rows = [{**versions, "pid": pid} for pid in (1, 1, 2, 2)] + [{**versions, "pid": 3, "torch": ""}]
     assert view.rank_lines(rows) == ["2 rank processes: torch 2.13.0 · python 3.11.7 · release 0.2.0"]

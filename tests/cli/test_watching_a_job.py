@@ -1,6 +1,6 @@
-"""A job on four emulated machines, seen on terminals, by Prometheus and in a browser.
+"""Monitors a job on four emulated machines from terminals, Prometheus and a browser.
 
-With ``--rewrite`` the pictures in docs/ are taken anew.
+With ``--rewrite``, the tests also retake the screenshots in docs/pictures/.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ import pytest
 from playwright.sync_api import Page, expect, sync_playwright
 from support.commands import frogzmq
 from support.labs import lab_name
-from support.screens import Terminal, serving
+from support.screens import Terminal, web_dashboard
 from support.torchrun import free_port
 
 from frogzmq.memory.arena import SHARED_MEMORY, arena_directory, remove_stale_arena
@@ -43,7 +43,7 @@ fetch = build_opener(ProxyHandler({})).open
 
 class Job(NamedTuple):
     lab: Lab
-    folders: list[Path]
+    runtime_dirs: list[Path]
     ranks: list[subprocess.Popen[bytes]]
 
     @contextmanager
@@ -63,58 +63,60 @@ def job() -> Iterator[Job]:
         base = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         job = Job(stack.enter_context(Lab(load_layout("homes"), lab_name())), [], [])
 
-        def start(host: int, *words: Any) -> subprocess.Popen[bytes]:
+        def start(host: int, *arguments: Any) -> subprocess.Popen[bytes]:
             env = common_environment(job.lab) | {"RANK": str(host), "WORLD_SIZE": "4"}
-            env |= {"FROGZMQ_RUNTIME_DIR": str(job.folders[host]), "TORCHELASTIC_RUN_ID": "stats.py"}
+            env |= {"FROGZMQ_RUNTIME_DIR": str(job.runtime_dirs[host]), "TORCHELASTIC_RUN_ID": "stats.py"}
             process = stack.enter_context(
-                subprocess.Popen(job.lab.command(host, [sys.executable, *words]), env=env)
+                subprocess.Popen(job.lab.command(host, [sys.executable, *arguments]), env=env)
             )
             stack.callback(process.kill)
             return process
 
         for host in range(4):
-            job.folders.append(base / str(host))
-            stack.callback(remove_stale_arena, arena_directory(job.folders[host], Path(SHARED_MEMORY)), 1.0)
+            job.runtime_dirs.append(base / str(host))
+            stack.callback(
+                remove_stale_arena, arena_directory(job.runtime_dirs[host], Path(SHARED_MEMORY)), 1.0
+            )
             start(host, "-m", "frogzmq", "peer")
             job.ranks.append(start(host, ROOT / "examples" / "stats.py", "--steps", "100000"))
-        while not (job.folders[0] / "pub.sock").exists():
+        while not (job.runtime_dirs[0] / "pub.sock").exists():
             time.sleep(0.1)
-        with closing(Terminal(job.folders[0])) as terminal:
-            terminal.shows(r"step \d\d", 150)
+        with closing(Terminal(job.runtime_dirs[0])) as terminal:
+            terminal.wait_for(r"step \d\d", 150)
         yield job
 
 
 @contextmanager
-def browsing() -> Iterator[Page]:
+def browser_page() -> Iterator[Page]:
     chromium = shutil.which("chromium") or shutil.which("google-chrome") or pytest.skip("needs chromium")
     with sync_playwright() as playwright:
-        only_here = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
-        browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu", only_here])
+        loopback_only = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
+        browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu", loopback_only])
         expect.set_options(timeout=40_000)
         yield browser.new_page(viewport={"width": 1060, "height": 800}, locale="en-GB")
         browser.close()
 
 
-def photograph(terminal: Terminal) -> None:
+def screenshot_terminal(terminal: Terminal) -> None:
     rows = ([terminal.screen.buffer[y][x] for x in range(80)] for y in range(24))
     cells = "\n".join(
         "".join(f'<span style="color:#{c.fg};background:#{c.bg}">{html.escape(c.data)}</span>' for c in row)
         for row in rows
     )
-    with browsing() as page:
+    with browser_page() as page:
         page.set_content(
             f'<pre style="float:left;padding:8px;background:#121212;font-size:15px">{cells}</pre>'
         )
         page.locator("pre").screenshot(path=PICTURES / "terminal.png")
 
 
-def rates_are_off(job: Job, terminal: Terminal) -> float:
-    """The most by which a rate on the screen differs from what the lines count meanwhile."""
-    began = time.monotonic()
+def max_rate_error(job: Job, terminal: Terminal) -> float:
+    """Return the largest relative difference between a rate on the screen and the link emulator's count."""
+    started_at = time.monotonic()
     before = job.lab.emulator.stats()
-    while time.monotonic() < began + 5.5:
+    while time.monotonic() < started_at + 5.5:
         terminal.text()
-    seconds = time.monotonic() - began
+    seconds = time.monotonic() - started_at
     after = job.lab.emulator.stats()
     shown = re.findall(r"^home-\d\*? +up +\S+ +\S+ +([\d.]+) +([\d.]+)", terminal.text(), re.MULTILINE)
     assert len(shown) == 4, terminal.text()
@@ -126,50 +128,58 @@ def rates_are_off(job: Job, terminal: Terminal) -> float:
 
 
 @pytest.mark.parametrize(("host", "size"), [(0, (80, 24)), (1, (160, 60)), (2, (80, 24)), (3, (110, 35))])
-def test_every_machine_shows_all_and_names_a_stopped_rank(
+def test_every_machine_shows_the_whole_job_and_names_a_stopped_rank(
     job: Job, host: int, size: tuple[int, int], rewrite: bool
 ) -> None:
-    with closing(Terminal(job.folders[host], *size)) as terminal:
-        terminal.shows(rf"^job stats.py: step \d+ · [\d.]+ steps/s · 4 machines.*^home-{host + 1}\*")
-        tries = [rates_are_off(job, terminal)]
-        while tries[-1] > 0.1:  # the two count different seconds, and other work may change the pace
-            assert len(tries) < 6, (tries, terminal.text())
-            tries.append(rates_are_off(job, terminal))
+    with closing(Terminal(job.runtime_dirs[host], *size)) as terminal:
+        terminal.wait_for(rf"^job stats.py: step \d+ · [\d.]+ steps/s · 4 machines.*^home-{host + 1}\*")
+        rate_errors = [max_rate_error(job, terminal)]
+        # the two measure different intervals, and machine load can change the rate
+        while rate_errors[-1] > 0.1:
+            assert len(rate_errors) < 6, (rate_errors, terminal.text())
+            rate_errors.append(max_rate_error(job, terminal))
         with job.stopped(2):
-            began = time.monotonic()
-            named = terminal.shows(r"for rank 2 on home-3: process \d+ is stopped.*? in op (\d+) all_reduce")
-            print(f"rates are off by {tries}; named after {time.monotonic() - began:.1f} s")
-            (row,) = json.loads(frogzmq(job.folders[host], "peek", "--once", "--json"))["overview"]["waiting"]
-            assert (row["rank"], row["op"], row["for_s"] > 1) == (2, int(named[1]), True)
+            started_at = time.monotonic()
+            match = terminal.wait_for(
+                r"for rank 2 on home-3: process \d+ is stopped.*? in op (\d+) all_reduce"
+            )
+            print(f"rate errors: {rate_errors}; rank named after {time.monotonic() - started_at:.1f} s")
+            (row,) = json.loads(frogzmq(job.runtime_dirs[host], "peek", "--once", "--json"))["overview"][
+                "waiting"
+            ]
+            assert (row["rank"], row["op"], row["for_s"] > 1) == (2, int(match[1]), True)
     if rewrite and host == 0:
-        photograph(terminal)
+        screenshot_terminal(terminal)
 
 
-def test_plan_knows_the_measured_lines(job: Job) -> None:
-    said = frogzmq(job.folders[3], "plan", "100MB")
-    assert "4 machines; the thinnest line: home-" in said
-    assert "Fits: DiLoCo(" in said
+def test_plan_uses_the_measured_bandwidth(job: Job) -> None:
+    output = frogzmq(job.runtime_dirs[3], "plan", "100MB")
+    assert "4 machines; the thinnest line: home-" in output
+    assert "Fits: DiLoCo(" in output
 
 
-def test_prometheus_takes_the_metrics_and_every_panel_finds_something(job: Job, tmp_path: Path) -> None:
+def test_prometheus_accepts_the_metrics_and_every_panel_has_data(job: Job, tmp_path: Path) -> None:
     if not shutil.which("promtool") or not shutil.which("prometheus"):
         pytest.skip("needs prometheus")
     panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
-    empty = {each["expr"] for panel in panels for each in panel["targets"]}
-    where = f"127.0.0.1:{free_port()}"
+    empty_queries = {target["expr"] for panel in panels for target in panel["targets"]}
+    listen_address = f"127.0.0.1:{free_port()}"
 
-    def finds(query: str) -> bool:
+    def has_data(query: str) -> bool:
         asked = urlencode({"query": query.replace("$__rate_interval", "1m")})
-        with suppress(OSError), fetch(f"http://{where}/api/v1/query?{asked}", timeout=10) as answer:
-            return bool(json.load(answer)["data"]["result"])
+        with (
+            suppress(OSError),
+            fetch(f"http://{listen_address}/api/v1/query?{asked}", timeout=10) as response,
+        ):
+            return bool(json.load(response)["data"]["result"])
         return False
 
     with (
-        serving(job.folders[1]) as address,
-        fetch(f"{address}metrics", timeout=30) as answer,
+        web_dashboard(job.runtime_dirs[1]) as address,
+        fetch(f"{address}metrics", timeout=30) as response,
         ExitStack() as stack,
     ):
-        subprocess.run(["promtool", "check", "metrics"], input=answer.read(), check=True, timeout=60)
+        subprocess.run(["promtool", "check", "metrics"], input=response.read(), check=True, timeout=60)
         config = (MONITORING / "prometheus.yml").read_text()
         (tmp_path / "prometheus.yml").write_text(config.replace("127.0.0.1:29660", address.split("/")[2]))
         server = subprocess.Popen(
@@ -177,25 +187,25 @@ def test_prometheus_takes_the_metrics_and_every_panel_finds_something(job: Job, 
                 "prometheus",
                 "--config.file=prometheus.yml",
                 "--storage.tsdb.path=data",
-                f"--web.listen-address={where}",
+                f"--web.listen-address={listen_address}",
             ],
             cwd=tmp_path,
         )
         stack.callback(stack.enter_context(server).kill)
-        until = time.monotonic() + 90
-        while empty := {query for query in empty if not finds(query)}:
-            assert time.monotonic() < until, empty
+        deadline = time.monotonic() + 90
+        while empty_queries := {query for query in empty_queries if not has_data(query)}:
+            assert time.monotonic() < deadline, empty_queries
             time.sleep(2)
 
 
-def test_a_browser_sees_a_contribution_come_and_a_machine_die(job: Job, rewrite: bool) -> None:
-    """The last one here: the job ends in it."""
-    with serving(job.folders[0]) as address, browsing() as page:
-        asked = []
-        wrong = []
-        page.on("request", lambda request: asked.append(request.url))
-        page.on("pageerror", lambda error: wrong.append(error))  # noqa: PLW0108
-        page.on("console", lambda message: wrong.append(message.text))
+def test_dashboard_shows_a_late_contribution_and_a_machine_failure(job: Job, rewrite: bool) -> None:
+    """This test must be the last in the file, because it kills the job."""
+    with web_dashboard(job.runtime_dirs[0]) as address, browser_page() as page:
+        requested_urls = []
+        page_errors = []
+        page.on("request", lambda request: requested_urls.append(request.url))
+        page.on("pageerror", lambda error: page_errors.append(error))  # noqa: PLW0108
+        page.on("console", lambda message: page_errors.append(message.text))
         page.goto(address)
         names = page.locator("tbody td:first-child")
         expect(names).to_have_text(["home-1", "home-2", "home-3", "home-4"])
@@ -204,11 +214,11 @@ def test_a_browser_sees_a_contribution_come_and_a_machine_die(job: Job, rewrite:
         with job.stopped(1):
             expect(page.locator("#jobs")).to_contain_text("for rank 1 on home-2")
             page.wait_for_timeout(2000)
-            late = page.locator(".op").filter(has_text="misses rank").first.inner_text()
-            assert late.count("home-") < 4
-            job.ranks[0].send_signal(signal.SIGSTOP)  # so that this operation stays among the latest
+            blocked_op = page.locator(".op").filter(has_text="misses rank").first.inner_text()
+            assert blocked_op.count("home-") < 4
+            job.ranks[0].send_signal(signal.SIGSTOP)  # keeps this operation among the latest ones
         expect(
-            page.locator(".op").filter(has_text=late.split("all_reduce")[0]).locator(".bar")
+            page.locator(".op").filter(has_text=blocked_op.split("all_reduce")[0]).locator(".bar")
         ).to_have_count(4)
         job.ranks[0].send_signal(signal.SIGCONT)
         if rewrite:
@@ -230,5 +240,5 @@ def test_a_browser_sees_a_contribution_come_and_a_machine_die(job: Job, rewrite:
         assert page.locator("html").evaluate("root => root.scrollWidth") == 375
         if rewrite:
             page.screenshot(path=PICTURES / "phone.png")
-        assert not wrong
-        assert all(url.startswith(address) for url in asked)
+        assert not page_errors
+        assert all(url.startswith(address) for url in requested_urls)

@@ -1,4 +1,4 @@
-"""The list of known machines on disk."""
+"""The known hosts file."""
 
 from __future__ import annotations
 
@@ -15,57 +15,57 @@ from frogzmq.keys.keys import format_key, peer_id_of, read_key
 from frogzmq.keys.known_hosts import KnownHosts, KnownHostsData
 
 
-def key() -> str:
+def new_key() -> str:
     return zmq.curve_keypair()[0].decode()
 
 
-def test_what_is_written_is_read_and_private(tmp_path: Path) -> None:
-    book = KnownHosts(tmp_path)
-    bob = key()
-    assert book.fingerprint() is None
-    assert book.read().machines == []
-    with book.edit() as contents:
+def test_entries_round_trip_through_a_private_file(tmp_path: Path) -> None:
+    hosts = KnownHosts(tmp_path)
+    bob = new_key()
+    assert hosts.fingerprint() is None
+    assert hosts.read().machines == []
+    with hosts.edit() as contents:
         contents.allow(bob, "bob", ["tcp://10.0.0.2:29650"], "by hand")
-    first = book.fingerprint()
-    assert book.path.stat().st_mode & 0o777 == 0o600
-    with book.edit() as contents:
+    first = hosts.fingerprint()
+    assert hosts.path.stat().st_mode & 0o777 == 0o600
+    with hosts.edit() as contents:
         contents.allow(bob)
-    assert book.fingerprint() == first
-    (row,) = book.read().machines
+    assert hosts.fingerprint() == first
+    (row,) = hosts.read().machines
     assert (row.key, row.peer, row.addresses) == (bob, peer_id_of(bob), ["tcp://10.0.0.2:29650"])
 
 
-def test_a_full_list_drops_a_forgotten_entry_but_no_denial(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_list_evicts_a_forgotten_entry_but_never_a_revoked_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(known_hosts, "MAX_MACHINES", 3)
     contents = KnownHostsData()
-    revoked, forgotten, kept = (contents.allow(key()) for _ in range(3))
+    revoked, forgotten, kept = (contents.allow(new_key()) for _ in range(3))
     revoked.set_revoked(True)
     revoked.set_forgotten(True)
     forgotten.set_forgotten(True)
-    new = contents.allow(key())
+    new = contents.allow(new_key())
     assert contents.machines == [revoked, kept, new]
     with pytest.raises(ConfigError, match="frogzmq forget"):
-        contents.allow(key())
+        contents.allow(new_key())
 
 
-def test_an_edit_that_fails_changes_nothing(tmp_path: Path) -> None:
-    book = KnownHosts(tmp_path)
+def test_failed_edit_changes_nothing(tmp_path: Path) -> None:
+    hosts = KnownHosts(tmp_path)
 
-    def half() -> None:
-        with book.edit() as contents:
-            contents.allow(key())
+    def failing_edit() -> None:
+        with hosts.edit() as contents:
+            contents.allow(new_key())
             read_key("nobody")
 
     with pytest.raises(ConfigError):
-        half()
-    assert book.fingerprint() is None
+        failing_edit()
+    assert hosts.fingerprint() is None
 
 
-def test_edits_at_the_same_time_are_all_kept(tmp_path: Path) -> None:
+def test_concurrent_edits_are_all_kept(tmp_path: Path) -> None:
     def add() -> None:
         for _ in range(5):
             with KnownHosts(tmp_path).edit() as contents:
-                contents.allow(key())
+                contents.allow(new_key())
 
     threads = [threading.Thread(target=add) for _ in range(4)]
     for thread in threads:
@@ -76,33 +76,33 @@ def test_edits_at_the_same_time_are_all_kept(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"machines": [{"key": "short"}]}', '{"machnes": []}'])
-def test_a_damaged_file_is_refused_by_its_name(tmp_path: Path, text: str) -> None:
-    book = KnownHosts(tmp_path)
-    with book.edit() as contents:
-        contents.allow(key())
-    book.path.write_text(text)
+def test_corrupt_file_is_rejected_and_named(tmp_path: Path, text: str) -> None:
+    hosts = KnownHosts(tmp_path)
+    with hosts.edit() as contents:
+        contents.allow(new_key())
+    hosts.path.write_text(text)
     with pytest.raises(ConfigError, match=r"known\.json: not a list of known machines"):
-        book.read()
+        hosts.read()
 
 
-def test_a_file_that_others_can_read_is_refused(tmp_path: Path) -> None:
-    book = KnownHosts(tmp_path)
-    with book.edit() as contents:
-        contents.allow(key())
-    book.path.chmod(0o644)
+def test_file_readable_by_other_users_is_rejected(tmp_path: Path) -> None:
+    hosts = KnownHosts(tmp_path)
+    with hosts.edit() as contents:
+        contents.allow(new_key())
+    hosts.path.chmod(0o644)
     with pytest.raises(ConfigError, match="others can get at this file"):
-        book.read()
+        hosts.read()
 
 
-def test_keys_for_people_are_hex() -> None:
-    one = key()
-    assert len(format_key(one)) == 64
-    assert read_key(format_key(one)) == read_key(one) == one
+def test_keys_are_displayed_and_parsed_as_hex() -> None:
+    public_key = new_key()
+    assert len(format_key(public_key)) == 64
+    assert read_key(format_key(public_key)) == read_key(public_key) == public_key
     with pytest.raises(ConfigError, match="64 hex digits"):
         read_key("abc")
 
 
-def test_the_state_outlives_a_default_runtime_folder_only(tmp_path: Path) -> None:
+def test_state_is_stored_separately_only_for_the_default_runtime_directory(tmp_path: Path) -> None:
     env = {"XDG_RUNTIME_DIR": str(tmp_path), "HOME": str(tmp_path)}
     kept = state_dir(tmp_path / "frogzmq", env)
     assert kept.parent == tmp_path / ".local/state/frogzmq"
@@ -113,7 +113,7 @@ def test_the_state_outlives_a_default_runtime_folder_only(tmp_path: Path) -> Non
     assert state_dir(tmp_path / "frogzmq", state).parent == tmp_path / "frogzmq"
 
 
-def test_an_edit_that_never_ends_holds_no_other_up_for_ever(tmp_path: Path) -> None:
+def test_edit_times_out_if_another_holds_the_lock(tmp_path: Path) -> None:
     second = KnownHosts(tmp_path, lock_timeout_s=0.05)
     with KnownHosts(tmp_path).edit(), pytest.raises(ConfigError, match="another process"), second.edit():
         pass

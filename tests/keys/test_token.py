@@ -1,4 +1,4 @@
-"""Join tokens as text."""
+"""The text encoding of invite tokens."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ENDPOINTS = ["tcp://192.168.1.7:29650", "tcp://[fd00::7]:1", "tcp://attic.exampl
 
 
 @pytest.mark.parametrize("count", [0, 1, 3])
-def test_what_was_written_is_read(count: int) -> None:
+def test_token_round_trips(count: int) -> None:
     token = make_token(KEY, ENDPOINTS[:count])
     text = write_token(token)
     assert read_token(text) == token
@@ -25,31 +25,31 @@ def test_what_was_written_is_read(count: int) -> None:
     assert token.secret.hex() not in repr(token)
 
 
-def test_two_tokens_have_two_secrets() -> None:
+def test_each_token_has_its_own_secret() -> None:
     assert make_token(KEY, []).key_pair() != make_token(KEY, []).key_pair()
 
 
 @settings(max_examples=50, deadline=None)
-@given(cut=st.integers(0, 70), put=st.sampled_from(["", "A", "_", "é", "!"]))
-def test_a_token_with_a_wrong_letter_is_noticed(cut: int, put: str) -> None:
+@given(position=st.integers(0, 70), replacement=st.sampled_from(["", "A", "_", "é", "!"]))
+def test_token_with_a_changed_character_is_rejected(position: int, replacement: str) -> None:
     text = write_token(Token(KEY, bytes(16), ("tcp://10.0.0.1:29650",)))
-    wrong = text[:cut] + put + text[cut + 1 :]
-    if wrong != text:
+    corrupted = text[:position] + replacement + text[position + 1 :]
+    if corrupted != text:
         with pytest.raises(ConfigError, match="not a whole token"):
-            read_token(wrong)
+            read_token(corrupted)
 
 
 @given(st.text(max_size=200))
-def test_any_text_is_a_token_or_an_error_in_words(text: str) -> None:
+def test_arbitrary_text_raises_config_error(text: str) -> None:
     with pytest.raises(ConfigError):
         read_token(text)
 
 
-def test_a_token_is_read_as_people_copy_it() -> None:
+def test_token_tolerates_copy_and_paste_artifacts() -> None:
     token = make_token(KEY, ENDPOINTS[:2])
     text = write_token(token)
     for copied in (f"'{text}'", f"frogzmq join {text}", f"`{text[:40]}\r\n{text[40:]}`\r\n", f"<{text}>."):
         assert read_token(copied) == token
-    for other in ("TOKEN", f"my {text}", text[:-4]):
+    for invalid in ("TOKEN", f"my {text}", text[:-4]):
         with pytest.raises(ConfigError, match="copy it once more from what `frogzmq invite` printed"):
-            read_token(other)
+            read_token(invalid)

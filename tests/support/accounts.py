@@ -27,7 +27,7 @@ Env = Mapping[str, str]
 
 DEADLINE_S = 60.0
 LOOPBACK = 'bind = "127.0.0.1"\nport = 0\nbulk_port = 0\ndiscover = false\n'
-REPORT = """
+REPORT_SCRIPT = """
 import json
 from frogzmq.client import Client
 
@@ -35,7 +35,7 @@ client = Client()
 welcome = client.welcome
 print("REPORT", json.dumps({"pid": welcome.pid, "ephemeral": welcome.ephemeral, **welcome.who.model_dump()}))
 """
-HOLD = """
+HOLD_CONNECTION_SCRIPT = """
 import sys
 from frogzmq.client import Client
 
@@ -46,10 +46,10 @@ client.peek()
 """
 
 
-def eventually(condition: Callable[[], T], what: str) -> T:
+def eventually(condition: Callable[[], T], description: str) -> T:
     deadline = time.monotonic() + DEADLINE_S
     while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting until {what}"
+        assert time.monotonic() < deadline, f"timed out waiting until {description}"
         time.sleep(0.05)
     return result
 
@@ -62,20 +62,20 @@ def is_running(pid: int) -> bool:
 
 
 def accepts(directory: Path) -> bool:
-    """Whether a peer of any release has finished starting in ``directory``."""
+    """Return whether a peer of any release accepts connections in ``directory``."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
         sock.settimeout(DEADLINE_S)
         try:
             sock.connect(os.fspath(directory / "peer.sock"))
             sock.shutdown(socket.SHUT_WR)
-            sock.recv(1)  # its loop closes the connection
+            sock.recv(1)  # returns when the peer's event loop is running and closes the connection
         except OSError:
             return False
     return True
 
 
 class Account:
-    """Use ``account()`` to create one."""
+    """A temporary user account that runs commands. Use ``account()`` to create one."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -83,7 +83,7 @@ class Account:
             (root / name).mkdir(mode=0o700)
         self.config = root / "peer.toml"
         self.config.write_text(LOOPBACK)
-        (root / "report.py").write_text(REPORT)
+        (root / "report.py").write_text(REPORT_SCRIPT)
         inherited = {
             k: v for k, v in os.environ.items() if not k.startswith(("FROGZMQ_", "XDG_", "SYSTEMD_"))
         }
@@ -124,7 +124,7 @@ class Account:
         return output
 
     def job(self, env: Env) -> dict[str, Any]:
-        """Run a rank, and return what it saw of the peer: ``pid``, ``ephemeral`` and its identity."""
+        """Run a rank, and return the ``pid``, ``ephemeral`` flag and identity of the peer that it used."""
         return self.report(self.finish(self.python(env, "report.py")))
 
     @staticmethod
@@ -132,7 +132,7 @@ class Account:
         return dict(json.loads(output.partition("REPORT ")[2].splitlines()[0]))
 
     def start_peer(self, env: Env, directory: Path, *arguments: str) -> subprocess.Popen[str]:
-        """Start a lasting peer, and wait until it listens in ``directory``."""
+        """Start a persistent peer, and wait until it listens in ``directory``."""
         peer = self.python(env, "-m", "frogzmq.daemon", *arguments)
         eventually(lambda: accepts(directory) or peer.poll() is not None, "the peer listens")
         assert peer.poll() is None, peer.communicate()[0]
@@ -140,20 +140,20 @@ class Account:
 
     def start_rank(self, env: Env) -> subprocess.Popen[str]:
         """Start a process that uses the peer until ``finish`` is called, and then queries it once more."""
-        rank = self.python(env, "-c", HOLD)
+        rank = self.python(env, "-c", HOLD_CONNECTION_SCRIPT)
         assert rank.stdout is not None
         assert rank.stdout.readline() == "up\n", rank.communicate()[0]
         return rank
 
     def processes(self) -> list[int]:
-        """The running processes that have this account's home, including peers started in the background."""
-        mark = f"HOME={self.cron['HOME']}".encode()
-        found = []
+        """Return the pids of all processes with this account's ``HOME``, including background peers."""
+        home_entry = f"HOME={self.cron['HOME']}".encode()
+        pids = []
         for entry in filter(str.isdigit, os.listdir("/proc")):
             with suppress(OSError):
-                if mark in Path(f"/proc/{entry}/environ").read_bytes().split(b"\0"):
-                    found.append(int(entry))
-        return found
+                if home_entry in Path(f"/proc/{entry}/environ").read_bytes().split(b"\0"):
+                    pids.append(int(entry))
+        return pids
 
     def close(self) -> None:
         for pid in self.processes():
@@ -167,7 +167,7 @@ class Account:
 
 @contextmanager
 def account() -> Iterator[Account]:
-    root = Path(tempfile.mkdtemp(prefix="frog-"))  # short, for the socket paths
+    root = Path(tempfile.mkdtemp(prefix="frog-"))  # Unix socket paths must be short
     user = Account(root)
     try:
         yield user

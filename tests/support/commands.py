@@ -1,4 +1,4 @@
-"""Runs frogzmq commands for a peer's folder, on this machine or inside a namespace."""
+"""Runs ``frogzmq`` commands against a runtime directory, in this process or inside a network namespace."""
 
 from __future__ import annotations
 
@@ -12,39 +12,41 @@ from support.fleet import ROOT
 
 
 def frogzmq(
-    folder: Path,
+    runtime_dir: Path,
     *arguments: str,
     on: Callable[[Sequence[str]], list[str]] | None = None,
     code: int = 0,
     timeout_s: float = 60.0,
 ) -> str:
-    """What ``frogzmq arguments`` prints (errors too, where it is to end with another ``code``).
+    """Run ``frogzmq`` with ``arguments``, check that it exits with ``code``, and return its output.
 
-    It runs in this process, which saves its start, unless ``on`` says where to run it as one of its own.
+    The output includes stderr if ``code`` is not 0. By default the command runs in this process, which is
+    faster. If ``on`` is given, it runs as a subprocess, and ``on`` wraps its command line, for example to
+    enter a namespace.
     """
-    env = {"FROGZMQ_RUNTIME_DIR": os.fspath(folder), "COLUMNS": "200"}
+    env = {"FROGZMQ_RUNTIME_DIR": os.fspath(runtime_dir), "COLUMNS": "200"}
     if on is None:
         from typer.testing import CliRunner
 
         from frogzmq.cli.main import app
 
         result = CliRunner().invoke(app, list(arguments), env=env, catch_exceptions=False)
-        ended = result.exit_code
+        exit_code = result.exit_code
         out = result.stdout
         err = result.stderr
     else:
         command = [sys.executable, "-m", "frogzmq", *arguments]
-        clean = {name: text for name, text in os.environ.items() if not name.startswith("FROGZMQ_")}
-        done = subprocess.run(
+        inherited_env = {name: value for name, value in os.environ.items() if not name.startswith("FROGZMQ_")}
+        process = subprocess.run(
             on(command),
-            env=clean | env | {"PYTHONPATH": os.fspath(ROOT)},
+            env=inherited_env | env | {"PYTHONPATH": os.fspath(ROOT)},
             capture_output=True,
             text=True,
             timeout=timeout_s,
             check=False,
         )
-        ended = done.returncode
-        out = done.stdout
-        err = done.stderr
-    assert ended == code, f"{arguments} ended with {ended}\n{out}\n{err}"
+        exit_code = process.returncode
+        out = process.stdout
+        err = process.stderr
+    assert exit_code == code, f"{arguments} exited with code {exit_code}\n{out}\n{err}"
     return out + err if code else out

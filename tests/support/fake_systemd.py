@@ -1,4 +1,4 @@
-"""Stand-ins for ``systemctl --user`` and ``loginctl``: ``python fake_systemd.py STATE_DIR PROGRAM ARGS...``.
+"""Fake ``systemctl --user`` and ``loginctl``. Usage: ``python fake_systemd.py STATE_DIR PROGRAM ARGS...``.
 
 ``start`` really runs the unit's command, in the environment of a user manager (``manager.json``) rather than
 the caller's. Files in STATE_DIR: ``calls`` logs every call, ``no-bus`` and ``no-permission`` inject failures,
@@ -19,7 +19,7 @@ from pathlib import Path
 
 
 def directives(text: str, name: str) -> list[str]:
-    """The words of all ``name=`` lines of a unit, without quotes and with ``%%`` resolved."""
+    """Return the words of all ``name=`` lines of a unit, unquoted and with ``%%`` resolved."""
     lines = re.findall(rf"^{name}=(.*)$", text, re.MULTILINE)
     assert not any("%" in line.replace("%%", "") for line in lines), f"unescaped specifier in {lines}"
     return [word for line in lines for word in shlex.split(line.replace("%%", "%"))]
@@ -38,7 +38,7 @@ def stop(state: Path) -> None:
         os.kill(pid, signal.SIGTERM)
     deadline = time.monotonic() + 30
     while main_pid(state):
-        assert time.monotonic() < deadline, "the service does not stop"
+        assert time.monotonic() < deadline, "the service did not stop"
         time.sleep(0.02)
     (state / "pid").unlink(missing_ok=True)
 

@@ -4,9 +4,9 @@ A new interpreter needs 6 s of CPU time to import torch and build an optimizer, 
 During every test, ``subprocess.Popen`` is therefore the ``Popen`` of this module, and so it is in every
 process that it forks. Tests need no special call: ``subprocess.run([sys.executable, "-c", code])`` is forked.
 
-A forked process has the arguments, environment (also in ``/proc``), working directory, file descriptors,
-session, process group, signal dispositions, limits, CPU affinity and namespaces that a started one would
-have. It has fresh random seeds and ends through the interpreter's normal shutdown. It differs in three ways:
+A forked process has the same arguments, environment (also in ``/proc``), working directory, file descriptors,
+session, process group, signal dispositions, limits, CPU affinity and namespaces as a new interpreter. It has
+fresh random seeds and exits through the interpreter's normal shutdown. It differs in three ways:
 
 - Modules are already imported, so start-up time, memory use and import order are not realistic.
 - Its parent is the fork server. Use ``poll`` and ``wait``, not ``os.waitpid``.
@@ -14,7 +14,7 @@ have. It has fresh random seeds and ends through the interpreter's normal shutdo
 
 If one of these matters, mark the test with ``pytest.mark.cold_start``, or set ``COLD`` in the environment of
 a single process. ``pytest --cold-start`` disables forking altogether. A command that cannot be forked
-faithfully gets a new interpreter automatically: see ``_choose`` here and ``refusal`` in ``forkserver``. In
+exactly gets a new interpreter automatically: see ``_choose_server`` and ``forkserver.refusal_reason``. In
 particular, a process that imports torch is forked only if its environment has ``OMP_NUM_THREADS=1``.
 
 How it works: ``Popen`` starts a tiny placeholder process in place of the interpreter, with all the options
@@ -42,9 +42,9 @@ from typing import Any, NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
 COLD = "TEST_COLD_START"
-"""Environment variable: a process that has it is never forked."""
+"""Name of an environment variable. A process that has it set is never forked."""
 SERVERS = {"peer": 3, "torch": 2}
-"""Number of servers, and so of hash seeds, for each set of preloaded modules (``forkserver.PRELOAD``)."""
+"""Number of servers, each with its own hash seed, per set of preloaded modules (``forkserver.PRELOAD``)."""
 REPLY_TIMEOUT_S = 100.0  # the first request to a server waits for its imports
 POLL_INTERVAL_S = 0.02
 
@@ -80,8 +80,8 @@ posix._exit(0)
 """
 
 _StandardPopen = subprocess.Popen
-_directory = Path()  # of the servers' sockets
-_turns = {kind: itertools.count() for kind in SERVERS}
+_directory = Path()  # contains the servers' sockets
+_round_robin = {kind: itertools.count() for kind in SERVERS}
 
 
 class Command(NamedTuple):
@@ -93,10 +93,10 @@ class Command(NamedTuple):
     arguments: list[str]
 
 
-def parse(words: Sequence[str]) -> Command | None:
+def parse(argv: Sequence[str]) -> Command | None:
     """Split an interpreter's arguments. Returns None if they have a flag that a fork cannot reproduce."""
-    flags = list(itertools.takewhile(lambda word: word in ("-P", "-u"), words))
-    match list(words[len(flags) :]):
+    flags = list(itertools.takewhile(lambda word: word in ("-P", "-u"), argv))
+    match list(argv[len(flags) :]):
         case ["-c" | "-m" as mode, target, *arguments]:
             return Command(flags, mode, target, arguments)
         case [script, *arguments] if not script.startswith("-"):
@@ -104,12 +104,12 @@ def parse(words: Sequence[str]) -> Command | None:
     return None
 
 
-def _interpreter_index(words: Sequence[str]) -> int | None:
-    """Position of the interpreter in a command, if all that precedes it are wrappers that execute it."""
-    if sys.executable not in words:
+def _interpreter_index(argv: Sequence[str]) -> int | None:
+    """Return the interpreter's index in a command, or None unless only supported wrappers precede it."""
+    if sys.executable not in argv:
         return None
-    index = words.index(sys.executable)
-    wrappers = list(words[:index])
+    index = argv.index(sys.executable)
+    wrappers = list(argv[:index])
     if wrappers[:3] == ["ip", "netns", "exec"]:
         del wrappers[:4]
     if not wrappers or (wrappers[0] == "unshare" and any(word.endswith('exec "$@"') for word in wrappers)):
@@ -118,7 +118,7 @@ def _interpreter_index(words: Sequence[str]) -> int | None:
 
 
 def _server_kind(command: Command, cwd: Path) -> str | None:
-    """Which kind of server has the modules that a command imports. None if it should not be forked."""
+    """Return the kind of server that has preloaded a command's imports, or None if it must not be forked."""
     if command.mode == "-m":
         if command.target.startswith("torch."):
             return "torch"
@@ -130,54 +130,54 @@ def _server_kind(command: Command, cwd: Path) -> str | None:
     except (OSError, UnicodeError):
         return None
     if any("sys.modules" in text for text in (source, *command.arguments)):
-        return None  # it examines or controls what is imported
+        return None  # the script inspects or modifies the set of imported modules
     if _IMPORTS_TORCH.search(source):
         return "torch"
     return "peer" if "frogzmq" in source or "support." in source else None
 
 
-def _choose(words: Sequence[str], options: Mapping[str, Any]) -> tuple[int, str] | None:
-    """Position of the interpreter in a command and the server to ask, or None for a normal start."""
+def _choose_server(argv: Sequence[str], options: Mapping[str, Any]) -> tuple[int, str] | None:
+    """Return the interpreter's index in a command and the server to use, or None to start it normally."""
     env = os.environ if options.get("env") is None else options["env"]
     # A rank under a launcher watches its parent process, so it must be the launcher's real child.
     if not options.keys() <= _OPTIONS or COLD in env or "TORCHELASTIC_RUN_ID" in env:
         return None
-    index = _interpreter_index(words)
-    if index is None or (command := parse(words[index + 1 :])) is None:
+    index = _interpreter_index(argv)
+    if index is None or (command := parse(argv[index + 1 :])) is None:
         return None
     kind = _server_kind(command, Path(options.get("cwd") or ""))
     if kind is None:
         return None
-    return index, os.fspath(_directory / f"{kind}{next(_turns[kind]) % SERVERS[kind]}")
+    return index, os.fspath(_directory / f"{kind}{next(_round_robin[kind]) % SERVERS[kind]}")
 
 
 class Popen(_StandardPopen):
     """A ``subprocess.Popen`` that forks Python commands from a server and starts all others normally."""
 
-    _server = ""  # the socket of the server that forked the process, if one did
+    _server = ""  # socket path of the server that forked the process; empty if it was started normally
 
     def __init__(self, args: Any, *positional: Any, **options: Any) -> None:
-        listed = isinstance(args, list | tuple) and not positional
-        words = [os.fsdecode(word) for word in args] if listed else []
-        choice = _choose(words, options)
+        is_list = isinstance(args, list | tuple) and not positional
+        argv = [os.fsdecode(word) for word in args] if is_list else []
+        choice = _choose_server(argv, options)
         if choice is None:
             super().__init__(args, *positional, **options)
             return
         index, server = choice
-        passed = tuple(options.pop("pass_fds", ()))
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with ours:
-            with theirs:
-                fds = ",".join(map(str, sorted({0, 1, 2, *passed})))
+        passed_fds = tuple(options.pop("pass_fds", ()))
+        channel, remote_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with channel:
+            with remote_end:
+                fds = ",".join(map(str, sorted({0, 1, 2, *passed_fds})))
                 placeholder = [sys.executable, "-I", "-S", "-c", _PLACEHOLDER, server, str(os.getpid())]
-                words[index:index] = [*placeholder, str(theirs.fileno()), fds]
-                super().__init__(words, pass_fds=(*passed, theirs.fileno()), **options)
+                argv[index:index] = [*placeholder, str(remote_end.fileno()), fds]
+                super().__init__(argv, pass_fds=(*passed_fds, remote_end.fileno()), **options)
             self.args = args
-            reply = _reply(ours)
+            reply = _reply(channel)
             if reply == "refused":
-                ours.send(b"exec")
+                channel.send(b"exec")
             elif reply:  # empty if a wrapper failed; its exit code is then the command's
-                ours.send(b"exit")
+                channel.send(b"exit")
                 super().wait(REPLY_TIMEOUT_S)
                 if not reply.isdigit():
                     raise RuntimeError(f"The fork server could not start {args}:\n{reply}")
@@ -189,12 +189,12 @@ class Popen(_StandardPopen):
         if not self._server:
             return super().poll()
         if self.returncode is None:
-            ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            with ours:
-                with theirs, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            channel, remote_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            with channel:
+                with remote_end, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
                     sock.connect(self._server)
-                    socket.send_fds(sock, [f"poll {self.pid}".encode()], [theirs.fileno()])
-                reply = _reply(ours)
+                    socket.send_fds(sock, [f"poll {self.pid}".encode()], [remote_end.fileno()])
+                reply = _reply(channel)
             if reply != "running":
                 self.returncode = int(reply)
         return self.returncode
@@ -202,10 +202,10 @@ class Popen(_StandardPopen):
     def wait(self, timeout: float | None = None) -> int:
         if not self._server:
             return super().wait(timeout)
-        began = time.monotonic()
+        started_at = time.monotonic()
         delay = 0.001
         while (code := self.poll()) is None:
-            if timeout is not None and time.monotonic() - began >= timeout:
+            if timeout is not None and time.monotonic() - started_at >= timeout:
                 raise subprocess.TimeoutExpired(self.args, timeout)
             time.sleep(delay)
             delay = min(2 * delay, POLL_INTERVAL_S)
@@ -216,17 +216,17 @@ def _reply(sock: socket.socket) -> str:
     poller = select.poll()
     poller.register(sock, select.POLLIN)
     if not poller.poll(REPLY_TIMEOUT_S * 1000):
-        raise RuntimeError(f"The fork server did not answer within {REPLY_TIMEOUT_S:g} s.")
+        raise RuntimeError(f"The fork server did not respond within {REPLY_TIMEOUT_S:g} s.")
     return sock.recv(1 << 16).decode()
 
 
-def enable(directory: Path, first_turn: int | None = None) -> None:
-    """Make ``subprocess`` use the servers in ``directory``, optionally beginning with a given one."""
+def enable(directory: Path, first_server: int | None = None) -> None:
+    """Make ``subprocess`` use the servers in ``directory`` in turn, starting with ``first_server``."""
     global _directory
     _directory = directory
     subprocess.Popen = Popen
-    if first_turn is not None:
-        _turns.update({kind: itertools.count(first_turn) for kind in SERVERS})
+    if first_server is not None:
+        _round_robin.update({kind: itertools.count(first_server) for kind in SERVERS})
 
 
 def disable() -> None:
@@ -236,7 +236,7 @@ def disable() -> None:
 
 @contextmanager
 def servers(*, lazy: bool) -> Iterator[Path]:
-    """Run the fork servers and yield their directory. A ``lazy`` one imports nothing until it is needed."""
+    """Run the fork servers and yield their directory. ``lazy`` delays imports until the first request."""
     directory = Path(tempfile.mkdtemp(prefix="frf-"))
     env = {name: text for name, text in os.environ.items() if not name.startswith(("FROGZMQ_", "PYTHONPATH"))}
     env["OMP_NUM_THREADS"] = "1"  # a process with a thread pool cannot fork safely

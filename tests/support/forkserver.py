@@ -2,11 +2,11 @@
 
 Requests are datagrams. The first file descriptor in each is a socket for the reply.
 
-- ``fork REQUESTER PLACEHOLDER WORDS FDS``: run the last ``WORDS`` arguments of the placeholder process, with
+- ``fork REQUESTER PLACEHOLDER ARGC FDS``: run the last ``ARGC`` arguments of the placeholder process, with
   its attributes and the attached descriptors. The reply is the new pid, ``refused``, or a traceback.
 - ``poll PID``: the reply is ``running`` or the exit code.
 
-The server ends when its standard input is closed.
+The server exits when its standard input is closed.
 """
 
 from __future__ import annotations
@@ -103,11 +103,11 @@ def _shares_namespace(pid: int, kind: str) -> bool:
 
 
 class Placeholder:
-    """The process whose place a forked child takes."""
+    """The attributes of the placeholder process, which a forked child copies before replacing it."""
 
-    def __init__(self, pid: int, words: int) -> None:
+    def __init__(self, pid: int, argc: int) -> None:
         self.pid = pid
-        self.argv = _strings(f"/proc/{pid}/cmdline")[-words:]
+        self.argv = _strings(f"/proc/{pid}/cmdline")[-argc:]
         self.env = _environment(pid)
         self.status = _status(pid)
         self.cwd = os.readlink(f"/proc/{pid}/cwd")
@@ -116,7 +116,7 @@ class Placeholder:
         self.command = command
 
     def module_path(self) -> list[str]:
-        """The entries that the interpreter would put before the standard ones in ``sys.path``."""
+        """Return the entries that the interpreter would put before the standard ones in ``sys.path``."""
         listed = self.env["PYTHONPATH"].split(os.pathsep) if self.env.get("PYTHONPATH") else []
         entries = [os.path.normpath(os.path.join(self.cwd, entry)) for entry in listed]
         if "-P" in self.command.flags:
@@ -126,15 +126,15 @@ class Placeholder:
         return [os.path.dirname(os.path.realpath(os.path.join(self.cwd, self.command.target))), *entries]
 
 
-def refusal(placeholder: Placeholder, kind: str) -> str:
-    """Why a child of this server would not behave like a new interpreter. Empty if it would."""
+def refusal_reason(placeholder: Placeholder, kind: str) -> str:
+    """Return why a child of this server would not behave like a new interpreter, or "" if it would."""
     pid = placeholder.pid
-    ours = _environment(os.getpid())
+    server_env = _environment(os.getpid())
     status = _status(os.getpid())
-    for name in ours.keys() | placeholder.env.keys():
-        fixed = name.startswith(IMPORT_VARIABLES[kind]) and name not in APPLIED_VARIABLES
+    for name in server_env.keys() | placeholder.env.keys():
+        affects_imports = name.startswith(IMPORT_VARIABLES[kind]) and name not in APPLIED_VARIABLES
         # The imports export some variables. A requester that made the same imports passes those on.
-        if fixed and placeholder.env.get(name) not in (ours.get(name), os.environ.get(name)):
+        if affects_imports and placeholder.env.get(name) not in (server_env.get(name), os.environ.get(name)):
             return f"{name} differs"
     if any(placeholder.status[name] != status[name] for name in ("Uid", "Gid", "CapEff")):
         return "its privileges differ"
@@ -145,13 +145,13 @@ def refusal(placeholder: Placeholder, kind: str) -> str:
     if _libc.prctl(_PR_SET_MM, _PR_SET_MM_MAP_SIZE, ctypes.byref(ctypes.c_uint()), 0, 0):
         return "this kernel cannot replace /proc/self/environ"
     for entry in placeholder.module_path():
-        if name := _shadowing(Path(placeholder.cwd, entry)):
+        if name := _shadowing_file(Path(placeholder.cwd, entry)):
             return f"{name} would change what is imported"
     return ""
 
 
-def _shadowing(directory: Path) -> str:
-    """A file in a directory of the module path that an interpreter would have used for the imports."""
+def _shadowing_file(directory: Path) -> str:
+    """Return the name of a file in ``directory`` that would change the preloaded imports, or "" if none."""
     for name in os.listdir(directory) if directory.is_dir() else ():
         stem = name.removesuffix(".py")
         if stem == "sitecustomize" or name.endswith(".dist-info"):
@@ -189,9 +189,9 @@ def main() -> None:
 
 
 def _serve(sock: socket.socket, kind: str) -> Placeholder | None:
-    """Returns None at the server's end, and in each child the placeholder that it has replaced."""
-    requesters: dict[int, int] = {}  # by child
-    codes: dict[int, int] = {}  # of reaped children, in case two threads poll the same one
+    """Handle requests. Returns None when the server exits, and the replaced placeholder in each child."""
+    requesters: dict[int, int] = {}  # child pid -> requester pid
+    codes: dict[int, int] = {}  # exit codes of reaped children, in case two threads poll the same one
     while 0 not in (ready := select.select([0, sock], [], [], REAP_INTERVAL_S)[0]):
         _reap_orphans(requesters)
         if not ready:
@@ -213,18 +213,18 @@ def _serve(sock: socket.socket, kind: str) -> Placeholder | None:
     return None
 
 
-def _accept(pid: int, words: int, kind: str) -> Placeholder | None:
+def _accept(pid: int, argc: int, kind: str) -> Placeholder | None:
     with suppress(OSError):  # the placeholder may have been killed
-        placeholder = Placeholder(pid, words)
-        if not refusal(placeholder, kind):
+        placeholder = Placeholder(pid, argc)
+        if not refusal_reason(placeholder, kind):
             return placeholder
     return None
 
 
 def _poll(child: int, requesters: dict[int, int], codes: dict[int, int]) -> str:
     if child in requesters:
-        ended, status = os.waitpid(child, os.WNOHANG)
-        if not ended:
+        reaped_pid, status = os.waitpid(child, os.WNOHANG)
+        if not reaped_pid:
             return "running"
         del requesters[child]
         codes[child] = os.waitstatus_to_exitcode(status)
@@ -232,7 +232,7 @@ def _poll(child: int, requesters: dict[int, int], codes: dict[int, int]) -> str:
 
 
 def _reap_orphans(requesters: dict[int, int]) -> None:
-    """Do the job of init for children whose requester has ended. All others stay zombies until polled."""
+    """Reap children whose requester has exited, as init would. All others stay zombies until polled."""
     for child, requester in list(requesters.items()):
         if os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT) and not _is_alive(requester):
             os.waitpid(child, 0)
@@ -246,7 +246,10 @@ def _send(channel: int, text: str) -> None:
 
 # -------------------------------------------------------------------------------------------- the child
 def _replace(placeholder: Placeholder, channel: int, fds: dict[int, int]) -> None:
-    """Take on the placeholder's attributes and then report the new pid. ``fds`` maps wanted to received."""
+    """Copy the placeholder's attributes, then report the new pid.
+
+    ``fds`` maps the descriptor numbers that the command expects to the received descriptors.
+    """
     try:
         channel = _install_descriptors(fds, channel)
         _copy_attributes(placeholder)
@@ -266,8 +269,8 @@ def _install_descriptors(fds: dict[int, int], channel: int) -> int:
     for fd in (channel, *fds.values()):
         moved[fd] = fcntl.fcntl(fd, fcntl.F_DUPFD, max(channel, *fds, *fds.values()) + 1)
         os.close(fd)
-    for wanted, fd in fds.items():
-        os.dup2(moved[fd], wanted)
+    for target_fd, fd in fds.items():
+        os.dup2(moved[fd], target_fd)
         os.close(moved[fd])
     return moved[channel]
 
@@ -302,7 +305,7 @@ def _copy_signals(status: dict[str, str]) -> None:
 
 
 def _set_command_line(argv: list[str], env: dict[str, str]) -> None:
-    """Replace what ``/proc/self/cmdline`` and ``environ`` show: tests find leftover processes by them."""
+    """Replace ``/proc/self/cmdline`` and ``environ``, which tests use to find leftover processes."""
     arguments = b"".join(os.fsencode(word) + b"\0" for word in argv)
     both = arguments + b"".join(os.fsencode(f"{name}={text}") + b"\0" for name, text in env.items())
     start = _libc.malloc(len(both))
@@ -336,8 +339,8 @@ def _reset_interpreter(placeholder: Placeholder) -> None:
         direct = unbuffered and fd > 0
         file = open(fd, "wb" if fd else "rb", buffering=0 if direct else -1, closefd=False)  # noqa: SIM115
         getattr(file, "raw", file).name = f"<{name}>"
-        by_line = not unbuffered and (fd == 2 or file.isatty())
-        stream = io.TextIOWrapper(file, old.encoding, old.errors, "\n", by_line, unbuffered)
+        line_buffered = not unbuffered and (fd == 2 or file.isatty())
+        stream = io.TextIOWrapper(file, old.encoding, old.errors, "\n", line_buffered, unbuffered)
         stream.mode = old.mode
         setattr(sys, name, stream)
         setattr(sys, f"__{name}__", stream)

@@ -1,4 +1,4 @@
-"""Looks for what a job has left: processes, shared memory, files, and bytes in a peer's arena."""
+"""Finds what a job has left behind: processes, shared memory, files, and leases in a peer's arena."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any
 
 PERSISTENT = {"start.lock", "peer.lock", "peer.log", "events.jsonl", "events.1.jsonl", "keys"}
-"""Files of a runtime folder that outlive its peer."""
+"""Files in a runtime directory that are meant to remain after its peer exits."""
 
 
-def living(folders: Iterable[Path]) -> list[int]:
-    """Processes whose environment names one of the runtime folders: ranks, launchers, ephemeral peers."""
-    marks = [f"FROGZMQ_RUNTIME_DIR={folder}".encode() for folder in folders]
-    found = []
+def living(runtime_dirs: Iterable[Path]) -> list[int]:
+    """Return the pids of the ranks, launchers and ephemeral peers that use one of the runtime directories."""
+    env_entries = [f"FROGZMQ_RUNTIME_DIR={runtime_dir}".encode() for runtime_dir in runtime_dirs]
+    pids = []
     for entry in os.listdir("/proc"):
         if not entry.isdigit() or int(entry) == os.getpid():
             continue
@@ -25,54 +25,56 @@ def living(folders: Iterable[Path]) -> list[int]:
             state = Path(f"/proc/{entry}/stat").read_text().rpartition(")")[2].split()[0]
         except OSError:
             continue
-        if state != "Z" and any(mark in environ for mark in marks):
-            found.append(int(entry))
-    return found
+        if state != "Z" and any(env_entry in environ for env_entry in env_entries):
+            pids.append(int(entry))
+    return pids
 
 
-def command(pid: int) -> str:
-    """A process's command line, for messages."""
+def command_line(pid: int) -> str:
+    """Return a process's command line, for use in failure messages."""
     try:
         text = Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
     except OSError:
-        return f"{pid} (gone)"
+        return f"{pid} (exited)"
     return f"{pid}: {text[:200]}"
 
 
-def wait_gone(folders: Iterable[Path], seconds: float, *, but: Iterable[int] = ()) -> float:
-    """Wait until no process of the folders lives; returns how long it took."""
-    folders = list(folders)
-    allowed = set(but)
-    begin = time.monotonic()
+def wait_gone(runtime_dirs: Iterable[Path], seconds: float, *, but: Iterable[int] = ()) -> float:
+    """Wait until all processes that use the runtime directories have exited, and return the time it took."""
+    runtime_dirs = list(runtime_dirs)
+    ignored = set(but)
+    started_at = time.monotonic()
     while True:
-        left = [pid for pid in living(folders) if pid not in allowed]
-        waited = time.monotonic() - begin
-        if not left:
+        remaining = [pid for pid in living(runtime_dirs) if pid not in ignored]
+        waited = time.monotonic() - started_at
+        if not remaining:
             return waited
-        assert waited < seconds, f"alive after {seconds} s: {[command(pid) for pid in left]}"
+        assert waited < seconds, (
+            f"still running after {seconds} s: {[command_line(pid) for pid in remaining]}"
+        )
         time.sleep(0.05)
 
 
-def shared_memory(folder: Path) -> Path:
-    """Where the arena of a runtime folder stands."""
-    name = hashlib.sha256(os.fsencode(folder.resolve())).hexdigest()[:12]
+def shared_memory(runtime_dir: Path) -> Path:
+    """Return the directory in /dev/shm that holds the arena of a runtime directory."""
+    name = hashlib.sha256(os.fsencode(runtime_dir.resolve())).hexdigest()[:12]
     return Path("/dev/shm") / f"frogzmq-{os.getuid()}-{name}"
 
 
-def nothing_left(folder: Path) -> None:
-    """Fail where a peer that has ended left anything behind, or has met a bug of its own."""
-    log = folder / "peer.log"
+def nothing_left(runtime_dir: Path) -> None:
+    """Assert that a peer that has exited left no files behind and logged no internal error."""
+    log = runtime_dir / "peer.log"
     text = log.read_text(errors="replace") if log.exists() else ""
     assert "internal error (" not in text, text[-4000:]
-    assert not shared_memory(folder).exists()
-    files = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
-    files |= {path.name for path in folder.iterdir() if path.is_socket()}
+    assert not shared_memory(runtime_dir).exists()
+    files = {str(path.relative_to(runtime_dir)) for path in runtime_dir.rglob("*") if path.is_file()}
+    files |= {path.name for path in runtime_dir.iterdir() if path.is_socket()}
     extra = {name for name in files if name.partition("/")[0] not in PERSISTENT}
-    assert not extra, f"left in {folder}: {sorted(extra)}"
+    assert not extra, f"left behind in {runtime_dir}: {sorted(extra)}"
 
 
 def is_idle(snapshot: dict[str, Any]) -> bool:
-    """Whether a peer holds nothing of any job."""
+    """Return whether a peer has released all resources of all jobs."""
     return (
         not snapshot["groups"]
         and snapshot["open_ops"] == 0

@@ -1,4 +1,4 @@
-"""Snapshots as a peer gives them: a full one, and smaller ones made from it."""
+"""A sample of the snapshot that a peer returns to ``frogzmq peek``."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 
 def full_snapshot() -> dict[str, Any]:
-    """A peer named alpha with one machine up, one down, and a group with two ops in flight."""
+    """Return the snapshot of peer alpha, with one machine up, one down, and two operations in flight."""
     return {
         "protocol": 1,
         "uptime_s": 192.0,

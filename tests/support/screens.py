@@ -1,4 +1,4 @@
-"""A command on a real terminal, and what stands on its screen."""
+"""Runs ``frogzmq peek`` on a pseudo-terminal or as a web server."""
 
 from __future__ import annotations
 
@@ -20,45 +20,46 @@ PEEK = [sys.executable, "-m", "frogzmq", "peek", "--runtime-dir"]
 
 
 class Terminal:
-    """``frogzmq peek`` for a peer's folder."""
+    """``frogzmq peek`` running on a pseudo-terminal, with an emulator that tracks the screen contents."""
 
-    def __init__(self, folder: Path, columns: int = 80, lines: int = 24) -> None:
-        self._fd, theirs = pty.openpty()
-        termios.tcsetwinsize(theirs, (lines, columns))
+    def __init__(self, runtime_dir: Path, columns: int = 80, lines: int = 24) -> None:
+        self._fd, child_fd = pty.openpty()
+        termios.tcsetwinsize(child_fd, (lines, columns))
         env = {
             name: text for name, text in os.environ.items() if name not in ("COLUMNS", "LINES", "NO_COLOR")
         }
         self.process = subprocess.Popen(
-            [*PEEK, folder],
-            stdin=theirs,
-            stdout=theirs,
-            stderr=theirs,
+            [*PEEK, runtime_dir],
+            stdin=child_fd,
+            stdout=child_fd,
+            stderr=child_fd,
             start_new_session=True,
             env=env | {"TERM": "xterm-256color", "COLORTERM": "truecolor"},
         )
-        os.close(theirs)
+        os.close(child_fd)
         self.screen = pyte.Screen(columns, lines)
         self._stream = pyte.ByteStream(self.screen)
 
     def text(self) -> str:
-        with suppress(OSError):  # it has ended
+        with suppress(OSError):  # the process has exited
             while select.select([self._fd], [], [], 0.05)[0]:
                 self._stream.feed(os.read(self._fd, 1 << 16))
         return "\n".join(self.screen.display)
 
-    def shows(self, pattern: str, seconds: float = 40.0) -> re.Match[str]:
-        until = time.monotonic() + seconds
-        while not (found := re.search(pattern, self.text(), re.MULTILINE | re.DOTALL)):
-            assert time.monotonic() < until, f"no {pattern} in\n{self.text()}"
-        return found
+    def wait_for(self, pattern: str, timeout_s: float = 40.0) -> re.Match[str]:
+        """Wait until the screen matches ``pattern``, and return the match."""
+        deadline = time.monotonic() + timeout_s
+        while not (match := re.search(pattern, self.text(), re.MULTILINE | re.DOTALL)):
+            assert time.monotonic() < deadline, f"{pattern} did not appear on the screen:\n{self.text()}"
+        return match
 
     def press(self, keys: str) -> Terminal:
         os.write(self._fd, keys.encode())
         return self
 
-    def code(self) -> int | None:
-        until = time.monotonic() + 30
-        while self.process.poll() is None and time.monotonic() < until:
+    def wait_for_exit(self) -> int | None:
+        deadline = time.monotonic() + 30
+        while self.process.poll() is None and time.monotonic() < deadline:
             self.text()
         return self.process.returncode
 
@@ -69,13 +70,13 @@ class Terminal:
 
 
 @contextmanager
-def serving(folder: Path, *more: str) -> Iterator[str]:
-    """``frogzmq peek --web``: its address."""
+def web_dashboard(runtime_dir: Path, *arguments: str) -> Iterator[str]:
+    """Run ``frogzmq peek --web`` and yield its URL."""
     with subprocess.Popen(
-        [*PEEK, folder, "--web", "--port", "0", *more], stdout=subprocess.PIPE, text=True
-    ) as web:
+        [*PEEK, runtime_dir, "--web", "--port", "0", *arguments], stdout=subprocess.PIPE, text=True
+    ) as server:
         try:
-            assert web.stdout is not None
-            yield web.stdout.readline().split()[0]
+            assert server.stdout is not None
+            yield server.stdout.readline().split()[0]
         finally:
-            web.kill()
+            server.kill()

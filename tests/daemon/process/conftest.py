@@ -1,4 +1,4 @@
-"""Fixtures for tests of the peer process as a user meets it."""
+"""Fixtures for end-to-end tests of the peer process."""
 
 from __future__ import annotations
 

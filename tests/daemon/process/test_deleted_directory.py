@@ -1,4 +1,4 @@
-"""The runtime directory is deleted under a running peer, and the next job works."""
+"""Jobs keep working after the runtime directory of a running peer is deleted."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def suspended(peer: Popen[str]) -> Iterator[None]:
 
 
 def lease(directory: Path) -> list[str]:
-    """Lease shared memory, as a rank with a large tensor does; returns the arena's files and directories."""
+    """Lease shared memory, as a rank with a large tensor does, and return the arena's paths."""
     with Local(directory / "peer.sock") as rank:
         rank.send(local.encode_lease(1, 1 << 20))
         rank.expect(local.LeaseReply)
@@ -48,7 +48,7 @@ def test_the_next_job_uses_the_same_peer(user: Account, busy: bool, logout: bool
         shutil.rmtree(user.root / "run" if logout else user.login_runtime)
     assert user.job(user.cron if logout else user.login)["pid"] == peer.pid
     if logout:
-        assert not (user.root / "run").exists(), "only logind may create it"
+        assert not (user.root / "run").exists(), "only logind may create XDG_RUNTIME_DIR"
         (user.root / "run").mkdir(mode=0o700)
     if rank is not None:
         user.finish(rank)
@@ -75,10 +75,10 @@ def test_an_explicit_directory_keeps_its_key_and_known_hosts(
     assert [host.name for host in KnownHosts(directory).read().machines] == ["other"]
 
 
-def test_a_background_peer_restores_its_log_and_its_event_socket_unasked(user: Account) -> None:
+def test_background_peer_restores_its_log_and_event_socket_automatically(user: Account) -> None:
     user.frogzmq(user.login, "invite")
     user.login_runtime.rename(user.root / "deleted")
-    eventually(lambda: accepts(user.login_runtime), "the socket is back")
+    eventually(lambda: accepts(user.login_runtime), "the socket is restored")
     log = user.login_runtime / "peer.log"
     eventually(lambda: "was deleted" in log.read_text(), "the peer logs to the new file")
     subscriber = Subscriber(user.login_runtime, ["counters"])

@@ -1,4 +1,4 @@
-"""The reason why a peer refused to start, or stopped, reaches the terminal and ``doctor``."""
+"""If a peer fails to start or stops, the reason is shown on the terminal and by ``doctor``."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from frogzmq.config import state_dir
 from frogzmq.errors import PeerUnreachable
 
 
-def test_a_key_duplicated_by_a_cloned_disk(user: Account) -> None:
+def test_key_duplicated_by_a_cloned_disk_is_reported(user: Account) -> None:
     user.start_peer(user.login, user.login_runtime)
     with Local(user.login_runtime / "peer.sock") as connection:
         original = connection.welcome.who
@@ -29,7 +29,7 @@ def test_a_key_duplicated_by_a_cloned_disk(user: Account) -> None:
             assert str(state / "keys" / "peer.key") in output
 
 
-def test_the_open_file_limit(user: Account) -> None:
+def test_low_open_file_limit_is_reported(user: Account) -> None:
     def lower_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (24, 24))
 
@@ -39,11 +39,11 @@ def test_the_open_file_limit(user: Account) -> None:
     assert "The limit of 24 open files is too low" in user.frogzmq(user.login, "doctor", code=1)
 
 
-def test_a_port_in_use_is_reported_until_a_peer_has_run(user: Account) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
+def test_port_conflict_is_reported_until_a_peer_starts_successfully(user: Account) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
         user.config.write_text(LOOPBACK.replace("\nport = 0", f"\nport = {port}"))
-        for _ in range(2):  # the second error does not quote the first one's output
+        for _ in range(2):  # the second error must not include the output of the first attempt
             with pytest.raises(PeerUnreachable) as caught:
                 Client(env=user.login)
             assert str(caught.value).count("cannot listen on") == 1
@@ -55,15 +55,15 @@ def test_a_port_in_use_is_reported_until_a_peer_has_run(user: Account) -> None:
     assert "cannot listen" not in user.frogzmq(user.login, "doctor")
 
 
-def test_doctor_notices_a_killed_peer(user: Account) -> None:
+def test_doctor_reports_a_killed_peer(user: Account) -> None:
     peer = user.start_peer(user.login, user.login_runtime)
     peer.kill()
     peer.wait()
     assert f"(pid {peer.pid}) was killed" in user.frogzmq(user.login, "doctor")
 
 
-def test_a_rank_that_was_computing_learns_why_its_peer_stopped(user: Account) -> None:
-    """Its next call fails while sending, before it has read the peer's last message."""
+def test_busy_rank_gets_the_reason_that_its_peer_stopped(user: Account) -> None:
+    """The rank's next call fails while sending, before it has read the peer's last message."""
     peer = user.start_peer(user.login, user.login_runtime)
     client = Client(env=user.login)
     try:

@@ -1,4 +1,4 @@
-"""An op that finds no room fails its group by name; the peer lives on."""
+"""An operation that does not fit into the arena fails its group with ``StoreFull``, but not the peer."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from support.fleet import Fleet
 from frogzmq.client import Client
 from frogzmq.errors import FrogError
 from frogzmq.types import Descriptor, Mode, OpKind, ReduceOp
-from frogzmq.wire import local as ranks
+from frogzmq.wire import local as local_wire
 from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 
 SIZE = 16 << 20
-CAST = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "uint8", (SIZE,), 0)
+BROADCAST = Descriptor(OpKind.BROADCAST, ReduceOp.NONE, "uint8", (SIZE,), 0)
 
 
-def test_no_room_for_a_result_of_which_chunks_are_here_already(fleet: Fleet) -> None:
+def test_group_fails_if_a_partly_received_result_does_not_fit(fleet: Fleet) -> None:
     peers = [fleet.start(), fleet.start(), fleet.start(config='arena_bytes = "2MiB"')]
     clients = [Client(peer.runtime_dir) for peer in peers]
     members = [
@@ -28,7 +28,7 @@ def test_no_room_for_a_result_of_which_chunks_are_here_already(fleet: Fleet) -> 
     ]
     gid = blake3(str(clients[0].welcome.who.instance).encode()).hexdigest()[:32]
     errors: dict[int, FrogError] = {}
-    begun = threading.Event()
+    posted = threading.Event()
 
     def run(rank: int) -> None:
         join = JoinGroup(
@@ -44,11 +44,11 @@ def test_no_room_for_a_result_of_which_chunks_are_here_already(fleet: Fleet) -> 
         try:
             group = clients[rank].join(join)
             if rank == 2:
-                begun.wait(10)
+                posted.wait(10)
                 peers[2].wait_for(lambda snapshot: snapshot["counters"]["chunks_received"] >= 4)
             src = np.ones(SIZE, np.uint8) if rank == 0 else None
-            op = group.post(CAST, src, [] if rank == 0 else [np.zeros(SIZE, np.uint8)])
-            begun.set()
+            op = group.post(BROADCAST, src, [] if rank == 0 else [np.zeros(SIZE, np.uint8)])
+            posted.set()
             op.wait(20)
             group.post(Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))).wait(20)
         except FrogError as error:
@@ -68,10 +68,10 @@ def test_no_room_for_a_result_of_which_chunks_are_here_already(fleet: Fleet) -> 
     peers[2].wait_for(lambda snapshot: not snapshot["groups"])
 
 
-def test_a_folder_for_the_arena_that_is_missing_is_made(fleet: Fleet, tmp_path: Path) -> None:
-    folder = tmp_path / "new" / "folder"
-    peer = fleet.start(config=f'arena_dir = "{folder}"')
+def test_missing_arena_directory_is_created(fleet: Fleet, tmp_path: Path) -> None:
+    arena_dir = tmp_path / "new" / "directory"
+    peer = fleet.start(config=f'arena_dir = "{arena_dir}"')
     with peer.local() as local:
-        local.send(ranks.encode_lease(1, 1 << 20))
-        local.expect(ranks.LeaseReply)
-        assert list(folder.glob("*/*"))
+        local.send(local_wire.encode_lease(1, 1 << 20))
+        local.expect(local_wire.LeaseReply)
+        assert list(arena_dir.glob("*/*"))

@@ -1,4 +1,4 @@
-"""The disk of the runtime folder is full: whoever needs a peer is told so in a line, and which disk it is."""
+"""If the runtime directory's disk is full, commands that need a peer print one line that names the disk."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ done 2>&1
 
 
 def can_mount() -> bool:
-    """Whether this user may have a small disk of its own."""
+    """Return whether this user can mount a tmpfs in a private mount namespace."""
     command = ["unshare", "--mount", "sh", "-c", "mount -t tmpfs -o size=1m none /mnt"]
     try:
         return subprocess.run(command, capture_output=True, timeout=20, check=False).returncode == 0
@@ -32,29 +32,29 @@ def can_mount() -> bool:
         return False
 
 
-@pytest.mark.skipif(not can_mount(), reason="a small disk needs root (unshare --mount)")
-def test_a_full_disk_is_named_in_a_line(tmp_path: Path) -> None:
-    clean = {name: text for name, text in os.environ.items() if not name.startswith("FROGZMQ_")}
-    done = subprocess.run(
+@pytest.mark.skipif(not can_mount(), reason="mounting a tmpfs needs root (unshare --mount)")
+def test_full_disk_is_named_in_a_one_line_error(tmp_path: Path) -> None:
+    inherited_env = {name: text for name, text in os.environ.items() if not name.startswith("FROGZMQ_")}
+    result = subprocess.run(
         ["unshare", "--mount", "sh", "-c", COMMANDS, sys.executable],
-        env=clean | {"FROGZMQ_RUNTIME_DIR": str(tmp_path), "PYTHONPATH": str(ROOT)},
+        env=inherited_env | {"FROGZMQ_RUNTIME_DIR": str(tmp_path), "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
         timeout=100,
         check=False,
     )
-    peer, invite, daemon, doctor = done.stdout.split("== ")[1:]
-    said = f"the disk {tmp_path} is full (0 of 1 MiB free)"
-    assert (peer.count("\n"), invite.count("\n"), daemon.count("\n")) == (3, 3, 3), done.stdout
-    assert all(said in text for text in (peer, invite, daemon, doctor)), done.stdout
-    assert f"BAD  {said}" in doctor
+    peer, invite, daemon, doctor = result.stdout.split("== ")[1:]
+    expected = f"the disk {tmp_path} is full (0 of 1 MiB free)"
+    assert (peer.count("\n"), invite.count("\n"), daemon.count("\n")) == (3, 3, 3), result.stdout
+    assert all(expected in text for text in (peer, invite, daemon, doctor)), result.stdout
+    assert f"BAD  {expected}" in doctor
     assert [text.split()[-1] for text in (peer, invite, daemon, doctor)] == ["2", "2", "1", "1"]
 
 
-def test_a_missing_folder_for_the_arena_is_made_and_not_passed_over(tmp_path: Path) -> None:
-    chosen = tmp_path / "not" / "yet"
-    arena = _build_arena(PeerConfig(arena_dir=str(chosen)), tmp_path / "run")
+def test_missing_arena_directory_is_created_instead_of_skipped(tmp_path: Path) -> None:
+    arena_dir = tmp_path / "not" / "yet"
+    arena = _build_arena(PeerConfig(arena_dir=str(arena_dir)), tmp_path / "run")
     try:
-        assert len(list(chosen.iterdir())) == 1
+        assert len(list(arena_dir.iterdir())) == 1
     finally:
         arena.close()

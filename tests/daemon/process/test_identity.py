@@ -12,7 +12,7 @@ from frogzmq.keys.keys import load_or_create, peer_id_of
 from frogzmq.keys.known_hosts import KnownHosts
 
 
-def two_keys(user: Account, paired: list[str]) -> dict[str, tuple[Path, str]]:
+def create_two_keys(user: Account, paired: list[str]) -> dict[str, tuple[Path, str]]:
     """Create the state that 0.2.0 left after use from both a login shell and cron."""
     login = state_dir(user.login_runtime, user.login)
     states = {"login": login, "cron": login.with_name(f"{login.name}-tmp")}
@@ -30,7 +30,7 @@ def test_cron_and_a_login_shell_have_the_same_key(user: Account) -> None:
 def test_a_job_finds_the_peer_that_another_session_started(user: Account, first: str) -> None:
     other_tmp = user.root / "tmp" / "job-17"  # as a batch system sets it
     other_tmp.mkdir()
-    starter, directory, second = {
+    first_env, directory, second_env = {
         "login": (user.login, user.login_runtime, user.cron),
         "cron": (user.cron, user.cron_runtime, user.login | {"TMPDIR": str(other_tmp)}),
         "old unit": (
@@ -39,14 +39,14 @@ def test_a_job_finds_the_peer_that_another_session_started(user: Account, first:
             user.cron,
         ),
     }[first]
-    peer = user.start_peer(starter, directory)
-    seen = user.job(second)
-    assert seen["pid"] == peer.pid
-    assert seen["key"] == load_or_create(state_dir(directory, second)).public
-    assert f"already running in {directory} (process {peer.pid})" in user.frogzmq(second, "peer", code=2)
+    peer = user.start_peer(first_env, directory)
+    peer_info = user.job(second_env)
+    assert peer_info["pid"] == peer.pid
+    assert peer_info["key"] == load_or_create(state_dir(directory, second_env)).public
+    assert f"already running in {directory} (process {peer.pid})" in user.frogzmq(second_env, "peer", code=2)
 
 
-def test_sessions_that_start_at_the_same_time_share_one_peer(user: Account) -> None:
+def test_sessions_that_start_concurrently_share_one_peer(user: Account) -> None:
     script = "import sys; exec(open('report.py').read()); sys.stdout.flush(); sys.stdin.read()"
     ranks = [user.python(env, "-c", script) for env in (user.login, user.cron)]
     assert len({user.report(rank.stdout.readline())["pid"] for rank in ranks}) == 1
@@ -56,14 +56,14 @@ def test_sessions_that_start_at_the_same_time_share_one_peer(user: Account) -> N
     ("paired", "expected"),
     [(["cron"], "cron"), (["login"], "login"), (["login", "cron"], "login"), ([], "login")],
 )
-def test_of_two_keys_the_paired_one_is_preferred(user: Account, paired: list[str], expected: str) -> None:
-    keys = two_keys(user, paired)
+def test_paired_key_is_preferred_if_there_are_two(user: Account, paired: list[str], expected: str) -> None:
+    keys = create_two_keys(user, paired)
     assert state_dir(user.login_runtime, user.login) == keys[expected][0]
     assert f"peer {keys[expected][1]};" in user.frogzmq(user.cron, "keygen")
 
 
 def test_doctor_reports_both_keys_and_neither_is_deleted(user: Account) -> None:
-    keys = two_keys(user, ["cron"])
+    keys = create_two_keys(user, ["cron"])
     assert user.job(user.login)["peer"] == keys["cron"][1]
     eventually(lambda: not user.processes(), "the job's peer has exited")
     report = user.frogzmq(user.login, "doctor")
@@ -71,7 +71,7 @@ def test_doctor_reports_both_keys_and_neither_is_deleted(user: Account) -> None:
     assert f"{keys['login'][1]} in {keys['login'][0]} (not paired, unused)" in report
 
 
-def test_an_explicit_runtime_directory_is_another_machine(user: Account) -> None:
+def test_explicit_runtime_directory_acts_as_a_separate_machine(user: Account) -> None:
     peer = user.start_peer(user.login, user.login_runtime)
     other = user.job(user.cron | {"FROGZMQ_RUNTIME_DIR": str(user.root / "second")})
     assert other["pid"] != peer.pid

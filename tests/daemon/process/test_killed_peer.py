@@ -1,4 +1,4 @@
-"""What a killed peer leaves in shared memory goes with its ranks, not with the next start."""
+"""The ranks of a killed peer free its shared memory, so that it does not leak until the next peer starts."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from frogzmq.errors import PeerUnreachable
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 
 
-@pytest.mark.parametrize("calls", [True, False])
-def test_the_ranks_of_a_killed_peer_remove_its_arena(fleet: Fleet, calls: bool) -> None:
-    """Whether they notice at their next call, or when they end."""
+@pytest.mark.parametrize("calls_again", [True, False])
+def test_the_ranks_of_a_killed_peer_remove_its_arena(fleet: Fleet, calls_again: bool) -> None:
+    """They do so when their next call fails or, if they make no further call, when they close."""
     peer = fleet.start()
     fabric = ZmqFabric([0, 0], Mode.AUTO, Order.MACHINE, [peer])
     data = np.ones(1 << 18, np.float32)
@@ -24,7 +24,7 @@ def test_the_ranks_of_a_killed_peer_remove_its_arena(fleet: Fleet, calls: bool) 
     assert list(arena.glob("arena.*"))
     peer.process.kill()
     peer.process.wait()
-    if calls:
+    if calls_again:
         errors = fabric.run([(descriptor, data.tobytes())] * 2)
         assert [type(error) for error in errors] == [PeerUnreachable] * 2
     else:

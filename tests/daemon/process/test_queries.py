@@ -12,7 +12,7 @@ from frogzmq.client import Client
 from frogzmq.wire import local
 
 
-def test_a_group_query_names_the_rank_that_died(fleet: Fleet) -> None:
+def test_group_query_names_the_failed_rank(fleet: Fleet) -> None:
     peer = fleet.start(config=LOOPBACK)
     ranks = [peer.local(torch="2.13") for _ in range(2)]
     with closing(Client(peer.runtime_dir)) as client:
@@ -24,16 +24,16 @@ def test_a_group_query_names_the_rank_that_died(fleet: Fleet) -> None:
             rank.expect(local.LocalJoined)
         assert client.queries.process(os.getpid()).groups == 2
         ranks[1].close()
-        assert eventually(lambda: client.queries.group("ab" * 16).gone, "the rank is gone") == [1]
+        assert eventually(lambda: client.queries.group("ab" * 16).gone, "the rank has left") == [1]
         assert "rank 1" in client.queries.group("ab" * 16).error
 
 
-def test_a_round_query_counts_the_launchers_that_wait(fleet: Fleet) -> None:
+def test_round_query_counts_waiting_launchers(fleet: Fleet) -> None:
     peer = fleet.start(config=LOOPBACK)
     join = local.JobJoin(job="digits", slots=1, place=-1, low=1, high=2, last_call_s=0.0, timeout_s=60.0)
     with closing(Client(peer.runtime_dir)) as launcher, closing(Client(peer.runtime_dir)) as rank:
         round_id = launcher.jobs.join(join).round
         assert rank.queries.round(round_id).waiting == 0
         peer.local().say(join)
-        assert eventually(lambda: rank.queries.round(round_id).waiting, "a launcher waits") == 1
+        assert eventually(lambda: rank.queries.round(round_id).waiting, "a launcher is waiting") == 1
         assert rank.queries.round("00" * 16).waiting == 0

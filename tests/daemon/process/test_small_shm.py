@@ -1,4 +1,4 @@
-"""Containers give /dev/shm 64 MB, or 16: a peer and its ranks work all the same, with one warning."""
+"""A peer and its ranks work, with one warning, if /dev/shm has only 16 or 64 MB, as in containers."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from frogzmq.wire.messages import GroupOptions, JoinGroup, Member
 
 COUNT = 64 << 20  # 256 MiB of float32
 descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (COUNT,))
-room = os.statvfs("/dev/shm")
-print("room", room.f_blocks * room.f_frsize, flush=True)
+shm = os.statvfs("/dev/shm")
+print("capacity", shm.f_blocks * shm.f_frsize, flush=True)
 failures = []
 base = np.resize(np.arange(1000, dtype=np.float32), COUNT)
 
@@ -57,14 +57,14 @@ with Fleet(Path(sys.argv[1])) as fleet:
     print("failures", failures, flush=True)
     print("warnings", peer.text().count("WARNING"), flush=True)
     print("arena", arena, flush=True)
-print("left", os.listdir("/dev/shm"), flush=True)
+print("leftovers", os.listdir("/dev/shm"), flush=True)
 """
 
 
 def can_mount() -> bool:
-    """Whether this user may have a private /dev/shm."""
+    """Return whether this user can mount a private /dev/shm."""
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             ["unshare", "--mount", "sh", "-c", "mount -t tmpfs -o size=1m none /dev/shm"],
             capture_output=True,
             timeout=20,
@@ -72,15 +72,15 @@ def can_mount() -> bool:
         )
     except (OSError, subprocess.TimeoutExpired):
         return False
-    return done.returncode == 0
+    return result.returncode == 0
 
 
 @pytest.mark.skipif(not can_mount(), reason="a private /dev/shm needs root (unshare --mount)")
 @pytest.mark.parametrize("megabytes", [16, pytest.param(64, marks=pytest.mark.slow)])
-def test_two_ranks_reduce_256_mb_where_shared_memory_is_tiny(tmp_path: Path, megabytes: int) -> None:
+def test_two_ranks_reduce_256_mb_with_tiny_shared_memory(tmp_path: Path, megabytes: int) -> None:
     mount = f"mount -t tmpfs -o size={megabytes}m none /dev/shm"
     env = os.environ | {"PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'tests'}"}
-    done = subprocess.run(
+    result = subprocess.run(
         [
             "unshare",
             "--mount",
@@ -101,8 +101,8 @@ def test_two_ranks_reduce_256_mb_where_shared_memory_is_tiny(tmp_path: Path, meg
         timeout=110,
         check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert f"room {megabytes << 20}" in done.stdout
-    assert "failures []" in done.stdout, done.stdout
-    assert "warnings 1\n" in done.stdout, done.stdout
-    assert "left []" in done.stdout, done.stdout
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert f"capacity {megabytes << 20}" in result.stdout
+    assert "failures []" in result.stdout, result.stdout
+    assert "warnings 1\n" in result.stdout, result.stdout
+    assert "leftovers []" in result.stdout, result.stdout

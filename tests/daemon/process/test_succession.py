@@ -1,4 +1,4 @@
-"""Processes that look for their machine's peer while the last one ends: all end up at one that lives."""
+"""Processes that connect while their machine's peer is exiting all end up with a running peer."""
 
 from __future__ import annotations
 
@@ -15,73 +15,75 @@ from support.leftovers import living, nothing_left, wait_gone
 from support.ranks import machine_dirs
 
 from frogzmq.client import Client
-from frogzmq.wire import local as ranks
+from frogzmq.wire import local as local_wire
 from frogzmq.wire.messages import PROTOCOL, Identity
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
-    """A runtime folder whose peers have ended at the end of the test."""
+def runtime_dir() -> Iterator[Path]:
+    """A runtime directory. After the test, its peers must exit and leave nothing behind."""
     (path,) = machine_dirs(1)
     yield path
     wait_gone([path], 20.0, but=[os.getpid()])
     nothing_left(path)
 
 
-def test_who_comes_in_the_moment_in_which_a_peer_ends_gets_one_that_stays(folder: Path) -> None:
-    """On a busy machine a peer wakes up late: its time is over, and somebody has just come."""
-    first = Client(folder)
+def test_client_that_connects_during_idle_exit_gets_a_peer_that_keeps_running(runtime_dir: Path) -> None:
+    """On a busy machine, a peer can wake up to an expired idle timeout and a new connection at once."""
+    first = Client(runtime_dir)
     peer = first.welcome.pid
     first.close()
     time.sleep(0.5)
     os.kill(peer, signal.SIGSTOP)
-    came: list[Client] = []
-    comer = threading.Thread(target=lambda: came.append(Client(folder)))
-    comer.start()  # connects and says hello; nobody answers yet
-    time.sleep(1.0)  # meanwhile the second in which a peer waits for its next rank is over
+    clients: list[Client] = []
+    connector = threading.Thread(target=lambda: clients.append(Client(runtime_dir)))
+    connector.start()  # connects and sends its hello, which the suspended peer does not answer yet
+    time.sleep(1.0)  # lets the peer's 1 s grace period for new ranks expire
     os.kill(peer, signal.SIGCONT)
-    comer.join(30.0)
-    (client,) = came
+    connector.join(30.0)
+    (client,) = clients
     try:
-        until = time.monotonic() + 2.0
-        while time.monotonic() < until:
+        deadline = time.monotonic() + 2.0
+        while time.monotonic() < deadline:
             assert client.peek()["me"]["instance"] == client.welcome.who.instance
             time.sleep(0.1)
-        assert len(living([folder])) == 1
+        assert len(living([runtime_dir])) == 1
     finally:
         client.close()
 
 
-def test_a_peer_that_was_told_to_stop_greets_nobody(fleet: Fleet) -> None:
-    """What was sent in the same moment is read in the same turn: to stop comes first."""
+def test_stopping_peer_completes_no_handshake(fleet: Fleet) -> None:
+    """A stop request takes precedence over a hello that is read in the same event loop iteration."""
     peer = fleet.start()
-    leaving = peer.local()
-    coming = peer.local(hello=False)
+    stopper = peer.local()
+    late_rank = peer.local(hello=False)
     os.kill(peer.pid, signal.SIGSTOP)
-    leaving.say(ranks.Stop())
-    coming.say(
-        ranks.LocalHello(protocol=PROTOCOL, pid=os.getpid(), version="test", torch="2.13", python="3.11")
+    stopper.say(local_wire.Stop())
+    late_rank.say(
+        local_wire.LocalHello(protocol=PROTOCOL, pid=os.getpid(), version="test", torch="2.13", python="3.11")
     )
     os.kill(peer.pid, signal.SIGCONT)
-    assert coming.ends()
+    assert late_rank.ends()
     assert peer.wait() == 0
 
 
-def test_a_rank_that_found_the_last_peer_is_not_waited_for(fleet: Fleet) -> None:
-    """It was given that one's address, and has told the others."""
+def test_group_fails_if_a_rank_was_connected_to_the_previous_peer(fleet: Fleet) -> None:
+    """Such a rank has published the previous peer's identity to the other ranks, so it can never join."""
     peer = fleet.start()
     rank = peer.local(torch="2.13")
-    who = rank.welcome.who
-    former = Identity.model_validate(who.model_dump() | {"instance": "00" + who.instance[2:]})
-    rank.join(0, [who, former])
-    failed = rank.expect(ranks.Failed)
+    identity = rank.welcome.who
+    previous_identity = Identity.model_validate(
+        identity.model_dump() | {"instance": "00" + identity.instance[2:]}
+    )
+    rank.join(0, [identity, previous_identity])
+    failed = rank.expect(local_wire.Failed)
     assert failed.code == "RankLost"
     assert "rank 1" in failed.text
     assert "had found an earlier peer of" in failed.text
 
 
-def test_a_peer_that_is_not_needed_does_not_wait_for_its_turn(fleet: Fleet) -> None:
-    """A rank has started it while another one was about to listen."""
+def test_redundant_ephemeral_peer_exits_without_waiting_for_the_lock(fleet: Fleet) -> None:
+    """This happens if a rank starts a peer just before another peer begins to listen."""
     first = fleet.start()
     second = fleet.start(runtime_dir=first.runtime_dir, ephemeral=True, ready=False)
     assert second.wait(8.0) == 1

@@ -1,4 +1,4 @@
-"""After an upgrade, an idle peer of an older release is replaced. The older peers are the real releases."""
+"""After an upgrade, an idle peer of an older release is replaced. The tests run the real older releases."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ PYTHONPATH="{source}" "{python}" -P -m frogzmq.daemon < /dev/null > /dev/null 2>
 
 @pytest.fixture(scope="module")
 def sources(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, str]]:
-    """For each release, the environment variable that makes Python import it."""
-    found = {}
+    """For each release, the environment variables that make Python import it."""
+    environments = {}
     for version, commit in RELEASES.items():
         archive = subprocess.run(
             ["git", "archive", commit, "frogzmq"], cwd=ROOT, capture_output=True, check=False
@@ -44,12 +44,12 @@ def sources(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, str
         directory = tmp_path_factory.mktemp("release")
         with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
             tar.extractall(directory, filter="data")
-        found[version] = {"PYTHONPATH": str(directory), "PYTHONDONTWRITEBYTECODE": ""}
-    return found
+        environments[version] = {"PYTHONPATH": str(directory), "PYTHONDONTWRITEBYTECODE": ""}
+    return environments
 
 
 @pytest.fixture
-def old(sources: dict[str, dict[str, str]]) -> dict[str, str]:
+def old_release(sources: dict[str, dict[str, str]]) -> dict[str, str]:
     return sources["0.2.0"]
 
 
@@ -65,13 +65,13 @@ def start_relabeled_peer(user: Account, version: str, protocol: int) -> subproce
     return peer
 
 
-def pretend_cgroup(monkeypatch: pytest.MonkeyPatch, cgroup: str) -> None:
+def fake_cgroup(monkeypatch: pytest.MonkeyPatch, cgroup: str) -> None:
     read = process._read
     monkeypatch.setattr(process, "_read", lambda pid, name: cgroup if name == "cgroup" else read(pid, name))
 
 
 @pytest.mark.parametrize("version", RELEASES)
-def test_an_idle_peer_is_replaced_by_a_lasting_one_with_the_same_settings(
+def test_idle_peer_is_replaced_by_a_persistent_one_with_the_same_settings(
     user: Account, sources: dict[str, dict[str, str]], version: str
 ) -> None:
     (user.root / "own.toml").write_text(f'{LOOPBACK}name = "kept"\n')
@@ -84,21 +84,23 @@ def test_an_idle_peer_is_replaced_by_a_lasting_one_with_the_same_settings(
 
 
 def test_a_cron_job_replaces_the_login_shells_peer(
-    user: Account, old: dict[str, str], monkeypatch: pytest.MonkeyPatch
+    user: Account, old_release: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     session = user.root / "run" / str(os.getuid())
     session.mkdir(mode=0o700)
     monkeypatch.setattr(directories, "LOGIN_RUNTIME_ROOT", session.parent)
     monkeypatch.setattr("tempfile.tempdir", user.cron["TMPDIR"])
-    peer = user.start_peer(user.cron | old | {"XDG_RUNTIME_DIR": str(session)}, session / "frogzmq")
+    peer = user.start_peer(user.cron | old_release | {"XDG_RUNTIME_DIR": str(session)}, session / "frogzmq")
     client = Client(env=user.cron)
     client.close()
     assert f"({client.welcome.who.peer}) ready" in user.finish(peer)
 
 
 @pytest.mark.parametrize("command", ["invite", "peer"])
-def test_commands_that_start_a_peer_replace_it_too(user: Account, old: dict[str, str], command: str) -> None:
-    peer = user.start_peer(user.login | old, user.login_runtime)
+def test_commands_that_start_a_peer_replace_it_too(
+    user: Account, old_release: dict[str, str], command: str
+) -> None:
+    peer = user.start_peer(user.login | old_release, user.login_runtime)
     started = user.python(user.login, "-m", "frogzmq", command)
     user.finish(peer)
     eventually(lambda: accepts(user.login_runtime), "the new peer listens")
@@ -108,9 +110,9 @@ def test_commands_that_start_a_peer_replace_it_too(user: Account, old: dict[str,
         user.finish(started)
 
 
-def test_a_busy_peer_is_left_alone_and_can_be_restarted(user: Account, old: dict[str, str]) -> None:
-    peer = user.start_peer(user.login | old, user.login_runtime)
-    rank = user.start_rank(user.login | old)
+def test_busy_peer_is_not_replaced_but_can_be_restarted(user: Account, old_release: dict[str, str]) -> None:
+    peer = user.start_peer(user.login | old_release, user.login_runtime)
+    rank = user.start_rank(user.login | old_release)
     error = user.frogzmq(user.login, "run", "report.py", code=2)
     assert f"a job is using it (pid {rank.pid})" in error
     assert error.strip().endswith("run: frogzmq peer --restart")
@@ -119,13 +121,13 @@ def test_a_busy_peer_is_left_alone_and_can_be_restarted(user: Account, old: dict
 
     output = user.frogzmq(user.login, *error.rpartition("run: frogzmq")[2].split())
     assert not is_running(peer.pid)
-    seen = user.job(user.login)
-    assert f"(pid {seen['pid']})" in output
-    assert not seen["ephemeral"]
+    report = user.job(user.login)
+    assert f"(pid {report['pid']})" in output
+    assert not report["ephemeral"]
 
 
-def test_stop_works_on_an_older_peer(user: Account, old: dict[str, str]) -> None:
-    peer = user.start_peer(user.login | old, user.login_runtime)
+def test_stop_works_on_an_older_peer(user: Account, old_release: dict[str, str]) -> None:
+    peer = user.start_peer(user.login | old_release, user.login_runtime)
     assert f"(pid {peer.pid})" in user.frogzmq(user.login, "peer", "--stop")
     user.finish(peer)
 
@@ -152,14 +154,14 @@ def test_an_older_peer_with_this_protocol_is_used_while_busy_and_replaced_when_i
 
 @pytest.mark.parametrize("unit_is_upgraded", [True, False])
 def test_the_user_service_is_restarted_through_systemd(
-    user: Account, old: dict[str, str], monkeypatch: pytest.MonkeyPatch, unit_is_upgraded: bool
+    user: Account, old_release: dict[str, str], monkeypatch: pytest.MonkeyPatch, unit_is_upgraded: bool
 ) -> None:
     systemctl = user.root / "systemctl"
-    source = ROOT if unit_is_upgraded else old["PYTHONPATH"]
+    source = ROOT if unit_is_upgraded else old_release["PYTHONPATH"]
     systemctl.write_text(SYSTEMCTL.format(python=sys.executable, source=source))
     systemctl.chmod(0o700)
-    user.start_peer(user.login | old, user.login_runtime)
-    pretend_cgroup(monkeypatch, USER_SERVICE)
+    user.start_peer(user.login | old_release, user.login_runtime)
+    fake_cgroup(monkeypatch, USER_SERVICE)
     env = user.cron | {"PATH": f"{user.root}:{os.environ['PATH']}"}
     if unit_is_upgraded:
         Client(user.login_runtime, env).close()
@@ -171,15 +173,15 @@ def test_the_user_service_is_restarted_through_systemd(
 
 
 def test_a_system_service_is_not_replaced_and_the_error_names_systemctl(
-    user: Account, old: dict[str, str], monkeypatch: pytest.MonkeyPatch
+    user: Account, old_release: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    peer = user.start_peer(user.login | old, user.login_runtime)
-    pretend_cgroup(monkeypatch, "0::/system.slice/frogzmq-peer.service\n")
+    peer = user.start_peer(user.login | old_release, user.login_runtime)
+    fake_cgroup(monkeypatch, "0::/system.slice/frogzmq-peer.service\n")
     with pytest.raises(VersionMismatch, match="run: sudo systemctl restart frogzmq-peer.service"):
         Client(env=user.login)
     assert peer.poll() is None
 
 
 def test_a_peer_that_a_cron_job_started_does_not_belong_to_a_service(monkeypatch: pytest.MonkeyPatch) -> None:
-    pretend_cgroup(monkeypatch, "0::/system.slice/cron.service\n")
+    fake_cgroup(monkeypatch, "0::/system.slice/cron.service\n")
     assert process.systemd_unit_of(os.getpid()) is None

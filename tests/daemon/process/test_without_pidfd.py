@@ -1,4 +1,4 @@
-"""conda-forge builds Python without ``os.pidfd_open``."""
+"""frogzmq works without ``os.pidfd_open``, which conda-forge's Python builds lack."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def test_a_job_runs(user: Account) -> None:
     assert "REPORT" in user.frogzmq(without_pidfd(user), "run", "report.py")
 
 
-def test_a_torchrun_worker_still_ends_with_its_launcher(user: Account) -> None:
+def test_torchrun_worker_still_exits_with_its_launcher(user: Account) -> None:
     launcher = user.python(without_pidfd(user) | {"TORCHELASTIC_RUN_ID": "job"}, "-c", LAUNCHER, RANK)
     rank = int(launcher.stdout.readline())
     launcher.kill()
