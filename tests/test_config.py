@@ -118,7 +118,7 @@ def test_unknown_key_error_names_the_file_and_suggests_a_key(toml) -> None:
         ("advertise = ['1.2.3.4:0']", ["advertise.0 = '1.2.3.4:0'", "without a port"]),
         ("lanes = 0", ["lanes = 0", "1"]),
         ("log_level = 'loud'", ["log_level = 'loud'", "'debug'"]),
-        ("port = = 1", ["not a TOML file", "line 1"]),
+        ("port = = 1", ["not a valid TOML file", "line 1"]),
     ],
 )
 def test_invalid_value_error_names_the_key_and_the_allowed_values(toml, text: str, parts: list[str]) -> None:
@@ -130,19 +130,19 @@ def test_invalid_value_error_names_the_key_and_the_allowed_values(toml, text: st
 
 
 def test_a_missing_file_is_named(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="nowhere.toml: cannot read the configuration: No such file"):
+    with pytest.raises(ConfigError, match="Cannot read the configuration from .*nowhere.toml: No such file"):
         load_config(tmp_path / "nowhere.toml", {})
 
 
 def test_binary_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "x").write_bytes(b"\xff\xfe\x00")
-    with pytest.raises(ConfigError, match="not a TOML file"):
+    with pytest.raises(ConfigError, match="not a valid TOML file"):
         load_config(tmp_path / "x", {})
 
 
 def test_log_level_variable_overrides_the_file(toml) -> None:
     assert load_config(toml("log_level = 'error'"), {"FROGZMQ_LOG_LEVEL": "debug"}).log_level == "debug"
-    with pytest.raises(ConfigError, match="FROGZMQ_LOG_LEVEL: 'debgu' .*did you mean 'debug'"):
+    with pytest.raises(ConfigError, match="FROGZMQ_LOG_LEVEL: Unknown value 'debgu' .*did you mean 'debug'"):
         load_config(env={"FROGZMQ_LOG_LEVEL": "debgu"})
 
 
@@ -170,11 +170,21 @@ def test_empty_variable_counts_as_unset() -> None:
 @pytest.mark.parametrize(
     ("env", "mode", "order", "text"),
     [
-        ({"FROGZMQ_MODE": "sharp"}, None, None, "FROGZMQ_MODE: 'sharp' .*'shard'.*auto, shard, faithful"),
-        ({"FROGZMQ_ORDER": "rnak"}, None, None, "FROGZMQ_ORDER: 'rnak' .*'rank'.*machine, rank"),
-        ({}, "fast", None, "^mode: 'fast'"),
-        ({}, None, "ring", "^order: 'ring'"),
-        ({}, None, "", "^order: ''"),
+        (
+            {"FROGZMQ_MODE": "sharp"},
+            None,
+            None,
+            "FROGZMQ_MODE: Unknown value 'sharp' .*'shard'.*auto, shard, faithful",
+        ),
+        (
+            {"FROGZMQ_ORDER": "rnak"},
+            None,
+            None,
+            "FROGZMQ_ORDER: Unknown value 'rnak' .*'rank'.*machine, rank",
+        ),
+        ({}, "fast", None, "^mode: Unknown value 'fast'"),
+        ({}, None, "ring", "^order: Unknown value 'ring'"),
+        ({}, None, "", "^order: Unknown value ''"),
     ],
 )
 def test_invalid_option_error_names_its_source(env, mode, order, text: str) -> None:
@@ -213,6 +223,6 @@ def test_receipts_are_off_by_default(name: str) -> None:
 def test_error_for_thousands_of_unknown_keys_is_short(tmp_path: Path) -> None:
     path = tmp_path / "peer.toml"
     path.write_text("".join(f"key{number} = 1\n" for number in range(3000)))
-    with pytest.raises(ConfigError, match="and 2995 more problems$") as error:
+    with pytest.raises(ConfigError, match=r"Further problems not shown: 2995\.$") as error:
         load_config(path, {})
     assert len(str(error.value)) < 3000

@@ -29,7 +29,7 @@ def test_settings_are_read_in_all_common_encodings(tmp_path: Path, encoding: str
 def test_invalid_utf8_is_rejected_with_its_line_number(tmp_path: Path) -> None:
     path = tmp_path / "peer.toml"
     path.write_bytes(b'port = 0\nname = "Gr\xf6\xdfe"\n')
-    with pytest.raises(ConfigError, match=r"peer\.toml: .*line 2 .*save it as UTF-8"):
+    with pytest.raises(ConfigError, match=r"peer\.toml .*line 2 .*Save the file as UTF-8"):
         load_config(path, {})
 
 
@@ -41,7 +41,7 @@ def test_paths_are_expanded_like_in_a_shell(tmp_path: Path) -> None:
     assert files.expand_path("~", {}).is_absolute()
     (tmp_path / "$5").touch()
     assert files.expand_path(tmp_path / "$5", {}) == tmp_path / "$5"
-    with pytest.raises(ConfigError, match="--out: '/x/\\$NOWHERE' has the variable NOWHERE"):
+    with pytest.raises(ConfigError, match="--out: '/x/\\$NOWHERE' uses the variable NOWHERE"):
         files.expand_path("/x/$NOWHERE", env, "--out")
 
 
@@ -60,7 +60,9 @@ def test_toml_file_is_found_by_name_or_path_case_insensitively(tmp_path: Path) -
         (tmp_path / "plain", tmp_path / "plain"),
     ):
         assert files.find_toml(name, [builtin_dir], "layout", {"HOME": str(tmp_path)}) == path
-    with pytest.raises(ConfigError, match="no layout is called 'home'; known: homes; or give a .toml file"):
+    with pytest.raises(
+        ConfigError, match="Unknown layout 'home'. Use the path of a .toml file, or a known name: homes"
+    ):
         files.find_toml("home", [builtin_dir], "layout", {})
 
 
@@ -73,17 +75,21 @@ def test_failed_atomic_write_keeps_the_old_file(tmp_path: Path, monkeypatch: pyt
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(files.os, "fsync", fail_with_enospc)
-    with pytest.raises(ConfigError, match=r"record\.json: cannot write the record: No space .*on the disk /"):
+    with pytest.raises(
+        ConfigError, match=r"Cannot write the record to .*record\.json: No space .*on the disk /"
+    ):
         files.write_atomic(path, "new", "record")
     monkeypatch.setattr(files, "disk_of", lambda _: files.Disk(Path("/home"), 4096, 1 << 30, True))
-    with pytest.raises(ConfigError, match=r"the disk /home is full \(0 of 1024 MiB free\): make room there"):
+    with pytest.raises(
+        ConfigError, match=r"the disk /home is full \(0 of 1024 MiB free\)\. Free up space on it"
+    ):
         files.write_atomic(path, "new", "record")
     assert path.read_text() == "old"
     assert os.listdir(tmp_path) == ["record.json"]
 
 
 def test_full_disk_errors_name_the_path(tmp_path: Path) -> None:
-    raises_store_full = pytest.raises(StoreFull, match=r"^/dev/full: cannot write: No space")
+    raises_store_full = pytest.raises(StoreFull, match=r"^Cannot write to /dev/full: No space")
     with raises_store_full, files.report_full_disk(Path("/dev/full")), open("/dev/full", "w") as file:
         file.write("x")
     with pytest.raises(FileNotFoundError), files.report_full_disk(tmp_path):

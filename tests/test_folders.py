@@ -62,7 +62,7 @@ def test_private_subdirectory_must_not_be_a_symlink_or_accessible_to_others(tmp_
     (tmp_path / directories.PRIVATE_SUBDIR).unlink()
     (tmp_path / directories.PRIVATE_SUBDIR).mkdir()
     (tmp_path / directories.PRIVATE_SUBDIR).chmod(0o755)
-    with pytest.raises(ConfigError, match="can be entered by others .*run: chmod 700 .*/frogzmq-private"):
+    with pytest.raises(ConfigError, match="is accessible to other users .*run: chmod 700 .*/frogzmq-private"):
         runtime_dir({"FROGZMQ_RUNTIME_DIR": str(tmp_path)})
 
 
@@ -147,7 +147,7 @@ def test_symlink_planted_in_the_temporary_directory_is_refused(tmp_path: Path, m
 def test_file_at_the_directory_path_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     for path in (tmp_path / "file", tmp_path / "file" / "below"):
-        with pytest.raises(ConfigError, match="cannot create the directory"):
+        with pytest.raises(ConfigError, match="Cannot create the directory"):
             runtime_dir({"FROGZMQ_RUNTIME_DIR": str(path)})
 
 
@@ -158,6 +158,6 @@ def test_a_path_too_long_for_a_unix_socket_is_refused(tmp_path: Path, extra: int
     if fits:
         assert runtime_dir({"FROGZMQ_RUNTIME_DIR": str(path)}) == path
         return
-    with pytest.raises(ConfigError, match="108 bytes, a unix socket allows 107"):
+    with pytest.raises(ConfigError, match="108 bytes long, but Unix sockets allow only 107"):
         runtime_dir({"FROGZMQ_RUNTIME_DIR": str(path)})
     assert not path.exists()

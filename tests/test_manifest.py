@@ -58,5 +58,5 @@ def test_inner_nodes_cannot_be_confused_with_leaves():
 
 
 def test_error_names_the_digest_with_the_wrong_length():
-    with pytest.raises(WireError, match="digest 1 .* 31 bytes"):
+    with pytest.raises(WireError, match="Digest 1 .* 31 bytes"):
         root_of([Digest(bytes(32)), Digest(bytes(31))])

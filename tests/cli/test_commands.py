@@ -129,20 +129,22 @@ def test_query_returns_the_snapshot(peer: FakePeer, directory: Path) -> None:
 
 
 def test_missing_peer_error_names_the_directory_and_the_fix(directory: Path) -> None:
-    with pytest.raises(PeerUnreachable, match=f"no peer runs for {directory}; start one with `frogzmq peer`"):
+    with pytest.raises(
+        PeerUnreachable, match=rf"No peer is running in {directory}\. Start one with `frogzmq peer`"
+    ):
         query.PeerQuery(directory)
 
 
 def test_stale_socket_is_reported_as_no_peer(directory: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as stale_socket:
         stale_socket.bind(os.fspath(directory / SOCKET_NAME))
-    with pytest.raises(PeerUnreachable, match="no peer runs"):
+    with pytest.raises(PeerUnreachable, match="No peer is running"):
         query.PeerQuery(directory)
 
 
 def test_query_times_out_if_the_peer_does_not_respond(peer: FakePeer, directory: Path) -> None:
     peer.mute = True
-    with pytest.raises(DeadlineExceeded, match="has not answered for 0.2 s"):
+    with pytest.raises(DeadlineExceeded, match="has not responded for 0.2 s"):
         query.PeerQuery(directory, timeout_s=0.2)
 
 
@@ -170,7 +172,7 @@ def test_stop_timeout_suggests_killing_the_peer(peer: FakePeer, directory: Path,
     monkeypatch.setattr(query, "STOP_S", 0.1)
     with query.PeerQuery(directory) as connection:
         peer.mute = True
-        with pytest.raises(DeadlineExceeded, match=f"still runs .* kill -9 {peer.pid}"):
+        with pytest.raises(DeadlineExceeded, match=f"is still running .* kill -9 {peer.pid}"):
             connection.stop()
 
 
@@ -217,17 +219,17 @@ def test_tools_peek_is_the_same_command(peer: FakePeer, directory: Path) -> None
 
 def test_peer_stop(peer: FakePeer, directory: Path, process: subprocess.Popen[bytes]) -> None:
     result = frogzmq_command("peer", "--stop", "--runtime-dir", str(directory))
-    assert (result.returncode, result.stdout) == (0, f"stopped peer alpha (pid {process.pid})\n")
+    assert (result.returncode, result.stdout) == (0, f"Stopped peer alpha (pid {process.pid}).\n")
 
 
 @pytest.mark.parametrize(
     ("args", "env", "parts"),
     [
-        (["peek"], {}, ["no peer runs for "]),
-        (["peer", "--stop"], {}, ["no peer runs for "]),
-        (["peer", "--stop", "--ephemeral"], {}, ["--stop goes with --runtime-dir only"]),
-        (["peer", "--config", "nowhere.toml"], {}, ["nowhere.toml: cannot read"]),
-        (["peer"], {"FROGZMQ_CONFIG": "/nowhere.toml"}, ["/nowhere.toml: cannot read"]),
+        (["peek"], {}, ["No peer is running in "]),
+        (["peer", "--stop"], {}, ["No peer is running in "]),
+        (["peer", "--stop", "--ephemeral"], {}, ["--stop can only be combined with --runtime-dir"]),
+        (["peer", "--config", "nowhere.toml"], {}, ["Cannot read the configuration from nowhere.toml"]),
+        (["peer"], {"FROGZMQ_CONFIG": "/nowhere.toml"}, ["Cannot read the configuration from /nowhere.toml"]),
         (["peer"], {"FROGZMQ_RUNTIME_DIR": "/" + "x" * 200}, ["107", "FROGZMQ_RUNTIME_DIR"]),
         (["peek"], {"FROGZMQ_MOED": "shard"}, ["FROGZMQ_MOED (did you mean FROGZMQ_MODE?)"]),
         (["peek", "--onec"], {}, ["--onec"]),
@@ -254,7 +256,7 @@ def test_commands_work_in_a_deleted_working_directory(tmp_path: Path, monkeypatc
     (tmp_path / "gone").mkdir()
     monkeypatch.chdir(tmp_path / "gone")
     (tmp_path / "gone").rmdir()
-    assert "no machine is known here" in run_in_process(tmp_path, "peers")
+    assert "No other machine is known" in run_in_process(tmp_path, "peers")
 
 
 def test_cli_runs_as_a_module() -> None:

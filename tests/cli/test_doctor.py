@@ -17,25 +17,25 @@ def test_internal_errors_are_reported_with_the_log_path() -> None:
     snapshot["counters"]["internal_errors"] = 2
     (finding,) = doctor._check_internal_errors(snapshot, Path("/run/frogzmq"))
     assert finding.state == "bad"
-    assert "2 bugs" in finding.message
+    assert "2 internal error(s)" in finding.message
     assert "/run/frogzmq/peer.log" in finding.fix
 
 
 def test_route_is_reported_with_its_reason_if_there_is_one() -> None:
     snapshot = full_snapshot()
-    assert next(doctor._check_links(snapshot)).message == "beta is up, 31ms away: tcp://192.0.2.2:29650"
-    snapshot["peers"][0] |= {"way": "direct", "why": "1.3 ms instead of 48 ms by 10.77.1.2"}
+    assert next(doctor._check_links(snapshot)).message == "beta is up (RTT 31ms): tcp://192.0.2.2:29650"
+    snapshot["peers"][0] |= {"way": "direct", "why": "RTT 1.3 ms instead of 48 ms via 10.77.1.2"}
     message = next(doctor._check_links(snapshot)).message
-    assert message.endswith("tcp://192.0.2.2:29650 (1.3 ms instead of 48 ms by 10.77.1.2)")
+    assert message.endswith("tcp://192.0.2.2:29650 (RTT 1.3 ms instead of 48 ms via 10.77.1.2)")
 
 
 @pytest.mark.parametrize(
     ("free", "has_free_inodes", "state", "text"),
     [
-        (64 << 30, True, "ok", "the disk /home has 64.0 GiB free of 256.0 GiB"),
+        (64 << 30, True, "ok", "The disk /home has 64.0 GiB free of 256.0 GiB"),
         (8 << 20, True, "note", "only 8.0 MiB free"),
         (4096, True, "bad", "the disk /home is full (0 of 262144 MiB free)"),
-        (64 << 30, False, "bad", "the disk /home is full (it takes no more files)"),
+        (64 << 30, False, "bad", "the disk /home is full (no free inodes)"),
     ],
 )
 def test_each_disk_is_reported_once_with_a_warning_before_it_is_full(
@@ -56,5 +56,5 @@ def test_doctor_suggests_forgetting_the_old_entry_of_a_reinstalled_machine() -> 
     assert "forget" not in next(doctor._check_links(snapshot, [old | {"name": "gamma"}])).fix
     new["name"] = f"beta-{new['peer'][:4]}"
     assert next(doctor._check_links(snapshot, [old])).fix.endswith(
-        f"is now {new['name']}: frogzmq forget beta"
+        f"is now {new['name']}, run `frogzmq forget beta`."
     )

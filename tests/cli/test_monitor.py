@@ -64,18 +64,19 @@ def test_terminal_responds_to_keys_and_exits_with_its_peer(blocked_job: Any) -> 
         closing(Terminal(peers[0].runtime_dir)) as alpha_screen,
     ):
         beta_screen.wait_for(
-            r"for rank 1 on \[red\]<b>: it has not called it.*in op 2 all_reduce\(SUM\) of float32\[1000\]"
+            r"for rank 1 on \[red\]<b>: operation not called yet"
+            r".*blocking op 2 all_reduce\(SUM\) of float32\[1000\]"
         )
-        beta_screen.press("s").wait_for("machines, by CPU")
-        beta_screen.press("jmm").wait_for(r"links of alpha.*as alpha observed.*misses 1")
-        beta_screen.press("\x1b[F").wait_for(r"alpha \| began: its peer")
-        beta_screen.press("?").wait_for("sort machines by the next column")
-        beta_screen.press("d").wait_for("publishes at")
+        beta_screen.press("s").wait_for(r"Machines \(sorted by CPU")
+        beta_screen.press("jmm").wait_for(r"Links of alpha.*in order of arrival at alpha.*missing rank 1")
+        beta_screen.press("\x1b[F").wait_for(r"alpha \| began: peer process")
+        beta_screen.press("?").wait_for("Sort the machines by the next column")
+        beta_screen.press("d").wait_for("publishing events on")
         assert beta_screen.press("\x03").wait_for_exit() == 0
         alpha_screen.wait_for("for rank 1")
         peers[0].stop()
         assert alpha_screen.wait_for_exit() == 2
-        assert "has gone" in alpha_screen.text().replace("\n", "")
+        assert "has exited" in alpha_screen.text().replace("\n", "")
 
 
 def test_events_report_departures_and_are_readable_without_a_peer(blocked_job: Any) -> None:
@@ -88,7 +89,7 @@ def test_events_report_departures_and_are_readable_without_a_peer(blocked_job: A
             assert [next(entries)["kind"] for _ in range(3)] == ["began", "joined", "began"]
             straggler.kill()
             assert (
-                "from op 2 on: RankLost"
+                "starting at operation 2: RankLost"
                 in next(entry for entry in entries if entry["kind"] == "failed")["text"]
             )
         finally:
@@ -143,7 +144,7 @@ def test_the_widest_row_fits_80_columns(blocked_job: Any) -> None:
     console.print(draw(overview, ViewChoice(), 79))
     text = console.export_text()
     assert text.count("…") == 1
-    assert all(part in text for part in ("-07", "GPU", "24000", "1.23ms", "internal errors: 2"))
+    assert all(part in text for part in ("-07", "GPU", "24000", "1.23ms", "2 internal error(s)"))
 
 
 def test_event_log_is_bounded_and_survives_a_truncated_line(
@@ -228,13 +229,15 @@ def count_steps(rank: int, size: int) -> list[dict[str, float]]:
 @pytest.mark.torch
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1]])
 def test_stats_count_steps_and_waits(pool: Pool, placement: list[int]) -> None:
+    from frogzmq import stats
+
     fast, slow = (
         {key[8:]: rows[-1][key] - rows[0][key] for key in rows[-1]}
         for rows in pool.run(count_steps, placement)
     )
     assert fast["steps"] == slow["steps"] == 15
     assert fast["waited_s"] > slow["waited_s"] + 0.5
-    assert [key for key in fast if f"{key}`" not in frogzmq.stats.__doc__] == []
+    assert [key for key in fast if f"`frogzmq/{key}`" not in stats.__doc__] == []
 
 
 def test_idle_machine_refreshes_its_rtt_when_monitored(tmp_path: Path) -> None:

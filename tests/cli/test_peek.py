@@ -65,5 +65,5 @@ def test_peer_exit_is_detected(tmp_path: Path) -> None:
         with PeerQuery(process.runtime_dir) as peer, closing(LiveSnapshot(peer)) as live:
             live.pause(0.1)
             process.stop()
-            with pytest.raises(PeerUnreachable, match="has gone"):
+            with pytest.raises(PeerUnreachable, match="has exited"):
                 live.pause(0.1)

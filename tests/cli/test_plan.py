@@ -30,7 +30,7 @@ def test_estimates_match_measurements_on_the_homes_layout() -> None:
 def test_recommends_the_viable_method_closest_to_ddp(
     tmp_path: Path, arguments: str, recommended: str
 ) -> None:
-    assert f"Fits: {recommended}" in frogzmq(tmp_path, "plan", *arguments.split())
+    assert f"Recommended: {recommended}" in frogzmq(tmp_path, "plan", *arguments.split())
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def test_recommends_the_viable_method_closest_to_ddp(
         ("1GB", "--machines"),
         ("1GB --step 0", "--step"),
         ("1GB --machines 20,30", "UP:DOWN"),
-        ("1GB --machines 20Mbit", "two lines"),
+        ("1GB --machines 20Mbit", "At least two machines"),
     ],
 )
 def test_error_names_the_invalid_argument(tmp_path: Path, arguments: str, expected: str) -> None:

@@ -131,7 +131,7 @@ def test_failed_rank_stops_the_job_on_all_machines(cluster: TwoMachines) -> None
     assert codes == [1, 7], cluster.read_outputs()
     for text in cluster.read_outputs():
         assert "failed (rank 3 on b exited with code 7)" in text
-        assert "rank 0 on a: killed by SIGTERM (ended by the launcher)" in text
+        assert "rank 0 on a: killed by SIGTERM (stopped by the launcher)" in text
         assert "rank 3 on b: exited with code 7" in text
     cluster.wait_for_cleanup()
 
@@ -142,11 +142,12 @@ def test_interrupt_stops_all_ranks_and_is_reported_as_the_cause(cluster: TwoMach
     launchers[0].send_signal(signal.SIGINT)
     assert [launcher.wait(90) for launcher in launchers] == [130, 1], cluster.read_outputs()
     for text in cluster.read_outputs():
-        assert "SIGINT on a" in text
+        assert "the launcher on a received SIGINT" in text
     cluster.wait_for_cleanup()
     (only_launcher,) = cluster.launch("never", (0,))
     deadline = time.monotonic() + 60
-    while "1 of 2 here: a; not started on b" not in cluster.read_outputs()[0]:
+    waiting = "has 1 of 2 participants: a. The job has not been started on b."
+    while waiting not in cluster.read_outputs()[0]:
         assert time.monotonic() < deadline, cluster.read_outputs()
         time.sleep(0.05)
     only_launcher.send_signal(signal.SIGINT)
@@ -163,9 +164,9 @@ def test_finished_launcher_waits_for_the_others_and_can_interrupt_them(cluster: 
     launchers[0].send_signal(signal.SIGINT)
     assert [launcher.wait(90) for launcher in launchers] == [130, 1], cluster.read_outputs()
     for text in cluster.read_outputs():
-        assert "failed (SIGINT on a)" in text
+        assert "failed (the launcher on a received SIGINT)" in text
         assert "rank 0 on a: done" in text
-        assert "rank 3 on b: killed by SIGTERM (ended by the launcher)" in text
+        assert "rank 3 on b: killed by SIGTERM (stopped by the launcher)" in text
     cluster.wait_for_cleanup()
 
 
@@ -193,7 +194,8 @@ def test_resumed_launcher_does_not_report_its_own_machine_as_gone(
     launcher._outcome_deadline = math.inf
     launcher._poll_failure = lambda: b"beta is gone: silent for 10 s"
     assert launcher._check_remote_failure()
-    assert "the others went on without this machine: silent for 10 s: the job ends" in capfd.readouterr().err
+    expected = "Stopping the job: the other machines lost contact with this one: silent for 10 s"
+    assert expected in capfd.readouterr().err
 
 
 # ---------------------------------------------------------------- scripts that differ between machines

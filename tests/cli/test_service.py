@@ -225,7 +225,7 @@ def test_systemd_accepts_the_unit(login: Login, monkeypatch: pytest.MonkeyPatch,
     [
         ("no systemd", "This machine has no systemd"),
         ("no bus", "No medium found. Log in directly"),
-        ("bad settings", "unknown key 'prot'"),
+        ("bad settings", "Unknown key 'prot'"),
     ],
 )
 def test_nothing_is_installed_if_it_cannot_work(login: Login, fault: str, expected: str) -> None:

@@ -25,7 +25,7 @@ def test_view_shows_every_section_of_the_snapshot() -> None:
     for part in [
         "peer alpha",
         "pid 4242",
-        "up 3m 12s",
+        "uptime 3m 12s",
         "50.0 MiB resident",
         "tcp://192.0.2.1:29650",  # the peer
         "beta",
@@ -35,14 +35,14 @@ def test_view_shows_every_section_of_the_snapshot() -> None:
         "protocol 1",
         "python 3.11.7",
         "0.2.0 (python 3.13.1)",  # software versions
-        "2 rank processes: torch 2.13.0 · python 3.11.7 · release 0.1.0",
-        "1 rank process: torch 2.14.1 · python 3.12.1 · release 0.1.0",
+        "2 rank processes: torch 2.13.0 · python 3.11.7 · frogzmq 0.1.0",
+        "1 rank process: torch 2.14.1 · python 3.12.1 · frogzmq 0.1.0",
         "silent for 10 s",
         "tcp://192.0.2.3:1: refused",  # why a machine is down
-        "members: 3 living",
+        "Cluster members (3 alive)",
         "~180ms",
         "dead",
-        "no answer (says beta)",
+        "no response (reported by beta)",
         "delta",
         "group default of job run-7: 4 ranks",
         "mode auto",
@@ -53,14 +53,14 @@ def test_view_shows_every_section_of_the_snapshot() -> None:
         "all_reduce(SUM) of float32[1000]",
         "3/8",
         "0-1,3",
-        "done 118 barrier",
+        "completed op 118 barrier",
         "64.0 MiB leased, 128.0 MiB used of at most 8.0 GiB in /dev/shm/frogzmq-1",
-        "send to 3",
+        "send to rank 3",
         "17",
         "5.0 MiB",
         "bfloat16",
         "recv from any rank",  # pending messages
-        "fallback",
+        "using a file, because shared memory was too small",
         "chunks sent 17",
         "chunk bytes sent 1.0 MiB",
         "rejected by peer b 2",
@@ -75,10 +75,10 @@ def test_contributions_are_listed_in_order_of_arrival() -> None:
 
 def test_stragglers_are_shown_for_running_and_finished_groups() -> None:
     snapshot = full_snapshot()
-    waited = "1 here 14.2s (71 %) > 2-3 beta 3.6s (18 %, with its uplink)\n"
+    waited = "1 here 14.2s (71 %) > 2-3 beta 3.6s (18 %, including transfer)\n"
     assert f"waited for: {waited}" in rendered(snapshot).replace(" \n", "\n")
     finished = {"groups": [], "past_groups": snapshot["groups"]}
-    assert f"over: group default of job run-7, waited for {waited}" in rendered(snapshot | finished)
+    assert f"Finished group default of job run-7: waited for {waited}" in rendered(snapshot | finished)
     snapshot["groups"][0]["waits"]["for"] = []
     assert "waited for" not in rendered(snapshot)
 
@@ -92,7 +92,12 @@ def test_job_participants_are_shown() -> None:
 
 def test_empty_sections_show_a_notice() -> None:
     text = rendered({"me": {"name": "lonely"}, "peers": [], "groups": [], "counters": {"drops": 0}})
-    for part in ["peer lonely", "no other peer known", "no job on this machine", "counters: all zero"]:
+    for part in [
+        "peer lonely",
+        "No other peer is known",
+        "No job is running on this machine",
+        "Counters: all zero",
+    ]:
         assert part in text
 
 
@@ -130,7 +135,7 @@ def test_any_key_may_be_missing(path: tuple[Any, ...]) -> None:
     for key in path[:-1]:
         container = container[key]
     del container[path[-1]]
-    assert "counters" in rendered(snapshot)
+    assert "Counters" in rendered(snapshot)
 
 
 @settings(max_examples=30, deadline=None)
@@ -158,12 +163,12 @@ def test_internal_errors_and_route_reasons_are_shown_if_present() -> None:
     snapshot = full_snapshot()
     assert "internal" not in rendered(snapshot)
     snapshot["counters"]["internal_errors"] = 2
-    snapshot["peers"][0] |= {"way": "direct", "why": "it carries more"}
+    snapshot["peers"][0] |= {"way": "direct", "why": "90 Mbit/s instead of 20 via 10.77.1.2"}
     assert "internal errors 2" in rendered(snapshot)
-    assert "tcp://192.0.2.2:29650 (it carries more)" in rendered(snapshot)
+    assert "tcp://192.0.2.2:29650 (90 Mbit/s instead of 20 via 10.77.1.2)" in rendered(snapshot)
 
 
 def test_rank_count_ignores_duplicate_connections_and_launchers() -> None:
     versions = {"rank": True, "torch": "2.13.0", "python": "3.11.7", "version": "0.2.0", "groups": 0}
     rows = [{**versions, "pid": pid} for pid in (1, 1, 2, 2)] + [{**versions, "pid": 3, "torch": ""}]
-    assert view.rank_lines(rows) == ["2 rank processes: torch 2.13.0 · python 3.11.7 · release 0.2.0"]
+    assert view.rank_lines(rows) == ["2 rank processes: torch 2.13.0 · python 3.11.7 · frogzmq 0.2.0"]

@@ -141,7 +141,7 @@ def test_every_machine_shows_the_whole_job_and_names_a_stopped_rank(
         with job.stopped(2):
             started_at = time.monotonic()
             match = terminal.wait_for(
-                r"for rank 2 on home-3: process \d+ is stopped.*? in op (\d+) all_reduce"
+                r"for rank 2 on home-3: process \d+ is stopped.*? blocking op (\d+) all_reduce"
             )
             print(f"rate errors: {rate_errors}; rank named after {time.monotonic() - started_at:.1f} s")
             (row,) = json.loads(frogzmq(job.runtime_dirs[host], "peek", "--once", "--json"))["overview"][
@@ -154,8 +154,8 @@ def test_every_machine_shows_the_whole_job_and_names_a_stopped_rank(
 
 def test_plan_uses_the_measured_bandwidth(job: Job) -> None:
     output = frogzmq(job.runtime_dirs[3], "plan", "100MB")
-    assert "4 machines; the thinnest line: home-" in output
-    assert "Fits: DiLoCo(" in output
+    assert "Machines: 4. Slowest link: home-" in output
+    assert "Recommended: DiLoCo(" in output
 
 
 def test_prometheus_accepts_the_metrics_and_every_panel_has_data(job: Job, tmp_path: Path) -> None:
@@ -209,12 +209,12 @@ def test_dashboard_shows_a_late_contribution_and_a_machine_failure(job: Job, rew
         page.goto(address)
         names = page.locator("tbody td:first-child")
         expect(names).to_have_text(["home-1", "home-2", "home-3", "home-4"])
-        page.get_by_label("When each arrived on").select_option(label="home-4")
+        page.get_by_label("Arrival time of each rank's contribution at").select_option(label="home-4")
         page.wait_for_timeout(20_000 * rewrite)
         with job.stopped(1):
             expect(page.locator("#jobs")).to_contain_text("for rank 1 on home-2")
             page.wait_for_timeout(2000)
-            blocked_op = page.locator(".op").filter(has_text="misses rank").first.inner_text()
+            blocked_op = page.locator(".op").filter(has_text="missing rank").first.inner_text()
             assert blocked_op.count("home-") < 4
             job.ranks[0].send_signal(signal.SIGSTOP)  # keeps this operation among the latest ones
         expect(
@@ -225,7 +225,7 @@ def test_dashboard_shows_a_late_contribution_and_a_machine_failure(job: Job, rew
             page.wait_for_timeout(12_000)
             page.screenshot(path=PICTURES / "page.png", full_page=True)
 
-        page.get_by_role("button", name="Light or dark").focus()
+        page.get_by_role("button", name="Toggle theme").focus()
         for key in ("Enter", "Tab", "Tab", "Enter"):
             page.keyboard.press(key)
         expect(page.locator("body")).to_have_css("background-color", "rgb(17, 22, 20)")

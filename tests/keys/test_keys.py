@@ -46,7 +46,9 @@ def test_concurrent_callers_get_the_same_key_pair(tmp_path):
 def test_key_accessible_to_other_users_is_rejected(tmp_path, name, mode):
     load_or_create(tmp_path)
     (tmp_path / "keys" / name).chmod(mode)
-    with pytest.raises(ConfigError, match=rf"others can get at this (file|directory) \(mode {mode:o}\)"):
+    with pytest.raises(
+        ConfigError, match=rf"Other users can access the (file|directory) .* \(mode {mode:o}\)"
+    ):
         load_or_create(tmp_path)
 
 
@@ -57,7 +59,7 @@ def test_corrupt_key_file_is_rejected_but_not_overwritten(tmp_path, content):
     load_or_create(tmp_path)
     path = tmp_path / KEY_FILE
     path.write_text(content, encoding="utf-8")
-    with pytest.raises(ConfigError, match="not a key file"):
+    with pytest.raises(ConfigError, match="not a valid key file"):
         load_or_create(tmp_path)
     assert path.read_text(encoding="utf-8") == content
 
@@ -72,7 +74,7 @@ def test_symlinked_key_file_is_rejected(tmp_path):
 
 def test_unwritable_location_is_reported(tmp_path):
     (tmp_path / "file").write_text("")
-    with pytest.raises(ConfigError, match="cannot make this machine's key"):
+    with pytest.raises(ConfigError, match="Cannot create this machine's key"):
         load_or_create(tmp_path / "file")
 
 

@@ -81,7 +81,7 @@ def test_corrupt_file_is_rejected_and_named(tmp_path: Path, text: str) -> None:
     with hosts.edit() as contents:
         contents.allow(new_key())
     hosts.path.write_text(text)
-    with pytest.raises(ConfigError, match=r"known\.json: not a list of known machines"):
+    with pytest.raises(ConfigError, match=r"known\.json is not a valid list of known machines"):
         hosts.read()
 
 
@@ -90,7 +90,7 @@ def test_file_readable_by_other_users_is_rejected(tmp_path: Path) -> None:
     with hosts.edit() as contents:
         contents.allow(new_key())
     hosts.path.chmod(0o644)
-    with pytest.raises(ConfigError, match="others can get at this file"):
+    with pytest.raises(ConfigError, match="Other users can access the file"):
         hosts.read()
 
 
@@ -115,7 +115,7 @@ def test_state_is_stored_separately_only_for_the_default_runtime_directory(tmp_p
 
 def test_edit_times_out_if_another_holds_the_lock(tmp_path: Path) -> None:
     second = KnownHosts(tmp_path, lock_timeout_s=0.05)
-    with KnownHosts(tmp_path).edit(), pytest.raises(ConfigError, match="another process"), second.edit():
+    with KnownHosts(tmp_path).edit(), pytest.raises(ConfigError, match="Another process"), second.edit():
         pass
     with second.edit() as contents:
         assert contents.machines == []

@@ -35,7 +35,7 @@ def test_token_with_a_changed_character_is_rejected(position: int, replacement: 
     text = write_token(Token(KEY, bytes(16), ("tcp://10.0.0.1:29650",)))
     corrupted = text[:position] + replacement + text[position + 1 :]
     if corrupted != text:
-        with pytest.raises(ConfigError, match="not a whole token"):
+        with pytest.raises(ConfigError, match="not a complete invite token"):
             read_token(corrupted)
 
 
@@ -51,5 +51,5 @@ def test_token_tolerates_copy_and_paste_artifacts() -> None:
     for copied in (f"'{text}'", f"frogzmq join {text}", f"`{text[:40]}\r\n{text[40:]}`\r\n", f"<{text}>."):
         assert read_token(copied) == token
     for invalid in ("TOKEN", f"my {text}", text[:-4]):
-        with pytest.raises(ConfigError, match="copy it once more from what `frogzmq invite` printed"):
+        with pytest.raises(ConfigError, match="Copy it again from the output of `frogzmq invite`"):
             read_token(invalid)

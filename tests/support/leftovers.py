@@ -65,7 +65,7 @@ def nothing_left(runtime_dir: Path) -> None:
     """Assert that a peer that has exited left no files behind and logged no internal error."""
     log = runtime_dir / "peer.log"
     text = log.read_text(errors="replace") if log.exists() else ""
-    assert "internal error (" not in text, text[-4000:]
+    assert "An internal error occurred (" not in text, text[-4000:]
     assert not shared_memory(runtime_dir).exists()
     files = {str(path.relative_to(runtime_dir)) for path in runtime_dir.rglob("*") if path.is_file()}
     files |= {path.name for path in runtime_dir.iterdir() if path.is_socket()}

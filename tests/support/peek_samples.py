@@ -65,7 +65,12 @@ def full_snapshot() -> dict[str, Any]:
                     "reason": "",
                 },
                 {"peer": "d" * 16, "name": "delta", "state": "alive", "rtt_s": None, "estimated_rtt_s": 0.18},
-                {"peer": "c" * 16, "name": "gamma", "state": "dead", "reason": "no answer (says beta)"},
+                {
+                    "peer": "c" * 16,
+                    "name": "gamma",
+                    "state": "dead",
+                    "reason": "no response (reported by beta)",
+                },
             ],
         },
         "groups": [
@@ -109,7 +114,7 @@ def full_snapshot() -> dict[str, Any]:
                     },
                     {
                         "seq": 120,
-                        "what": "not called here yet",
+                        "what": "not called on this machine yet",
                         "mode": "",
                         "age_s": 0.01,
                         "pieces": 0,

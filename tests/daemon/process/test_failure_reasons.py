@@ -46,13 +46,13 @@ def test_port_conflict_is_reported_until_a_peer_starts_successfully(user: Accoun
         for _ in range(2):  # the second error must not include the output of the first attempt
             with pytest.raises(PeerUnreachable) as caught:
                 Client(env=user.login)
-            assert str(caught.value).count("cannot listen on") == 1
-    assert f"cannot listen on 127.0.0.1:{port}" in user.frogzmq(user.cron, "doctor", code=1)
+            assert str(caught.value).count("Cannot listen on") == 1
+    assert f"Cannot listen on 127.0.0.1:{port}" in user.frogzmq(user.cron, "doctor", code=1)
     user.config.write_text(LOOPBACK)
     peer = user.start_peer(user.login, user.login_runtime)
     peer.terminate()
     user.finish(peer)
-    assert "cannot listen" not in user.frogzmq(user.login, "doctor")
+    assert "Cannot listen" not in user.frogzmq(user.login, "doctor")
 
 
 def test_doctor_reports_a_killed_peer(user: Account) -> None:
@@ -69,7 +69,7 @@ def test_busy_rank_gets_the_reason_that_its_peer_stopped(user: Account) -> None:
     try:
         peer.terminate()
         user.finish(peer)
-        with pytest.raises(PeerUnreachable, match="it has stopped: SIGTERM"):
+        with pytest.raises(PeerUnreachable, match="the peer has stopped: SIGTERM"):
             client.peek()
     finally:
         client.close()

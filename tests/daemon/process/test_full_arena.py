@@ -62,7 +62,7 @@ def test_group_fails_if_a_partly_received_result_does_not_fit(fleet: Fleet) -> N
         assert not thread.is_alive(), fleet.logs()
     assert {type(error).__name__ for error in errors.values()} == {"StoreFull"}
     assert sorted(errors) == [0, 1, 2]
-    assert "no room" in str(errors[0])
+    assert "arena has no space" in str(errors[0])
     for client in clients:
         client.close()
     peers[2].wait_for(lambda snapshot: not snapshot["groups"])

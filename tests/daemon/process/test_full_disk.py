@@ -47,7 +47,7 @@ def test_full_disk_is_named_in_a_one_line_error(tmp_path: Path) -> None:
     expected = f"the disk {tmp_path} is full (0 of 1 MiB free)"
     assert (peer.count("\n"), invite.count("\n"), daemon.count("\n")) == (3, 3, 3), result.stdout
     assert all(expected in text for text in (peer, invite, daemon, doctor)), result.stdout
-    assert f"BAD  {expected}" in doctor
+    assert f"BAD  No peer can start: {expected}" in doctor
     assert [text.split()[-1] for text in (peer, invite, daemon, doctor)] == ["2", "2", "1", "1"]
 
 

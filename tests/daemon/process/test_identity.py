@@ -59,7 +59,7 @@ def test_sessions_that_start_concurrently_share_one_peer(user: Account) -> None:
 def test_paired_key_is_preferred_if_there_are_two(user: Account, paired: list[str], expected: str) -> None:
     keys = create_two_keys(user, paired)
     assert state_dir(user.login_runtime, user.login) == keys[expected][0]
-    assert f"peer {keys[expected][1]};" in user.frogzmq(user.cron, "keygen")
+    assert f"This is peer {keys[expected][1]}." in user.frogzmq(user.cron, "keygen")
 
 
 def test_doctor_reports_both_keys_and_neither_is_deleted(user: Account) -> None:

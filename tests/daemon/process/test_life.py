@@ -117,7 +117,7 @@ def test_invalid_setting_is_reported_without_a_traceback(fleet: Fleet) -> None:
 def test_disabling_encryption_logs_a_warning(fleet: Fleet) -> None:
     peer = fleet.start(config='encryption = "off"')
     assert "WARNING" in peer.text()
-    assert "secrecy is off" in peer.text()
+    assert "Encryption is off" in peer.text()
     assert peer.peek()["me"]["key"] == ""
 
 
@@ -132,7 +132,7 @@ def test_ephemeral_peer_exits_after_its_last_rank(fleet: Fleet) -> None:
     second.say(local_wire.LocalBye(clean=True, reason="done"))
     second.close()
     assert peer.wait(5.0) == 0
-    assert "no rank is left" in peer.text()
+    assert "all ranks have disconnected" in peer.text()
 
 
 def test_monitoring_connection_does_not_keep_an_ephemeral_peer_alive(fleet: Fleet) -> None:

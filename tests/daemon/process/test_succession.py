@@ -79,7 +79,7 @@ def test_group_fails_if_a_rank_was_connected_to_the_previous_peer(fleet: Fleet) 
     failed = rank.expect(local_wire.Failed)
     assert failed.code == "RankLost"
     assert "rank 1" in failed.text
-    assert "had found an earlier peer of" in failed.text
+    assert "was connected to an earlier peer on" in failed.text
 
 
 def test_redundant_ephemeral_peer_exits_without_waiting_for_the_lock(fleet: Fleet) -> None:
