@@ -1,4 +1,4 @@
-"""Runtime folders of simulated machines; a started peer ends by itself when its last rank has gone."""
+"""Fixtures for simulated machines. A peer that a rank starts exits by itself after its last rank."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from support.ranks import machine_dirs
 
 @pytest.fixture
 def machines() -> Iterator[Callable[[int], list[Path]]]:
-    """``machines(n)``: private runtime folders, removed afterwards."""
-    made: list[Path] = []
+    """Provide ``machines(n)``, which creates n private runtime directories that are removed afterwards."""
+    created: list[Path] = []
 
     def make(count: int) -> list[Path]:
-        made.extend(machine_dirs(count))
-        return made[-count:]
+        created.extend(machine_dirs(count))
+        return created[-count:]
 
     yield make
-    for folder in made:
-        shutil.rmtree(folder, ignore_errors=True)
+    for directory in created:
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 @pytest.fixture
 def fleet(tmp_path: Path) -> Iterator[Fleet]:
-    """Real peers below the test's folder; none is left at its end."""
+    """Provide real peers in the test's temporary directory. All of them are stopped afterwards."""
     with Fleet(tmp_path) as fleet:
         yield fleet

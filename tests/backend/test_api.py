@@ -1,4 +1,4 @@
-"""The backend as scripts use it: handles with futures, names and device maps, object collectives."""
+"""The API as training scripts use it: futures, backend names, device maps and object collectives."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ pytestmark = pytest.mark.torch
 R = dist.ReduceOp
 
 
-# -------------------------------------------------------------------- C039: futures
+# -------------------------------------------------------------------- futures
 def collectives(rank: int, size: int, count: int, source: int = 1) -> dict:
-    """Every collective: how it is called, and the outputs that its future must hold."""
+    """Map each collective to (function that calls it in a group, outputs that its future must hold)."""
     total = sum(range(size))
     ranks = range(size)
 
@@ -46,41 +46,44 @@ def collectives(rank: int, size: int, count: int, source: int = 1) -> dict:
     }
 
 
-def futures(rank: int, size: int, count: int) -> None:
-    seen: list[tuple[str, bool]] = []
+def check_futures(rank: int, size: int, count: int) -> None:
+    callback_results: list[tuple[str, bool]] = []
     works = {}
     chained = []
     for name, (call, want) in collectives(rank, size, count).items():
 
-        def look(future, name=name, want=want) -> int:
+        def check_outputs(future, name=name, want=want) -> int:
             values = future.value()
-            same = len(values) == len(want) and all(map(torch.equal, values, want))
-            seen.append((name, same))
+            is_correct = len(values) == len(want) and all(map(torch.equal, values, want))
+            callback_results.append((name, is_correct))
             return len(values)
 
         works[name] = work = call(None)
-        chained.append((name, work.get_future().then(look).then(lambda f: f.value() + 100), len(want)))
+        chained.append(
+            (name, work.get_future().then(check_outputs).then(lambda f: f.value() + 100), len(want))
+        )
     for name, future, length in chained:
         assert future.wait() == length + 100, name
-    assert sorted(seen) == sorted((name, True) for name in works)  # each once, with the right values
+    # Each callback ran exactly once and saw the correct values.
+    assert sorted(callback_results) == sorted((name, True) for name in works)
     for name, work in works.items():
         assert work.is_completed(), name
         assert work.is_success(), name
         assert work.exception() is None, name
         assert work.wait(), name
         assert len(work.result()) == len(work.get_future().value()), name
-    # Of coalesced ones torch gives the future itself.
+    # For coalesced collectives, torch returns the future instead of the Work.
     pair = [torch.full((count,), float(rank)), torch.full((2,), float(rank))]
     future = dist.all_reduce_coalesced(pair, async_op=True)
     assert all((out == sum(range(size))).all() for out in future.wait())
-    late = []  # a callback on something long done runs too, once
-    works["all_reduce"].get_future().then(lambda f: late.append(f.value()[0][0].item())).wait()
-    assert late == [sum(range(size))]
+    late_results = []  # A callback that is added after completion also runs exactly once.
+    works["all_reduce"].get_future().then(lambda f: late_results.append(f.value()[0][0].item())).wait()
+    assert late_results == [sum(range(size))]
 
 
 def failing_futures(rank: int, size: int) -> list[str]:
-    """The last rank leaves; every collective of the others fails, through every way of asking."""
-    texts = []
+    """The last rank leaves. On the others, each collective must fail in both its ``Work`` and its future."""
+    failed = []
     for name, (call, _) in collectives(rank, size, 1000, source=size - 1).items():
         group = dist.new_group(timeout=timedelta(seconds=20))
         if rank == size - 1:
@@ -92,35 +95,35 @@ def failing_futures(rank: int, size: int) -> list[str]:
         future = work.get_future().then(lambda f, runs=runs: runs.append(1) or f.value())
         dist.barrier()
         if name == "reduce" and rank != 0:
-            continue  # it has given what the root needs of it, and gets nothing
+            continue  # A non-root rank has sent its input and does not wait for a result.
         with pytest.raises(RuntimeError, match=f"rank {size - 1}"):
             future.wait()
         assert runs == [1], name
         assert work.is_completed(), name
         assert not work.is_success(), name
         assert isinstance(work.exception(), frogzmq.RankLost), name
-        for ask in (work.wait, work.result):
+        for get_result in (work.wait, work.result):
             with pytest.raises(dist.DistBackendError):
-                ask()
-        texts.append(name)
-    return texts
+                get_result()
+        failed.append(name)
+    return failed
 
 
 @pytest.mark.parametrize("count", [3, 50_000])
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1, 0]])
 def test_every_collective_has_a_future(pool: Pool, placement: list[int], count: int) -> None:
-    pool.run(futures, placement, count)
+    pool.run(check_futures, placement, count)
 
 
 @pytest.mark.parametrize("placement", [[0, 0, 0], [0, 1, 2]])
-def test_failures_reach_futures(pool: Pool, placement: list[int]) -> None:
+def test_failures_propagate_to_futures(pool: Pool, placement: list[int]) -> None:
     first, second, _ = pool.run(failing_futures, placement)
     assert first == ["all_reduce", "avg", "broadcast", "reduce", "all_gather", "into", "barrier"]
     assert set(first) - set(second) == {"reduce"}
 
 
-def zero_and_hook(rank: int, size: int) -> float:
-    """DDP with a hook on futures and ZeroRedundancyOptimizer: ten steps, equal to Gloo's bit by bit."""
+def train_with_hook_and_zero(rank: int, size: int) -> float:
+    """Train with a DDP hook that uses futures and with ZeroRedundancyOptimizer. Compare bitwise with Gloo."""
     from torch.distributed.optim import ZeroRedundancyOptimizer
     from torch.nn.parallel import DistributedDataParallel as DDP
 
@@ -128,7 +131,7 @@ def zero_and_hook(rank: int, size: int) -> float:
         work = dist.all_reduce(bucket.buffer().div_(size), group=group, async_op=True)
         return work.get_future().then(lambda future: future.value()[0])
 
-    ends = []
+    final_parameters = []
     for group in (dist.new_group(backend="gloo"), dist.group.WORLD):
         torch.manual_seed(3)
         layers = [torch.nn.Linear(10, 64), torch.nn.Tanh(), torch.nn.Linear(64, 64), torch.nn.Linear(64, 2)]
@@ -143,20 +146,20 @@ def zero_and_hook(rank: int, size: int) -> float:
             model(torch.randn(4, 10, generator=data)).square().mean().backward()
             optimizer.step()
         optimizer.consolidate_state_dict(0) if group is not dist.group.WORLD else None
-        ends.append(torch.cat([p.detach().reshape(-1) for p in model.parameters()]))
-    assert torch.equal(*ends)
-    return float(ends[1].double().sum())
+        final_parameters.append(torch.cat([p.detach().reshape(-1) for p in model.parameters()]))
+    assert torch.equal(*final_parameters)
+    return float(final_parameters[1].double().sum())
 
 
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1]])
-def test_ddp_hook_and_zero_optimizer_equal_gloo(pool: Pool, placement: list[int]) -> None:
-    sums = pool.run(zero_and_hook, placement)
+def test_ddp_hook_and_zero_optimizer_match_gloo(pool: Pool, placement: list[int]) -> None:
+    sums = pool.run(train_with_hook_and_zero, placement)
     assert sums[0] == sums[1]
 
 
-# ------------------------------------------------------------------- C041: names and maps
-def named(rank: int, size: int, backend: str, delay_s: float) -> float:
-    # torch gives back what was written; so it does for its own backends.
+# ------------------------------------------------------------------- backend names and device maps
+def use_backend_string(rank: int, size: int, backend: str, delay_s: float) -> float:
+    # torch returns the backend string that was passed in, as it does for its own backends.
     assert dist.get_backend() == backend
     other = dist.new_group(backend=backend.replace("frogzmq", "gloo"))
     assert dist.get_backend(other) == backend.replace("frogzmq", "gloo")
@@ -183,45 +186,48 @@ def named(rank: int, size: int, backend: str, delay_s: float) -> float:
     begin = time.monotonic()
     dist.barrier()
     waited = time.monotonic() - begin
-    assert dist.group.WORLD._get_sequence_number_for_group() == before + 1  # it was ours
+    assert dist.group.WORLD._get_sequence_number_for_group() == before + 1  # frogzmq ran the barrier.
     assert isinstance(dist.group.WORLD._get_backend(torch.device("cpu")), dist.ProcessGroup)
     return waited
 
 
 @pytest.mark.parametrize("backend", ["frogzmq", "cpu:frogzmq", "cpu:frogzmq,cuda:frogzmq"])
 @pytest.mark.parametrize("placement", [[0, 0, 0], [0, 1, 0]])
-def test_names_maps_and_a_barrier_that_waits(pool: Pool, backend: str, placement: list[int]) -> None:
+def test_collectives_and_barrier_work_with_every_backend_string(
+    pool: Pool, backend: str, placement: list[int]
+) -> None:
     delay_s = 5.0 if backend == "frogzmq" else 1.0
-    first, _, third = pool.run(named, placement, backend, delay_s, backend=backend)
-    assert min(first, third) >= delay_s - 0.05  # rank 1 may have left the barrier before a little earlier
+    first, _, third = pool.run(use_backend_string, placement, backend, delay_s, backend=backend)
+    # The tolerance is needed because rank 1 may have left the previous barrier slightly earlier.
+    assert min(first, third) >= delay_s - 0.05
 
 
-def misnamed(rank: int, size: int, folder: str) -> list[str]:
+def init_with_typo(rank: int, size: int, directory: str) -> list[str]:
     texts = []
     for backend in ("frogzmk", "cpu:frogzmq,cuda:frogzmk"):
         with pytest.raises((AssertionError, frogzmq.ConfigError), match="frogzmk") as caught:
             dist.init_process_group(
-                backend, init_method=f"file://{folder}/{len(texts)}", rank=rank, world_size=size
+                backend, init_method=f"file://{directory}/{len(texts)}", rank=rank, world_size=size
             )
         texts.append(str(caught.value))
         assert not dist.is_initialized()
     return texts
 
 
-def test_a_typo_in_the_name_is_a_clear_error(pool: Pool, tmp_path) -> None:
-    for texts in pool.run(misnamed, [0, 0], str(tmp_path), init=False):
+def test_error_names_a_misspelled_backend(pool: Pool, tmp_path) -> None:
+    for texts in pool.run(init_with_typo, [0, 0], str(tmp_path), init=False):
         assert all("frogzmk" in text for text in texts), texts
 
 
-def mixed(rank: int, size: int, folder: str) -> str:
+def init_with_mixed_backends(rank: int, size: int, directory: str) -> str:
     with pytest.raises(frogzmq.ConfigError) as caught:
         dist.init_process_group(
-            "cpu:gloo,cuda:frogzmq", init_method=f"file://{folder}/mixed", rank=rank, world_size=size
+            "cpu:gloo,cuda:frogzmq", init_method=f"file://{directory}/mixed", rank=rank, world_size=size
         )
     return str(caught.value)
 
 
-def test_a_map_with_other_backends_is_refused_with_what_to_do(pool: Pool, tmp_path) -> None:
-    (text,) = pool.run(mixed, [0], str(tmp_path), init=False)
+def test_device_map_with_another_backend_is_rejected_with_advice(pool: Pool, tmp_path) -> None:
+    (text,) = pool.run(init_with_mixed_backends, [0], str(tmp_path), init=False)
     assert "cpu:gloo,cuda:frogzmq" in text
     assert "new_group(backend=" in text

@@ -1,4 +1,4 @@
-"""What every call from torch passes: Dynamo stays out, and profiles show collectives and their time."""
+"""The wrappers around torch's calls into the backend: Dynamo skips them, and profiles record them."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.profiler import ProfilerActivity, profile
 
 pytestmark = [pytest.mark.torch, pytest.mark.filterwarnings("ignore:Profiler")]
-LATE_S = 0.5
+DELAY_S = 0.5
 
 
 # ---------------------------------------------------------------------------- torch.compile
 def compiled_ddp(rank: int, size: int) -> list[float]:
-    """Several buckets, buffers that are broadcast, an embedding with sparse gradients, four steps."""
+    """Train four compiled steps with several buckets, broadcast buffers and sparse gradients."""
     torch.manual_seed(0)
     torch.compiler.reset()
 
@@ -32,7 +32,7 @@ def compiled_ddp(rank: int, size: int) -> list[float]:
         def __init__(self) -> None:
             super().__init__()
             self.words = nn.Embedding(20, 8, sparse=True)
-            wide = 40_000  # more than one bucket
+            wide = 40_000  # Large enough to need more than one bucket.
             self.rest = nn.Sequential(nn.Linear(8, wide), nn.BatchNorm1d(wide), nn.Linear(wide, 3))
 
         def forward(self, x: torch.Tensor) -> torch.Tensor:
@@ -54,13 +54,13 @@ def compiled_ddp(rank: int, size: int) -> list[float]:
 
 @pytest.mark.timeout(200)
 def test_ddp_can_be_compiled(pool: Pool):
-    ours = pool.run(compiled_ddp, [0, 1], deadline_s=150.0)
-    theirs = pool.run(compiled_ddp, [0, 1], backend="gloo", deadline_s=150.0)
-    torch.testing.assert_close(torch.tensor(ours), torch.tensor(theirs), atol=1e-5, rtol=1e-5)
+    frogzmq_losses = pool.run(compiled_ddp, [0, 1], deadline_s=150.0)
+    gloo_losses = pool.run(compiled_ddp, [0, 1], backend="gloo", deadline_s=150.0)
+    torch.testing.assert_close(torch.tensor(frogzmq_losses), torch.tensor(gloo_losses), atol=1e-5, rtol=1e-5)
 
 
 def compiled_functions(rank: int, size: int) -> list[Any]:
-    """What a compiled function may call; those in the first list leave one graph."""
+    """Compile functions that call collectives. The first two must compile without graph breaks."""
     import torch.distributed._functional_collectives as functional
 
     world = dist.group.WORLD
@@ -73,21 +73,24 @@ def compiled_functions(rank: int, size: int) -> list[Any]:
     def gathered(x: torch.Tensor) -> torch.Tensor:
         return functional.all_gather_tensor(functional.all_reduce(x, "sum", world), 0, world) + 1
 
-    def waiting(x: torch.Tensor) -> torch.Tensor:
+    def async_all_reduce(x: torch.Tensor) -> torch.Tensor:
         work = dist.all_reduce(x, async_op=True)
         work.wait()
         return x + len(work.result())
 
-    def others(x: torch.Tensor) -> torch.Tensor:
+    def other_collectives(x: torch.Tensor) -> torch.Tensor:
         dist.barrier()
         dist.broadcast(x, 0)
         (dist.send if rank else dist.recv)(x, 1 - rank)
         return x * 2
 
     values: list[Any] = []
-    for whole, functions in ((True, [in_place, gathered]), (False, [waiting, others])):
+    for fullgraph, functions in (
+        (True, [in_place, gathered]),
+        (False, [async_all_reduce, other_collectives]),
+    ):
         for function in functions:
-            compiled = torch.compile(function, backend="aot_eager", fullgraph=whole)
+            compiled = torch.compile(function, backend="aot_eager", fullgraph=fullgraph)
             values.append([compiled(torch.ones(3) + rank).tolist() for _ in range(2)])
     torch.compiler.reset()
     return values
@@ -95,21 +98,21 @@ def compiled_functions(rank: int, size: int) -> list[Any]:
 
 @pytest.mark.timeout(200)
 def test_compiled_functions_may_call_collectives(pool: Pool):
-    ours = pool.run(compiled_functions, [0, 0], deadline_s=150.0)
-    assert ours == pool.run(compiled_functions, [0, 0], backend="gloo", deadline_s=150.0)
+    results = pool.run(compiled_functions, [0, 0], deadline_s=150.0)
+    assert results == pool.run(compiled_functions, [0, 0], backend="gloo", deadline_s=150.0)
 
 
 def functions_of(cls: type) -> Iterator[tuple[str, FunctionType]]:
-    for each in cls.__mro__:
-        if each.__module__.startswith("frogzmq"):
-            for name, member in vars(each).items():
+    for base in cls.__mro__:
+        if base.__module__.startswith("frogzmq"):
+            for name, member in vars(base).items():
                 function = member.fget if isinstance(member, property) else member
                 if isinstance(function, FunctionType):
-                    yield f"{each.__name__}.{name}", function
+                    yield f"{base.__name__}.{name}", function
 
 
-def traceable(rank: int, size: int) -> list[str]:
-    """Functions of ours that torch may call, and that Dynamo would follow."""
+def traceable_functions(rank: int, size: int) -> list[str]:
+    """Return the frogzmq functions that torch may call and that Dynamo would trace."""
     tensor = torch.ones(2)
     sparse = torch.ones(2).to_sparse()
     works = [
@@ -122,15 +125,15 @@ def traceable(rank: int, size: int) -> list[str]:
         work.wait()
     classes = {type(dist.group.WORLD), *map(type, works)}
     assert len(classes) == 3
-    named = [pair for cls in classes for pair in functions_of(cls)]
-    return [name for name, function in named if not getattr(function, "_torchdynamo_disable", False)]
+    functions = [pair for cls in classes for pair in functions_of(cls)]
+    return [name for name, function in functions if not getattr(function, "_torchdynamo_disable", False)]
 
 
-def test_dynamo_follows_no_entry(pool: Pool):
-    assert pool.run(traceable, [0, 0]) == [[], []]
+def test_dynamo_traces_no_entry_point(pool: Pool):
+    assert pool.run(traceable_functions, [0, 0]) == [[], []]
 
 
-def test_who_does_not_compile_does_not_import_dynamo(machines: Callable[[int], list[Path]]):
+def test_dynamo_is_not_imported_unless_the_script_compiles(machines: Callable[[int], list[Path]]):
     code = (
         "import sys, torch, torch.distributed as dist\n"
         "dist.init_process_group('frogzmq', store=dist.HashStore(), rank=0, world_size=1)\n"
@@ -142,45 +145,45 @@ def test_who_does_not_compile_does_not_import_dynamo(machines: Callable[[int], l
         "FROGZMQ_RUNTIME_DIR": str(machines(1)[0]),
         "PYTHONPATH": ":".join(p for p in sys.path if p),
     }
-    done = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "False", done.stderr
+    result = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, check=True)
+    assert result.stdout.strip() == "False", result.stderr
 
 
 # -------------------------------------------------------------------------------- profiles
-def profiled(rank: int, size: int) -> list[tuple[str, str, float]]:
-    """Rank 1 is late for everything: what rank 0's profile shows of ours."""
+def profile_collectives(rank: int, size: int) -> list[tuple[str, str, float]]:
+    """Return the frogzmq events of a profile in which rank 1 is late for every collective."""
     ddp = DistributedDataParallel(nn.Linear(5, 3))
-    for _ in range(2):  # DDP arranges its buckets anew after the first
+    for _ in range(2):  # DDP rebuilds its buckets after the first step.
         ddp(torch.ones(2, 5)).sum().backward()
     dist.barrier()
 
-    def late() -> None:
+    def delay_rank_1() -> None:
         if rank == 1:
-            time.sleep(LATE_S)
+            time.sleep(DELAY_S)
 
     with profile(activities=[ProfilerActivity.CPU], record_shapes=True) as prof:
-        late()
+        delay_rank_1()
         dist.all_reduce(torch.ones(7, 11))
-        late()
+        delay_rank_1()
         work = dist.all_gather([torch.empty(6), torch.empty(6)], torch.ones(6), async_op=True)
         torch.ones(9).sum()
         work.wait()
         loss = ddp(torch.ones(2, 5)).sum()
-        late()
+        delay_rank_1()
         loss.backward()
-        late()
+        delay_rank_1()
         dist.barrier()
         if rank:
             dist.send(torch.ones(4), 0)
         else:
             dist.recv(torch.ones(4), 1)
-    ours = [event for event in prof.events() if event.name.startswith("frogzmq:")]
-    assert not any(child.name.startswith("aten::sum") for event in ours for child in event.cpu_children)
-    return [(event.name, str(event.input_shapes), event.time_range.elapsed_us() / 1e6) for event in ours]
+    events = [event for event in prof.events() if event.name.startswith("frogzmq:")]
+    assert not any(child.name.startswith("aten::sum") for event in events for child in event.cpu_children)
+    return [(event.name, str(event.input_shapes), event.time_range.elapsed_us() / 1e6) for event in events]
 
 
-def test_a_profile_shows_shapes_and_waiting(pool: Pool):
-    events = pool.run(profiled, [0, 0])[0]
+def test_profile_shows_input_shapes_and_wait_times(pool: Pool):
+    events = pool.run(profile_collectives, [0, 0])[0]
     calls = [(name, shapes) for name, shapes, _ in events if not name.endswith(" wait")]
     assert calls == [
         ("frogzmq:all_reduce", "[[7, 11]]"),
@@ -189,8 +192,8 @@ def test_a_profile_shows_shapes_and_waiting(pool: Pool):
         ("frogzmq:barrier", "[]"),
         ("frogzmq:recv", "[[4]]"),
     ]
-    late = [(name, shapes) for name, shapes, seconds in events if seconds > 0.6 * LATE_S]
-    assert set(late) >= {
+    slow_events = [(name, shapes) for name, shapes, seconds in events if seconds > 0.6 * DELAY_S]
+    assert set(slow_events) >= {
         ("frogzmq:all_reduce", "[[7, 11]]"),
         ("frogzmq:all_gather wait", "[[6], [6]]"),
         ("frogzmq:all_reduce wait", "[[18]]"),
@@ -199,7 +202,7 @@ def test_a_profile_shows_shapes_and_waiting(pool: Pool):
 
 
 def outlives_the_profile(rank: int, size: int) -> float:
-    """What still runs when a profile stops: the profiler hears no more of it."""
+    """Stop the profiler while operations are in flight. They must not report to it afterwards."""
     tensors = [torch.ones(5000) for _ in range(50)]
     for _ in range(3):
         with profile(activities=[ProfilerActivity.CPU], record_shapes=True) as prof:
@@ -225,13 +228,13 @@ def profiled_errors(rank: int, size: int) -> str:
     return "no error"
 
 
-def test_an_error_is_the_same_while_profiled(pool: Pool):
+def test_profiling_does_not_change_the_error_type(pool: Pool):
     assert pool.run(profiled_errors, [0, 0]) == ["RankLost", ""]
 
 
 # ------------------------------------------------------------------- communication hooks
 def compiled_steps(rank: int, size: int, name: str) -> list[float]:
-    """A whole training step compiled: DDP calls the hook from C++ in the middle of it."""
+    """Compile a whole training step, during which DDP calls the hook from C++."""
     from frogzmq import hooks
 
     torch.manual_seed(0)

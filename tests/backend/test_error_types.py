@@ -1,4 +1,4 @@
-"""An error has one type by whatever way it reaches a script: DDP, futures, functional collectives, FSDP."""
+"""An error keeps its type on every path to the script: DDP, futures, functional collectives and FSDP."""
 
 from __future__ import annotations
 
@@ -38,20 +38,20 @@ def text_of(error: frogzmq.RankLost) -> str:
     return str(error) if isinstance(error, dist.DistBackendError) else "not a DistBackendError"
 
 
-def late_failures(rank: int, size: int, options: dict[str, bool]) -> dict[str, list[str]]:
-    """What DDP raises where the first, second or third of a pass's operations fails after it was called."""
-    left = 0
-    dist.barrier()  # the first collective marks the class for Dynamo: as it is, not as it is changed here
+def inject_async_failures(rank: int, size: int, options: dict[str, bool]) -> dict[str, list[str]]:
+    """Record what DDP raises if the first, second or third operation of a step fails asynchronously."""
+    ops_until_failure = 0
+    dist.barrier()  # The first collective marks FrogWork's methods for Dynamo. Do that before patching it.
     finish = FrogWork._finish
 
     def failing(self: FrogWork) -> list[torch.Tensor]:
-        nonlocal left
-        left -= 1
-        if left == 0:
+        nonlocal ops_until_failure
+        ops_until_failure -= 1
+        if ops_until_failure == 0:
             raise RankLost("rank 7 died")
         return finish(self)
 
-    seen = {}
+    outcomes = {}
     FrogWork._finish = failing  # type: ignore[method-assign]
     for name, (state, hook) in hooks().items():
         sparse = options.get("sparse", False)
@@ -60,30 +60,32 @@ def late_failures(rank: int, size: int, options: dict[str, bool]) -> dict[str, l
         ddp = DistributedDataParallel(nn.Sequential(*layers, nn.Linear(4, 4)), bucket_cap_mb=1e-5, **flags)
         if hook is not None and not sparse:
             ddp.register_comm_hook(state, hook)
-        seen[name] = []
-        for left in (0, 0, 0, 1, 0, 2, 3, 0):  # noqa: B007 - `failing` reads it
+        outcomes[name] = []
+        for ops_until_failure in (0, 0, 0, 1, 0, 2, 3, 0):  # noqa: B007 - `failing` reads it
             x = torch.tensor([1, 2]) if sparse else torch.ones(2, 4)
             try:
                 ddp(x).sum().backward()
-                seen[name].append("ok")
+                outcomes[name].append("ok")
             except frogzmq.RankLost as error:
-                seen[name].append(text_of(error))
+                outcomes[name].append(text_of(error))
     FrogWork._finish = finish  # type: ignore[method-assign]
-    return seen
+    return outcomes
 
 
 @pytest.mark.parametrize(
     "options", [{}, {"gradient_as_bucket_view": True}, {"static_graph": True}, {"sparse": True}], ids=str
 )
-def test_ddp_raises_the_error_of_an_operation_and_goes_on(pool: Pool, options: dict[str, bool]) -> None:
-    lost = "rank 7 died"
-    for name, seen in pool.run(late_failures, [0], options)[0].items():
-        # The third operation of a pass is there with PowerSGD only.
-        assert seen[:6] == ["ok", "ok", "ok", lost, "ok", lost], name
-        assert seen[7] == "ok", name
+def test_ddp_raises_the_error_of_a_failed_operation_and_stays_usable(
+    pool: Pool, options: dict[str, bool]
+) -> None:
+    error_text = "rank 7 died"
+    for name, outcomes in pool.run(inject_async_failures, [0], options)[0].items():
+        # Only PowerSGD has a third operation per step, so the outcome at index 6 depends on the hook.
+        assert outcomes[:6] == ["ok", "ok", "ok", error_text, "ok", error_text], name
+        assert outcomes[7] == "ok", name
 
 
-def futures(rank: int, size: int) -> None:
+def chain_failed_futures(rank: int, size: int) -> None:
     from frogzmq.backend.work import FrogFuture
 
     def fail() -> None:
@@ -92,12 +94,12 @@ def futures(rank: int, size: int) -> None:
     failed = FrogFuture()
     other = FrogFuture()
     chained = failed.then(lambda f: f.value()[0] + 1).then(lambda f: f.wait() + 1)
-    all_of_them = torch.futures.collect_all([other, failed])
+    combined = torch.futures.collect_all([other, failed])
     failed.complete_with(fail)
     other.complete_with(lambda: 5)
-    for ask in (failed.wait, failed.value, chained.wait, chained.value, all_of_them.wait):
+    for get_result in (failed.wait, failed.value, chained.wait, chained.value, combined.wait):
         with pytest.raises(frogzmq.RankLost, match="rank 7 died"):
-            ask()
+            get_result()
     with pytest.raises(frogzmq.RankLost):
         torch.futures.wait_all([other, failed])
     assert other.then(lambda f: f.value() + 1).wait() == 6
@@ -105,49 +107,49 @@ def futures(rank: int, size: int) -> None:
         other.then(lambda f: f.value() / 0).then(lambda f: f.value()).wait()
 
 
-def test_a_value_that_torch_refuses_fails_the_future() -> None:
+def test_future_fails_if_torch_rejects_its_value() -> None:
     from frogzmq.backend.work import FrogFuture
 
-    class OfOneGpu(FrogFuture):
+    class SingleGpuFuture(FrogFuture):
         def set_result(self, result: object) -> None:
-            if result == "on another one":
+            if result == "on another GPU":
                 raise ValueError("not among the expected devices")
             super().set_result(result)
 
-    future = OfOneGpu()
-    future.complete_with(lambda: "on another one")
+    future = SingleGpuFuture()
+    future.complete_with(lambda: "on another GPU")
     assert future.done()
     with pytest.raises(ValueError, match="expected devices"):
         future.wait()
 
 
-def test_a_future_raises_it_through_callbacks(pool: Pool) -> None:
-    pool.run(futures, [0])
+def test_error_keeps_its_type_through_future_callbacks(pool: Pool) -> None:
+    pool.run(chain_failed_futures, [0])
 
 
-def ways() -> dict[str, Callable[[], object]]:
+def calls_by_api() -> dict[str, Callable[[], object]]:
     import torch.distributed._functional_collectives as functional
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 
     ddp = DistributedDataParallel(nn.Linear(4, 4))
-    one = FullyShardedDataParallel(nn.Linear(4, 4), device_id=torch.device("cpu"))
-    two = nn.Linear(4, 4)
-    fully_shard(two, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
+    fsdp1 = FullyShardedDataParallel(nn.Linear(4, 4), device_id=torch.device("cpu"))
+    fsdp2 = nn.Linear(4, 4)
+    fully_shard(fsdp2, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
     x = torch.ones(2, 4)
     return {
         "call": lambda: dist.all_reduce(x.clone()),
         "future": lambda: dist.all_reduce(x.clone(), async_op=True).get_future().wait(),
         "functional": lambda: functional.all_reduce(x, "sum", dist.group.WORLD) + 0,
         "ddp": lambda: ddp(x).sum().backward(),
-        "fsdp1": lambda: one(x).sum().backward(),
-        "fsdp2": lambda: two(x).sum().backward(),
+        "fsdp1": lambda: fsdp1(x).sum().backward(),
+        "fsdp2": lambda: fsdp2(x).sum().backward(),
     }
 
 
-def lost(rank: int, size: int, way: str) -> str:
+def lose_rank_1(rank: int, size: int, api: str) -> str:
     """Rank 1 leaves while the others wait for it."""
-    call = ways()[way]
+    call = calls_by_api()[api]
     call()
     if rank == 1:
         time.sleep(0.3)
@@ -161,14 +163,14 @@ def lost(rank: int, size: int, way: str) -> str:
     return "nothing raised"
 
 
-@pytest.mark.parametrize("way", ["call", "future", "functional", "ddp", "fsdp1", "fsdp2"])
+@pytest.mark.parametrize("api", ["call", "future", "functional", "ddp", "fsdp1", "fsdp2"])
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1]], ids=str)
-def test_a_lost_rank_is_a_rank_lost(pool: Pool, placement: list[int], way: str) -> None:
-    assert "rank 1" in pool.run(lost, placement, way)[0]
+def test_lost_rank_raises_rank_lost_through_every_api(pool: Pool, placement: list[int], api: str) -> None:
+    assert "rank 1" in pool.run(lose_rank_1, placement, api)[0]
 
 
-def interrupted(rank: int, size: int) -> str:
-    """Ctrl-C while DDP waits for a rank that comes only after that."""
+def interrupt_backward(rank: int, size: int) -> str:
+    """Send SIGINT while DDP waits for a rank that arrives only after the interrupt."""
     import signal
     import threading
 
@@ -188,12 +190,12 @@ def interrupted(rank: int, size: int) -> str:
     return "nothing raised"
 
 
-def test_ctrl_c_ends_the_wait_of_a_backward_pass(pool: Pool) -> None:
-    assert pool.run(interrupted, [0, 0]) == ["interrupted", "done"]
+def test_ctrl_c_interrupts_a_waiting_backward_pass(pool: Pool) -> None:
+    assert pool.run(interrupt_backward, [0, 0]) == ["interrupted", "done"]
 
 
-def checkpointed(rank: int, size: int) -> None:
-    """Rank 1 gives its part for the last layer once rank 0 is at the first one."""
+def backward_with_checkpointing(rank: int, size: int) -> None:
+    """Rank 1 contributes the last layer's gradient only after rank 0 has reached the first layer."""
     from torch.utils.checkpoint import checkpoint
 
     store = dist.distributed_c10d._get_default_store()
@@ -213,11 +215,11 @@ def checkpointed(rank: int, size: int) -> None:
     ddp(torch.ones(2, 4, requires_grad=True)).sum().backward()
     first, last = (layer.weight for layer in net.layers)
     if rank == 0:
-        first.register_hook(lambda _: store.set("at the first", ""))
+        first.register_hook(lambda _: store.set("reached first layer", ""))
     else:
-        last.register_hook(lambda _: store.wait(["at the first"], timedelta(seconds=20)))
+        last.register_hook(lambda _: store.wait(["reached first layer"], timedelta(seconds=20)))
     ddp(torch.ones(2, 4, requires_grad=True)).sum().backward()
 
 
-def test_ddp_goes_on_while_checkpointed_layers_exchange(pool: Pool) -> None:
-    pool.run(checkpointed, [0, 0])
+def test_backward_continues_while_gradients_of_checkpointed_layers_are_in_flight(pool: Pool) -> None:
+    pool.run(backward_with_checkpointing, [0, 0])

@@ -65,7 +65,7 @@ def wait_for_an_absent_rank(rank: int, size: int) -> None:
     direct.shutdown()
 
 
-def test_float_timeouts_expire_behind_the_name_gloo(pool: Pool) -> None:
+def test_float_timeouts_expire_under_the_gloo_alias(pool: Pool) -> None:
     pool.run(wait_for_an_absent_rank, [0, 1])
 
 

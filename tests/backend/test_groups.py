@@ -1,4 +1,4 @@
-"""Groups within the world: who is asked for, in which order, by which numbering, and meshes of them."""
+"""Subgroups: membership, creation order, global and group ranks, and device meshes."""
 
 from __future__ import annotations
 
@@ -14,24 +14,35 @@ pytestmark = pytest.mark.torch
 PLACEMENTS = [[0, 0, 0, 0], [0, 1, 0, 1]]
 
 
-# -------------------------------------------------------------------- C071: made by their members only
-def overlapping(rank: int, size: int) -> None:
-    """Ten groups that share members, all in use at once; the pairs are made by their members only.
+# -------------------------------------------------------------------- creating groups
+def use_overlapping_groups(rank: int, size: int) -> None:
+    """Use ten overlapping groups concurrently. The pairs are created with local synchronization.
 
-    (torch hashes how many groups a rank has into the names of such groups, so here all have equally many.)
+    torch hashes a rank's number of groups into the name of such a group, so all ranks have equally many here.
     """
-    sets = [[0, 1], [2, 3], [0, 2], [1, 3], [0, 3], [1, 2], [0, 1, 2], [1, 2, 3], [0, 1, 3], [0, 1, 2, 3]]
-    groups = [dist.new_group(ranks, use_local_synchronization=n < 6) for n, ranks in enumerate(sets)]
+    rank_lists = [
+        [0, 1],
+        [2, 3],
+        [0, 2],
+        [1, 3],
+        [0, 3],
+        [1, 2],
+        [0, 1, 2],
+        [1, 2, 3],
+        [0, 1, 3],
+        [0, 1, 2, 3],
+    ]
+    groups = [dist.new_group(ranks, use_local_synchronization=n < 6) for n, ranks in enumerate(rank_lists)]
     works = []
     tensors = []
-    for turn in range(5):
-        for n, (ranks, group) in enumerate(zip(sets, groups, strict=True)):
+    for step in range(5):
+        for n, (ranks, group) in enumerate(zip(rank_lists, groups, strict=True)):
             if rank not in ranks:
                 assert group in (None, dist.GroupMember.NON_GROUP_MEMBER)
                 continue
-            tensor = torch.full((1000,), float(10 * n + rank + turn))
+            tensor = torch.full((1000,), float(10 * n + rank + step))
             works.append(dist.all_reduce(tensor, group=group, async_op=True))
-            tensors.append((tensor, sum(10 * n + r + turn for r in ranks)))
+            tensors.append((tensor, sum(10 * n + r + step for r in ranks)))
     for work in reversed(works):
         work.wait()
     for tensor, want in tensors:
@@ -39,97 +50,100 @@ def overlapping(rank: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS, ids=str)
-def test_ten_overlapping_groups(pool: Pool, placement: list[int]) -> None:
-    pool.run(overlapping, placement)
+def test_ten_overlapping_groups_run_concurrently(pool: Pool, placement: list[int]) -> None:
+    pool.run(use_overlapping_groups, placement)
 
 
-def swapped(rank: int, size: int, wanted: list[list[int]]) -> tuple[float, str]:
-    """Rank 3 makes its two groups in the other order, and waits for an hour if need be."""
+def create_groups_in_different_orders(rank: int, size: int, rank_lists: list[list[int]]) -> tuple[float, str]:
+    """Rank 3 creates the two groups in reverse order. The timeout is an hour, so it cannot end the wait."""
     begin = time.monotonic()
     text = ""
-    long = timedelta(hours=1)
+    long_timeout = timedelta(hours=1)
     try:
-        groups = [dist.new_group(ranks, timeout=long) for ranks in (wanted[::-1] if rank == 3 else wanted)]
-        mine = next(group for group in groups if group != dist.GroupMember.NON_GROUP_MEMBER)
-        dist.all_reduce(torch.ones(2), group=mine)
+        groups = [
+            dist.new_group(ranks, timeout=long_timeout)
+            for ranks in (rank_lists[::-1] if rank == 3 else rank_lists)
+        ]
+        own_group = next(group for group in groups if group != dist.GroupMember.NON_GROUP_MEMBER)
+        dist.all_reduce(torch.ones(2), group=own_group)
     except dist.DistBackendError as error:
         text = str(error)
     return time.monotonic() - begin, text
 
 
-def test_another_order_is_an_error_that_says_what_each_asked_for(pool: Pool) -> None:
-    values = pool.run(swapped, [0, 1, 0, 1], [[0, 1], [2, 3]])
+def test_creating_groups_in_different_orders_raises_an_error_that_names_both(pool: Pool) -> None:
+    values = pool.run(create_groups_in_different_orders, [0, 1, 0, 1], [[0, 1], [2, 3]])
     assert all(seconds < 30 for seconds, _ in values)
     assert [text for _, text in values[:2]] == ["", ""]
-    for me, other, text in ((2, 3, values[2][1]), (3, 2, values[3][1])):
-        assert f"different orders: rank {me} waits in group" in text
+    for rank, other, text in ((2, 3, values[2][1]), (3, 2, values[3][1])):
+        assert f"different orders: rank {rank} waits in group" in text
         assert f"for rank {other}, which waits in group" in text
         assert "of ranks [2, 3] for rank " in text
 
 
-# -------------------------------------------------------------------- C073: global and group ranks
-def rooted(rank: int, size: int) -> None:
-    for wanted in ([1, 3], [3, 1]):
-        group = dist.new_group(wanted)  # torch sorts them: group rank 0 is global rank 1
-        if rank not in wanted:
+# -------------------------------------------------------------------- global and group ranks
+def check_rooted_calls(rank: int, size: int) -> None:
+    for ranks in ([1, 3], [3, 1]):
+        group = dist.new_group(ranks)  # torch sorts the ranks, so group rank 0 is global rank 1.
+        if rank not in ranks:
             continue
         members = dist.get_process_group_ranks(group)
         assert members == [1, 3]
         for root, group_root in ((members[1], 1), (members[0], 0)):
-            for number in ({"global": root}, {"local": group_root}):
-                every_rooted_call(rank, group, members, root, number)
+            for numbering in ({"global": root}, {"local": group_root}):
+                every_rooted_call(rank, group, members, root, numbering)
 
 
-def every_rooted_call(rank: int, group, members: list[int], root: int, number: dict[str, int]) -> None:
-    where = "global" if "global" in number else "local"
+def every_rooted_call(rank: int, group, members: list[int], root: int, numbering: dict[str, int]) -> None:
+    scope = "global" if "global" in numbering else "local"
 
-    def at(name: str, chosen: int = root) -> dict[str, int]:
-        if where == "global":
+    def rank_kwarg(name: str, chosen: int = root) -> dict[str, int]:
+        if scope == "global":
             return {name: chosen}
         return {f"group_{name}": members.index(chosen)}
 
     other = next(r for r in members if r != root)
     tensor = torch.tensor([float(rank)])
-    dist.broadcast(tensor, group=group, **at("src"))
+    dist.broadcast(tensor, group=group, **rank_kwarg("src"))
     assert tensor.item() == root
     tensor = torch.tensor([float(rank)])
-    dist.reduce(tensor, group=group, **at("dst"))
+    dist.reduce(tensor, group=group, **rank_kwarg("dst"))
     assert tensor.item() == (sum(members) if rank == root else rank)
     outs = [torch.zeros(1) for _ in members] if rank == root else None
-    dist.gather(torch.tensor([float(rank)]), outs, group=group, **at("dst"))
+    dist.gather(torch.tensor([float(rank)]), outs, group=group, **rank_kwarg("dst"))
     assert outs is None or [int(t) for t in outs] == members
     dist.scatter(
         tensor,
         [torch.tensor([10.0 * r]) for r in members] if rank == root else None,
         group=group,
-        **at("src"),
+        **rank_kwarg("src"),
     )
     assert tensor.item() == 10 * rank
     objects: list[object] = [rank, "of", rank]
-    dist.broadcast_object_list(objects, group=group, **at("src"))
+    dist.broadcast_object_list(objects, group=group, **rank_kwarg("src"))
     assert objects == [root, "of", root]
     got: list[object] | None = [None] * len(members) if rank == root else None
-    dist.gather_object(f"from {rank}", got, group=group, **at("dst"))
+    dist.gather_object(f"from {rank}", got, group=group, **rank_kwarg("dst"))
     assert got is None or got == [f"from {r}" for r in members]
-    one: list[object] = [None]
+    received: list[object] = [None]
     dist.scatter_object_list(
-        one, [f"to {r}" for r in members] if rank == root else None, group=group, **at("src")
+        received, [f"to {r}" for r in members] if rank == root else None, group=group, **rank_kwarg("src")
     )
-    assert one == [f"to {rank}"]
+    assert received == [f"to {rank}"]
     if rank == root:
-        dist.send(torch.tensor([7.0]), group=group, **at("dst", other))
-        dist.send_object_list(["seven"], group=group, **at("dst", other))
-        assert dist.recv(tensor, group=group) == other  # from any source: a global rank
+        dist.send(torch.tensor([7.0]), group=group, **rank_kwarg("dst", other))
+        dist.send_object_list(["seven"], group=group, **rank_kwarg("dst", other))
+        assert dist.recv(tensor, group=group) == other  # recv from any source returns a global rank.
     else:
-        assert dist.recv(tensor, group=group, **at("src")) == root
+        assert dist.recv(tensor, group=group, **rank_kwarg("src")) == root
         assert tensor.item() == 7
-        dist.recv_object_list(one, group=group, **at("src"))
-        assert one == ["seven"]
-        dist.send(tensor, group=group, **at("dst"))
+        dist.recv_object_list(received, group=group, **rank_kwarg("src"))
+        assert received == ["seven"]
+        dist.send(tensor, group=group, **rank_kwarg("dst"))
     dist.barrier(group=group)
 
 
-def not_a_member(rank: int, size: int) -> None:
+def check_root_outside_group(rank: int, size: int) -> None:
     group = dist.new_group([1, 3])
     if rank in (1, 3):
         with pytest.raises(ValueError, match="not part of group"):
@@ -140,13 +154,13 @@ def not_a_member(rank: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS, ids=str)
-@pytest.mark.parametrize("what", [rooted, not_a_member])
-def test_both_numberings_of_every_rooted_call(pool: Pool, what, placement: list[int]) -> None:
-    pool.run(what, placement)
+@pytest.mark.parametrize("check", [check_rooted_calls, check_root_outside_group])
+def test_rooted_calls_with_global_and_group_ranks(pool: Pool, check, placement: list[int]) -> None:
+    pool.run(check, placement)
 
 
-# -------------------------------------------------------------------- meshes, splits, endings
-def meshes(rank: int, size: int) -> None:
+# -------------------------------------------------------------------- meshes, subgroups and destruction
+def check_device_mesh(rank: int, size: int) -> None:
     mesh = dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=("outer", "inner"))
     for name, want in (("inner", [0, 1] if rank < 2 else [2, 3]), ("outer", [rank % 2, rank % 2 + 2])):
         group = mesh.get_group(name)
@@ -161,18 +175,18 @@ def meshes(rank: int, size: int) -> None:
     assert tensor.item() == 4
 
 
-def subgroups(rank: int, size: int) -> None:
-    mine, every = dist.new_subgroups(2)
-    assert len(every) == 2
+def check_new_subgroups(rank: int, size: int) -> None:
+    own_group, all_groups = dist.new_subgroups(2)
+    assert len(all_groups) == 2
     tensor = torch.tensor([float(rank)])
-    dist.all_reduce(tensor, group=mine)
+    dist.all_reduce(tensor, group=own_group)
     assert tensor.item() == (1 if rank < 2 else 5)
-    mine, _ = dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])
-    dist.all_reduce(tensor, group=mine)
+    own_group, _ = dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])
+    dist.all_reduce(tensor, group=own_group)
     assert tensor.item() == 6
 
 
-def ended_in_any_order(rank: int, size: int) -> None:
+def check_destroy_in_any_order(rank: int, size: int) -> None:
     groups = [dist.new_group(timeout=timedelta(seconds=20 + n)) for n in range(4)]
     tensor = torch.ones(100_000)
     works = [dist.all_reduce(tensor.clone(), group=group, async_op=True) for group in groups]
@@ -193,6 +207,6 @@ def ended_in_any_order(rank: int, size: int) -> None:
     dist.barrier()
 
 
-@pytest.mark.parametrize("what", [meshes, subgroups, ended_in_any_order])
-def test_groups_of_the_world(pool: Pool, what) -> None:
-    pool.run(what, [0, 1, 1, 0])
+@pytest.mark.parametrize("check", [check_device_mesh, check_new_subgroups, check_destroy_in_any_order])
+def test_subgroups_can_be_created_used_and_destroyed(pool: Pool, check) -> None:
+    pool.run(check, [0, 1, 1, 0])

@@ -1,4 +1,4 @@
-"""How groups begin and end: duplicates, missing ranks, errors, kills, forks, names and imports."""
+"""The life cycle of a process group: imports, options, reinitialization, uncaught errors and killed ranks."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def kill_rank_1(rank: int, size: int) -> None:
     dist.all_reduce(torch.ones(1))
 
 
-def init_by_hand(rank: int, size: int, url: str) -> list[str]:
+def init_with_options(rank: int, size: int, url: str) -> list[str]:
     texts = []
     for backend, options in (
         ("frogzmq", {"mod": "shard"}),
@@ -60,7 +60,7 @@ def init_by_hand(rank: int, size: int, url: str) -> list[str]:
     return texts
 
 
-def test_uncaught_error_reaches_the_others(tmp_path: Path, machines: Machines) -> None:
+def test_uncaught_error_is_reported_to_the_other_ranks(tmp_path: Path, machines: Machines) -> None:
     with Ranks(tmp_path) as ranks:
         ranks.start(raise_in_rank_1, 2, machines(1))
         done = ranks.finish(60)
@@ -70,7 +70,7 @@ def test_uncaught_error_reaches_the_others(tmp_path: Path, machines: Machines) -
     assert "ValueError: bad batch" in done[0].stderr
 
 
-def test_killed_rank_is_named(tmp_path: Path, machines: Machines) -> None:
+def test_error_names_a_killed_rank(tmp_path: Path, machines: Machines) -> None:
     with Ranks(tmp_path) as ranks:
         ranks.start(kill_rank_1, 2, machines(1))
         done = ranks.finish(60)
@@ -79,9 +79,11 @@ def test_killed_rank_is_named(tmp_path: Path, machines: Machines) -> None:
     assert "rank 1" in done[0].stderr
 
 
-def test_options_device_maps_and_a_second_group_in_one_process(tmp_path: Path, machines: Machines) -> None:
+def test_invalid_options_are_rejected_and_a_process_can_initialize_twice(
+    tmp_path: Path, machines: Machines
+) -> None:
     url = f"file://{tmp_path}/byhand"
-    texts, _ = run_ranks(tmp_path, init_by_hand, 2, machines(1), url, url="none")
+    texts, _ = run_ranks(tmp_path, init_with_options, 2, machines(1), url, url="none")
     assert texts[0].startswith("ConfigError frogzmq.Options: unknown option 'mod' (did you mean 'mode'?)")
     assert "'sharp' is not known" in texts[1]
     assert "cannot share a group with other backends" in texts[2]
@@ -90,14 +92,14 @@ def test_options_device_maps_and_a_second_group_in_one_process(tmp_path: Path, m
 
 def run_python(code: str, **env: str) -> str:
     child_env = {**os.environ, "PYTHONPATH": str(ROOT), **env}
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", code], env=child_env, capture_output=True, text=True, timeout=60, check=False
     )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
-def test_importing_loads_nothing_heavy() -> None:
+def test_import_loads_no_heavy_dependencies() -> None:
     heavy = "[m for m in ('torch', 'zmq', 'numpy', 'pydantic', 'blake3') if m in sys.modules]"
     assert run_python(f"import sys, frogzmq; print({heavy})") == "[]\n"
     code = """
@@ -115,25 +117,25 @@ frogzmq.register(); frogzmq._autoload()
     assert run_python(code).startswith("[] True <class")
 
 
-@pytest.mark.cold_start  # the order of imports matters
-def test_a_destroyed_group_of_gloo_leaves_no_threads() -> None:
-    """Where torch keeps the group, its threads outlive Python and now and then abort a finished job."""
+@pytest.mark.cold_start  # The import order matters.
+def test_destroyed_gloo_group_leaves_no_threads() -> None:
+    """If torch keeps a reference to the group, its threads outlive Python and can abort a finished job."""
     code = """
 import contextlib, pathlib, time, torch, torch.distributed as dist
 def threads():
     names = []
     for task in pathlib.Path("/proc/self/task").iterdir():
-        with contextlib.suppress(OSError):  # it has just ended
+        with contextlib.suppress(OSError):  # The thread has just exited.
             names.append((task / "comm").read_text().strip())
     return [name for name in names if "gloo" in name]
 dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1)
-began = threads()
+initial_threads = threads()
 dist.destroy_process_group()
-until = time.monotonic() + 10  # the kernel lists a thread for a moment after it was joined
-while threads() and time.monotonic() < until:
+deadline = time.monotonic() + 10  # The kernel still lists a thread briefly after it was joined.
+while threads() and time.monotonic() < deadline:
     time.sleep(0.01)
-print(bool(began), threads())
+print(bool(initial_threads), threads())
 """
     assert run_python(code) == "True []\n"
 
@@ -149,19 +151,19 @@ print("fine")
     assert run_python(code) == "fine\n"
 
 
-def test_torch_finds_the_backend_by_itself_at_little_cost() -> None:
-    """The entry point of ``torch.backends``, and its two switches; what it adds to ``import torch``."""
+def test_torch_autoloads_the_backend_quickly() -> None:
+    """Check the ``torch.backends`` entry point, the two variables that disable it, and its import time."""
     torch_off = {"TORCH_DEVICE_BACKEND_AUTOLOAD": "0"}
     code = "import torch; print('frogzmq' in torch.distributed.Backend.backend_list)"
-    for switches, want in ({}, "True"), ({"FROGZMQ_AUTOLOAD": "0"}, "False"), (torch_off, "False"):
-        done = subprocess.run(
+    for variables, want in ({}, "True"), ({"FROGZMQ_AUTOLOAD": "0"}, "False"), (torch_off, "False"):
+        result = subprocess.run(
             [sys.executable, "-X", "importtime", "-c", code],
             capture_output=True,
             text=True,
             check=True,
-            env={**os.environ, **switches},
+            env={**os.environ, **variables},
         )
-        assert done.stdout.strip() == want, switches
-        lines = [line.split("|") for line in done.stderr.splitlines() if "| " in line]
-        own = [int(own.split(":")[-1]) for own, _, name in lines if name.strip().startswith("frogzmq")]
-        assert sum(own) < 10_000  # microseconds; 2,000 were seen
+        assert result.stdout.strip() == want, variables
+        lines = [line.split("|") for line in result.stderr.splitlines() if "| " in line]
+        self_us = [int(us.split(":")[-1]) for us, _, name in lines if name.strip().startswith("frogzmq")]
+        assert sum(self_us) < 10_000  # About 2,000 microseconds were measured.

@@ -1,4 +1,4 @@
-"""Work handles and futures, and DDP, which lives on them."""
+"""``Work`` handles and futures, and DDP, which depends on them."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ pytestmark = pytest.mark.torch
 Machines = Callable[[int], list[Path]]
 
 
-def handles(rank: int, size: int) -> None:
+def check_work_handles(rank: int, size: int) -> None:
     import threading
 
-    # wait again, from another thread, after shutdown; result and future
+    # wait() can be called repeatedly and from another thread. The result and the future hold the output.
     t = torch.ones(70_000) * (rank + 1)
     work = dist.all_reduce(t, async_op=True)
     assert work.wait()
@@ -39,11 +39,11 @@ def handles(rank: int, size: int) -> None:
     future = work.get_future()
     assert future is work.get_future()
     assert future.wait()[0] is t
-    # callbacks run once, in order of ops, for every kind
+    # Each callback runs exactly once, for every kind of collective.
     b = torch.ones(2)
     outs = [torch.zeros(1) for _ in range(size)]
     flat = torch.zeros(size)
-    seen = []
+    callback_results = []
     works = [
         dist.all_reduce(torch.ones(3), async_op=True),
         dist.broadcast(b, 0, async_op=True),
@@ -53,30 +53,31 @@ def handles(rank: int, size: int) -> None:
         dist.barrier(async_op=True),
     ]
     futures = [
-        w.get_future().then(lambda f, i=i: seen.append((i, len(f.value())))) for i, w in enumerate(works)
+        w.get_future().then(lambda f, i=i: callback_results.append((i, len(f.value()))))
+        for i, w in enumerate(works)
     ]
     for future in futures:
         future.wait()
-    assert sorted(seen) == [(0, 1), (1, 1), (2, size), (3, 1), (4, 1), (5, 0)], seen
+    assert sorted(callback_results) == [(0, 1), (1, 1), (2, size), (3, 1), (4, 1), (5, 0)], callback_results
     assert works[1].source_rank() == 0
 
-    # a callback that waits for another collective, as PowerSGD's does
+    # A callback may wait for another collective, as PowerSGD's does.
     def nested(f):
         out = dist.all_reduce(torch.ones(1), async_op=True).get_future().wait()[0]
         return out.item()
 
     assert dist.all_reduce(torch.ones(1), async_op=True).get_future().then(nested).wait() == size
-    # many at once, waited for backwards
+    # Many operations can be in flight and can be waited for in reverse order.
     ts = [torch.full((10,), float(i)) for i in range(200)]
     works = [dist.all_reduce(t, async_op=True) for t in ts]
     for work in reversed(works):
         work.wait()
     assert all((t == i * size).all() for i, t in enumerate(ts))
-    # polled
+    # Polling is_completed() is enough to complete an operation.
     work = dist.all_reduce(torch.ones(1), async_op=True)
-    end = time.monotonic() + 20
+    deadline = time.monotonic() + 20
     while not work.is_completed():
-        assert time.monotonic() < end
+        assert time.monotonic() < deadline
         time.sleep(0.001)
     assert dist.group.WORLD._get_sequence_number_for_group() > 200
     dist.barrier()
@@ -114,7 +115,7 @@ def late_rank(rank: int, size: int) -> list[str]:
         time.sleep(4)
         dist.all_reduce(torch.ones(4))
         try:
-            # What rank 0 gave before it ran out of time still counts; its next contribution never comes.
+            # Rank 0 contributed to the first operation before it timed out, so only the second must fail.
             for _ in range(2):
                 dist.all_reduce(torch.ones(4), group=group)
         except dist.DistBackendError as error:
@@ -122,14 +123,14 @@ def late_rank(rank: int, size: int) -> list[str]:
     return texts
 
 
-def train(rank: int, size: int, backend_args: list) -> list:
+def train(rank: int, size: int, cases: list) -> list:
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
     from torch.nn.parallel import DistributedDataParallel as DDP
 
     results = []
     gloo = dist.new_group(backend="gloo")
-    for case in backend_args:
-        ends = []
+    for case in cases:
+        final_parameters = []
         for group in (gloo, dist.group.WORLD):
             torch.manual_seed(7)
             model = torch.nn.Sequential(
@@ -154,13 +155,15 @@ def train(rank: int, size: int, backend_args: list) -> list:
                 optimizer.zero_grad()
                 loss.backward()
                 optimizer.step()
-            ends.append(torch.cat([p.detach().reshape(-1) for p in model.parameters()]))
-        torch.testing.assert_close(ends[0], ends[1], msg=lambda m, case=case: f"{case}: {m}")
-        results.append(ends[1].sum().item())
+            final_parameters.append(torch.cat([p.detach().reshape(-1) for p in model.parameters()]))
+        torch.testing.assert_close(
+            final_parameters[0], final_parameters[1], msg=lambda m, case=case: f"{case}: {m}"
+        )
+        results.append(final_parameters[1].sum().item())
     return results
 
 
-def compiled(rank: int, size: int) -> float:
+def profile_and_call_functional(rank: int, size: int) -> float:
     from torch.profiler import ProfilerActivity, profile
 
     t = torch.ones(4)
@@ -173,11 +176,13 @@ def compiled(rank: int, size: int) -> float:
     return (out + 0).sum().item()
 
 
-def test_handles(tmp_path: Path, machines: Machines) -> None:
-    run_ranks(tmp_path, handles, 2, machines(1))
+def test_work_handles_support_waiting_polling_and_callbacks(tmp_path: Path, machines: Machines) -> None:
+    run_ranks(tmp_path, check_work_handles, 2, machines(1))
 
 
-def test_late_rank_is_named_and_the_next_group_works(tmp_path: Path, machines: Machines) -> None:
+def test_timeout_names_the_late_rank_and_other_groups_keep_working(
+    tmp_path: Path, machines: Machines
+) -> None:
     first, second = run_ranks(tmp_path, late_rank, 2, machines(1))
     assert first[0].startswith("DeadlineExceeded Timed out after 0.05 s: timeout while waiting for op")
     assert "rank 1" in first[0], first[0]
@@ -189,18 +194,18 @@ def test_late_rank_is_named_and_the_next_group_works(tmp_path: Path, machines: M
 
 
 @pytest.mark.slow
-def test_ddp_equals_gloo(tmp_path: Path, machines: Machines) -> None:
+def test_ddp_matches_gloo(tmp_path: Path, machines: Machines) -> None:
     cases = ["plain", "view", "unused", "fp16", "powersgd"]
     values = run_ranks(tmp_path, train, 2, machines(2), cases)
     assert values[0] == values[1]
 
 
 def test_functional_collectives_and_profiles(tmp_path: Path, machines: Machines) -> None:
-    assert run_ranks(tmp_path, compiled, 2, machines(1)) == [4.0, 4.0]
+    assert run_ranks(tmp_path, profile_and_call_functional, 2, machines(1)) == [4.0, 4.0]
 
 
-class SlowJobs(queue.SimpleQueue[Callable[[], None] | None]):
-    """Who takes a job is slow to say so."""
+class SlowJobQueue(queue.SimpleQueue[Callable[[], None] | None]):
+    """A job queue that delays a thread between dequeuing a job and marking itself as busy."""
 
     def get(self, block: bool = True, timeout: float | None = None) -> Callable[[], None] | None:
         job = super().get(block, timeout)
@@ -209,15 +214,15 @@ class SlowJobs(queue.SimpleQueue[Callable[[], None] | None]):
         return job
 
 
-def test_a_thread_that_is_told_to_end_ends_while_another_takes_a_job() -> None:
+def test_completer_stops_promptly_while_a_thread_is_dequeuing_a_job() -> None:
     completer = FutureCompleter()
     done = Semaphore(0)
-    completer._jobs = SlowJobs()
+    completer._jobs = SlowJobQueue()
     for _ in range(2):
         completer.submit(done.release)
     for _ in range(2):
         assert done.acquire(timeout=20)
-    time.sleep(0.2)  # both threads are idle
+    time.sleep(0.2)  # Both threads are now idle.
     completer.submit(done.release)
     time.sleep(0.05)
     begin = time.monotonic()

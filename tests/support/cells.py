@@ -1,7 +1,8 @@
-"""Ops for ranks of the pool to run, their inputs, and what ``support.reference`` says about them.
+"""Collective calls for pooled ranks to run, with their inputs and their expected results.
 
-Inputs are a pure function of (seed, rank, dtype, count), so ranks and test compute them alike. Results come
-back as digests: equal digests, equal bits.
+A *cell* is one supported combination of dtype and reduce op. Inputs are a pure function of (seed, rank,
+dtype, count), so the ranks and the test compute the same ones. Expected results come from
+``support.reference``. Results are compared by digest, which checks that they are bitwise identical.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from frogzmq.types import DTYPES, Descriptor, OpKind, Order, ReduceOp, unsupport
 
 MODES = ("faithful", "shard", "auto")
 SPECIALS = (np.nan, np.inf, -np.inf, -0.0, 0.0, 1e-42, -1e-42, 65504.0, 3.3e38)
-"""Subnormals, and the largest of float16 and (nearly) float32, among them."""
+"""Special values, including subnormals, the float16 maximum and a value near the float32 maximum."""
 
 
 class Call(NamedTuple):
-    """One collective of every rank of a job."""
+    """One collective call that every rank of a job makes."""
 
     kind: OpKind
     reduce: ReduceOp
@@ -31,18 +32,19 @@ class Call(NamedTuple):
     root: int = -1
 
     def descriptor(self) -> Descriptor:
-        """What the machines agree on."""
+        """Return the descriptor of this operation."""
         return Descriptor(self.kind, self.reduce, self.dtype, (self.count,), self.root)
 
 
-NEWER = ("bcomplex32",)
-"""Not in every torch that we run on; ``tests/backend/collectives/test_dtypes.py`` tries what is there."""
+NEWER_DTYPES = ("bcomplex32",)
+"""Dtypes missing from some supported torch versions. ``tests/backend/collectives/test_dtypes.py`` tests
+them."""
 
 
 def cells(kind: OpKind = OpKind.ALL_REDUCE) -> Iterator[tuple[str, ReduceOp]]:
-    """Every dtype and reduce op that go together, or every dtype with NONE where nothing is reduced."""
+    """Yield every supported (dtype, reduce op) pair. If ``kind`` does not reduce, the op is always NONE."""
     for name, dtype in DTYPES.items():
-        for reduce in ReduceOp if name not in NEWER else ():
+        for reduce in ReduceOp if name not in NEWER_DTYPES else ():
             if reduce == ReduceOp.NONE and kind in (OpKind.ALL_REDUCE, OpKind.REDUCE):
                 continue
             if unsupported_reason(kind, reduce, dtype) is None:
@@ -50,16 +52,18 @@ def cells(kind: OpKind = OpKind.ALL_REDUCE) -> Iterator[tuple[str, ReduceOp]]:
 
 
 def all_calls(count: int, size: int) -> list[Call]:
-    """All_reduce in every cell; the other kinds for every dtype, roots and ops in turn."""
-    # Inside the fabric PREMUL_SUM is a SUM, and the float8 formats differ in a table only.
+    """Return an all_reduce per cell, and other collectives that cycle through dtypes, roots and ops."""
+    # Skip redundant cells: peers treat PREMUL_SUM as SUM, and float8 formats differ only in a lookup table.
     calls = [
         Call(OpKind.ALL_REDUCE, reduce, dtype, count)
         for dtype, reduce in cells()
         if (reduce != ReduceOp.PREMUL_SUM or dtype == "float32")
         and (DTYPES[dtype].kind != "quarter" or dtype == "float8_e4m3fn")
     ]
-    alike = [name for name, row in DTYPES.items() if row.kind == "opaque" and row.itemsize == 1]
-    for index, dtype in enumerate(name for name in DTYPES if name not in [*NEWER, *alike[1:]]):
+    opaque_byte_dtypes = [name for name, row in DTYPES.items() if row.kind == "opaque" and row.itemsize == 1]
+    for index, dtype in enumerate(
+        name for name in DTYPES if name not in [*NEWER_DTYPES, *opaque_byte_dtypes[1:]]
+    ):
         calls.append(Call(OpKind.BROADCAST, ReduceOp.NONE, dtype, count, index % size))
         calls.append(Call(OpKind.ALL_GATHER, ReduceOp.NONE, dtype, count))
     for index, (dtype, reduce) in enumerate(cells(OpKind.REDUCE)):
@@ -70,13 +74,14 @@ def all_calls(count: int, size: int) -> list[Call]:
 
 @functools.lru_cache(maxsize=6)
 def values(dtype: str, count: int, rank: int, seed: int) -> np.ndarray:
-    """The bytes that ``rank`` gives: all integers, and floats of every size with the special ones.
+    """Return the input of ``rank`` as read-only bytes.
 
-    Read-only. The last few are kept, because the calls of a dtype follow one another.
+    Integers cover their whole range. Floats span many magnitudes and include ``SPECIALS``. Recent results are
+    cached, because calls with the same dtype are consecutive.
     """
-    made = _values(dtype, count, rank, seed)
-    made.flags.writeable = False
-    return made
+    raw = _values(dtype, count, rank, seed)
+    raw.flags.writeable = False
+    return raw
 
 
 def _values(dtype: str, count: int, rank: int, seed: int) -> np.ndarray:
@@ -86,11 +91,11 @@ def _values(dtype: str, count: int, rank: int, seed: int) -> np.ndarray:
         return rng.integers(0, 2, count, np.uint8)
     if row.kind in ("int", "opaque", "quarter"):
         return rng.integers(0, 256, count * row.itemsize, np.uint8)
-    parts = count * (2 if row.kind == "complex" else 1)
-    numbers = rng.standard_normal(parts, np.float32)
+    num_reals = count * (2 if row.kind == "complex" else 1)
+    numbers = rng.standard_normal(num_reals, np.float32)
     if count < 10_000:
-        numbers *= np.exp2(rng.integers(-20, 20, parts).astype(np.float32))
-    special = rng.integers(0, parts, parts // 10) if parts else np.zeros(0, np.int64)
+        numbers *= np.exp2(rng.integers(-20, 20, num_reals).astype(np.float32))
+    special = rng.integers(0, num_reals, num_reals // 10) if num_reals else np.zeros(0, np.int64)
     numbers[special] = rng.choice(np.array(SPECIALS, np.float32), len(special))
     if dtype == "bfloat16":
         return (numbers.view(np.uint32) >> 16).astype(np.uint16).view(np.uint8)
@@ -101,13 +106,13 @@ def _values(dtype: str, count: int, rank: int, seed: int) -> np.ndarray:
 
 
 def digest(data: Any) -> str:
-    """Stands for the bits."""
+    """Return a short hash of the bytes of ``data``."""
     return blake3(memoryview(data)).hexdigest(12)
 
 
-# --------------------------------------------------------------------------- in a rank
+# --------------------------------------------------------------------------- runs in a rank
 def tensor_of(raw: np.ndarray, dtype: str) -> Any:
-    """A tensor of its own memory with these bytes."""
+    """Return a new tensor that holds a copy of the bytes ``raw``."""
     import torch
 
     tensor = torch.empty(len(raw) // DTYPES[dtype].itemsize, dtype=getattr(torch, dtype))
@@ -116,7 +121,7 @@ def tensor_of(raw: np.ndarray, dtype: str) -> Any:
 
 
 def bits_of(tensor: Any) -> np.ndarray:
-    """The tensor's bytes."""
+    """Return the tensor's elements as bytes."""
     import torch
 
     out: np.ndarray = tensor.contiguous().reshape(-1).view(torch.uint8).numpy()
@@ -124,7 +129,7 @@ def bits_of(tensor: Any) -> np.ndarray:
 
 
 def call(spec: Call, tensor: Any, group: Any) -> tuple[Any, Any]:
-    """Start ``spec`` through torch's function; its work handle and the tensor of its result."""
+    """Start ``spec`` asynchronously through torch's API. Return its ``Work`` and its output tensor."""
     import torch
     import torch.distributed as dist
 
@@ -135,8 +140,9 @@ def call(spec: Call, tensor: Any, group: Any) -> tuple[Any, Any]:
         return dist.all_gather_into_tensor(out, tensor, group, async_op=True), out
     op = getattr(dist.ReduceOp, spec.reduce.name)
     if spec.reduce == ReduceOp.PREMUL_SUM:
-        op = dist._make_nccl_premul_sum(1.0)  # the oracle does not multiply
-    if tensor.is_complex() and spec.reduce == ReduceOp.PRODUCT:  # torch's own function refuses this one
+        op = dist._make_nccl_premul_sum(1.0)  # The reference implementation does not apply a factor.
+    # torch's functions reject complex products, so call the process group directly.
+    if tensor.is_complex() and spec.reduce == ReduceOp.PRODUCT:
         if spec.kind == OpKind.REDUCE:
             options = dist.ReduceOptions()
             options.reduceOp = op
@@ -166,21 +172,21 @@ def run_calls(
     delays: Sequence[float] = (),
     depth: int = 16,
 ) -> list[list[str]]:
-    """Every call in a group of every mode, ``depth`` of them under way; a digest for each mode and call.
+    """Run every call in one group per mode, and return the result digests, indexed by mode and call.
 
-    ``depth`` 0: one op at a time, also of the modes. ``delays``: seconds that this rank sleeps before its
-    calls, over and over.
+    Up to ``depth`` calls are in flight at a time. With ``depth`` 0, only one operation is in flight across
+    all groups. The rank sleeps before each call, cycling through ``delays`` (in seconds).
     """
     import torch.distributed as dist
 
     import frogzmq
 
     groups = [dist.new_group(pg_options=frogzmq.Options(mode=mode, order=order)) for mode in modes]
-    done: list[list[str]] = [[] for _ in modes]
-    running: list[list[tuple[Any, Any]]] = []
+    digests_by_mode: list[list[str]] = [[] for _ in modes]
+    in_flight: list[list[tuple[Any, Any]]] = []
 
-    def settle() -> None:
-        for digests, (work, out) in zip(done, running.pop(0), strict=True):
+    def wait_for_oldest() -> None:
+        for digests, (work, out) in zip(digests_by_mode, in_flight.pop(0), strict=True):
             work.wait()
             digests.append(digest(bits_of(out)))
 
@@ -189,21 +195,21 @@ def run_calls(
         if delays:
             time.sleep(delays[(index * 7 + rank) % len(delays)])
         raw = values(spec.dtype, spec.count, rank, seed)
-        running.append([])
+        in_flight.append([])
         for group in groups:
-            running[-1].append(call(spec, tensor_of(raw, spec.dtype), group))
+            in_flight[-1].append(call(spec, tensor_of(raw, spec.dtype), group))
             if depth == 0:
-                running[-1][-1][0].wait()
-        if len(running) >= depth:
-            settle()
-    while running:
-        settle()
-    return done
+                in_flight[-1][-1][0].wait()
+        if len(in_flight) >= depth:
+            wait_for_oldest()
+    while in_flight:
+        wait_for_oldest()
+    return digests_by_mode
 
 
-# --------------------------------------------------------------------------- in the test
+# --------------------------------------------------------------------------- runs in the test process
 def expected(spec: Call, placement: Sequence[int], seed: int, order: str) -> list[str]:
-    """The digest that each rank must report."""
+    """Return the digest that each rank must report."""
     return list(_expected(spec, tuple(placement), seed, order))
 
 

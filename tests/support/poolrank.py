@@ -1,6 +1,6 @@
-"""A rank of ``support.pool``: runs functions by name.
+"""The rank process of ``support.pool``, which runs test functions by name.
 
-Its standard input is a socket that carries jobs and results. It lives until that socket is closed.
+Its standard input is a socket that carries jobs and results. It exits when that socket is closed.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ _modules: dict[str, ModuleType] = {}
 
 
 def send(sock: socket.socket, value: object) -> None:
-    """Write one pickled value with its length before it."""
+    """Send one pickled value, prefixed with its length."""
     data = pickle.dumps(value, protocol=pickle.HIGHEST_PROTOCOL)
     sock.sendall(struct.pack("<Q", len(data)) + data)
 
 
 def receive(sock: socket.socket) -> Any:
-    """Read one value; ``EOFError`` at the end of the connection."""
-    return pickle.loads(_exactly(sock, struct.unpack("<Q", _exactly(sock, 8))[0]))
+    """Receive one value. Raises ``EOFError`` if the connection is closed."""
+    return pickle.loads(_read_exactly(sock, struct.unpack("<Q", _read_exactly(sock, 8))[0]))
 
 
-def _exactly(sock: socket.socket, count: int) -> bytes:
+def _read_exactly(sock: socket.socket, count: int) -> bytes:
     parts = []
     while count:
         part = sock.recv(min(count, 1 << 20))
@@ -47,12 +47,12 @@ def _exactly(sock: socket.socket, count: int) -> bytes:
 
 
 def die_with_parent() -> None:
-    """Have the kernel kill this process when its parent ends, however that happens."""
+    """Ask the kernel to kill this process when its parent exits for any reason."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def serve() -> None:
-    """Run jobs until the connection ends."""
+    """Run jobs until the connection is closed."""
     import torch
 
     die_with_parent()
@@ -67,7 +67,7 @@ def serve() -> None:
 
 
 def _run(job: Mapping[str, Any]) -> tuple[bool, Any]:
-    """Make the group, call the function, leave; (True, value) or (False, traceback)."""
+    """Create the group, call the function, destroy the group. Return (True, value) or (False, traceback)."""
     import torch.distributed as dist
 
     os.environ["FROGZMQ_RUNTIME_DIR"] = job["machine"]
@@ -89,12 +89,12 @@ def _run(job: Mapping[str, Any]) -> tuple[bool, Any]:
         sys.stdout.flush()
         if dist.is_initialized():
             dist.destroy_process_group()
-        # torch goes on counting after an init that failed, and names groups by the count.
+        # torch names groups with a counter, which also advances when init_process_group fails.
         dist.distributed_c10d._world.group_count = 0
 
 
 def _load(file: str) -> ModuleType:
-    """The test module, once per rank."""
+    """Import the test module, once per process."""
     module = _modules.get(file)
     if module is None:
         spec = importlib.util.spec_from_file_location(f"pooled_{Path(file).stem}", file)

@@ -1,8 +1,9 @@
-"""Starts ranks as processes of their own and collects what they return.
+"""Starts each rank in a new process and collects the return values.
 
-A rank runs a function of the test file, shipped as source: it may use its arguments, what it imports
-itself, and ``dist``, ``torch``, ``np``, ``os``, ``sys``, ``time``. It is called as
-``function(rank, size, *args)`` after ``init_process_group`` (unless ``init`` is "none").
+A rank runs one function of the test file, which is sent to it as source code. The function can therefore use
+only its arguments, its own imports, and ``dist``, ``torch``, ``np``, ``os``, ``sys``, ``time``, ``frogzmq``
+and ``timedelta``. It is called as ``function(rank, size, *args)`` after ``init_process_group``, which is
+skipped if ``url`` is "none".
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ if spec["destroy"] and dist.is_initialized():
 
 @dataclass
 class Rank:
-    """One started rank; ``finish`` fills in the rest."""
+    """A rank process. ``Ranks.finish`` fills in its exit code, return value and output."""
 
     process: subprocess.Popen[bytes]
     out: Path
@@ -59,14 +60,14 @@ class Rank:
     stdout: str = ""
     stderr: str = ""
     seconds: float = 0.0
-    """From the start of the last ``finish`` call until this rank was seen to have ended."""
+    """Time from the start of the last ``finish`` call until the exit of this rank was detected."""
 
 
 class Ranks:
-    """Ranks of one job. Use as a context manager: leftovers are killed at its end."""
+    """The ranks of one job. Use it as a context manager, which kills any remaining ranks on exit."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = Path(tempfile.mkdtemp(dir=folder))
+    def __init__(self, directory: Path) -> None:
+        self.directory = Path(tempfile.mkdtemp(dir=directory))
         self.ranks: list[Rank] = []
 
     def __enter__(self) -> Ranks:
@@ -91,12 +92,15 @@ class Ranks:
         destroy: bool = True,
         backend: str = "frogzmq",
     ) -> None:
-        """Start rank i on ``machines[i * len(machines) // size]`` (a runtime folder)."""
+        """Start the ranks listed in ``numbers``, or all ranks by default.
+
+        Rank i uses the runtime directory ``machines[i * len(machines) // size]``.
+        """
         if url == "file":
-            url = f"file://{self.folder}/store"
+            url = f"file://{self.directory}/store"
         count = len(self.ranks)
         for index, number in enumerate(numbers if numbers is not None else range(size)):
-            out = self.folder / f"out{count + index}"
+            out = self.directory / f"out{count + index}"
             spec = {
                 "rank": number,
                 "size": size,
@@ -123,14 +127,14 @@ class Ranks:
                 stdout=logs[0],
                 stderr=logs[1],
                 env=child_env,
-                cwd=self.folder,
+                cwd=self.directory,
             )
             for log in logs:
                 log.close()
             self.ranks.append(Rank(process, out))
 
     def finish(self, timeout_s: float = 90.0) -> list[Rank]:
-        """Wait for all; a rank that does not end is made to show its stacks, killed, and has code None."""
+        """Wait for all ranks to exit. A rank that exceeds the timeout is killed, and its ``code`` is None."""
         begin = time.monotonic()
         waiting = list(self.ranks)
         while waiting and time.monotonic() < begin + timeout_s:
@@ -151,23 +155,26 @@ class Ranks:
 
 
 def run_ranks(
-    folder: Path,
+    directory: Path,
     function: Callable[..., Any],
     size: int,
     machines: Sequence[Path],
     *args: object,
     **options: Any,
 ) -> list[Any]:
-    """Run one job to its end and return what each rank returned; fails where a rank did."""
-    with Ranks(folder) as ranks:
-        finish_s = options.pop("finish_s", 90.0)
+    """Run one job to completion and return each rank's return value. Fails if any rank fails."""
+    with Ranks(directory) as ranks:
+        finish_timeout_s = options.pop("finish_s", 90.0)
         ranks.start(function, size, machines, *args, **options)
-        done = ranks.finish(finish_s)
-    bad = [f"rank {i}: code {r.code}\n{r.stdout}\n{r.stderr}" for i, r in enumerate(done) if r.code != 0]
-    assert not bad, "\n".join(bad)
+        done = ranks.finish(finish_timeout_s)
+    failures = [f"rank {i}: code {r.code}\n{r.stdout}\n{r.stderr}" for i, r in enumerate(done) if r.code != 0]
+    assert not failures, "\n".join(failures)
     return [r.value for r in done]
 
 
 def machine_dirs(count: int) -> list[Path]:
-    """Short private runtime folders (a unix socket's path is limited to 107 bytes); remove them yourself."""
+    """Create private runtime directories, which the caller must remove.
+
+    Their paths are short, because the path of a Unix socket is limited to 107 bytes.
+    """
     return [Path(tempfile.mkdtemp(prefix="frz-")) for _ in range(count)]

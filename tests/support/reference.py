@@ -1,7 +1,7 @@
-"""What a collective must give, computed dumbly: whole arrays, no blocks, no tricks, no frogzmq kernels.
+"""A naive reference implementation of the collectives, on whole arrays and without frogzmq's kernels.
 
-``reference`` is the oracle of every test that looks at results. It shares only the descriptor and the
-dtype table with the package.
+``reference`` is the oracle for all tests that check results. It shares only the descriptor and the dtype
+table with the package.
 """
 
 from __future__ import annotations
@@ -22,9 +22,11 @@ def reference(
     hosts: Sequence[Sequence[int]],
     order: Order = Order.MACHINE,
 ) -> bytes:
-    """The result's bytes, as one rank reads them; of dealt kinds all ranks' results, one after the other.
+    """Return the bytes of the result.
 
-    ``inputs[r]`` is what rank r gives; ``hosts`` lists each machine's ranks.
+    If each rank receives a different block (scatter, reduce_scatter and all_to_all), the blocks are
+    concatenated in rank order. ``inputs[r]`` is the input of rank r, and ``hosts`` lists each machine's
+    ranks.
     """
     kind = descriptor.kind
     dtype = dtype_of(descriptor.dtype)
@@ -40,7 +42,7 @@ def reference(
     if kind in (OpKind.ALL_GATHER, OpKind.GATHER):
         return b"".join(x.tobytes() for x in raw)
     if kind == OpKind.ALL_TO_ALL:
-        return b"".join(each_rank(descriptor, raw))
+        return b"".join(all_to_all_outputs(descriptor, raw))
     op = descriptor.reduce
     divide_by = len(raw) if op == ReduceOp.AVG else 0
     machines = sorted((sorted(ranks) for ranks in hosts), key=lambda ranks: ranks[0])
@@ -50,8 +52,8 @@ def reference(
     return level(parts, dtype, op, divide_by).tobytes()
 
 
-def each_rank(descriptor: Descriptor, raw: Sequence[np.ndarray]) -> list[bytes]:
-    """What each rank gets of an all_to_all."""
+def all_to_all_outputs(descriptor: Descriptor, raw: Sequence[np.ndarray]) -> list[bytes]:
+    """Return each rank's output of an all_to_all."""
     world = len(raw)
     itemsize = dtype_of(descriptor.dtype).itemsize
     even = descriptor.numel // world
@@ -69,18 +71,18 @@ def results(
     hosts: Sequence[Sequence[int]],
     order: Order = Order.MACHINE,
 ) -> list[bytes | None]:
-    """What each rank reads; None where it gets no data."""
+    """Return each rank's output, or None for a rank that receives no data."""
     kind = descriptor.kind
     world = len(inputs)
-    whole = reference(descriptor, inputs, hosts, order)
+    full_result = reference(descriptor, inputs, hosts, order)
     if kind == OpKind.BARRIER:
         return [None] * world
     if kind in (OpKind.REDUCE, OpKind.GATHER):
-        return [whole if rank == descriptor.root else None for rank in range(world)]
+        return [full_result if rank == descriptor.root else None for rank in range(world)]
     if kind == OpKind.BROADCAST:
-        return [None if rank == descriptor.root else whole for rank in range(world)]
+        return [None if rank == descriptor.root else full_result for rank in range(world)]
     if kind not in (OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL):
-        return [whole] * world
+        return [full_result] * world
     itemsize = dtype_of(descriptor.dtype).itemsize
     if kind == OpKind.SCATTER:
         sizes = [descriptor.numel] * world
@@ -90,11 +92,11 @@ def results(
         matrix = np.array(descriptor.splits or [descriptor.numel // world] * world**2)
         sizes = matrix.reshape(world, world).sum(axis=0).tolist()
     ends = np.cumsum([0, *sizes]) * itemsize
-    return [whole[start:stop] for start, stop in pairwise(ends)]
+    return [full_result[start:stop] for start, stop in pairwise(ends)]
 
 
 def level(inputs: Sequence[np.ndarray], dtype: DType, op: ReduceOp, divide_by: int = 0) -> np.ndarray:
-    """One left reduction with one rounding: uint8 arrays in, uint8 array out. One input stays as it is."""
+    """Reduce uint8 arrays from left to right and round once. A single input is returned unchanged."""
     if len(inputs) == 1 and not divide_by:
         return inputs[0].copy()
     with np.errstate(all="ignore"):
@@ -108,21 +110,21 @@ def level(inputs: Sequence[np.ndarray], dtype: DType, op: ReduceOp, divide_by: i
 
 
 def to_values(raw: np.ndarray, dtype: DType) -> np.ndarray:
-    """An array to compute with; halves as float32."""
+    """Decode bytes into an array for arithmetic. Floats narrower than float32 are widened to float32."""
     if dtype.name == "bfloat16":
         return (raw.view(np.uint16).astype(np.uint32) << 16).view(np.float32)
     if dtype.name in ("float16", "complex32"):
         wide = raw.view(np.float16).astype(np.float32)
         return wide if dtype.kind == "half" else wide.view(np.complex64)
     if dtype.kind == "quarter":
-        return np.array(quarters(dtype.name))[raw].astype(np.float32)
+        return np.array(float8_values(dtype.name))[raw].astype(np.float32)
     if dtype.name == "bool":
         return raw != 0
     return raw.view(dtype.numpy)
 
 
 def from_values(values: np.ndarray, dtype: DType) -> np.ndarray:
-    """Back to bytes; every NaN becomes the positive quiet one."""
+    """Encode values as bytes of ``dtype``. Every NaN becomes the positive quiet NaN."""
     if dtype.kind in ("float", "complex", "half", "quarter"):
         real = values.view(values.real.dtype).copy()
         real[np.isnan(real)] = np.nan
@@ -132,18 +134,18 @@ def from_values(values: np.ndarray, dtype: DType) -> np.ndarray:
     elif dtype.name in ("float16", "complex32"):
         values = values.astype(np.float16)
     elif dtype.kind == "quarter":
-        values = nearest_quarter(values, dtype.name)
+        values = nearest_float8(values, dtype.name)
     return np.ascontiguousarray(values).view(np.uint8)
 
 
 def nearest_bfloat16(values: np.ndarray) -> np.ndarray:
-    """The nearer of the two neighbours, measured in float64; of two equally near ones the even."""
+    """Round to the nearest bfloat16, with ties to even. Distances are measured in float64."""
     down = values.view(np.uint32) >> 16
     up = down + 1
     exact = values.astype(np.float64)
     below = (down << 16).view(np.float32).astype(np.float64)
     above = (up << 16).view(np.float32).astype(np.float64)
-    # Beyond the largest finite value the next step is infinity, which counts as 2**128 away from zero.
+    # The value after the largest finite one is infinity, which rounding treats as 2**128.
     above = np.where(np.isinf(above), np.sign(above) * 2.0**128, above)
     to_below = np.abs(exact - below)
     to_above = np.abs(above - exact)
@@ -153,13 +155,13 @@ def nearest_bfloat16(values: np.ndarray) -> np.ndarray:
 
 
 @functools.cache
-def quarters(name: str) -> tuple[float, ...]:
-    """The value of each code of a float8 format, from its definition."""
+def float8_values(name: str) -> tuple[float, ...]:
+    """Return the value of each bit pattern of a float8 format, computed from the format's definition."""
     fraction = 3 if "e4m3" in name else 2
     finite_only = name == "float8_e4m3fn"
     fnuz = name.endswith("uz")
     bias = 2 ** (6 - fraction) - 1 + fnuz
-    found = []
+    values = []
     for code in range(256):
         exponent = (code & 127) >> fraction
         bits = code & ((1 << fraction) - 1)
@@ -169,23 +171,23 @@ def quarters(name: str) -> tuple[float, ...]:
             value = math.nan
         elif not finite_only and not fnuz and exponent == 31:
             value = math.nan if bits else math.inf
-        found.append(-value if code & 128 else value)
-    return tuple(found)
+        values.append(-value if code & 128 else value)
+    return tuple(values)
 
 
-def nearest_quarter(values: np.ndarray, name: str) -> np.ndarray:
-    """Codes of the nearest values; of two equally near ones the even. Beyond the last as torch has it."""
-    known = quarters(name)
-    finite = [code for code in range(128) if math.isfinite(known[code])]
-    # What would come next if the format went on: half way to it, and beyond, is too large.
-    after = 2 * known[finite[-1]] - known[finite[-2]]
-    steps = np.array([known[code] for code in finite] + [after])
-    halfway = (steps[1:] + steps[:-1]) / 2
+def nearest_float8(values: np.ndarray, name: str) -> np.ndarray:
+    """Round to the nearest float8, with ties to even, and return bit patterns. Overflow matches torch."""
+    code_values = float8_values(name)
+    finite = [code for code in range(128) if math.isfinite(code_values[code])]
+    # Extrapolate one value past the maximum. Overflow starts at the midpoint between the two.
+    past_max = 2 * code_values[finite[-1]] - code_values[finite[-2]]
+    grid = np.array([code_values[code] for code in finite] + [past_max])
+    midpoints = (grid[1:] + grid[:-1]) / 2
     exact = np.abs(values.astype(np.float64))
-    # How many half-way points lie below, and how many not above: they differ where it stands on one.
-    below = np.searchsorted(halfway, exact, "left")
-    upto = np.searchsorted(halfway, exact, "right")
-    codes = np.where(below % 2 == 0, below, upto).astype(np.uint8)
+    # Count the midpoints that are < and <= each value. The two counts differ only for a tie.
+    below = np.searchsorted(midpoints, exact, "left")
+    at_or_below = np.searchsorted(midpoints, exact, "right")
+    codes = np.where(below % 2 == 0, below, at_or_below).astype(np.uint8)
     nan = 0x80 if name.endswith("uz") else 0x7F
     too_large = {"float8_e5m2": 0x7C, "float8_e4m3fn": 0x7E}.get(name, nan)
     codes[codes > finite[-1]] = too_large
@@ -195,10 +197,10 @@ def nearest_quarter(values: np.ndarray, name: str) -> np.ndarray:
 
 
 def combine(a: np.ndarray, b: np.ndarray, op: ReduceOp) -> np.ndarray:
-    """One step of the reduction."""
+    """Apply the reduce op to two arrays."""
     if a.dtype == np.bool_:
-        either = op in (ReduceOp.SUM, ReduceOp.MAX, ReduceOp.BOR)
-        return a | b if either else a ^ b if op == ReduceOp.BXOR else a & b
+        is_or = op in (ReduceOp.SUM, ReduceOp.MAX, ReduceOp.BOR)
+        return a | b if is_or else a ^ b if op == ReduceOp.BXOR else a & b
     if op in (ReduceOp.SUM, ReduceOp.AVG, ReduceOp.PREMUL_SUM):
         return a + b
     if op == ReduceOp.PRODUCT:
@@ -214,28 +216,28 @@ def combine(a: np.ndarray, b: np.ndarray, op: ReduceOp) -> np.ndarray:
         return a | b
     if op == ReduceOp.BXOR:
         return a ^ b
-    return smaller(a, b) if op == ReduceOp.MIN else larger(a, b)
+    return minimum(a, b) if op == ReduceOp.MIN else maximum(a, b)
 
 
-def smaller(a: np.ndarray, b: np.ndarray) -> np.ndarray:
-    """Minimum; NaN wins, and -0 is less than +0."""
+def minimum(a: np.ndarray, b: np.ndarray) -> np.ndarray:
+    """Return the elementwise minimum. NaN propagates, and -0 is less than +0."""
     if a.dtype.kind != "f":
         return np.where(a < b, a, b)
     a_first = (a < b) | ((a == b) & np.signbit(a))
     return np.where(np.isnan(a), a, np.where(np.isnan(b), b, np.where(a_first, a, b)))
 
 
-def larger(a: np.ndarray, b: np.ndarray) -> np.ndarray:
-    """Maximum; NaN wins, and +0 is more than -0."""
+def maximum(a: np.ndarray, b: np.ndarray) -> np.ndarray:
+    """Return the elementwise maximum. NaN propagates, and +0 is greater than -0."""
     if a.dtype.kind != "f":
         return np.where(a > b, a, b)
     a_first = (a > b) | ((a == b) & ~np.signbit(a))
     return np.where(np.isnan(a), a, np.where(np.isnan(b), b, np.where(a_first, a, b)))
 
 
-def divide(total: np.ndarray, by: int) -> np.ndarray:
-    """Divide in the dtype itself; complex numbers part by part, integers toward zero."""
+def divide(total: np.ndarray, divisor: int) -> np.ndarray:
+    """Divide in the array's dtype. Complex numbers are divided by component, and integers are truncated."""
     if total.dtype.kind in "iu":
-        return np.array([abs(x) // by * (-1 if x < 0 else 1) for x in total.tolist()], total.dtype)
+        return np.array([abs(x) // divisor * (-1 if x < 0 else 1) for x in total.tolist()], total.dtype)
     real = total.view(total.real.dtype)
-    return (real / real.dtype.type(by)).view(total.dtype)
+    return (real / real.dtype.type(divisor)).view(total.dtype)

@@ -1,4 +1,4 @@
-"""Random contributions with the values that break things in them."""
+"""Random contributions that include floating-point edge cases."""
 
 from __future__ import annotations
 
@@ -26,22 +26,22 @@ SPECIAL = (
 
 
 def sample(dtype: DType, numel: int, seed: int, *, special: bool = True) -> np.ndarray:
-    """``numel`` elements as uint8 bytes; floats spread over many binades, and special values if asked."""
+    """Return ``numel`` random elements as bytes. Floats span many magnitudes and may include ``SPECIAL``."""
     rng = np.random.default_rng(seed)
     if dtype.kind == "bool":
         return rng.integers(0, 2, numel, dtype=np.uint8)
-    if dtype.kind not in ("float", "half", "complex"):  # any byte is a float8, too
+    if dtype.kind not in ("float", "half", "complex"):  # Every byte is also a valid float8.
         return rng.integers(0, 256, numel * dtype.itemsize, dtype=np.uint8)
     count = numel * (2 if dtype.kind == "complex" else 1)
     values = rng.standard_normal(count) * 10.0 ** rng.integers(-6, 4, count)
     if special and count:
-        places = rng.random(count) < 0.2
-        values[places] = rng.choice(SPECIAL, int(places.sum()))
+        mask = rng.random(count) < 0.2
+        values[mask] = rng.choice(SPECIAL, int(mask.sum()))
     return as_bytes(values, dtype)
 
 
 def as_bytes(values: np.ndarray, dtype: DType) -> np.ndarray:
-    """Real numbers (pairs for complex) rounded to the dtype; bfloat16 by cutting bits off."""
+    """Round real numbers (pairs for a complex dtype) to ``dtype`` and return bytes. bfloat16 is truncated."""
     with np.errstate(all="ignore"):
         if dtype.name == "bfloat16":
             single = values.astype(np.float32)
@@ -51,7 +51,7 @@ def as_bytes(values: np.ndarray, dtype: DType) -> np.ndarray:
 
 
 def cells(*kinds: str) -> list[tuple[DType, ReduceOp]]:
-    """Every supported (dtype, op), or those of some kinds of dtype."""
+    """Return every supported (dtype, reduce op) pair, optionally only for the dtype kinds ``kinds``."""
     return [
         (dtype, op)
         for dtype in DTYPES.values()
@@ -61,5 +61,5 @@ def cells(*kinds: str) -> list[tuple[DType, ReduceOp]]:
 
 
 def cell_id(cell: tuple[DType, ReduceOp]) -> str:
-    """``float32-SUM``."""
+    """Return a test id such as ``float32-SUM``."""
     return f"{cell[0].name}-{cell[1].name}"

@@ -1,4 +1,5 @@
-"""All modes give the bits of the plain reference, for every dtype, op, size and placement."""
+"""Every mode is bitwise identical to the reference implementation, for all dtypes, ops, sizes and
+placements."""
 
 from __future__ import annotations
 
@@ -20,8 +21,8 @@ DELAYS_S = (0.0, 0.0, 0.001, 0.005)
 R = ReduceOp
 
 
-def bounded(examples: int) -> settings:
-    """As many examples, the same in every run; a smaller failing one is not looked for (it takes long)."""
+def fixed_examples(examples: int) -> settings:
+    """Return Hypothesis settings for a fixed set of examples. Shrinking is disabled because it is slow."""
     return settings(
         max_examples=examples,
         derandomize=True,
@@ -43,10 +44,10 @@ def check(
     depth: int = 16,
     deadline_s: float = 60.0,
 ) -> None:
-    """Run the calls in all modes and compare every rank's bits with the reference's."""
-    plain = [tuple(spec) for spec in calls]
+    """Run the calls in all modes and compare every rank's results bitwise with the reference."""
+    call_tuples = [tuple(spec) for spec in calls]
     got = pool.run(
-        run_calls, placement, plain, seed, order, MODES, tuple(delays), depth, deadline_s=deadline_s
+        run_calls, placement, call_tuples, seed, order, MODES, tuple(delays), depth, deadline_s=deadline_s
     )
     wrong = [
         f"{mode} rank {rank}: {spec.descriptor().describe()}"
@@ -59,21 +60,23 @@ def check(
 
 
 def placements(size: int) -> list[list[int]]:
-    """Every way to put the ranks on machines, which are numbered in the order of their lowest rank."""
-    found: list[list[int]] = [[]]
+    """Return every assignment of ranks to machines. Machines are numbered in order of their lowest rank."""
+    assignments: list[list[int]] = [[]]
     for _ in range(size):
-        found = [[*p, m] for p in found for m in range(min(len(set(p)) + 1, MACHINES))]
-    return found
+        assignments = [[*p, m] for p in assignments for m in range(min(len(set(p)) + 1, MACHINES))]
+    return assignments
 
 
-placed = st.lists(st.integers(0, MACHINES - 1), min_size=1, max_size=5)
+random_placements = st.lists(st.integers(0, MACHINES - 1), min_size=1, max_size=5)
 orders = st.sampled_from(ORDERS)
 seeds = st.integers(0, 1 << 20)
-delayed = st.lists(st.sampled_from(DELAYS_S), max_size=5)
+delay_lists = st.lists(st.sampled_from(DELAYS_S), max_size=5)
 
 
-@bounded(4)
-@given(placement=placed, count=st.sampled_from(SMALL), order=orders, seed=seeds, delays=delayed)
+@fixed_examples(4)
+@given(
+    placement=random_placements, count=st.sampled_from(SMALL), order=orders, seed=seeds, delays=delay_lists
+)
 @example(placement=[0], count=7, order="machine", seed=1, delays=[])
 @example(placement=[1, 0], count=1000, order="machine", seed=2, delays=[0.001])
 @example(placement=[0, 1, 0], count=1000, order="rank", seed=3, delays=[0.0, 0.005])
@@ -88,13 +91,13 @@ def test_every_cell_at_small_sizes(
     check(pool, placement, all_calls(count, len(placement)), seed=seed, order=order, delays=delays)
 
 
-@bounded(3)
-@given(placement=placed, order=orders, seed=seeds, delays=delayed, some=st.integers(0, 11))
-@example(placement=[0, 1, 0, 2], order="machine", seed=1, delays=[0.0, 0.02], some=3)
+@fixed_examples(3)
+@given(placement=random_placements, order=orders, seed=seeds, delays=delay_lists, offset=st.integers(0, 11))
+@example(placement=[0, 1, 0, 2], order="machine", seed=1, delays=[0.0, 0.02], offset=3)
 def test_100003_elements(
-    pool: Pool, placement: list[int], order: str, seed: int, delays: list[float], some: int
+    pool: Pool, placement: list[int], order: str, seed: int, delays: list[float], offset: int
 ) -> None:
-    calls = all_calls(100_003, len(placement))[some::12]
+    calls = all_calls(100_003, len(placement))[offset::12]
     check(pool, placement, calls, seed=seed, order=order, delays=delays, depth=4)
 
 
@@ -113,14 +116,17 @@ def test_100003_elements_in_every_cell(pool: Pool) -> None:
     ],
 )
 def test_5_million_elements(pool: Pool, placement: list[int], order: str, calls: list[tuple]) -> None:
-    wanted = [Call(kind, reduce, dtype, 5_000_000, *root) for kind, reduce, dtype, *root in calls]
-    check(pool, placement, wanted, order=order, depth=0, delays=[0.0, 0.05, 0.0])
+    specs = [Call(kind, reduce, dtype, 5_000_000, *root) for kind, reduce, dtype, *root in calls]
+    check(pool, placement, specs, order=order, depth=0, delays=[0.0, 0.05, 0.0])
 
 
-# ------------------------------------------------------------------------- C079: run to run
-def one_hash(pool: Pool, size: int, dtype: str, runs: int, longest_s: float) -> None:
-    """A million values: the same bits on all ranks in all runs, whoever comes first; with order ``rank`` also
-    wherever the ranks are."""
+# ------------------------------------------------------------------------- reproducibility across runs
+def check_reproducible(pool: Pool, size: int, dtype: str, runs: int, max_delay_s: float) -> None:
+    """Check that a sum of a million values is bitwise identical on all ranks and in all runs.
+
+    The result must not depend on the order of arrival. With order ``rank``, it must not depend on the
+    placement either.
+    """
     rng = random.Random(size)
     spec = Call(OpKind.ALL_REDUCE, R.SUM, dtype, 1_000_000)
     hashes: dict[str, set[str]] = {}
@@ -130,29 +136,29 @@ def one_hash(pool: Pool, size: int, dtype: str, runs: int, longest_s: float) -> 
         ("rank", [0] * size),
         ("rank", [r % MACHINES for r in range(size)]),
     ):
-        delays = [rng.uniform(0.0, longest_s) for _ in range(7 * runs)]
+        delays = [rng.uniform(0.0, max_delay_s) for _ in range(7 * runs)]
         calls = [tuple(spec)] * (runs // 4)
-        for done in pool.run(run_calls, placement, calls, 9, order, ["auto"], delays, 0):
-            assert len(done[0]) == runs // 4
-            hashes.setdefault(order, set()).update(done[0])
+        for digests_by_mode in pool.run(run_calls, placement, calls, 9, order, ["auto"], delays, 0):
+            assert len(digests_by_mode[0]) == runs // 4
+            hashes.setdefault(order, set()).update(digests_by_mode[0])
         want = expected(spec, placement, 9, order)[0]
         assert hashes[order] == {want}, f"{order}, {placement}"
 
 
 @pytest.mark.parametrize("size", [2, 3, 4, 5])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_one_hash_over_ranks_runs_and_arrival_orders(pool: Pool, dtype: str, size: int) -> None:
-    one_hash(pool, size, dtype, runs=8, longest_s=0.05)
+def test_result_is_identical_across_ranks_runs_and_arrival_orders(pool: Pool, dtype: str, size: int) -> None:
+    check_reproducible(pool, size, dtype, runs=8, max_delay_s=0.05)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "size"), [("float32", 5), ("bfloat16", 4)])
 @pytest.mark.soak
-def test_twenty_runs_with_long_delays(pool: Pool, dtype: str, size: int) -> None:
-    one_hash(pool, size, dtype, runs=20, longest_s=0.5)
+def test_result_is_identical_across_twenty_runs_with_long_delays(pool: Pool, dtype: str, size: int) -> None:
+    check_reproducible(pool, size, dtype, runs=20, max_delay_s=0.5)
 
 
-# ------------------------------------------------------------------------------ everything
+# ------------------------------------------------------------------------------ exhaustive tests
 @pytest.mark.slow
 @pytest.mark.usefixtures("exhaustive")
 @pytest.mark.timeout(1200)
@@ -180,6 +186,6 @@ def test_every_placement_in_every_cell(pool: Pool, size: int, order: str) -> Non
 )
 def test_5_million_elements_in_every_cell(pool: Pool, placement: list[int], order: str) -> None:
     calls = all_calls(5_000_000, len(placement))
-    calls.sort(key=lambda spec: spec.dtype)  # what a rank gives is made once for each dtype
+    calls.sort(key=lambda spec: spec.dtype)  # Inputs are cached, so each dtype's are generated only once.
     for start in range(0, len(calls), 26):
         check(pool, placement, calls[start : start + 26], order=order, depth=0, deadline_s=300.0)

@@ -1,4 +1,4 @@
-"""What the collectives give through ``torch.distributed``, on two machines of one and two ranks."""
+"""Results of the collectives through ``torch.distributed``, with up to three ranks on one or two machines."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ pytestmark = pytest.mark.torch
 Machines = Callable[[int], list[Path]]
 
 
-def every_kind(rank: int, size: int) -> None:  # noqa: C901, PLR0915 - one start, many checks
+def check_every_collective(rank: int, size: int) -> None:  # noqa: C901, PLR0915 - many checks share one process start
     R = dist.ReduceOp
     ranks = range(size)
 
-    def of(r, shape=(3, 4), dtype=torch.float32):
+    def make_input(r, shape=(3, 4), dtype=torch.float32):
         n = int(np.prod(shape))
         return (torch.arange(n).reshape(shape) % 5 + r + 1).to(dtype)
 
-    def fold(op, tensors):
+    def reduce_locally(op, tensors):
         stack = torch.stack(tensors)
         if op == R.SUM:
             return sum(tensors[1:], tensors[0])
         if op == R.AVG:
             total = sum(tensors[1:], tensors[0])
-            whole = not total.is_floating_point()
-            return total.div(len(tensors), rounding_mode="trunc") if whole else total / len(tensors)
+            is_integer = not total.is_floating_point()
+            return total.div(len(tensors), rounding_mode="trunc") if is_integer else total / len(tensors)
         if op == R.PRODUCT:
             return torch.prod(stack.double() if stack.is_floating_point() else stack, 0).to(stack.dtype)
         if op == R.MIN:
@@ -48,14 +48,14 @@ def every_kind(rank: int, size: int) -> None:  # noqa: C901, PLR0915 - one start
         ops = [R.SUM, R.PRODUCT, R.MIN, R.MAX]
         ops += [R.AVG] if dtype in floats else [R.AVG, R.BAND, R.BOR, R.BXOR]
         for op in ops:
-            t = of(rank, dtype=dtype)
+            t = make_input(rank, dtype=dtype)
             dist.all_reduce(t, op=op)
-            want = fold(op, [of(r, dtype=dtype) for r in ranks])
+            want = reduce_locally(op, [make_input(r, dtype=dtype) for r in ranks])
             torch.testing.assert_close(t, want)
-    # complex (moved as real views), wrapping integers, bool
-    c = of(rank, dtype=torch.complex64) * (1 + 2j)
+    # Complex numbers (sent as real views), integer overflow, and bools.
+    c = make_input(rank, dtype=torch.complex64) * (1 + 2j)
     dist.all_reduce(c)
-    torch.testing.assert_close(c, sum(of(r, dtype=torch.complex64) * (1 + 2j) for r in ranks))
+    torch.testing.assert_close(c, sum(make_input(r, dtype=torch.complex64) * (1 + 2j) for r in ranks))
     wrap = torch.tensor([200, 100], dtype=torch.uint8)
     dist.all_reduce(wrap)
     assert wrap.tolist() == [600 % 256, 300 % 256]
@@ -65,7 +65,7 @@ def every_kind(rank: int, size: int) -> None:  # noqa: C901, PLR0915 - one start
         assert b.view(torch.uint8).max() <= 1
         if want is not None:
             assert b.tolist() == want, (op, b)
-    # 0-dim and empty, between normal ones
+    # Zero-dimensional and empty tensors, between ordinary ones.
     for shape in ((), (0,), (1, 0, 2), (2,)):
         t = torch.full(shape, float(rank))
         dist.all_reduce(t)
@@ -75,7 +75,7 @@ def every_kind(rank: int, size: int) -> None:  # noqa: C901, PLR0915 - one start
         outs = [torch.empty(shape) for _ in ranks]
         dist.all_gather(outs, torch.full(shape, float(rank)))
         assert all((o == r).all() and o.shape == shape for r, o in enumerate(outs))
-    # broadcast of every dtype that only moves
+    # broadcast does not depend on the dtype.
     for dtype in (torch.bool, torch.bfloat16, torch.float8_e4m3fn, torch.complex128, torch.int16):
         t = (torch.ones(5) * (rank + 1)).to(dtype)
         dist.broadcast(t, size - 1)
@@ -83,19 +83,19 @@ def every_kind(rank: int, size: int) -> None:  # noqa: C901, PLR0915 - one start
             t.to(torch.complex128).real.tolist()
             == (torch.ones(5) * size).to(dtype).to(torch.complex128).real.tolist()
         )
-    # reduce touches the root only
+    # reduce modifies only the root's tensor.
     for root in ranks:
-        t = of(rank)
+        t = make_input(rank)
         dist.reduce(t, root)
-        torch.testing.assert_close(t, sum(of(r) for r in ranks) if rank == root else of(rank))
-    # all_gather into one tensor: flat, stacked, (1, n)
+        torch.testing.assert_close(t, sum(make_input(r) for r in ranks) if rank == root else make_input(rank))
+    # all_gather_into_tensor with concatenated, stacked and (1, n) outputs.
     for shape in ((3,), (2, 3)):
-        want = torch.stack([of(r, shape) for r in ranks])
+        want = torch.stack([make_input(r, shape) for r in ranks])
         for layout in ((size * shape[0], *shape[1:]), (size, *shape), (1, want.numel())):
             out = torch.zeros(layout)
-            dist.all_gather_into_tensor(out, of(rank, shape))
+            dist.all_gather_into_tensor(out, make_input(rank, shape))
             assert torch.equal(out.reshape(want.shape), want)
-    # large ones: through the arena
+    # Large tensors pass through the arena.
     big = torch.full((300_001,), rank + 1.0)
     dist.all_reduce(big)
     assert (big == sum(r + 1 for r in ranks)).all()
@@ -105,27 +105,27 @@ def every_kind(rank: int, size: int) -> None:  # noqa: C901, PLR0915 - one start
     b = torch.full((300_001,), float(rank))
     dist.broadcast(b, 1)
     assert (b == 1).all()
-    # coalesced
-    ts = [of(rank), of(rank, (2, 2)).t()]
+    # A coalesced all_reduce.
+    ts = [make_input(rank), make_input(rank, (2, 2)).t()]
     dist.all_reduce_coalesced(ts)
-    torch.testing.assert_close(ts[0], sum(of(r) for r in ranks))
-    torch.testing.assert_close(ts[1], sum(of(r, (2, 2)).t() for r in ranks))
-    # autograd leaves, and objects
+    torch.testing.assert_close(ts[0], sum(make_input(r) for r in ranks))
+    torch.testing.assert_close(ts[1], sum(make_input(r, (2, 2)).t() for r in ranks))
+    # Autograd leaves, Python objects and a subgroup.
     p = torch.nn.Parameter(torch.full((4,), float(rank)))
     dist.broadcast(p, 2)
     assert p.tolist() == [2.0] * 4
     got = [None] * size
     dist.all_gather_object(got, {"rank": rank})
     assert got == [{"rank": r} for r in ranks]
-    sub = dist.new_group([0, 2])
+    subgroup = dist.new_group([0, 2])
     if rank != 1:
         t = torch.ones(1)
-        dist.all_reduce(t, group=sub)
+        dist.all_reduce(t, group=subgroup)
         assert t.item() == 2
     assert dist.get_backend() == "frogzmq"
 
 
-def strides(rank: int, size: int) -> None:
+def check_strided_tensors(rank: int, size: int) -> None:
     n = 6
     ranks = range(size)
     base = lambda r: torch.arange(float(n * n)).reshape(n, n) * 10 + r  # noqa: E731
@@ -137,31 +137,31 @@ def strides(rank: int, size: int) -> None:
         "conj": lambda t: t,
     }
     for name, view in views.items():
-        # Ranks differ in strides: the odd ones give a contiguous copy.
-        def mine(r, view=view):
+        # Strides differ between ranks, because odd ranks pass a contiguous copy.
+        def base_and_view(r, view=view):
             t = base(r)
             v = view(t)
             return (t, v) if r % 2 == 0 else (v.clone(), v.contiguous().clone())
 
         want = sum(view(base(r)) for r in ranks)
-        t, v = mine(rank)
-        rest = t.clone()
+        t, v = base_and_view(rank)
+        expected_base = t.clone()
         dist.all_reduce(v)
         assert torch.equal(v, want), name
         if rank % 2 == 0:
-            view(rest).copy_(want)
-            assert torch.equal(t, rest), f"{name}: elements outside the view were touched"
-        t, v = mine(rank)
+            view(expected_base).copy_(want)
+            assert torch.equal(t, expected_base), f"{name}: elements outside the view were modified"
+        t, v = base_and_view(rank)
         dist.broadcast(v, 1)
         assert torch.equal(v, view(base(1))), name
-        t, v = mine(rank)
+        t, v = base_and_view(rank)
         outs = [view(torch.zeros(n, n)) if (r + rank) % 2 else torch.zeros_like(want) for r in ranks]
         dist.all_gather(outs, v)
         assert all(torch.equal(o, view(base(r))) for r, o in enumerate(outs)), name
-        t, v = mine(rank)
+        t, v = base_and_view(rank)
         dist.reduce(v, 0)
         assert torch.equal(v, want if rank == 0 else view(base(rank))), name
-    # An expanded input is fine; an expanded output is an error before anything is sent.
+    # An expanded input is accepted. An expanded output raises an error before anything is sent.
     outs = [torch.zeros(3, 2) for _ in ranks]
     dist.all_gather(outs, torch.full((3, 1), float(rank)).expand(3, 2))
     assert all((o == r).all() for r, o in enumerate(outs))
@@ -182,7 +182,7 @@ def strides(rank: int, size: int) -> None:
     assert t.item() == size
 
 
-def refusals(rank: int, size: int) -> list[str]:
+def make_invalid_calls(rank: int, size: int) -> list[str]:
     R = dist.ReduceOp
     calls = {
         "avg of bools": lambda: dist.all_reduce(torch.ones(2, dtype=torch.bool), op=R.AVG),
@@ -213,16 +213,16 @@ def refusals(rank: int, size: int) -> list[str]:
     return texts
 
 
-def test_every_kind(tmp_path: Path, machines: Machines) -> None:
-    run_ranks(tmp_path, every_kind, 3, machines(2))
+def test_every_collective_gives_the_expected_result(tmp_path: Path, machines: Machines) -> None:
+    run_ranks(tmp_path, check_every_collective, 3, machines(2))
 
 
-def test_strides(tmp_path: Path, machines: Machines) -> None:
-    run_ranks(tmp_path, strides, 3, machines(1))
+def test_collectives_accept_strided_tensors(tmp_path: Path, machines: Machines) -> None:
+    run_ranks(tmp_path, check_strided_tensors, 3, machines(1))
 
 
-def test_refusals_come_before_anything_is_sent(tmp_path: Path, machines: Machines) -> None:
-    texts, _ = run_ranks(tmp_path, refusals, 2, machines(1))
+def test_invalid_calls_are_rejected_before_anything_is_sent(tmp_path: Path, machines: Machines) -> None:
+    texts, _ = run_ranks(tmp_path, make_invalid_calls, 2, machines(1))
     text = "\n".join(texts)
     for part in (
         "avg of bools: UnsupportedType: all_reduce: AVG is not supported for bool",

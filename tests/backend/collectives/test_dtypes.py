@@ -1,4 +1,4 @@
-"""Every dtype of torch in every reduce op and collective: right, or refused before anything is sent."""
+"""Every torch dtype works with every collective and reduce op, or is rejected before anything is sent."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from support.cells import NEWER
+from support.cells import NEWER_DTYPES
 from support.pool import Pool
 
 pytestmark = pytest.mark.torch
@@ -19,8 +19,8 @@ MARKER = "from here to the end of the page. -->\n\n"
 R = dist.ReduceOp
 OPS = ("SUM", "AVG", "PRODUCT", "MIN", "MAX", "BAND", "BOR", "BXOR", "PREMUL_SUM")
 FACTORS = (0.5, 2.0, -1.0)
-"""Of each rank in turn, for PREMUL_SUM."""
-MOVES = {
+"""Each rank's factor for PREMUL_SUM."""
+TRANSFER_COLUMNS = {
     "broadcast": ("broadcast",),
     "all_gather": ("all_gather", "all_gather_into_tensor"),
     "gather": ("gather",),
@@ -28,19 +28,19 @@ MOVES = {
     "all_to_all": ("all_to_all", "all_to_all_single"),
     "send / recv": ("send", "recv"),
 }
-"""Columns of the document, and the calls that each stands for."""
-MOVERS = [call for calls in MOVES.values() for call in calls]
-REDUCERS = ("all_reduce", "reduce", "reduce_scatter", "reduce_scatter_tensor")
-QUARTERS = ("float8_e4m3fn", "float8_e5m2", "float8_e4m3fnuz", "float8_e5m2fnuz")
+"""Maps each column of the documented transfer table to the calls that it covers."""
+TRANSFERS = [call for calls in TRANSFER_COLUMNS.values() for call in calls]
+REDUCTIONS = ("all_reduce", "reduce", "reduce_scatter", "reduce_scatter_tensor")
+FLOAT8_DTYPES = ("float8_e4m3fn", "float8_e5m2", "float8_e4m3fnuz", "float8_e5m2fnuz")
 SIZE = 3
 Cell = tuple[str, str, str]
-"""dtype, collective, reduce op (or nothing)."""
+"""(dtype, collective, reduce op). The reduce op is empty if the collective does not reduce."""
 
 
 def dtypes() -> list[torch.dtype]:
-    """All that this torch has, the common ones first."""
-    found = {getattr(torch, name) for name in dir(torch) if isinstance(getattr(torch, name), torch.dtype)}
-    first = [
+    """Return all dtypes of the installed torch, the common ones first."""
+    available = {getattr(torch, name) for name in dir(torch) if isinstance(getattr(torch, name), torch.dtype)}
+    common = [
         "float32",
         "float64",
         "float16",
@@ -52,14 +52,14 @@ def dtypes() -> list[torch.dtype]:
         "int32",
         "uint32",
     ]
-    first += ["int64", "uint64", "bool", "complex64", "complex128", "complex32"]
-    names = {str(dtype).removeprefix("torch."): dtype for dtype in found}
-    rest = sorted(names.keys() - set(first), key=lambda n: (not n.startswith("float"), n))
-    return [names[name] for name in [*first, *rest] if name in names]
+    common += ["int64", "uint64", "bool", "complex64", "complex128", "complex32"]
+    names = {str(dtype).removeprefix("torch."): dtype for dtype in available}
+    rest = sorted(names.keys() - set(common), key=lambda n: (not n.startswith("float"), n))
+    return [names[name] for name in [*common, *rest] if name in names]
 
 
-def given(rank: int, dtype: torch.dtype) -> torch.Tensor:
-    """What a rank gives: small numbers, whose sums and products are exact in every type, in float8 too."""
+def make_input(rank: int, dtype: torch.dtype) -> torch.Tensor:
+    """Return a rank's input: small numbers whose sums and products are exact in every dtype, even float8."""
     numbers = torch.tensor([rank + 1, 2, 3 - rank, rank % 2, 0, 4])
     name = str(dtype)
     if name.startswith(("torch.qint", "torch.quint")):
@@ -68,29 +68,41 @@ def given(rank: int, dtype: torch.dtype) -> torch.Tensor:
         return torch.complex(numbers.float(), 1.0 - numbers).to(dtype)
     try:
         return numbers.float().to(dtype)
-    except (RuntimeError, NotImplementedError):  # types that torch stores and does nothing else with
+    except (RuntimeError, NotImplementedError):  # torch can store these dtypes but cannot convert to them.
         return numbers.to(torch.uint8 if dtype.itemsize == 1 else torch.int16).view(dtype)
 
 
-def locally(op: str, tensors: list[torch.Tensor]) -> torch.Tensor:
-    """torch's own result without any ranks."""
+def reduce_locally(op: str, tensors: list[torch.Tensor]) -> torch.Tensor:
+    """Compute the expected result in this process, without any communication."""
     if tensors[0].dtype in (torch.uint16, torch.uint32, torch.uint64):
-        # torch cannot add or compare these on a CPU; numpy can.
-        kinds = {"SUM": np.add, "AVG": np.add, "PRODUCT": np.multiply, "MIN": np.minimum, "MAX": np.maximum}
-        kinds |= {"BAND": np.bitwise_and, "BOR": np.bitwise_or, "BXOR": np.bitwise_xor}
+        # torch cannot add or compare these dtypes on a CPU, but numpy can.
+        numpy_ops = {
+            "SUM": np.add,
+            "AVG": np.add,
+            "PRODUCT": np.multiply,
+            "MIN": np.minimum,
+            "MAX": np.maximum,
+            "BAND": np.bitwise_and,
+            "BOR": np.bitwise_or,
+            "BXOR": np.bitwise_xor,
+        }
         total = tensors[0].numpy()
         for tensor in tensors[1:]:
-            total = kinds[op](total, tensor.numpy())
-        return cut(torch.from_numpy(total), len(tensors)) if op == "AVG" else torch.from_numpy(total)
-    own = tensors[0].dtype
-    halves = own.is_complex and own.itemsize == 4
-    wider = torch.complex64 if halves else torch.float32
-    if halves or (own.is_floating_point and own.itemsize == 1):
-        # torch divides only wider complex numbers, and does not compute with float8 at all.
-        return locally(op, [tensor.to(wider) for tensor in tensors]).to(own)
+            total = numpy_ops[op](total, tensor.numpy())
+        return (
+            truncating_divide(torch.from_numpy(total), len(tensors))
+            if op == "AVG"
+            else torch.from_numpy(total)
+        )
+    dtype = tensors[0].dtype
+    is_half_complex = dtype.is_complex and dtype.itemsize == 4
+    wider = torch.complex64 if is_half_complex else torch.float32
+    if is_half_complex or (dtype.is_floating_point and dtype.itemsize == 1):
+        # torch cannot divide 4-byte complex numbers and has no float8 arithmetic, so use a wider dtype.
+        return reduce_locally(op, [tensor.to(wider) for tensor in tensors]).to(dtype)
     if op == "PREMUL_SUM":
         tensors = [tensor * factor for tensor, factor in zip(tensors, FACTORS, strict=True)]
-    fold: dict[str, Callable[..., torch.Tensor]] = {
+    torch_ops: dict[str, Callable[..., torch.Tensor]] = {
         "SUM": torch.add,
         "AVG": torch.add,
         "PREMUL_SUM": torch.add,
@@ -103,20 +115,20 @@ def locally(op: str, tensors: list[torch.Tensor]) -> torch.Tensor:
     }
     total = tensors[0]
     for tensor in tensors[1:]:
-        total = fold[op](total, tensor)
+        total = torch_ops[op](total, tensor)
     if op == "AVG":
-        whole = not (total.is_floating_point() or total.is_complex())
-        return cut(total, len(tensors)) if whole else total / len(tensors)
+        is_integer = not (total.is_floating_point() or total.is_complex())
+        return truncating_divide(total, len(tensors)) if is_integer else total / len(tensors)
     return total
 
 
-def cut(total: torch.Tensor, by: int) -> torch.Tensor:
-    """Integers divided toward zero."""
-    return torch.from_numpy(np.trunc(total.numpy() / by).astype(total.numpy().dtype))
+def truncating_divide(total: torch.Tensor, divisor: int) -> torch.Tensor:
+    """Divide integers, rounding toward zero."""
+    return torch.from_numpy(np.trunc(total.numpy() / divisor).astype(total.numpy().dtype))
 
 
-def same(a: torch.Tensor, b: torch.Tensor) -> bool:
-    """Equal values of equal type; by their bits, which every dtype has (-0 is not told from 0)."""
+def tensors_equal(a: torch.Tensor, b: torch.Tensor) -> bool:
+    """Compare dtype, shape and values. Floats wider than a byte compare by value, other dtypes by bits."""
     if a.dtype != b.dtype or a.shape != b.shape:
         return False
     if a.dtype.is_floating_point and a.element_size() > 1:
@@ -128,178 +140,206 @@ def reduce_op(op: str, rank: int) -> dist.ReduceOp:
     return dist._make_nccl_premul_sum(FACTORS[rank]) if op == "PREMUL_SUM" else getattr(R, op)
 
 
-def moved(rank: int, dtype: torch.dtype, what: str) -> bool:
-    """Whether a call that moves bytes brings what it should."""
-    every = [given(r, dtype) for r in range(SIZE)]
-    mine = given(rank, dtype)
-    ahead = (rank + 1) % SIZE
-    behind = (rank - 1) % SIZE
-    outs = [torch.empty_like(mine) for _ in range(SIZE)]
-    if what == "broadcast":
-        dist.broadcast(mine, 1)
-        return same(mine, every[1])
-    if what in ("send", "recv"):  # which of them is called first
+def transfer_is_correct(rank: int, dtype: torch.dtype, collective: str) -> bool:
+    """Run a collective that does not reduce, and return whether its output is correct."""
+    inputs = [make_input(r, dtype) for r in range(SIZE)]
+    tensor = make_input(rank, dtype)
+    next_rank = (rank + 1) % SIZE
+    previous_rank = (rank - 1) % SIZE
+    outs = [torch.empty_like(tensor) for _ in range(SIZE)]
+    if collective == "broadcast":
+        dist.broadcast(tensor, 1)
+        return tensors_equal(tensor, inputs[1])
+    if collective in ("send", "recv"):  # This selects which of the two is called first.
         out = outs[0]
-        works = [] if what == "recv" else [dist.isend(mine, ahead)]
-        works.append(dist.irecv(out, behind))
-        works += [dist.isend(mine, ahead)] if what == "recv" else []
+        works = [] if collective == "recv" else [dist.isend(tensor, next_rank)]
+        works.append(dist.irecv(out, previous_rank))
+        works += [dist.isend(tensor, next_rank)] if collective == "recv" else []
         for work in works:
             assert work is not None
             work.wait()
-        return same(out, every[behind])
-    if what == "gather":
-        dist.gather(mine, outs if rank == 2 else None, 2)
-        return rank != 2 or all(map(same, outs, every))
-    if what == "all_gather":
-        dist.all_gather(outs, mine)
-        return all(map(same, outs, every))
-    if what == "all_gather_into_tensor":
+        return tensors_equal(out, inputs[previous_rank])
+    if collective == "gather":
+        dist.gather(tensor, outs if rank == 2 else None, 2)
+        return rank != 2 or all(map(tensors_equal, outs, inputs))
+    if collective == "all_gather":
+        dist.all_gather(outs, tensor)
+        return all(map(tensors_equal, outs, inputs))
+    if collective == "all_gather_into_tensor":
         out = torch.empty(SIZE * 6, dtype=dtype)
-        dist.all_gather_into_tensor(out, mine)
-        return all(same(out[6 * r : 6 * r + 6], every[r]) for r in range(SIZE))
-    small = [torch.empty(2, dtype=dtype) for _ in range(SIZE)]
-    if what == "scatter":
-        dist.scatter(small[0], blocks(mine) if rank == 1 else None, 1)
-        return same(small[0], blocks(every[1])[rank])
-    if what == "all_to_all":
-        dist.all_to_all(small, blocks(mine))
-        return all(same(small[r], blocks(every[r])[rank]) for r in range(SIZE))
-    assert what == "all_to_all_single"
-    dist.all_to_all_single(outs[0], mine)
-    return all(same(blocks(outs[0])[r], blocks(every[r])[rank]) for r in range(SIZE))
+        dist.all_gather_into_tensor(out, tensor)
+        return all(tensors_equal(out[6 * r : 6 * r + 6], inputs[r]) for r in range(SIZE))
+    out_blocks = [torch.empty(2, dtype=dtype) for _ in range(SIZE)]
+    if collective == "scatter":
+        dist.scatter(out_blocks[0], blocks(tensor) if rank == 1 else None, 1)
+        return tensors_equal(out_blocks[0], blocks(inputs[1])[rank])
+    if collective == "all_to_all":
+        dist.all_to_all(out_blocks, blocks(tensor))
+        return all(tensors_equal(out_blocks[r], blocks(inputs[r])[rank]) for r in range(SIZE))
+    assert collective == "all_to_all_single"
+    dist.all_to_all_single(outs[0], tensor)
+    return all(tensors_equal(blocks(outs[0])[r], blocks(inputs[r])[rank]) for r in range(SIZE))
 
 
 def blocks(tensor: torch.Tensor) -> list[torch.Tensor]:
-    """Two elements for each rank."""
+    """Split a tensor into two elements per rank."""
     return [tensor[2 * r : 2 * r + 2] for r in range(SIZE)]
 
 
-def reduced(rank: int, dtype: torch.dtype, what: str, op: str) -> bool:
-    """Whether a call that reduces gives what torch does."""
-    mine = given(rank, dtype)
+def reduction_is_correct(rank: int, dtype: torch.dtype, collective: str, op: str) -> bool:
+    """Run a reducing collective, and return whether its output matches the local computation."""
+    tensor = make_input(rank, dtype)
     reduce = reduce_op(op, rank)
     out = torch.empty(2, dtype=dtype)
-    if what == "reduce_scatter":
-        dist.reduce_scatter(out, blocks(mine), reduce)
-    elif what == "reduce_scatter_tensor":
-        dist.reduce_scatter_tensor(out, mine, reduce)
-    elif what == "reduce":
-        dist.reduce(mine, 2, reduce)
+    if collective == "reduce_scatter":
+        dist.reduce_scatter(out, blocks(tensor), reduce)
+    elif collective == "reduce_scatter_tensor":
+        dist.reduce_scatter_tensor(out, tensor, reduce)
+    elif collective == "reduce":
+        dist.reduce(tensor, 2, reduce)
     else:
-        dist.all_reduce(mine, reduce)
-    want = locally(op, [given(r, dtype) for r in range(SIZE)])
-    if what.startswith("reduce_scatter"):
-        return same(out, blocks(want)[rank])
-    return same(mine, want if what == "all_reduce" or rank == 2 else given(rank, dtype))
+        dist.all_reduce(tensor, reduce)
+    want = reduce_locally(op, [make_input(r, dtype) for r in range(SIZE)])
+    if collective.startswith("reduce_scatter"):
+        return tensors_equal(out, blocks(want)[rank])
+    return tensors_equal(tensor, want if collective == "all_reduce" or rank == 2 else make_input(rank, dtype))
 
 
-def attempt(rank: int, dtype: torch.dtype, what: str, op: str) -> str:
-    """One cell on this rank: ``right``, ``wrong``, or the text of the error."""
+def run_cell(rank: int, dtype: torch.dtype, collective: str, op: str) -> str:
+    """Run one cell on this rank. Return ``correct``, ``wrong`` or the error message."""
     try:
-        good = reduced(rank, dtype, what, op) if op else moved(rank, dtype, what)
+        is_correct = (
+            reduction_is_correct(rank, dtype, collective, op)
+            if op
+            else transfer_is_correct(rank, dtype, collective)
+        )
     except (RuntimeError, ValueError, TypeError) as error:
         return str(error)
-    return "right" if good else "wrong"
+    return "correct" if is_correct else "wrong"
 
 
-def every_cell(rank: int, size: int) -> dict[Cell, str]:
+def run_every_cell(rank: int, size: int) -> dict[Cell, str]:
     cells = {}
     for dtype in dtypes():
         name = str(dtype).removeprefix("torch.")
-        for what in MOVERS:
-            cells[name, what, ""] = attempt(rank, dtype, what, "")
-        for what in REDUCERS:
+        for collective in TRANSFERS:
+            cells[name, collective, ""] = run_cell(rank, dtype, collective, "")
+        for collective in REDUCTIONS:
             for op in OPS:
-                cells[name, what, op] = attempt(rank, dtype, what, op)
+                cells[name, collective, op] = run_cell(rank, dtype, collective, op)
     last = torch.ones(1)
     dist.all_reduce(last)
-    assert last.item() == size  # nothing was left half done
+    assert last.item() == size  # No rejected call left the group in an inconsistent state.
     return cells
 
 
 @pytest.fixture(scope="module")
 def table(pool: Pool) -> dict[Cell, str]:
-    """The cells as all ranks see them alike."""
-    first, second, third = pool.run(every_cell, [0, 1, 0])
+    """Provide the outcome of every cell, which must be the same on all ranks."""
+    first, second, third = pool.run(run_every_cell, [0, 1, 0])
     assert first == second == third
-    assert pool.run(every_cell, [0, 0, 0])[1] == first  # and on one machine
+    assert pool.run(run_every_cell, [0, 0, 0])[1] == first  # The outcomes are the same on a single machine.
     return first
 
 
-def test_every_cell_equals_torch_or_is_refused_by_name(table: dict[Cell, str]) -> None:
-    assert [cell for cell, seen in table.items() if seen == "wrong"] == []
-    for (dtype, what, op), seen in table.items():
-        if seen != "right":
-            cell = dtype, what, op, seen
-            assert dtype in seen or ("complex" in dtype and "complex" in seen), cell
-            assert op in seen, cell
-            assert re.search(rf"\b{family(what)}", seen), cell
+def test_every_cell_matches_torch_or_raises_an_error_that_names_it(table: dict[Cell, str]) -> None:
+    assert [cell for cell, outcome in table.items() if outcome == "wrong"] == []
+    for (dtype, collective, op), outcome in table.items():
+        if outcome != "correct":
+            cell = dtype, collective, op, outcome
+            assert dtype in outcome or ("complex" in dtype and "complex" in outcome), cell
+            assert op in outcome, cell
+            assert re.search(rf"\b{base_collective(collective)}", outcome), cell
 
 
-def test_what_must_be_right_is(table: dict[Cell, str]) -> None:
-    for dtype in ("float32", "float64", "float16", "bfloat16", *QUARTERS):
-        for what in REDUCERS:
-            assert all(table[dtype, what, op] == "right" for op in (*OPS[:5], "PREMUL_SUM")), (dtype, what)
+def test_required_dtypes_and_ops_are_supported(table: dict[Cell, str]) -> None:
+    for dtype in ("float32", "float64", "float16", "bfloat16", *FLOAT8_DTYPES):
+        for collective in REDUCTIONS:
+            assert all(table[dtype, collective, op] == "correct" for op in (*OPS[:5], "PREMUL_SUM")), (
+                dtype,
+                collective,
+            )
     for dtype in ("complex32", "complex64", "complex128"):
-        for what in REDUCERS[1:]:
-            assert all(table[dtype, what, op] == "right" for op in (*OPS[:3], "PREMUL_SUM")), (dtype, what)
+        for collective in REDUCTIONS[1:]:
+            assert all(table[dtype, collective, op] == "correct" for op in (*OPS[:3], "PREMUL_SUM")), (
+                dtype,
+                collective,
+            )
     for dtype in ("int8", "uint8", "int16", "uint16", "int32", "uint32", "int64", "uint64", "bool"):
-        for what in REDUCERS:
-            assert all(table[dtype, what, op] == "right" for op in OPS[2:8]), (dtype, what)
-            assert "PREMUL_SUM is not supported" in table[dtype, what, "PREMUL_SUM"]
+        for collective in REDUCTIONS:
+            assert all(table[dtype, collective, op] == "correct" for op in OPS[2:8]), (dtype, collective)
+            assert "PREMUL_SUM is not supported" in table[dtype, collective, "PREMUL_SUM"]
             if dtype == "bool":
-                assert "AVG is not supported" in table[dtype, what, "AVG"]
+                assert "AVG is not supported" in table[dtype, collective, "AVG"]
             else:
-                assert table[dtype, what, "AVG"] == "right"
+                assert table[dtype, collective, "AVG"] == "correct"
     for dtype in dict.fromkeys(dtype for dtype, _, _ in table):
-        quantised = dtype.startswith(("qint", "quint"))
-        assert all(("quantised" in table[dtype, what, ""]) == quantised for what in MOVERS), dtype
-        assert all((table[dtype, what, ""] == "right") != quantised for what in MOVERS), dtype
+        is_quantized = dtype.startswith(("qint", "quint"))
+        assert all(
+            ("quantised" in table[dtype, collective, ""]) == is_quantized for collective in TRANSFERS
+        ), dtype
+        assert all((table[dtype, collective, ""] == "correct") != is_quantized for collective in TRANSFERS), (
+            dtype
+        )
 
 
-def family(what: str) -> str:
-    """The collective of which a call is a spelling: errors may begin with either."""
-    return re.sub("_(into_tensor|tensor|single)$", "", what)
+def base_collective(collective: str) -> str:
+    """Return the base collective of a variant such as ``all_to_all_single``. Errors may name either."""
+    return re.sub("_(into_tensor|tensor|single)$", "", collective)
 
 
-def pattern(cell: Cell, text: str) -> str:
-    """An error's text with the cell's own names taken out, up to its list of alternatives."""
+def message_template(cell: Cell, text: str) -> str:
+    """Return the first line of an error message, with placeholders for the cell's call, dtype and op."""
     text = re.split(r"; known|: it can do|\n", text)[0]
-    dtype, what, op = cell
-    text = re.sub(rf"^({what}|{family(what)})(\({op}\))?(?=:| )", "CALL", text)
-    for name, stands in ((f"torch.{dtype}", "DTYPE"), (dtype, "DTYPE"), (f"ReduceOp.{op}", "OP"), (op, "OP")):
+    dtype, collective, op = cell
+    text = re.sub(rf"^({collective}|{base_collective(collective)})(\({op}\))?(?=:| )", "CALL", text)
+    for name, placeholder in (
+        (f"torch.{dtype}", "DTYPE"),
+        (dtype, "DTYPE"),
+        (f"ReduceOp.{op}", "OP"),
+        (op, "OP"),
+    ):
         if name:
-            text = re.sub(rf"\b{re.escape(name)}\b", stands, text)
+            text = re.sub(rf"\b{re.escape(name)}\b", placeholder, text)
     return text
 
 
-def document(table: dict[Cell, str]) -> str:
+def render_tables(table: dict[Cell, str]) -> str:
     """Return the generated tables at the end of the PyTorch compatibility page."""
-    marks: dict[str, int] = {}
+    footnotes: dict[str, int] = {}
 
-    def mark(*cells: Cell) -> str:
-        seen: dict[str, list[str]] = {}
+    def format_cell(*cells: Cell) -> str:
+        calls_by_text: dict[str, list[str]] = {}
         for cell in cells:
             text = table[cell]
-            if text == "right":
+            if text == "correct":
                 text = "Yes"
             else:
-                text = f"No ({marks.setdefault(pattern(cell, text), len(marks) + 1)})"
-            seen.setdefault(text, []).append(cell[1])
-        if len(seen) == 1:
-            return next(iter(seen))
-        usual = max(seen, key=lambda text: len(seen[text]))
-        unlike = [f"{', '.join(calls)}: {text}" for text, calls in seen.items() if text != usual]
-        return f"{usual} ({'; '.join(unlike)})"
+                text = f"No ({footnotes.setdefault(message_template(cell, text), len(footnotes) + 1)})"
+            calls_by_text.setdefault(text, []).append(cell[1])
+        if len(calls_by_text) == 1:
+            return next(iter(calls_by_text))
+        most_common = max(calls_by_text, key=lambda text: len(calls_by_text[text]))
+        exceptions = [
+            f"{', '.join(calls)}: {text}" for text, calls in calls_by_text.items() if text != most_common
+        ]
+        return f"{most_common} ({'; '.join(exceptions)})"
 
     def rows(row_of: Callable[[str], list[str]]) -> list[str]:
-        found: dict[tuple[str, ...], list[str]] = {}
-        for name in dict.fromkeys(dtype for dtype, _, _ in table if dtype not in NEWER):
-            found.setdefault(tuple(row_of(name)), []).append(name)
-        return [f"| {', '.join(names)} | {' | '.join(row)} |" for row, names in found.items()]
+        dtypes_by_row: dict[tuple[str, ...], list[str]] = {}
+        for name in dict.fromkeys(dtype for dtype, _, _ in table if dtype not in NEWER_DTYPES):
+            dtypes_by_row.setdefault(tuple(row_of(name)), []).append(name)
+        return [f"| {', '.join(names)} | {' | '.join(row)} |" for row, names in dtypes_by_row.items()]
 
-    reductions = rows(lambda name: [mark(*((name, what, op) for what in REDUCERS)) for op in OPS])
-    moves = rows(lambda name: [mark(*((name, what, "") for what in calls)) for calls in MOVES.values()])
+    reductions = rows(
+        lambda name: [format_cell(*((name, collective, op) for collective in REDUCTIONS)) for op in OPS]
+    )
+    transfers = rows(
+        lambda name: [
+            format_cell(*((name, collective, "") for collective in calls))
+            for calls in TRANSFER_COLUMNS.values()
+        ]
+    )
     lines = [
         "### Reductions",
         "",
@@ -313,20 +353,20 @@ def document(table: dict[Cell, str]) -> str:
         "",
         "`all_gather` includes `all_gather_into_tensor`, and `all_to_all` includes `all_to_all_single`.",
         "",
-        f"| dtype | {' | '.join(MOVES)} |",
-        "|---" * (len(MOVES) + 1) + "|",
-        *moves,
+        f"| dtype | {' | '.join(TRANSFER_COLUMNS)} |",
+        "|---" * (len(TRANSFER_COLUMNS) + 1) + "|",
+        *transfers,
         "",
         "### Error messages",
         "",
-        *(f"{number}. `{text}`" for text, number in marks.items()),
+        *(f"{number}. `{text}`" for text, number in footnotes.items()),
     ]
     return "\n".join(lines) + "\n"
 
 
-def test_the_document_is_up_to_date(table: dict[Cell, str], rewrite: bool) -> None:
+def test_documented_tables_are_up_to_date(table: dict[Cell, str], rewrite: bool) -> None:
     prose, marker, _ = DOCUMENT.read_text().partition(MARKER)
-    text = prose + marker + document(table)
+    text = prose + marker + render_tables(table)
     if rewrite:
         DOCUMENT.write_text(text)
     assert DOCUMENT.read_text() == text, "run pytest tests/backend/collectives/test_dtypes.py --rewrite"

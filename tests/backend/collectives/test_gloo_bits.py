@@ -1,4 +1,4 @@
-"""Order ``gloo``: the same bits as torch's Gloo itself gives for the same input and world size."""
+"""With order ``gloo``, results are bitwise identical to Gloo's for the same inputs and world size."""
 
 from __future__ import annotations
 
@@ -13,21 +13,22 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
 OPS = ("SUM", "PRODUCT", "MIN", "MAX")
 FLOATS = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 SIZES = (0, 1, 2, 3, 5, 7, 64, 1000, 4099, 100_003)
-FEW = (0, 1, 5, 64, 4099)
+FEW_SIZES = (0, 1, 5, 64, 4099)
 BIG = 5_000_000
 SPECIAL = (float("inf"), float("-inf"), 0.0, -0.0, 1e-40, -6e-8, 65504.0, 3.0e38)
 
 
-def given(rank: int, n: int, dtype: torch.dtype, op: str) -> torch.Tensor:
-    """Values whose sum depends on the order; among them infinities, subnormals, both zeros, and NaNs."""
+def make_input(rank: int, n: int, dtype: torch.dtype, op: str) -> torch.Tensor:
+    """Return values whose sum depends on the order, including infinities, subnormals, signed zeros and
+    NaNs."""
     generator = torch.Generator().manual_seed(1000 * rank + n)
     values = torch.randn(n, generator=generator, dtype=torch.float64)
     if op == "PRODUCT":
         values = 1 + values / 8
-    where = torch.randint(0, 97, (n,), generator=generator)
+    selector = torch.randint(0, 97, (n,), generator=generator)
     for index, special in enumerate(SPECIAL):
-        values[where == index] = special
-    values[where == 40] = float("nan")
+        values[selector == index] = special
+    values[selector == 40] = float("nan")
     return values.to(dtype)
 
 
@@ -38,26 +39,30 @@ def bits(tensor: torch.Tensor) -> torch.Tensor:
 def compare(
     rank: int, size: int, sizes: Sequence[int], ops: Sequence[str], names: Sequence[str]
 ) -> list[str]:
-    """Differing cells; the number of compared ones last."""
+    """Compare frogzmq with Gloo. Return a line per differing case, followed by the number of cases."""
     gloo = dist.new_group(backend="gloo")
-    bad = []
+    differences = []
     count = 0
     for n in sizes:
         for name in names:
             for op in ops:
                 dtype = getattr(torch, name)
                 reduce = getattr(dist.ReduceOp, op)
-                for what, call in CALLS.items():
-                    if what.startswith("reduce_scatter") and not n:
+                for collective, call in CALLS.items():
+                    if collective.startswith("reduce_scatter") and not n:
                         continue
-                    ours, theirs = (
-                        call(rank, size, given(rank, n, dtype, op), reduce, group) for group in (None, gloo)
+                    actual, expected = (
+                        call(rank, size, make_input(rank, n, dtype, op), reduce, group)
+                        for group in (None, gloo)
                     )
                     count += 1
-                    if not torch.equal(bits(ours), bits(theirs)):
-                        at = int((bits(ours) != bits(theirs)).nonzero()[0]) // ours.element_size()
-                        bad.append(f"{what} {op} {name}[{n}] at {at}: {ours[at]!r} for {theirs[at]!r}")
-    return [*bad, str(count)]
+                    if not torch.equal(bits(actual), bits(expected)):
+                        index = int((bits(actual) != bits(expected)).nonzero()[0]) // actual.element_size()
+                        differences.append(
+                            f"{collective} {op} {name}[{n}] at {index}: "
+                            f"{actual[index]!r}, Gloo has {expected[index]!r}"
+                        )
+    return [*differences, str(count)]
 
 
 def _all_reduce(rank, size, tensor, reduce, group):
@@ -71,9 +76,9 @@ def _reduce(rank, size, tensor, reduce, group):
 
 
 def _reduce_scatter(rank, size, tensor, reduce, group):
-    whole = tensor.repeat_interleave(size)
+    full_input = tensor.repeat_interleave(size)
     out = torch.empty_like(tensor)
-    dist.reduce_scatter_tensor(out, whole, reduce, group=group)
+    dist.reduce_scatter_tensor(out, full_input, reduce, group=group)
     return out
 
 
@@ -89,11 +94,11 @@ CALLS = {
     "reduce_scatter_tensor": _reduce_scatter,
     "reduce_scatter": _reduce_scatter_list,
 }
-NAMES = [str(dtype).removeprefix("torch.") for dtype in FLOATS]
+DTYPE_NAMES = [str(dtype).removeprefix("torch.") for dtype in FLOATS]
 
 
 def check(
-    pool: Pool, placement: Sequence[int], sizes: Sequence[int], ops=OPS, names=tuple(NAMES), **options
+    pool: Pool, placement: Sequence[int], sizes: Sequence[int], ops=OPS, names=tuple(DTYPE_NAMES), **options
 ) -> None:
     outcomes = pool.run(
         compare,
@@ -105,47 +110,49 @@ def check(
         deadline_s=500.0,
         timeout_s=120.0,
     )
-    for *bad, count in outcomes:
-        assert not bad, f"{len(bad)} of {count} cells differ:\n" + "\n".join(bad[:20])
+    for *differences, count in outcomes:
+        assert not differences, f"{len(differences)} of {count} cells differ:\n" + "\n".join(differences[:20])
         assert int(count) >= len(ops) * len(names)
 
 
-def compare_others(rank: int, size: int, sizes: Sequence[int]) -> list[str]:
-    """As ``compare``, of all_reduce: integers, averages, and NaNs that differ from rank to rank."""
+def compare_special_cases(rank: int, size: int, sizes: Sequence[int]) -> list[str]:
+    """Like ``compare``, for all_reduce of integers, averages, and NaNs whose payloads differ by rank."""
     gloo = dist.new_group(backend="gloo")
-    bad = []
+    differences = []
     count = 0
 
-    def cell(label: str, tensor: torch.Tensor, op: str) -> None:
+    def compare_cell(label: str, tensor: torch.Tensor, op: str) -> None:
         nonlocal count
-        ours, theirs = (
+        actual, expected = (
             bits(_all_reduce(rank, size, tensor.clone(), getattr(dist.ReduceOp, op), g)) for g in (None, gloo)
         )
         count += 1
-        if not torch.equal(ours, theirs):
-            bad.append(f"{op} {label}[{tensor.numel()}] at byte {int((ours != theirs).nonzero()[0])}")
+        if not torch.equal(actual, expected):
+            differences.append(
+                f"{op} {label}[{tensor.numel()}] at byte {int((actual != expected).nonzero()[0])}"
+            )
 
     for n in sizes:
         generator = torch.Generator().manual_seed(100 * n + rank)
         for kind in (torch.uint8, torch.int8, torch.int32, torch.int64):
-            ends = torch.iinfo(kind)
-            whole = torch.randint(ends.min, ends.max, (n,), generator=generator, dtype=kind)
+            limits = torch.iinfo(kind)
+            integers = torch.randint(limits.min, limits.max, (n,), generator=generator, dtype=kind)
             for op in (*OPS, "BAND", "BOR", "BXOR"):
-                cell(str(kind), whole, op)
-        for dtype, (kind, quiet) in NANS.items():
-            values = torch.full((n,), quiet + 1 + rank, dtype=kind).view(dtype)
+                compare_cell(str(kind), integers, op)
+        for dtype, (kind, quiet_nan) in NANS.items():
+            values = torch.full((n,), quiet_nan + 1 + rank, dtype=kind).view(dtype)
             negative, number = torch.randint(0, 2, (2, n), generator=generator).bool()
             values = torch.where(negative, -values, values)
             values[number] = 1.5
             for op in OPS:
-                cell(f"NaN {dtype}", values, op)
+                compare_cell(f"NaN {dtype}", values, op)
         for dtype in FLOATS:
-            values = given(rank, n, dtype, "SUM")
-            # Which NaN torch's division of bfloat16 makes depends on where the element lies.
-            cell(
+            values = make_input(rank, n, dtype, "SUM")
+            # The NaN that torch's bfloat16 division produces depends on the element's position.
+            compare_cell(
                 str(dtype), values if dtype != torch.bfloat16 else torch.ones_like(values) / (rank + 3), "AVG"
             )
-    return [*bad, str(count)]
+    return [*differences, str(count)]
 
 
 NANS = {
@@ -157,43 +164,45 @@ NANS = {
 
 
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1, 0]], ids=str)
-def test_integers_averages_and_nans_that_differ(pool: Pool, placement: list[int]):
-    for *bad, count in pool.run(compare_others, placement, [1, 7, 64, 1000], options={"order": "gloo"}):
-        assert not bad, f"{len(bad)} of {count} cells differ:\n" + "\n".join(bad[:20])
+def test_integers_averages_and_nan_payloads_match_gloo(pool: Pool, placement: list[int]):
+    for *differences, count in pool.run(
+        compare_special_cases, placement, [1, 7, 64, 1000], options={"order": "gloo"}
+    ):
+        assert not differences, f"{len(differences)} of {count} cells differ:\n" + "\n".join(differences[:20])
 
 
 PLACEMENTS = [[0, 0], [0, 1, 1], [0, 1, 2, 0], [0, 1, 0, 1, 2], [0, 0, 1, 1, 2, 2]]
 
 
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1, 1], [0, 0, 1, 1, 2, 2]], ids=str)
-def test_small_sizes(pool: Pool, placement: list[int]):
-    check(pool, placement, FEW)
+def test_small_tensors_match_gloo(pool: Pool, placement: list[int]):
+    check(pool, placement, FEW_SIZES)
 
 
 @pytest.mark.parametrize("mode", ["shard", "faithful"])
-def test_the_mode_changes_nothing(pool: Pool, mode: str):
+def test_every_mode_matches_gloo(pool: Pool, mode: str):
     check(pool, [0, 1, 2], (7, 300_007), ops=("SUM", "MAX"), names=("float32", "bfloat16"), mode=mode)
 
 
-def test_large(pool: Pool):
+def test_large_tensor_matches_gloo(pool: Pool):
     check(pool, [0, 1, 0], (BIG,), ops=("SUM",), names=("float32",))
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS, ids=str)
 @pytest.mark.usefixtures("exhaustive")
-def test_more_sizes(pool: Pool, placement: list[int]):
+def test_all_sizes_match_gloo(pool: Pool, placement: list[int]):
     check(pool, placement, SIZES)
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS, ids=str)
 @pytest.mark.usefixtures("exhaustive")
-def test_every_cell_at_5_million_elements(pool: Pool, placement: list[int]):
-    for name in NAMES:
+def test_every_cell_matches_gloo_at_5_million_elements(pool: Pool, placement: list[int]):
+    for name in DTYPE_NAMES:
         check(pool, placement, (BIG,), names=(name,))
 
 
 def train(rank: int, size: int, bucket_view: bool, steps: int) -> tuple[str, str]:
-    """Parameters after DDP on digits, over Gloo and over this group, as hashes."""
+    """Train on the digits dataset with DDP, over Gloo and over frogzmq. Return both parameter hashes."""
     from hashlib import sha256
 
     from sklearn.datasets import load_digits
@@ -222,6 +231,6 @@ def train(rank: int, size: int, bucket_view: bool, steps: int) -> tuple[str, str
 
 
 @pytest.mark.parametrize("bucket_view", [True, False])
-def test_a_training_run_ends_with_the_parameters_that_gloo_gives(pool: Pool, bucket_view: bool):
-    ends = pool.run(train, [0, 0, 1], bucket_view, 200, options={"order": "gloo"}, deadline_s=200.0)
-    assert len({digest for pair in ends for digest in pair}) == 1
+def test_training_ends_with_the_same_parameters_as_with_gloo(pool: Pool, bucket_view: bool):
+    hashes = pool.run(train, [0, 0, 1], bucket_view, 200, options={"order": "gloo"}, deadline_s=200.0)
+    assert len({digest for pair in hashes for digest in pair}) == 1

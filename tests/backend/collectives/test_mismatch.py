@@ -1,4 +1,4 @@
-"""Ranks that call different things: an error on every rank that names both, and nothing is touched."""
+"""Mismatched collectives raise an error that names both calls on every rank, and leave tensors unchanged."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ LIMIT_S = 10.0
 ONE_SIDED = ("roots", "transposed shape", "kinds")
 
 
-def unequal_calls(rank: int, odd: bool) -> dict[str, tuple]:
-    """Name: (tensors that must stay as they are, the call in a group); the ``odd`` rank differs."""
+def mismatched_calls(rank: int, odd: bool) -> dict[str, tuple]:
+    """Map each case to (tensors that must not change, function that makes the call in a group).
+
+    The rank that passes ``odd=True`` makes a different call than the others.
+    """
 
     def full(shape, dtype=torch.float32):
         return torch.arange(float(torch.Size(shape).numel())).reshape(shape).to(dtype) + rank
@@ -57,28 +60,32 @@ def unequal_calls(rank: int, odd: bool) -> dict[str, tuple]:
     return calls
 
 
-def call_and_go_on(name: str, call, group) -> None:
-    """Who only gives (a broadcast's source) need not wait for the others: its next call raises."""
+def call_then_barrier(name: str, call, group) -> None:
+    """Make the call, then a barrier.
+
+    A rank that only sends, such as the root of a broadcast, need not wait for the others. In that case, its
+    next call raises the error.
+    """
     call(group)
     assert name in ONE_SIDED, name
     dist.barrier(group=group)
 
 
-def disagree(rank: int, size: int, mode: str) -> dict[str, str]:
-    """The last rank differs. Return the texts of the errors."""
+def run_mismatched_calls(rank: int, size: int, mode: str) -> dict[str, str]:
+    """Run every case, with the last rank making the different call. Return the error messages."""
     texts = {}
-    for name, (tensors, call) in unequal_calls(rank, odd=rank == size - 1).items():
+    for name, (tensors, call) in mismatched_calls(rank, odd=rank == size - 1).items():
         group = dist.new_group(pg_options=frogzmq.Options(mode=mode))
         before = [tensor.clone() for tensor in tensors]
         begin = time.monotonic()
         with pytest.raises(frogzmq.Mismatch) as caught:
-            call_and_go_on(name, call, group)
+            call_then_barrier(name, call, group)
         assert isinstance(caught.value, dist.DistBackendError)
         assert time.monotonic() - begin < LIMIT_S, name
         texts[name] = str(caught.value)
-        if name != "roots" or rank in (0, size - 1):  # others have what their root gave them
-            assert all(torch.equal(a, b) for a, b in zip(before, tensors, strict=True)), f"{name}: touched"
-        with pytest.raises(frogzmq.FrogError):  # the group is broken, for good
+        if name != "roots" or rank in (0, size - 1):  # The other ranks have received their root's data.
+            assert all(torch.equal(a, b) for a, b in zip(before, tensors, strict=True)), f"{name}: modified"
+        with pytest.raises(frogzmq.FrogError):  # The group is permanently broken.
             dist.all_reduce(torch.ones(3), group=group)
         fresh = dist.new_group(pg_options=frogzmq.Options(mode=mode))
         t = torch.full((100, 2), float(rank))
@@ -90,9 +97,11 @@ def disagree(rank: int, size: int, mode: str) -> dict[str, str]:
 
 @pytest.mark.parametrize("mode", ["faithful", "shard", "auto"])
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1], [0, 1, 0], [0, 0, 1, 2]])
-def test_ranks_that_differ_are_named_on_every_rank(pool: Pool, placement: list[int], mode: str) -> None:
+def test_every_rank_reports_both_calls_and_the_differing_rank(
+    pool: Pool, placement: list[int], mode: str
+) -> None:
     last = len(placement) - 1
-    sides = {
+    expected_calls = {
         "shapes": ("float32[100, 2560]", "float32[200, 2560]"),
         "equal bytes": ("float32[8]", "float64[4]"),
         "all_gather": ("float32[3]", "float32[5]"),
@@ -104,15 +113,15 @@ def test_ranks_that_differ_are_named_on_every_rank(pool: Pool, placement: list[i
         "barrier": ("all_reduce(SUM)", "barrier"),
         "empty": ("float32[6]", "float32[0]"),
     }
-    for rank, texts in enumerate(pool.run(disagree, placement, mode, timeout_s=12.0)):
-        assert list(texts) == list(sides)
+    for rank, texts in enumerate(pool.run(run_mismatched_calls, placement, mode, timeout_s=12.0)):
+        assert list(texts) == list(expected_calls)
         for name, text in texts.items():
-            assert all(side in text for side in sides[name]), f"rank {rank}, {name}: {text}"
+            assert all(call in text for call in expected_calls[name]), f"rank {rank}, {name}: {text}"
             assert f"rank {last}" in text, f"rank {rank}, {name}: {text}"
 
 
-def disagree_then_live(rank: int, size: int) -> str:
-    """An op before the bad one still completes; futures and handles carry the error."""
+def mismatch_after_valid_call(rank: int, size: int) -> str:
+    """Check that an earlier operation still completes, and that the ``Work`` and future report the error."""
     group = dist.new_group()
     good = torch.full((50_000,), rank + 1.0)
     bad = torch.ones(10 + (rank == size - 1))
@@ -132,14 +141,14 @@ def disagree_then_live(rank: int, size: int) -> str:
 
 
 @pytest.mark.parametrize("placement", [[0, 0, 0], [0, 1, 2]])
-def test_what_came_before_still_completes(pool: Pool, placement: list[int]) -> None:
-    for text in pool.run(disagree_then_live, placement):
+def test_operation_before_a_mismatch_still_completes(pool: Pool, placement: list[int]) -> None:
+    for text in pool.run(mismatch_after_valid_call, placement):
         assert "float32[10]" in text
         assert "rank 2 called all_reduce(SUM) of float32[11]" in text
 
 
 def late_receiver(rank: int, size: int, count: int) -> str:
-    """The source of a broadcast has gone on long since when the other rank calls with another shape."""
+    """The last rank calls broadcast with a different shape, long after the root's call has returned."""
     group = dist.new_group()
     if rank == size - 1:
         time.sleep(0.5)
@@ -149,38 +158,40 @@ def late_receiver(rank: int, size: int, count: int) -> str:
         assert (t == -1).all()
         return str(caught.value)
 
-    def give_and_go_on() -> None:
+    def broadcast_then_barrier() -> None:
         dist.broadcast(torch.ones(count), 0, group=group)
         dist.barrier(group=group)
 
     with pytest.raises(frogzmq.Mismatch) as caught:
-        give_and_go_on()
+        broadcast_then_barrier()
     return str(caught.value)
 
 
 @pytest.mark.parametrize("count", [5, 100_000])
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1], [0, 1, 2]])
-def test_a_broadcast_that_is_over_at_its_source(pool: Pool, placement: list[int], count: int) -> None:
+def test_mismatch_is_reported_after_the_broadcast_root_has_returned(
+    pool: Pool, placement: list[int], count: int
+) -> None:
     for text in pool.run(late_receiver, placement, count, timeout_s=12.0):
         assert f"broadcast of float32[{count}] root 0" in text
         assert f"rank {len(placement) - 1} called broadcast of float32[{count + 1}] root 0" in text
 
 
-def gives_and_leaves(rank: int, size: int) -> dict[str, str]:
-    """Rank 0 only gives, and leaves at once; the others call something else a moment later."""
+def send_and_leave(rank: int, size: int) -> dict[str, str]:
+    """Rank 0 only sends and then leaves immediately. The other ranks call a different collective later."""
     t = torch.ones(1000)
     parts = [torch.ones(1000) for _ in range(size)]
-    gifts = {
+    send_only_calls = {
         "broadcast": lambda group: dist.broadcast(t, 0, group=group),
         "reduce": lambda group: dist.reduce(t, 1, group=group),
         "gather": lambda group: dist.gather(t, None, 1, group=group),
         "scatter": lambda group: dist.scatter(t, parts, 0, group=group),
     }
     texts = {}
-    for name, give in gifts.items():
+    for name, send in send_only_calls.items():
         group = dist.new_group()
         if rank == 0:
-            give(group)
+            send(group)
             with pytest.raises(frogzmq.Mismatch) as caught:
                 dist.destroy_process_group(group)
         else:
@@ -193,20 +204,22 @@ def gives_and_leaves(rank: int, size: int) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1]], ids=str)
-def test_who_only_gave_hears_of_it_as_it_leaves(pool: Pool, placement: list[int]) -> None:
-    giver, other = pool.run(gives_and_leaves, placement)
-    assert giver == other
-    for name, text in giver.items():
+def test_rank_that_only_sent_gets_the_mismatch_when_it_destroys_the_group(
+    pool: Pool, placement: list[int]
+) -> None:
+    sender, other = pool.run(send_and_leave, placement)
+    assert sender == other
+    for name, text in sender.items():
         assert f"rank 0 called {name}" in text
         assert "rank 1 called all_reduce" in text
 
 
-def gives_and_leaves_well(rank: int, size: int, late_s: float) -> float:
+def broadcast_and_leave(rank: int, size: int, delay_s: float) -> float:
     groups = [dist.new_group() for _ in range(4)]
     dist.barrier()
     begin = time.monotonic()
     if rank:
-        time.sleep(late_s)
+        time.sleep(delay_s)
     t = torch.full((1000,), float(rank))
     for group in groups:
         dist.broadcast(t, 0, group=group)
@@ -217,19 +230,22 @@ def gives_and_leaves_well(rank: int, size: int, late_s: float) -> float:
 
 
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1]], ids=str)
-def test_leaving_is_quick_and_never_waits_long_for_who_is_late(pool: Pool, placement: list[int]) -> None:
-    assert max(pool.run(gives_and_leaves_well, placement, 0.0)) < 2.0
-    assert pool.run(gives_and_leaves_well, placement, 8.0)[0] < 6.0
+def test_destroying_a_group_is_fast_and_does_not_wait_long_for_stragglers(
+    pool: Pool, placement: list[int]
+) -> None:
+    assert max(pool.run(broadcast_and_leave, placement, 0.0)) < 2.0
+    assert pool.run(broadcast_and_leave, placement, 8.0)[0] < 6.0
 
 
-def leaves_with_one_open(rank: int, size: int) -> None:
-    """Rank 0 leaves while an operation waits for rank 1, which then calls that and what came before it."""
+def leave_with_operation_in_flight(rank: int, size: int) -> None:
+    """Rank 0 leaves while its all_reduce waits for rank 1, which only then calls both collectives."""
     group = dist.new_group()
     t = torch.ones(1000)
     if rank:
         time.sleep(0.5)
     dist.broadcast(t, 0, group=group)
-    future = dist.all_reduce(t, group=group, async_op=True).get_future()  # so another thread hears of its end
+    # With a future, the completion is handled on another thread.
+    future = dist.all_reduce(t, group=group, async_op=True).get_future()
     if rank:
         future.wait()
     dist.destroy_process_group(group)
@@ -237,5 +253,7 @@ def leaves_with_one_open(rank: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("placement", [[0, 0], [0, 1]], ids=str)
-def test_what_ends_while_a_rank_leaves_ends_nothing_else(pool: Pool, placement: list[int]) -> None:
-    pool.run(leaves_with_one_open, placement)
+def test_operation_that_completes_during_destroy_does_not_affect_other_groups(
+    pool: Pool, placement: list[int]
+) -> None:
+    pool.run(leave_with_operation_in_flight, placement)

@@ -1,4 +1,4 @@
-"""send, recv and their relatives through ``torch.distributed``: on one machine and on two."""
+"""Point-to-point communication through ``torch.distributed``, on one machine and across two."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from support.pool import Pool
 
 pytestmark = pytest.mark.torch
 PLACEMENTS = {"one machine": [0, 0, 0, 0], "two machines": [0, 0, 1, 1]}
-places = pytest.mark.parametrize("placement", PLACEMENTS.values(), ids=PLACEMENTS.keys())
-pairs = pytest.mark.parametrize("placement", [[0, 0], [0, 1]], ids=PLACEMENTS.keys())
+four_ranks = pytest.mark.parametrize("placement", PLACEMENTS.values(), ids=PLACEMENTS.keys())
+two_ranks = pytest.mark.parametrize("placement", [[0, 0], [0, 1]], ids=PLACEMENTS.keys())
 
 
-def sizes(rank: int, size: int) -> None:
+def round_trips(rank: int, size: int) -> None:
     other = 1 - rank
     for numel in (0, 1, 1000, 8192, 8193, 100_000, 16 << 20):
         want = torch.arange(numel, dtype=torch.float32)
@@ -33,13 +33,13 @@ def sizes(rank: int, size: int) -> None:
             dist.send(got + 1, other)
 
 
-@pairs
+@two_ranks
 @pytest.mark.soak
-def test_four_bytes_to_64_mib_there_and_back(pool: Pool, placement: list[int]) -> None:
-    pool.run(sizes, placement)
+def test_round_trips_of_up_to_64_mib(pool: Pool, placement: list[int]) -> None:
+    pool.run(round_trips, placement)
 
 
-def kinds(rank: int, size: int) -> None:
+def send_every_dtype(rank: int, size: int) -> None:
     names = ["bool", "uint8", "int8", "int16", "int32", "int64", "float16", "bfloat16", "float32", "float64"]
     names += ["complex64", "complex128", "float8_e4m3fn", "float8_e5m2"]
     for number, name in enumerate(names):
@@ -52,23 +52,23 @@ def kinds(rank: int, size: int) -> None:
         else:
             raw = torch.uint8 if name.startswith("float8") else dtype
             got = torch.zeros(3, 4, dtype=dtype)
-            turned = torch.zeros(3, 4, dtype=dtype).t()
-            lone = torch.ones((), dtype=dtype)
-            for tensor in (got, turned, lone):
+            transposed = torch.zeros(3, 4, dtype=dtype).t()
+            scalar = torch.ones((), dtype=dtype)
+            for tensor in (got, transposed, scalar):
                 dist.recv(tensor, 0, tag=number)
             assert torch.equal(got.view(raw), want.view(raw))
-            assert torch.equal(turned.contiguous().view(raw), want.t().contiguous().view(raw))
-            assert lone.view(raw) == want.reshape(-1)[0].view(raw)
+            assert torch.equal(transposed.contiguous().view(raw), want.t().contiguous().view(raw))
+            assert scalar.view(raw) == want.reshape(-1)[0].view(raw)
 
 
-@pairs
+@two_ranks
 def test_every_dtype_and_stride(pool: Pool, placement: list[int]) -> None:
-    pool.run(kinds, placement)
+    pool.run(send_every_dtype, placement)
 
 
-def c_tags(rank: int, size: int) -> None:
+def send_with_tags(rank: int, size: int) -> None:
     if rank == 0:
-        dist.send(torch.ones(25 << 20), 1, tag=1)  # 100 MB that nobody receives yet
+        dist.send(torch.ones(25 << 20), 1, tag=1)  # 100 MiB, for which no recv is posted yet.
         dist.send(torch.full((1,), 2.0), 1, tag=2)
         generator = torch.Generator().manual_seed(1)
         for number in range(100):
@@ -89,57 +89,57 @@ def c_tags(rank: int, size: int) -> None:
             assert bool((got == number).all())
     dist.barrier()
     if rank == 3:
-        seen = []
+        senders = []
         for _ in range(6):
             got = torch.zeros(2)
-            seen.append(dist.recv(got, tag=9))
-            assert got.tolist() == [seen[-1], seen.count(seen[-1])]
-        assert sorted(seen) == [0, 0, 1, 1, 2, 2]
+            senders.append(dist.recv(got, tag=9))
+            assert got.tolist() == [senders[-1], senders.count(senders[-1])]
+        assert sorted(senders) == [0, 0, 1, 1, 2, 2]
     else:
         for number in (1.0, 2.0):
             dist.send(torch.tensor([float(rank), number]), 3, tag=9)
 
 
-@places
-def test_tags_do_not_wait_for_each_other_and_any_source_names_the_sender(
+@four_ranks
+def test_tags_are_independent_and_recv_from_any_source_returns_the_sender(
     pool: Pool, placement: list[int]
 ) -> None:
-    pool.run(c_tags, placement)
+    pool.run(send_with_tags, placement)
 
 
-def rings(rank: int, size: int) -> None:
+def send_around_ring(rank: int, size: int) -> None:
     left = (rank - 1) % size
     right = (rank + 1) % size
     for numel in (1, 300_000):
         out = torch.full((numel,), float(rank))
-        back = torch.zeros(numel)
-        dist.send(out, right)  # all send first
-        dist.recv(back, left)
-        assert bool((back == left).all())
+        received = torch.zeros(numel)
+        dist.send(out, right)  # Every rank sends before it receives.
+        dist.recv(received, left)
+        assert bool((received == left).all())
         works = dist.batch_isend_irecv(
-            [dist.P2POp(dist.isend, out, left), dist.P2POp(dist.irecv, back, right)]
+            [dist.P2POp(dist.isend, out, left), dist.P2POp(dist.irecv, received, right)]
         )
         for work in works:
             work.wait()
             assert work.is_completed()
-        assert bool((back == right).all())
-        # To oneself, posted before it is sent.
-        mine = torch.zeros(numel)
-        receiving = dist.irecv(mine, rank)
+        assert bool((received == right).all())
+        # A message from a rank to itself, with the recv posted before the send.
+        from_self = torch.zeros(numel)
+        receiving = dist.irecv(from_self, rank)
         dist.isend(out, rank).wait()
         receiving.wait()
-        assert torch.equal(mine, out)
+        assert torch.equal(from_self, out)
     futures = [dist.irecv(torch.zeros(2), right).get_future(), dist.isend(torch.ones(2), left).get_future()]
     assert futures[0].wait()[0].tolist() == [1, 1]
     assert futures[1].wait()[0].tolist() == [1, 1]
 
 
-@places
-def test_rings_and_batches(pool: Pool, placement: list[int]) -> None:
-    pool.run(rings, placement)
+@four_ranks
+def test_ring_exchange_and_batch_isend_irecv(pool: Pool, placement: list[int]) -> None:
+    pool.run(send_around_ring, placement)
 
 
-def many(rank: int, size: int) -> None:
+def send_many_messages(rank: int, size: int) -> None:
     count = 1500
     if rank == 0:
         works = [dist.isend(torch.full((n % 9000,), float(n)), 1, tag=n) for n in range(count)]
@@ -147,20 +147,20 @@ def many(rank: int, size: int) -> None:
             work.wait()
     else:
         got = [torch.zeros(n % 9000) for n in range(count)]
-        dist.recv(got[-1], 0, tag=count - 1)  # the last one first
+        dist.recv(got[-1], 0, tag=count - 1)  # Receive the last message first.
         works = [dist.irecv(got[n], 0, tag=n) for n in reversed(range(count - 1))]
         for work in works:
             work.wait()
         assert all(bool((tensor == n).all()) for n, tensor in enumerate(got))
 
 
-@pairs
-def test_many_outstanding_in_the_opposite_order(pool: Pool, placement: list[int]) -> None:
-    pool.run(many, placement)
+@two_ranks
+def test_many_outstanding_messages_are_received_in_reverse_order(pool: Pool, placement: list[int]) -> None:
+    pool.run(send_many_messages, placement)
 
 
-def large_ones(rank: int, size: int) -> None:
-    # 64 MiB each: more than is given unasked
+def send_large_messages(rank: int, size: int) -> None:
+    # Each message has 64 MiB, so together they exceed the limit for eager sends.
     count = 6
     numel = 16 << 20
     if rank == 0:
@@ -174,12 +174,12 @@ def large_ones(rank: int, size: int) -> None:
             assert bool((got == n).all())
 
 
-@pairs
-def test_more_large_messages_than_are_given_unasked(pool: Pool, placement: list[int]) -> None:
-    pool.run(large_ones, placement)
+@two_ranks
+def test_large_messages_beyond_the_eager_limit_are_delivered(pool: Pool, placement: list[int]) -> None:
+    pool.run(send_large_messages, placement)
 
 
-def groups(rank: int, size: int) -> None:
+def send_in_subgroup_and_objects(rank: int, size: int) -> None:
     members = [1, 3]
     group = dist.new_group(members)
     if rank in members:
@@ -198,15 +198,15 @@ def groups(rank: int, size: int) -> None:
         assert objects == [{"from": 0}, "x" * 50_000]
 
 
-@places
-def test_groups_and_objects(pool: Pool, placement: list[int]) -> None:
-    pool.run(groups, placement)
+@four_ranks
+def test_send_in_a_subgroup_and_send_object_list(pool: Pool, placement: list[int]) -> None:
+    pool.run(send_in_subgroup_and_objects, placement)
 
 
-def threads(rank: int, size: int) -> None:
+def send_from_threads(rank: int, size: int) -> None:
     errors: list[BaseException] = []
 
-    def talk(tag: int) -> None:
+    def exchange(tag: int) -> None:
         try:
             for number in range(20):
                 numel = 1 + number * 1000 * tag
@@ -218,7 +218,7 @@ def threads(rank: int, size: int) -> None:
         except BaseException as error:
             errors.append(error)
 
-    workers = [threading.Thread(target=talk, args=(tag,)) for tag in range(1, 4)]
+    workers = [threading.Thread(target=exchange, args=(tag,)) for tag in range(1, 4)]
     for worker in workers:
         worker.start()
     for number in range(30):
@@ -230,12 +230,12 @@ def threads(rank: int, size: int) -> None:
     assert not errors, errors
 
 
-@pairs
-def test_threads_beside_collectives(pool: Pool, placement: list[int]) -> None:
-    pool.run(threads, placement)
+@two_ranks
+def test_threads_exchange_messages_while_collectives_run(pool: Pool, placement: list[int]) -> None:
+    pool.run(send_from_threads, placement)
 
 
-def mismatched(rank: int, size: int, sent: int, dtype: str, received: int) -> list[str]:
+def send_mismatched(rank: int, size: int, sent: int, dtype: str, received: int) -> list[str]:
     texts = []
     got = torch.full((received,), 7.0)
     try:
@@ -246,26 +246,26 @@ def mismatched(rank: int, size: int, sent: int, dtype: str, received: int) -> li
             dist.recv(got, 0, tag=4)
     except dist.DistBackendError as error:
         texts = [type(error).__name__, str(error)]
-    assert bool((got == 7).all()), "outputs are untouched"
+    assert bool((got == 7).all()), "the output must not be modified"
     return texts
 
 
-@pairs
+@two_ranks
 @pytest.mark.parametrize(
     ("sent", "dtype", "received"),
     [(4, "float32", 2), (2, "float32", 4), (4, "int32", 4), (9000, "float32", 1)],
 )
-def test_another_size_or_dtype_is_an_error_on_both_sides(
+def test_size_or_dtype_mismatch_raises_on_both_ranks(
     pool: Pool, placement: list[int], sent: int, dtype: str, received: int
 ) -> None:
-    for name, text in pool.run(mismatched, placement, sent, dtype, received):
+    for name, text in pool.run(send_mismatched, placement, sent, dtype, received):
         assert name == "Mismatch"
         assert f"rank 0 sent {4 * sent} bytes of {dtype}, rank 1 called recv for {4 * received}" in text
 
 
-def late(rank: int, size: int) -> list[str]:
+def time_out_receiving(rank: int, size: int) -> list[str]:
     if rank == 1:
-        time.sleep(1.2)  # longer than the receiver waits at first
+        time.sleep(1.2)  # Longer than the receiver's first wait.
         dist.send(torch.ones(1), 0, tag=5)
         dist.send(torch.ones(1), 0, tag=77)
         time.sleep(2.5)
@@ -285,24 +285,24 @@ def late(rank: int, size: int) -> list[str]:
     return texts
 
 
-@pairs
-def test_a_receive_that_runs_out_of_time_says_what_it_waited_for(pool: Pool, placement: list[int]) -> None:
-    (first, second, third), _ = pool.run(late, placement, timeout_s=2.0)
+@two_ranks
+def test_recv_timeout_describes_the_awaited_message(pool: Pool, placement: list[int]) -> None:
+    (first, second, third), _ = pool.run(time_out_receiving, placement, timeout_s=2.0)
     assert (
         "DeadlineExceeded: Timed out after 0.3 s: timeout while waiting for recv of 4 bytes of float32"
         in first
     )
     assert "with tag 5 from rank 1 (process" in first
-    assert second == "done", "a shorter wait leaves the receive going on"
+    assert second == "done", "the receive must stay posted after a shorter wait times out"
     assert "waiting for recv of 4 bytes of float32 with tag 6 from rank 1 (process" in third
     assert "tag 77 from rank 1 (4 bytes)" in third
     assert " on rank 0; " in third
 
 
-def leaves_first(rank: int, size: int, numel: int) -> None:
+def send_and_leave(rank: int, size: int, numel: int) -> None:
     if rank == 0:
         dist.send(torch.ones(numel), 1)
-        return  # and destroys its group
+        return  # The pool now destroys this rank's group.
     time.sleep(1.0)
     got = torch.zeros(numel)
     dist.recv(got, 0)
@@ -311,10 +311,10 @@ def leaves_first(rank: int, size: int, numel: int) -> None:
         dist.recv(got, 0)
 
 
-@pairs
+@two_ranks
 @pytest.mark.parametrize("numel", [1, 1_000_000])
-def test_what_was_sent_before_leaving_still_arrives(pool: Pool, placement: list[int], numel: int) -> None:
-    pool.run(leaves_first, placement, numel)
+def test_message_arrives_after_its_sender_has_left(pool: Pool, placement: list[int], numel: int) -> None:
+    pool.run(send_and_leave, placement, numel)
 
 
 def pipeline(rank: int, size: int, kind: str) -> None:
@@ -329,23 +329,23 @@ def pipeline(rank: int, size: int, kind: str) -> None:
     y = torch.randn(16, 32)
     for _ in range(3):
         layers[rank].zero_grad()
-        given = {0: [x], size - 1: []}.get(rank, [])
-        runner.step(*given, **({"target": y, "losses": []} if rank == size - 1 else {}))
+        inputs = {0: [x], size - 1: []}.get(rank, [])
+        runner.step(*inputs, **({"target": y, "losses": []} if rank == size - 1 else {}))
     got = [parameter.grad.clone() for parameter in layers[rank].parameters()]
     for layer in layers:
         layer.zero_grad()
-    whole = torch.nn.Sequential(*layers)
-    for part, target in zip(x.chunk(4), y.chunk(4), strict=True):
-        (torch.nn.functional.mse_loss(whole(part), target) / 4).backward()
+    full_model = torch.nn.Sequential(*layers)
+    for microbatch, target in zip(x.chunk(4), y.chunk(4), strict=True):
+        (torch.nn.functional.mse_loss(full_model(microbatch), target) / 4).backward()
     torch.testing.assert_close(got, [parameter.grad for parameter in layers[rank].parameters()])
 
 
 @pytest.mark.parametrize("kind", ["gpipe", "1f1b"])
-def test_pipelining_gives_the_gradients_of_one_process(pool: Pool, kind: str) -> None:
+def test_pipeline_parallel_gradients_match_a_single_process(pool: Pool, kind: str) -> None:
     pool.run(pipeline, [0, 0, 1], kind)
 
 
-def after_the_end(rank: int, size: int) -> None:
+def make_invalid_calls(rank: int, size: int) -> None:
     group = dist.new_group()
     dist.destroy_process_group(group)
     backend = dist.group.WORLD
@@ -364,10 +364,10 @@ def after_the_end(rank: int, size: int) -> None:
     dist.send(torch.ones(1), 1 - rank)
     work.wait()
     assert got.item() == 1
-    dist.send(torch.ones(1), 1 - rank, tag=5)  # for the one that was posted above
+    dist.send(torch.ones(1), 1 - rank, tag=5)  # Matches the recv_anysource above.
     dist.barrier()
 
 
-@pairs
-def test_wrong_calls_are_refused_and_hurt_nobody(pool: Pool, placement: list[int]) -> None:
-    pool.run(after_the_end, placement)
+@two_ranks
+def test_invalid_calls_are_rejected_and_the_group_stays_usable(pool: Pool, placement: list[int]) -> None:
+    pool.run(make_invalid_calls, placement)

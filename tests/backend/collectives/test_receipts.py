@@ -1,4 +1,4 @@
-"""Receipts and fingerprints of real ranks on one and two machines."""
+"""Receipts and fingerprints, with real ranks on one and two machines."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ import frogzmq
 
 pytestmark = pytest.mark.torch
 
-PLACES = pytest.mark.parametrize("placement", [(0, 0, 0), (0, 0, 1)], ids=["one", "two"])
+PLACEMENTS = pytest.mark.parametrize("placement", [(0, 0, 0), (0, 0, 1)], ids=["one", "two"])
 RECEIPTS: dict[str, object] = {"receipts": True}
 VERIFY: dict[str, object] = {"verify": True}
 
 
 def flip_one_bit(seq_to_flip: int) -> Any:
-    """Have this process copy one bit of one op's result wrongly; returns how to undo it."""
+    """Make this process corrupt one bit of one operation's result. Return a function that undoes the
+    patch."""
     from frogzmq.client.group import OpHandle
 
     put = OpHandle.put
@@ -34,8 +35,8 @@ def flip_one_bit(seq_to_flip: int) -> Any:
     return lambda: setattr(OpHandle, "put", put)
 
 
-def many(rank: int, size: int) -> None:
-    """Collectives of every kind, small and large."""
+def run_mixed_collectives(rank: int, size: int) -> None:
+    """Run several kinds of collectives on small and large tensors."""
     for count in (3, 40_000, 700_000):
         dist.all_reduce(torch.full((count,), float(rank)))
         dist.broadcast(torch.full((count,), rank), 0)
@@ -44,16 +45,16 @@ def many(rank: int, size: int) -> None:
     dist.barrier()
 
 
-def kept(rank: int, size: int) -> list[dict[str, Any]]:
-    many(rank, size)
+def collect_receipts(rank: int, size: int) -> list[dict[str, Any]]:
+    run_mixed_collectives(rank, size)
     rows = frogzmq.receipts()
     assert frogzmq.compare_receipts() is None
     return rows
 
 
-@PLACES
-def test_equal_receipts_on_all_ranks(pool: Pool, placement: tuple[int, ...]) -> None:
-    logs = pool.run(kept, placement, options=RECEIPTS)
+@PLACEMENTS
+def test_receipts_are_equal_on_all_ranks(pool: Pool, placement: tuple[int, ...]) -> None:
+    logs = pool.run(collect_receipts, placement, options=RECEIPTS)
     for rows in zip(*logs, strict=True):
         first = rows[0]
         assert first["seq"] == rows[1]["seq"] == rows[2]["seq"]
@@ -68,30 +69,32 @@ def test_equal_receipts_on_all_ranks(pool: Pool, placement: tuple[int, ...]) -> 
     assert [row["seq"] for row in logs[0]] == list(range(1, 14))
 
 
-def flipped(rank: int, size: int, count: int) -> tuple[int, tuple[int, ...], str]:
+def compare_after_bit_flip(rank: int, size: int, count: int) -> tuple[int, tuple[int, ...], str]:
     undo = flip_one_bit(2) if rank == 1 else lambda: None
     try:
         for _ in range(3):
             dist.all_reduce(torch.ones(count))
     finally:
         undo()
-    found = frogzmq.compare_receipts(check=False)
-    assert found is not None
+    difference = frogzmq.compare_receipts(check=False)
+    assert difference is not None
     with pytest.raises(frogzmq.IntegrityError, match="op 2 .*rank 1"):
         frogzmq.compare_receipts()
-    return found.seq, found.ranks, found.text
+    return difference.seq, difference.ranks, difference.text
 
 
-@PLACES
+@PLACEMENTS
 @pytest.mark.parametrize("count", [5, 100_000])
-def test_a_flipped_bit_names_the_rank_and_the_op(pool: Pool, placement: tuple[int, ...], count: int) -> None:
-    for seq, ranks, text in pool.run(flipped, placement, count, options=RECEIPTS):
+def test_bit_flip_is_traced_to_its_rank_and_operation(
+    pool: Pool, placement: tuple[int, ...], count: int
+) -> None:
+    for seq, ranks, text in pool.run(compare_after_bit_flip, placement, count, options=RECEIPTS):
         assert (seq, ranks) == (2, (1,))
         assert "all_reduce(SUM)" in text
 
 
-def verified(rank: int, size: int, count: int) -> str:
-    many(rank, size)
+def verify_with_bit_flip(rank: int, size: int, count: int) -> str:
+    run_mixed_collectives(rank, size)
     undo = flip_one_bit(14) if rank == 2 else lambda: None
     try:
         with pytest.raises(frogzmq.IntegrityError) as caught:
@@ -102,10 +105,10 @@ def verified(rank: int, size: int, count: int) -> str:
     return str(caught.value)
 
 
-@PLACES
+@PLACEMENTS
 @pytest.mark.parametrize("count", [5, 100_000])
 def test_verify_raises_on_every_rank(pool: Pool, placement: tuple[int, ...], count: int) -> None:
-    texts = pool.run(verified, placement, count, options=VERIFY)
+    texts = pool.run(verify_with_bit_flip, placement, count, options=VERIFY)
     assert len(set(texts)) == 1
     assert "op 14 all_reduce(SUM)" in texts[0]
     assert "rank 2 got other bytes" in texts[0]
@@ -120,115 +123,122 @@ def async_and_strided(rank: int, size: int) -> bool:
     return bool((strided == size).all())
 
 
-@PLACES
+@PLACEMENTS
 def test_verified_ops_may_overlap_and_fill_strided_tensors(pool: Pool, placement: tuple[int, ...]) -> None:
     assert all(pool.run(async_and_strided, placement, options=VERIFY))
 
 
-def drifted(rank: int, size: int) -> tuple[str | None, str | None]:
+def compare_drifted_model(rank: int, size: int) -> tuple[str | None, str | None]:
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(5, 4), torch.nn.BatchNorm1d(4), torch.nn.Linear(4, 2))
-    same = frogzmq.compare_fingerprints(model)
+    before_drift = frogzmq.compare_fingerprints(model)
     if rank == 1:
         with torch.no_grad():
             model[1].bias[2] = 1e-30
             model[2].weight[0, 0] += 1
     with pytest.raises(frogzmq.IntegrityError, match=r"rank 1 .*'1\.bias'"):
         frogzmq.compare_fingerprints(model)
-    return same, frogzmq.compare_fingerprints(model, check=False)
+    return before_drift, frogzmq.compare_fingerprints(model, check=False)
 
 
-def test_a_drifted_parameter_is_named(pool: Pool) -> None:
-    for same, found in pool.run(drifted, (0, 0, 1)):
-        assert same is None
-        assert found is not None
-        assert "rank 1 " in found
-        assert "'1.bias'" in found
+def test_fingerprint_comparison_names_the_drifted_parameter(pool: Pool) -> None:
+    for before_drift, after_drift in pool.run(compare_drifted_model, (0, 0, 1)):
+        assert before_drift is None
+        assert after_drift is not None
+        assert "rank 1 " in after_drift
+        assert "'1.bias'" in after_drift
 
 
-def halves(rank: int, size: int, machines: int) -> list[str]:
-    found = []
+def sum_half_precision(rank: int, size: int, machines: int) -> list[str]:
+    digests = []
     for dtype in (torch.bfloat16, torch.float16):
-        step = torch.finfo(dtype).eps / 2  # of rounding once, relative to what is rounded
+        roundoff = torch.finfo(dtype).eps / 2  # The maximum relative error of one rounding.
         for count in (1, 7, 4097, 5_000_000):
-            every = [
+            inputs = [
                 torch.randn(count, generator=torch.Generator().manual_seed(r)).to(dtype) for r in range(size)
             ]
-            for index, mark in ((0, float("inf")), (3, float("-inf")), (5, float("nan"))):
-                every[1][index % count] = mark
-            tensor = every[rank].clone()
+            for index, special in ((0, float("inf")), (3, float("-inf")), (5, float("nan"))):
+                inputs[1][index % count] = special
+            tensor = inputs[rank].clone()
             dist.all_reduce(tensor)
-            wide = [each.double() for each in every]
+            wide = [rank_input.double() for rank_input in inputs]
             exact = wide[0] + wide[1] + wide[2]
-            # Ranks 0 and 1 share a machine: with two, what it sends is rounded once, and the sum once more.
-            once = (wide[0] + wide[1]).abs() if machines == 2 else 0.0
-            tiny = torch.finfo(dtype).smallest_normal * step
-            close = (tensor.double() - exact).abs() <= step * (once + exact.abs()) * (1 + 1e-6) + tiny
+            # Ranks 0 and 1 share a machine. With two machines, their partial sum is rounded before it is
+            # sent, and the total is rounded again.
+            partial_sum = (wide[0] + wide[1]).abs() if machines == 2 else 0.0
+            tiny = torch.finfo(dtype).smallest_normal * roundoff
+            close = (tensor.double() - exact).abs() <= roundoff * (partial_sum + exact.abs()) * (
+                1 + 1e-6
+            ) + tiny
             assert torch.equal(tensor.isfinite(), exact.isfinite())
             assert (close | ~exact.isfinite()).all()
             assert torch.equal(tensor.isnan(), exact.isnan())
             assert torch.equal(tensor.isposinf(), exact.isposinf())
-            found += frogzmq.fingerprint(tensor).values()
+            digests += frogzmq.fingerprint(tensor).values()
     assert frogzmq.compare_receipts() is None
-    return found
+    return digests
 
 
 @pytest.mark.parametrize("placement", [(0, 0, 0), (0, 0, 1)], ids=["one", "two"])
-def test_halves_are_near_the_exact_sum_and_have_one_hash(pool: Pool, placement: tuple[int, ...]) -> None:
-    first, *others = pool.run(halves, placement, len(set(placement)), options=RECEIPTS)
+def test_half_precision_sums_are_accurate_and_identical_on_all_ranks(
+    pool: Pool, placement: tuple[int, ...]
+) -> None:
+    first, *others = pool.run(sum_half_precision, placement, len(set(placement)), options=RECEIPTS)
     assert all(other == first for other in others)
     assert len(set(first)) == 8
 
 
-def off(rank: int, size: int) -> str:
+def request_disabled_receipts(rank: int, size: int) -> str:
     dist.all_reduce(torch.ones(3))
     with pytest.raises(frogzmq.ConfigError) as caught:
         frogzmq.receipts()
     return str(caught.value)
 
 
-def test_a_group_without_receipts_says_how_to_get_them(pool: Pool) -> None:
-    for text in pool.run(off, (0, 0)):
+def test_error_explains_how_to_enable_receipts(pool: Pool) -> None:
+    for text in pool.run(request_disabled_receipts, (0, 0)):
         assert "FROGZMQ_RECEIPTS=1" in text
 
 
-def groups(rank: int, size: int) -> bool:
-    """Ten overlapping groups at the same time, each with its own log."""
-    made = [dist.new_group(ranks) for ranks in ([0, 1], [1, 2], [0, 2], [0, 1, 2], [2, 1])]
-    mine = [group for group in made if group is not dist.GroupMember.NON_GROUP_MEMBER]
+def use_overlapping_groups(rank: int, size: int) -> bool:
+    """Use five overlapping groups concurrently, and check that each has its own receipt log."""
+    all_groups = [dist.new_group(ranks) for ranks in ([0, 1], [1, 2], [0, 2], [0, 1, 2], [2, 1])]
+    own_groups = [group for group in all_groups if group is not dist.GroupMember.NON_GROUP_MEMBER]
     for number in range(5):
-        works = [dist.all_reduce(torch.full((9_000,), float(number)), group=g, async_op=True) for g in mine]
+        works = [
+            dist.all_reduce(torch.full((9_000,), float(number)), group=g, async_op=True) for g in own_groups
+        ]
         for work in works:
             work.wait()
-    for group in mine:
+    for group in own_groups:
         assert [row["seq"] for row in frogzmq.receipts(group)] == [1, 2, 3, 4, 5]
         assert frogzmq.compare_receipts(group) is None
     return True
 
 
-def test_overlapping_groups_keep_receipts_apart(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert pool.run(by_variable, (0, 0, 1), options=RECEIPTS) == [True] * 3
+def test_overlapping_groups_have_separate_receipts(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert pool.run(with_receipts_from_environment, (0, 0, 1), options=RECEIPTS) == [True] * 3
 
 
-def by_variable(rank: int, size: int) -> bool:
+def with_receipts_from_environment(rank: int, size: int) -> bool:
     import os
 
     os.environ["FROGZMQ_RECEIPTS"] = "1"
     try:
-        return groups(rank, size)
+        return use_overlapping_groups(rank, size)
     finally:
         del os.environ["FROGZMQ_RECEIPTS"]
 
 
-def test_peers_can_be_compared_from_outside(own_pool: Pool) -> None:
+def test_peek_compares_the_receipts_of_several_peers(own_pool: Pool) -> None:
     from typer.testing import CliRunner
 
     from frogzmq.cli.main import app
 
-    own_pool.run(flipped, (0, 0, 1), 1000, options=RECEIPTS)
+    own_pool.run(compare_after_bit_flip, (0, 0, 1), 1000, options=RECEIPTS)
     dirs = [str(own_pool.machine(index)) for index in (0, 1)]
-    until = time.monotonic() + 20  # receipts are taken when there is nothing else to do
-    while (done := CliRunner().invoke(app, ["peek", "--receipts", *dirs])).exit_code != 1:
-        assert time.monotonic() < until, done.output
+    deadline = time.monotonic() + 20  # Peers compute receipts when they are idle.
+    while (result := CliRunner().invoke(app, ["peek", "--receipts", *dirs])).exit_code != 1:
+        assert time.monotonic() < deadline, result.output
         time.sleep(0.1)
-    assert "rank 1 got other bytes" in done.output
+    assert "rank 1 got other bytes" in result.output

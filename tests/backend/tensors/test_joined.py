@@ -1,4 +1,4 @@
-"""Lists of tensors become one run of bytes: lent where views of one tensor allow it, else copied."""
+"""``concat_bytes`` returns a zero-copy view of adjacent tensors and copies all others."""
 
 from __future__ import annotations
 
@@ -22,83 +22,83 @@ def bytes_of(tensors: list[torch.Tensor]) -> bytes:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.int64])
 @pytest.mark.parametrize("counts", [[2, 2, 2], [1, 0, 5], [6]])
-def test_neighbours_are_lent(dtype: torch.dtype, counts: list[int]) -> None:
-    whole = torch.arange(8).to(dtype)
-    views = list(torch.split(whole[1:7], counts))
-    lent = concat_bytes(views, torch.empty(2, dtype=dtype))
-    assert address(lent) == views[0].data_ptr()
-    assert lent.tobytes() == bytes_of(views)
+def test_adjacent_views_are_not_copied(dtype: torch.dtype, counts: list[int]) -> None:
+    base = torch.arange(8).to(dtype)
+    views = list(torch.split(base[1:7], counts))
+    data = concat_bytes(views, torch.empty(2, dtype=dtype))
+    assert address(data) == views[0].data_ptr()
+    assert data.tobytes() == bytes_of(views)
 
 
-def test_parameters_are_lent_and_kept() -> None:
+def test_view_keeps_tensors_that_require_grad_alive() -> None:
     views = list(torch.arange(6.0, requires_grad=True).reshape(3, 2).unbind())
     expected = bytes_of([view.detach() for view in views])
-    lent = concat_bytes(views, torch.empty(2))
+    data = concat_bytes(views, torch.empty(2))
     del views
-    assert lent.tobytes() == expected
+    assert data.tobytes() == expected
 
 
 @pytest.mark.parametrize(
-    "pick",
+    "select_views",
     [
         lambda x: [x[2:4], x[0:2], x[4:6]],  # out of order
-        lambda x: [x[0:2], x[3:5], x[6:8]],  # gaps
-        lambda x: [x[0:2], x[0:2], x[2:4]],  # one twice
-        lambda x: [x[0:4:2], x[4:8:2]],  # strides
-        lambda x: [x[0:2], x[2:4].clone()],  # another storage
+        lambda x: [x[0:2], x[3:5], x[6:8]],  # with gaps
+        lambda x: [x[0:2], x[0:2], x[2:4]],  # with a duplicate
+        lambda x: [x[0:4:2], x[4:8:2]],  # not contiguous
+        lambda x: [x[0:2], x[2:4].clone()],  # in different storages
         lambda x: [x[:0], x[0:2], x[2:4]],
         lambda x: [x[0:4].to(torch.complex64).conj()[:2], x[0:2].to(torch.complex64)],
     ],
 )
-def test_others_are_copied(pick: object) -> None:
-    whole = torch.arange(8.0)
-    tensors = pick(whole)  # type: ignore[operator]
+def test_nonadjacent_tensors_are_copied(select_views: object) -> None:
+    base = torch.arange(8.0)
+    tensors = select_views(base)  # type: ignore[operator]
     data = concat_bytes(tensors, torch.empty(2))
     assert data.tobytes() == bytes_of([t.resolve_conj() for t in tensors])
     assert address(data) not in {t.data_ptr() for t in tensors}
 
 
-def test_an_output_among_the_inputs_means_a_copy() -> None:
-    whole = torch.arange(6.0)
-    views = list(whole.chunk(3))
+def test_inputs_that_overlap_the_output_are_copied() -> None:
+    base = torch.arange(6.0)
+    views = list(base.chunk(3))
     expected = bytes_of(views)
     data = concat_bytes(views, views[2])
     views[2].zero_()
     assert data.tobytes() == expected
-    assert address(concat_bytes(list(whole.split([3, 3, 0])), whole[4:])) != whole.data_ptr()
-    # The same memory under another storage.
-    other = torch.from_numpy(whole.numpy()[1:])
-    assert address(concat_bytes(views, other)) != whole.data_ptr()
+    assert address(concat_bytes(list(base.split([3, 3, 0])), base[4:])) != base.data_ptr()
+    # The overlap is also detected if a different storage refers to the same memory.
+    other = torch.from_numpy(base.numpy()[1:])
+    assert address(concat_bytes(views, other)) != base.data_ptr()
 
 
 def in_place(rank: int, size: int) -> None:
-    """The output is the input, or lies elsewhere in it, and a future lets another thread write it early."""
+    """Use outputs that overlap the input. Requesting a future lets another thread write the output early."""
     n = 400_000
-    whole = [torch.arange(size * n) + 10_000_000 * r for r in range(size)]
-    want = torch.cat([whole[s].chunk(size)[rank] for s in range(size)])
+    inputs = [torch.arange(size * n) + 10_000_000 * r for r in range(size)]
+    want = torch.cat([inputs[s].chunk(size)[rank] for s in range(size)])
     for splits in (None, [n] * size):
-        mine = whole[rank].clone()
-        work = dist.all_to_all_single(mine, mine, splits, splits, async_op=True)
+        tensor = inputs[rank].clone()
+        work = dist.all_to_all_single(tensor, tensor, splits, splits, async_op=True)
         work.get_future()
         work.wait()
-        assert torch.equal(mine, want)
-    mine = whole[rank].clone()
-    slot = (rank + 1) % size  # not where this rank's own slice stands
-    out = mine[slot * n : (slot + 1) * n]
-    work = dist.reduce_scatter_tensor(out, mine, async_op=True)
+        assert torch.equal(tensor, want)
+    tensor = inputs[rank].clone()
+    slot = (rank + 1) % size  # Not the offset of this rank's own slice.
+    out = tensor[slot * n : (slot + 1) * n]
+    work = dist.reduce_scatter_tensor(out, tensor, async_op=True)
     work.get_future()
     work.wait()
-    assert torch.equal(out, sum(w[rank * n : (rank + 1) * n] for w in whole))
-    for place in (rank, slot):  # where it is gathered to, and where another rank's is
-        room = torch.zeros(size * n, dtype=torch.int64)
-        part = room[place * n : (place + 1) * n]
-        part.copy_(whole[rank][:n])
-        work = dist.all_gather_into_tensor(room, part, async_op=True)
+    assert torch.equal(out, sum(w[rank * n : (rank + 1) * n] for w in inputs))
+    for input_slot in (rank, slot):  # The input is in this rank's slot of the output, then in another rank's.
+        gathered = torch.zeros(size * n, dtype=torch.int64)
+        part = gathered[input_slot * n : (input_slot + 1) * n]
+        part.copy_(inputs[rank][:n])
+        work = dist.all_gather_into_tensor(gathered, part, async_op=True)
         work.get_future()
         work.wait()
-        assert torch.equal(room, torch.cat([w[:n] for w in whole]))
+        assert torch.equal(gathered, torch.cat([w[:n] for w in inputs]))
 
 
 @pytest.mark.parametrize("placement", [[0, 0, 0], [0, 1, 1]], ids=str)
-def test_an_output_within_the_input_gives_the_right_numbers(pool: Pool, placement: list[int]):
+def test_collectives_are_correct_if_the_output_overlaps_the_input(pool: Pool, placement: list[int]):
     pool.run(in_place, placement)

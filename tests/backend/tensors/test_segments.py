@@ -1,4 +1,7 @@
-"""Ops that go in segments, with segments made small: bits, errors and order as in one piece."""
+"""Segmented operations have the same results, errors and ordering as unsegmented ones.
+
+The tests lower the segment size, so that small tensors are split.
+"""
 
 from __future__ import annotations
 
@@ -13,102 +16,101 @@ import torch.distributed as dist
 from support.pool import Pool
 
 import frogzmq
-from frogzmq.client import group as series
+from frogzmq.client import group as client_group
 
 pytestmark = pytest.mark.torch
 
-PLACES = pytest.mark.parametrize("placement", [(0, 0, 0), (0, 0, 1), (0, 1, 2)], ids=str)
+PLACEMENTS = pytest.mark.parametrize("placement", [(0, 0, 0), (0, 0, 1), (0, 1, 2)], ids=str)
 COUNT = 400_003
 
 
 @contextmanager
-def cut_at(nbytes: int) -> Iterator[None]:
-    """Segments of that size in this process; every rank must choose the same."""
-    before, series.SEGMENT_BYTES = series.SEGMENT_BYTES, nbytes
+def segment_size(nbytes: int) -> Iterator[None]:
+    """Set the segment size in this process. All ranks must use the same size."""
+    before, client_group.SEGMENT_BYTES = client_group.SEGMENT_BYTES, nbytes
     try:
         yield
     finally:
-        series.SEGMENT_BYTES = before
+        client_group.SEGMENT_BYTES = before
 
 
 CASES = [
     (torch.float32, dist.ReduceOp.SUM, 100_000),
     (torch.float32, dist.ReduceOp.AVG, 1 << 20),
-    (torch.bfloat16, dist.ReduceOp.SUM, 30_000),  # travel inline
+    (torch.bfloat16, dist.ReduceOp.SUM, 30_000),  # These segments are small enough to be sent inline.
     (torch.int16, dist.ReduceOp.MAX, 300_000),
     (torch.complex64, dist.ReduceOp.SUM, 1 << 20),
 ]
 
 
-def same_bits(rank: int, size: int) -> None:
+def compare_with_unsegmented(rank: int, size: int) -> None:
     for dtype, reduce, nbytes in CASES:
-        every = [torch.arange(COUNT).remainder(1013).add(r * 3 + 1).to(dtype) for r in range(size)]
+        inputs = [torch.arange(COUNT).remainder(1013).add(r * 3 + 1).to(dtype) for r in range(size)]
         if dtype.is_floating_point:
-            every = [values / 7 for values in every]
-        whole = every[rank].clone()
-        dist.all_reduce(whole, reduce)
-        with cut_at(nbytes):
-            tensor = every[rank].clone()
+            inputs = [values / 7 for values in inputs]
+        unsegmented = inputs[rank].clone()
+        dist.all_reduce(unsegmented, reduce)
+        with segment_size(nbytes):
+            tensor = inputs[rank].clone()
             dist.all_reduce(tensor, reduce)
-            assert torch.equal(tensor, whole)
-            tensor = every[rank].clone()
+            assert torch.equal(tensor, unsegmented)
+            tensor = inputs[rank].clone()
             dist.reduce(tensor, 1, reduce)
-            assert torch.equal(tensor, whole if rank == 1 else every[rank])
-            tensor = every[rank].clone()
+            assert torch.equal(tensor, unsegmented if rank == 1 else inputs[rank])
+            tensor = inputs[rank].clone()
             dist.broadcast(tensor, 2)
-            assert torch.equal(tensor, every[2])
+            assert torch.equal(tensor, inputs[2])
 
 
-@PLACES
-def test_bits_do_not_depend_on_segments(pool: Pool, placement: tuple[int, ...]) -> None:
-    pool.run(same_bits, placement)
+@PLACEMENTS
+def test_result_does_not_depend_on_the_segment_size(pool: Pool, placement: tuple[int, ...]) -> None:
+    pool.run(compare_with_unsegmented, placement)
 
 
-def in_the_air(rank: int, size: int) -> None:
-    with cut_at(60_000):
-        gaps = torch.full((COUNT, 2), rank + 1.0)[:, 1]
-        large = dist.all_reduce(gaps, async_op=True)
+def overlap_async_ops(rank: int, size: int) -> None:
+    with segment_size(60_000):
+        strided = torch.full((COUNT, 2), rank + 1.0)[:, 1]
+        first = dist.all_reduce(strided, async_op=True)
         small = torch.ones(3)
-        later = dist.all_reduce(small, async_op=True)
-        cast = torch.full((COUNT,), rank + 5)
-        third = dist.broadcast(cast, 1, async_op=True)
-        future = large.get_future().then(lambda done: done.value()[0].sum().item())
+        second = dist.all_reduce(small, async_op=True)
+        broadcasted = torch.full((COUNT,), rank + 5)
+        third = dist.broadcast(broadcasted, 1, async_op=True)
+        future = first.get_future().then(lambda done: done.value()[0].sum().item())
         third.wait()
-        later.wait()
+        second.wait()
         assert future.wait() == COUNT * sum(range(1, size + 1))
-        assert large.is_completed()
-        assert large.is_success()
-        assert large.exception() is None
+        assert first.is_completed()
+        assert first.is_success()
+        assert first.exception() is None
         assert small.tolist() == [size] * 3
-        assert cast.eq(6).all()
+        assert broadcasted.eq(6).all()
         dist.barrier()
 
 
-@PLACES
+@PLACEMENTS
 def test_async_ops_keep_their_order_and_futures(pool: Pool, placement: tuple[int, ...]) -> None:
-    pool.run(in_the_air, placement)
+    pool.run(overlap_async_ops, placement)
 
 
-def differing(rank: int, size: int) -> str:
-    with cut_at(100_000):
-        tensor = torch.full(
-            (100_000 + (rank == 1),), 1.0
-        )  # the first segments have the same number of elements
+def reduce_mismatched_sizes(rank: int, size: int) -> str:
+    with segment_size(100_000):
+        # The sizes differ, but the first segments have the same number of elements.
+        tensor = torch.full((100_000 + (rank == 1),), 1.0)
         with pytest.raises(frogzmq.Mismatch) as caught:
             dist.all_reduce(tensor)
         assert tensor.eq(1.0).all()
     return str(caught.value)
 
 
-@PLACES
-def test_ranks_that_disagree_about_the_whole_touch_nothing(pool: Pool, placement: tuple[int, ...]) -> None:
-    for text in pool.run(differing, placement):
+@PLACEMENTS
+def test_mismatch_in_total_size_leaves_the_tensor_unchanged(pool: Pool, placement: tuple[int, ...]) -> None:
+    for text in pool.run(reduce_mismatched_sizes, placement):
         assert "100000" in text
         assert "100001" in text
 
 
-def alone(rank: int, size: int) -> str:
-    with cut_at(100_000):
+def time_out_on_rank_0(rank: int, size: int) -> str:
+    with segment_size(100_000):
         tensor = torch.ones(COUNT)
         if rank:
             time.sleep(1.5)
@@ -118,7 +120,7 @@ def alone(rank: int, size: int) -> str:
         work = dist.all_reduce(tensor, async_op=True)
         before = time.monotonic()
         with pytest.raises(dist.DistBackendError, match=r"[Tt]imed out"):
-            work.wait(timedelta(seconds=0.2))  # bounds this wait only
+            work.wait(timedelta(seconds=0.2))  # This timeout applies only to this wait.
         assert time.monotonic() - before < 10
         with pytest.raises(dist.DistBackendError) as caught:
             work.wait()
@@ -126,14 +128,14 @@ def alone(rank: int, size: int) -> str:
         return str(caught.value)
 
 
-def test_a_timeout_names_who_is_missing(pool: Pool) -> None:
-    text = pool.run(alone, (0, 0, 1), timeout_s=1.0)[0]
+def test_timeout_names_the_segment_and_the_missing_rank(pool: Pool) -> None:
+    text = pool.run(time_out_on_rank_0, (0, 0, 1), timeout_s=1.0)[0]
     assert "all_reduce(SUM) of float32[400003] (elements 0 to" in text
     assert "rank 1" in text
 
 
-def receipts(rank: int, size: int) -> int:
-    with cut_at(500_000):
+def count_receipts(rank: int, size: int) -> int:
+    with segment_size(500_000):
         dist.all_reduce(torch.ones(COUNT))
         dist.broadcast(torch.ones(COUNT), 0)
         assert frogzmq.compare_receipts() is None
@@ -141,13 +143,13 @@ def receipts(rank: int, size: int) -> int:
 
 
 @pytest.mark.parametrize("option", ["receipts", "verify"])
-def test_every_segment_has_its_receipt(pool: Pool, option: str) -> None:
-    assert pool.run(receipts, (0, 0, 1), options={option: True}) == [8] * 3
+def test_every_segment_has_a_receipt(pool: Pool, option: str) -> None:
+    assert pool.run(count_receipts, (0, 0, 1), options={option: True}) == [8] * 3
 
 
-def bounded(rank: int, size: int) -> int:
+def count_arena_blocks(rank: int, size: int) -> int:
     group = dist.distributed_c10d._get_default_group()._get_backend(torch.device("cpu"))
-    with cut_at(1 << 20):
+    with segment_size(1 << 20):
         tensor = torch.zeros(24 << 20, dtype=torch.uint8)
         for _ in range(2):
             dist.broadcast(tensor, 0)
@@ -157,7 +159,7 @@ def bounded(rank: int, size: int) -> int:
     return sum(len(blocks) for blocks in group._group.client.leases._free.values())
 
 
-@PLACES
-def test_a_rank_needs_few_blocks_however_large_the_tensor(pool: Pool, placement: tuple[int, ...]) -> None:
-    blocks = pool.run(bounded, placement)
-    assert max(blocks) <= 2 * series.MAX_SEGMENTS_IN_FLIGHT + 2
+@PLACEMENTS
+def test_number_of_arena_blocks_is_bounded_for_large_tensors(pool: Pool, placement: tuple[int, ...]) -> None:
+    blocks = pool.run(count_arena_blocks, placement)
+    assert max(blocks) <= 2 * client_group.MAX_SEGMENTS_IN_FLIGHT + 2

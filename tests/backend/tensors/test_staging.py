@@ -1,4 +1,4 @@
-"""The way of GPU tensors through pinned memory: on a stand-in that records the order, and on a real one."""
+"""Staging of CUDA tensors through pinned memory, on a fake GPU that records its calls and on a real GPU."""
 
 from __future__ import annotations
 
@@ -15,51 +15,51 @@ from frogzmq.backend.tensors import output_buffers, read_bytes
 pytestmark = pytest.mark.torch
 
 
-class Recorder:
-    """A ``Gpu`` without one: host memory, and a log of what was asked."""
+class FakeGpu:
+    """A fake ``Gpu`` that uses host memory. It logs each call with the first element of ``watched``."""
 
     def __init__(self, watched: torch.Tensor) -> None:
         self.log: list[str] = []
         self.watched = watched
 
-    def note(self, what: str) -> None:
-        self.log.append(f"{what} {self.watched.flatten()[0].item():g}")
+    def record(self, entry: str) -> None:
+        self.log.append(f"{entry} {self.watched.flatten()[0].item():g}")
 
     def pinned(self, like: torch.Tensor) -> torch.Tensor:
-        self.note("pinned")
+        self.record("pinned")
         return torch.zeros(like.shape, dtype=like.dtype)
 
     def mark(self, device: torch.device) -> Any:
-        self.note("mark")
-        return Queue(self, "event")
+        self.record("mark")
+        return FakeStreamOrEvent(self, "event")
 
     def side(self, device: torch.device) -> Any:
-        return Queue(self, "side")
+        return FakeStreamOrEvent(self, "side")
 
     @contextlib.contextmanager
     def using(self, stream: Any) -> Iterator[None]:
-        self.note("begin")
+        self.record("begin")
         yield
-        self.note("end")
+        self.record("end")
 
 
-class Queue:
-    """A stream or an event."""
+class FakeStreamOrEvent:
+    """A fake CUDA stream or event."""
 
-    def __init__(self, recorder: Recorder, name: str) -> None:
-        self.recorder = recorder
+    def __init__(self, gpu: FakeGpu, name: str) -> None:
+        self.gpu = gpu
         self.name = name
 
-    def wait_event(self, event: Queue) -> None:
-        self.recorder.note(f"{self.name} waits for {event.name}")
+    def wait_event(self, event: FakeStreamOrEvent) -> None:
+        self.gpu.record(f"{self.name} waits for {event.name}")
 
     def synchronize(self) -> None:
-        self.recorder.note(f"host waits for {self.name}")
+        self.gpu.record(f"host waits for {self.name}")
 
 
-def test_a_contribution_is_on_the_host_before_the_call_goes_on() -> None:
+def test_copy_to_host_waits_for_the_transfer() -> None:
     tensor = torch.arange(1.0, 7.0).reshape(2, 3).t()
-    gpu = Recorder(tensor)
+    gpu = FakeGpu(tensor)
     staged = tensors.copy_to_host(tensor, gpu)
     assert torch.equal(staged, tensor)
     assert staged.is_contiguous()
@@ -68,18 +68,18 @@ def test_a_contribution_is_on_the_host_before_the_call_goes_on() -> None:
 
 def test_conjugation_happens_before_the_transfer() -> None:
     tensor = torch.tensor([1 + 2j, 3 - 1j]).conj()
-    staged = tensors.copy_to_host(tensor, Recorder(torch.zeros(1)))
+    staged = tensors.copy_to_host(tensor, FakeGpu(torch.zeros(1)))
     assert not staged.is_conj()
     assert torch.equal(staged, tensor)
 
 
-def test_a_result_lands_after_what_the_caller_queued_and_before_the_op_is_done() -> None:
+def test_write_back_follows_queued_kernels_and_waits_for_the_transfer() -> None:
     tensor = torch.ones(3, 2).t()
-    gpu = Recorder(tensor)
-    landing = tensors.GpuStaging(tensor, gpu)
-    landing.staged.fill_(5.0)
+    gpu = FakeGpu(tensor)
+    staging = tensors.GpuStaging(tensor, gpu)
+    staging.staged.fill_(5.0)
     assert tensor[0, 0] == 1
-    landing.write_back()
+    staging.write_back()
     assert (tensor == 5).all()
     assert gpu.log == [
         "mark 1",
@@ -93,17 +93,17 @@ def test_a_result_lands_after_what_the_caller_queued_and_before_the_op_is_done()
 
 @pytest.mark.cuda
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
-def test_through_a_real_gpu() -> None:
+def test_staging_on_a_real_gpu() -> None:
     stream = torch.cuda.Stream()
     with torch.cuda.stream(stream):
         tensor = torch.zeros(1 << 20, device="cuda")
         for _ in range(100):
             tensor += 1
-        given = read_bytes(tensor)  # waits for all additions
+        input_bytes = read_bytes(tensor)  # Waits for all additions.
         sinks, finish = output_buffers([tensor.view(1024, 1024).t()])
-        tensor += 1  # queued before the result comes
-    assert (given.view("float32") == 100).all()
-    sinks[0][:] = given
+        tensor += 1  # Queued before the result arrives.
+    assert (input_bytes.view("float32") == 100).all()
+    sinks[0][:] = input_bytes
     assert finish is not None
     stream.synchronize()
     finish()

@@ -1,4 +1,4 @@
-"""Tensors as they come: strides, emptiness, bools, small integers."""
+"""Collectives on unusual tensors: strided, empty, boolean, overflowing, lazily conjugated and unsupported."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ N = 6
 
 
 def grid(rank: int, rows: int = N, columns: int = N) -> torch.Tensor:
-    """All elements differ, within a rank and between ranks."""
+    """Return a matrix whose elements are unique, both within a rank and across ranks."""
     return torch.arange(float(rows * columns)).reshape(rows, columns) * 10 + rank
 
 
@@ -26,70 +26,68 @@ VIEWS = {
     "every second": lambda t: t.reshape(-1)[::2],
     "narrow": lambda t: t.narrow(1, 1, 3),
     "every second of both": lambda t: t[1::2, ::3],
-    "three axes turned": lambda t: t.reshape(2, 3, -1).permute(2, 0, 1),
+    "three axes permuted": lambda t: t.reshape(2, 3, -1).permute(2, 0, 1),
     "one row": lambda t: t[:1].t(),
     "channels last": lambda t: t.reshape(1, 2, 3, -1).to(memory_format=torch.channels_last),
 }
 
 
-# ------------------------------------------------------------------------- C056: strides
-def strided(rank: int, size: int, rows: int, columns: int) -> None:
+# ------------------------------------------------------------------------- strides
+def check_strided(rank: int, size: int, rows: int, columns: int) -> None:
     ranks = range(size)
     for name, view in VIEWS.items():
         parts = [view(grid(r, rows, columns)) for r in ranks]
         total = sum(parts)
 
-        def mine(view=view) -> tuple[torch.Tensor, torch.Tensor]:
-            """The view and what it looks at; odd ranks have the same shape in other strides."""
-            whole = grid(rank, rows, columns)
-            return (
-                (whole, view(whole)) if rank % 2 == 0 else (whole, view(whole.clone()).contiguous().clone())
-            )
+        def base_and_view(view=view) -> tuple[torch.Tensor, torch.Tensor]:
+            """Return a base tensor and a view of it. Odd ranks get a contiguous copy of the view instead."""
+            base = grid(rank, rows, columns)
+            return (base, view(base)) if rank % 2 == 0 else (base, view(base.clone()).contiguous().clone())
 
-        def untouched(whole, part, want, name=name, view=view) -> None:
+        def check_view(base, part, want, name=name, view=view) -> None:
             assert torch.equal(part, want), name
-            if rank % 2 == 0 and part.data_ptr() == view(whole).data_ptr():
-                rest = grid(rank, rows, columns)
-                view(rest).copy_(want)
-                assert torch.equal(whole, rest), f"{name}: wrote outside the view"
+            if rank % 2 == 0 and part.data_ptr() == view(base).data_ptr():
+                expected_base = grid(rank, rows, columns)
+                view(expected_base).copy_(want)
+                assert torch.equal(base, expected_base), f"{name}: wrote outside the view"
 
-        whole, part = mine()
+        base, part = base_and_view()
         strides = part.stride()
         dist.all_reduce(part)
         assert part.stride() == strides
-        untouched(whole, part, total)
-        whole, part = mine()
+        check_view(base, part, total)
+        base, part = base_and_view()
         dist.broadcast(part, 1)
-        untouched(whole, part, parts[1])
-        whole, part = mine()
+        check_view(base, part, parts[1])
+        base, part = base_and_view()
         dist.reduce(part, size - 1, R.MAX)
-        untouched(whole, part, parts[-1] if rank == size - 1 else parts[rank])
-        whole, part = mine()
-        wholes = [torch.zeros(rows, columns) for _ in ranks]
-        outs = [view(w) if (r + rank) % 2 else torch.zeros_like(total) for r, w in enumerate(wholes)]
+        check_view(base, part, parts[-1] if rank == size - 1 else parts[rank])
+        base, part = base_and_view()
+        bases = [torch.zeros(rows, columns) for _ in ranks]
+        outs = [view(w) if (r + rank) % 2 else torch.zeros_like(total) for r, w in enumerate(bases)]
         dist.all_gather(outs, part)
         assert all(torch.equal(out, want) for out, want in zip(outs, parts, strict=True)), name
-        whole, part = mine()
+        base, part = base_and_view()
         flat = torch.zeros(size * part.numel())
         dist.all_gather_into_tensor(flat, part)
         assert torch.equal(flat, torch.cat([p.reshape(-1) for p in parts])), name
-        whole, part = mine()
+        base, part = base_and_view()
         other = grid(rank).t()
         dist.all_reduce_coalesced([part, other])
-        untouched(whole, part, total)
+        check_view(base, part, total)
         assert torch.equal(other, sum(grid(r).t() for r in ranks)), name
 
 
-def expanded(rank: int, size: int) -> None:
+def check_expanded(rank: int, size: int) -> None:
     ranks = range(size)
-    given = torch.full((3, 1), float(rank)).expand(3, 4)
+    expanded_input = torch.full((3, 1), float(rank)).expand(3, 4)
     outs = [torch.zeros(3, 4) for _ in ranks]
-    dist.all_gather(outs, given)
+    dist.all_gather(outs, expanded_input)
     assert all((out == r).all() for r, out in enumerate(outs))
     flat = torch.zeros(size * 12)
-    dist.all_gather_into_tensor(flat, given)
+    dist.all_gather_into_tensor(flat, expanded_input)
     assert torch.equal(flat, torch.arange(size).float().repeat_interleave(12))
-    # A tensor that is only read may be expanded: the root of a broadcast, all but the root of a reduce.
+    # A read-only input may be expanded: on the root of a broadcast, and on the non-root ranks of a reduce.
     t = torch.tensor([7.0]).expand(5) if rank == 0 else torch.zeros(5)
     dist.broadcast(t, 0)
     assert t.tolist() == [7.0] * 5
@@ -117,38 +115,38 @@ def expanded(rank: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS)
-def test_results_stand_in_the_strides_of_the_given_tensor(pool: Pool, placement: list[int]) -> None:
-    pool.run(strided, placement, N, N)
+def test_results_are_written_with_the_strides_of_the_output(pool: Pool, placement: list[int]) -> None:
+    pool.run(check_strided, placement, N, N)
 
 
-def test_large_ones_too(pool: Pool) -> None:
-    pool.run(strided, [0, 1, 0], N, 30_000)
+def test_large_results_are_written_with_the_strides_of_the_output(pool: Pool) -> None:
+    pool.run(check_strided, [0, 1, 0], N, 30_000)
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS)
-def test_expanded_is_read_but_never_written(pool: Pool, placement: list[int]) -> None:
-    pool.run(expanded, placement)
+def test_expanded_tensors_are_accepted_as_inputs_but_not_as_outputs(pool: Pool, placement: list[int]) -> None:
+    pool.run(check_expanded, placement)
 
 
-# --------------------------------------------------------------------------- C058: empty
-def empty(rank: int, size: int, shape: tuple[int, ...]) -> None:
+# --------------------------------------------------------------------------- empty tensors
+def check_empty(rank: int, size: int, shape: tuple[int, ...]) -> None:
     ranks = range(size)
 
-    def normal() -> None:
+    def nonempty_all_reduce() -> None:
         t = torch.full((3, 5), float(rank + 1))
         dist.all_reduce(t)
         assert (t == sum(r + 1 for r in ranks)).all()
 
-    def nothing() -> torch.Tensor:
+    def empty_tensor() -> torch.Tensor:
         return torch.empty(shape)
 
-    lists = [nothing() for _ in ranks]
+    lists = [empty_tensor() for _ in ranks]
     flat = torch.empty((size * shape[0], *shape[1:]))
-    t = nothing()
+    t = empty_tensor()
     calls = {
         "all_reduce": lambda: dist.all_reduce(t, async_op=True),
         "avg": lambda: dist.all_reduce(t, R.AVG, async_op=True),
-        "coalesced": lambda: dist.all_reduce_coalesced([t, nothing()], async_op=True),
+        "coalesced": lambda: dist.all_reduce_coalesced([t, empty_tensor()], async_op=True),
         "broadcast": lambda: dist.broadcast(t, 1, async_op=True),
         "reduce": lambda: dist.reduce(t, 1, async_op=True),
         "all_gather": lambda: dist.all_gather(lists, t, async_op=True),
@@ -156,32 +154,31 @@ def empty(rank: int, size: int, shape: tuple[int, ...]) -> None:
         "barrier": lambda: dist.barrier(async_op=True),
     }
     for call in calls.values():
-        number = dist.group.WORLD._get_sequence_number_for_group()
-        normal()
+        seq_before = dist.group.WORLD._get_sequence_number_for_group()
+        nonempty_all_reduce()
         work = call()
-        normal()
+        nonempty_all_reduce()
         work.wait()
-        assert (
-            dist.group.WORLD._get_sequence_number_for_group() == number + 3
-        )  # it has its place in the order
+        # The empty operation also consumes a sequence number.
+        assert dist.group.WORLD._get_sequence_number_for_group() == seq_before + 3
     assert t.shape == shape
     assert [out.shape for out in lists] == [torch.Size(shape)] * size
     assert flat.shape == (size * shape[0], *shape[1:])
-    t = torch.zeros(3)  # an empty one among others
-    dist.all_reduce_coalesced([nothing(), t.add_(rank)])
+    t = torch.zeros(3)  # Coalesce an empty tensor with a nonempty one.
+    dist.all_reduce_coalesced([empty_tensor(), t.add_(rank)])
     assert t.tolist() == [float(sum(ranks))] * 3
 
 
 @pytest.mark.parametrize("shape", [(0,), (1, 0, 2)])
 @pytest.mark.parametrize("placement", PLACEMENTS)
-def test_empty_tensors_keep_their_place_and_shape(
+def test_empty_tensors_keep_their_shape_and_count_as_operations(
     pool: Pool, placement: list[int], shape: tuple[int, ...]
 ) -> None:
-    pool.run(empty, placement, shape)
+    pool.run(check_empty, placement, shape)
 
 
-# ---------------------------------------------------------------------------- C060: bool
-def masks(rank: int, size: int) -> None:
+# ---------------------------------------------------------------------------- bool tensors
+def check_bools(rank: int, size: int) -> None:
     ranks = range(size)
 
     def mask(r: int, n: int = 50_000) -> torch.Tensor:
@@ -206,7 +203,7 @@ def masks(rank: int, size: int) -> None:
         t = mask(rank)
         dist.reduce(t, 1, op)
         assert torch.equal(t, result if rank == 1 else mask(rank)), op
-    # numpy and C may leave other non-zero bytes behind a True
+    # numpy and C code may represent True with any nonzero byte.
     t = (mask(rank).view(torch.uint8) * 7).view(torch.bool)
     dist.all_reduce(t)
     assert torch.equal(t, stack.any(0))
@@ -228,12 +225,14 @@ def masks(rank: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS)
-def test_bools_reduce_as_logic_and_move_as_bytes(pool: Pool, placement: list[int]) -> None:
-    pool.run(masks, placement)
+def test_bools_are_reduced_with_logical_ops_and_transferred_unchanged(
+    pool: Pool, placement: list[int]
+) -> None:
+    pool.run(check_bools, placement)
 
 
-# ------------------------------------------------------------------------- C062: wrapping
-def overflow(rank: int, size: int) -> None:
+# ------------------------------------------------------------------------- integer overflow
+def check_overflow(rank: int, size: int) -> None:
     pair = dist.new_group([0, 1])
     triples = {
         torch.uint8: (200, 100, 100),
@@ -242,26 +241,26 @@ def overflow(rank: int, size: int) -> None:
     }
     triples[torch.int32] = (2_000_000_000, 2_000_000_000, -5)
     triples[torch.int64] = (2**63 - 1, 2, 2**62)
-    for dtype, given in triples.items():
+    for dtype, rank_values in triples.items():
         for n in (1, 20_000):
-            locally = [torch.full((n,), number, dtype=dtype) for number in given]
+            inputs = [torch.full((n,), number, dtype=dtype) for number in rank_values]
             if rank < 2:
-                t = locally[rank].clone()
+                t = inputs[rank].clone()
                 dist.all_reduce(t, group=pair)
-                assert torch.equal(t, locally[0] + locally[1]), dtype
+                assert torch.equal(t, inputs[0] + inputs[1]), dtype
                 if dtype == torch.uint8:
                     assert t[0] == 44
                 if dtype == torch.int8:
                     assert t[0] == -36
-            t = locally[rank].clone()
+            t = inputs[rank].clone()
             dist.all_reduce(t)
-            assert torch.equal(t, locally[0] + locally[1] + locally[2]), dtype
-            t = locally[rank].clone()
+            assert torch.equal(t, inputs[0] + inputs[1] + inputs[2]), dtype
+            t = inputs[rank].clone()
             dist.all_reduce(t, R.PRODUCT)
-            assert torch.equal(t, locally[0] * locally[1] * locally[2]), dtype
-            t = locally[rank].clone()
-            dist.all_reduce(t, R.AVG)  # the sum wraps, then it is divided, toward zero
-            total = locally[0] + locally[1] + locally[2]
+            assert torch.equal(t, inputs[0] * inputs[1] * inputs[2]), dtype
+            t = inputs[rank].clone()
+            dist.all_reduce(t, R.AVG)  # The sum wraps around, and the division then truncates toward zero.
+            total = inputs[0] + inputs[1] + inputs[2]
             assert torch.equal(t, total.div(3, rounding_mode="trunc")), dtype
     t = torch.ones(1)
     dist.all_reduce(t)
@@ -269,27 +268,28 @@ def overflow(rank: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS)
-def test_small_integers_wrap_as_torch_does(pool: Pool, placement: list[int]) -> None:
-    pool.run(overflow, placement)
+def test_integer_overflow_wraps_as_in_torch(pool: Pool, placement: list[int]) -> None:
+    pool.run(check_overflow, placement)
 
 
-# ----------------------------------------------------------------- views, factors, refusals
-def views(rank: int, size: int) -> None:
+# ----------------------------------------------------------------- special views, PREMUL_SUM, unsupported
+# tensors
+def check_special_views(rank: int, size: int) -> None:
     ranks = range(size)
 
-    def number(r: int) -> torch.Tensor:
+    def complex_input(r: int) -> torch.Tensor:
         return torch.complex(torch.arange(6.0) + r, torch.full((6,), r + 1.0))
 
     for lazy in (torch.conj, lambda t: torch.conj(t)[::2]):
-        # torch's own functions refuse conjugate views (view_as_real); other callers hand them to the group.
-        t = lazy(number(rank))
+        # torch's functions reject conjugate views in view_as_real, but other callers use the group directly.
+        t = lazy(complex_input(rank))
         assert t.is_conj()
         dist.group.WORLD.allreduce(t).wait()
-        assert torch.equal(t, sum(lazy(number(r)) for r in ranks))
-        t = lazy(number(rank))
+        assert torch.equal(t, sum(lazy(complex_input(r)) for r in ranks))
+        t = lazy(complex_input(rank))
         dist.group.WORLD.broadcast(t, 1).wait()
-        assert torch.equal(t, lazy(number(1)))
-    negative = number(rank).conj().imag
+        assert torch.equal(t, lazy(complex_input(1)))
+    negative = complex_input(rank).conj().imag
     assert negative.is_neg()
     dist.all_reduce(negative)
     assert negative.tolist() == [-float(sum(r + 1 for r in ranks))] * 6
@@ -302,47 +302,47 @@ def views(rank: int, size: int) -> None:
     dist.broadcast(parameter, 1)
     assert parameter.tolist() == [1.0] * 3
     with torch.inference_mode():
-        inferred = torch.full((2, 3), float(rank))
-    dist.all_reduce(inferred.t())
-    assert inferred.tolist() == [[float(sum(ranks))] * 3] * 2
+        inference_tensor = torch.full((2, 3), float(rank))
+    dist.all_reduce(inference_tensor.t())
+    assert inference_tensor.tolist() == [[float(sum(ranks))] * 3] * 2
     scalar = torch.tensor(rank + 1, dtype=torch.int16)
     dist.all_reduce(scalar, R.PRODUCT)
     assert scalar.shape == ()
     assert scalar.item() == 6
-    # Types that torch cannot copy between strides.
-    whole = torch.full((4, 2), rank, dtype=torch.uint8)
-    dist.broadcast(whole.view(torch.int4)[:, 0], 2)
-    assert whole[:, 0].tolist() == [2] * 4
-    assert whole[:, 1].tolist() == [rank] * 4
+    # torch cannot copy these dtypes between different strides.
+    base = torch.full((4, 2), rank, dtype=torch.uint8)
+    dist.broadcast(base.view(torch.int4)[:, 0], 2)
+    assert base[:, 0].tolist() == [2] * 4
+    assert base[:, 1].tolist() == [rank] * 4
     wide = torch.full((4, 2), rank, dtype=torch.int16)
     dist.broadcast(wide.view(torch.bits16).t(), 2)
     assert wide.tolist() == [[2, 2]] * 4
 
 
-def factors(rank: int, size: int) -> None:
+def check_premul_sum(rank: int, size: int) -> None:
     scale = [0.3, 1.7, -2.25]
 
-    def given(r: int, dtype: torch.dtype) -> torch.Tensor:
+    def make_input(r: int, dtype: torch.dtype) -> torch.Tensor:
         return (torch.linspace(-3, 3, 999) * (r + 1)).to(dtype)
 
     for dtype in (torch.float32, torch.float64, torch.float16, torch.bfloat16):
-        # The factor rounded to the dtype, each product too, and the sum reduced like any other.
-        want = given(rank, dtype) * torch.tensor([scale[rank]], dtype=dtype)
+        # The factor and each product are rounded to the dtype. An ordinary sum follows.
+        want = make_input(rank, dtype) * torch.tensor([scale[rank]], dtype=dtype)
         dist.all_reduce(want)
-        t = given(rank, dtype)
+        t = make_input(rank, dtype)
         dist.all_reduce(t, dist._make_nccl_premul_sum(scale[rank]))
         assert torch.equal(t, want), dtype
-        t = given(rank, dtype)
+        t = make_input(rank, dtype)
         dist.all_reduce(t, dist._make_nccl_premul_sum(torch.tensor([scale[rank]], dtype=dtype)))
         assert torch.equal(t, want), dtype
-        t = given(rank, dtype)
-        other = given(rank, dtype)[::3]
+        t = make_input(rank, dtype)
+        other = make_input(rank, dtype)[::3]
         dist.all_reduce_coalesced([t, other], dist._make_nccl_premul_sum(scale[rank]))
         assert torch.equal(t, want), dtype
         assert torch.equal(other, want[::3]), dtype
-        t = given(rank, dtype)
+        t = make_input(rank, dtype)
         dist.reduce(t, 1, dist._make_nccl_premul_sum(scale[rank]))
-        assert torch.equal(t, want if rank == 1 else given(rank, dtype)), dtype
+        assert torch.equal(t, want if rank == 1 else make_input(rank, dtype)), dtype
     t = torch.ones(3, dtype=torch.complex64) * (1 + 2j)
     dist.all_reduce(t, dist._make_nccl_premul_sum(0.5))
     assert t.tolist() == [1.5 + 3j] * 3
@@ -350,14 +350,14 @@ def factors(rank: int, size: int) -> None:
         dist.all_reduce(torch.ones(2, dtype=torch.int64), dist._make_nccl_premul_sum(2.0))
 
 
-def refusals(rank: int, size: int) -> None:
-    quantised = torch.quantize_per_tensor(torch.ones(3), 0.5, 0, torch.qint8)
+def check_unsupported_tensors(rank: int, size: int) -> None:
+    quantized = torch.quantize_per_tensor(torch.ones(3), 0.5, 0, torch.qint8)
     for text, tensor in {
         "nested tensors": torch.nested.nested_tensor([torch.ones(2), torch.ones(3)]),
         "nested tensors are not": torch.nested.nested_tensor([torch.ones(2)], layout=torch.jagged),
         "sparse_csr tensors": torch.eye(3).to_sparse_csr(),
         "on meta": torch.empty(3, device="meta"),
-        "quantised tensors .*qint8.*int_repr": quantised,
+        "quantised tensors .*qint8.*int_repr": quantized,
     }.items():
         for call in (
             lambda tensor=tensor: dist.broadcast(tensor, 0),
@@ -372,25 +372,25 @@ def refusals(rank: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS)
-def test_conjugate_negative_leaf_and_inference_tensors_are_written_as_what_they_are(
+def test_conjugate_negative_leaf_and_inference_tensors_are_valid_outputs(
     pool: Pool, placement: list[int]
 ) -> None:
-    pool.run(views, placement)
+    pool.run(check_special_views, placement)
 
 
 @pytest.mark.parametrize("placement", PLACEMENTS)
-def test_each_rank_multiplies_by_its_own_factor(pool: Pool, placement: list[int]) -> None:
-    pool.run(factors, placement)
+def test_premul_sum_applies_each_ranks_own_factor(pool: Pool, placement: list[int]) -> None:
+    pool.run(check_premul_sum, placement)
 
 
-def test_what_is_not_dense_bytes_is_refused_by_name(pool: Pool) -> None:
-    pool.run(refusals, [0, 1, 0])
+def test_unsupported_tensors_raise_an_error_that_names_their_kind(pool: Pool) -> None:
+    pool.run(check_unsupported_tensors, [0, 1, 0])
 
 
-def test_lending_memory_leaves_a_storage_resizable():
+def test_as_bytes_leaves_the_storage_resizable():
     tensor = torch.arange(4.0)
     view = as_bytes(tensor)
     assert view.tobytes() == torch.arange(4.0).numpy().tobytes()
     view[:4] = 255
     assert torch.isnan(tensor[0])
-    tensor.untyped_storage().resize_(0)  # FSDP frees its parameters so
+    tensor.untyped_storage().resize_(0)  # This is how FSDP frees its parameters.
