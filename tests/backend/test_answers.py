@@ -96,7 +96,9 @@ def query_capabilities(rank: int, size: int) -> dict[str, Any]:
     backend = world._get_backend(cpu)
     rejected = []
     for name in UNSUPPORTED_METHODS:
-        with pytest.raises(NotImplementedError, match=f"{name}: not supported by frogzmq: .+"):
+        with pytest.raises(
+            NotImplementedError, match=rf"{name}: This method is not supported by frogzmq\. .+"
+        ):
             getattr(backend, name)()
         rejected.append(name)
     assert "barrier" not in rejected

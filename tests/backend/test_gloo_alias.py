@@ -125,7 +125,7 @@ def test_async_checkpoint_in_a_subprocess_works_with_the_alias(pool: Pool, tmp_p
 
 @pytest.mark.parametrize(("variable", "want"), [("1", "True"), ("0", "False"), ("", "False")])
 def test_environment_variable_installs_the_alias(variable: str, want: str):
-    code = "import torch, frogzmq; from frogzmq.backend import names; print('gloo' in names)"
+    code = "import torch, frogzmq; from frogzmq.backend import backend_names; print('gloo' in backend_names)"
     env = {
         "PATH": "/usr/bin:/bin",
         "FROGZMQ_AS_GLOO": variable,
@@ -179,4 +179,4 @@ def test_invalid_environment_value_warns_during_torch_import():
     code = "import torch, frogzmq; print('frogzmq' in torch.distributed.Backend.backend_list)"
     result = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, check=True)
     assert result.stdout.strip() == "True"
-    assert "FROGZMQ_AS_GLOO: 'maybe' is not known; allowed: 1 or 0" in result.stderr
+    assert "FROGZMQ_AS_GLOO: Unknown value 'maybe'. Use 1 or 0." in result.stderr

@@ -76,8 +76,8 @@ def test_creating_groups_in_different_orders_raises_an_error_that_names_both(poo
     assert all(seconds < 30 for seconds, _ in values)
     assert [text for _, text in values[:2]] == ["", ""]
     for rank, other, text in ((2, 3, values[2][1]), (3, 2, values[3][1])):
-        assert f"different orders: rank {rank} waits in group" in text
-        assert f"for rank {other}, which waits in group" in text
+        assert f"different orders. Rank {rank} is waiting in group" in text
+        assert f"for rank {other}, which is waiting in group" in text
         assert "of ranks [2, 3] for rank " in text
 
 

@@ -84,9 +84,9 @@ def test_invalid_options_are_rejected_and_a_process_can_initialize_twice(
 ) -> None:
     url = f"file://{tmp_path}/byhand"
     texts, _ = run_ranks(tmp_path, init_with_options, 2, machines(1), url, url="none")
-    assert texts[0].startswith("ConfigError frogzmq.Options: unknown option 'mod' (did you mean 'mode'?)")
-    assert "'sharp' is not known" in texts[1]
-    assert "cannot share a group with other backends" in texts[2]
+    assert texts[0].startswith("ConfigError frogzmq.Options has no option 'mod' (did you mean 'mode'?)")
+    assert "Unknown value 'sharp'" in texts[1]
+    assert "cannot share a process group with another backend" in texts[2]
     assert texts[3:] == ["2.0", "2.0"]
 
 

@@ -184,7 +184,9 @@ def test_timeout_names_the_late_rank_and_other_groups_keep_working(
     tmp_path: Path, machines: Machines
 ) -> None:
     first, second = run_ranks(tmp_path, late_rank, 2, machines(1))
-    assert first[0].startswith("DeadlineExceeded Timed out after 0.05 s: timeout while waiting for op")
+    assert first[0].startswith(
+        "DeadlineExceeded Timed out after 0.05 s: rank 0 reached its timeout while waiting for operation"
+    )
     assert "rank 1" in first[0], first[0]
     assert "Timed out after 1.5 s" in first[1]
     assert first[2].startswith("DeadlineExceeded Timed out after 1.5 s")

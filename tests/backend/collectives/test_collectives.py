@@ -228,12 +228,13 @@ def test_invalid_calls_are_rejected_before_anything_is_sent(tmp_path: Path, mach
         "avg of bools: UnsupportedType: all_reduce: AVG is not supported for bool",
         "bits of floats: UnsupportedType",
         "float8: UnsupportedType: all_reduce: ",
-        "sparse: UnsupportedType: all_reduce(SUM): torch.sparse_csr",
+        "sparse: UnsupportedType: all_reduce(SUM): Tensors with layout torch.sparse_csr",
         "meta: UnsupportedType",
         "premul: UnsupportedType: all_reduce: PREMUL_SUM is not supported for int32",
         "send: BadTensor: send: Tag must be nonnegative",
-        "reduce_scatter: BadTensor: reduce_scatter_tensor: the input must hold 2 elements",
-        "sizes: BadTensor: all_gather_into_tensor: the output needs 6 elements and has 5: output (5,)",
+        "reduce_scatter: BadTensor: reduce_scatter_tensor: The input must have 2 elements",
+        "sizes: BadTensor: all_gather_into_tensor: The output must have 6 elements, but it has 5 "
+        "(output shape (5,)",
         "dtypes: BadTensor",
         "list: BadTensor: all_gather: invalid output tensor list at index 0",
     ):

@@ -276,7 +276,7 @@ def test_required_dtypes_and_ops_are_supported(table: dict[Cell, str]) -> None:
     for dtype in dict.fromkeys(dtype for dtype, _, _ in table):
         is_quantized = dtype.startswith(("qint", "quint"))
         assert all(
-            ("quantised" in table[dtype, collective, ""]) == is_quantized for collective in TRANSFERS
+            ("Quantized" in table[dtype, collective, ""]) == is_quantized for collective in TRANSFERS
         ), dtype
         assert all((table[dtype, collective, ""] == "correct") != is_quantized for collective in TRANSFERS), (
             dtype
@@ -290,7 +290,7 @@ def base_collective(collective: str) -> str:
 
 def message_template(cell: Cell, text: str) -> str:
     """Return the first line of an error message, with placeholders for the cell's call, dtype and op."""
-    text = re.split(r"; known|: it can do|\n", text)[0]
+    text = text.partition("\n")[0]
     dtype, collective, op = cell
     text = re.sub(rf"^({collective}|{base_collective(collective)})(\({op}\))?(?=:| )", "CALL", text)
     for name, placeholder in (

@@ -260,7 +260,7 @@ def test_size_or_dtype_mismatch_raises_on_both_ranks(
 ) -> None:
     for name, text in pool.run(send_mismatched, placement, sent, dtype, received):
         assert name == "Mismatch"
-        assert f"rank 0 sent {4 * sent} bytes of {dtype}, rank 1 called recv for {4 * received}" in text
+        assert f"rank 0 sent {4 * sent} bytes of {dtype}, but rank 1 called recv for {4 * received}" in text
 
 
 def time_out_receiving(rank: int, size: int) -> list[str]:
@@ -289,14 +289,14 @@ def time_out_receiving(rank: int, size: int) -> list[str]:
 def test_recv_timeout_describes_the_awaited_message(pool: Pool, placement: list[int]) -> None:
     (first, second, third), _ = pool.run(time_out_receiving, placement, timeout_s=2.0)
     assert (
-        "DeadlineExceeded: Timed out after 0.3 s: timeout while waiting for recv of 4 bytes of float32"
-        in first
+        "DeadlineExceeded: Timed out after 0.3 s: rank 0 reached its timeout while waiting for "
+        "the recv of 4 bytes of float32" in first
     )
     assert "with tag 5 from rank 1 (process" in first
     assert second == "done", "the receive must stay posted after a shorter wait times out"
-    assert "waiting for recv of 4 bytes of float32 with tag 6 from rank 1 (process" in third
+    assert "waiting for the recv of 4 bytes of float32 with tag 6 from rank 1 (process" in third
     assert "tag 77 from rank 1 (4 bytes)" in third
-    assert " on rank 0; " in third
+    assert "rank 0 reached its timeout" in third
 
 
 def send_and_leave(rank: int, size: int, numel: int) -> None:
@@ -359,7 +359,7 @@ def make_invalid_calls(rank: int, size: int) -> None:
         dist.recv(torch.ones(1).expand(3), 1 - rank)
     got = torch.zeros(1)
     work = dist.irecv(got, 1 - rank)
-    with pytest.raises(dist.DistBackendError, match="before the message has come|no meaning"):
+    with pytest.raises(dist.DistBackendError, match="before the message arrived|is not defined"):
         backend.recv_anysource([torch.zeros(1)], 5)._source_rank()
     dist.send(torch.ones(1), 1 - rank)
     work.wait()

@@ -78,7 +78,7 @@ def compare_after_bit_flip(rank: int, size: int, count: int) -> tuple[int, tuple
         undo()
     difference = frogzmq.compare_receipts(check=False)
     assert difference is not None
-    with pytest.raises(frogzmq.IntegrityError, match="op 2 .*rank 1"):
+    with pytest.raises(frogzmq.IntegrityError, match="operation 2 .*rank 1"):
         frogzmq.compare_receipts()
     return difference.seq, difference.ranks, difference.text
 
@@ -110,8 +110,8 @@ def verify_with_bit_flip(rank: int, size: int, count: int) -> str:
 def test_verify_raises_on_every_rank(pool: Pool, placement: tuple[int, ...], count: int) -> None:
     texts = pool.run(verify_with_bit_flip, placement, count, options=VERIFY)
     assert len(set(texts)) == 1
-    assert "op 14 all_reduce(SUM)" in texts[0]
-    assert "rank 2 got other bytes" in texts[0]
+    assert "Operation 14 all_reduce(SUM)" in texts[0]
+    assert "the bytes received by rank 2 differ" in texts[0]
 
 
 def async_and_strided(rank: int, size: int) -> bool:
@@ -241,4 +241,4 @@ def test_peek_compares_the_receipts_of_several_peers(own_pool: Pool) -> None:
     while (result := CliRunner().invoke(app, ["peek", "--receipts", *dirs])).exit_code != 1:
         assert time.monotonic() < deadline, result.output
         time.sleep(0.1)
-    assert "rank 1 got other bytes" in result.output
+    assert "the bytes received by rank 1 differ" in result.output

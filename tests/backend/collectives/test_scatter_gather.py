@@ -124,7 +124,7 @@ def check_sparse_all_reduce(rank: int, size: int) -> None:
     empty = torch.sparse_coo_tensor(size=(5,))
     dist.all_reduce(empty)
     assert empty.to_dense().tolist() == [0] * 5
-    with pytest.raises(TypeError, match="only SUM is possible, not MAX"):
+    with pytest.raises(TypeError, match="support only SUM, but got MAX"):
         dist.all_reduce(empty, op=dist.ReduceOp.MAX)
 
 
@@ -183,10 +183,13 @@ def test_invalid_calls_are_rejected_before_anything_is_sent(pool: Pool):
     for texts in pool.run(make_invalid_calls, [0, 1]):
         assert len(texts) == 6
         assert "invalid root rank 7" in texts[0]
-        assert "must hold 4 elements of torch.float32: output (2,), input (5,)" in texts[1]
-        assert "cannot be dealt out evenly to 2 ranks" in texts[2]
-        assert "splits [4, 4] do not deal out 4 rows to 2 ranks" in texts[3]
-        assert "output needs 6 elements and has 3" in texts[5]
+        assert (
+            "must have 4 elements of torch.float32 for an output of shape (2,), but it has shape (5,)"
+            in texts[1]
+        )
+        assert "cannot be split evenly across 2 ranks" in texts[2]
+        assert "split sizes [4, 4] do not divide 4 rows among 2 ranks" in texts[3]
+        assert "output must have 6 elements, but it has 3" in texts[5]
 
 
 def expect_wrong_block_size(rank: int, size: int) -> str:
@@ -201,7 +204,7 @@ def expect_wrong_block_size(rank: int, size: int) -> str:
 
 def test_all_to_all_block_mismatch_reports_both_sizes(pool: Pool):
     text = pool.run(expect_wrong_block_size, [0, 1], timeout_s=10.0)[1]
-    assert "rank 0 sent 8 bytes of float32, rank 1 called recv for 12 bytes" in text
+    assert "rank 0 sent 8 bytes of float32, but rank 1 called recv for 12 bytes" in text
 
 
 def barrier_with_absent_ranks(rank: int, size: int, all_ranks: bool) -> str:

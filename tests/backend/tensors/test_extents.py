@@ -31,7 +31,9 @@ def gather_into_layouts(rank: int, size: int) -> None:
     with pytest.raises(ValueError, match=r"must be contiguous.*\(4, 3\).*\(4,\)"):
         dist.all_gather_into_tensor(strided, torch.ones(4))
     too_small = torch.zeros(size, 3)
-    with pytest.raises(ValueError, match=r"needs 12 elements and has 9: output \(3, 3\), input \(4,\)"):
+    with pytest.raises(
+        ValueError, match=r"12 elements, but it has 9 \(output shape \(3, 3\), input shape \(4,\)"
+    ):
         dist.all_gather_into_tensor(too_small, torch.ones(4))
     assert not strided.any()
     assert not too_small.any()

@@ -25,19 +25,19 @@ class FakeGpu:
     def record(self, entry: str) -> None:
         self.log.append(f"{entry} {self.watched.flatten()[0].item():g}")
 
-    def pinned(self, like: torch.Tensor) -> torch.Tensor:
-        self.record("pinned")
+    def empty_pinned(self, like: torch.Tensor) -> torch.Tensor:
+        self.record("empty_pinned")
         return torch.zeros(like.shape, dtype=like.dtype)
 
-    def mark(self, device: torch.device) -> Any:
-        self.record("mark")
+    def record_event(self, device: torch.device) -> Any:
+        self.record("record_event")
         return FakeStreamOrEvent(self, "event")
 
-    def side(self, device: torch.device) -> Any:
+    def side_stream(self, device: torch.device) -> Any:
         return FakeStreamOrEvent(self, "side")
 
     @contextlib.contextmanager
-    def using(self, stream: Any) -> Iterator[None]:
+    def use_stream(self, stream: Any) -> Iterator[None]:
         self.record("begin")
         yield
         self.record("end")
@@ -63,7 +63,7 @@ def test_copy_to_host_waits_for_the_transfer() -> None:
     staged = tensors.copy_to_host(tensor, gpu)
     assert torch.equal(staged, tensor)
     assert staged.is_contiguous()
-    assert gpu.log == ["pinned 1", "mark 1", "host waits for event 1"]
+    assert gpu.log == ["empty_pinned 1", "record_event 1", "host waits for event 1"]
 
 
 def test_conjugation_happens_before_the_transfer() -> None:
@@ -82,8 +82,8 @@ def test_write_back_follows_queued_kernels_and_waits_for_the_transfer() -> None:
     staging.write_back()
     assert (tensor == 5).all()
     assert gpu.log == [
-        "mark 1",
-        "pinned 1",
+        "record_event 1",
+        "empty_pinned 1",
         "side waits for event 1",
         "begin 1",
         "end 5",

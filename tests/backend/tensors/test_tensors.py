@@ -346,18 +346,18 @@ def check_premul_sum(rank: int, size: int) -> None:
     t = torch.ones(3, dtype=torch.complex64) * (1 + 2j)
     dist.all_reduce(t, dist._make_nccl_premul_sum(0.5))
     assert t.tolist() == [1.5 + 3j] * 3
-    with pytest.raises(TypeError, match=r"PREMUL_SUM is not supported for int64.*multiply it yourself"):
+    with pytest.raises(TypeError, match=r"PREMUL_SUM is not supported for int64.*scale it yourself"):
         dist.all_reduce(torch.ones(2, dtype=torch.int64), dist._make_nccl_premul_sum(2.0))
 
 
 def check_unsupported_tensors(rank: int, size: int) -> None:
     quantized = torch.quantize_per_tensor(torch.ones(3), 0.5, 0, torch.qint8)
     for text, tensor in {
-        "nested tensors": torch.nested.nested_tensor([torch.ones(2), torch.ones(3)]),
-        "nested tensors are not": torch.nested.nested_tensor([torch.ones(2)], layout=torch.jagged),
-        "sparse_csr tensors": torch.eye(3).to_sparse_csr(),
+        "Nested tensors": torch.nested.nested_tensor([torch.ones(2), torch.ones(3)]),
+        "Nested tensors are not": torch.nested.nested_tensor([torch.ones(2)], layout=torch.jagged),
+        "Tensors with layout torch.sparse_csr": torch.eye(3).to_sparse_csr(),
         "on meta": torch.empty(3, device="meta"),
-        "quantised tensors .*qint8.*int_repr": quantized,
+        "Quantized tensors .*qint8.*int_repr": quantized,
     }.items():
         for call in (
             lambda tensor=tensor: dist.broadcast(tensor, 0),
