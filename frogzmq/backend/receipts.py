@@ -127,7 +127,7 @@ def compare_receipts(group: Any = None, *, check: bool = True) -> Difference | N
         logs = _all_gather_bytes(handle, json.dumps(rows if sends_log else []).encode())
         difference = first_difference([json.loads(log) for log in logs])
         if difference is not None and check:
-            raise IntegrityError(f"Receipts differ. {difference}")
+            raise IntegrityError(f"Receipts differ in {difference}.")
         return difference
 
 

@@ -78,7 +78,7 @@ def compare_after_bit_flip(rank: int, size: int, count: int) -> tuple[int, tuple
         undo()
     difference = frogzmq.compare_receipts(check=False)
     assert difference is not None
-    with pytest.raises(frogzmq.IntegrityError, match="operation 2 .*rank 1"):
+    with pytest.raises(frogzmq.IntegrityError, match="Receipts differ in operation 2 .*rank 1"):
         frogzmq.compare_receipts()
     return difference.seq, difference.ranks, difference.text
 
