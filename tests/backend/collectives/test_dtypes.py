@@ -323,7 +323,7 @@ def render_tables(table: dict[Cell, str]) -> str:
         exceptions = [
             f"{', '.join(calls)}: {text}" for text, calls in calls_by_text.items() if text != most_common
         ]
-        return f"{most_common} ({'; '.join(exceptions)})"
+        return "; ".join([most_common, *exceptions])
 
     def rows(row_of: Callable[[str], list[str]]) -> list[str]:
         dtypes_by_row: dict[tuple[str, ...], list[str]] = {}
