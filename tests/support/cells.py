@@ -37,8 +37,7 @@ class Call(NamedTuple):
 
 
 NEWER_DTYPES = ("bcomplex32",)
-"""Dtypes missing from some supported torch versions. ``tests/backend/collectives/test_dtypes.py`` tests
-them."""
+"""Dtypes that some torch versions lack. ``tests/backend/collectives/test_dtypes.py`` tests them."""
 
 
 def cells(kind: OpKind = OpKind.ALL_REDUCE) -> Iterator[tuple[str, ReduceOp]]:

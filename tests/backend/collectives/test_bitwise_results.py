@@ -1,5 +1,4 @@
-"""Every mode is bitwise identical to the reference implementation, for all dtypes, ops, sizes and
-placements."""
+"""Every mode is bitwise identical to the reference, for all dtypes, ops, sizes and placements."""
 
 from __future__ import annotations
 

@@ -19,8 +19,7 @@ SPECIAL = (float("inf"), float("-inf"), 0.0, -0.0, 1e-40, -6e-8, 65504.0, 3.0e38
 
 
 def make_input(rank: int, n: int, dtype: torch.dtype, op: str) -> torch.Tensor:
-    """Return values whose sum depends on the order, including infinities, subnormals, signed zeros and
-    NaNs."""
+    """Return values whose sum depends on the order, with infinities, subnormals, signed zeros and NaNs."""
     generator = torch.Generator().manual_seed(1000 * rank + n)
     values = torch.randn(n, generator=generator, dtype=torch.float64)
     if op == "PRODUCT":

@@ -20,8 +20,7 @@ VERIFY: dict[str, object] = {"verify": True}
 
 
 def flip_one_bit(seq_to_flip: int) -> Any:
-    """Make this process corrupt one bit of one operation's result. Return a function that undoes the
-    patch."""
+    """Corrupt one bit of one operation's result in this process. Return a function that undoes the patch."""
     from frogzmq.client.group import OpHandle
 
     put = OpHandle.put

@@ -272,8 +272,7 @@ def test_integer_overflow_wraps_as_in_torch(pool: Pool, placement: list[int]) ->
     pool.run(check_overflow, placement)
 
 
-# ----------------------------------------------------------------- special views, PREMUL_SUM, unsupported
-# tensors
+# ------------------------------------------------- special views, PREMUL_SUM and unsupported tensors
 def check_special_views(rank: int, size: int) -> None:
     ranks = range(size)
 
