@@ -1,4 +1,4 @@
-"""Records of campaigns that never ran."""
+"""Builds synthetic campaign records, without running any training."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ VERSIONS = Versions(
 
 
 def record(systems: str = "gloo,auto", **changes: Any) -> Record:
-    """A campaign that has not begun; ``changes``: to its settings. Its floor is a second per step."""
-    known = {
+    """Return a campaign with no runs and a lower bound of 1 s per step. ``changes`` overrides settings."""
+    defaults = {
         "layout": "pair",
         "training": "digits",
         "congestion": "bbr",
@@ -29,7 +29,7 @@ def record(systems: str = "gloo,auto", **changes: Any) -> Record:
         "repeats": 2,
     }
     return Record(
-        settings=Settings.model_validate(known | changes),
+        settings=Settings.model_validate(defaults | changes),
         layout=LAYOUT,
         versions=VERSIONS,
         parameters=250_000,
@@ -39,13 +39,13 @@ def record(systems: str = "gloo,auto", **changes: Any) -> Record:
 
 
 def run(
-    turn: RunSpec, *elapsed_s: float, loss: float = 0.5, digest: str = "aa", error: str = "", used: int = 0
+    spec: RunSpec, *elapsed_s: float, loss: float = 0.5, digest: str = "aa", error: str = "", used: int = 0
 ) -> Run:
-    """How a turn ended: seconds of each rank."""
+    """Return the result of a run, given each rank's elapsed time in seconds."""
     shards = [
         RankResult(
             rank=rank,
-            host=rank // turn.ranks_per_host,
+            host=rank // spec.ranks_per_host,
             setup_s=1,
             elapsed_s=seconds,
             held_out_loss=loss,
@@ -56,5 +56,5 @@ def run(
         )
         for rank, seconds in enumerate(elapsed_s)
     ]
-    counted = {} if error else {"sent": [2_000_000, 1_000_000], "received": [1_000_000, 2_000_000]}
-    return Run(turn=turn, began="2026-01-01T00:00:00+00:00", wall_s=10, error=error, shards=shards, **counted)
+    traffic = {} if error else {"sent": [2_000_000, 1_000_000], "received": [1_000_000, 2_000_000]}
+    return Run(turn=spec, began="2026-01-01T00:00:00+00:00", wall_s=10, error=error, shards=shards, **traffic)

@@ -1,10 +1,11 @@
-"""Days in the life of a small paired cluster, in virtual time: jobs, idle gaps and faults, all with jitter.
+"""Simulates a small paired cluster for days of virtual time, with random jobs, idle periods and faults.
 
-Peers run the production core. ``ClusterLife`` asserts that
+The peers run the production core. ``ClusterLife`` asserts that:
 
-* a job forms within ``FORM_S`` if its machines are connected, or ``RECOVER_S`` after their last fault;
-* team members that are connected receive each other's heartbeats;
-* every table returns to its idle size once nothing runs.
+* A job whose machines are connected forms within ``FORM_TIMEOUT_S``, or within ``RECOVERY_TIMEOUT_S`` of
+  their last fault.
+* Connected team members receive each other's heartbeats.
+* Every table returns to its idle size once no job is running.
 """
 
 from __future__ import annotations
@@ -33,9 +34,10 @@ from frogzmq.wire.messages import Heartbeat
 from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 from frogzmq.workbench.simulator.network import LinkModel
 
-FORM_S = 5.0
-RECOVER_S = 60.0  # a lost machine is dialed again every 30 s, and a silent one is declared dead after 15 s
-SETTLE_S = 150.0  # after the last job and fault, until all tables are idle
+FORM_TIMEOUT_S = 5.0
+# A lost machine is redialed every 30 s, and an unresponsive one is declared failed after 15 s.
+RECOVERY_TIMEOUT_S = 60.0
+SETTLE_S = 150.0  # Time allowed for all tables to become idle after the last job and fault.
 DAY_S = 86_400.0
 REUSED_NAMES = ("train.py", "eval.py", "sweep")
 
@@ -47,17 +49,17 @@ class Process:
     peer: SimPeer
     conn: ConnId
     job: str
-    told: list[JobJson] = field(default_factory=list)
+    messages: list[JobJson] = field(default_factory=list)
 
     def received(self, kind: type) -> list:
-        return [message for message in self.told if isinstance(message, kind)]
+        return [message for message in self.messages if isinstance(message, kind)]
 
     def notes(self) -> list[str]:
-        return [message.text for message in self.told if isinstance(message, (JobNote, JobFailed))]
+        return [message.text for message in self.messages if isinstance(message, (JobNote, JobFailed))]
 
 
 class PairedCluster(Cluster):
-    """Machines ``A``, ``B``, ... that have each other as known hosts, and processes that start on them."""
+    """Paired machines named ``A``, ``B``, ..., with helpers to start processes and inject faults."""
 
     def __init__(self, count: int, seed: str = "0", link: LinkModel | None = None) -> None:
         super().__init__([1] * count, seed=seed, link=link)
@@ -65,7 +67,7 @@ class PairedCluster(Cluster):
         self.rng = self.world.rng("life")
         self.processes: dict[ConnId, Process] = {}
         self.warnings: dict[str, list[str]] = {name: [] for name in self.peers}
-        self.on_process_message = self._told
+        self.on_process_message = self._on_message
         self._conn = self._serial = 0
         for peer in self.peers.values():
             self._pair(peer)
@@ -75,26 +77,26 @@ class PairedCluster(Cluster):
     def _pair(self, peer: SimPeer) -> None:
         peer.driver.effects[Warn] = lambda effect: self.warnings[peer.name].append(effect.text)
         for other in self.peers.values():
-            who = other.me.model_copy(update={"instance": "", "endpoints": []})
-            self.call(peer.name, partial(peer.core.add_known_host, who, [other.endpoint]))
+            identity = other.me.model_copy(update={"instance": "", "endpoints": []})
+            self.call(peer.name, partial(peer.core.add_known_host, identity, [other.endpoint]))
 
     def call(self, name: str, method: Callable[[float], list]) -> None:
-        """Call a method of a machine's core with the time, and carry out its effects."""
+        """Call a method of a machine's core with the current time, and execute the returned effects."""
         peer = self.peers[name]
         peer.run_action(lambda: peer.driver.execute(method(peer.now)))
 
-    def _told(self, peer: SimPeer, effect: SendToProcess) -> None:
+    def _on_message(self, peer: SimPeer, effect: SendToProcess) -> None:
         process = self.processes.get(effect.conn)
         if process is None:
             return
-        process.told.append(effect.message)
-        # a launcher ends its job
+        process.messages.append(effect.message)
+        # Like a real launcher, exit soon after another participant fails.
         if isinstance(effect.message, ParticipantGone) and not effect.message.clean:
             self.world.after(self.rng.uniform(0.1, 4), partial(self.end, [process], clean=False))
 
     # ------------------------------------------------------------------------ processes
     def launch(self, job: str, names: Iterable[str], size: int = 0, **options: object) -> list[Process]:
-        """Start a job on these machines, one after the other as a loop over ssh does."""
+        """Start a job on the named machines one after another, as a shell loop over ssh would."""
         names = list(names)
         started = []
         size = size or len(names)
@@ -120,36 +122,38 @@ class PairedCluster(Cluster):
         self.processes.pop(process.conn, None)
         process.peer.driver.feed(JobClosed(process.conn, clean, "ended"))
 
-    def run_job(self, job: str, names: Iterable[str], limit_s: float = FORM_S) -> None:
-        """Run a short job, which must form in time."""
+    def run_job(self, job: str, names: Iterable[str], limit_s: float = FORM_TIMEOUT_S) -> None:
+        """Run a short job, and assert that it forms within ``limit_s``."""
         processes = self.launch(job, names)
-        until = self.world.now + limit_s
-        while not formed(processes) and self.world.now < until:
+        deadline = self.world.now + limit_s
+        while not formed(processes) and self.world.now < deadline:
             self.world.advance(0.05)
         assert formed(processes), [process.notes()[-1:] for process in processes]
         self.end(processes)
 
     def heartbeats(self, members: list[Process]) -> dict[str, set[str]]:
-        """Each member sends a heartbeat; by machine, the machines whose heartbeat arrived there."""
+        """Send a heartbeat from each member. Return, for each machine, the senders that it received."""
         self._serial += 1
         for member in members:
-            member.told = [message for message in member.told if not isinstance(message, HeartbeatReceived)]
+            member.messages = [
+                message for message in member.messages if not isinstance(message, HeartbeatReceived)
+            ]
         for member in members:
-            beat = Heartbeat(id=f"{member.conn:016x}", pid=member.conn, setup="", serial=self._serial)
-            member.peer.event(JobRequestReceived(member.conn, member.conn, SendHeartbeat(beat=beat)))
+            heartbeat = Heartbeat(id=f"{member.conn:016x}", pid=member.conn, setup="", serial=self._serial)
+            member.peer.event(JobRequestReceived(member.conn, member.conn, SendHeartbeat(beat=heartbeat)))
         self.world.advance(0.5)
         return {
             member.peer.name: {
-                heard.who.name
-                for heard in member.received(HeartbeatReceived)
-                if heard.beat.serial == self._serial
+                received.who.name
+                for received in member.received(HeartbeatReceived)
+                if received.beat.serial == self._serial
             }
             for member in members
         }
 
     # --------------------------------------------------------------------------- faults
     def crash(self, name: str, *, power_cut: bool = False) -> None:
-        """The peer and all processes die. After a power cut, nothing closes their connections."""
+        """Kill a machine's peer and processes. After a power cut, their connections are not closed."""
         peer = self.peers[name]
         self.processes = {conn: one for conn, one in self.processes.items() if one.peer is not peer}
         if power_cut:
@@ -166,12 +170,12 @@ class PairedCluster(Cluster):
         self._pair(peer)
 
     def disconnect(self, one: str, other: str) -> None:
-        """Both ends see their connections close."""
+        """Close the connections between two machines at both ends."""
         self.peers[one].close_connections(self.peers[other].endpoint, "connection lost")
         self.peers[other].close_connections(self.peers[one].endpoint, "connection lost")
 
     def table_sizes(self, name: str) -> dict[str, int]:
-        """The size of every container of a peer's job state that is not empty or of a fixed size."""
+        """Return the size of each non-empty container in a peer's job state, except fixed-size ones."""
         core = self.peers[name].core
         fixed = ("events", "messages", "_requests", "_handlers")
         sizes = {"held links": len(core.membership.job_peers)}
@@ -183,7 +187,7 @@ class PairedCluster(Cluster):
 
 
 def formed(processes: list[Process]) -> bool:
-    """Whether these processes, and no others, are in one round."""
+    """Return whether exactly these processes have formed one round."""
     rounds = [process.received(JobFormed) for process in processes]
     return all(rounds) and {(found[0].round, len(found[0].seats)) for found in rounds} == {
         (rounds[0][0].round, len(processes))
@@ -191,7 +195,7 @@ def formed(processes: list[Process]) -> bool:
 
 
 class ClusterLife:
-    """One seeded history. ``stats`` counts what happened, so that tests can tell that it was eventful."""
+    """One seeded simulation. ``stats`` counts its events, so tests can check that enough of them occurred."""
 
     def __init__(self, count: int, seed: str) -> None:
         delay_s = 0.02 if int(seed) % 3 == 0 else 0.001
@@ -200,25 +204,25 @@ class ClusterLife:
         self.rng = self.cluster.rng
         self.peers = self.cluster.peers
         self.stats: Counter[str] = Counter()
-        self.slowest_s = 0.0  # of the jobs whose machines had no recent fault
-        self._side = dict.fromkeys(self.peers, 0)
-        self._disturbed_at: dict[str, float] = {}  # by machine, and by the names of jobs that it ran
-        self._recoveries: dict[str, Callable[[], None]] = {}  # by machine, or "network"
+        self.slowest_s = 0.0  # The longest time to form a job whose machines had no recent fault.
+        self._side = dict.fromkeys(self.peers, 0)  # Each machine's side of the current partition.
+        self._disturbed_at: dict[str, float] = {}  # Time of the last fault, by machine name and by job name.
+        self._recoveries: dict[str, Callable[[], None]] = {}  # Keyed by machine name or "network".
         self._team: dict[str, Process] = {}
 
-    def live(self, days: int, jobs_per_day: int, *, nights: str = "off") -> None:
-        """``nights``: "off" if machines are shut down or suspended overnight, "on" if they stay up."""
+    def run(self, days: int, jobs_per_day: int, *, nights: str = "off") -> None:
+        """Run the simulation. Machines are stopped or suspended overnight unless ``nights`` is "on"."""
         for day in range(1, days + 1):
             for _ in range(jobs_per_day):
                 if self.rng.random() < 0.2:
-                    self.world.after(self.rng.uniform(0, 4), self._fault)
-                self._job()
+                    self.world.after(self.rng.uniform(0, 4), self._inject_random_fault)
+                self._run_random_job()
                 self._idle_gap()
                 if self.rng.random() < 0.2:
                     self._check_team()
-            self._evening()
+            self._end_day()
             if day < days:
-                self._night(max(0.0, day * DAY_S - self.world.now), nights)
+                self._pass_night(max(0.0, day * DAY_S - self.world.now), nights)
 
     # ----------------------------------------------------------------------------- jobs
     def _connected(self, names: Iterable[str]) -> bool:
@@ -226,42 +230,43 @@ class ClusterLife:
         running = all(peer.alive and not peer.paused for peer in peers)
         return running and len({self._side[peer.name] for peer in peers}) == 1
 
-    def _some_connected(self) -> list[str]:
+    def _random_connected_machines(self) -> list[str]:
         first = self.rng.choice(list(self.peers))
         return [name for name in self.peers if self._connected([first, name])]
 
     def _recovered_at(self, subjects: Iterable[str]) -> float:
-        return max(self._disturbed_at.get(subject, -math.inf) for subject in subjects) + RECOVER_S
+        return max(self._disturbed_at.get(subject, -math.inf) for subject in subjects) + RECOVERY_TIMEOUT_S
 
-    def _job(self) -> None:
-        while not (available := self._some_connected()):
+    def _run_random_job(self) -> None:
+        while not (available := self._random_connected_machines()):
             self.world.advance(1)
         names = self.rng.sample(available, self.rng.randint(min(2, len(available)), len(available)))
         in_use = {process.job for process in self.cluster.processes.values()}
         free = [name for name in REUSED_NAMES if name not in in_use]
         job = self.rng.choice(free) if free and self.rng.random() < 0.6 else f"lr-{self.stats['jobs']}"
         self.stats["jobs"] += 1
-        began = self.world.now
+        started_at = self.world.now
         processes = self.cluster.launch(job, names)
-        launched = self.world.now
+        launched_at = self.world.now
         while not formed(processes):
-            if max(self._disturbed_at.get(name, 0.0) for name in names) >= began:  # a fault hit this job
+            # A fault hit this job.
+            if max(self._disturbed_at.get(name, 0.0) for name in names) >= started_at:
                 self.cluster.end(processes, clean=False)
                 self._disturbed_at[job] = self.world.now
                 return
-            deadline = max(launched + FORM_S, self._recovered_at([job, *names]))
+            deadline = max(launched_at + FORM_TIMEOUT_S, self._recovered_at([job, *names]))
             assert self.world.now < deadline, (
                 f"at {self.world.now:.0f} s, job {job!r} has not formed on {names}: "
                 f"{[process.notes()[-1:] for process in processes]}"
             )
             self.world.advance(0.05)
         self.stats["formed"] += 1
-        if self._recovered_at([job, *names]) < began:
+        if self._recovered_at([job, *names]) < started_at:
             self.stats["undisturbed"] += 1
-            self.slowest_s = max(self.slowest_s, self.world.now - launched)
-        runs_s = self.rng.uniform(30, 200) if self.rng.random() < 0.04 else self.rng.uniform(0.2, 3)
+            self.slowest_s = max(self.slowest_s, self.world.now - launched_at)
+        duration_s = self.rng.uniform(30, 200) if self.rng.random() < 0.04 else self.rng.uniform(0.2, 3)
         for process in processes:
-            self.world.after(runs_s + self.rng.uniform(0, 0.3), partial(self.cluster.end, [process]))
+            self.world.after(duration_s + self.rng.uniform(0, 0.3), partial(self.cluster.end, [process]))
 
     def _idle_gap(self) -> None:
         longest_s = self.rng.choices((2, 10, 130, 500), (60, 32, 7, 1))[0]
@@ -270,57 +275,59 @@ class ClusterLife:
         self.world.advance(gap_s)
 
     def _check_team(self) -> None:
-        """One team runs all day on up to three machines; a member whose machine crashed is started again."""
+        """Check the heartbeats of an all-day team on up to three machines, restarting crashed members."""
         self._team = {name: one for name, one in self._team.items() if one.conn in self.cluster.processes}
         for name in list(self.peers)[-3:]:
             if name not in self._team and self._connected([name]):
                 (self._team[name],) = self.cluster.launch("team", [name], member=True)
         self.world.advance(2)
-        heard = self.cluster.heartbeats(list(self._team.values()))
+        senders = self.cluster.heartbeats(list(self._team.values()))
         for pair in combinations(self._team, 2):
             if self._connected(pair) and self._recovered_at(pair) < self.world.now - 3:
                 self.stats["team checks"] += 1
                 one, other = pair
-                assert one in heard[other], f"at {self.world.now:.0f} s, the team is split: {heard}"
-                assert other in heard[one], f"at {self.world.now:.0f} s, the team is split: {heard}"
+                assert one in senders[other], f"at {self.world.now:.0f} s, the team is split: {senders}"
+                assert other in senders[one], f"at {self.world.now:.0f} s, the team is split: {senders}"
 
     # --------------------------------------------------------------------------- faults
-    def _disturb(self, names: Iterable[str]) -> None:
+    def _mark_disturbed(self, names: Iterable[str]) -> None:
         names = set(names)
         jobs = {process.job for process in self.cluster.processes.values() if process.peer.name in names}
-        # A record that was current a moment ago may still be all that others know of these machines.
+        # Other peers may still hold outdated records from these machines, so those jobs are affected too.
         recent = {job for name in names for job, owner in self._records(name) if owner == self.peers[name].id}
         self._disturbed_at |= dict.fromkeys(names | jobs | recent, self.world.now)
 
     def _records(self, name: str) -> list:
         return list(self.peers[name].core.jobs.directory.records)
 
-    def _fault(self) -> None:
+    def _inject_random_fault(self) -> None:
         kind = self.rng.choice(["crash", "power cut", "clock change", "pause", "suspend", "partition"])
         name = "network" if kind == "partition" else self.rng.choice(list(self.peers))
         if name in self._recoveries or len(self._recoveries) >= 2:
             return
         self.stats[kind] += 1
         longest_s = self.rng.choice((3, 20, 100, 100, 450))
-        recover = self._recoveries[name] = self._partition() if kind == "partition" else self._hit(name, kind)
+        recover = self._recoveries[name] = (
+            self._partition() if kind == "partition" else self._inject(name, kind)
+        )
         self.world.after(self.rng.uniform(longest_s / 2, longest_s), partial(self._recover, name, recover))
 
     def _recover(self, name: str, recover: Callable[[], None]) -> None:
         if self._recoveries.get(name) is recover:
             del self._recoveries[name]
-            self._disturb(self.peers if name == "network" else [name])
+            self._mark_disturbed(self.peers if name == "network" else [name])
             recover()
 
-    def _hit(self, name: str, kind: str) -> Callable[[], None]:
+    def _inject(self, name: str, kind: str) -> Callable[[], None]:
         peer = self.peers[name]
-        self._disturb([name])
+        self._mark_disturbed([name])
         if kind == "pause":
             peer.pause()
             return partial(peer.resume)
         if kind == "suspend":
             peer.pause()
             return partial(self._wake, name)
-        if kind == "clock change":  # the wall clock is read only when a peer starts
+        if kind == "clock change":  # A peer reads the wall clock only at startup, so restart it.
             peer.wall_clock_error_s = self.rng.choice((-1, -1, 1)) * self.rng.uniform(60, 30 * DAY_S)
         self.cluster.crash(name, power_cut=kind == "power cut")
         return partial(self.cluster.boot, name)
@@ -331,7 +338,7 @@ class ClusterLife:
         self.peers[name].resume(clock_stopped=True)
 
     def _partition(self) -> Callable[[], None]:
-        self._disturb(self.peers)
+        self._mark_disturbed(self.peers)
         self._side = {name: self.rng.randrange(2) for name in self.peers}
         pairs = [(a, b) for a, b in combinations(self.peers, 2) if self._side[a] != self._side[b]]
         silent = self.rng.random() < 0.5
@@ -345,11 +352,12 @@ class ClusterLife:
         self._side = dict.fromkeys(self.peers, 0)
         for pair in pairs:
             self.cluster.network.heal(*pair)
-            self.cluster.disconnect(*pair)  # connections that have lost data do not continue
+            self.cluster.disconnect(*pair)  # A connection that has lost data cannot continue.
 
     # --------------------------------------------------------------- evenings and nights
-    def _evening(self) -> None:
-        self.world.advance(5)  # a fault that is about to begin
+    def _end_day(self) -> None:
+        """Recover from all faults, end all jobs, and assert that every peer returns to its idle state."""
+        self.world.advance(5)  # Let any scheduled fault begin.
         for name, recover in list(self._recoveries.items()):
             self._recover(name, recover)
             self.world.advance(self.rng.uniform(0, 5))
@@ -357,7 +365,7 @@ class ClusterLife:
         self.world.advance(SETTLE_S)
         for name, peer in self.peers.items():
             sizes = self.cluster.table_sizes(name)
-            assert not sizes, f"at {self.world.now:.0f} s, {name} is idle but holds {sizes}"
+            assert not sizes, f"at {self.world.now:.0f} s, {name} is idle but still has entries in {sizes}"
             assert peer.core.membership.members.live_count == len(self.peers), f"{name} has lost members"
             assert len(peer.core.membership.members.records) == len(self.peers)
             assert len(peer.core.membership.swim.runtime._timers) < 100
@@ -365,16 +373,16 @@ class ClusterLife:
             peer.core.membership.swim.check()
             peer.core.peers.check()
 
-    def _night(self, duration_s: float, nights: str) -> None:
+    def _pass_night(self, duration_s: float, nights: str) -> None:
         if nights == "on":
             self.world.advance(duration_s)
             return
-        mornings = []
+        recoveries = []
         for name in self.rng.sample(list(self.peers), len(self.peers)):
-            mornings.append((name, self._hit(name, self.rng.choice(("pause", "suspend", "crash")))))
+            recoveries.append((name, self._inject(name, self.rng.choice(("pause", "suspend", "crash")))))
             self.world.advance(self.rng.uniform(0, 20))
         self.world.advance(duration_s)
-        for name, morning in self.rng.sample(mornings, len(mornings)):
-            self._disturb([name])
-            morning()
+        for name, recover in self.rng.sample(recoveries, len(recoveries)):
+            self._mark_disturbed([name])
+            recover()
             self.world.advance(self.rng.uniform(0, 20))

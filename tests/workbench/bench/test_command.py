@@ -1,4 +1,4 @@
-"""The command: its options, and a whole run of Gloo against itself (which needs no peer)."""
+"""Tests of the benchmark command: its options, and full runs against Gloo."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_defaults_measure_the_five_sizes_against_gloo() -> None:
     assert spec.backends == ("gloo", "frogzmq")
 
 
-def test_layouts_are_those_that_can_be() -> None:
+def test_layouts_with_more_peers_than_ranks_are_omitted() -> None:
     assert make_layouts("2,4", "1,2") == [
         RankLayout(2, 1),
         RankLayout(4, 1),
@@ -34,7 +34,7 @@ def test_layouts_are_those_that_can_be() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "why"),
+    ("arguments", "message"),
     [
         (["--sizes", "3"], "multiple of 4"),
         (["--sizes", "4q"], "not understood"),
@@ -45,29 +45,29 @@ def test_layouts_are_those_that_can_be() -> None:
         (["--seconds", "0"], "above 0"),
     ],
 )
-def test_wrong_options_say_why(arguments: list[str], why: str) -> None:
+def test_invalid_option_is_rejected_with_the_reason(arguments: list[str], message: str) -> None:
     result = CliRunner().invoke(app, arguments, env={"COLUMNS": "200"})
     assert result.exit_code == 2
-    assert why in result.output
+    assert message in result.output
 
 
-def test_the_option_is_named() -> None:
+def test_error_names_the_invalid_option() -> None:
     with pytest.raises(typer.BadParameter) as caught:
         make_spec("4,5", 1.0, "gloo,frogzmq")
     assert caught.value.param_hint == "--sizes"
 
 
-def test_micro_figures_are_rates() -> None:
+def test_microbenchmarks_report_plausible_rates() -> None:
     figures = micro(0.0)
     assert set(figures) == {"copy", "hash", "fold float32", "fold bfloat16", "fold float16"}
     assert all(0.001 < rate < 1000 for rate in figures.values())
 
 
-def bench(tmp_path: Path, *arguments: str) -> dict[str, Any]:
+def run_benchmark(tmp_path: Path, *arguments: str) -> dict[str, Any]:
     out = tmp_path / "bench.json"
     command = [sys.executable, "-m", "frogzmq.workbench.bench", "--quick", "--json", str(out), *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    process = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
     loaded: dict[str, Any] = json.loads(out.read_text())
     return loaded
 
@@ -89,36 +89,38 @@ def check_cells(layout: dict[str, Any], labels: list[str], sizes: list[int]) -> 
 @pytest.mark.torch
 @pytest.mark.timeout(120)
 def test_gloo_against_itself(tmp_path: Path) -> None:
-    told = bench(tmp_path, "--backends", "gloo,gloo", "--ranks", "2", "--peers", "2", "--sizes", "4,1M")
-    (layout,) = told["layouts"]
+    report = run_benchmark(
+        tmp_path, "--backends", "gloo,gloo", "--ranks", "2", "--peers", "2", "--sizes", "4,1M"
+    )
+    (layout,) = report["layouts"]
     check_cells(layout, ["gloo", "gloo#2"], [4, 1 << 20])
-    # A ring of two sends half the tensor twice: the tensor, plus what is around it.
+    # In a ring of two, each rank sends half the tensor twice. That is one tensor, plus protocol overhead.
     for figures in layout["cells"][1]["figures"]:
         for sent in figures["sent_per_op"]:
             assert 1 << 20 <= sent < 1.05 * (1 << 20)
         assert figures["memory_bytes"] is None or figures["memory_bytes"] < 1 << 30
-    # Two groups of one backend: no factor between them, however busy the machine (they alternate).
+    # Both groups use the same backend and take turns, so their times are similar even on a busy machine.
     assert 0.1 < layout["cells"][1]["ratio"] < 10
 
 
 @pytest.mark.torch
 @pytest.mark.timeout(120)
 def test_frogzmq_against_gloo_on_two_peers(tmp_path: Path) -> None:
-    told = bench(tmp_path, "--ranks", "2", "--peers", "2", "--sizes", "4,1M")
-    (layout,) = told["layouts"]
+    report = run_benchmark(tmp_path, "--ranks", "2", "--peers", "2", "--sizes", "4,1M")
+    (layout,) = report["layouts"]
     check_cells(layout, ["gloo", "frogzmq"], [4, 1 << 20])
     frogzmq = layout["cells"][1]["figures"][1]
-    # Each machine hands the other its contribution once.
+    # Each machine sends its contribution to the other once.
     for sent in frogzmq["sent_per_op"]:
         assert 1 << 20 <= sent < 1.05 * (1 << 20)
-    # A contribution and a result of 1 MiB on each machine, in shared memory.
+    # Each machine keeps a 1 MiB contribution and a 1 MiB result in shared memory.
     assert frogzmq["memory_bytes"] >= 4 << 20
     assert layout["peer_idle_bytes"] > 1 << 20
 
 
 @pytest.mark.torch
 @pytest.mark.timeout(120)
-def test_an_unknown_backend_is_an_error_that_names_it(tmp_path: Path) -> None:
+def test_unknown_backend_is_named_in_the_error(tmp_path: Path) -> None:
     command = [
         sys.executable,
         "-m",
@@ -130,7 +132,7 @@ def test_an_unknown_backend_is_an_error_that_names_it(tmp_path: Path) -> None:
         "1",
     ]
     command += ["--peers", "1", "--sizes", "4"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
-    assert done.returncode == 2
-    assert "nosuch" in done.stdout
-    assert "Traceback" not in done.stderr
+    process = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
+    assert process.returncode == 2
+    assert "nosuch" in process.stdout
+    assert "Traceback" not in process.stderr

@@ -1,3 +1,5 @@
+"""Tests of the statistics that the benchmark computes from its raw measurements."""
+
 from __future__ import annotations
 
 import statistics
@@ -28,34 +30,36 @@ def block(
 
 
 @given(TIMES)
-def test_the_middle_percentile_is_the_median(times: list[float]) -> None:
+def test_50th_percentile_is_the_median(times: list[float]) -> None:
     assert percentile(times, 0.5) == pytest.approx(statistics.median(times))
 
 
 @given(TIMES, st.floats(0, 1), st.floats(0, 1))
-def test_percentiles_are_ordered_and_inside(times: list[float], one: float, two: float) -> None:
+def test_percentiles_are_monotonic_and_within_the_sample_range(
+    times: list[float], one: float, two: float
+) -> None:
     low, high = sorted((one, two))
-    slack = 1e-9 * max(times)
+    tolerance = 1e-9 * max(times)
     assert (
-        min(times) - slack
+        min(times) - tolerance
         <= percentile(times, low)
-        <= percentile(times, high) + slack
-        <= max(times) + 2 * slack
+        <= percentile(times, high) + tolerance
+        <= max(times) + 2 * tolerance
     )
 
 
-def test_no_samples_is_an_error() -> None:
+def test_percentile_of_no_samples_is_an_error() -> None:
     with pytest.raises(ValueError, match="no samples"):
         percentile([], 0.5)
 
 
-def test_the_slowest_rank_counts_iteration_by_iteration() -> None:
+def test_each_iteration_takes_the_time_of_its_slowest_rank() -> None:
     assert slowest([[1.0, 5.0, 2.0], [4.0, 3.0, 2.5]]) == [4.0, 5.0, 2.5]
     with pytest.raises(ValueError, match=r"\[3, 2\]"):
         slowest([[1.0, 2.0, 3.0], [1.0, 2.0]])
 
 
-def row(rank: int, host: int, **changes: Any) -> dict[str, Any]:
+def rank_report(rank: int, host: int, **changes: Any) -> dict[str, Any]:
     base = {
         "label": "gloo",
         "collective": "reduce",
@@ -71,17 +75,19 @@ def row(rank: int, host: int, **changes: Any) -> dict[str, Any]:
     return base | changes
 
 
-def test_ranks_are_joined_into_one_block() -> None:
-    joined = merge_rank_reports([row(0, 0), row(1, 0), row(2, 1, iterations=[0.0, 7.0])], num_hosts=2)
-    assert joined == SampleBlock("gloo", 8, 1.0, 7.0, [2.0, 7.0], 1.5, [200, 100], "reduce")
+def test_rank_reports_are_merged_into_one_block() -> None:
+    merged = merge_rank_reports(
+        [rank_report(0, 0), rank_report(1, 0), rank_report(2, 1, iterations=[0.0, 7.0])], num_hosts=2
+    )
+    assert merged == SampleBlock("gloo", 8, 1.0, 7.0, [2.0, 7.0], 1.5, [200, 100], "reduce")
 
 
-def test_ranks_that_disagree_on_what_they_measured_are_an_error() -> None:
+def test_merging_reports_of_different_measurements_is_an_error() -> None:
     with pytest.raises(ValueError, match="different things"):
-        merge_rank_reports([row(0, 0), row(1, 0, nbytes=16)], num_hosts=1)
+        merge_rank_reports([rank_report(0, 0), rank_report(1, 0, nbytes=16)], num_hosts=1)
 
 
-def test_figures_come_from_the_own_blocks_only() -> None:
+def test_summary_uses_only_blocks_with_the_same_backend_and_size() -> None:
     blocks = [
         block("gloo", [2.0, 4.0], cpu=6.0),
         block("frogzmq", [1.0, 2.0], cpu=3.0),
@@ -91,7 +97,7 @@ def test_figures_come_from_the_own_blocks_only() -> None:
     gloo = summarize("gloo", 1 << 20, blocks)
     frogzmq = summarize("frogzmq", 1 << 20, blocks)
     assert (gloo.count, gloo.median_s) == (3, 4.0)
-    # Blocks run one iteration more than they time: 3 + 2 ops.
+    # Each block also runs one untimed iteration, so there are 3 + 2 operations.
     assert gloo.cpu_s_per_op == pytest.approx(2.0)
     assert gloo.cpu_s_per_gb == pytest.approx(2.0 / (1 << 20) * 1e9)
     assert gloo.sent_per_op == [pytest.approx(2 * (3 << 20) / 5), 0.0]
@@ -101,7 +107,7 @@ def test_figures_come_from_the_own_blocks_only() -> None:
         summarize("mpi", 4, blocks)
 
 
-def test_memory_counts_samples_inside_the_turns() -> None:
+def test_peak_memory_uses_only_samples_taken_during_the_blocks() -> None:
     blocks = [block("x", [1.0], began=10.0), block("x", [1.0], began=20.0)]
     samples = [
         MemorySample(9.9, 999, 999, 999),

@@ -1,3 +1,5 @@
+"""Tests of the probes that measure a process's CPU time, memory and network traffic."""
+
 from __future__ import annotations
 
 import mmap
@@ -10,26 +12,26 @@ from pathlib import Path
 
 from frogzmq.workbench.bench import probes
 
-GONE = 2**22 + 1
-"""Above the largest pid that Linux gives."""
+NONEXISTENT_PID = 2**22 + 1
+"""Greater than the largest pid that Linux can assign."""
 
 
-def test_cpu_seconds_follow_the_process() -> None:
+def test_cpu_seconds_match_the_process_time() -> None:
     before = probes.cpu_seconds(os.getpid())
-    until = time.process_time() + 0.05
-    while time.process_time() < until:
+    deadline = time.process_time() + 0.05
+    while time.process_time() < deadline:
         pass
     assert probes.cpu_seconds(os.getpid()) - before >= 0.05
     assert abs(probes.cpu_seconds(os.getpid()) - time.process_time()) < 0.05
-    assert probes.cpu_seconds(GONE) == 0.0
+    assert probes.cpu_seconds(NONEXISTENT_PID) == 0.0
 
 
 def test_cpu_seconds_of_another_process() -> None:
     with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:
         try:
-            until = time.monotonic() + 20
+            deadline = time.monotonic() + 20
             while probes.cpu_seconds(busy.pid) < 0.05:
-                assert time.monotonic() < until
+                assert time.monotonic() < deadline
                 time.sleep(0.01)
         finally:
             busy.kill()
@@ -50,10 +52,10 @@ def test_private_bytes_count_anonymous_memory_only(tmp_path: Path) -> None:
         assert probes.private_bytes(os.getpid()) - with_anonymous < size / 2
         shared.close()
     anonymous.close()
-    assert probes.private_bytes(GONE) == 0
+    assert probes.private_bytes(NONEXISTENT_PID) == 0
 
 
-def test_allocated_bytes_see_through_holes(tmp_path: Path) -> None:
+def test_allocated_bytes_exclude_holes_in_sparse_files(tmp_path: Path) -> None:
     sparse = tmp_path / "arena.0"
     with open(sparse, "wb") as file:
         file.truncate(1 << 30)
@@ -63,7 +65,7 @@ def test_allocated_bytes_see_through_holes(tmp_path: Path) -> None:
     assert 1 << 20 <= probes.allocated_bytes([sparse, tmp_path / "gone"]) < 16 << 20
 
 
-def test_arena_files_are_the_segments_in_its_directories(tmp_path: Path) -> None:
+def test_arena_files_lists_the_segments_in_all_directories(tmp_path: Path) -> None:
     first = tmp_path / "memory"
     second = tmp_path / "disk"
     for path in (first / "arena.0", first / "arena.2", second / "arena.1", second / "other.0"):
@@ -73,30 +75,31 @@ def test_arena_files_are_the_segments_in_its_directories(tmp_path: Path) -> None
     assert found == sorted([first / "arena.0", first / "arena.2", second / "arena.1"])
 
 
-def test_tcp_bytes_are_counted_by_the_machine_of_the_other_end() -> None:
+def test_sent_tcp_bytes_are_attributed_by_destination_machine() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        with socket.create_connection(("127.0.0.1", port)) as ours:
-            theirs, _ = server.accept()
-            with theirs:
-                ports = {port: 1, ours.getsockname()[1]: 0}
+        with socket.create_connection(("127.0.0.1", port)) as client:
+            accepted, _ = server.accept()
+            with accepted:
+                ports = {port: 1, client.getsockname()[1]: 0}
                 before = probes.bytes_sent_to_other_hosts(ports, 0)
-                ours.sendall(b"x" * 50_000)
-                theirs.sendall(b"y" * 7)
-                left = 50_000
-                while left:
-                    left -= len(theirs.recv(left))
-                # Both ends are in this process; seen from machine 0 only ours sends to machine 1.
-                until = time.monotonic() + 10
+                client.sendall(b"x" * 50_000)
+                accepted.sendall(b"y" * 7)
+                remaining = 50_000
+                while remaining:
+                    remaining -= len(accepted.recv(remaining))
+                # Both sockets are in this process, but only the client sends from machine 0 to machine 1.
+                deadline = time.monotonic() + 10
                 while (
-                    probes.bytes_sent_to_other_hosts(ports, 0) - before != 50_000 and time.monotonic() < until
+                    probes.bytes_sent_to_other_hosts(ports, 0) - before != 50_000
+                    and time.monotonic() < deadline
                 ):
                     time.sleep(0.01)
                 assert probes.bytes_sent_to_other_hosts(ports, 0) - before == 50_000
                 assert probes.bytes_sent_to_other_hosts({}, 0) == 0
 
 
-def test_children_are_found() -> None:
+def test_children_of_lists_running_child_processes() -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as child:
         assert child.pid in probes.children_of(os.getpid())
         child.communicate(b"\n")

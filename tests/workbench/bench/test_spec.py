@@ -1,3 +1,5 @@
+"""Tests of the benchmark's sizes, rank layouts and block lengths."""
+
 from __future__ import annotations
 
 import pytest
@@ -27,12 +29,12 @@ from frogzmq.workbench.bench.spec import (
         ("1g", 1 << 30),
     ],
 )
-def test_sizes_are_read(text: str, nbytes: int) -> None:
+def test_valid_sizes_are_parsed(text: str, nbytes: int) -> None:
     assert parse_size(text) == nbytes
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "message"),
     [
         ("", "not understood"),
         ("4x", "not understood"),
@@ -43,14 +45,14 @@ def test_sizes_are_read(text: str, nbytes: int) -> None:
         ("4k,", "not understood"),
     ],
 )
-def test_wrong_sizes_say_why(text: str, why: str) -> None:
-    with pytest.raises(ValueError, match=why) as caught:
+def test_invalid_size_is_rejected_with_the_reason(text: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message) as caught:
         parse_size(text)
     assert repr(text) in str(caught.value)
 
 
 @given(st.integers(1, 1 << 30).map(lambda n: n * 4))
-def test_a_size_reads_back_as_bytes(nbytes: int) -> None:
+def test_size_without_a_unit_is_in_bytes(nbytes: int) -> None:
     assert parse_size(str(nbytes)) == nbytes
 
 
@@ -66,7 +68,7 @@ def test_format_size_keeps_three_digits() -> None:
 
 
 @given(st.integers(1, 9), st.integers(1, 9))
-def test_a_layout_spreads_neighbours_evenly(ranks: int, peers: int) -> None:
+def test_layout_assigns_consecutive_ranks_evenly_to_peers(ranks: int, peers: int) -> None:
     if ranks < peers:
         with pytest.raises(ValueError, match="cannot be spread"):
             RankLayout(ranks, peers)
@@ -80,19 +82,21 @@ def test_a_layout_spreads_neighbours_evenly(ranks: int, peers: int) -> None:
     assert [rank for host in range(peers) for rank in layout.ranks_of(host)] == list(range(ranks))
 
 
-def test_labels_tell_contenders_of_one_backend_apart() -> None:
+def test_repeated_backends_get_distinct_labels() -> None:
     assert labels_of(("gloo", "frogzmq")) == ["gloo", "frogzmq"]
     assert labels_of(("gloo", "gloo", "gloo")) == ["gloo", "gloo#2", "gloo#3"]
 
 
-def test_a_spec_survives_the_command_line() -> None:
+def test_spec_round_trips_through_text() -> None:
     spec = Spec(4, 2, ("gloo", "frogzmq"), (4, 4096), 1.5, 0.2)
     assert Spec.from_text(spec.to_text()) == spec
 
 
 @given(st.floats(0, 10), st.floats(0.001, 10), st.integers(1, 64))
-def test_a_block_is_bounded_and_stays_finite(warm: float, budget: float, ranks: int) -> None:
-    count = block_length(warm, budget, ranks)
+def test_block_length_is_bounded_and_avoids_float32_overflow(
+    iteration_s: float, budget_s: float, ranks: int
+) -> None:
+    count = block_length(iteration_s, budget_s, ranks)
     assert 1 <= count <= MAX_BLOCK_ITERATIONS
-    # 7 * 2**-20 summed over ranks, then multiplied by the number of ranks in every iteration.
+    # The largest input, 7 * 2**-20, is summed over the ranks. Each iteration multiplies it by the world size.
     assert count == 1 or 7 * 2.0**-20 * ranks**2 * float(ranks) ** count < 3.4e38

@@ -1,4 +1,4 @@
-"""The command: its errors, and one small campaign in a real lab."""
+"""Tests of the campaign command: its error messages, and small campaigns in a real lab."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from frogzmq.workbench.lab.lab import unavailable_reason
 SAMPLE = Path(__file__).with_name("sample.json")
 
 
-def refused(*words: str) -> str:
-    """The one line with which a command says what it could not do."""
-    done = CliRunner().invoke(app, words, catch_exceptions=False)
-    assert (done.exit_code, done.stdout, done.stderr.count("\n")) == (2, "", 1)
-    return done.stderr
+def error_message(*arguments: str) -> str:
+    """Run a command that must fail, and return its one-line error message."""
+    result = CliRunner().invoke(app, arguments, catch_exceptions=False)
+    assert (result.exit_code, result.stdout, result.stderr.count("\n")) == (2, "", 1)
+    return result.stderr
 
 
 @pytest.mark.parametrize(
-    ("words", "why"),
+    ("arguments", "pattern"),
     [
         (["hommes"], "no layout is called 'hommes'; known: gigabit, homes"),
         (["lan", "--training", "images"], "--training: 'images' is not known; allowed: digits, text"),
@@ -38,66 +38,66 @@ def refused(*words: str) -> str:
         (["lan", "--systems", "every_k", "--steps", "6"], "every_k needs a multiple of 4"),
     ],
 )
-def test_wrong_options_say_what_is_allowed(words: list[str], why: str) -> None:
-    assert re.search(why, refused("run", *words))
+def test_invalid_option_error_lists_the_allowed_values(arguments: list[str], pattern: str) -> None:
+    assert re.search(pattern, error_message("run", *arguments))
 
 
-def test_without_root_it_says_how(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_without_root_suggests_sudo(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.geteuid", lambda: 1000)
-    assert re.search("a campaign needs a lab.*need root; run it with sudo", refused("run", "lan"))
+    assert re.search("a campaign needs a lab.*need root; run it with sudo", error_message("run", "lan"))
 
 
-def test_without_torchft_it_says_how(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_without_torchft_explains_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torchft", None)
-    assert "not installed: pip install torchft" in refused("run", "lan", "--systems", "gloo,torchft")
+    assert "not installed: pip install torchft" in error_message("run", "lan", "--systems", "gloo,torchft")
 
 
-def test_without_matplotlib_it_says_how(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_report_without_matplotlib_requires_no_plots(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     monkeypatch.delitem(sys.modules, "frogzmq.workbench.campaign.plots", raising=False)
-    words = ["report", str(SAMPLE), "--out", str(tmp_path / "report")]
-    assert "pip install 'frogzmq[report]'; or leave them out with --no-plots" in refused(*words)
+    arguments = ["report", str(SAMPLE), "--out", str(tmp_path / "report")]
+    assert "pip install 'frogzmq[report]'; or leave them out with --no-plots" in error_message(*arguments)
     assert not list(tmp_path.iterdir())
-    done = CliRunner().invoke(app, [*words, "--no-plots"], catch_exceptions=False)
-    assert done.output.strip() == str(tmp_path / "report" / "report.md")
+    result = CliRunner().invoke(app, [*arguments, "--no-plots"], catch_exceptions=False)
+    assert result.output.strip() == str(tmp_path / "report" / "report.md")
 
 
-def test_figures_as_json() -> None:
-    done = CliRunner().invoke(app, ["report", str(SAMPLE), "--json"], catch_exceptions=False)
-    (told,) = json.loads(done.output)
-    assert told["settings"]["layout"] == "lan"
-    assert told["cells"][0]["rows"][0]["system"] == "gloo"
+def test_report_can_be_printed_as_json() -> None:
+    result = CliRunner().invoke(app, ["report", str(SAMPLE), "--json"], catch_exceptions=False)
+    (report,) = json.loads(result.output)
+    assert report["settings"]["layout"] == "lan"
+    assert report["cells"][0]["rows"][0]["system"] == "gloo"
 
 
-def campaign(out: Path, layout: str, *words: str, timeout: float = 200) -> tuple[Record, str]:
-    """The record, and what the command said while it ran."""
+def run_campaign(out: Path, layout: str, *arguments: str, timeout: float = 200) -> tuple[Record, str]:
+    """Run a campaign, and return its record and its progress log."""
     if unavailable_reason():
         pytest.skip(unavailable_reason())
-    command = [sys.executable, "-m", "frogzmq", "campaign", "run", layout, "--out", str(out), *words]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False)
-    assert done.returncode == 0, done.stderr
-    return read_record(out), done.stderr
+    command = [sys.executable, "-m", "frogzmq", "campaign", "run", layout, "--out", str(out), *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False)
+    assert result.returncode == 0, result.stderr
+    return read_record(out), result.stderr
 
 
 @pytest.mark.soak
 @pytest.mark.netns
 @pytest.mark.torch
 @pytest.mark.timeout(240)
-def test_a_small_campaign(tmp_path: Path) -> None:
+def test_small_campaign_matches_gloo_and_records_traffic(tmp_path: Path) -> None:
     layout = tmp_path / "pair.toml"
     hosts = "".join(f'[[hosts]]\nname = "{name}"\nup = "200Mbit"\ndown = "200Mbit"\n' for name in "ab")
     layout.write_text(f'delay = "150us"\n{hosts}')
-    words = ["--systems", "gloo,auto:gloo", "--repeats", "1", "--steps", "12"]
-    whole, said = campaign(tmp_path / "record.json", str(layout), *words)
-    assert "[2/2] auto:gloo" in said
-    ((gloo, ours),) = [cell.rows for cell in cells(whole)]
+    arguments = ["--systems", "gloo,auto:gloo", "--repeats", "1", "--steps", "12"]
+    record, log = run_campaign(tmp_path / "record.json", str(layout), *arguments)
+    assert "[2/2] auto:gloo" in log
+    ((gloo, ours),) = [cell.rows for cell in cells(record)]
     assert ours.same_loss
     assert ours.as_gloo
     assert gloo.ranks_equal
-    for row in (gloo, ours):  # each gives all its gradients away, and gets all of the other's
-        assert min(row.sent) > 12 * whole.gradient_bytes
-        assert min(row.received) > 12 * whole.gradient_bytes
-    arrivals = {(tuple(row.ranks), row.seen_by) for row in whole.runs[1].arrivals}
+    for row in (gloo, ours):  # Each machine sends all of its gradients and receives all of the other's.
+        assert min(row.sent) > 12 * record.gradient_bytes
+        assert min(row.received) > 12 * record.gradient_bytes
+    arrivals = {(tuple(row.ranks), row.seen_by) for row in record.runs[1].arrivals}
     assert arrivals == {((rank,), machine) for rank in range(2) for machine in range(2)}
 
 
@@ -105,12 +105,12 @@ def test_a_small_campaign(tmp_path: Path) -> None:
 @pytest.mark.torch
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("exhaustive")
-def test_a_campaign_of_every_system(tmp_path: Path) -> None:
+def test_campaign_runs_every_system(tmp_path: Path) -> None:
     systems = ["--systems", "gloo,auto,shard,faithful,shard:gloo,fresh_only,every_k"]
-    words = ["--repeats", "1", "--steps", "8", "--bucket-view", "off"]
-    whole, _ = campaign(tmp_path / "record.json", "seattle-newyork", *words, *systems, timeout=850)
-    (cell,) = cells(whole)
+    arguments = ["--repeats", "1", "--steps", "8", "--bucket-view", "off"]
+    record, _ = run_campaign(tmp_path / "record.json", "seattle-newyork", *arguments, *systems, timeout=850)
+    (cell,) = cells(record)
     assert [row.done for row in (*cell.rows, *cell.variants)] == [1] * 7
     assert all(row.ranks_equal for row in cell.rows)
-    assert len({tuple(row.hashes) for row in cell.rows[1:4]}) == 1  # every mode gives the same bits
+    assert len({tuple(row.hashes) for row in cell.rows[1:4]}) == 1  # All modes are bitwise identical.
     assert cell.rows[4].as_gloo

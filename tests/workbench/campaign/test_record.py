@@ -1,4 +1,4 @@
-"""What a campaign does in which order, and what its record keeps whatever happens."""
+"""Tests of a campaign's schedule, and of saving and resuming its record."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from support.campaigns import record, run
 
 from frogzmq.errors import ConfigError
-from frogzmq.workbench.campaign import runner as playing
+from frogzmq.workbench.campaign import runner
 from frogzmq.workbench.campaign.record import Record, Run, read_record, resume_record, versions
 from frogzmq.workbench.campaign.systems import RunSpec, Settings, parse_system, schedule
 
@@ -23,17 +23,17 @@ from frogzmq.workbench.campaign.systems import RunSpec, Settings, parse_system, 
     st.sampled_from([[True], [True, False]]),
     st.integers(1, 5),
 )
-def test_every_system_has_the_same_turns(
+def test_every_system_gets_the_same_number_of_runs(
     names: list[str], ranks: list[int], views: list[bool], n: int
 ) -> None:
     settings = record(",".join(names), ranks_per_host=ranks, bucket_view=views, repeats=n).settings
-    turns = schedule(settings)
-    assert len(set(turns)) == len(turns) == len(names) * len(ranks) * len(views) * n
-    assert set(Counter(turn.system for turn in turns).values()) == {len(ranks) * len(views) * n}
+    specs = schedule(settings)
+    assert len(set(specs)) == len(specs) == len(names) * len(ranks) * len(views) * n
+    assert set(Counter(spec.system for spec in specs).values()) == {len(ranks) * len(views) * n}
 
 
-def test_systems_alternate_and_every_second_repeat_goes_backwards() -> None:
-    names = [turn.system for turn in schedule(record("gloo,auto,shard", repeats=3).settings)]
+def test_systems_are_interleaved_and_every_second_repeat_is_reversed() -> None:
+    names = [spec.system for spec in schedule(record("gloo,auto,shard", repeats=3).settings)]
     assert names == ["gloo", "auto", "shard", "shard", "auto", "gloo", "gloo", "auto", "shard"]
 
 
@@ -47,81 +47,81 @@ def test_systems_alternate_and_every_second_repeat_goes_backwards() -> None:
         ("every_k", "frogzmq", "auto", "machine", "every_k"),
     ],
 )
-def test_names_of_systems(name: str, backend: str, mode: str, order: str, variant: str) -> None:
+def test_system_names_are_parsed(name: str, backend: str, mode: str, order: str, variant: str) -> None:
     found = parse_system(name)
     assert (found.backend, found.mode, found.order, found.variant) == (backend, mode, order, variant)
 
 
 @pytest.mark.parametrize("name", ["", "shrad", "gloo:gloo", "auto:", "auto:ring", "every_k:gloo"])
-def test_an_unknown_system_is_an_error_that_lists_them(name: str) -> None:
+def test_unknown_system_error_lists_the_known_systems(name: str) -> None:
     with pytest.raises(ConfigError, match="is not known.*allowed: gloo, auto, shard, faithful, fresh_only"):
         parse_system(name)
 
 
-def test_a_record_is_read_as_it_was_written(tmp_path: Path) -> None:
+def test_record_round_trips_through_its_file(tmp_path: Path) -> None:
     path = tmp_path / "record.json"
-    whole = record()
-    for number, turn in enumerate(schedule(whole.settings)):
-        whole.write(path)
-        assert read_record(path) == whole
-        assert whole.pending_runs() == schedule(whole.settings)[number:]
-        whole.runs.append(run(turn, 1.5, 1.25, error="it burnt" if number == 1 else ""))
-    whole.write(path)
-    assert read_record(path) == whole
+    campaign = record()
+    for number, spec in enumerate(schedule(campaign.settings)):
+        campaign.write(path)
+        assert read_record(path) == campaign
+        assert campaign.pending_runs() == schedule(campaign.settings)[number:]
+        campaign.runs.append(run(spec, 1.5, 1.25, error="injected failure" if number == 1 else ""))
+    campaign.write(path)
+    assert read_record(path) == campaign
     assert [entry.name for entry in tmp_path.iterdir()] == ["record.json"]
-    # One line for each run, so that a diff shows what came in.
-    assert sum("it burnt" in line for line in path.read_text().splitlines()) == 1
+    # Each run is written on one line, so that a diff shows which runs were added.
+    assert sum("injected failure" in line for line in path.read_text().splitlines()) == 1
 
 
 @pytest.mark.parametrize(
-    ("text", "why"), [("", "not a record"), ("{}", "settings is missing"), ('{"format": 9}', "format")]
+    ("text", "message"), [("", "not a record"), ("{}", "settings is missing"), ('{"format": 9}', "format")]
 )
-def test_another_file_is_no_record(tmp_path: Path, text: str, why: str) -> None:
+def test_invalid_or_missing_record_file_is_rejected(tmp_path: Path, text: str, message: str) -> None:
     path = tmp_path / "other.json"
     path.write_text(text)
-    with pytest.raises(ConfigError, match=rf"other\.json.*{why}"):
+    with pytest.raises(ConfigError, match=rf"other\.json.*{message}"):
         read_record(path)
     with pytest.raises(ConfigError, match="cannot read the record"):
         read_record(tmp_path / "none.json")
 
 
-def test_an_interrupted_campaign_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_campaign_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "record.json"
-    said = list[str]()
-    taken = list[RunSpec]()
+    log = list[str]()
+    executed = list[RunSpec]()
 
-    def take(turn: RunSpec, whole: Record, timeout_s: float) -> Run:
-        if len(taken) == 2:
-            taken.append(turn)
+    def fake_execute_run(spec: RunSpec, campaign: Record, timeout_s: float) -> Run:
+        if len(executed) == 2:
+            executed.append(spec)
             raise KeyboardInterrupt
-        taken.append(turn)
-        return run(turn, 1.0, 1.0, error="it burnt" if len(taken) == 2 else "")
+        executed.append(spec)
+        return run(spec, 1.0, 1.0, error="injected failure" if len(executed) == 2 else "")
 
-    monkeypatch.setattr(playing, "execute_run", take)
+    monkeypatch.setattr(runner, "execute_run", fake_execute_run)
     with pytest.raises(KeyboardInterrupt):
-        playing.run_campaign(record(), path, 60, said.append)
+        runner.run_campaign(record(), path, 60, log.append)
     assert len(read_record(path).runs) == 2
-    assert any("FAILED after 10 s: it burnt" in line for line in said)
+    assert any("FAILED after 10 s: injected failure" in line for line in log)
 
-    again = resume_record(path, record())
-    playing.run_campaign(again, path, 60, said.append)
-    turns = schedule(record().settings)
-    assert taken == [*turns[:3], *turns[2:]]
-    assert [each.turn for each in read_record(path).runs] == turns
-    assert said[-2].startswith("[4/4] gloo, 1 rank per machine, bucket view on; about 10 s left")
+    resumed = resume_record(path, record())
+    runner.run_campaign(resumed, path, 60, log.append)
+    specs = schedule(record().settings)
+    assert executed == [*specs[:3], *specs[2:]]
+    assert [result.turn for result in read_record(path).runs] == specs
+    assert log[-2].startswith("[4/4] gloo, 1 rank per machine, bucket view on; about 10 s left")
 
-    playing.run_campaign(resume_record(path, record(repeats=3)), path, 60, said.append)
+    runner.run_campaign(resume_record(path, record(repeats=3)), path, 60, log.append)
     assert len(read_record(path).runs) == 6
     assert resume_record(path, record()).settings.repeats == 3
 
 
-def test_another_campaign_does_not_go_into_the_same_file(tmp_path: Path) -> None:
+def test_different_campaign_cannot_resume_an_existing_record(tmp_path: Path) -> None:
     path = tmp_path / "record.json"
-    begun = record()
-    begun.write(path)
-    assert resume_record(path, record(steps=3)) == record(steps=3)  # nothing would be mixed
-    begun.runs.append(run(begun.pending_runs()[0], 1.0))
-    begun.write(path)
+    existing = record()
+    existing.write(path)
+    assert resume_record(path, record(steps=3)) == record(steps=3)  # Allowed, because it has no runs yet.
+    existing.runs.append(run(existing.pending_runs()[0], 1.0))
+    existing.write(path)
     with pytest.raises(ConfigError, match=r"steps was 2 and is 3; name another file with --out"):
         resume_record(path, record(steps=3))
     other = record()
@@ -130,17 +130,17 @@ def test_another_campaign_does_not_go_into_the_same_file(tmp_path: Path) -> None
         resume_record(path, other)
 
 
-def test_what_is_left_is_judged_by_the_same_system() -> None:
-    whole = record("gloo,auto", repeats=2)
-    assert whole.estimate_remaining_s(whole.pending_runs()) is None
-    turns = schedule(whole.settings)
-    whole.runs = [run(turns[0], 1.0).model_copy(update={"wall_s": 100.0})]
-    assert whole.estimate_remaining_s(whole.pending_runs()) == 300
-    whole.runs.append(run(turns[1], 1.0).model_copy(update={"wall_s": 20.0}))
-    assert whole.estimate_remaining_s(whole.pending_runs()) == 120
+def test_remaining_time_is_estimated_from_runs_of_the_same_system() -> None:
+    campaign = record("gloo,auto", repeats=2)
+    assert campaign.estimate_remaining_s(campaign.pending_runs()) is None
+    specs = schedule(campaign.settings)
+    campaign.runs = [run(specs[0], 1.0).model_copy(update={"wall_s": 100.0})]
+    assert campaign.estimate_remaining_s(campaign.pending_runs()) == 300
+    campaign.runs.append(run(specs[1], 1.0).model_copy(update={"wall_s": 20.0}))
+    assert campaign.estimate_remaining_s(campaign.pending_runs()) == 120
 
 
-def test_versions_are_those_of_this_process() -> None:
+def test_versions_describe_the_running_process() -> None:
     import frogzmq
 
     found = versions()
@@ -149,6 +149,6 @@ def test_versions_are_those_of_this_process() -> None:
     assert len(found.commit) in (0, 12, 13)
 
 
-def test_settings_are_plain_json() -> None:
+def test_settings_round_trip_through_json() -> None:
     settings = record().settings
     assert Settings.model_validate(json.loads(settings.model_dump_json())) == settings

@@ -1,4 +1,4 @@
-"""What campaigns train."""
+"""Tests of the models and datasets that campaigns train on."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from frogzmq.workbench.campaign.systems import WorkloadName
 pytestmark = pytest.mark.torch
 
 
-@pytest.mark.parametrize(("name", "least"), [("digits", 50_000), ("text", 10_000_000)])
-def test_sizes(name: WorkloadName, least: int) -> None:
+@pytest.mark.parametrize(("name", "min_parameters"), [("digits", 50_000), ("text", 10_000_000)])
+def test_model_size_matches_the_model(name: WorkloadName, min_parameters: int) -> None:
     from frogzmq.workbench.campaign.workloads import make_model, model_size
 
     parameters, nbytes = model_size(name)
-    assert parameters == sum(p.numel() for p in make_model(name, 0).parameters()) >= least
+    assert parameters == sum(p.numel() for p in make_model(name, 0).parameters()) >= min_parameters
     assert nbytes == 4 * parameters
 
 
-def test_the_text_is_english_and_its_held_out_part_is_apart() -> None:
+def test_text_dataset_is_english_and_excludes_the_held_out_samples() -> None:
     from frogzmq.workbench.campaign.workloads import CONTEXT_BYTES, HELD_OUT_SAMPLES, load_text
 
     train_x, train_y, test_x, test_y = load_text()

@@ -1,4 +1,4 @@
-"""What launchers are promised beyond a round: a job that is closed, and one that is full."""
+"""Tests of how launchers are notified when a job is closed, and how they wait when it is full."""
 
 from __future__ import annotations
 
@@ -8,31 +8,31 @@ from support.gathering import Gathered
 from frogzmq.core.jobs.rendezvous import CLOSE_TIMEOUT_S
 from frogzmq.wire.local import JobFailed, JobFormed
 
-LINE = [("A", "B"), ("B", "C"), ("C", "D")]
+CHAIN = [("A", "B"), ("B", "C"), ("C", "D")]
 
 
-def running(count: int, low: int, high: int) -> Gathered:
-    """A job that has begun on so many machines."""
-    jobs = Gathered(count, LINE[: count - 1])
+def running_job(count: int, low: int, high: int) -> Gathered:
+    """Return a job that is running on ``count`` machines."""
+    jobs = Gathered(count, CHAIN[: count - 1])
     for name in "ABCD"[:count]:
         jobs.join(name, low=low, high=high)
     jobs.world.run(lambda: jobs.together("ABCD"[:count]), limit_s=15)
     return jobs
 
 
-def test_who_runs_a_closed_job_hears_of_it_at_once() -> None:
-    jobs = running(3, 3, 3)
+def test_running_participants_are_notified_immediately_when_the_job_is_closed() -> None:
+    jobs = running_job(3, 3, 3)
     jobs.close("B")
     jobs.world.advance(0.5)
-    assert jobs.over("B") is None  # it knows
+    assert jobs.over("B") is None  # B closed the job itself, so it needs no notice.
     for name in "AC":
-        over = jobs.over(name)
-        assert over is not None
-        assert not over.spare
+        notice = jobs.over(name)
+        assert notice is not None
+        assert not notice.spare
 
 
-def test_who_waits_for_a_job_that_is_closed_hears_of_it_at_once() -> None:
-    jobs = Gathered(4, LINE)
+def test_waiting_participants_are_notified_immediately_when_the_job_is_closed() -> None:
+    jobs = Gathered(4, CHAIN)
     for name in "ABC":
         jobs.join(name, low=4, high=4)
     jobs.world.advance(6)
@@ -43,9 +43,9 @@ def test_who_waits_for_a_job_that_is_closed_hears_of_it_at_once() -> None:
     assert jobs.over("B")
 
 
-def test_who_had_waited_long_enough_closes_the_job_for_the_others() -> None:
-    """As torchrun does: it gives up, and then shuts down."""
-    jobs = Gathered(3, LINE[:2])
+def test_participant_that_timed_out_can_close_the_job_for_the_others() -> None:
+    """torchrun does this: after a rendezvous timeout, it shuts the rendezvous down."""
+    jobs = Gathered(3, CHAIN[:2])
     jobs.join("A", low=3, high=3, timeout_s=5.0)
     jobs.join("B", low=3, high=3)
     jobs.world.advance(6)
@@ -55,22 +55,22 @@ def test_who_had_waited_long_enough_closes_the_job_for_the_others() -> None:
     assert jobs.over("B")
 
 
-def test_who_starts_anew_while_the_job_is_being_closed_hears_of_it() -> None:
-    jobs = running(2, 1, 2)
+def test_participant_that_restarts_while_the_job_is_closing_is_notified() -> None:
+    jobs = running_job(2, 1, 2)
     jobs.close("A")
     jobs.leave("A")
     jobs.leave("B")
-    jobs.join("B", low=1, high=2)  # before it has heard
+    jobs.join("B", low=1, high=2)  # The close has not reached B yet.
     jobs.world.advance(0.5)
     assert jobs.over("B")
     jobs.world.advance(10)
     assert len([m for m in jobs.told["B", 1] if isinstance(m, JobFormed)]) == 1, (
-        "it began a round of a closed job"
+        "B must not start a new round of a closed job"
     )
 
 
-def test_who_comes_later_is_turned_away_while_others_are_still_there() -> None:
-    jobs = running(3, 2, 3)
+def test_late_participant_is_rejected_while_processes_of_the_closed_job_remain() -> None:
+    jobs = running_job(3, 2, 3)
     jobs.close("A")
     jobs.leave("A")
     jobs.world.advance(1)
@@ -78,14 +78,14 @@ def test_who_comes_later_is_turned_away_while_others_are_still_there() -> None:
     jobs.world.advance(CLOSE_TIMEOUT_S / 2)
     assert jobs.over("A", 2) is None
     jobs.world.advance(CLOSE_TIMEOUT_S)
-    over = jobs.over("A", 2)
-    assert over is not None
-    assert "was closed, but process 101 on" in over.text
+    notice = jobs.over("A", 2)
+    assert notice is not None
+    assert "was closed, but process 101 on" in notice.text
 
 
-def test_the_name_is_free_when_all_have_gone() -> None:
-    """The same command again and again, on machines of which one ends later than the others."""
-    jobs = running(3, 3, 3)
+def test_job_name_can_be_reused_once_all_participants_have_left() -> None:
+    """The same command is run repeatedly, and the machines finish at different times."""
+    jobs = running_job(3, 3, 3)
     for conn in range(1, 4):
         jobs.close("A", conn)
         jobs.leave("A", conn)
@@ -101,21 +101,21 @@ def test_the_name_is_free_when_all_have_gone() -> None:
 
 
 @pytest.mark.parametrize("closed", [False, True])
-def test_who_finds_the_job_full_waits_for_a_place_however_long_that_takes(closed: bool) -> None:
-    jobs = running(2, 1, 2)
+def test_spare_participant_of_a_full_job_waits_without_a_timeout(closed: bool) -> None:
+    jobs = running_job(2, 1, 2)
     jobs.join("A", 2, low=1, high=2, timeout_s=20.0, stays=True)
     jobs.world.advance(300)
     assert not any(isinstance(m, JobFailed) for m in jobs.told["A", 2])
     if closed:
         jobs.close("B")
         jobs.world.advance(0.5)
-        over = jobs.over("A", 2)
-        assert over is not None
-        assert over.spare
+        notice = jobs.over("A", 2)
+        assert notice is not None
+        assert notice.spare
         return
     jobs.leave("B")
     jobs.world.advance(1)
-    jobs.leave("A")  # as torchrun does when its workers fail
+    jobs.leave("A")  # torchrun leaves and rejoins when its workers fail.
     jobs.join("A", low=1, high=2)
     jobs.world.run(lambda: jobs.formed("A", 2) is not None, limit_s=10)
     formed = jobs.formed("A", 2)
@@ -123,18 +123,18 @@ def test_who_finds_the_job_full_waits_for_a_place_however_long_that_takes(closed
     assert len(formed.seats) == 2
 
 
-def test_a_spare_processs_time_runs_again_when_there_is_room() -> None:
-    jobs = running(2, 1, 2)
+def test_timeout_of_a_spare_participant_resumes_when_a_slot_is_free() -> None:
+    jobs = running_job(2, 1, 2)
     jobs.join("A", 2, low=1, high=2, timeout_s=20.0, stays=True)
     jobs.world.advance(60)
-    jobs.leave("B")  # A goes on alone, and does not ask who waits
+    jobs.leave("B")  # A continues alone and never checks for waiting participants.
     jobs.world.advance(15)
     assert not any(isinstance(m, JobFailed) for m in jobs.told["A", 2])
     jobs.world.advance(20)
     assert any(isinstance(m, JobFailed) for m in jobs.told["A", 2])
 
 
-def test_who_came_while_an_earlier_job_was_ending_stands_by_for_the_new_one_like_any_other() -> None:
+def test_participant_that_joined_while_the_previous_job_closed_is_a_spare_of_the_new_job() -> None:
     jobs = Gathered(3, [("A", "B"), ("A", "C")])
     jobs.join("A", low=1, high=1)
     jobs.world.advance(5)
@@ -148,17 +148,17 @@ def test_who_came_while_an_earlier_job_was_ending_stands_by_for_the_new_one_like
     jobs.world.advance(60)
     jobs.close("B")
     jobs.world.advance(0.5)
-    over = jobs.over("C")
-    assert over is not None
-    assert over.spare
+    notice = jobs.over("C")
+    assert notice is not None
+    assert notice.spare
 
 
-def test_a_job_that_fails_soon_after_its_restart_is_over_for_all() -> None:
-    jobs = running(3, 3, 3)
+def test_job_that_fails_soon_after_a_restart_is_closed_for_all_participants() -> None:
+    jobs = running_job(3, 3, 3)
     for name in "ABC":
         jobs.close(name)
         jobs.leave(name, clean=True)
-        jobs.join(name, 2, low=3, high=3)  # the others have not ended yet
+        jobs.join(name, 2, low=3, high=3)  # The other machines' old processes have not exited yet.
     jobs.world.run(lambda: all(jobs.formed(name, 2) for name in "ABC"), limit_s=20)
     jobs.close("A", 2)
     jobs.leave("A", 2)

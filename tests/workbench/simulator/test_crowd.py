@@ -1,7 +1,6 @@
-"""Groups that contradict themselves, ranks that come and go, machines that die: nobody else notices.
+"""Tests that inconsistent groups, departing ranks and failed machines do not affect other groups.
 
-A bug of the core's own is an error here (``workbench.simulator.cluster`` raises it), though a real peer
-outlives it.
+The simulator raises any internal error of the core, whereas a real peer would contain it and keep running.
 """
 
 from __future__ import annotations
@@ -17,13 +16,13 @@ from frogzmq.wire.messages import GroupOptions
 
 MACHINES = "ABC"
 KINDS = (OpKind.ALL_REDUCE, OpKind.BROADCAST, OpKind.ALL_GATHER, OpKind.BARRIER, OpKind.REDUCE, OpKind.GATHER)
-places = st.text(MACHINES, min_size=1, max_size=5)
-pick = st.integers(0, 1 << 16)
+placements = st.text(MACHINES, min_size=1, max_size=5)
+indices = st.integers(0, 1 << 16)
 counts = st.sampled_from([0, 1, 3, LARGE // 4])
 modes = st.sampled_from([Mode.AUTO, Mode.FAITHFUL, Mode.SHARD])
 
 
-def op(kind: OpKind, count: int, root: int = 0) -> Descriptor:
+def make_descriptor(kind: OpKind, count: int, root: int = 0) -> Descriptor:
     if kind == OpKind.BARRIER:
         return Descriptor(kind, ReduceOp.NONE, "uint8", (0,))
     reduces = kind in (OpKind.ALL_REDUCE, OpKind.REDUCE)
@@ -34,148 +33,171 @@ def op(kind: OpKind, count: int, root: int = 0) -> Descriptor:
 
 
 class Machines(RuleBasedStateMachine):
-    """Three machines, and whoever starts something on them."""
+    """Three machines that run healthy and faulty groups at the same time."""
 
     def __init__(self) -> None:
         super().__init__()
         self.crowd = Crowd(MACHINES, "1")
-        self.odd: list[list[Seat]] = []
-        self.well: list[list[Seat]] = []
-        """Groups that do everything right. Those on a machine that dies or is cut off are let off."""
+        self.faulty: list[list[Seat]] = []
+        self.healthy: list[list[Seat]] = []
+        """Groups that behave correctly. A group is removed if it is affected by a crash or a partition."""
 
-    # ------------------------------------------------------------------ who is well
-    @rule(where=places, mode=modes)
-    def begin_well(self, where: str, mode: Mode) -> None:
-        apart = any(self.crowd.network.is_partitioned(a, b) for a in where for b in where)
-        if len(self.well) < 4 and not apart and all(self.crowd.peers[name].alive for name in where):
-            self.well.append(self.crowd.party(where, GroupOptions(mode=mode)))
-            for seat in self.well[-1]:
-                self.crowd.enter(seat)
+    # ---------------------------------------------------------------- healthy groups
+    @rule(placement=placements, mode=modes)
+    def start_healthy_group(self, placement: str, mode: Mode) -> None:
+        partitioned = any(self.crowd.network.is_partitioned(a, b) for a in placement for b in placement)
+        if (
+            len(self.healthy) < 4
+            and not partitioned
+            and all(self.crowd.peers[name].alive for name in placement)
+        ):
+            self.healthy.append(self.crowd.party(placement, GroupOptions(mode=mode)))
+            for process in self.healthy[-1]:
+                self.crowd.enter(process)
 
-    @precondition(lambda self: self.well)
-    @rule(which=pick, large=st.booleans())
-    def work_well(self, which: int, large: bool) -> None:
-        seats = self.well[which % len(self.well)]
-        if all(seat.joined for seat in seats):
+    @precondition(lambda self: self.healthy)
+    @rule(index=indices, large=st.booleans())
+    def all_reduce_in_healthy_group(self, index: int, large: bool) -> None:
+        processes = self.healthy[index % len(self.healthy)]
+        if all(process.joined for process in processes):
             count = LARGE // 4 if large else 2
-            for seat in seats:
-                data = (seat.join.rank + 1).to_bytes(4, "little") * count
-                self.crowd.call(seat, op(OpKind.ALL_REDUCE, count), data)
+            for process in processes:
+                data = (process.join.rank + 1).to_bytes(4, "little") * count
+                self.crowd.call(process, make_descriptor(OpKind.ALL_REDUCE, count), data)
 
-    # ---------------------------------------------------------------- who is not
-    @rule(where=places, data=st.data())
-    def begin_oddly(self, where: str, data: st.DataObject) -> None:
-        if len(self.odd) >= 6 or not all(self.crowd.peers[name].alive for name in where):
+    # ----------------------------------------------------------------- faulty groups
+    @rule(placement=placements, data=st.data())
+    def create_faulty_group(self, placement: str, data: st.DataObject) -> None:
+        if len(self.faulty) >= 6 or not all(self.crowd.peers[name].alive for name in placement):
             return
-        seats = self.crowd.party(where)
-        for seat in seats:
-            self._contradict(seat, data)
-        self.odd.append(seats)
+        processes = self.crowd.party(placement)
+        for process in processes:
+            self._alter_join(process, data)
+        self.faulty.append(processes)
 
-    def _contradict(self, seat: Seat, data: st.DataObject) -> None:
-        join = seat.join
-        members = list(seat.join.members)
-        what = data.draw(st.sampled_from(["no", "no", "less", "more", "options", "pid", "moved", "order"]))
-        if what == "less" and join.rank < join.size - 1:
+    def _alter_join(self, process: Seat, data: st.DataObject) -> None:
+        """Randomly alter a rank's join request so that it may disagree with the rest of its group."""
+        join = process.join
+        members = list(process.join.members)
+        change = data.draw(
+            st.sampled_from(["none", "none", "fewer", "more", "options", "pid", "moved", "order"])
+        )
+        if change == "fewer" and join.rank < join.size - 1:
             members.pop()
-        elif what == "more":
+        elif change == "more":
             members.append(self.crowd.member(join.size, data.draw(st.sampled_from(MACHINES))))
-        elif what == "options":
+        elif change == "options":
             options = GroupOptions(mode=data.draw(modes), order=Order.RANK)
-            seat.join = join.model_copy(update={"options": options})
+            process.join = join.model_copy(update={"options": options})
             return
-        elif what == "pid":
+        elif change == "pid":
             members[0] = members[0].model_copy(update={"pid": 7})
-        elif what == "moved":
+        elif change == "moved":
             rank = data.draw(st.integers(0, join.size - 1))
             if rank != join.rank:
                 members[rank] = self.crowd.member(rank, data.draw(st.sampled_from(MACHINES)))
-        elif what == "order":
+        elif change == "order":
             members.reverse()
-        seat.join = join.model_copy(update={"members": members, "size": len(members)})
+        process.join = join.model_copy(update={"members": members, "size": len(members)})
 
-    def _coming(self) -> list[Seat]:
-        seats = [seat for party in self.odd for seat in party]
-        return [seat for seat in seats if not seat.asked and not seat.left and seat.peer.alive]
+    def _not_yet_joined(self) -> list[Seat]:
+        processes = [process for group in self.faulty for process in group]
+        return [
+            process for process in processes if not process.asked and not process.left and process.peer.alive
+        ]
 
     def _running(self) -> list[Seat]:
-        return [seat for party in self.odd for seat in party if seat.runs and seat.seq < 20]
+        return [process for group in self.faulty for process in group if process.runs and process.seq < 20]
 
-    @precondition(_coming)
-    @rule(which=pick, many=st.integers(1, 5))
-    def enter(self, which: int, many: int) -> None:
-        for _ in range(many):
-            coming = self._coming()
-            if coming:
-                self.crowd.enter(coming[which % len(coming)])
+    @precondition(_not_yet_joined)
+    @rule(index=indices, count=st.integers(1, 5))
+    def enter(self, index: int, count: int) -> None:
+        for _ in range(count):
+            pending = self._not_yet_joined()
+            if pending:
+                self.crowd.enter(pending[index % len(pending)])
 
-    @precondition(lambda self: self.odd)
-    @rule(which=pick, clean=st.booleans())
-    def leave(self, which: int, clean: bool) -> None:
-        seats = [seat for party in self.odd for seat in party if seat.here] or self._coming()
-        if seats:
-            self.crowd.leave(seats[which % len(seats)], clean=clean)
+    @precondition(lambda self: self.faulty)
+    @rule(index=indices, clean=st.booleans())
+    def leave(self, index: int, clean: bool) -> None:
+        processes = [
+            process for group in self.faulty for process in group if process.here
+        ] or self._not_yet_joined()
+        if processes:
+            self.crowd.leave(processes[index % len(processes)], clean=clean)
 
-    @precondition(_coming)
-    @rule(which=pick)
-    def never_come(self, which: int) -> None:
-        seats = self._coming()
-        self.crowd.leave(seats[which % len(seats)], clean=False)
-
-    @precondition(_running)
-    @rule(which=pick, kind=st.sampled_from(KINDS), count=counts, root=st.integers(0, 5), alike=st.booleans())
-    def work(self, which: int, kind: OpKind, count: int, root: int, alike: bool) -> None:
-        """A rank calls something, or all of its group do (which may have come to different numbers)."""
-        seats = self._running()
-        seat = seats[which % len(seats)]
-        for other in [one for one in seats if one.join.gid == seat.join.gid] if alike else [seat]:
-            if other.runs:
-                self.crowd.call(other, op(kind, count, root), bytes(4 * count))
+    @precondition(_not_yet_joined)
+    @rule(index=indices)
+    def exit_before_joining(self, index: int) -> None:
+        processes = self._not_yet_joined()
+        self.crowd.leave(processes[index % len(processes)], clean=False)
 
     @precondition(_running)
-    @rule(which=pick, other=pick, size=st.sampled_from([0, 5, LARGE]), withhold=st.booleans())
-    def send(self, which: int, other: int, size: int, withhold: bool) -> None:
-        seats = self._running()
-        seat = seats[which % len(seats)]
-        if seat.join.size > 1:
-            dst = (seat.join.rank + 1 + other % (seat.join.size - 1)) % seat.join.size
-            self.crowd.messages.send(seat, dst, size, withhold)
+    @rule(
+        index=indices,
+        kind=st.sampled_from(KINDS),
+        count=counts,
+        root=st.integers(0, 5),
+        whole_group=st.booleans(),
+    )
+    def call_collective(self, index: int, kind: OpKind, count: int, root: int, whole_group: bool) -> None:
+        """Call an operation on one rank, or on all ranks of its group, whose sequence numbers may differ."""
+        processes = self._running()
+        process = processes[index % len(processes)]
+        for caller in (
+            [one for one in processes if one.join.gid == process.join.gid] if whole_group else [process]
+        ):
+            if caller.runs:
+                self.crowd.call(caller, make_descriptor(kind, count, root), bytes(4 * count))
 
     @precondition(_running)
-    @rule(which=pick, other=pick, size=st.sampled_from([0, 5, LARGE]))
-    def receive(self, which: int, other: int, size: int) -> None:
-        seats = self._running()
-        seat = seats[which % len(seats)]
-        if seat.join.size > 1:
-            self.crowd.messages.receive(seat, other % (seat.join.size + 1) - 1, size)
+    @rule(index=indices, offset=indices, size=st.sampled_from([0, 5, LARGE]), withhold=st.booleans())
+    def send(self, index: int, offset: int, size: int, withhold: bool) -> None:
+        processes = self._running()
+        process = processes[index % len(processes)]
+        if process.join.size > 1:
+            dst = (process.join.rank + 1 + offset % (process.join.size - 1)) % process.join.size
+            self.crowd.messages.send(process, dst, size, withhold)
 
-    # ------------------------------------------------------------- what goes wrong
+    @precondition(_running)
+    @rule(index=indices, offset=indices, size=st.sampled_from([0, 5, LARGE]))
+    def receive(self, index: int, offset: int, size: int) -> None:
+        processes = self._running()
+        process = processes[index % len(processes)]
+        if process.join.size > 1:
+            self.crowd.messages.receive(process, offset % (process.join.size + 1) - 1, size)
+
+    # ---------------------------------------------------- machine and network faults
     @precondition(lambda self: self.crowd.said)
-    @rule(which=pick)
-    def say_again(self, which: int) -> None:
-        """A machine repeats something, however old."""
-        self.crowd.said[which % len(self.crowd.said)]()
+    @rule(index=indices)
+    def replay_message(self, index: int) -> None:
+        """Resend any earlier control message, regardless of its age."""
+        self.crowd.said[index % len(self.crowd.said)]()
 
-    def _let_off(self, name: str) -> None:
-        self.well = [party for party in self.well if all(seat.peer.name != name for seat in party)]
+    def _exempt_groups_on(self, name: str) -> None:
+        self.healthy = [
+            group for group in self.healthy if all(process.peer.name != name for process in group)
+        ]
 
     @rule(name=st.sampled_from(MACHINES))
-    def die(self, name: str) -> None:
+    def kill_machine(self, name: str) -> None:
         peer = self.crowd.peers[name]
         if peer.alive:
-            self._let_off(name)
+            self._exempt_groups_on(name)
             peer.kill()
 
     @precondition(lambda self: not all(peer.alive for peer in self.crowd.peers.values()))
     @rule()
-    def come_back(self) -> None:
+    def restart_machine(self) -> None:
         next(peer for peer in self.crowd.peers.values() if not peer.alive).start()
 
-    @rule(pair=st.sampled_from(["AB", "BC", "AC"]), cut=st.booleans())
-    def cut(self, pair: str, cut: bool) -> None:
+    @rule(pair=st.sampled_from(["AB", "BC", "AC"]), partition=st.booleans())
+    def partition_or_heal(self, pair: str, partition: bool) -> None:
         a, b = pair
-        if cut:
-            self.well = [party for party in self.well if not {a, b} <= {seat.peer.name for seat in party}]
+        if partition:
+            self.healthy = [
+                group for group in self.healthy if not {a, b} <= {process.peer.name for process in group}
+            ]
             self.crowd.network.partition(a, b)
             for one, other in ((a, b), (b, a)):
                 self.crowd.peers[one].close_connections(f"tcp://{other}:1", "connection lost")
@@ -186,26 +208,26 @@ class Machines(RuleBasedStateMachine):
     def wait(self, seconds: float) -> None:
         self.crowd.world.advance(seconds)
 
-    # ----------------------------------------------------------------------- always
+    # -------------------------------------------------------------------- invariants
     @invariant()
-    def nobody_is_hurt(self) -> None:
-        for seat in [seat for party in self.well for seat in party]:
-            assert not seat.errors, seat.errors[0].text
+    def healthy_groups_have_no_errors(self) -> None:
+        for process in [process for group in self.healthy for process in group]:
+            assert not process.errors, process.errors[0].text
 
     def teardown(self) -> None:
-        """Those who do everything right get all their results; everybody else gets an answer."""
-        well = [seat for party in self.well for seat in party]
-        self.crowd.run(well, lambda seat: seat.joined)
-        self.crowd.run(well, lambda seat: len(seat.results) == seat.seq)
-        for party in self.well:
-            total = sum(range(1, len(party) + 1)).to_bytes(4, "little")
-            for seat in party:
-                assert all(data == total * (len(data or b"") // 4) for data in seat.results.values())
-        odd = [seat for party in self.odd for seat in party]
-        self.crowd.run(odd, lambda seat: not seat.here or seat.joined or bool(seat.errors))
-        for seat in self.crowd.seats.values():
-            if seat.here:
-                self.crowd.leave(seat, clean=False)
+        """Check that healthy groups get all results, no join hangs, and nothing leaks."""
+        healthy = [process for group in self.healthy for process in group]
+        self.crowd.run(healthy, lambda process: process.joined)
+        self.crowd.run(healthy, lambda process: len(process.results) == process.seq)
+        for group in self.healthy:
+            total = sum(range(1, len(group) + 1)).to_bytes(4, "little")
+            for process in group:
+                assert all(data == total * (len(data or b"") // 4) for data in process.results.values())
+        faulty = [process for group in self.faulty for process in group]
+        self.crowd.run(faulty, lambda process: not process.here or process.joined or bool(process.errors))
+        for process in self.crowd.seats.values():
+            if process.here:
+                self.crowd.leave(process, clean=False)
         alive = [peer for peer in self.crowd.peers.values() if peer.alive]
         self.crowd.world.run(lambda: not any(peer.core.groups for peer in alive), 400)
         assert all(peer.plane.usage()["ops"] == 0 for peer in alive)
@@ -214,72 +236,79 @@ class Machines(RuleBasedStateMachine):
 Machines.TestCase.settings = settings(
     max_examples=120, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
 )
-test_whatever_others_do_wrong = Machines.TestCase
+test_faulty_groups_do_not_affect_healthy_groups = Machines.TestCase
 
 
-# ------------------------------------------------------------------- what ranks are told
-def smaller(seat: Seat, size: int) -> None:
-    """The rank was started with a smaller WORLD_SIZE."""
-    seat.join = seat.join.model_copy(update={"size": size, "members": seat.join.members[:size]})
+# ------------------------------------------------------------------------ error messages
+def shrink_world_size(process: Seat, size: int) -> None:
+    """Simulate a rank that was started with a smaller WORLD_SIZE."""
+    process.join = process.join.model_copy(update={"size": size, "members": process.join.members[:size]})
 
 
-def errors(seats: list[Seat]) -> list[str]:
-    return [f"{seat.errors[0].code}: {seat.errors[0].text}" if seat.errors else "" for seat in seats]
+def first_errors(processes: list[Seat]) -> list[str]:
+    return [
+        f"{process.errors[0].code}: {process.errors[0].text}" if process.errors else ""
+        for process in processes
+    ]
 
 
 @pytest.mark.parametrize("first", [0, 1, 3])
-def test_a_rank_with_another_world_size_is_named_to_all_and_so_are_both_sizes(first: int) -> None:
+def test_world_size_mismatch_reports_the_rank_and_both_sizes_to_all_ranks(first: int) -> None:
     crowd = Crowd("A", "1")
-    well = crowd.party("AA")
-    seats = crowd.party("AAAA")
-    smaller(seats[1], 2)
-    for seat in [seats[first], *(seat for seat in seats if seat is not seats[first]), *well]:
-        crowd.enter(seat)
-    for text in errors(seats):
+    healthy = crowd.party("AA")
+    processes = crowd.party("AAAA")
+    shrink_world_size(processes[1], 2)
+    for process in [
+        processes[first],
+        *(process for process in processes if process is not processes[first]),
+        *healthy,
+    ]:
+        crowd.enter(process)
+    for text in first_errors(processes):
         assert text.startswith("Mismatch: ")
         assert "2 for rank 1 (process 1001 on A)" in text
         assert " 4 for rank " in text
         assert "WORLD_SIZE" in text
-    assert errors(well) == ["", ""]
-    for seat in seats:
-        crowd.leave(seat, clean=False)
-    assert all(seat.joined for seat in well)
+    assert first_errors(healthy) == ["", ""]
+    for process in processes:
+        crowd.leave(process, clean=False)
+    assert all(process.joined for process in healthy)
     assert len(crowd.peers["A"].core.groups) == 1
 
 
-@pytest.mark.parametrize("places", ["AB", "BA", "ABA", "ABC"])
-def test_world_sizes_that_differ_between_machines_are_named_on_both(places: str) -> None:
+@pytest.mark.parametrize("placement", ["AB", "BA", "ABA", "ABC"])
+def test_world_size_mismatch_between_machines_is_reported_on_all_of_them(placement: str) -> None:
     crowd = Crowd("ABC", "1")
-    seats = crowd.party(places + places[0])
-    smaller(seats[1], 2)
-    for seat in seats:
-        crowd.enter(seat)
-    crowd.run(seats, lambda seat: bool(seat.errors), 5)
-    for text in errors(seats):
+    processes = crowd.party(placement + placement[0])
+    shrink_world_size(processes[1], 2)
+    for process in processes:
+        crowd.enter(process)
+    crowd.run(processes, lambda process: bool(process.errors), 5)
+    for text in first_errors(processes):
         assert "2 for rank 1 (process 1001 on" in text
-        assert f" {len(seats)} for rank " in text
+        assert f" {len(processes)} for rank " in text
 
 
-@pytest.mark.parametrize("places", ["AA", "AB"])
-def test_options_that_differ_are_named_with_who_has_them(places: str) -> None:
+@pytest.mark.parametrize("placement", ["AA", "AB"])
+def test_option_mismatch_reports_each_value_with_its_rank(placement: str) -> None:
     crowd = Crowd("AB", "1")
-    seats = crowd.party(places)
+    processes = crowd.party(placement)
     options = GroupOptions(mode=Mode.SHARD)
-    seats[1].join = seats[1].join.model_copy(update={"options": options})
-    for seat in seats:
-        crowd.enter(seat)
-    crowd.run(seats, lambda seat: bool(seat.errors), 5)
-    for text in errors(seats):
+    processes[1].join = processes[1].join.model_copy(update={"options": options})
+    for process in processes:
+        crowd.enter(process)
+    crowd.run(processes, lambda process: bool(process.errors), 5)
+    for text in first_errors(processes):
         assert "mode = 'auto' for rank 0 (process 1000 on A)" in text
-        assert f"mode = 'shard' for rank 1 (process 1001 on {places[1]})" in text
+        assert f"mode = 'shard' for rank 1 (process 1001 on {placement[1]})" in text
         assert "order" not in text
 
 
-def test_a_rank_that_comes_after_its_group_has_failed_hears_why_at_once() -> None:
+def test_rank_that_joins_a_failed_group_gets_the_reason_immediately() -> None:
     crowd = Crowd("A", "1")
-    seats = crowd.party("AAA")
-    crowd.enter(seats[0])
-    crowd.leave(seats[1], clean=False)
-    crowd.leave(seats[0], clean=True)
-    crowd.enter(seats[2])
-    assert "RankLost: rank 1 (process 1001 on A) left while" in errors(seats)[2]
+    processes = crowd.party("AAA")
+    crowd.enter(processes[0])
+    crowd.leave(processes[1], clean=False)
+    crowd.leave(processes[0], clean=True)
+    crowd.enter(processes[2])
+    assert "RankLost: rank 1 (process 1001 on A) left while" in first_errors(processes)[2]

@@ -1,4 +1,4 @@
-"""Job records on long-lived paired machines: second runs, failures, pauses, full tables and denials."""
+"""Tests of job records on long-running peers: reruns, failures, pauses, full tables and denied machines."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from frogzmq.wire.messages import Hello, JobRecordMessage
 
 
 def holders(cluster: PairedCluster, job: str, owner: str) -> str:
-    """The running machines that have a record of that job and owner."""
+    """Return the names of the running machines that hold the owner's record of the job."""
     key = (job, cluster.peers[owner].id)
     running = [peer for peer in cluster.peers.values() if peer.alive]
     return "".join(peer.name for peer in running if key in peer.core.jobs.directory.records)
@@ -24,12 +24,12 @@ def record(cluster: PairedCluster, at: str, job: str, owner: str) -> JobRecordMe
     return cluster.peers[at].core.jobs.directory.eligible_records(job)[cluster.peers[owner].id]
 
 
-def deliver(cluster: PairedCluster, source: str, target: str, row: JobRecordMessage) -> None:
+def deliver(cluster: PairedCluster, source: str, target: str, message: JobRecordMessage) -> None:
     sender = cluster.peers[source]
-    cluster.peers[target].event(Received(sender.id, sender.me.instance, b"", row))
+    cluster.peers[target].event(Received(sender.id, sender.me.instance, b"", message))
 
 
-def started(cluster: PairedCluster, job: str, names: str, **options: object) -> list[Process]:
+def start_job(cluster: PairedCluster, job: str, names: str, **options: object) -> list[Process]:
     processes = cluster.launch(job, names, **options)
     cluster.world.run(lambda: formed(processes), limit_s=5)
     cluster.world.advance(2)
@@ -42,7 +42,7 @@ def assert_idle(cluster: PairedCluster) -> None:
 
 # ---------------------------------------------------------------------------- versions
 @pytest.mark.parametrize("gap_s", [1, 58, 59.5, 61, 80, 400])
-def test_a_job_runs_again_after_any_idle_gap(gap_s: float) -> None:
+def test_job_can_be_rerun_after_any_idle_period(gap_s: float) -> None:
     cluster = PairedCluster(3)
     versions = []
     for _ in range(3):
@@ -53,10 +53,10 @@ def test_a_job_runs_again_after_any_idle_gap(gap_s: float) -> None:
 
 
 @pytest.mark.parametrize("down_s", [0.5, 30])
-def test_a_machine_that_restarts_with_its_clock_set_back_takes_part_at_once(down_s: float) -> None:
+def test_machine_that_restarts_with_its_clock_set_back_can_join_immediately(down_s: float) -> None:
     cluster = PairedCluster(10)
     cluster.world.advance(60)
-    processes = started(cluster, "train", "AB")
+    processes = start_job(cluster, "train", "AB")
     before = record(cluster, "A", "train", "A").version
     cluster.crash("A")
     cluster.end(processes)
@@ -70,25 +70,25 @@ def test_a_machine_that_restarts_with_its_clock_set_back_takes_part_at_once(down
     for name, peer in cluster.peers.items():
         assert peer.core.membership.members.records[new.peer].who == new, name
         assert record(cluster, name, "train", "A").who == new
-    if down_s < 1:  # the old record was still around, so the new ones had to exceed it
+    if down_s < 1:  # The old record had not expired, so the new version had to exceed it.
         assert record(cluster, "A", "train", "A").version > before
 
 
-def test_the_owner_refutes_a_stale_record_that_it_has_long_dropped() -> None:
+def test_owner_refutes_a_stale_record_that_it_dropped_long_ago() -> None:
     cluster = PairedCluster(4)
-    processes = started(cluster, "train", "AB")
+    processes = start_job(cluster, "train", "AB")
     stale = record(cluster, "C", "train", "A")
     cluster.end(processes)
     cluster.world.advance(100)
     assert not holders(cluster, "train", "A")
-    deliver(cluster, "D", "C", stale)  # as if D had been suspended since then
+    deliver(cluster, "D", "C", stale)  # Simulate D having been suspended in the meantime.
     assert record(cluster, "C", "train", "A").parties
     cluster.world.advance(1)
     assert not record(cluster, "C", "train", "A").parties
     cluster.run_job("train", "CD")
 
 
-def test_a_waiting_job_names_paired_machines_that_are_off_or_run_another_release() -> None:
+def test_waiting_job_reports_paired_machines_that_are_offline_or_run_another_version() -> None:
     cluster = PairedCluster(3)
 
     def answer_in_another_protocol(event: object) -> None:
@@ -110,7 +110,7 @@ def test_a_waiting_job_names_paired_machines_that_are_off_or_run_another_release
 
 
 # --------------------------------------------------------------------------- lifetimes
-def test_a_machine_that_boots_late_does_not_prolong_a_record() -> None:
+def test_machine_that_boots_late_does_not_extend_the_lifetime_of_a_record() -> None:
     cluster = PairedCluster(4)
     cluster.crash("D")
     cluster.run_job("train", "AB")
@@ -122,9 +122,9 @@ def test_a_machine_that_boots_late_does_not_prolong_a_record() -> None:
     assert not holders(cluster, "train", "A")
 
 
-def test_the_records_of_a_running_job_outlive_their_lifetime() -> None:
+def test_records_of_a_running_job_do_not_expire() -> None:
     cluster = PairedCluster(3)
-    processes = started(cluster, "train", "AB")
+    processes = start_job(cluster, "train", "AB")
     for _ in range(100):
         cluster.world.advance(10)
         assert holders(cluster, "train", "A") == "ABC"
@@ -132,11 +132,11 @@ def test_the_records_of_a_running_job_outlive_their_lifetime() -> None:
 
 
 @pytest.mark.parametrize("power_cut", [False, True])
-def test_a_crashed_machine_frees_its_job_name_on_machines_without_a_link_to_it(power_cut: bool) -> None:
+def test_crash_frees_the_job_name_on_machines_without_a_direct_connection(power_cut: bool) -> None:
     cluster = PairedCluster(10)
     cluster.world.advance(60)
     assert not cluster.peers["B"].core.peers.is_up(cluster.peers["A"].id)
-    started(cluster, "train", "ADF")
+    start_job(cluster, "train", "ADF")
     assert holders(cluster, "train", "A") == "ABCDEFGHIJ"
     cluster.crash("A", power_cut=power_cut)
     cluster.world.advance(30)
@@ -148,7 +148,7 @@ def test_a_crashed_machine_frees_its_job_name_on_machines_without_a_link_to_it(p
 
 @pytest.mark.parametrize("pause_s", [20, 70, 400, 4000])
 @pytest.mark.parametrize("clock_stopped", [False, True])
-def test_a_team_reunites_after_a_pause(pause_s: float, clock_stopped: bool) -> None:
+def test_team_members_reconnect_after_a_pause(pause_s: float, clock_stopped: bool) -> None:
     cluster = PairedCluster(2)
     members = cluster.launch("team", "AB", member=True)
     cluster.world.advance(1)
@@ -159,9 +159,9 @@ def test_a_team_reunites_after_a_pause(pause_s: float, clock_stopped: bool) -> N
     assert cluster.heartbeats(members) == {"A": {"A", "B"}, "B": {"A", "B"}}
 
 
-def test_a_job_survives_when_all_its_machines_are_paused_for_longer_than_any_lifetime() -> None:
+def test_job_survives_a_pause_of_all_machines_longer_than_any_record_lifetime() -> None:
     cluster = PairedCluster(2)
-    processes = started(cluster, "train", "AB")
+    processes = start_job(cluster, "train", "AB")
     for peer in cluster.peers.values():
         peer.pause()
     cluster.world.advance(1000)
@@ -175,7 +175,7 @@ def test_a_job_survives_when_all_its_machines_are_paused_for_longer_than_any_lif
     assert_idle(cluster)
 
 
-def test_halves_that_have_forgotten_each_other_run_a_job_together_again() -> None:
+def test_job_forms_after_a_partition_so_long_that_both_sides_dropped_each_other() -> None:
     cluster = PairedCluster(4)
     members = cluster.launch("team", "AC", member=True)
     pairs = [(one, other) for one in "AB" for other in "CD"]
@@ -191,11 +191,11 @@ def test_halves_that_have_forgotten_each_other_run_a_job_together_again() -> Non
 
 
 # -------------------------------------------------------------------------- full tables
-def test_a_sweep_that_overflows_the_table_evicts_finished_jobs_and_is_reported_once() -> None:
+def test_sweep_that_overflows_the_table_evicts_finished_jobs_and_warns_once() -> None:
     cluster = PairedCluster(4)
     for peer in cluster.peers.values():
         peer.core.jobs.directory.capacity = 40
-    started(cluster, "long", "AB")
+    start_job(cluster, "long", "AB")
     for number in range(30):
         cluster.run_job(f"lr-{number}", "ABCD")
         assert all(len(peer.core.jobs.directory.records) <= 40 for peer in cluster.peers.values())
@@ -208,7 +208,7 @@ def test_a_sweep_that_overflows_the_table_evicts_finished_jobs_and_is_reported_o
     assert_idle(cluster)
 
 
-def test_a_table_full_of_running_jobs_says_so_and_still_starts_this_machines_job() -> None:
+def test_table_full_of_running_jobs_warns_and_still_starts_a_local_job() -> None:
     cluster = PairedCluster(3)
     for name in "AB":
         cluster.peers[name].core.jobs.directory.capacity = 10
@@ -219,40 +219,40 @@ def test_a_table_full_of_running_jobs_says_so_and_still_starts_this_machines_job
     cluster.world.advance(120)
     before = cluster.network.sent_bytes["C", "A"]
     cluster.world.advance(60)
-    assert cluster.network.sent_bytes["C", "A"] - before < 60_000, "the difference is retried with backoff"
+    assert cluster.network.sent_bytes["C", "A"] - before < 60_000, "anti-entropy must back off"
 
 
 # ------------------------------------------------------------------------------ denials
-def deny(cluster: PairedCluster, by: str, whom: str, *, denied: bool = True) -> None:
-    cluster.call(by, partial(cluster.peers[by].core.deny, cluster.peers[whom].id, denied=denied))
+def deny(cluster: PairedCluster, by: str, target: str, *, denied: bool = True) -> None:
+    cluster.call(by, partial(cluster.peers[by].core.deny, cluster.peers[target].id, denied=denied))
     cluster.world.advance(1)
 
 
 @pytest.mark.parametrize(("denier", "denied", "third"), list(permutations("ABC")))
 @pytest.mark.parametrize("same_rank", [False, True])
-def test_a_denied_machine_does_not_displace_the_one_that_denied_it(
+def test_denied_machine_does_not_displace_the_machine_that_denied_it(
     denier: str, denied: str, third: str, same_rank: bool
 ) -> None:
     cluster = PairedCluster(3)
     deny(cluster, denier, denied)
-    place = 0 if same_rank else -1
-    outsider, wanted = cluster.launch("train", [denied, denier], size=2, place=place)
+    requested_rank = 0 if same_rank else -1
+    excluded, admitted = cluster.launch("train", [denied, denier], size=2, place=requested_rank)
     cluster.world.advance(3)
     (other,) = cluster.launch("train", [third], size=2)
     cluster.world.advance(8)
-    assert formed([wanted, other])
-    assert not outsider.received(JobFormed)
-    assert f"because {denier} has denied it (`frogzmq allow {denied}` on {denier}" in outsider.notes()[-1]
+    assert formed([admitted, other])
+    assert not excluded.received(JobFormed)
+    assert f"because {denier} has denied it (`frogzmq allow {denied}` on {denier}" in excluded.notes()[-1]
 
 
-def test_a_job_that_a_denied_machine_runs_does_not_block_the_name() -> None:
+def test_job_on_a_denied_machine_does_not_block_the_job_name() -> None:
     cluster = PairedCluster(3)
     deny(cluster, "A", "C")
-    started(cluster, "train", "C")
+    start_job(cluster, "train", "C")
     cluster.run_job("train", "AB")
 
 
-def test_a_team_logs_on_every_side_why_a_denied_machine_is_not_in_it_until_it_is_allowed() -> None:
+def test_denied_machine_is_excluded_from_a_team_until_allowed_and_all_members_log_why() -> None:
     cluster = PairedCluster(3)
     members = cluster.launch("team", "ABC", member=True)
     for _ in range(30):
@@ -260,8 +260,8 @@ def test_a_team_logs_on_every_side_why_a_denied_machine_is_not_in_it_until_it_is
     assert not any(member.notes() for member in members)
     deny(cluster, "A", "C")
     for _ in range(60):
-        heard = cluster.heartbeats(members)
-    assert heard == {"A": {"A", "B"}, "B": {"A", "B"}, "C": {"C"}}
+        senders = cluster.heartbeats(members)
+    assert senders == {"A": {"A", "B"}, "B": {"A", "B"}, "C": {"C"}}
     reason = "is not in this team: C is kept out of the job because A has denied it"
     assert [[reason in note for note in member.notes()] for member in members] == [[True], [True], [True] * 2]
     assert reason in cluster.warnings["B"][0]
@@ -270,7 +270,7 @@ def test_a_team_logs_on_every_side_why_a_denied_machine_is_not_in_it_until_it_is
     assert cluster.heartbeats(members) == {name: set("ABC") for name in "ABC"}
 
 
-def test_both_sides_log_that_they_have_no_connection_to_each_other() -> None:
+def test_team_members_without_a_connection_to_each_other_both_log_it() -> None:
     cluster = PairedCluster(3)
     cluster.network.partition("A", "C")
     cluster.disconnect("A", "C")
@@ -278,11 +278,13 @@ def test_both_sides_log_that_they_have_no_connection_to_each_other() -> None:
     members = cluster.launch("team", "AC", member=True)
     for _ in range(80):
         cluster.heartbeats(members)
-    for member, here, there in zip(members, "AC", "CA", strict=True):
+    for member, local, remote in zip(members, "AC", "CA", strict=True):
         assert member.notes() == [
-            f"{there} runs the same job but is not in this team: {here} has no connection to it; "
-            f"`frogzmq doctor {there}` checks the connection."
+            f"{remote} runs the same job but is not in this team: {local} has no connection to it; "
+            f"`frogzmq doctor {remote}` checks the connection."
         ]
     before = cluster.peers["A"].core.membership.swim.dissemination.incarnation
     cluster.world.advance(300)
-    assert cluster.peers["A"].core.membership.swim.dissemination.incarnation == before, "B vouches for A"
+    assert cluster.peers["A"].core.membership.swim.dissemination.incarnation == before, (
+        "indirect probes through B must keep A from being suspected"
+    )

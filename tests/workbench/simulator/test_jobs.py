@@ -1,4 +1,4 @@
-"""Rounds of a job and their stores, on a virtual network whose machines die and lose their links."""
+"""Tests of rendezvous rounds and their key-value stores, with simulated machine and link failures."""
 
 from __future__ import annotations
 
@@ -13,34 +13,34 @@ from frogzmq.types import ConnId, PeerId
 from frogzmq.wire.local import JobFailed, JobFormed, JobNote, ParticipantGone
 from frogzmq.wire.messages import StoreOp
 
-LINE = [("A", "B"), ("B", "C"), ("C", "D"), ("D", "E")]
+CHAIN = [("A", "B"), ("B", "C"), ("C", "D"), ("D", "E")]
 
 
-def test_machines_that_know_one_other_each_begin_together() -> None:
-    jobs = Gathered(5, LINE)
+def test_round_forms_if_each_machine_knows_only_one_other() -> None:
+    jobs = Gathered(5, CHAIN)
     for name in "EACBD":
         jobs.join(name, low=5, high=5)
         jobs.world.advance(0.7)
     jobs.world.run(lambda: jobs.together("ABCDE"), limit_s=15)
     formed = jobs.formed("C")
     assert formed is not None
-    assert [seat.name for seat in formed.seats] == list("ABCDE")
+    assert [participant.name for participant in formed.seats] == list("ABCDE")
     assert formed.here == 2
 
 
-def test_a_machine_outside_the_job_passes_on_who_is_in_it() -> None:
+def test_machine_outside_the_job_forwards_its_records() -> None:
     jobs = Gathered(3, [("A", "B"), ("C", "B")])
     jobs.join("A", low=2, high=2)
     jobs.join("C", low=2, high=2)
     jobs.world.run(lambda: jobs.together("AC"), limit_s=10)
 
 
-def test_a_machine_that_has_moved_is_named_with_its_new_address() -> None:
-    jobs = Gathered(2, LINE[:1])
+def test_round_lists_the_new_address_of_a_machine_that_moved() -> None:
+    jobs = Gathered(2, CHAIN[:1])
     jobs.world.advance(1)
-    mover = jobs.peers["A"]
-    who = mover.me.model_copy(update={"endpoints": ["tcp://A:2"]})
-    mover.run_action(lambda: mover.driver.execute(mover.core.update_identity(who, jobs.world.now)))
+    moved = jobs.peers["A"]
+    identity = moved.me.model_copy(update={"endpoints": ["tcp://A:2"]})
+    moved.run_action(lambda: moved.driver.execute(moved.core.update_identity(identity, jobs.world.now)))
     for name in "AB":
         jobs.join(name, low=2, high=2)
     jobs.world.run(lambda: jobs.together("AB"), limit_s=15)
@@ -49,8 +49,8 @@ def test_a_machine_that_has_moved_is_named_with_its_new_address() -> None:
     assert formed.seats[0].address == "tcp://A:2"
 
 
-def test_who_waits_hears_who_is_missing() -> None:
-    jobs = Gathered(3, LINE[:2])
+def test_waiting_participant_is_notified_of_missing_and_mismatched_participants() -> None:
+    jobs = Gathered(3, CHAIN[:2])
     jobs.join("A", low=3, high=3)
     jobs.join("B", low=2, high=2)
     jobs.world.advance(8)
@@ -59,12 +59,14 @@ def test_who_waits_hears_who_is_missing() -> None:
     assert "B was started for 2, here for 3" in notes[-1]
 
 
-def test_the_second_claimant_of_a_place_is_refused_by_name() -> None:
-    jobs = Gathered(2, LINE[:1])
-    for name, conn, place in (("A", 1, 0), ("A", 2, 1), ("B", 1, 0), ("B", 2, 1)):
-        jobs.join(name, conn, low=4, high=4, place=place)
+def test_second_process_to_claim_a_rank_is_rejected_and_both_are_named() -> None:
+    jobs = Gathered(2, CHAIN[:1])
+    for name, conn, rank in (("A", 1, 0), ("A", 2, 1), ("B", 1, 0), ("B", 2, 1)):
+        jobs.join(name, conn, low=4, high=4, place=rank)
     jobs.world.advance(5)
-    failed = {key: m.text for key, told in jobs.told.items() for m in told if isinstance(m, JobFailed)}
+    failed = {
+        key: m.text for key, messages in jobs.told.items() for m in messages if isinstance(m, JobFailed)
+    }
     assert len(failed) == 2
     assert len({name for name, _ in failed}) == 1
     for (name, conn), text in failed.items():
@@ -76,33 +78,33 @@ def test_the_second_claimant_of_a_place_is_refused_by_name() -> None:
 
 
 @pytest.mark.parametrize("order", ["AB", "BA"])
-def test_no_round_begins_with_too_few_processes_because_two_claim_one_rank(order: str) -> None:
-    jobs = Gathered(2, LINE[:1])
+def test_duplicate_ranks_do_not_start_a_round_with_too_few_processes(order: str) -> None:
+    jobs = Gathered(2, CHAIN[:1])
     for name in order:
         jobs.world.advance(1)
         for rank in (0, 1):
             jobs.join(name, rank + 1, low=4, high=4, place=rank)
     jobs.world.advance(5)
-    told = [type(message) for messages in jobs.told.values() for message in messages]
-    assert JobFormed not in told
-    assert told.count(JobFailed) == 2
+    message_types = [type(message) for messages in jobs.told.values() for message in messages]
+    assert JobFormed not in message_types
+    assert message_types.count(JobFailed) == 2
 
 
-def test_a_machine_that_dies_and_one_that_comes_back_make_new_rounds() -> None:
-    jobs = Gathered(3, LINE[:2])
+def test_new_rounds_form_after_a_machine_fails_and_after_it_returns() -> None:
+    jobs = Gathered(3, CHAIN[:2])
     for name in "ABC":
         jobs.join(name, low=2, high=3)
     jobs.world.run(lambda: jobs.together("ABC"), limit_s=10)
     jobs.peers["B"].kill()
     jobs.world.run(lambda: any(isinstance(m, ParticipantGone) for m in jobs.told["A", 1]), limit_s=5)
-    for name in "AC":  # as torchrun does when its workers fail
+    for name in "AC":  # torchrun leaves and rejoins when its workers fail.
         jobs.leave(name)
         jobs.join(name, low=2, high=3)
     jobs.world.run(lambda: jobs.together("AC"), limit_s=5)
     jobs.restart("B")
     jobs.join("B", low=2, high=3)
     jobs.world.advance(6)
-    assert not jobs.together("ABC")  # nobody is pushed out of a round that goes on
+    assert not jobs.together("ABC")  # A joining machine does not interrupt a running round.
     for name in "AC":
         jobs.leave(name)
         jobs.join(name, low=2, high=3)
@@ -110,103 +112,107 @@ def test_a_machine_that_dies_and_one_that_comes_back_make_new_rounds() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_whatever_dies_while_a_round_forms_nobody_is_in_two(seed: int) -> None:
+def test_survivors_agree_on_their_rounds_after_a_failure_during_rendezvous(seed: int) -> None:
     rng = random.Random(seed)
-    jobs = Gathered(5, LINE, str(seed))
+    jobs = Gathered(5, CHAIN, str(seed))
     for name in rng.sample("ABCDE", 5):
         jobs.join(name, low=3, high=5)
         jobs.world.advance(rng.uniform(0, 0.5))
     jobs.world.advance(rng.uniform(0, 3.5))
     victim = rng.choice("ABCDE")
     jobs.peers[victim].kill()
-    rest = "ABCDE".replace(victim, "")
+    survivors = "ABCDE".replace(victim, "")
     jobs.world.advance(12)
     rounds = {}
-    for name in rest:
+    for name in survivors:
         formed = jobs.formed(name)
         assert formed is not None
         rounds.setdefault(formed.round, (formed.seats, []))[1].append(name)
-    for seats, members in rounds.values():
-        # Everyone alive in a round's list has heard of it, and nobody else.
-        assert sorted(members) == [seat.name for seat in seats if seat.name != victim]
+    for participants, members in rounds.values():
+        # The survivors that were notified of a round are exactly the ones listed in it.
+        assert sorted(members) == [
+            participant.name for participant in participants if participant.name != victim
+        ]
 
 
-def begin_anew(jobs: Gathered, name: str) -> None:
-    """As torchrun does: start anew where somebody has left the round, or waits to be let in."""
+def rejoin_if_needed(jobs: Gathered, name: str) -> None:
+    """Rejoin, as torchrun does, if a participant has left the round or another one is waiting to join."""
     core = jobs.peers[name].core.jobs
-    place = core.participants.get(ConnId(1))
-    round_ = core.rounds.get(place.round) if place is not None else None
-    if place is None or (round_ is not None and (round_.departed or len(core._candidates(place)))):
+    participant = core.participants.get(ConnId(1))
+    round_ = core.rounds.get(participant.round) if participant is not None else None
+    if participant is None or (
+        round_ is not None and (round_.departed or len(core._candidates(participant)))
+    ):
         jobs.leave(name)
         jobs.join(name, low=2, high=5)
 
 
-class Storm:
-    """Machines that die, come back, and lose their links, while their processes start anew."""
+class FaultInjector:
+    """Randomly kills and restarts machines and partitions the network, while the processes keep rejoining."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.alive = set("ABCDE")
-        self.cuts = list[tuple[str, str]]()
-        self.jobs = Gathered(5, LINE, f"storm {seed}")
+        self.partitions = list[tuple[str, str]]()
+        self.jobs = Gathered(5, CHAIN, f"storm {seed}")
         for name in "ABCDE":
             self.jobs.join(name, low=2, high=5)
 
-    def one_thing(self) -> None:
-        what = self.rng.randrange(5)
+    def random_action(self) -> None:
+        action = self.rng.randrange(5)
         name = self.rng.choice("ABCDE")
-        if what == 0 and len(self.alive) > 2 and name in self.alive:
+        if action == 0 and len(self.alive) > 2 and name in self.alive:
             self.jobs.peers[name].kill()
             self.alive.discard(name)
-        elif what == 1 and name not in self.alive:
+        elif action == 1 and name not in self.alive:
             self.jobs.restart(name)
             self.alive.add(name)
-        elif what == 2:
+        elif action == 2:
             one, other = self.rng.sample("ABCDE", 2)
-            self.cuts.append((one, other))
+            self.partitions.append((one, other))
             self.jobs.cut(one, other)
-        elif what == 3 and self.cuts:
-            self.jobs.cluster.network.heal(*self.cuts.pop())
+        elif action == 3 and self.partitions:
+            self.jobs.cluster.network.heal(*self.partitions.pop())
         elif name in self.alive:
-            begin_anew(self.jobs, name)
+            rejoin_if_needed(self.jobs, name)
 
-    def calm_down(self) -> None:
-        for pair in self.cuts:
+    def recover(self) -> None:
+        for pair in self.partitions:
             self.jobs.cluster.network.heal(*pair)
         for name in sorted(set("ABCDE") - self.alive):
             self.jobs.restart(name)
 
     def check(self) -> None:
-        """Whoever is told of a round is told the same."""
+        """Assert that all participants of a round received the same participant list."""
         rounds: dict[str, object] = {}
-        formed = (m for told in self.jobs.told.values() for m in told if isinstance(m, JobFormed))
+        formed = (m for messages in self.jobs.told.values() for m in messages if isinstance(m, JobFormed))
         for message in formed:
             assert rounds.setdefault(message.round, message.seats) == message.seats
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_after_all_that_can_happen_everybody_is_in_one_round(seed: int) -> None:
-    storm = Storm(seed)
-    jobs = storm.jobs
+def test_all_machines_converge_to_one_round_after_random_faults(seed: int) -> None:
+    injector = FaultInjector(seed)
+    jobs = injector.jobs
     for _ in range(20):
-        jobs.world.advance(storm.rng.uniform(0, 1.5))
-        storm.one_thing()
-        storm.check()
-    storm.calm_down()
+        jobs.world.advance(injector.rng.uniform(0, 1.5))
+        injector.random_action()
+        injector.check()
+    injector.recover()
     for _ in range(10):
         jobs.world.advance(10)
         if jobs.together("ABCDE"):
             return
         for name in "ABCDE":
-            begin_anew(jobs, name)
-    raise AssertionError("they did not come together")
+            rejoin_if_needed(jobs, name)
+    raise AssertionError("The machines did not converge to one round.")
 
 
-def test_who_was_lost_as_the_round_began_is_news() -> None:
-    jobs = Gathered(3, LINE[:2])
+def test_participant_lost_while_the_round_forms_is_reported_as_gone() -> None:
+    jobs = Gathered(3, CHAIN[:2])
     for name in "ABC":
         jobs.join(name, low=3, high=3)
-    member = max(jobs.peers.values(), key=lambda peer: peer.id)  # not the one that proposes
+    member = max(jobs.peers.values(), key=lambda peer: peer.id)  # The lowest id is the coordinator.
     lost = next(
         peer
         for peer in jobs.peers.values()
@@ -215,88 +221,88 @@ def test_who_was_lost_as_the_round_began_is_news() -> None:
     jobs.world.run(lambda: bool(member.core.jobs.promises), limit_s=10)
     member.core.jobs.peer_down(PeerDown(lost.id, "silent"), jobs.world.now, [])
     jobs.world.run(lambda: jobs.formed(member.name) is not None, limit_s=10)
-    told = jobs.told[member.name, 1]
+    messages = jobs.told[member.name, 1]
     formed = jobs.formed(member.name)
     assert formed is not None
-    assert [seat.name for seat in formed.seats] == ["A", "B", "C"]
-    (news,) = [message for message in told if isinstance(message, ParticipantGone)]
-    assert formed.seats[news.seat].name == lost.name
-    assert not news.clean
-    (key,) = keys_of(jobs, member.name, lost.name, 1)
+    assert [participant.name for participant in formed.seats] == ["A", "B", "C"]
+    (notice,) = [message for message in messages if isinstance(message, ParticipantGone)]
+    assert formed.seats[notice.seat].name == lost.name
+    assert not notice.clean
+    (key,) = keys_owned_by(jobs, member.name, lost.name, 1)
     req = jobs.ask(member.name, StoreOp.GET, key)
     assert jobs.outcome(member.name, req).code == "PeerUnreachable"  # type: ignore[union-attr]
 
 
-def keys_of(jobs: Gathered, asker: str, owner: str, count: int) -> list[str]:
-    """Keys of the asker's round that ``owner`` has."""
-    formed = jobs.formed(asker)
+def keys_owned_by(jobs: Gathered, requester: str, owner: str, count: int) -> list[str]:
+    """Return ``count`` keys that ``owner`` stores in the requester's round."""
+    formed = jobs.formed(requester)
     assert formed is not None
-    peers = [PeerId(seat.peer) for seat in formed.seats]
+    peers = [PeerId(participant.peer) for participant in formed.seats]
     names = (f"k{number}" for number in range(10_000))
     return [key for key in names if owner_of(key, peers) == jobs.peers[owner].id][:count]
 
 
-def test_a_change_is_made_once_though_links_break() -> None:
-    jobs = Gathered(2, LINE[:1])
+def test_store_update_is_applied_exactly_once_despite_disconnects() -> None:
+    jobs = Gathered(2, CHAIN[:1])
     for name in "AB":
         jobs.join(name, low=2, high=2)
     jobs.world.run(lambda: jobs.together("AB"), limit_s=10)
-    (key,) = keys_of(jobs, "A", "B", 1)
+    (key,) = keys_owned_by(jobs, "A", "B", 1)
     rng = random.Random(3)
-    asked = []
+    requests = []
     for _ in range(40):
-        asked.append(jobs.ask("A", StoreOp.ADD, key, amount=1))
+        requests.append(jobs.ask("A", StoreOp.ADD, key, amount=1))
         jobs.world.advance(rng.uniform(0, 0.003))
         if rng.random() < 0.4:
             jobs.cut("A", "B")
             jobs.world.advance(rng.uniform(0, 0.6))
             jobs.cluster.network.heal("A", "B")
-    jobs.world.run(lambda: all(jobs.outcome("A", req) for req in asked), limit_s=30)
-    numbers = sorted(jobs.outcome("A", req).number for req in asked)  # type: ignore[union-attr]
+    jobs.world.run(lambda: all(jobs.outcome("A", req) for req in requests), limit_s=30)
+    numbers = sorted(jobs.outcome("A", req).number for req in requests)  # type: ignore[union-attr]
     assert numbers == list(range(1, 41))
     store = next(iter(jobs.peers["B"].core.jobs.rounds.values())).store
     jobs.ask("A", StoreOp.ADD, key, amount=1)
     jobs.world.advance(1)
-    assert all(len(asker.cached_replies) <= 1 for asker in store._requesters.values())
+    assert all(len(requester.cached_replies) <= 1 for requester in store._requesters.values())
 
 
-def test_keys_of_a_dead_machine_are_errors_and_the_others_stay() -> None:
-    jobs = Gathered(3, LINE[:2])
+def test_keys_on_a_failed_machine_return_errors_and_other_keys_remain_available() -> None:
+    jobs = Gathered(3, CHAIN[:2])
     for name in "ABC":
         jobs.join(name, low=3, high=3)
     jobs.world.run(lambda: jobs.together("ABC"), limit_s=10)
-    of_b = keys_of(jobs, "A", "B", 1)[0]
-    of_c = keys_of(jobs, "A", "C", 1)[0]
+    key_on_b = keys_owned_by(jobs, "A", "B", 1)[0]
+    key_on_c = keys_owned_by(jobs, "A", "C", 1)[0]
     jobs.world.advance(0.1)
-    for key in (of_b, of_c):
+    for key in (key_on_b, key_on_c):
         jobs.ask("A", StoreOp.SET, key, value=b"x")
-    waits = jobs.ask("A", StoreOp.GET, keys_of(jobs, "A", "B", 2)[1])
+    blocked = jobs.ask("A", StoreOp.GET, keys_owned_by(jobs, "A", "B", 2)[1])
     jobs.world.advance(1)
     jobs.peers["B"].kill()
-    lost = jobs.ask("A", StoreOp.ADD, of_b, amount=1)
+    lost = jobs.ask("A", StoreOp.ADD, key_on_b, amount=1)
     jobs.world.advance(5)
-    for req in (waits, lost, jobs.ask("A", StoreOp.GET, of_b)):
+    for req in (blocked, lost, jobs.ask("A", StoreOp.GET, key_on_b)):
         outcome = jobs.outcome("A", req)
         assert outcome is not None
         assert outcome.code == "PeerUnreachable"
         assert "machine B" in outcome.text
-    jobs.restart("B")  # it does not know the round any more, and says so
+    jobs.restart("B")  # B no longer knows the round, and reports that.
     jobs.world.advance(5)
-    again = jobs.ask("A", StoreOp.GET, of_b)
-    alive = jobs.ask("A", StoreOp.GET, of_c)
+    after_restart = jobs.ask("A", StoreOp.GET, key_on_b)
+    alive = jobs.ask("A", StoreOp.GET, key_on_c)
     jobs.world.advance(1)
-    assert jobs.outcome("A", again).code == "PeerUnreachable"  # type: ignore[union-attr]
+    assert jobs.outcome("A", after_restart).code == "PeerUnreachable"  # type: ignore[union-attr]
     assert jobs.outcome("A", alive).value == b"x"  # type: ignore[union-attr]
 
 
-def test_a_round_ends_when_all_have_left_and_nothing_more_is_sent() -> None:
-    jobs = Gathered(3, LINE[:2])
+def test_round_ends_and_timers_stop_once_all_participants_have_left() -> None:
+    jobs = Gathered(3, CHAIN[:2])
     for name in "ABC":
         jobs.join(name, low=3, high=3)
     jobs.world.run(lambda: jobs.together("ABC"), limit_s=10)
     jobs.leave("A", clean=True)
     jobs.world.advance(30)
-    assert jobs.peers["A"].core.busy  # others may still want its keys
+    assert jobs.peers["A"].core.busy  # The other participants may still need its keys.
     jobs.leave("B", clean=True)
     jobs.leave("C", clean=True)
     jobs.world.advance(1)
@@ -306,8 +312,8 @@ def test_a_round_ends_when_all_have_left_and_nothing_more_is_sent() -> None:
 
 
 @pytest.mark.parametrize("victim", "ABCDE")
-def test_any_machine_of_five_may_die_between_jobs_and_beside_one(victim: str) -> None:
-    jobs = Gathered(5, [(name, "A") for name in "BCDE"])  # everybody has heard of A alone
+def test_failure_of_a_machine_outside_the_job_does_not_affect_it(victim: str) -> None:
+    jobs = Gathered(5, [(name, "A") for name in "BCDE"])  # The other machines know only A's address.
     for name in "ABCDE":
         jobs.join(name, low=5, high=5)
     jobs.world.run(lambda: jobs.together("ABCDE"), limit_s=10)
@@ -317,11 +323,11 @@ def test_any_machine_of_five_may_die_between_jobs_and_beside_one(victim: str) ->
     for name in others[:3]:
         jobs.join(name, low=3, high=3)
     jobs.world.run(lambda: jobs.together("".join(others[:3])), limit_s=10)
-    asked = [jobs.ask(others[0], StoreOp.ADD, f"k{number}", amount=1) for number in range(20)]
+    requests = [jobs.ask(others[0], StoreOp.ADD, f"k{number}", amount=1) for number in range(20)]
     jobs.peers[victim].kill()
-    asked += [jobs.ask(others[0], StoreOp.ADD, f"k{number}", amount=1) for number in range(20)]
+    requests += [jobs.ask(others[0], StoreOp.ADD, f"k{number}", amount=1) for number in range(20)]
     jobs.world.advance(10)
-    assert [jobs.outcome(others[0], req).number for req in asked] == [1] * 20 + [2] * 20  # type: ignore[union-attr]
+    assert [jobs.outcome(others[0], req).number for req in requests] == [1] * 20 + [2] * 20  # type: ignore[union-attr]
     assert all(m.clean for name in others for m in jobs.told[name, 1] if isinstance(m, ParticipantGone))
     for name in others[:3]:
         jobs.leave(name, clean=True)
@@ -330,14 +336,14 @@ def test_any_machine_of_five_may_die_between_jobs_and_beside_one(victim: str) ->
     jobs.world.run(lambda: jobs.together("".join(others)), limit_s=10)
 
 
-def test_who_gives_up_last_is_not_told_that_nobody_came() -> None:
-    """The others have given up a moment before: that is not what kept the job from beginning."""
-    machines = Gathered(3, [("B", "A"), ("C", "A")])
+def test_last_participant_to_time_out_still_counts_those_that_timed_out_earlier() -> None:
+    """The others left just before, but the error must blame the participant that never arrived."""
+    jobs = Gathered(3, [("B", "A"), ("C", "A")])
     for number, name in enumerate("ABC"):
-        machines.join(name, low=4, high=4, place=number, timeout_s=10.0 + number)
-    machines.world.advance(20.0)
+        jobs.join(name, low=4, high=4, place=number, timeout_s=10.0 + number)
+    jobs.world.advance(20.0)
     for name in "ABC":
-        failed = machines.told[name, 1][-1]
+        failed = jobs.told[name, 1][-1]
         assert isinstance(failed, JobFailed)
         assert "3 of 4 here" in failed.text
         assert "missing 3" in failed.text

@@ -1,4 +1,4 @@
-"""Every kind of collective, even and uneven, under the simulator: delays, loss and damage change no byte."""
+"""Tests of each collective in the simulator, with even and uneven splits and with network faults."""
 
 from __future__ import annotations
 
@@ -18,35 +18,35 @@ from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 
-DEALT_OUT = (OpKind.GATHER, OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)
-KINDS = (*DEALT_OUT, OpKind.ALL_GATHER, OpKind.REDUCE, OpKind.BROADCAST)
+SPLIT_KINDS = (OpKind.GATHER, OpKind.SCATTER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)
+KINDS = (*SPLIT_KINDS, OpKind.ALL_GATHER, OpKind.REDUCE, OpKind.BROADCAST)
 
 
-def inputs(descriptor: Descriptor, world: int, seed: int = 0) -> list[bytes]:
-    """What each rank gives; sums of these numbers depend on the order of addition."""
+def inputs(descriptor: Descriptor, world_size: int, seed: int = 0) -> list[bytes]:
+    """Return each rank's input. The sum of these values depends on the order of addition."""
     rng = np.random.default_rng(seed)
-    counts = [descriptor.input_bytes(rank, world) // 4 for rank in range(world)]
+    counts = [descriptor.input_bytes(rank, world_size) // 4 for rank in range(world_size)]
     return [(rng.standard_normal(count) * 1e3).astype(np.float32).tobytes() for count in counts]
 
 
-def wanted(cluster: Cluster, descriptor: Descriptor, data: list[bytes]) -> list[bytes | None]:
+def expected_results(cluster: Cluster, descriptor: Descriptor, data: list[bytes]) -> list[bytes | None]:
     hosts = make_hosts({rank: peer.id for rank, peer in cluster.host_of.items()})
     return results(descriptor, data, [host.ranks for host in hosts], cluster.options.order)
 
 
-def grown(descriptor: Descriptor, times: int) -> Descriptor:
-    """The same call with blocks ``times`` as long."""
+def scaled(descriptor: Descriptor, times: int) -> Descriptor:
+    """Return the same call with its shape and splits scaled by ``times``."""
     shape = tuple(n * times for n in descriptor.shape)
     return replace(descriptor, shape=shape, splits=tuple(n * times for n in descriptor.splits))
 
 
 @st.composite
 def jobs(draw: st.DrawFn) -> tuple[list[int], list[Descriptor]]:
-    """Where each rank lives, and the calls of one job."""
+    """Draw the machine of each rank, and the calls that the job makes."""
     placement = draw(st.lists(st.integers(0, 2), min_size=1, max_size=6))
     calls = draw(st.lists(st.sampled_from(KINDS), min_size=1, max_size=3))
     times = draw(st.sampled_from([1, 1, 37]))
-    return placement, [grown(draw(descriptors(kind, len(placement))), times) for kind in calls]
+    return placement, [scaled(draw(descriptors(kind, len(placement))), times) for kind in calls]
 
 
 @settings(max_examples=120, deadline=None)
@@ -56,12 +56,12 @@ def jobs(draw: st.DrawFn) -> tuple[list[int], list[Descriptor]]:
     order=st.sampled_from([Order.MACHINE, Order.RANK]),
     delays=st.lists(st.floats(0, 0.5), min_size=6, max_size=6),
     loss=st.sampled_from([0.0, 0.0, 0.05]),
-    damage=st.sampled_from([0.0, 0.0, 0.005]),  # three in a row end the op, as they must
+    damage=st.sampled_from([0.0, 0.0, 0.005]),  # Low, because three corruptions in a row fail the operation.
     duplicate=st.sampled_from([0.0, 0.1]),
     chunk=st.sampled_from([256, 4096, 1 << 20]),
     seed=st.integers(0, 1 << 30),
 )
-def test_every_rank_gets_its_bytes_whatever_happens_on_the_way(
+def test_every_rank_gets_the_correct_result_despite_network_faults(
     job: tuple[list[int], list[Descriptor]],
     mode: Mode,
     order: Order,
@@ -81,20 +81,20 @@ def test_every_rank_gets_its_bytes_whatever_happens_on_the_way(
     cluster.join()
     assert not cluster.errors
     data = [inputs(call, cluster.size, seed + index) for index, call in enumerate(calls)]
-    for call, given_ in zip(calls, data, strict=True):
-        cluster.run(cluster.post_all(call, given_, delays))
+    for call, rank_inputs in zip(calls, data, strict=True):
+        cluster.run(cluster.post_all(call, rank_inputs, delays))
     assert not cluster.errors
-    for seq, (call, given_) in enumerate(zip(calls, data, strict=True), 1):
-        got = [cluster.results[rank].get(seq) for rank in range(cluster.size)]
-        assert got == wanted(cluster, call, given_), call.describe()
+    for seq, (call, rank_inputs) in enumerate(zip(calls, data, strict=True), 1):
+        actual = [cluster.results[rank].get(seq) for rank in range(cluster.size)]
+        assert actual == expected_results(cluster, call, rank_inputs), call.describe()
     cluster.run_until_idle()
     assert all(peer.plane.usage()["ops"] == 0 for peer in cluster.peers.values())
 
 
-@pytest.mark.parametrize("kind", DEALT_OUT, ids=lambda kind: kind.name.lower())
+@pytest.mark.parametrize("kind", SPLIT_KINDS, ids=lambda kind: kind.name.lower())
 @pytest.mark.parametrize("hosts", [[4], [2, 2], [1, 1, 2]], ids=str)
-def test_contributions_may_trickle_in(hosts: list[int], kind: OpKind) -> None:
-    """A rank whose own result is complete is not done before all that it gives is here."""
+def test_inputs_may_become_ready_incrementally(hosts: list[int], kind: OpKind) -> None:
+    """A rank does not complete until its whole input is ready, even if its own result is available."""
     cluster = Cluster(hosts, settings=CoreSettings(chunk_bytes=4096))
     cluster.join()
     reduce = ReduceOp.SUM if kind == OpKind.REDUCE_SCATTER else ReduceOp.NONE
@@ -105,20 +105,20 @@ def test_contributions_may_trickle_in(hosts: list[int], kind: OpKind) -> None:
     for rank in range(4):
         cluster.post(rank, call, data[rank], ready=0)
     sizes = [call.input_bytes(rank, 4) for rank in range(4)]
-    for share in range(1, 9):
+    for eighths in range(1, 9):
         for rank in range(4):
             if sizes[rank]:
                 assert cluster.results[rank] == {}
-                cluster.mark_ready(rank, 1, sizes[rank] * share // 8)
+                cluster.mark_ready(rank, 1, sizes[rank] * eighths // 8)
             cluster.world.advance(0.01)
     cluster.run()
-    assert [cluster.results[rank][1] for rank in range(4)] == wanted(cluster, call, data)
+    assert [cluster.results[rank][1] for rank in range(4)] == expected_results(cluster, call, data)
 
 
 @pytest.mark.parametrize("kind", [OpKind.GATHER, OpKind.SCATTER], ids=lambda kind: kind.name.lower())
 @pytest.mark.parametrize("hosts", [[2], [1, 1]], ids=str)
 @pytest.mark.parametrize("count", [8, 20_000])
-def test_ranks_that_need_nobody_run_ahead_by_a_bounded_number_of_ops(
+def test_ranks_that_only_send_run_ahead_by_a_bounded_number_of_ops(
     hosts: list[int], kind: OpKind, count: int
 ) -> None:
     cluster = Cluster(hosts)
@@ -132,19 +132,19 @@ def test_ranks_that_need_nobody_run_ahead_by_a_bounded_number_of_ops(
         cluster.post(ahead, call, posted[-1][ahead])
         cluster.world.advance(0.001)
     assert window < len(cluster.results[ahead]) <= 2 * window
-    for given_ in posted:
-        cluster.post(1 - ahead, call, given_[1 - ahead])
+    for rank_inputs in posted:
+        cluster.post(1 - ahead, call, rank_inputs[1 - ahead])
         cluster.world.advance(0.001)
     cluster.run()
     cluster.run_until_idle()
-    for seq, given_ in enumerate(posted, 1):
-        assert [cluster.results[rank][seq] for rank in (0, 1)] == wanted(cluster, call, given_)
+    for seq, rank_inputs in enumerate(posted, 1):
+        assert [cluster.results[rank][seq] for rank in (0, 1)] == expected_results(cluster, call, rank_inputs)
     counters = [peer.core.snapshot(cluster.world.now)["counters"] for peer in cluster.peers.values()]
     assert all(c["drops"] == c["duplicates"] == c["repairs_answered"] == 0 for c in counters)
 
 
-@pytest.mark.parametrize("kind", DEALT_OUT, ids=lambda kind: kind.name.lower())
-def test_a_lost_chunk_of_any_kind_is_asked_for_again(kind: OpKind) -> None:
+@pytest.mark.parametrize("kind", SPLIT_KINDS, ids=lambda kind: kind.name.lower())
+def test_lost_chunk_is_repaired_for_every_collective(kind: OpKind) -> None:
     cluster = Cluster([2, 2], settings=CoreSettings(chunk_bytes=256))
     cluster.join()
     reduce = ReduceOp.SUM if kind == OpKind.REDUCE_SCATTER else ReduceOp.NONE
@@ -157,19 +157,19 @@ def test_a_lost_chunk_of_any_kind_is_asked_for_again(kind: OpKind) -> None:
     for path in (("A", "B"), ("B", "A")):
         cluster.network.set(*path, LinkModel())
     cluster.run()
-    assert [cluster.results[rank][1] for rank in range(4)] == wanted(cluster, call, data)
+    assert [cluster.results[rank][1] for rank in range(4)] == expected_results(cluster, call, data)
     assert sum(peer.core.stats.repairs_answered for peer in cluster.peers.values()) >= 1
 
 
 @pytest.mark.parametrize("hosts", [[3], [2, 1], [1, 1, 1]], ids=str)
 @pytest.mark.parametrize("kind", [OpKind.ALL_GATHER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL], ids=str)
-def test_ranks_that_disagree_get_nothing_and_an_error_that_names_both(hosts: list[int], kind: OpKind) -> None:
-    """Even where everything that a rank reads has come from ranks that agree with it."""
+def test_mismatched_splits_fail_all_ranks_with_both_values(hosts: list[int], kind: OpKind) -> None:
+    """A rank gets no result even if all the data that it needs came from ranks that agree with it."""
     cluster = Cluster(hosts, mode=Mode.FAITHFUL)
     cluster.join()
     reduce = ReduceOp.SUM if kind == OpKind.REDUCE_SCATTER else ReduceOp.NONE
     count = 9 if kind == OpKind.ALL_TO_ALL else 3
-    # Nobody gives rank 0 anything, or to the others but rank 1: it needs no bytes of those who disagree.
+    # Only split 1 is non-empty, so rank 0 needs no data from the rank that disagrees.
     first = tuple(1 if n == 1 else 0 for n in range(count))
     other = tuple(2 if n == 1 else 0 for n in range(count))
     for rank, splits in enumerate((first, first, other)):
@@ -185,8 +185,8 @@ def test_ranks_that_disagree_get_nothing_and_an_error_that_names_both(hosts: lis
 
 
 @pytest.mark.parametrize("kind", [OpKind.GATHER, OpKind.REDUCE], ids=lambda kind: kind.name.lower())
-def test_two_roots_that_wait_for_each_other_hear_that_they_disagree(kind: OpKind) -> None:
-    """Neither machine owes the other anything, so no chunk could tell them."""
+def test_two_roots_that_wait_for_each_other_get_a_mismatch_error(kind: OpKind) -> None:
+    """Neither machine sends data to the other, so no chunk can reveal the mismatch."""
     cluster = Cluster([2, 2])
     cluster.join()
     reduce = ReduceOp.SUM if kind == OpKind.REDUCE else ReduceOp.NONE
@@ -199,24 +199,24 @@ def test_two_roots_that_wait_for_each_other_hear_that_they_disagree(kind: OpKind
         assert "root 2" in str(error)
 
 
-@pytest.mark.parametrize("kind", DEALT_OUT, ids=lambda kind: kind.name.lower())
+@pytest.mark.parametrize("kind", SPLIT_KINDS, ids=lambda kind: kind.name.lower())
 @pytest.mark.parametrize("mode", Mode)
-def test_each_byte_that_another_machine_needs_crosses_once(kind: OpKind, mode: Mode) -> None:
+def test_each_needed_byte_crosses_the_network_once(kind: OpKind, mode: Mode) -> None:
     cluster = Cluster([2, 3, 1], mode=mode)
     cluster.join()
     reduce = ReduceOp.SUM if kind == OpKind.REDUCE_SCATTER else ReduceOp.NONE
-    slice_ = 5000 * 4
+    slice_bytes = 5000 * 4
     per_rank = 1 if kind in (OpKind.GATHER, OpKind.SCATTER) else 6
     call = Descriptor(kind, reduce, "float32", (5000 * per_rank,), 3 if per_rank == 1 else -1)
     cluster.run(cluster.post_all(call, inputs(call, 6)))
-    least = {
-        OpKind.GATHER: {"A": 0, "B": 3 * slice_, "C": 0},
-        OpKind.SCATTER: {"A": 2 * slice_, "B": 0, "C": slice_},
-        OpKind.REDUCE_SCATTER: {"A": 2 * 2 * slice_, "B": 2 * 3 * slice_, "C": 2 * slice_},
-        OpKind.ALL_TO_ALL: {"A": 4 * 2 * slice_, "B": 3 * 3 * slice_, "C": 5 * slice_},
+    expected_bytes = {
+        OpKind.GATHER: {"A": 0, "B": 3 * slice_bytes, "C": 0},
+        OpKind.SCATTER: {"A": 2 * slice_bytes, "B": 0, "C": slice_bytes},
+        OpKind.REDUCE_SCATTER: {"A": 2 * 2 * slice_bytes, "B": 2 * 3 * slice_bytes, "C": 2 * slice_bytes},
+        OpKind.ALL_TO_ALL: {"A": 4 * 2 * slice_bytes, "B": 3 * 3 * slice_bytes, "C": 5 * slice_bytes},
     }[kind]
     for name, peer in cluster.peers.items():
-        assert peer.core.stats.chunk_bytes_received == least[name]
+        assert peer.core.stats.chunk_bytes_received == expected_bytes[name]
 
 
 @pytest.mark.parametrize(
@@ -233,7 +233,7 @@ def test_each_byte_that_another_machine_needs_crosses_once(kind: OpKind, mode: M
         (Descriptor(OpKind.SCATTER, ReduceOp.NONE, "float32", (4,), 5), "no such root rank"),
     ],
 )
-def test_a_call_that_the_group_cannot_run_fails_on_all_ranks_with_the_reason(
+def test_call_that_is_invalid_for_the_group_fails_all_ranks_with_the_reason(
     call: Descriptor, text: str
 ) -> None:
     cluster = Cluster([1, 2])
@@ -246,8 +246,8 @@ def test_a_call_that_the_group_cannot_run_fails_on_all_ranks_with_the_reason(
         assert text in str(error)
 
 
-@pytest.mark.parametrize("kind", DEALT_OUT, ids=lambda kind: kind.name.lower())
-def test_a_rank_that_dies_is_named_and_what_it_gave_is_used(kind: OpKind) -> None:
+@pytest.mark.parametrize("kind", SPLIT_KINDS, ids=lambda kind: kind.name.lower())
+def test_contribution_of_a_killed_rank_is_used_and_the_next_op_fails(kind: OpKind) -> None:
     cluster = Cluster([2, 1], link=LinkModel(delay_s=0.1))
     cluster.join()
     reduce = ReduceOp.SUM if kind == OpKind.REDUCE_SCATTER else ReduceOp.NONE
@@ -259,8 +259,8 @@ def test_a_rank_that_dies_is_named_and_what_it_gave_is_used(kind: OpKind) -> Non
         cluster.post(rank, call, data[rank])
     cluster.leave(1, clean=False, reason="was killed")
     cluster.world.run(lambda: all(1 in cluster.results[rank] for rank in (0, 2)), 30)
-    want = wanted(cluster, call, data)
-    assert [cluster.results[rank][1] for rank in (0, 2)] == [want[0], want[2]]
+    expected = expected_results(cluster, call, data)
+    assert [cluster.results[rank][1] for rank in (0, 2)] == [expected[0], expected[2]]
     for rank in (0, 2):
         cluster.post(rank, call, data[rank])
     cluster.world.run(lambda: {0, 2} <= cluster.errors.keys(), 30)
@@ -268,7 +268,7 @@ def test_a_rank_that_dies_is_named_and_what_it_gave_is_used(kind: OpKind) -> Non
     cluster.run_until_idle()
 
 
-def test_nobody_waits_for_a_scatter_of_nothing() -> None:
+def test_empty_scatter_completes() -> None:
     cluster = Cluster([2])
     cluster.join()
     call = Descriptor(OpKind.SCATTER, ReduceOp.NONE, "float32", (0,), 1)

@@ -1,4 +1,4 @@
-"""Messages between simulated ranks on machines that lose, repeat, delay and damage: order, sizes, endings."""
+"""Tests of point-to-point messages in the simulator: ordering, sizes, network faults and departing ranks."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from frogzmq.errors import Mismatch, RankLost
 from frogzmq.workbench.simulator.cluster import Cluster
 from frogzmq.workbench.simulator.network import LinkModel
 
-SMALL = CoreSettings(chunk_bytes=16 << 10, credit_bytes=256 << 10)
-BAD = LinkModel(delay_s=0.002, jitter_s=0.004, loss=0.1, duplicate=0.1, damage=0.02)
+SMALL_CHUNKS = CoreSettings(chunk_bytes=16 << 10, credit_bytes=256 << 10)
+FAULTY_LINK = LinkModel(delay_s=0.002, jitter_s=0.004, loss=0.1, duplicate=0.1, damage=0.02)
 
 
 def content(src: int, dst: int, tag: int, count: int, size: int) -> bytes:
     return Random(f"{src} {dst} {tag} {count}").randbytes(size)
 
 
-def joined(hosts: list[int], **options: object) -> Cluster:
+def joined_cluster(hosts: list[int], **options: object) -> Cluster:
     cluster = Cluster(hosts, **options)  # type: ignore[arg-type]
     cluster.join()
     assert not cluster.errors
     return cluster
 
 
-def settled(cluster: Cluster) -> None:
-    """Wait until no machine holds a message, then see that none of its bytes are left."""
+def assert_drained(cluster: Cluster) -> None:
+    """Wait until no machine has a pending message, then assert that all message buffers were freed."""
     peers = list(cluster.peers.values())
     cluster.world.run(lambda: not any(g.messages.pending() for p in peers for g in p.core.groups.values()))
     for peer in peers:
@@ -40,94 +40,96 @@ def settled(cluster: Cluster) -> None:
 @pytest.mark.parametrize("size", [0, 4, 32 << 10, (32 << 10) + 1, 1_000_000])
 @pytest.mark.parametrize("hosts", [[2], [1, 1]])
 @pytest.mark.parametrize("first", ["send", "recv"])
-def test_one_message(hosts: list[int], size: int, first: str) -> None:
-    cluster = joined(hosts, settings=SMALL)
+def test_message_is_delivered_whether_send_or_recv_comes_first(
+    hosts: list[int], size: int, first: str
+) -> None:
+    cluster = joined_cluster(hosts, settings=SMALL_CHUNKS)
     data = content(0, 1, 5, 0, size)
     if first == "send":
         cluster.messages.send(0, 1, data, tag=5)
         cluster.world.advance(1.0)
-    got = cluster.messages.receive(1, 0, size, tag=5)
+    recv = cluster.messages.receive(1, 0, size, tag=5)
     if first == "recv":
         cluster.world.advance(1.0)
         cluster.messages.send(0, 1, data, tag=5)
-    cluster.world.run(lambda: got in cluster.messages.received)
-    assert cluster.messages.received[got] == (0, data)
-    settled(cluster)
+    cluster.world.run(lambda: recv in cluster.messages.received)
+    assert cluster.messages.received[recv] == (0, data)
+    assert_drained(cluster)
 
 
-def test_a_machine_keeps_its_messages_off_the_network() -> None:
-    cluster = joined([2, 1])
+def test_messages_within_a_machine_do_not_use_the_network() -> None:
+    cluster = joined_cluster([2, 1])
     before = dict(cluster.network.sent_bytes)
-    got = [cluster.messages.receive(1, 0, 1 << 20) for _ in range(3)]
+    recvs = [cluster.messages.receive(1, 0, 1 << 20) for _ in range(3)]
     for count in range(3):
         cluster.messages.send(0, 1, content(0, 1, 0, count, 1 << 20))
-    cluster.world.run(lambda: all(one in cluster.messages.received for one in got))
+    cluster.world.run(lambda: all(recv in cluster.messages.received for recv in recvs))
     assert max(sent - before.get(key, 0) for key, sent in cluster.network.sent_bytes.items()) < 4096
 
 
-def test_large_messages_cross_once() -> None:
-    cluster = joined([1, 1])
+def test_large_message_crosses_the_network_once() -> None:
+    cluster = joined_cluster([1, 1])
     size = 8 << 20
-    got = cluster.messages.receive(1, 0, size)
+    recv = cluster.messages.receive(1, 0, size)
     cluster.messages.send(0, 1, bytes(size))
-    cluster.world.run(lambda: got in cluster.messages.received)
+    cluster.world.run(lambda: recv in cluster.messages.received)
     assert cluster.network.sent_bytes["A", "B"] < 1.01 * size + 8192
 
 
-def test_a_large_message_outlives_some_damage() -> None:
-    cluster = joined([1, 1], settings=SMALL, link=LinkModel(damage=0.05))
-    data = content(0, 1, 0, 0, 200 * SMALL.chunk_bytes)
+def test_large_message_survives_corrupted_chunks() -> None:
+    cluster = joined_cluster([1, 1], settings=SMALL_CHUNKS, link=LinkModel(damage=0.05))
+    data = content(0, 1, 0, 0, 200 * SMALL_CHUNKS.chunk_bytes)
     cluster.messages.send(0, 1, data)
-    got = cluster.messages.receive(1, 0, len(data))
-    cluster.world.run(lambda: got in cluster.messages.received)
-    assert cluster.messages.received[got] == (0, data)
+    recv = cluster.messages.receive(1, 0, len(data))
+    cluster.world.run(lambda: recv in cluster.messages.received)
+    assert cluster.messages.received[recv] == (0, data)
     assert sum(peer.core.stats.rejected_chunks for peer in cluster.peers.values()) > 3
 
 
-def test_a_later_tag_overtakes_a_large_message() -> None:
-    cluster = joined([1, 1], link=LinkModel(rate=1e6))
+def test_small_message_overtakes_a_large_one_with_another_tag() -> None:
+    cluster = joined_cluster([1, 1], link=LinkModel(rate=1e6))
     cluster.messages.send(0, 1, bytes(4 << 20), tag=1)
     cluster.messages.send(0, 1, b"four", tag=2)
-    got = cluster.messages.receive(1, 0, 4, tag=2)
-    cluster.world.run(lambda: got in cluster.messages.received, limit_s=1.0)
-    assert cluster.messages.received[got] == (0, b"four")
+    recv = cluster.messages.receive(1, 0, 4, tag=2)
+    cluster.world.run(lambda: recv in cluster.messages.received, limit_s=1.0)
+    assert cluster.messages.received[recv] == (0, b"four")
     large = cluster.messages.receive(1, 0, 4 << 20, tag=1)
     cluster.world.run(lambda: large in cluster.messages.received)
 
 
 @pytest.mark.parametrize("hosts", [[2], [1, 1]])
-def test_bytes_are_asked_for_when_they_are_waited_for(hosts: list[int]) -> None:
-    cluster = joined(hosts)
+def test_withheld_payload_is_requested_when_its_receive_is_posted(hosts: list[int]) -> None:
+    cluster = joined_cluster(hosts)
     keys = [cluster.messages.send(0, 1, bytes([tag]) * 100_000, tag=tag, withhold=True) for tag in range(8)]
     for tag in reversed(range(8)):
-        got = cluster.messages.receive(1, 0, 100_000, tag=tag)
-        cluster.world.run(lambda got=got: got in cluster.messages.received)
-        assert cluster.messages.received[got][1] == bytes([tag]) * 100_000
+        recv = cluster.messages.receive(1, 0, 100_000, tag=tag)
+        cluster.world.run(lambda recv=recv: recv in cluster.messages.received)
+        assert cluster.messages.received[recv][1] == bytes([tag]) * 100_000
     cluster.world.run(lambda: all(key in cluster.messages.done for key in keys))
 
 
-def test_many_small_messages_stay_within_the_room_for_them() -> None:
-    cluster = joined([1, 1])
+def test_many_small_messages_stay_within_the_eager_limit() -> None:
+    cluster = joined_cluster([1, 1])
     count = 500
     for number in range(count):
         cluster.messages.send(0, 1, content(0, 1, 0, number, 30_000))
     cluster.world.advance(5.0)
-    there = cluster.peers["B"].driver.messages.usage()["messages"]
-    assert 10 < there < 80, "unasked bytes are bounded"
-    got = [cluster.messages.receive(1, 0, 30_000) for _ in range(count)]
-    cluster.world.run(lambda: all(one in cluster.messages.received for one in got))
-    for number, one in enumerate(got):
-        assert cluster.messages.received[one] == (0, content(0, 1, 0, number, 30_000))
-    settled(cluster)
+    buffered = cluster.peers["B"].driver.messages.usage()["messages"]
+    assert 10 < buffered < 80, "the number of eagerly sent messages must be bounded"
+    recvs = [cluster.messages.receive(1, 0, 30_000) for _ in range(count)]
+    cluster.world.run(lambda: all(recv in cluster.messages.received for recv in recvs))
+    for number, recv in enumerate(recvs):
+        assert cluster.messages.received[recv] == (0, content(0, 1, 0, number, 30_000))
+    assert_drained(cluster)
 
 
 @settings(max_examples=40, deadline=None)
 @given(st.data())
 def test_every_message_is_received_once_and_in_order(data: st.DataObject) -> None:
     hosts = data.draw(st.sampled_from([[2], [1, 1], [2, 1], [1, 1, 1], [2, 2]]))
-    link = data.draw(st.sampled_from([LinkModel(), BAD]))
+    link = data.draw(st.sampled_from([LinkModel(), FAULTY_LINK]))
     seed = str(data.draw(st.integers(0, 1 << 20)))
-    cluster = joined(hosts, settings=SMALL, link=link, seed=seed)
+    cluster = joined_cluster(hosts, settings=SMALL_CHUNKS, link=link, seed=seed)
     messages = cluster.messages
     size = cluster.size
     rank = st.integers(0, size - 1)
@@ -136,75 +138,78 @@ def test_every_message_is_received_once_and_in_order(data: st.DataObject) -> Non
     plan = data.draw(st.lists(st.tuples(rank, rank, tag, st.booleans(), st.booleans()), max_size=30))
     bytes_of = {(dst, tag): data.draw(sizes) for dst in range(size) for tag in range(3)}
     actions: list[tuple[str, int, int, int, bool]] = []
-    for src, dst, number, anyone, withhold in plan:
+    for src, dst, number, any_source, withhold in plan:
         actions.append(("send", src, dst, number, withhold))
-        # Receives from whomever only where all of that tag are: else they might take another's message.
-        actions.append(("recv", -1 if number == 2 else src, dst, number, anyone))
+        # Tag 2 always uses wildcard receives. If the two kinds shared a tag, a wildcard could take a message
+        # that another receive needs.
+        actions.append(("recv", -1 if number == 2 else src, dst, number, any_source))
     order = data.draw(st.permutations(actions))
     sent: dict[tuple[int, int, int], int] = defaultdict(int)
-    got: list[tuple[tuple[int, int], int, int, int]] = []
-    for what, src, dst, number, flag in order:
+    recvs: list[tuple[tuple[int, int], int, int, int]] = []
+    for action, src, dst, number, flag in order:
         nbytes = bytes_of[dst, number]
-        if what == "send":
+        if action == "send":
             count = sent[src, dst, number]
             sent[src, dst, number] += 1
             messages.send(src, dst, content(src, dst, number, count, nbytes), tag=number, withhold=flag)
         else:
-            got.append((messages.receive(dst, src, nbytes, tag=number), src, dst, number))
+            recvs.append((messages.receive(dst, src, nbytes, tag=number), src, dst, number))
         if data.draw(st.booleans()):
             cluster.world.advance(0.003)
-    cluster.world.run(lambda: all(one in messages.received for one, _, _, _ in got), limit_s=600)
+    cluster.world.run(lambda: all(recv in messages.received for recv, _, _, _ in recvs), limit_s=600)
     seen: dict[tuple[int, int, int], list[bytes]] = defaultdict(list)
-    for one, src, dst, number in got:
-        source, received = messages.received[one]
+    for recv, src, dst, number in recvs:
+        source, received = messages.received[recv]
         assert src in (-1, source)
         seen[source, dst, number].append(received)
     for (src, dst, number), count in sent.items():
-        want = [content(src, dst, number, i, bytes_of[dst, number]) for i in range(count)]
-        assert seen[src, dst, number] == want
-    settled(cluster)
+        expected = [content(src, dst, number, i, bytes_of[dst, number]) for i in range(count)]
+        assert seen[src, dst, number] == expected
+    assert_drained(cluster)
 
 
-def test_a_cut_link_loses_nothing() -> None:
-    cluster = joined([1, 1], settings=SMALL)
-    got = [cluster.messages.receive(1, 0, size, tag=size) for size in (10, 500_000)]
+def test_short_partition_loses_no_messages() -> None:
+    cluster = joined_cluster([1, 1], settings=SMALL_CHUNKS)
+    recvs = [cluster.messages.receive(1, 0, size, tag=size) for size in (10, 500_000)]
     cluster.network.partition("A", "B")
     cluster.messages.send(0, 1, content(0, 1, 0, 0, 500_000), tag=500_000)
     cluster.messages.send(0, 1, content(0, 1, 0, 1, 10), tag=10)
     cluster.world.advance(1.0)
     cluster.network.heal("A", "B")
-    cluster.world.run(lambda: all(one in cluster.messages.received for one in got))
-    settled(cluster)
+    cluster.world.run(lambda: all(recv in cluster.messages.received for recv in recvs))
+    assert_drained(cluster)
 
 
 @pytest.mark.parametrize("hosts", [[2], [1, 1]])
 @pytest.mark.parametrize(("size", "dtype"), [(8, "uint8"), (4, "int8"), (400_000, "uint8")])
-def test_another_size_or_dtype_fails_both_by_name(hosts: list[int], size: int, dtype: str) -> None:
-    cluster = joined(hosts)
+def test_size_or_dtype_mismatch_fails_both_ranks_with_details(
+    hosts: list[int], size: int, dtype: str
+) -> None:
+    cluster = joined_cluster(hosts)
     cluster.messages.send(0, 1, bytes(4), tag=3)
-    got = cluster.messages.receive(1, 0, size, tag=3, dtype=dtype)
+    recv = cluster.messages.receive(1, 0, size, tag=3, dtype=dtype)
     cluster.world.run(lambda: len(cluster.errors) == 2)
     for error in cluster.errors.values():
         assert isinstance(error, Mismatch)
         assert f"rank 0 sent 4 bytes of uint8, rank 1 called recv for {size} bytes of {dtype}" in str(error)
-    assert got not in cluster.messages.received
+    assert recv not in cluster.messages.received
 
 
 @pytest.mark.parametrize("hosts", [[2], [1, 1]])
-def test_what_a_rank_sent_before_it_left_still_arrives(hosts: list[int]) -> None:
-    cluster = joined(hosts)
+def test_messages_sent_before_a_rank_left_are_still_delivered(hosts: list[int]) -> None:
+    cluster = joined_cluster(hosts)
     cluster.messages.send(0, 1, b"small", tag=1)
     cluster.messages.send(0, 1, bytes(1 << 20), tag=2)
     cluster.leave(0)
     cluster.world.advance(1.0)
-    got = [cluster.messages.receive(1, 0, 1 << 20, tag=2), cluster.messages.receive(1, 0, 5, tag=1)]
-    cluster.world.run(lambda: all(one in cluster.messages.received for one in got))
-    none = cluster.messages.receive(1, 0, 5, tag=1)
-    anyone = cluster.messages.receive(1, -1, 5, tag=1)
-    cluster.world.run(lambda: none in cluster.messages.failed and anyone in cluster.messages.failed)
-    for one in (none, anyone):
-        assert isinstance(cluster.messages.failed[one], RankLost)
-        assert "rank 0 (process 1000 on A) has left the group" in str(cluster.messages.failed[one])
+    recvs = [cluster.messages.receive(1, 0, 1 << 20, tag=2), cluster.messages.receive(1, 0, 5, tag=1)]
+    cluster.world.run(lambda: all(recv in cluster.messages.received for recv in recvs))
+    unmatched = cluster.messages.receive(1, 0, 5, tag=1)
+    any_source = cluster.messages.receive(1, -1, 5, tag=1)
+    cluster.world.run(lambda: unmatched in cluster.messages.failed and any_source in cluster.messages.failed)
+    for recv in (unmatched, any_source):
+        assert isinstance(cluster.messages.failed[recv], RankLost)
+        assert "rank 0 (process 1000 on A) has left the group" in str(cluster.messages.failed[recv])
     key = cluster.messages.send(1, 0, bytes(4))
     cluster.world.run(lambda: key in cluster.messages.unsent)
     cluster.leave(1)
@@ -212,8 +217,8 @@ def test_what_a_rank_sent_before_it_left_still_arrives(hosts: list[int]) -> None
 
 
 @pytest.mark.parametrize("hosts", [[3], [1, 1, 1]])
-def test_a_dead_rank_fails_what_waits(hosts: list[int]) -> None:
-    cluster = joined(hosts)
+def test_killed_rank_fails_pending_sends_and_receives(hosts: list[int]) -> None:
+    cluster = joined_cluster(hosts)
     cluster.messages.receive(1, 0, 4)
     cluster.messages.send(2, 1, bytes(1 << 20), tag=9)
     cluster.leave(0, clean=False, reason="killed")
@@ -226,8 +231,8 @@ def test_a_dead_rank_fails_what_waits(hosts: list[int]) -> None:
         assert peer.driver.messages.usage() == {"messages": 0, "room_bytes": 0}
 
 
-def test_a_dead_machine_fails_what_waits_for_it() -> None:
-    cluster = joined([1, 1])
+def test_killed_machine_fails_pending_receives() -> None:
+    cluster = joined_cluster([1, 1])
     cluster.messages.receive(1, 0, 4)
     cluster.peers["A"].kill()
     cluster.world.run(lambda: 1 in cluster.errors)
@@ -235,21 +240,21 @@ def test_a_dead_machine_fails_what_waits_for_it() -> None:
     assert "machine A" in str(cluster.errors[1])
 
 
-def test_messages_between_collectives_take_none_of_their_numbers() -> None:
+def test_messages_do_not_consume_collective_sequence_numbers() -> None:
     from frogzmq.types import Descriptor, OpKind, ReduceOp
 
-    cluster = joined([1, 1])
+    cluster = joined_cluster([1, 1])
     descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "int32", (1,))
-    got = cluster.messages.receive(1, 0, 4)
+    recv = cluster.messages.receive(1, 0, 4)
     for _ in range(3):
         cluster.messages.send(0, 1, b"mail")
     cluster.post_all(descriptor, [(1).to_bytes(4, "little"), (2).to_bytes(4, "little")])
     cluster.run()
     assert cluster.results[0] == {1: (3).to_bytes(4, "little")}
-    cluster.world.run(lambda: got in cluster.messages.received)
-    waits = cluster.peers["B"].core.snapshot(cluster.world.now)["groups"][0]["mail"]
-    assert (waits["waits"], waits["received"]) == (2, 1)
-    assert waits["waiting"][0] | {"age_s": 0} == {
+    cluster.world.run(lambda: recv in cluster.messages.received)
+    snapshot = cluster.peers["B"].core.snapshot(cluster.world.now)["groups"][0]["mail"]
+    assert (snapshot["waits"], snapshot["received"]) == (2, 1)
+    assert snapshot["waiting"][0] | {"age_s": 0} == {
         "what": "send",
         "rank": 0,
         "peer_rank": 1,
@@ -262,13 +267,13 @@ def test_messages_between_collectives_take_none_of_their_numbers() -> None:
 
 @pytest.mark.parametrize("hosts", [[3], [2, 1], [1, 2]])
 @pytest.mark.parametrize("size", [100_000, 3 << 20])
-def test_bytes_that_a_rank_is_reading_outlive_the_group(hosts: list[int], size: int) -> None:
-    cluster = joined(hosts)
+def test_message_being_read_outlives_its_failed_group(hosts: list[int], size: int) -> None:
+    cluster = joined_cluster(hosts)
     cluster.messages.read_s = 5.0
     reader = cluster.host_of[2]
-    got = cluster.messages.receive(2, 0, size)
+    recv = cluster.messages.receive(2, 0, size)
     cluster.messages.send(0, 2, bytes(size))
-    cluster.world.run(lambda: got in cluster.messages.received)
+    cluster.world.run(lambda: recv in cluster.messages.received)
     cluster.leave(1, clean=False, reason="killed")
     cluster.world.run(lambda: 2 in cluster.errors)
     assert reader.driver.messages.usage()["messages"] == 1
@@ -277,63 +282,67 @@ def test_bytes_that_a_rank_is_reading_outlive_the_group(hosts: list[int], size: 
 
 
 @pytest.mark.parametrize("hosts", [[2], [1, 1]])
-def test_small_messages_are_asked_for_as_fast_as_they_are_read(hosts: list[int]) -> None:
-    cluster = joined(hosts)
+def test_small_messages_are_requested_only_as_fast_as_they_are_read(hosts: list[int]) -> None:
+    cluster = joined_cluster(hosts)
     messages = cluster.messages
     count = 300
     messages.read_small_s = 0.01
-    got = [messages.receive(1, 0, 20_000) for _ in range(count)]
+    recvs = [messages.receive(1, 0, 20_000) for _ in range(count)]
     for number in range(count):
         messages.send(0, 1, content(0, 1, 0, number, 20_000), withhold=True)
     cluster.world.advance(0.005)
     if hosts == [2]:
-        assert len(messages.received) == 64, "as many as a rank may leave unread"
-    cluster.world.run(lambda: all(one in messages.received for one in got))
-    assert [messages.received[one][1] for one in got] == [content(0, 1, 0, n, 20_000) for n in range(count)]
-    settled(cluster)
+        assert len(messages.received) == 64, "delivery must pause at the limit of unread messages per rank"
+    cluster.world.run(lambda: all(recv in messages.received for recv in recvs))
+    assert [messages.received[recv][1] for recv in recvs] == [
+        content(0, 1, 0, n, 20_000) for n in range(count)
+    ]
+    assert_drained(cluster)
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.data())
-def test_whatever_ends_nothing_is_left_and_nobody_hangs(data: st.DataObject) -> None:
+def test_ranks_leaving_at_any_time_cause_no_hangs_or_leaks(data: st.DataObject) -> None:
     hosts = data.draw(st.sampled_from([[3], [1, 1], [2, 1], [1, 1, 1]]))
     link = data.draw(st.sampled_from([LinkModel(), LinkModel(loss=0.1, jitter_s=0.003)]))
-    cluster = joined(hosts, settings=SMALL, link=link, seed=str(data.draw(st.integers(0, 1000))))
+    cluster = joined_cluster(
+        hosts, settings=SMALL_CHUNKS, link=link, seed=str(data.draw(st.integers(0, 1000)))
+    )
     messages = cluster.messages
     ranks = list(range(cluster.size))
-    there: list[int] = list(ranks)
-    got: list[tuple[int, int]] = []
-    from_oneself: dict[tuple[int, int], bool] = {}
+    remaining: list[int] = list(ranks)
+    recvs: list[tuple[int, int]] = []
+    from_self: dict[tuple[int, int], bool] = {}
     for _ in range(data.draw(st.integers(1, 25))):
-        if len(there) < 2:
+        if len(remaining) < 2:
             break
-        src = data.draw(st.sampled_from(there))
+        src = data.draw(st.sampled_from(remaining))
         dst = data.draw(st.sampled_from(ranks))
         size = data.draw(st.sampled_from([0, 100, 40_000, 200_000]))
-        what = data.draw(
-            st.sampled_from(["send", "send", "withhold", "recv", "anyone", "leave", "wait", "wait"])
+        action = data.draw(
+            st.sampled_from(["send", "send", "withhold", "recv", "recv_any", "leave", "wait", "wait"])
         )
-        if what in ("send", "withhold"):
-            messages.send(src, dst, bytes(size), tag=size, withhold=what == "withhold")
-        elif what in ("recv", "anyone"):
-            got.append(messages.receive(src, -1 if what == "anyone" else dst, size, tag=size))
-            from_oneself[got[-1]] = what == "recv" and dst == src
-        elif what == "leave":
-            there.remove(src)
+        if action in ("send", "withhold"):
+            messages.send(src, dst, bytes(size), tag=size, withhold=action == "withhold")
+        elif action in ("recv", "recv_any"):
+            recvs.append(messages.receive(src, -1 if action == "recv_any" else dst, size, tag=size))
+            from_self[recvs[-1]] = action == "recv" and dst == src
+        elif action == "leave":
+            remaining.remove(src)
             cluster.leave(src, clean=data.draw(st.sampled_from([True, True, True, False])))
         else:
             cluster.world.advance(data.draw(st.sampled_from([1e-5, 0.003, 1.0])))
     cluster.world.advance(20.0)
-    for rank in there[1:]:
+    for rank in remaining[1:]:
         cluster.leave(rank)
-    last = there[0] if there else -1
+    last = remaining[0] if remaining else -1
 
-    def over(one: tuple[int, int]) -> bool:
-        done = one in messages.received or one in messages.failed or one[0] in cluster.errors
-        return done or one[0] != last or from_oneself[one]
+    def is_resolved(recv: tuple[int, int]) -> bool:
+        done = recv in messages.received or recv in messages.failed or recv[0] in cluster.errors
+        return done or recv[0] != last or from_self[recv]
 
-    cluster.world.run(lambda: all(map(over, got)), limit_s=120)
-    cluster.leave(last) if there else None
+    cluster.world.run(lambda: all(map(is_resolved, recvs)), limit_s=120)
+    cluster.leave(last) if remaining else None
     cluster.world.run(lambda: not any(peer.core.groups for peer in cluster.peers.values()), limit_s=120)
     for peer in cluster.peers.values():
         assert peer.driver.messages.usage() == {"messages": 0, "room_bytes": 0}

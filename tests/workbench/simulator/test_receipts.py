@@ -1,4 +1,4 @@
-"""Receipts under the simulator: bytes that change after reducing, ranks that read wrong, lost words."""
+"""Tests of receipts in the simulator: corrupted results, ranks that read wrong data, and lost receipts."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from frogzmq.workbench.simulator.network import LinkModel
 
 KINDS = [kind for kind in OpKind if kind != OpKind.BARRIER]
 ROOTED = (OpKind.BROADCAST, OpKind.REDUCE, OpKind.GATHER, OpKind.SCATTER)
-FOLDED = (OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.REDUCE_SCATTER)
+REDUCING = (OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.REDUCE_SCATTER)
 
 
 BARRIER = Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))
 
 
-def make(kind: OpKind, count: int) -> Descriptor:
-    reduce = ReduceOp.SUM if kind in FOLDED else ReduceOp.NONE
+def make_descriptor(kind: OpKind, count: int) -> Descriptor:
+    reduce = ReduceOp.SUM if kind in REDUCING else ReduceOp.NONE
     return Descriptor(kind, reduce, "int32", (count,), 0 if kind in ROOTED else -1)
 
 
@@ -48,8 +48,8 @@ def difference(cluster: Cluster) -> Difference | None:
     return first_difference(logs(cluster))
 
 
-def flip_after_folding(cluster: Cluster, name: str, op: int) -> None:
-    """One bit of a machine's result changes after it was reduced, before anybody reads it."""
+def flip_bit_after_reduction(cluster: Cluster, name: str, op: int) -> None:
+    """Flip one bit of a machine's result after it is reduced and before any rank reads it."""
     plane = cluster.peers[name].plane
     reduce = plane.reduce
 
@@ -57,7 +57,7 @@ def flip_after_folding(cluster: Cluster, name: str, op: int) -> None:
         digest = reduce(gid, seq, piece, leaves)
         if seq == op and piece == 0:
             buffers = plane._ops[gid, seq]
-            buffers.result = plane.result_bytes(gid, seq).copy()  # a small one is read-only
+            buffers.result = plane.result_bytes(gid, seq).copy()  # A small result is read-only.
             buffers.result[5] ^= 4
             buffers.inline.clear()
         return digest
@@ -67,12 +67,14 @@ def flip_after_folding(cluster: Cluster, name: str, op: int) -> None:
 
 @pytest.mark.parametrize("verify", [False, True])
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
-@pytest.mark.parametrize("hosts", [[3], [2, 1], [1, 2, 3]], ids=str)  # any split of ranks
+@pytest.mark.parametrize("hosts", [[3], [2, 1], [1, 2, 3]], ids=str)  # Ranks per machine.
 @pytest.mark.parametrize("count", [6, 60_000])
-def test_every_kind_is_agreed_on(hosts: list[int], kind: OpKind, count: int, verify: bool) -> None:
+def test_receipts_agree_for_every_collective(
+    hosts: list[int], kind: OpKind, count: int, verify: bool
+) -> None:
     cluster = Cluster(hosts, receipts=not verify, verify=verify)
     cluster.join()
-    run(cluster, make(kind, count), 2)
+    run(cluster, make_descriptor(kind, count), 2)
     cluster.run_until_idle()
     cluster.world.advance(0.5)
     assert not cluster.errors
@@ -85,13 +87,13 @@ def test_every_kind_is_agreed_on(hosts: list[int], kind: OpKind, count: int, ver
 
 
 def test_receipts_are_the_same_on_all_machines_and_in_all_modes() -> None:
-    """The result's root does not depend on how the bytes travelled, or on how many machines there are."""
+    """The result's Merkle root depends neither on the mode nor on the number of machines."""
     results = set()
     for hosts in ([4], [2, 2], [1, 1, 1, 1]):
         for mode in Mode:
             cluster = Cluster(hosts, mode=mode, order=Order.RANK, receipts=True)
             cluster.join()
-            run(cluster, make(OpKind.ALL_REDUCE, 700_000))
+            run(cluster, make_descriptor(OpKind.ALL_REDUCE, 700_000))
             cluster.world.advance(0.5)
             rows = [log[0] for log in logs(cluster)]
             assert len({row["receipt"] for row in rows}) == 1
@@ -101,13 +103,13 @@ def test_receipts_are_the_same_on_all_machines_and_in_all_modes() -> None:
     assert len(results) == 1
 
 
-def test_bytes_flipped_after_reducing_are_found_and_the_machine_is_named() -> None:
+def test_bit_flip_after_reduction_is_detected_and_attributed_to_its_machine() -> None:
     cluster = Cluster([1, 1, 1], mode=Mode.FAITHFUL, receipts=True)
     cluster.join()
-    flip_after_folding(cluster, "B", 2)
-    run(cluster, make(OpKind.ALL_REDUCE, 1000), 3)
+    flip_bit_after_reduction(cluster, "B", 2)
+    run(cluster, make_descriptor(OpKind.ALL_REDUCE, 1000), 3)
     cluster.world.advance(0.5)
-    assert not cluster.errors  # asked for receipts, not for a check
+    assert not cluster.errors  # Without ``verify``, a difference is only reported.
     assert cluster.results[1][2] != cluster.results[0][2]
     found = difference(cluster)
     assert found is not None
@@ -119,9 +121,11 @@ def test_bytes_flipped_after_reducing_are_found_and_the_machine_is_named() -> No
 def test_verify_fails_the_op_on_every_rank_and_names_the_machine(count: int) -> None:
     cluster = Cluster([2, 1, 1], mode=Mode.FAITHFUL, verify=True)
     cluster.join()
-    flip_after_folding(cluster, "C", 2)
-    run(cluster, make(OpKind.ALL_REDUCE, count))
-    cluster.post_all(make(OpKind.ALL_REDUCE, count), inputs(make(OpKind.ALL_REDUCE, count), 4))
+    flip_bit_after_reduction(cluster, "C", 2)
+    run(cluster, make_descriptor(OpKind.ALL_REDUCE, count))
+    cluster.post_all(
+        make_descriptor(OpKind.ALL_REDUCE, count), inputs(make_descriptor(OpKind.ALL_REDUCE, count), 4)
+    )
     cluster.world.run(lambda: len(cluster.errors) == 4, 30)
     assert all(cluster.verified[rank] == [1] for rank in range(4))
     texts = {str(error) for error in cluster.errors.values()}
@@ -136,11 +140,11 @@ def test_verify_fails_the_op_on_every_rank_and_names_the_machine(count: int) -> 
 
 @pytest.mark.parametrize("hosts", [[3], [2, 1]], ids=str)
 @pytest.mark.parametrize("kind", [OpKind.ALL_REDUCE, OpKind.ALL_TO_ALL, OpKind.BROADCAST])
-def test_a_rank_that_reads_wrong_is_named(kind: OpKind, hosts: list[int]) -> None:
+def test_verify_names_the_rank_that_read_corrupted_data(kind: OpKind, hosts: list[int]) -> None:
     cluster = Cluster(hosts, verify=True)
     cluster.join()
     cluster.read = lambda rank, seq, data: bytes([data[0] ^ 1]) + data[1:] if rank == 2 else data  # type: ignore[method-assign]
-    cluster.post_all(make(kind, 60_000), inputs(make(kind, 60_000), 3))
+    cluster.post_all(make_descriptor(kind, 60_000), inputs(make_descriptor(kind, 60_000), 3))
     cluster.world.run(lambda: len(cluster.errors) == 3, 30)
     for error in cluster.errors.values():
         assert isinstance(error, IntegrityError)
@@ -150,39 +154,40 @@ def test_a_rank_that_reads_wrong_is_named(kind: OpKind, hosts: list[int]) -> Non
 
 @settings(max_examples=15, deadline=None)
 @given(st.integers(0, 1 << 20), st.sampled_from(list(Mode)))
-def test_verified_ops_survive_a_bad_network(seed: int, mode: Mode) -> None:
+def test_verified_ops_survive_jitter_and_corrupted_chunks(seed: int, mode: Mode) -> None:
     link = LinkModel(delay_s=0.01, jitter_s=0.01, rate=50e6, damage=0.01)
     cluster = Cluster([1, 2, 1], seed=str(seed), link=link, mode=mode, verify=True)
     cluster.join()
-    run(cluster, make(OpKind.ALL_REDUCE, 100_000), 2)
+    run(cluster, make_descriptor(OpKind.ALL_REDUCE, 100_000), 2)
     cluster.run_until_idle()
     assert not cluster.errors
     assert difference(cluster) is None
 
 
-def test_a_receipt_that_was_lost_is_asked_for() -> None:
+def test_lost_receipt_is_requested_again() -> None:
     cluster = Cluster([1, 1], verify=True)
     cluster.join()
     first = cluster.peers["A"]
-    tell, lost = first.core.groups[cluster.gid].receipts.send_digests, []  # type: ignore[union-attr]
+    send_digests = first.core.groups[cluster.gid].receipts.send_digests  # type: ignore[union-attr]
+    lost = []
 
-    def forgetful(host: int, seq: int, out: list[Any], *, ask: bool = False) -> None:
+    def drop_first_send(host: int, seq: int, out: list[Any], *, ask: bool = False) -> None:
         if lost:
-            tell(host, seq, out, ask=ask)
+            send_digests(host, seq, out, ask=ask)
         else:
             lost.append(seq)
 
-    first.core.groups[cluster.gid].receipts.send_digests = forgetful  # type: ignore[union-attr, method-assign]
-    run(cluster, make(OpKind.ALL_REDUCE, 100))
+    first.core.groups[cluster.gid].receipts.send_digests = drop_first_send  # type: ignore[union-attr, method-assign]
+    run(cluster, make_descriptor(OpKind.ALL_REDUCE, 100))
     cluster.world.run(lambda: cluster.verified.keys() == {0, 1}, 30)
     assert lost == [1]
 
 
-def test_a_machine_that_dies_before_it_has_spoken_fails_the_op_by_name() -> None:
+def test_error_names_a_machine_that_fails_before_sending_its_receipt() -> None:
     cluster = Cluster([1, 1], verify=True)
     cluster.join()
-    cluster.consume_s = 60.0  # rank 1 never says what it got
-    descriptor = make(OpKind.ALL_REDUCE, 100)
+    cluster.consume_s = 60.0  # Rank 1 does not report its result's digest before it is killed.
+    descriptor = make_descriptor(OpKind.ALL_REDUCE, 100)
     cluster.post_all(descriptor, inputs(descriptor, 2))
     cluster.world.run(lambda: all(1 in cluster.results[rank] for rank in (0, 1)), 10)
     assert not cluster.verified
@@ -192,60 +197,60 @@ def test_a_machine_that_dies_before_it_has_spoken_fails_the_op_by_name() -> None
     assert "machine B" in str(cluster.errors[0])
 
 
-def test_what_a_rank_gave_before_it_died_is_verified() -> None:
-    """The others have completed the op when its machine hears of them: it still owes them its receipt."""
+def test_op_is_verified_after_a_contributing_rank_is_killed() -> None:
+    """The killed rank's machine must still send its receipt after the others have completed the operation."""
     cluster = Cluster([1, 1], verify=True)
     cluster.join()
-    descriptor = make(OpKind.ALL_REDUCE, 100)
-    given = inputs(descriptor, 2)
-    cluster.post(0, descriptor, given[0])
+    descriptor = make_descriptor(OpKind.ALL_REDUCE, 100)
+    data = inputs(descriptor, 2)
+    cluster.post(0, descriptor, data[0])
     cluster.world.advance(0.1)
     cluster.leave(0, clean=False, reason="killed by signal 9")
     cluster.world.advance(0.1)
-    cluster.post(1, descriptor, given[1])
+    cluster.post(1, descriptor, data[1])
     cluster.world.run(lambda: 1 in cluster.verified, 10)
     assert cluster.verified == {1: [1]}
 
 
-def test_an_op_that_waits_for_a_receipt_says_so() -> None:
+def test_status_of_an_op_lists_the_missing_receipts() -> None:
     cluster = Cluster([1, 1], verify=True)
     cluster.join()
     cluster.consume_s = 60.0
-    descriptor = make(OpKind.ALL_REDUCE, 100)
+    descriptor = make_descriptor(OpKind.ALL_REDUCE, 100)
     cluster.post_all(descriptor, inputs(descriptor, 2))
     cluster.world.advance(1.0)
     text = cluster.peers["A"].core.explain(cluster.gid, 1, cluster.world.now)
     assert "waits for the receipts of machine A (rank 0), machine B (rank 1)" in text
 
 
-def test_the_log_is_bounded() -> None:
+def test_receipt_log_is_bounded() -> None:
     cluster = Cluster([2], receipts=True)
     cluster.checks = False
     cluster.join()
     for count in range(MAX_RECORDS + 30):
-        run(cluster, make(OpKind.ALL_REDUCE, 1) if count % 2 else BARRIER)
+        run(cluster, make_descriptor(OpKind.ALL_REDUCE, 1) if count % 2 else BARRIER)
     (log,) = logs(cluster)
     assert MAX_RECORDS - 1 <= len(log) <= MAX_RECORDS + 1
     assert log[-1]["seq"] == MAX_RECORDS + 30
 
 
-def test_without_receipts_nothing_is_hashed_that_stays_on_the_machine(
+def test_local_data_is_not_hashed_without_receipts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def never(*_: object) -> None:
-        raise AssertionError("hashed")
+    def fail(*_: object) -> None:
+        raise AssertionError("No data should be hashed.")
 
-    monkeypatch.setattr("frogzmq.digests.digest_chunk", never)
-    monkeypatch.setattr("frogzmq.digests.tensor_root", never)
+    monkeypatch.setattr("frogzmq.digests.digest_chunk", fail)
+    monkeypatch.setattr("frogzmq.digests.tensor_root", fail)
     cluster = Cluster([3])
     cluster.join()
-    run(cluster, make(OpKind.ALL_REDUCE, 300_000), 2)
-    run(cluster, make(OpKind.ALL_REDUCE, 10), 2)
+    run(cluster, make_descriptor(OpKind.ALL_REDUCE, 300_000), 2)
+    run(cluster, make_descriptor(OpKind.ALL_REDUCE, 10), 2)
     assert not cluster.errors
     assert cluster.peers["A"].core.groups[cluster.gid].receipts is None
 
 
-def test_machines_must_agree_on_receipts() -> None:
+def test_mismatched_verify_option_fails_the_join() -> None:
     cluster = Cluster([1, 1])
     cluster.join(options={1: GroupOptions(verify=True)})
     assert all(isinstance(cluster.errors[rank], Mismatch) for rank in (0, 1))
