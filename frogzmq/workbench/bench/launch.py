@@ -261,7 +261,7 @@ def _exit_text(code: int | None) -> str:
             return f"signal {signal.Signals(-code).name}"
         except ValueError:
             return f"signal {-code}"
-    return f"exit status {code}"
+    return f"status {code}"
 
 
 # ----------------------------------------------------------------------------------------------------
