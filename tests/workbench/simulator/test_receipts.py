@@ -114,7 +114,7 @@ def test_bit_flip_after_reduction_is_detected_and_attributed_to_its_machine() ->
     found = difference(cluster)
     assert found is not None
     assert (found.seq, found.machines, found.ranks) == (2, ("B",), (1,))
-    assert any("op 2" in note and "machine B (rank 1)" in note for note in cluster.notes)
+    assert any("Operation 2" in note and "machine B (rank 1)" in note for note in cluster.notes)
 
 
 @pytest.mark.parametrize("count", [10, 300_000])
@@ -131,8 +131,8 @@ def test_verify_fails_the_op_on_every_rank_and_names_the_machine(count: int) -> 
     texts = {str(error) for error in cluster.errors.values()}
     assert all(isinstance(error, IntegrityError) for error in cluster.errors.values())
     assert texts == {
-        f"op 2 all_reduce(SUM) of int32[{count}] of group 'default': machine C (rank 3) has another result "
-        "than it should"
+        f"Operation 2 all_reduce(SUM) of int32[{count}] of group 'default': "
+        "machine C (rank 3) has an incorrect result."
     }
     cluster.world.advance(1.0)
     assert all(peer.plane.usage()["ops"] == 0 for peer in cluster.peers.values())
@@ -148,8 +148,8 @@ def test_verify_names_the_rank_that_read_corrupted_data(kind: OpKind, hosts: lis
     cluster.world.run(lambda: len(cluster.errors) == 3, 30)
     for error in cluster.errors.values():
         assert isinstance(error, IntegrityError)
-        assert "op 1" in str(error)
-        assert "rank 2 got other bytes" in str(error)
+        assert "Operation 1" in str(error)
+        assert "the bytes received by rank 2 differ" in str(error)
 
 
 @settings(max_examples=15, deadline=None)
@@ -220,7 +220,7 @@ def test_status_of_an_op_lists_the_missing_receipts() -> None:
     cluster.post_all(descriptor, inputs(descriptor, 2))
     cluster.world.advance(1.0)
     text = cluster.peers["A"].core.explain(cluster.gid, 1, cluster.world.now)
-    assert "waits for the receipts of machine A (rank 0), machine B (rank 1)" in text
+    assert "waiting for receipts from machine A (rank 0), machine B (rank 1)" in text
 
 
 def test_receipt_log_is_bounded() -> None:
@@ -240,8 +240,10 @@ def test_local_data_is_not_hashed_without_receipts(
     def fail(*_: object) -> None:
         raise AssertionError("No data should be hashed.")
 
-    monkeypatch.setattr("frogzmq.digests.digest_chunk", fail)
-    monkeypatch.setattr("frogzmq.digests.tensor_root", fail)
+    # op_buffers imports both functions by name, so its own references must be patched too.
+    for module in ("frogzmq.digests", "frogzmq.memory.op_buffers"):
+        monkeypatch.setattr(f"{module}.digest_chunk", fail)
+        monkeypatch.setattr(f"{module}.tensor_root", fail)
     cluster = Cluster([3])
     cluster.join()
     run(cluster, make_descriptor(OpKind.ALL_REDUCE, 300_000), 2)
