@@ -16,11 +16,13 @@ from frogzmq.workbench.lab.lab import unavailable_reason
 def test_verify_rejects_duplicate_samples_missing_samples_and_differing_parameters() -> None:
     first = StepRecord(0, 1, 0.0, 1, 0, "start", "one", [0, 1], 0, 1, 2, "bits", 0)
     second = first._replace(step=2, parent_lineage="one", lineage="two", global_indices=[2, 3], epoch_size=4)
-    assert verify([first, first._replace(lineage="apart"), second]).startswith("2 steps, 1 more dropped")
+    assert verify([first, first._replace(lineage="diverged"), second]).startswith(
+        "Verified 2 steps (1 more were rolled back)"
+    )
     for invalid in (
         second._replace(global_indices=[1, 2, 3]),
         second._replace(global_indices=[2]),
-        first._replace(parameter_hash="odd"),
+        first._replace(parameter_hash="other"),
     ):
         with pytest.raises(LabError):
             verify([first, invalid])
@@ -32,7 +34,10 @@ def run_fault_test(arguments: str) -> str:
     command = [sys.executable, "-m", "frogzmq", "lab", "team", *arguments.split(), "--training", "digits"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=800, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
-    assert re.search("right means and equal parameters|end with the same bits", result.stdout)
+    assert re.search(
+        "mean gradient was correct and the parameters were identical|machines have identical parameters",
+        result.stdout,
+    )
     return result.stdout
 
 
@@ -42,19 +47,22 @@ def run_fault_test(arguments: str) -> str:
 class TestFaultInjection:
     def test_five_minutes_of_churn_leak_no_memory_or_processes(self) -> None:
         output = run_fault_test("churn homes --minutes 5")
-        member, peer = (list(map(int, row.split(","))) for row in re.findall(r"of the time: (.*)", output))
+        member, peer = (
+            list(map(int, row.split(","))) for row in re.findall(r"each quarter of the test: (.*) MB", output)
+        )
         assert max(member[3] - member[1], peer[3] - peer[1]) < 50, output
-        assert "no process and no shared memory is left" in output
+        assert "No processes or shared memory were left behind" in output
 
     def test_survivors_lose_no_step(self) -> None:
-        assert "no survivor restarted or lost a step" in run_fault_test("kill --times 4")
+        assert "No survivor restarted or lost a step" in run_fault_test("kill --times 4")
 
     def test_diloco_does_not_wait_for_a_slow_or_failed_member(self) -> None:
         assert (
-            len(re.findall(r"(?:slower|killed): .* they wait 0\.00 s", run_fault_test("diloco homes"))) == 2
+            len(re.findall(r"(?:slower|killed): .* they wait up to 0\.00 s", run_fault_test("diloco homes")))
+            == 2
         )
 
     def test_one_side_of_a_partition_rolls_back_and_both_sides_log_it(self) -> None:
         output = run_fault_test("split")
-        assert "this member had gone on apart and drops" in output
-        assert re.search(r"\(pid \d+\) had gone on apart and drops", output)
+        assert "This member diverged from the team and rolled back" in output
+        assert re.search(r"\(pid \d+\) diverged from the team and rolled back", output)

@@ -148,7 +148,10 @@ def test_check_accepts_only_the_expected_output(
         correct = case.output[index].clone()
         for wrong in (correct + UNIT, float("nan")):
             case.output[index] = wrong
-            with pytest.raises(RuntimeError, match=rf"x: {collective} of 24 bytes .* element {index} "):
+            with pytest.raises(
+                RuntimeError,
+                match=rf"x returned a wrong result for {collective} of 24 bytes .* element {index} ",
+            ):
                 case.check("x", runs)
         case.output[index] = correct
 
@@ -160,9 +163,9 @@ def test_check_rejects_outputs_that_were_never_written(collective: str) -> None:
 
     case = CollectiveCase(collective, 32, 1 if collective == "broadcast" else 0, 2)
     case.fill()
-    with pytest.raises(RuntimeError, match="is wrong on rank"):
+    with pytest.raises(RuntimeError, match="wrong result for .* on rank"):
         case.check("x", 1)
-    assert (case.output is case.input) == (TENSOR_EXTENTS[collective][1].name == "SAME")
+    assert (case.output is case.input) == (TENSOR_EXTENTS[collective][1].name == "IN_PLACE")
 
 
 @pytest.mark.soak

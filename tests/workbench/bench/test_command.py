@@ -37,12 +37,12 @@ def test_layouts_with_more_peers_than_ranks_are_omitted() -> None:
     ("arguments", "message"),
     [
         (["--sizes", "3"], "multiple of 4"),
-        (["--sizes", "4q"], "not understood"),
-        (["--backends", "gloo"], "name two backends"),
-        (["--ranks", "two"], "numbers separated by commas"),
-        (["--ranks", "1", "--peers", "2"], "cannot be spread"),
-        (["--ranks", "0"], "at least 1 rank"),
-        (["--seconds", "0"], "above 0"),
+        (["--sizes", "4q"], "Cannot parse the size"),
+        (["--backends", "gloo"], "name at least two backends"),
+        (["--ranks", "two"], "comma-separated list of numbers"),
+        (["--ranks", "1", "--peers", "2"], "Cannot distribute"),
+        (["--ranks", "0"], "At least 1 rank"),
+        (["--seconds", "0"], "greater than 0"),
     ],
 )
 def test_invalid_option_is_rejected_with_the_reason(arguments: list[str], message: str) -> None:

@@ -56,7 +56,7 @@ def test_error_names_the_failed_rank_and_includes_its_output() -> None:
     with pytest.raises(RankFailed) as caught, Ranks(RankLayout(2, 1), python_command(code)) as ranks:
         ranks.wait(60)
     text = str(caught.value)
-    assert "rank 1 of 2 ranks on 1 peer ended with exit status 1" in text
+    assert "Rank 1 (2 ranks on 1 peer) exited with status 1" in text
     assert "out of cheese" in text
     assert not any(is_alive(process.pid) for process in ranks.processes)
     assert not ranks.directory.exists()
@@ -79,7 +79,7 @@ def test_hung_ranks_are_killed_after_the_timeout() -> None:
         deadline = time.monotonic() + 60
         while not lines and time.monotonic() < deadline:
             time.sleep(0.02)
-        with pytest.raises(RankFailed, match="has not ended after 1 s"):
+        with pytest.raises(RankFailed, match="did not exit within 1 s"):
             ranks.wait(1)
     assert lines == ["ready"]
     assert not is_alive(ranks.processes[0].pid)

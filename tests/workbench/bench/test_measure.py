@@ -103,7 +103,7 @@ def test_summary_uses_only_blocks_with_the_same_backend_and_size() -> None:
     assert gloo.sent_per_op == [pytest.approx(2 * (3 << 20) / 5), 0.0]
     assert ratio(gloo, frogzmq) == pytest.approx(4.0 / 1.5)
     assert summarize("gloo", 4, blocks).cpu_s_per_gb is None
-    with pytest.raises(ValueError, match="no iterations of all_reduce by mpi"):
+    with pytest.raises(ValueError, match="no iterations of all_reduce with mpi"):
         summarize("mpi", 4, blocks)
 
 

@@ -36,13 +36,13 @@ def test_valid_sizes_are_parsed(text: str, nbytes: int) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("", "not understood"),
-        ("4x", "not understood"),
-        ("-4", "not understood"),
+        ("", "Cannot parse the size"),
+        ("4x", "Cannot parse the size"),
+        ("-4", "Cannot parse the size"),
         ("3", "multiple of 4"),
-        ("0", "at least 4"),
-        ("8g", "above the limit"),
-        ("4k,", "not understood"),
+        ("0", "positive multiple of 4"),
+        ("8g", "exceeds the limit"),
+        ("4k,", "Cannot parse the size"),
     ],
 )
 def test_invalid_size_is_rejected_with_the_reason(text: str, message: str) -> None:
@@ -70,7 +70,7 @@ def test_format_size_keeps_three_digits() -> None:
 @given(st.integers(1, 9), st.integers(1, 9))
 def test_layout_assigns_consecutive_ranks_evenly_to_peers(ranks: int, peers: int) -> None:
     if ranks < peers:
-        with pytest.raises(ValueError, match="cannot be spread"):
+        with pytest.raises(ValueError, match="Cannot distribute"):
             RankLayout(ranks, peers)
         return
     layout = RankLayout(ranks, peers)

@@ -29,12 +29,15 @@ def error_message(*arguments: str) -> str:
 @pytest.mark.parametrize(
     ("arguments", "pattern"),
     [
-        (["hommes"], "no layout is called 'hommes'; known: gigabit, homes"),
-        (["lan", "--training", "images"], "--training: 'images' is not known; allowed: digits, text"),
-        (["lan", "--systems", "gloo,shrad"], "'shrad' is not known .did you mean 'shard'"),
-        (["lan", "--ranks-per-host", "1,0"], "write 1 to 16"),
-        (["lan", "--bucket-view", "maybe"], "write on, off or on,off"),
-        (["lan", "--cc", "reno"], "allowed: bbr, cubic"),
+        (["hommes"], r"Unknown layout 'hommes'\. .*known name: gigabit, homes"),
+        (
+            ["lan", "--training", "images"],
+            r"Unknown workload 'images' for --training\. Choose from: digits, text",
+        ),
+        (["lan", "--systems", "gloo,shrad"], r"Unknown system 'shrad' for --systems\. Did you mean 'shard'"),
+        (["lan", "--ranks-per-host", "1,0"], "Use numbers from 1 to 16"),
+        (["lan", "--bucket-view", "maybe"], "Use on, off or on,off"),
+        (["lan", "--cc", "reno"], "Use bbr or cubic"),
         (["lan", "--systems", "every_k", "--steps", "6"], "every_k needs a multiple of 4"),
     ],
 )
@@ -44,19 +47,23 @@ def test_invalid_option_error_lists_the_allowed_values(arguments: list[str], pat
 
 def test_error_without_root_suggests_sudo(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.geteuid", lambda: 1000)
-    assert re.search("a campaign needs a lab.*need root; run it with sudo", error_message("run", "lan"))
+    assert re.search(
+        "A campaign needs a lab.*need root, so run the command with sudo", error_message("run", "lan")
+    )
 
 
 def test_error_without_torchft_explains_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torchft", None)
-    assert "not installed: pip install torchft" in error_message("run", "lan", "--systems", "gloo,torchft")
+    assert "not installed. Install it with: pip install torchft" in error_message(
+        "run", "lan", "--systems", "gloo,torchft"
+    )
 
 
 def test_report_without_matplotlib_requires_no_plots(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     monkeypatch.delitem(sys.modules, "frogzmq.workbench.campaign.plots", raising=False)
     arguments = ["report", str(SAMPLE), "--out", str(tmp_path / "report")]
-    assert "pip install 'frogzmq[report]'; or leave them out with --no-plots" in error_message(*arguments)
+    assert "`pip install 'frogzmq[report]'`, or pass --no-plots" in error_message(*arguments)
     assert not list(tmp_path.iterdir())
     result = CliRunner().invoke(app, [*arguments, "--no-plots"], catch_exceptions=False)
     assert result.output.strip() == str(tmp_path / "report" / "report.md")

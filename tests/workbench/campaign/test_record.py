@@ -54,7 +54,9 @@ def test_system_names_are_parsed(name: str, backend: str, mode: str, order: str,
 
 @pytest.mark.parametrize("name", ["", "shrad", "gloo:gloo", "auto:", "auto:ring", "every_k:gloo"])
 def test_unknown_system_error_lists_the_known_systems(name: str) -> None:
-    with pytest.raises(ConfigError, match="is not known.*allowed: gloo, auto, shard, faithful, fresh_only"):
+    with pytest.raises(
+        ConfigError, match="Unknown system.*Choose from: gloo, auto, shard, faithful, fresh_only"
+    ):
         parse_system(name)
 
 
@@ -74,14 +76,15 @@ def test_record_round_trips_through_its_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "message"), [("", "not a record"), ("{}", "settings is missing"), ('{"format": 9}', "format")]
+    ("text", "message"),
+    [("", "not a valid campaign record"), ("{}", "settings is missing"), ('{"format": 9}', "format")],
 )
 def test_invalid_or_missing_record_file_is_rejected(tmp_path: Path, text: str, message: str) -> None:
     path = tmp_path / "other.json"
     path.write_text(text)
     with pytest.raises(ConfigError, match=rf"other\.json.*{message}"):
         read_record(path)
-    with pytest.raises(ConfigError, match="cannot read the record"):
+    with pytest.raises(ConfigError, match="Cannot read the campaign record"):
         read_record(tmp_path / "none.json")
 
 
@@ -108,7 +111,7 @@ def test_interrupted_campaign_resumes(tmp_path: Path, monkeypatch: pytest.Monkey
     specs = schedule(record().settings)
     assert executed == [*specs[:3], *specs[2:]]
     assert [result.turn for result in read_record(path).runs] == specs
-    assert log[-2].startswith("[4/4] gloo, 1 rank per machine, bucket view on; about 10 s left")
+    assert log[-2].startswith("[4/4] gloo, 1 rank per machine, bucket view on (about 10 s remaining)")
 
     runner.run_campaign(resume_record(path, record(repeats=3)), path, 60, log.append)
     assert len(read_record(path).runs) == 6
@@ -122,11 +125,11 @@ def test_different_campaign_cannot_resume_an_existing_record(tmp_path: Path) -> 
     assert resume_record(path, record(steps=3)) == record(steps=3)  # Allowed, because it has no runs yet.
     existing.runs.append(run(existing.pending_runs()[0], 1.0))
     existing.write(path)
-    with pytest.raises(ConfigError, match=r"steps was 2 and is 3; name another file with --out"):
+    with pytest.raises(ConfigError, match=r"steps was 2 and is now 3\. Choose another file with --out"):
         resume_record(path, record(steps=3))
     other = record()
     other.versions.commit = "0123456789ab"
-    with pytest.raises(ConfigError, match="commit was '' and is '0123456789ab'"):
+    with pytest.raises(ConfigError, match="commit was '' and is now '0123456789ab'"):
         resume_record(path, other)
 
 

@@ -93,16 +93,16 @@ def test_variants_have_a_separate_table_without_speedups() -> None:
 
 def test_unfinished_campaign_is_marked_incomplete() -> None:
     campaign = finished_record("gloo,auto", gloo={"s": 4}, auto={"s": 2})
-    assert "Not finished" not in markdown([campaign], [[]])
+    assert "Incomplete" not in markdown([campaign], [[]])
     campaign.runs.pop()
-    assert "**Not finished: 3 of 4 runs.**" in markdown([campaign], [[]])
+    assert "**Incomplete: 3 of 4 runs have finished.**" in markdown([campaign], [[]])
 
 
 def test_report_of_several_records_starts_with_an_overview() -> None:
     one = finished_record("gloo,auto", gloo={"s": 4}, auto={"s": 2})
     two = finished_record("gloo,shard", gloo={"s": 4}, shard={"s": 8})
     text = markdown([one, two], [[], []])
-    assert "| campaign | cell | Gloo, s | Gloo by auto | Gloo by shard |" in text
+    assert "| campaign | configuration | Gloo (s) | auto speedup | shard speedup |" in text
     assert "| 5.00 | 2.00 | - |" in text
     assert "| 5.00 | - | 0.50 |" in text
 

@@ -116,7 +116,7 @@ def test_error_names_a_departed_source_whose_data_does_not_arrive_in_time() -> N
     cluster.post(1, broadcast_of(1_000_000), b"")
     cluster.run(1, limit_s=120.0)
     assert isinstance(cluster.errors[1], RankLost)
-    assert "machine A (rank 0) ended before all that it had given" in str(cluster.errors[1])
+    assert "machine A (rank 0) closed the group before all of its data had arrived" in str(cluster.errors[1])
 
 
 def test_runs_are_reproducible_from_their_seed() -> None:
@@ -247,7 +247,7 @@ def test_broadcast_source_is_notified_of_a_mismatch_after_its_call_completed(hos
     cluster.world.run(lambda: len(cluster.errors) == cluster.size, 5.0)  # Rank 0 makes no further call.
     for error in cluster.errors.values():
         assert isinstance(error, Mismatch)
-        assert "op 1 of group" in str(error)
+        assert "operation 1 of group" in str(error)
         assert "broadcast" in str(error)
         assert "all_reduce" in str(error)
 
@@ -266,7 +266,7 @@ def test_join_timeout_names_the_machine_that_never_joined() -> None:
     cluster.world.run(lambda: 0 in cluster.errors, 60)
     assert isinstance(cluster.errors[0], DeadlineExceeded)
     assert "machine B (rank 1)" in str(cluster.errors[0])
-    assert any("waits for machine B (rank 1)" in note for note in cluster.notes)
+    assert any("Waiting for machine B (rank 1)" in note for note in cluster.notes)
 
 
 def test_error_includes_the_address_of_an_unreachable_machine() -> None:
@@ -404,10 +404,16 @@ def test_stragglers_on_another_machine_are_identified_by_rank(mode: Mode) -> Non
         cluster.post(rank, all_reduce_of(100_000), data[rank])
     cluster.world.advance(3.0)
     core = cluster.peers["A"].core
-    assert core.explain(cluster.gid, 1, cluster.world.now) == "ranks 1, 3 on machine B alive, not arrived"
+    assert (
+        core.explain(cluster.gid, 1, cluster.world.now)
+        == "waiting for ranks 1, 3 on machine B (alive) to contribute"
+    )
     cluster.post(3, all_reduce_of(100_000), data[3])
     cluster.world.advance(8.0)
-    assert core.explain(cluster.gid, 1, cluster.world.now) == "rank 1 on machine B alive, not arrived"
+    assert (
+        core.explain(cluster.gid, 1, cluster.world.now)
+        == "waiting for rank 1 on machine B (alive) to contribute"
+    )
     cluster.post(1, all_reduce_of(100_000), data[1])
     cluster.run(1)
     assert not cluster.errors
@@ -419,4 +425,4 @@ def test_all_ranks_of_a_machine_are_listed_if_none_has_called_the_op() -> None:
     cluster.post(0, all_reduce_of(4), random_inputs(1, 4)[0])
     cluster.world.advance(3.0)
     text = cluster.peers["A"].core.explain(cluster.gid, 1, cluster.world.now)
-    assert text == "ranks 1, 2 on machine B alive, not arrived"
+    assert text == "waiting for ranks 1, 2 on machine B (alive) to contribute"

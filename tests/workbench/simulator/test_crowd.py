@@ -311,4 +311,6 @@ def test_rank_that_joins_a_failed_group_gets_the_reason_immediately() -> None:
     crowd.leave(processes[1], clean=False)
     crowd.leave(processes[0], clean=True)
     crowd.enter(processes[2])
-    assert "RankLost: rank 1 (process 1001 on A) left while" in first_errors(processes)[2]
+    group_name = processes[2].join.name
+    expected = f"RankLost: Group {group_name!r} did not form because rank 1 (process 1001 on A) left"
+    assert expected in first_errors(processes)[2]

@@ -104,8 +104,9 @@ def test_waiting_job_reports_paired_machines_that_are_offline_or_run_another_ver
     (process,) = cluster.launch("train", "A", size=3)
     cluster.world.advance(3)
     assert process.notes() == [
-        "job 'train': 1 of 3 here: A; another frogzmq release runs on B: install the same one; "
-        "not connected to C (`frogzmq doctor C` shows why)"
+        "Job 'train' has 1 of 3 participants: A. "
+        "A different frogzmq release is running on B. Install the same release everywhere. "
+        "This machine is not connected to C. Run `frogzmq doctor C` to find out why."
     ]
 
 
@@ -242,7 +243,8 @@ def test_denied_machine_does_not_displace_the_machine_that_denied_it(
     cluster.world.advance(8)
     assert formed([admitted, other])
     assert not excluded.received(JobFormed)
-    assert f"because {denier} has denied it (`frogzmq allow {denied}` on {denier}" in excluded.notes()[-1]
+    reason = f"because {denier} has denied it. To undo this, run `frogzmq allow {denied}` on {denier}"
+    assert reason in excluded.notes()[-1]
 
 
 def test_job_on_a_denied_machine_does_not_block_the_job_name() -> None:
@@ -262,7 +264,7 @@ def test_denied_machine_is_excluded_from_a_team_until_allowed_and_all_members_lo
     for _ in range(60):
         senders = cluster.heartbeats(members)
     assert senders == {"A": {"A", "B"}, "B": {"A", "B"}, "C": {"C"}}
-    reason = "is not in this team: C is kept out of the job because A has denied it"
+    reason = "is not in this team. C is excluded from the job because A has denied it"
     assert [[reason in note for note in member.notes()] for member in members] == [[True], [True], [True] * 2]
     assert reason in cluster.warnings["B"][0]
     deny(cluster, "A", "C", denied=False)
@@ -280,8 +282,8 @@ def test_team_members_without_a_connection_to_each_other_both_log_it() -> None:
         cluster.heartbeats(members)
     for member, local, remote in zip(members, "AC", "CA", strict=True):
         assert member.notes() == [
-            f"{remote} runs the same job but is not in this team: {local} has no connection to it; "
-            f"`frogzmq doctor {remote}` checks the connection."
+            f"{remote} runs the same job but is not in this team. {local} has no connection to it. "
+            f"Run `frogzmq doctor {remote}` to check the connection."
         ]
     before = cluster.peers["A"].core.membership.swim.dissemination.incarnation
     cluster.world.advance(300)

@@ -55,8 +55,8 @@ def test_waiting_participant_is_notified_of_missing_and_mismatched_participants(
     jobs.join("B", low=2, high=2)
     jobs.world.advance(8)
     notes = [m.text for m in jobs.told["A", 1] if isinstance(m, JobNote)]
-    assert "1 of 3 here: A" in notes[-1]
-    assert "B was started for 2, here for 3" in notes[-1]
+    assert "1 of 3 participants: A." in notes[-1]
+    assert "B was started with a job size of 2, but this machine with 3" in notes[-1]
 
 
 def test_second_process_to_claim_a_rank_is_rejected_and_both_are_named() -> None:
@@ -71,10 +71,10 @@ def test_second_process_to_claim_a_rank_is_rejected_and_both_are_named() -> None
     assert len({name for name, _ in failed}) == 1
     for (name, conn), text in failed.items():
         assert f"process {100 + conn} on {'B' if name == 'A' else 'A'}" in text
-        assert f"process {100 + conn} on {name} claims it too" in text
+        assert f"process {100 + conn} on {name} also requested it" in text
     other = next(key for key in jobs.told if key not in failed)
     notes = [m.text for m in jobs.told[other] if isinstance(m, JobNote)]
-    assert "missing 2, 3" in notes[-1]
+    assert "Missing ranks or node ranks: 2, 3" in notes[-1]
 
 
 @pytest.mark.parametrize("order", ["AB", "BA"])
@@ -345,6 +345,6 @@ def test_last_participant_to_time_out_still_counts_those_that_timed_out_earlier(
     for name in "ABC":
         failed = jobs.told[name, 1][-1]
         assert isinstance(failed, JobFailed)
-        assert "3 of 4 here" in failed.text
-        assert "missing 3" in failed.text
-    assert "since then 2 gave up" in failed.text
+        assert "3 of 4 participants" in failed.text
+        assert "Missing ranks or node ranks: 3" in failed.text
+    assert "Since then, 2 of the participants gave up" in failed.text

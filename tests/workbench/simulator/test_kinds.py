@@ -224,13 +224,16 @@ def test_each_needed_byte_crosses_the_network_once(kind: OpKind, mode: Mode) -> 
     [
         (
             Descriptor(OpKind.ALL_TO_ALL, ReduceOp.NONE, "float32", (4,)),
-            "4 elements cannot be dealt out evenly",
+            "4 elements cannot be divided evenly",
         ),
         (
             Descriptor(OpKind.ALL_GATHER, ReduceOp.NONE, "float32", (2,), -1, (1, 1)),
-            "2 splits in a group of 3",
+            "2 split sizes, but a group of 3 ranks",
         ),
-        (Descriptor(OpKind.SCATTER, ReduceOp.NONE, "float32", (4,), 5), "no such root rank"),
+        (
+            Descriptor(OpKind.SCATTER, ReduceOp.NONE, "float32", (4,), 5),
+            "root is not one of this group's ranks",
+        ),
     ],
 )
 def test_call_that_is_invalid_for_the_group_fails_all_ranks_with_the_reason(

@@ -112,7 +112,7 @@ def test_killed_peer_is_marked_dead_with_a_reason_and_can_rejoin() -> None:
     cluster.world.run(lambda: cluster.live_counts() == {11}, 10.0)
     row = cluster.members("B")["K"]
     assert row["state"] == "dead"
-    assert "closed" in row["reason"] or "no answer" in row["reason"]
+    assert "closed" in row["reason"] or "no response" in row["reason"]
     cluster.peers["K"].start()
     cluster.seed_from(cluster.peers["K"], "C")
     cluster.world.run(lambda: cluster.live_counts() == {12}, 10.0)
@@ -129,7 +129,7 @@ def test_peer_without_a_reachable_address_is_a_full_member() -> None:
     cluster.world.run(lambda: cluster.live_counts() == {11}, 30.0)
     cluster.world.advance(120.0)
     assert cluster.live_counts() == {11}
-    assert not [down for down in cluster.peer_down_events if "nothing heard" in down.reason]
+    assert not [down for down in cluster.peer_down_events if "nothing was received" in down.reason]
     assert cluster.members("C")["K"]["state"] == "alive"
     behind_nat.kill()
     cluster.world.run(lambda: cluster.live_counts() == {10}, 60.0)

@@ -189,9 +189,10 @@ def test_size_or_dtype_mismatch_fails_both_ranks_with_details(
     cluster.messages.send(0, 1, bytes(4), tag=3)
     recv = cluster.messages.receive(1, 0, size, tag=3, dtype=dtype)
     cluster.world.run(lambda: len(cluster.errors) == 2)
+    expected = f"rank 0 sent 4 bytes of uint8, but rank 1 called recv for {size} bytes of {dtype}"
     for error in cluster.errors.values():
         assert isinstance(error, Mismatch)
-        assert f"rank 0 sent 4 bytes of uint8, rank 1 called recv for {size} bytes of {dtype}" in str(error)
+        assert expected in str(error)
     assert recv not in cluster.messages.received
 
 

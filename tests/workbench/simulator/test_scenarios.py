@@ -32,7 +32,7 @@ def test_builtin_scenarios_load_and_have_valid_expectations(name: str) -> None:
 @pytest.mark.parametrize(
     ("text", "pattern"),
     [
-        ('lasts = "5"', "a time such as"),
+        ('lasts = "5"', "a duration such as"),
         ('lasts = "5s"\n[links]\nlos = "1%"', "did you mean 'loss'"),
         ('lasts = "5s"\n[[events]]\nat = "1s"\ndo = "explode"', "crash"),
     ],
@@ -60,8 +60,8 @@ def test_command_lists_and_runs_scenarios_and_checks_expectations(tmp_path: Path
     assert report["measures"]["agreed"] == 1
     assert [text.split()[0] for text in report["broken"]] == ["death_known_s"]
     text = runner.invoke(app, ["sim", str(path), "--peers", "12", "--peers", "24"]).output
-    assert "NOT AS EXPECTED: death_known_s" in text
-    assert "times the first" in text
+    assert "EXPECTATION FAILED: death_known_s" in text
+    assert "vs. first" in text
 
 
 @pytest.mark.parametrize("peers", [2, 3, 10, 60])
