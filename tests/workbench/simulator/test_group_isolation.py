@@ -37,7 +37,7 @@ class Machines(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.crowd = Crowd(MACHINES, "1")
+        self.cluster = Crowd(MACHINES, "1")
         self.faulty: list[list[Seat]] = []
         self.healthy: list[list[Seat]] = []
         """Groups that behave correctly. A group is removed if it is affected by a crash or a partition."""
@@ -45,15 +45,15 @@ class Machines(RuleBasedStateMachine):
     # ---------------------------------------------------------------- healthy groups
     @rule(placement=placements, mode=modes)
     def start_healthy_group(self, placement: str, mode: Mode) -> None:
-        partitioned = any(self.crowd.network.is_partitioned(a, b) for a in placement for b in placement)
+        partitioned = any(self.cluster.network.is_partitioned(a, b) for a in placement for b in placement)
         if (
             len(self.healthy) < 4
             and not partitioned
-            and all(self.crowd.peers[name].alive for name in placement)
+            and all(self.cluster.peers[name].alive for name in placement)
         ):
-            self.healthy.append(self.crowd.party(placement, GroupOptions(mode=mode)))
+            self.healthy.append(self.cluster.party(placement, GroupOptions(mode=mode)))
             for process in self.healthy[-1]:
-                self.crowd.enter(process)
+                self.cluster.enter(process)
 
     @precondition(lambda self: self.healthy)
     @rule(index=indices, large=st.booleans())
@@ -63,14 +63,14 @@ class Machines(RuleBasedStateMachine):
             count = LARGE // 4 if large else 2
             for process in processes:
                 data = (process.join.rank + 1).to_bytes(4, "little") * count
-                self.crowd.call(process, make_descriptor(OpKind.ALL_REDUCE, count), data)
+                self.cluster.call(process, make_descriptor(OpKind.ALL_REDUCE, count), data)
 
     # ----------------------------------------------------------------- faulty groups
     @rule(placement=placements, data=st.data())
     def create_faulty_group(self, placement: str, data: st.DataObject) -> None:
-        if len(self.faulty) >= 6 or not all(self.crowd.peers[name].alive for name in placement):
+        if len(self.faulty) >= 6 or not all(self.cluster.peers[name].alive for name in placement):
             return
-        processes = self.crowd.party(placement)
+        processes = self.cluster.party(placement)
         for process in processes:
             self._alter_join(process, data)
         self.faulty.append(processes)
@@ -85,7 +85,7 @@ class Machines(RuleBasedStateMachine):
         if change == "fewer" and join.rank < join.size - 1:
             members.pop()
         elif change == "more":
-            members.append(self.crowd.member(join.size, data.draw(st.sampled_from(MACHINES))))
+            members.append(self.cluster.member(join.size, data.draw(st.sampled_from(MACHINES))))
         elif change == "options":
             options = GroupOptions(mode=data.draw(modes), order=Order.RANK)
             process.join = join.model_copy(update={"options": options})
@@ -95,7 +95,7 @@ class Machines(RuleBasedStateMachine):
         elif change == "moved":
             rank = data.draw(st.integers(0, join.size - 1))
             if rank != join.rank:
-                members[rank] = self.crowd.member(rank, data.draw(st.sampled_from(MACHINES)))
+                members[rank] = self.cluster.member(rank, data.draw(st.sampled_from(MACHINES)))
         elif change == "order":
             members.reverse()
         process.join = join.model_copy(update={"members": members, "size": len(members)})
@@ -115,7 +115,7 @@ class Machines(RuleBasedStateMachine):
         for _ in range(count):
             pending = self._not_yet_joined()
             if pending:
-                self.crowd.enter(pending[index % len(pending)])
+                self.cluster.enter(pending[index % len(pending)])
 
     @precondition(lambda self: self.faulty)
     @rule(index=indices, clean=st.booleans())
@@ -124,13 +124,13 @@ class Machines(RuleBasedStateMachine):
             process for group in self.faulty for process in group if process.here
         ] or self._not_yet_joined()
         if processes:
-            self.crowd.leave(processes[index % len(processes)], clean=clean)
+            self.cluster.leave(processes[index % len(processes)], clean=clean)
 
     @precondition(_not_yet_joined)
     @rule(index=indices)
     def exit_before_joining(self, index: int) -> None:
         processes = self._not_yet_joined()
-        self.crowd.leave(processes[index % len(processes)], clean=False)
+        self.cluster.leave(processes[index % len(processes)], clean=False)
 
     @precondition(_running)
     @rule(
@@ -148,7 +148,7 @@ class Machines(RuleBasedStateMachine):
             [one for one in processes if one.join.gid == process.join.gid] if whole_group else [process]
         ):
             if caller.runs:
-                self.crowd.call(caller, make_descriptor(kind, count, root), bytes(4 * count))
+                self.cluster.call(caller, make_descriptor(kind, count, root), bytes(4 * count))
 
     @precondition(_running)
     @rule(index=indices, offset=indices, size=st.sampled_from([0, 5, LARGE]), withhold=st.booleans())
@@ -157,7 +157,7 @@ class Machines(RuleBasedStateMachine):
         process = processes[index % len(processes)]
         if process.join.size > 1:
             dst = (process.join.rank + 1 + offset % (process.join.size - 1)) % process.join.size
-            self.crowd.messages.send(process, dst, size, withhold)
+            self.cluster.messages.send(process, dst, size, withhold)
 
     @precondition(_running)
     @rule(index=indices, offset=indices, size=st.sampled_from([0, 5, LARGE]))
@@ -165,14 +165,17 @@ class Machines(RuleBasedStateMachine):
         processes = self._running()
         process = processes[index % len(processes)]
         if process.join.size > 1:
-            self.crowd.messages.receive(process, offset % (process.join.size + 1) - 1, size)
+            self.cluster.messages.receive(process, offset % (process.join.size + 1) - 1, size)
 
     # ---------------------------------------------------- machine and network faults
-    @precondition(lambda self: self.crowd.said)
+    def _has_sent_messages(self) -> bool:
+        return bool(self.cluster.said)
+
+    @precondition(_has_sent_messages)
     @rule(index=indices)
     def replay_message(self, index: int) -> None:
         """Resend any earlier control message, regardless of its age."""
-        self.crowd.said[index % len(self.crowd.said)]()
+        self.cluster.said[index % len(self.cluster.said)]()
 
     def _exempt_groups_on(self, name: str) -> None:
         self.healthy = [
@@ -181,15 +184,15 @@ class Machines(RuleBasedStateMachine):
 
     @rule(name=st.sampled_from(MACHINES))
     def kill_machine(self, name: str) -> None:
-        peer = self.crowd.peers[name]
+        peer = self.cluster.peers[name]
         if peer.alive:
             self._exempt_groups_on(name)
             peer.kill()
 
-    @precondition(lambda self: not all(peer.alive for peer in self.crowd.peers.values()))
+    @precondition(lambda self: not all(peer.alive for peer in self.cluster.peers.values()))
     @rule()
     def restart_machine(self) -> None:
-        next(peer for peer in self.crowd.peers.values() if not peer.alive).start()
+        next(peer for peer in self.cluster.peers.values() if not peer.alive).start()
 
     @rule(pair=st.sampled_from(["AB", "BC", "AC"]), partition=st.booleans())
     def partition_or_heal(self, pair: str, partition: bool) -> None:
@@ -198,15 +201,15 @@ class Machines(RuleBasedStateMachine):
             self.healthy = [
                 group for group in self.healthy if not {a, b} <= {process.peer.name for process in group}
             ]
-            self.crowd.network.partition(a, b)
+            self.cluster.network.partition(a, b)
             for one, other in ((a, b), (b, a)):
-                self.crowd.peers[one].close_connections(f"tcp://{other}:1", "connection lost")
+                self.cluster.peers[one].close_connections(f"tcp://{other}:1", "connection lost")
         else:
-            self.crowd.network.heal(a, b)
+            self.cluster.network.heal(a, b)
 
     @rule(seconds=st.sampled_from([0.001, 0.01, 0.1, 1.0, 4.0, 15.0]))
     def wait(self, seconds: float) -> None:
-        self.crowd.world.advance(seconds)
+        self.cluster.world.advance(seconds)
 
     # -------------------------------------------------------------------- invariants
     @invariant()
@@ -217,19 +220,19 @@ class Machines(RuleBasedStateMachine):
     def teardown(self) -> None:
         """Check that healthy groups get all results, no join hangs, and nothing leaks."""
         healthy = [process for group in self.healthy for process in group]
-        self.crowd.run(healthy, lambda process: process.joined)
-        self.crowd.run(healthy, lambda process: len(process.results) == process.seq)
+        self.cluster.run(healthy, lambda process: process.joined)
+        self.cluster.run(healthy, lambda process: len(process.results) == process.seq)
         for group in self.healthy:
             total = sum(range(1, len(group) + 1)).to_bytes(4, "little")
             for process in group:
                 assert all(data == total * (len(data or b"") // 4) for data in process.results.values())
         faulty = [process for group in self.faulty for process in group]
-        self.crowd.run(faulty, lambda process: not process.here or process.joined or bool(process.errors))
-        for process in self.crowd.seats.values():
+        self.cluster.run(faulty, lambda process: not process.here or process.joined or bool(process.errors))
+        for process in self.cluster.seats.values():
             if process.here:
-                self.crowd.leave(process, clean=False)
-        alive = [peer for peer in self.crowd.peers.values() if peer.alive]
-        self.crowd.world.run(lambda: not any(peer.core.groups for peer in alive), 400)
+                self.cluster.leave(process, clean=False)
+        alive = [peer for peer in self.cluster.peers.values() if peer.alive]
+        self.cluster.world.run(lambda: not any(peer.core.groups for peer in alive), 400)
         assert all(peer.plane.usage()["ops"] == 0 for peer in alive)
 
 
@@ -254,16 +257,16 @@ def first_errors(processes: list[Seat]) -> list[str]:
 
 @pytest.mark.parametrize("first", [0, 1, 3])
 def test_world_size_mismatch_reports_the_rank_and_both_sizes_to_all_ranks(first: int) -> None:
-    crowd = Crowd("A", "1")
-    healthy = crowd.party("AA")
-    processes = crowd.party("AAAA")
+    cluster = Crowd("A", "1")
+    healthy = cluster.party("AA")
+    processes = cluster.party("AAAA")
     shrink_world_size(processes[1], 2)
     for process in [
         processes[first],
         *(process for process in processes if process is not processes[first]),
         *healthy,
     ]:
-        crowd.enter(process)
+        cluster.enter(process)
     for text in first_errors(processes):
         assert text.startswith("Mismatch: ")
         assert "2 for rank 1 (process 1001 on A)" in text
@@ -271,19 +274,19 @@ def test_world_size_mismatch_reports_the_rank_and_both_sizes_to_all_ranks(first:
         assert "WORLD_SIZE" in text
     assert first_errors(healthy) == ["", ""]
     for process in processes:
-        crowd.leave(process, clean=False)
+        cluster.leave(process, clean=False)
     assert all(process.joined for process in healthy)
-    assert len(crowd.peers["A"].core.groups) == 1
+    assert len(cluster.peers["A"].core.groups) == 1
 
 
 @pytest.mark.parametrize("placement", ["AB", "BA", "ABA", "ABC"])
 def test_world_size_mismatch_between_machines_is_reported_on_all_of_them(placement: str) -> None:
-    crowd = Crowd("ABC", "1")
-    processes = crowd.party(placement + placement[0])
+    cluster = Crowd("ABC", "1")
+    processes = cluster.party(placement + placement[0])
     shrink_world_size(processes[1], 2)
     for process in processes:
-        crowd.enter(process)
-    crowd.run(processes, lambda process: bool(process.errors), 5)
+        cluster.enter(process)
+    cluster.run(processes, lambda process: bool(process.errors), 5)
     for text in first_errors(processes):
         assert "2 for rank 1 (process 1001 on" in text
         assert f" {len(processes)} for rank " in text
@@ -291,13 +294,13 @@ def test_world_size_mismatch_between_machines_is_reported_on_all_of_them(placeme
 
 @pytest.mark.parametrize("placement", ["AA", "AB"])
 def test_option_mismatch_reports_each_value_with_its_rank(placement: str) -> None:
-    crowd = Crowd("AB", "1")
-    processes = crowd.party(placement)
+    cluster = Crowd("AB", "1")
+    processes = cluster.party(placement)
     options = GroupOptions(mode=Mode.SHARD)
     processes[1].join = processes[1].join.model_copy(update={"options": options})
     for process in processes:
-        crowd.enter(process)
-    crowd.run(processes, lambda process: bool(process.errors), 5)
+        cluster.enter(process)
+    cluster.run(processes, lambda process: bool(process.errors), 5)
     for text in first_errors(processes):
         assert "mode = 'auto' for rank 0 (process 1000 on A)" in text
         assert f"mode = 'shard' for rank 1 (process 1001 on {placement[1]})" in text
@@ -305,12 +308,12 @@ def test_option_mismatch_reports_each_value_with_its_rank(placement: str) -> Non
 
 
 def test_rank_that_joins_a_failed_group_gets_the_reason_immediately() -> None:
-    crowd = Crowd("A", "1")
-    processes = crowd.party("AAA")
-    crowd.enter(processes[0])
-    crowd.leave(processes[1], clean=False)
-    crowd.leave(processes[0], clean=True)
-    crowd.enter(processes[2])
+    cluster = Crowd("A", "1")
+    processes = cluster.party("AAA")
+    cluster.enter(processes[0])
+    cluster.leave(processes[1], clean=False)
+    cluster.leave(processes[0], clean=True)
+    cluster.enter(processes[2])
     group_name = processes[2].join.name
     expected = f"RankLost: Group {group_name!r} did not form because rank 1 (process 1001 on A) left"
     assert expected in first_errors(processes)[2]
