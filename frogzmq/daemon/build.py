@@ -58,7 +58,10 @@ _KNOWN_HOSTS_LOCK_TIMEOUT_S = 2.0
 
 
 class Peer:
-    """Owns all components of a running peer. If construction fails, those already built are closed."""
+    """Owns all components of a running peer. If construction fails, those already built are closed.
+
+    An ``ephemeral`` peer exits after its last rank has disconnected.
+    """
 
     def __init__(self, config: PeerConfig, claim: PeerClaim, ephemeral: bool) -> None:
         self.wants_restart = False  # True if the peer stopped in order to be rebuilt
@@ -76,7 +79,8 @@ class Peer:
         keys = load_or_create(state_dir)
         epoll = select.epoll()
         self._cleanups.append(epoll.close)
-        # The instance id begins with the start time, so that comparing two ids shows which is older.
+        # The instance id is unique to this start of the peer. It begins with the start time, so that
+        # comparing two ids shows which is older.
         instance = f"{time.time_ns():020d}-{secrets.token_hex(4)}"
         credentials = Credentials(
             peer_id_of(keys.public), instance, keys.public.encode(), keys.secret.encode()
@@ -245,7 +249,7 @@ class Peer:
 
 
 def _configured_peers(config: PeerConfig) -> tuple[list[KnownHost], list[str]]:
-    """Split the ``peers`` setting into known hosts (entries with a key) and seed addresses (without one)."""
+    """Split the ``peers`` setting into known hosts (entries with a key) and plain addresses (seeds)."""
     hosts: dict[str, KnownHost] = {}
     seeds = []
     for entry in config.peers:

@@ -21,8 +21,8 @@ class PeerClaim:
     """This process's exclusive claim on its identity (the beacon) and its runtime directory (the lock file).
 
     The beacon is an abstract Unix socket named after the identity (see ``runtime.beacon``). The kernel
-    releases both when the process exits. ``beacon`` is None if another user, or a peer in another container,
-    holds the name.
+    releases the beacon and the lock when the process exits. ``beacon`` is None if another user, or a peer in
+    another container, holds the name.
     """
 
     def __init__(self, directory: Path, env: Mapping[str, str]) -> None:

@@ -39,16 +39,18 @@ if TYPE_CHECKING:  # both need numpy
 
 log = logging.getLogger("frogzmq.peer")
 
-# Handling one outcome can take the event loop milliseconds, during which all other events wait.
+# Handling one finished task can take the event loop milliseconds, during which all other events wait.
 MAX_OUTCOMES_PER_POLL = 16
 OFFLOAD_THRESHOLD_BYTES = 1 << 20
 """Work on at most this many operand bytes runs inline. Reducing or hashing them takes less time (0.2 ms) than
 the handoff to a worker thread and back."""
-# The threshold on machines with at most ``FEW_CORES`` cores, which the ranks and the event loop already fill.
+# The threshold on machines with at most ``FEW_CORES`` cores. It is higher because the ranks and the event
+# loop already keep those cores busy.
 FEW_CORES_OFFLOAD_THRESHOLD_BYTES = 8 << 20
 FEW_CORES = 2
 MAX_THREADS = 8
-# Added to the priority of receipt hashing that is not awaited, so that it runs only when workers are idle.
+# Added to the priority of receipt hashing that nothing is waiting for, so that it runs only when the workers
+# are idle.
 BACKGROUND_PRIORITY = 1 << 62
 # For each effect type, the exceptions that mean missing data or no buffer space, and not an internal error.
 _DATA_ERRORS: dict[type, tuple[type[Exception], ...]] = {
@@ -243,7 +245,8 @@ class Driver:
             effects.Fault: self._report_internal_error,
         }
         self.deadline_dirty = True  # The core's deadline may have changed. The event loop resets this flag.
-        # Groups whose deadline may have moved earlier through a hot-path event, which does not set that flag.
+        # Groups whose deadline may have moved earlier through a hot-path event. Those events do not set
+        # ``deadline_dirty``.
         self.dirty_groups: dict[GroupId, Group] = {}
         self._pending: deque[events.Event] = deque()
         self._handling = False
@@ -255,7 +258,10 @@ class Driver:
     # Created when the first rank connects, so a peer without ranks never imports numpy (13 MB, 0.05 s).
     @cached_property
     def plane(self) -> DataPlane:
-        """The buffers of collective operations. Code checks ``vars()`` for this name to see if it exists."""
+        """The data plane, which holds the buffers of collective operations.
+
+        Other code tests ``"plane" in vars(driver)`` to see whether it exists without creating it.
+        """
         from frogzmq.memory.op_buffers import DataPlane
 
         return DataPlane(self.arena)
@@ -506,8 +512,8 @@ class Driver:
             self.feed(events.PieceReduced(effect.gid, effect.seq, effect.piece, digest))
 
     def _deliver(self, effect: effects.Deliver) -> None:
-        # Skip operations that failed to open, or failed later, earlier in the same list of effects. A
-        # negative byte count means that the rank receives no output, so no buffer is needed.
+        # Skip an operation that has already failed earlier in the same list of effects, while opening or
+        # afterward. A negative byte count means that the rank receives no output, so no buffer is needed.
         if effect.ready_bytes < 0 or (effect.gid, effect.seq) in self.ops:
             self.ranks.deliver(effect)
 

@@ -22,12 +22,14 @@ from frogzmq.daemon.transport.transport import PeerNetwork
 
 log = logging.getLogger("frogzmq.peer")
 
-EPHEMERAL_GRACE_S = 1.0  # An ephemeral peer exits this long after its last rank has disconnected.
+# An "ephemeral" peer is started on demand by a rank. It exits this long after its last rank has disconnected.
+EPHEMERAL_GRACE_S = 1.0
 # An ephemeral peer exits this long after startup if no rank has connected.
 EPHEMERAL_STARTUP_TIMEOUT_S = 10.0
 TRIM_AFTER_IDLE_S = 5.0  # After this long without groups, the peer frees the memory that it cached for reuse.
 TASK_RETRY_DELAY_S = 5.0  # A periodic task that raised an exception is retried after this long.
-# The peer exits if more than this many internal errors within the window belong to no group, job or process.
+# The peer exits if more than this many internal errors occur within the window. Errors that can be attributed
+# to a group, job or process do not count.
 MAX_INTERNAL_ERRORS = 20
 INTERNAL_ERROR_WINDOW_S = 1.0
 COUNT_SENT_INTERVAL_S = 0.25  # how often the bytes sent to each peer are counted; this never wakes the loop
@@ -124,7 +126,7 @@ class Loop:
             if idle:
                 self._housekeeping(now)
                 sockets.drain_deferred()
-                # A group whose deadline raises an internal error here is ended at the next tick.
+                # If computing a group's deadline raises here, the next tick ends that group.
                 while driver.dirty_groups:
                     core_deadline = min(
                         core_deadline, driver.dirty_groups.popitem()[1].deadline, core.peers.deadline
@@ -152,7 +154,7 @@ class Loop:
             idle = (timeout and not had_events) or now - busy_since > 2 * IDLE_THRESHOLD_S or not core.groups
             if now >= core_deadline:  # A deadline that has moved earlier is picked up in the next iteration.
                 driver.feed(Tick())
-                idle = True  # Recompute the deadline now. Otherwise it would stay expired and tick again.
+                idle = True  # forces a new deadline, because the expired one would trigger another tick
 
     def _poll(self, timeout: float) -> bool:
         """Wait up to ``timeout`` for events and dispatch them. Return whether there were any."""

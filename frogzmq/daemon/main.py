@@ -34,7 +34,7 @@ log = logging.getLogger("frogzmq.peer")
 CLAIM_TIMEOUT_S = 1.0  # how long to wait for another peer, which may be stopping
 HANDOVER_TIMEOUT_S = 20.0
 """Replaces ``CLAIM_TIMEOUT_S`` for a peer that a rank started. The previous peer can take this long to exit
-on a busy machine. It is shorter than the rank's own timeout (``client.lifecycle``), so that the rank can
+on a busy machine. This timeout is shorter than the rank's own (``client.lifecycle``), so that the rank can
 report this peer's error."""
 MIN_OPEN_FILES = 48  # an idle peer needs about 30, and ZeroMQ aborts the process if some cannot be opened
 

@@ -34,7 +34,8 @@ RESTORE_TIMEOUT_S = 10.0  # an idle peer stops if it could not restore its direc
 class DirectoryRecovery:
     """A ``PeriodicTask`` that checks the runtime directory and the arena, and restores missing files.
 
-    It also runs whenever a process queries the beacon, before the answer is sent.
+    The check also runs before each answer on the *beacon*, the abstract Unix socket through which processes
+    ask this peer for its runtime directory.
 
     The owner sets the callbacks. ``on_restored`` receives the runtime directory, which may be a new one.
     ``stop`` and ``restart`` receive the reason, and are only called while no job is running.
@@ -51,7 +52,9 @@ class DirectoryRecovery:
         self._sockets = sockets
         self._hosts = KnownHosts(claim.state_dir)
         self._hosts_version: object = None
-        self._identity_files: dict[Path, str] = {}  # copies, if the originals are in the runtime directory
+        # path -> contents of the key and known-hosts files, if they would be deleted with the runtime
+        # directory
+        self._identity_files: dict[Path, str] = {}
         self._logs_to_file = _is_stderr(claim.directory / directories.LOG_NAME)
         self._failing_since = math.inf
         self._arena_locks = ExitStack()
@@ -101,6 +104,7 @@ class DirectoryRecovery:
             self.restart("its shared memory files were deleted")
 
     def _try_restore(self, now: float, *, idle: bool) -> bool:
+        """Restore the runtime directory, and return whether that succeeded."""
         old_directory = self._claim.directory
         try:
             self._restore()
@@ -158,7 +162,7 @@ class DirectoryRecovery:
     def _restore_arena(self) -> bool:
         """Recreate missing arena directories. Return False if the arena is still incomplete.
 
-        Deleted segment files cannot be restored.
+        The arena's data files (segments) cannot be restored once they are deleted.
         """
         missing = [Path(path) for path in self._ranks.arena.paths if not os.path.exists(path)]
         intact = True

@@ -6,6 +6,7 @@ every machine that is receiving chunks, the uplink is the bottleneck, and their 
 bandwidth.
 
 A *sample* is one reading of all connections. A *measurement* combines the samples of one window of busy time.
+A *lane* is one of the parallel connections that carry chunks to a peer. RTT is the round-trip time.
 """
 
 from __future__ import annotations
@@ -18,8 +19,9 @@ from typing import Any, TypeAlias
 
 from frogzmq.daemon.transport.sockets import TcpInfo, borrow_socket, connections, tcp_info
 
-# ZeroMQ does not say which descriptor belongs to which socket. Each lane is therefore tagged with a unique
-# ``TCP_KEEPIDLE`` value (in seconds), starting at this one, that can be read back from the descriptor.
+# ZeroMQ does not say which file descriptor belongs to which socket. Each lane is therefore labeled with a
+# unique number, its "tag". The tag is stored in the ``TCP_KEEPIDLE`` option (normally a time in seconds),
+# because that option can be set through ZeroMQ and read back from the descriptor. Tags start at this value.
 FIRST_TAG = 10_000
 SAMPLE_INTERVAL_S = 0.1  # long compared with a LAN's RTT and with a single burst
 CONNECTION_LIST_TTL_S = 1.0  # how long the cached list of connections is used
@@ -28,19 +30,19 @@ WINDOW_S = 1.0  # Busy time per measurement. Acknowledgments arrive in bursts, a
 FIRST_WINDOW_S = 0.4
 # The first samples of a backlog are skipped, because the start of a transfer is latency-bound.
 WARMUP_SAMPLES = 2
-# The uplink has spare capacity if it was the bottleneck in less than this fraction of the first samples.
+# The uplink has spare capacity if it was the bottleneck in less than this fraction of the initial samples.
 MIN_BOTTLENECK_FRACTION = 0.3
 INITIAL_SAMPLES = 15
 MIN_BUSY_FRACTION = 0.8  # fraction of a sample during which a connection must have had data in flight
-# The uplink is the bottleneck only if all machines sent chunks this recently have a backlog.
+# The uplink is the bottleneck only if every machine that received chunks within this time has a backlog.
 RECENT_RECEIVER_S = 3.0
-# Bytes per sample that indicate chunks, not control traffic, on a potentially limiting uplink.
+# A machine that acknowledges this many bytes in one sample is receiving chunks, not just control traffic.
 BULK_BYTES = 1 << 16
-MIN_PROGRESS_BYTES = 1 << 12  # The same threshold for any uplink, however slow.
+MIN_PROGRESS_BYTES = 1 << 12  # A lower threshold, which chunks reach even on a very slow uplink.
 SATURATED_DELAY_S = 0.025  # queueing delay at which the uplink counts as saturated
 # A low-latency machine without queueing for this long is on the LAN, not behind the uplink.
 LAN_DETECTION_S = 10.0
-# A path is lossy if at least this fraction of its packets was retransmitted, given this minimum of packets.
+# A path is lossy if at least this fraction of its packets was retransmitted, once it has sent enough packets.
 LOSSY_FRACTION = 0.002
 MIN_PACKETS_FOR_LOSS = 300
 HIGH_RTT_S = 0.04  # RTT from which a path counts as high-latency
@@ -81,8 +83,10 @@ class UplinkMeter:
         self.total_acked_bytes: dict[str, int] = {}  # bytes that each machine acknowledged over all samples
         self.queue_delay_s: dict[str, float] = {}  # queueing delay in seconds, for machines with a backlog
         self._queued_at: dict[str, float] = {}  # when a machine's queueing delay last indicated saturation
-        self._sent_at: dict[str, float] = {}  # when a machine last received bulk data or bypassed a queue
-        # Machines with a saturation-level delay. Empty unless all recent receivers of chunks had one.
+        # when a machine last received chunks, or received data without delay (see ``_bypassing``)
+        self._sent_at: dict[str, float] = {}
+        # Machines whose queueing delay indicates saturation. Empty unless that is true of every machine that
+        # recently received chunks.
         self._queued = set[str]()
         self._backlogged = set[str]()
         self._infos: dict[Connection, TcpInfo] = {}
@@ -147,7 +151,7 @@ class UplinkMeter:
         self._min_delay_s = (
             min(self._min_delay_s, *self.queue_delay_s.values()) if self.queue_delay_s else 0.0
         )
-        # Also wait if an outage may have begun.
+        # Wait until the window is complete, and also while a stall could still turn into an outage.
         if self._window_elapsed_s < self._window_s or self._stalled_s:
             return None
         self._num_samples = INITIAL_SAMPLES
@@ -221,11 +225,12 @@ class UplinkMeter:
         return (bool(backlogged) and recent <= backlogged) or bool(previously_queued and self._queued)
 
     def _bypassing(self, delays: dict[str, float]) -> list[str]:
-        """Remote machines whose data arrived without delay while data for another machine was queued.
+        """Return the machines whose data arrived without delay while data for another machine was queued.
 
-        A queue on the uplink delays all of them, so this queue is elsewhere: on the other machine's downlink,
-        or on its uplink, where it delays acknowledgments. However little these machines received, they show
-        that the uplink has spare capacity. Machines on the same LAN show nothing: they do not use the uplink.
+        A queue on this machine's uplink would delay the data for all machines. The queue must therefore be on
+        the delayed machine's downlink, or on its uplink, where it delays acknowledgments. The returned
+        machines prove that this uplink has spare capacity, however little they received. Machines on the LAN
+        are excluded, because traffic to them does not use the uplink.
         """
         longest = max(self.queue_delay_s.values(), default=0.0)
         return [
@@ -280,8 +285,8 @@ class UplinkMeter:
     def _refresh_connections(self) -> None:
         """Refresh the list of connections to other machines, and the descriptors of the tagged lanes.
 
-        Connections within this machine use no uplink. They are only switched to CUBIC here, because BBR's
-        pacing timers would slow them down.
+        Connections within this machine use no uplink, so they are not listed. They are switched to CUBIC,
+        because BBR's pacing timers would slow them down.
         """
         self.fd_by_tag.clear()
         self._connections = []
@@ -299,7 +304,8 @@ class UplinkMeter:
 def _delivered_bytes(info: TcpInfo) -> int:
     """Return the bytes that have reached the receiver, including selectively acknowledged packets.
 
-    Without those, one retransmitted packet would add a whole RTT's worth of bytes at once.
+    If only cumulative acknowledgments counted, the arrival of one retransmitted packet would add a whole
+    RTT's worth of bytes at once.
     """
     return info.acked_bytes + info.sacked_packets * info.mss
 

@@ -7,8 +7,9 @@ mapping, or a slow uplink may have a short queue that is always full. Such a que
 half a minute while it admits small ones.
 
 The detector therefore opens probe connections to the same port. If they open as fast as on an idle path,
-while this machine's uplink is not busy, it sends one full-sized packet on each. If none arrives, the path is
-a black hole. If one arrives, the path is fine, and a stalled connection that had been idle is reopened.
+while this machine's uplink is not busy, it sends one full-sized packet on each. If no packet arrives, the
+path is a black hole. If any arrives, the path is fine. A connection that stalled after being idle has then
+probably lost its NAT mapping, and is reopened.
 
 The dialer soon replaces a link that is blocked behind a large packet (``core.connections.dialer``), and the
 packet is then sent on the new link. Observations about a path are therefore kept after a connection closes.
@@ -41,10 +42,12 @@ MIN_LOST_PROBES = 9
 PROBES_PER_ROUND = 3  # probes started together for one machine
 MAX_PROBED_MACHINES = 16  # machines probed at the same time
 PROBE_TIMEOUT_S = 2.0  # time for a full-sized packet to arrive, which allows three retransmissions on a LAN
-# Within this time, the replacement of a stalled connection has been given the large packet.
+# How long a closed connection's stall is remembered. Within this time, the large packet has been sent again
+# on the connection that replaced it.
 STALL_HISTORY_TTL_S = 12.0
 NAT_IDLE_S = 30.0  # A NAT may have dropped the mapping of a connection that was idle for this long.
-# A path counts as uncongested if its RTT exceeds the minimum by at most this time plus this fraction.
+# A path counts as uncongested if its round-trip time (RTT) exceeds the minimum by at most this time plus this
+# fraction of the minimum.
 RTT_MARGIN_S = 0.01
 RTT_MARGIN_FRACTION = 0.125
 
@@ -236,7 +239,8 @@ class BlackHoleDetector:
         if black_holes:
             effects = network.core.on_mtu_black_hole(self._peers_at(black_holes), now)
             network.driver.execute(effects)
-            if effects:  # Otherwise keep the connections, since another chunk request may still be in flight.
+            # If the core took no action, keep the connections. A chunk request may still be in flight.
+            if effects:
                 stale |= {key for key, info in infos.items() if key[0] in black_holes and info.retransmits}
         if stale:  # Data that is stuck on these connections blocks small messages too.
             _close(stale)

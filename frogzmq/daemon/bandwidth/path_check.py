@@ -1,4 +1,4 @@
-"""The path check of ``frogzmq doctor PEER``: sends filler data in both directions over the chunk lanes.
+"""The path check of ``frogzmq doctor PEER``: sends filler data both ways on the connections for chunks.
 
 Some paths deliver small messages but not large ones, for example a tunnel with a smaller MTU whose routers
 send no ICMP errors. A path is only known to work once a large transfer has succeeded in both directions.
@@ -30,12 +30,12 @@ class FillerStream:
 
     total_bytes: int
     received_bytes: int = 0
-    first_piece_bytes: int = 0  # size of the first piece, which arrives before the clock starts
+    first_piece_bytes: int = 0  # size of the first message, which arrives before the clock starts
     started_at: float = 0.0
-    seconds: float = 0.0  # from the first piece to the last
+    seconds: float = 0.0  # from the first message to the last
 
     def add(self, size: int) -> bool:
-        """Record a piece of ``size`` bytes. Return whether the stream is complete."""
+        """Record a message with ``size`` bytes of filler. Return whether the stream is complete."""
         now = time.monotonic()
         if not self.received_bytes:
             self.first_piece_bytes = size
@@ -45,7 +45,7 @@ class FillerStream:
         return self.received_bytes >= self.total_bytes
 
     def report(self) -> dict[str, Any]:
-        """Return the bytes received and the rate, which is None unless more than one piece has arrived."""
+        """Return the bytes received and the rate, which is None unless more than one message has arrived."""
         rate = (self.received_bytes - self.first_piece_bytes) / self.seconds if self.seconds > 0 else None
         return {"bytes": self.received_bytes, "bytes_per_s": rate}
 
@@ -145,6 +145,10 @@ class PathCheck:
         self.deadline = min((run.deadline for run in self._measurements.values()), default=float("inf"))
 
     def _finish(self, nonce: int) -> None:
+        """Send the result to the command. ``there`` is the outbound direction, and ``back`` the inbound.
+
+        ``way`` in the outbound report is the type of route that the other peer uses, such as "relayed".
+        """
         run = self._measurements.pop(nonce)
         if run.conn.open:
             run.conn.send_json(

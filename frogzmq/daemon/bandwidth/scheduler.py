@@ -1,4 +1,8 @@
-"""Schedules outgoing chunks: their order and pacing, the choice of lane, and lossless compression."""
+"""Schedules outgoing chunks: their order and pacing, the choice of lane, and lossless compression.
+
+A *lane* is one of the parallel TCP connections that carry chunks to a peer. A *sample* is one reading of all
+connections' TCP statistics by the ``UplinkMeter``. RTT is the round-trip time.
+"""
 
 from __future__ import annotations
 
@@ -98,7 +102,8 @@ class Pacer:
 
 
 POLL_INTERVAL_S = 0.005  # how often the kernel's TCP statistics are polled while chunks are queued
-# A lane accepts a chunk if its backlog is within the larger of these limits, which last until the next poll.
+# A lane accepts a chunk if its backlog is within the larger of these two limits. That is enough data to keep
+# the lane busy until the next poll.
 LANE_BACKLOG_S = 0.01
 LANE_BACKLOG_BYTES = 32 << 10
 KERNEL_HANDOFF_S = 0.003  # Data passed to ZeroMQ is assumed to have reached the kernel after this long.
@@ -112,8 +117,8 @@ _tags = cycle(range(FIRST_TAG, 1 << 15))
 class ChunkConnection:
     """One lane to a peer, with estimates of its backlog and throughput.
 
-    ``route`` is the routing id that precedes each message if the socket is a ROUTER. ``tag`` identifies the
-    lane's TCP connection (see ``meter.FIRST_TAG``).
+    ``route`` is the routing id that precedes each message if the socket is a ROUTER. ``tag`` is a unique
+    number with which the meter finds the lane's TCP connection (see ``meter.FIRST_TAG``).
     """
 
     __slots__ = (
@@ -172,21 +177,19 @@ class ChunkConnection:
         )
 
 
-def choose_lane(connections: Sequence[ChunkConnection], size: int, queued: int) -> ChunkConnection | None:
+def choose_lane(lanes: Sequence[ChunkConnection], size: int, queued: int) -> ChunkConnection | None:
     """Choose the lane for a chunk of ``size`` bytes, or return None if the chunk should wait.
 
     The first choice is the lane that would deliver the chunk soonest. If that lane is full, another one is
     used only if it would deliver the chunk before all lanes together could deliver the whole backlog, which
     includes the ``queued`` bytes in the scheduler.
     """
-    best = min(connections, key=lambda lane: lane.completion_time_s(size))
+    best = min(lanes, key=lambda lane: lane.completion_time_s(size))
     if best.has_capacity:
         return best
-    backlog = queued + sum(lane.unsent_bytes + lane.handoff_bytes for lane in connections)
-    drain_time_s = backlog / sum(lane.rate or DEFAULT_LANE_RATE for lane in connections)
-    others = [
-        lane for lane in connections if lane.has_capacity and lane.completion_time_s(size) <= drain_time_s
-    ]
+    backlog = queued + sum(lane.unsent_bytes + lane.handoff_bytes for lane in lanes)
+    drain_time_s = backlog / sum(lane.rate or DEFAULT_LANE_RATE for lane in lanes)
+    others = [lane for lane in lanes if lane.has_capacity and lane.completion_time_s(size) <= drain_time_s]
     return min(others, key=lambda lane: lane.completion_time_s(size), default=None)
 
 
@@ -247,9 +250,9 @@ class ChunkConnections:
 
         ``mark_dirty`` is called with the socket before it is used (see ``Sockets.mark_dirty``).
         """
-        connections = [lane for lane in self.lanes if lane.rate] or self.lanes
+        lanes = [lane for lane in self.lanes if lane.rate] or self.lanes
         size = len(self._heap[0][4])
-        chosen = choose_lane(connections, size, self.queued_bytes) if connections else None
+        chosen = choose_lane(lanes, size, self.queued_bytes) if lanes else None
         if chosen is None:
             return 0
         priority, number, cost, head, payload, build_frames = heappop(self._heap)
@@ -300,9 +303,10 @@ SKIP_AFTER_INCOMPRESSIBLE = 32
 def is_slow_link(rate: float, rtt_s: float = 0.0, *, lossy: bool = False) -> bool:
     """Return whether compression is worthwhile on an uplink of ``rate`` bits per second (0 if unknown).
 
-    Measuring an uplink takes seconds, and small tensors never yield a measurement. Until there is one, any
-    path that leaves the LAN counts as slow, judging by ``rtt_s``. The same applies if lossy, high-latency
-    paths (``lossy``) have kept the uplink from being saturated.
+    Measuring an uplink takes seconds, and small tensors never yield a measurement. Until there is a
+    measurement, any path that leaves the LAN counts as slow, judging by ``rtt_s``. The same applies if the
+    uplink was never the bottleneck (``rate`` is ``AMPLE_BPS``) and some paths are lossy (``lossy``), because
+    packet loss may have kept the uplink from being saturated.
     """
     if not rate or (lossy and rate == AMPLE_BPS):
         return rtt_s >= LAN_RTT_S
@@ -337,6 +341,7 @@ class Compressor:
         width = _WIDTH_BY_DTYPE_TAG.get(header.descriptor[4:], 0) if dtype is None else _WIDTH[dtype]
         if not width or header.size < MIN_COMPRESS_BYTES or not self.enabled:
             return payload, 0
+        # ``header[:5]`` is the chunk's position, without its size and digests.
         compressed = self._cache.get(header[:5])
         if compressed is None:
             to_skip = self._skip_counts.get(width, 0)
@@ -406,7 +411,7 @@ class SendScheduler:
         cost: int = 0,
         build_frames: FrameBuilder | None = None,
     ) -> bool:
-        """Queue a chunk for paced sending. See ``ChunkConnections.put`` for the arguments.
+        """Queue a chunk for paced sending. See ``LaneSet.put`` for the arguments.
 
         Returns False if the caller must send the chunk directly, because the peer is on the LAN or the meter
         has not found any of its lanes yet.
@@ -505,7 +510,7 @@ class SendScheduler:
         except zmq.Again:
             self.stats.drops += 1
             self._dropped = True
-            return 1
+            return 1  # nonzero, so that ``dispatch`` continues with this peer's next chunk
 
     def backlogged_hosts(self) -> set[str]:
         """Return the addresses of the machines for which chunks are queued."""

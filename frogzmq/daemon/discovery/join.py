@@ -31,7 +31,7 @@ RETRY_DELAYS_S = (1.0, 1.5, 2.0)
 def join(token: Token, identity: Identity) -> Identity:
     """Pair this machine (``identity``) with the creator of ``token``, and return the creator's identity.
 
-    The token's addresses are tried first, then any other address at which the machine is found on the LAN.
+    The token's addresses are tried first, then any other address at which the creator is found on the LAN.
     Raises ``PeerUnreachable`` with the outcome for each address. Other errors come from the inviting machine.
     """
     for delay in (*RETRY_DELAYS_S, 0.0):

@@ -2,7 +2,7 @@
 
 The file decides which machines the peer authorizes and dials, and supplies the records that
 ``core.gossip.hosts`` replicates. Records that other machines send are written back to the file. They are
-accepted only on connections on which the sender has proved that it holds its key.
+accepted only if the sender has proved its key on that connection.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ class KnownHostsSync:
         self.on_change: Callable[[], None] = lambda: None  # called when names may have changed
         self._configured = {host.key: host for host in configured}
         self._contents = KnownHostsData()  # as last read
-        # The file's version when it was last read. The initial value equals no version, so the first poll
-        # reads even if there is no file.
+        # The file's version when it was last read. ``self`` is a sentinel that differs from every version, so
+        # the first poll reads even if there is no file.
         self._file_version: object = self
         self._next_expiry = math.inf  # Unix time at which the next invite token expires
         # key -> (name, addresses) to save at the next poll
@@ -111,7 +111,7 @@ class KnownHostsSync:
         denied = {key for key, host in by_key.items() if not host.allowed}
         trusted = {peer: host.key for peer, host in self.hosts.items() if host.trusted}
         self.driver.core.hosts.load(records, denied, trusted, self.driver.clock())
-        self.driver.deadline_dirty = True  # the table may have scheduled an announcement
+        self.driver.deadline_dirty = True  # the replicated table may have scheduled a gossip update
 
     def _apply_invites(self, invites: list[Invite]) -> None:
         allow_list = self.allow_list
@@ -148,8 +148,9 @@ class KnownHostsSync:
         self.driver.execute(self.driver.core.deny(peer, self.driver.clock(), denied=denied))
 
     def _disconnect(self, host: KnownHost) -> None:
-        """Treat a machine as if it had never been known. A job may still name it."""
+        """Treat a machine as if it had never been known. A job that lists it can still authorize it."""
         self.allow_list.allowed_keys.discard(host.key)
+        # Denying the machine closes its links. The denial is then lifted, so that it may connect again.
         self._deny(host.peer, denied=True)
         self._deny(host.peer, denied=False)
 
@@ -157,7 +158,7 @@ class KnownHostsSync:
         return [host for host in self.hosts.values() if host.trusted]
 
     def try_endpoints(self, peer: PeerId, endpoints: list[str]) -> None:
-        """Try to reach ``peer`` at ``endpoints``, where it has been reported, if it is a trusted host."""
+        """Try to reach ``peer`` at the newly reported ``endpoints``. Does nothing unless it is trusted."""
         for host in self.trusted_hosts():
             if host.peer == peer:
                 log.info("Trying to reach %s at %s.", host.name or peer, ", ".join(endpoints))
@@ -236,7 +237,10 @@ class KnownHostsSync:
             del self._unsaved[key]
 
     def redeem(self, invite_key: str, identity: Identity) -> Message:
-        """Add a machine with an open invite token to the known hosts, and mark the token as used."""
+        """Add a machine with a valid invite token to the known hosts, and mark the token as used.
+
+        Returns the reply for the joining machine.
+        """
         me = self.driver.core.me
         if peer_id_of(identity.key) != identity.peer or identity.key == me.key:
             text = (

@@ -1,4 +1,4 @@
-"""Finds other machines with multicast DNS, and tracks changes to this machine's own addresses.
+"""Finds other machines with multicast DNS (mDNS), and tracks changes to this machine's own addresses.
 
 A peer announces its id and port on every usable interface (RFC 6762, 6763), using only that interface's
 address, and listens for other peers. Announcements are not trusted. They only suggest an address to dial, and
@@ -38,9 +38,9 @@ LOOKUP_TIMEOUT_MS = 1500
 INTERFACE_CHECK_INTERVAL_S = 5.0  # how often to check that announcements are made on the right interfaces
 # Log a hint if no peer is discovered for this long while a known host is unreachable.
 MULTICAST_HINT_AFTER_S = 15.0
-# Polling the interfaces takes 1 ms, which is most of the work of a peer that is alone.
+# Polling the interfaces takes 1 ms, which is most of the work of a peer without links.
 ADDRESS_POLL_INTERVAL_S = 10.0
-# called with a peer and its endpoints, in a zeroconf thread
+# A function that a zeroconf thread calls with a discovered peer and its endpoints.
 DiscoveryCallback = Callable[[PeerId, list[str]], None]
 
 
@@ -131,7 +131,7 @@ def find_on_lan(peer: str, timeout_s: float) -> list[str]:
 class LanDiscovery:
     """A ``PeriodicTask`` that announces this peer over mDNS and dials the known hosts that it discovers.
 
-    It is active only while there is a known host or an open invite token.
+    It is active only while there is a known host or an unused, unexpired invite token.
     """
 
     def __init__(self, known_hosts: KnownHostsSync, workers: WorkerThreads) -> None:

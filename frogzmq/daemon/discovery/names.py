@@ -17,7 +17,10 @@ log = logging.getLogger("frogzmq.peer")
 
 
 class MachineNames:
-    """A ``PeriodicTask`` that adds or removes this peer's name suffix (see ``core.names``)."""
+    """A ``PeriodicTask`` that adds a suffix to this machine's name while another machine has the same name.
+
+    See ``core.names``.
+    """
 
     def __init__(self, known_hosts: KnownHostsSync) -> None:
         self._known_hosts = known_hosts
@@ -25,7 +28,7 @@ class MachineNames:
         self._core = known_hosts.driver.core
         self._configured_name = self._core.me.name
         self._renamed_at = 0.0
-        self._unconfirmed: set[PeerId] = set()  # contacts that may still have the previous name
+        self._unconfirmed: set[PeerId] = set()  # peers that may still know this machine by its previous name
         self.deadline = 0.0
         self.on_rename: Callable[[str], None] = lambda name: None
         known_hosts.on_change = lambda: self.run(self._driver.clock())
@@ -51,7 +54,7 @@ class MachineNames:
         self.on_rename(name)
 
     def _repeat_announcement(self) -> None:
-        """Send ``Hello`` again to each contact, once it has answered after a rename.
+        """After a rename, send ``Hello`` once more to each peer, as soon as that peer has answered.
 
         A rename usually happens while links to a new machine are being opened. Handshakes with the previous
         name may then be in flight on either connection, and can arrive after the first announcement.
@@ -81,7 +84,10 @@ class MachineNames:
         return names
 
     def annotate(self, snapshot: dict[str, Any]) -> dict[str, Any]:
-        """Add current names and authorized keys to a snapshot's machines, and omit forgotten machines."""
+        """Add current names and authorized keys to the machines in a status snapshot.
+
+        Forgotten machines are omitted. ``snapshot["swarm"]`` lists the machines known through gossip.
+        """
         allow_list = self._known_hosts.allow_list
         swarm = snapshot["swarm"]
         members = swarm.get("members", [])

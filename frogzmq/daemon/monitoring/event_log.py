@@ -22,15 +22,16 @@ from frogzmq.wire.reports import LogEntry, printable
 
 LINK_CHECK_INTERVAL_S = 2.0  # how often links are checked while there is a group
 RATE_CHANGE_FACTOR = 2.0  # A change in uplink bandwidth is logged if it is at least this factor, up or down.
-MAX_SUBJECTS = 4096  # maximum number of subjects whose last event is remembered
+MAX_SUBJECTS = 4096  # maximum number of subjects (machines, groups, processes) whose last event is remembered
 
 
 class EventLog:
     """Writes notable events to the event log.
 
     It wraps the driver's handlers for a few infrequent effects, and polls the links as a ``PeriodicTask``.
-    Entry texts are displayed after their kind, as in "began: group ...". The kind ``line`` reports a link
-    that has recovered, or an uplink that was measured for the first time or has become faster.
+    Each entry has a kind, which is displayed before its text, as in "began: group ...". The kind ``line``
+    (meaning a network link) reports that a link has recovered, or that the uplink was measured for the first
+    time or has become faster.
     """
 
     def __init__(self, driver: Driver, file: EventFile) -> None:
@@ -199,6 +200,8 @@ class EventFile:
         self._machine = machine
 
     def write(self, kind: str, text: str) -> None:
+        # The 2 microseconds keep timestamps unique, because ``entries_after`` identifies an entry by its
+        # time.
         self._last_timestamp = round(max(time.time(), self._last_timestamp + 2e-6), 6)
         entry = LogEntry(at=self._last_timestamp, machine=self._machine, kind=kind, text=printable(text))
         if self._recent is not None:

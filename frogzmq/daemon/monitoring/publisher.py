@@ -2,7 +2,7 @@
 
 The publisher has no hooks in the core. While there are subscribers, it polls the core's state and publishes
 the changes. Operations therefore cost the same with and without subscribers. At thousands of operations per
-second, most of them are only counted and not published individually.
+second, most operations are only counted and not published individually.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("frogzmq.peer")
 
 STATE_POLL_INTERVAL_S = 0.5  # how often the state is polled for changes; an idle event loop adds up to 0.5 s
-OPS_POLL_INTERVAL_S = 0.05  # how often operations are polled; a group keeps only its last eight
+OPS_POLL_INTERVAL_S = 0.05  # how often operations are polled; a group remembers only its last eight
 REPORT_INTERVAL_S = 1.0  # how often reports are requested from the machines
 MAX_EVENTS_PER_POLL = 500  # operation and contribution events per poll; the rest are published by later polls
 SUBSCRIBER_HWM = 2000  # messages queued per subscriber; further ones are dropped
-# Topic -> field values that are published when a row disappears from the snapshot.
+# Topic -> field values that are published when a row (one group, machine or job) disappears from the status.
 _FINAL_FIELDS: dict[str, dict[str, Any]] = {
     "group": {"state": "over", "ops_in_flight": 0, "messages_waiting": 0},
     "peer": {"state": "forgotten"},
@@ -48,7 +48,7 @@ _FINAL_FIELDS: dict[str, dict[str, Any]] = {
 
 
 class Publisher:
-    """A ``PeriodicTask`` that publishes state changes. ``read_state`` returns the snapshot for ``peek``."""
+    """A ``PeriodicTask`` that publishes state changes. ``read_state`` returns the peer's status."""
 
     def __init__(
         self,
@@ -233,6 +233,10 @@ def _pick(row: dict[str, Any], *names: str) -> dict[str, Any]:
 
 
 def _rows_by_topic(state: dict[str, Any]) -> dict[str, dict[Hashable, dict[str, Any]]]:
+    """Split the peer's status into rows, by topic and key.
+
+    ``swarm`` is the gossip protocol's list of the cluster's machines. ``parties`` are a job's participants.
+    """
     members = state["swarm"].get("members", ())
     peers = [row for row in state["peers"] if row["peer"]]
     return {
@@ -254,7 +258,7 @@ def _rows_by_topic(state: dict[str, Any]) -> dict[str, dict[Hashable, dict[str, 
 
 
 def _group_row(row: dict[str, Any]) -> dict[str, Any]:
-    # Rows of past groups have no message counts.
+    # ``mail`` holds the counts of point-to-point messages. Rows of past groups do not have it.
     messages = row.get("mail") or {"sent": 0, "received": 0, "waits": 0}
     return {
         "group": row["gid"],

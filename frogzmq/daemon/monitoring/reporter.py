@@ -129,6 +129,7 @@ class Reporter:
         for conn in self._ranks.conns.values():
             process = processes.get(conn.reported_pid)
             if process is not None and conn.last_progress is not None:
+                # ``told_s_ago`` is the age of the process's latest progress report.
                 process |= conn.last_progress[0].model_dump() | {"told_s_ago": now - conn.last_progress[1]}
             if process is not None and is_stopped(conn.pid):
                 process["state"] = "stopped"
@@ -136,6 +137,7 @@ class Reporter:
 
 
 def _links(state: Row) -> list[Row]:
+    """Return a row for each linked machine, then for each other machine known through gossip (``swarm``)."""
     links = {row["peer"]: row for row in state["peers"] if row["peer"]}
     members = state["swarm"].get("members", ())
     others = [row for row in members if row["peer"] not in links and row["state"] != "self"]
@@ -153,7 +155,7 @@ def _group_report(group: Row, processes: dict[int, Row], is_team: bool, now: flo
             "age_s": row["age_s"],
             "missing": [row["peer_rank"]],
         }
-        for row in group["mail"]["waiting"]
+        for row in group["mail"]["waiting"]  # pending point-to-point sends and receives
         # Team members always have a receive posted, so it does not indicate a wait.
         if row["what"] == "recv" and row["peer_rank"] >= 0 and not is_team
     ]

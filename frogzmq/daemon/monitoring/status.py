@@ -1,4 +1,8 @@
-"""The peer's status snapshot: the core's state, plus process, transport and machine statistics."""
+"""The peer's status snapshot: the core's state, plus process, transport and machine statistics.
+
+The snapshot is a JSON object. Its key ``fabric`` describes the transport, ``bulk`` the AES port for large
+chunks, and ``plane`` the buffers of collective operations.
+"""
 
 from __future__ import annotations
 
@@ -95,6 +99,7 @@ def receipts_snapshot(core: PeerCore, gid: str) -> dict[str, Any]:
             rows = receipts_of(group)
             while rows and budget > 0:
                 receipts.append(rows.pop())
+                # estimated JSON size: a fixed amount, plus an amount for each listed digest
                 budget -= 600 + 80 * (len(receipts[-1]["parts"]) + len(receipts[-1]["got"]))
             num_omitted += len(rows)
     return {"me": core.me.model_dump(), "receipts": receipts[::-1], "left_off": num_omitted}
@@ -114,6 +119,7 @@ def snapshot(
     for row in core["peers"]:
         clock = row.pop("clock", None)  # (the peer's wall-clock time, our monotonic time when it arrived)
         row["skew_s"] = clock[0] - (time.time() - (now - clock[1])) if clock else None
+        # ``way`` is the type of route. "called" means that the other peer opened the connection.
         if row.get("way") == "called" and row["peer"] in transport.relay.inbound_peers():
             row["way"] = "relayed"
         link = transport.attached.get(row["peer"])
@@ -202,7 +208,7 @@ class ComputeLoad:
     def __init__(self) -> None:
         self._read_at = -math.inf
         self._gpus: list[dict[str, Any]] = []
-        # never released if there is no driver, which disables the queries
+        # Stays locked if there is no NVIDIA driver, which disables further queries.
         self._query_lock = threading.Lock()
         self._nvml_initialized = False
 

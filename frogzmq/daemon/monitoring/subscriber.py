@@ -10,7 +10,9 @@ from typing import Any
 
 import zmq
 
-PUB_SOCKET = "pub.sock"  # In the runtime directory. No longer than ``SOCKET_NAME``, so its path fits too.
+# In the runtime directory. The name is no longer than ``SOCKET_NAME``, so if the peer's main socket fits the
+# length limit for Unix socket paths, this socket does too.
+PUB_SOCKET = "pub.sock"
 
 
 def pub_address(directory: Path) -> Any:

@@ -1,8 +1,8 @@
 """The peer's side of the intranode fast path: the shared buffers of groups that run on this machine only.
 
 Ranks run ops among themselves in these buffers (see ``frogzmq.memory.shared_buffer``). Some ranks may
-complete an op there while others fall back and post it to the peer. The peer then reads the inputs of the
-first set of ranks from the buffer, as if they had posted them, and replies only to the ranks that did post.
+complete an op there while others fall back and post it to the peer. The peer then reads the missing inputs
+from the buffer, as if they had been posted, and replies only to the ranks that did post.
 """
 
 from __future__ import annotations
@@ -98,7 +98,10 @@ class SharedBuffers:
         return last
 
     def add_op_counts(self, row: dict[str, Any]) -> int:
-        """Add the fast-path ops to a group's snapshot ``row``. Return by how much ``ops_done`` increased."""
+        """Add the fast-path ops to a group's status ``row``. Return by how much ``ops_done`` increased.
+
+        ``ops_direct`` is set to the number of ops that used the fast path.
+        """
         buffer = self._buffers.get(GroupId(bytes.fromhex(row["gid"])))
         previous_ops_done = int(row["ops_done"])
         latest, row["ops_direct"] = (0, 0) if buffer is None else buffer.progress()

@@ -1,7 +1,8 @@
 """Translates between the local ranks' point-to-point datagrams and the core's events and effects.
 
-A payload stays pinned in the arena, where the sender wrote it, until the core reports that it is no longer
-needed.
+A small payload is *inline*: it is sent inside the datagram. A larger payload stays in the arena, where the
+sender wrote it, until the core reports that it is no longer needed. Until then its range is *pinned*, which
+means that it cannot be reused. This is unrelated to CUDA's pinned memory.
 """
 
 from __future__ import annotations

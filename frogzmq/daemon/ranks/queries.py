@@ -30,7 +30,7 @@ class QueryServer:
                 *(rank for host in group.failed_hosts for rank in group.hosts[host].ranks),
             }
             if group.first_failure is not None:
-                error = limits.clip(group.first_failure[2], limits.EXPLAIN_CHARS)
+                error = limits.clip(group.first_failure[2], limits.EXPLAIN_CHARS)  # the failure's text
         self._ranks.send_json(conn, local.GroupAnswer(req=query.req, gone=sorted(gone), error=error))
 
     def _process(self, conn: RankConnection, query: local.ProcessQuery) -> None:

@@ -4,6 +4,11 @@ The socket is an ``AF_UNIX`` ``SOCK_SEQPACKET`` socket, and command-line tools u
 closes without ``LocalBye``, its process has died. Its ranks then leave their groups immediately, and its
 arena leases are reclaimed once no op uses them. A process that sends invalid data receives an error and is
 counted and disconnected, without affecting other connections.
+
+A *lease* is a range of the arena (an ``Extent``) that a process has reserved for its tensors. A lease is
+*pinned* while an op uses it, so that it cannot be reused. This is unrelated to CUDA's pinned memory. Small
+tensors need no lease, because they are sent *inline*, inside the datagram. A *member* in this module is one
+local rank in one process group (``GroupMembership``), not a member of a ``Team``.
 """
 
 from __future__ import annotations
@@ -45,17 +50,18 @@ OUTBOX_BYTES_PER_GROUP = 2 * limits.OPS_IN_FLIGHT * (limits.INLINE_BYTES + 64)
 """Additional backlog allowed for each group, because a rank does not read its socket while it computes."""
 MAX_CONNECTIONS = 1024
 RESERVED_FDS = 64  # file descriptors kept free for connections to other machines and for reading files
-# How long to wait for the first datagram of a process that is being refused. It would not read an error that
-# was sent earlier.
+# How long to wait for the first datagram of a process that is being refused. The process would miss an error
+# that was sent before that datagram.
 REFUSAL_WAIT_S = 0.05
-# how long to stop accepting if there is not even a file descriptor to refuse a process with
+# How long to stop accepting if no file descriptor is free. Even refusing a process requires one.
 ACCEPT_PAUSE_S = 1.0
 WARNING_INTERVAL_S = 60.0  # minimum time between two warnings about refused processes
-# the oldest entries are evicted first, and an entry is dropped if its pid is reused
+# Limit on remembered process exits. The oldest are evicted first, and an entry is dropped if its pid is
+# reused.
 MAX_EXITED_PROCESSES = 4096
-# combining the flags costs a quarter of a send call
+# Precomputed, because combining the flags takes a quarter of the time of a send call.
 _SEND_FLAGS = int(socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
-# Kinds in which all ranks contribute the same number of bytes.
+# Collectives in which all ranks contribute the same number of bytes.
 _EQUAL_INPUT_KINDS = frozenset((OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.BARRIER))
 
 
@@ -84,8 +90,8 @@ class GroupMembership:
     last_seq: int = 0  # the last op that the rank posted
     joined: bool = False  # the rank has been notified that the group has formed
     buffer: SharedBuffer | None = None  # for the intranode fast path, if all ranks are on this machine
-    in_flight: int = 0
-    # by op: the size of an input still being written
+    in_flight: int = 0  # posted ops whose final result has not been delivered
+    # op number -> total size of an input that the rank is still writing
     partial_inputs: dict[int, int] = field(default_factory=dict)
     messages: MessageCounts = field(default_factory=MessageCounts)  # see ``daemon.ranks.messages``
 
@@ -105,8 +111,8 @@ class RankConnection:
         # (latest progress report, arrival time)
         self.last_progress: tuple[local.ProgressReport, float] | None = None
         self.reported_pid = 0  # differs from `pid` if the process is in another pid namespace
-        self.members: dict[int, GroupMembership] = {}
-        self.leases: dict[tuple[int, int], Extent] = {}
+        self.members: dict[int, GroupMembership] = {}  # by handle
+        self.leases: dict[tuple[int, int], Extent] = {}  # by (number of the arena file, offset in that file)
         self.left_handles: set[int] = set()  # late requests for these groups are ignored
         self.assembler = Assembler(local.FROM_RANK)
         self.outbox: deque[bytes] = deque()
@@ -166,6 +172,7 @@ class RankConnection:
         return True
 
     def send_json(self, message: Json) -> bool:
+        """Send a JSON message. Return False if the process is not reading."""
         return all([self.send(datagram) for datagram in local.encode_json(message)])
 
     def flush(self) -> None:
@@ -209,7 +216,7 @@ class EarlyExitTracker:
 
     def __init__(self) -> None:
         self._exit_reasons: dict[int, str] = {}  # by pid: why the process exited
-        # by pid: each (group, rank) it has yet to join
+        # by pid: each (group, rank) that the process has yet to join
         self._expected_joins: dict[int, set[tuple[GroupId, int]]] = {}
 
     def on_connect(self, pid: int) -> None:
@@ -257,7 +264,7 @@ def _decode_supported(encoded: bytes) -> Descriptor:
 
 
 def _create_listener(path: Path) -> socket.socket:
-    # left by a killed peer; holding the lock proves that no other one is running
+    # A killed peer may have left the file behind. This peer holds the lock, so no other peer is using it.
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
@@ -286,22 +293,23 @@ class RankServer:
         self.stats = driver.core.stats
         self.path = path
         self.arena = arena
-        self.ephemeral = ephemeral
+        self.ephemeral = ephemeral  # whether the peer exits after its last rank has disconnected
         self.buffers = SharedBuffers(driver, arena)
         # Called with the endpoints at which a process expects other machines of its job.
         self.on_job_endpoints: Callable[[list[str]], None]
         self.on_lost: Callable[[int, str], None] = lambda pid, reason: None  # called when a rank has died
         self.conns: dict[int, RankConnection] = {}  # by socket file descriptor
         self._conns_by_pidfd: dict[int, RankConnection] = {}
-        self._job_conns: dict[ConnId, RankConnection] = {}  # connections that joined a job or used its store
+        # connections that joined a job or used its key-value store
+        self._job_conns: dict[ConnId, RankConnection] = {}
         self._early_exits = EarlyExitTracker()
         self.members: dict[tuple[GroupId, int], GroupMembership] = {}
         # By (group, op, rank): the leased arena range that holds the contribution and is pinned for the op.
         self._pinned: dict[tuple[GroupId, int, int], tuple[GroupMembership, Extent]] = {}
         self.closing = False
-        """Whether the peer has decided to exit. It then completes no more handshakes, because a rank that has
-        completed one relies on this peer and publishes its address. A rank whose handshake is cut off looks
-        for a peer again and finds the next one."""
+        """Whether the peer has decided to exit. It then completes no more handshakes, because after the
+        handshake a rank relies on this peer and publishes its address. A rank whose handshake is cut off
+        looks for a peer again and finds this peer's successor."""
         self.total_ranks = self.connected_ranks = 0  # connections of command-line tools are not counted
         self.deadline = math.inf  # when `run` resumes accepting connections
         # Closed temporarily to free a file descriptor with which a connection can be accepted and refused.
@@ -484,7 +492,7 @@ class RankServer:
             self.rank_requests[type(request)](member, request)
         elif request.handle not in conn.left_handles:
             raise WireError(f"Handle {request.handle} does not refer to a group on this connection.")
-        # Otherwise the rank has just left the group, and another of its threads did not know that yet.
+        # In the remaining cases the rank has just left the group, and one of its threads does not know yet.
         elif isinstance(request, local.Post) and not request.flags:
             conn.send(local.encode_freed(request.handle, request.seq))
         elif isinstance(request, local.Explain):
@@ -844,7 +852,7 @@ class RankServer:
             conn.close()
         self.conns.clear()
         self.buffers.close_all()
-        if self.is_reachable:  # otherwise the file may be another peer's
+        if self.is_reachable:  # If the path no longer leads to this socket, it may be another peer's.
             self.path.unlink(missing_ok=True)
         self.listener.close()
         if self._spare_fd >= 0:

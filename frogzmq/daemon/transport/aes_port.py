@@ -8,6 +8,8 @@ chunk is encrypted with AES-256-GCM instead, or sent in plaintext if both machin
 The port accepts only chunks, and only those that an authorized machine has *announced* on its CURVE
 connection. The announcement contains the chunk's header and, for an encrypted chunk, its key. The header
 includes the digest that the payload must match, so it does not matter which client delivered the payload.
+
+If this port cannot be used, chunks use the *CURVE lanes*, which are the link's regular parallel connections.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ from frogzmq.wire.messages import CHUNK_KIND, ChunkHeader, Identity
 log = logging.getLogger("frogzmq.fabric")
 
 NONCE = bytes(12)  # A constant nonce is safe because each key encrypts only one chunk.
-TAG_BYTES = 16
+TAG_BYTES = 16  # size of the authentication tag that AES-GCM appends
 
 
 @cache
@@ -88,14 +90,17 @@ def decrypt_chunk(payload: Any, key: bytes, head: bytes) -> memoryview:
     return out
 
 
-# Announcements whose chunk has not arrived yet. Each takes 0.5 KB. A machine has at most 1,024 in flight.
+# Limit on announcements whose chunk has not arrived. Each takes 0.5 KB, and a machine has at most 1,024 in
+# flight.
 MAX_ANNOUNCED = 1 << 14
 # Limits on "early" chunks, which have arrived before their announcement.
 MAX_EARLY_CHUNKS = 256
 MAX_EARLY_BYTES = 32 << 20
 # how long a chunk waits for its announcement, which is small and was sent at the same time
 EARLY_TIMEOUT_S = 10.0
-AES_DOMAIN = b"chunks"  # ZAP domain. Clients are authorized by address instead of key (see ``AllowList``).
+# The port's domain in ZeroMQ's authentication protocol. Clients are authorized by address instead of by key
+# (see ``AllowList``).
+AES_DOMAIN = b"chunks"
 RECV_HWM = 16  # chunks per client that ZeroMQ buffers here; further chunks wait at the sender
 # Read limits, after which other sockets are served. Frames are limited too: a message can have any number.
 MAX_CHUNKS_PER_DRAIN = 8
@@ -108,9 +113,9 @@ HEARTBEAT_TIMEOUT_MS = 30_000
 class AesPort:
     """The receiving side: matches chunks with their announcements and passes them to ``deliver``.
 
-    The socket is a PULL, so it cannot reply and has no routing ids that a client could hijack. A chunk that
-    arrives before its announcement is buffered, with limits on count, bytes and time (this class is a
-    ``PeriodicTask``). A dropped chunk is requested again like any other lost chunk.
+    The socket is a PULL socket, so it cannot reply and has no routing ids that a client could hijack. A chunk
+    that arrives before its announcement is buffered, with limits on count, bytes and time. The event loop
+    calls ``run`` to enforce the time limit. A dropped chunk is requested again like any other lost chunk.
 
     ``allow_plaintext`` says whether unencrypted chunks are accepted.
     """
@@ -198,7 +203,8 @@ class AesPort:
         payload = frames[1].buffer
         expected = self._expected.get(name)
         if expected:
-            # A payload that fails was forged. Keep the announcement, as the real one may still arrive.
+            # A payload that does not match the announcement was forged. Keep the announcement in that case,
+            # because the real payload may still arrive.
             if self._try_deliver(*expected[0], payload):
                 del expected[0]
                 self._num_expected -= 1
@@ -286,7 +292,7 @@ class AesLink:
     """The connections to one peer's AES port. ``address`` is empty if that port cannot be used."""
 
     peer: str
-    name: str
+    name: str  # the machine's name, for log messages
     address: str
     plaintext: bool = False  # whether chunks are sent unencrypted
     # why chunks use the CURVE lanes instead; empty while the AES port is in use
@@ -323,6 +329,7 @@ class AesSender:
         ``endpoint`` identifies the link, and ``address`` is its resolved address.
         """
         host = host_of(address)
+        # ``identity.clear`` and ``identity.sealed`` say that the peer accepts plaintext and encrypted chunks.
         link = AesLink(identity.peer, identity.name, "", self._settings.plaintext_chunks and identity.clear)
         if not identity.bulk_port or not (link.plaintext or (self._settings.aes_chunks and identity.sealed)):
             link.fallback_reason = f"{identity.name} and this machine do not both support the AES port"
@@ -405,6 +412,7 @@ class AesSender:
             self._fail(link, "too many chunks sent to its AES port were lost or corrupted")
 
     def _open(self, link: AesLink) -> bool:
+        """Open the link's socket, unless it is backing off after a failure. Return whether it is open."""
         now = time.monotonic()
         if now < link.retry_at:
             return False

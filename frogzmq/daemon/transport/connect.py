@@ -1,7 +1,7 @@
 """Resolves host names and probes addresses before they are passed to ZeroMQ.
 
-ZeroMQ is poorly suited to both. It resolves names in the I/O thread that carries all traffic, needs a link's
-full set of sockets to try an address, retries on its own, and does not report why an attempt failed.
+ZeroMQ is poorly suited to both tasks. It resolves names in the I/O thread that carries all traffic, needs a
+link's full set of sockets to try an address, retries on its own, and does not report why an attempt failed.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ from frogzmq.core.connections.contact import address_of, host_of
 from frogzmq.daemon.driver import WorkerThreads
 from frogzmq.daemon.transport.sockets import Sockets
 
-# At this size the set of dead addresses is cleared, which only costs some extra sockets.
+# At this size the set of dead addresses is cleared. They are then dialed without a probe, which only costs
+# some extra sockets.
 MAX_DEAD_ADDRESSES = 16_384
 STAGGER_S = 0.25  # delay before the next address is tried in parallel (Happy Eyeballs, RFC 8305, section 5)
 CONNECT_TIMEOUT_S = 10.0  # Maximum wait for any address to answer. The dialer times out before this.
-# head start for the other addresses over one that did not lead to the right peer last time
+# If an address did not lead to the expected peer last time, the other addresses get this head start.
 PREFERRED_HEAD_START_S = 1.0
 MAX_CONCURRENT_LOOKUPS = 128  # Each lookup runs in its own thread and can take half a minute.
 
@@ -179,6 +180,7 @@ def race_addresses(
                 else:
                     failures[address] = failure_text(code)
                     sock.close()
+            # The timeout is in milliseconds, so this waits for a tenth of ``STAGGER_S``.
             for fd, _ in poll.poll(STAGGER_S * 100):
                 poll.unregister(fd)
                 address, sock = in_flight.pop(fd)

@@ -1,4 +1,8 @@
-"""A link to another peer, over outbound connections (``Link``) or its inbound ones (``ReturnLink``)."""
+"""Links to other peers.
+
+A *link* is one control connection for messages, plus *lanes*: parallel TCP connections for chunks. A ``Link``
+uses connections that this peer opened. A ``ReturnLink`` uses connections that the other peer opened.
+"""
 
 from __future__ import annotations
 
@@ -50,13 +54,15 @@ _FAILURE_REASONS: dict[int, str] = {
         f"{AUTH_FAILED}: the process at that address does not have the expected key, or is not a frogzmq peer"
     ),
 }
-_STATUS_INVITE_EXPIRED = 500  # ZAP status with which ``AllowList`` rejects a used or expired invite token
-# Long enough for a refusal from this machine or its LAN. The wait blocks the event loop.
+# The status with which ``AllowList`` rejects a used or expired invite token, in ZeroMQ's authentication
+# protocol (ZAP).
+_STATUS_INVITE_EXPIRED = 500
+# Long enough to receive "connection refused" from this machine or its LAN. The wait blocks the event loop.
 PROBE_TIMEOUT_S = 0.002
-CHUNKS_HWM = 4_096
+CHUNKS_HWM = 4_096  # a lane's high-water mark: the maximum number of messages that ZeroMQ queues on it
 LOSSY_PATH_LANE_FACTOR = 2  # The number of lanes is multiplied by this on a lossy, high-latency path.
 
-# for example ``Sockets.mark_dirty``, called before each send
+# A function that is called with a socket, such as ``Sockets.mark_dirty`` before each send.
 SocketCallback: TypeAlias = Callable[[ZmqSocket], None]
 _link_counter = itertools.count(1)
 
@@ -65,8 +71,9 @@ _link_counter = itertools.count(1)
 class Credentials:
     """This peer's identity on a connection.
 
-    ``peer`` and ``instance`` form the ZeroMQ routing id. ``public`` and ``secret`` are the Z85-encoded key
-    pair for encrypted connections.
+    ``peer`` is the peer id. ``instance`` is unique to each start of the peer, so it distinguishes a restarted
+    peer from its predecessor. Together they begin the ZeroMQ routing id. ``public`` and ``secret`` are the
+    key pair for encrypted connections, in ZeroMQ's Z85 text encoding.
     """
 
     peer: str
@@ -96,12 +103,13 @@ def _diagnose_connect_failure(endpoint: str) -> str:
 class Link:
     """The outbound connections to one endpoint of another peer.
 
-    A monitored DEALER socket carries control messages. After ``open_bulk``, additional DEALER sockets (lanes)
-    carry chunks while the control connection is up.
+    A monitored DEALER socket carries control messages. After ``open_lanes``, additional DEALER sockets (the
+    lanes) carry chunks while the control connection is up. ``key`` is the remote peer's public key, or empty
+    if the link is not encrypted.
 
     Each connection has the routing id ``peer:instance:number.connection``, with ``c`` for the control
-    connection and ``b0``, ``b1``, ... for the lanes. ``number`` is unique to the link, so that two links that
-    race to the same peer do not replace each other in its ROUTER socket.
+    connection and ``b0``, ``b1``, ... for the lanes. ``number`` is unique to the link. Without it, two links
+    that are dialed concurrently to the same peer would replace each other in that peer's ROUTER socket.
     """
 
     def __init__(
@@ -122,9 +130,9 @@ class Link:
         self.up: bool | None = None  # None until the first connection attempt has finished
         # Whether the last attempt established a TCP connection, even if the handshake then failed.
         self.reached = False
-        self.peer = self.instance = ""  # the remote peer and its instance, once it has answered
+        self.peer = self.instance = ""  # the remote peer's id and instance id, once it has answered
         self.on_drop: SocketCallback = lambda sock: None  # called for each socket before it is closed
-        # called for each lane on which the remote peer sends chunks
+        # Called with each lane's socket once the link is bidirectional, so that the caller starts reading it.
         self.on_shared: SocketCallback = lambda sock: None
         self.shared = self._has_extra_lanes = False
         self.reason = ""  # why the link is down
@@ -201,11 +209,13 @@ class Link:
                 sock = self._new_dealer(f"b{number}", CHUNKS_HWM)
             except zmq.ZMQError:  # Too many open sockets. Use fewer lanes, or only the control connection.
                 return
-            connection = ChunkConnection(sock)
+            lane = ChunkConnection(sock)
+            # The keepalive time is used as a label, not as a timeout. The uplink meter reads it back from the
+            # kernel to find this lane's file descriptor, which ZeroMQ does not expose (``meter.FIRST_TAG``).
             sock.setsockopt(zmq.TCP_KEEPALIVE, 1)  # Without this, libzmq does not set the idle time.
-            sock.setsockopt(zmq.TCP_KEEPALIVE_IDLE, connection.tag)
+            sock.setsockopt(zmq.TCP_KEEPALIVE_IDLE, lane.tag)
             sock.connect(self.address)
-            self.bulk.lanes.append(connection)
+            self.bulk.lanes.append(lane)
             if self.shared:
                 self.on_shared(sock)
 
@@ -218,14 +228,17 @@ class Link:
                 self.open_bulk()
 
     def share(self) -> None:
-        """Start receiving on all current and future lanes, because the remote peer sends on this link too."""
+        """Start receiving on all current and future lanes.
+
+        This is needed if the remote peer cannot dial this one, and so sends its chunks over this link too.
+        """
         if not self.shared:
             self.shared = True
-            for connection in self.bulk.lanes:
-                self.on_shared(connection.socket)
+            for lane in self.bulk.lanes:
+                self.on_shared(lane.socket)
 
     def subscribe(self, endpoint: str) -> ZmqSocket | None:
-        """Subscribe to the remote peer's announcements at ``endpoint``.
+        """Subscribe to the remote peer's PUB socket at ``endpoint``, which broadcasts the chunks that it has.
 
         Returns the new SUB socket, or None if the link is already subscribed to that endpoint.
         """
@@ -263,8 +276,8 @@ class Link:
 
     def _drop_bulk(self) -> None:
         # Queued chunks may reference arena memory that will be reused, so they are dropped with the sockets.
-        for connection in self.bulk.lanes:
-            self._drop(connection.socket)
+        for lane in self.bulk.lanes:
+            self._drop(lane.socket)
         self.bulk.clear()
 
     def close(self) -> None:
@@ -279,8 +292,8 @@ class Link:
 class ReturnLink:
     """A link to a peer that cannot be dialed, for example behind NAT or a firewall, or in a container.
 
-    That peer dials this one. Its connections end at our ROUTER socket, which can send on each of them by
-    routing id. ``route`` is the routing id of the control connection.
+    That peer dials this one. Its connections end at this peer's ROUTER socket, which can send on each of them
+    by routing id. ``route`` is the routing id of the control connection.
     """
 
     endpoint: str
@@ -298,10 +311,14 @@ class ReturnLink:
     _lane_index: int = 0
 
     def register_lane(self, route: bytes, frame: zmq.Frame) -> None:
-        """Record that ``frame`` arrived on ``route``. If that is a lane, tag it for the uplink meter."""
+        """Record that ``frame`` arrived on the connection with routing id ``route``.
+
+        If that connection is one of this link's lanes, it is labeled with the lane's *tag*, a unique number.
+        ``UplinkMeter`` uses the tag to find the connection's TCP statistics.
+        """
         lane = next((candidate for candidate in self.bulk.lanes if candidate.route == route), None)
         if lane is not None and lane.rate:
-            return  # The lane is already tagged, because the kernel reports statistics for it.
+            return  # A lane has a rate only if the meter has found it, so this one is already tagged.
         name, _, kind = route.rpartition(b".")
         if kind[:1] != b"b" or name != self.route.rpartition(b".")[0]:
             return
@@ -309,6 +326,7 @@ class ReturnLink:
             lane = ChunkConnection(self.router, route)
             self.bulk.lanes.append(lane)
         with suppress(OSError, zmq.ZMQError), borrow_socket(int(frame.get(zmq.SRCFD))) as sock:
+            # The keepalive time is used as a label, not as a timeout (see ``meter.FIRST_TAG``).
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, lane.tag)
             self.bulk.host = normalize_address(sock.getpeername()[0])
 

@@ -41,7 +41,9 @@ from frogzmq.wire.messages import ChunkHeader, Hello, Identity, Message, Pong, R
 
 log = logging.getLogger("frogzmq.auth")
 
-ZAP_DOMAIN = b"frogzmq"  # ZAP domain of encrypted listeners. Plaintext listeners have none and skip ZAP.
+# ZAP is ZeroMQ's authentication protocol. Encrypted listeners use this domain. Plaintext listeners have no
+# domain and skip ZAP.
+ZAP_DOMAIN = b"frogzmq"
 AUTH_GRACE_S = 3.0  # A rejected key is not logged if it becomes authorized within this time.
 _MAX_REJECTED_KEYS = 256
 _MAX_CLIENT_ADDRESSES = 4096
@@ -58,19 +60,20 @@ class AllowList:
     No message from a client is delivered until its handshake is approved here. An approved client gets its
     public key as its ZeroMQ user id, against which the claimed sender of each message is checked later.
 
-    The authorized keys are those of known hosts, those that a local rank's job has named, and those of open
-    invite tokens (which may only request to join). A denied machine is rejected in every case.
+    A key is authorized if it belongs to a known host, or to a machine that a local rank has listed in its
+    job. The key of an open (unused and unexpired) invite token may connect too, but only to request pairing.
+    A denied machine is rejected in every case.
 
-    The AES port has no keys. It accepts connections from any address from which an authorized machine has
-    authenticated. This proves nothing about the client, but it stops unknown peers from filling our memory.
-    The client also names the peer that it expects, because behind NAT or on a container's host the port may
-    belong to a different peer.
+    The AES port (see ``aes_port``) has no keys. It accepts an address if an authorized machine has already
+    authenticated from that address. This proves nothing about the client, but it stops unknown peers from
+    filling our memory. The client also names the peer that it expects, because behind NAT or on a container's
+    host the port may belong to a different peer.
     """
 
     def __init__(self, sockets: Sockets, credentials: Credentials) -> None:
         self._peer = credentials.peer.encode()
         self._stats = sockets.stats
-        # This peer's own key, and the keys that jobs have named.
+        # This peer's own key, and the keys of the machines that jobs have listed.
         self.allowed_keys = {credentials.public.decode()} if credentials.public else set[str]()
         self.known_keys: frozenset[str] = frozenset()  # keys of the trusted known hosts
         self.denied_keys: frozenset[str] = frozenset()  # keys of denied machines
@@ -108,7 +111,11 @@ class AllowList:
         return False
 
     def _authenticate(self, frames: list[bytes]) -> tuple[bytes, bytes, bytes]:
-        """Answer a ZAP request with (status, text, user id). The client sees only the status class."""
+        """Answer a ZAP request with (status, text, user id). The client sees only the status, not the text.
+
+        The request's frames are the version, request id, domain, client address, routing id and mechanism,
+        followed by the public key (CURVE) or by the user name and password (PLAIN).
+        """
         if len(frames) == 8 and frames[2] == AES_DOMAIN and frames[5] == b"PLAIN":
             keys = self._keys_by_address.get(_address(frames[3]), ())
             accepted = frames[6] == self._peer and any(map(self.is_authorized, keys))
@@ -194,8 +201,11 @@ class InboundFrames:
         self.on_chunk(peer, header, payload)
 
     def handle_data(self, peer: str, frames: list[zmq.Frame]) -> bool:
-        """Handle a chunk, a chunk announcement or a relay piece. Return False for any other message."""
-        kind = frames[0].bytes[3:4]
+        """Handle a chunk, a chunk announcement for the AES port, or a relay message.
+
+        Returns False for any other message.
+        """
+        kind = frames[0].bytes[3:4]  # follows two magic bytes and the protocol version
         if kind == _CHUNK:
             self._handle_chunk(peer, frames)
             return True
@@ -259,7 +269,10 @@ REPLY_TYPES = (Welcome, Refuse, Pong)  # message types that reply to a request o
 
 @dataclass(slots=True)
 class _Router:
-    """A listening ROUTER socket. The routes of its clients, as passed to the core, start with ``prefix``."""
+    """A listening ROUTER socket.
+
+    The core identifies a client's connection by its *route*, which is ``prefix`` plus the routing id.
+    """
 
     socket: ZmqSocket
     prefix: bytes
@@ -270,10 +283,12 @@ class Listener:
     """Owns the listening sockets and checks which messages each client may send.
 
     The local ROUTER listens in plaintext on 127.0.0.1, for peers in the same network namespace. The external
-    ROUTER uses CURVE unless ``encryption`` is off. There is also a PUB socket if ``pub_port`` is set.
+    ROUTER uses CurveZMQ unless ``encryption`` is off. There is also a PUB socket if ``pub_port`` is set.
 
     Invalid frames are counted and dropped. A sender counts as an unknown peer until its ``Hello`` has been
     accepted. On encrypted connections, the claimed sender must own the key used in the handshake.
+
+    A client is identified by its peer id and its *instance* id, which is unique to each start of that peer.
     """
 
     def __init__(
@@ -346,8 +361,8 @@ class Listener:
     def _drain_pub(self, pub: ZmqSocket) -> bool:
         """Process subscription changes.
 
-        Peers subscribe with an empty prefix, which is narrowed to the messages between peers. Other
-        subscribers receive the topics that they name.
+        Peers subscribe with an empty prefix. It is replaced with the protocol's magic bytes, so that peers
+        receive no monitoring events. Other subscribers receive the topics that they name.
         """
         while readable(pub):
             message = pub.recv(zmq.NOBLOCK)
@@ -490,9 +505,10 @@ class Listener:
         return link
 
     def fail_over(self, link: ReturnLink) -> bool:
-        """Move ``link`` to another inbound connection after its current one closed. False if there is none.
+        """Move ``link`` to another inbound connection after its current connection closed.
 
-        A peer that raced several connections may have kept one that is not the newest.
+        Returns False if there is no other. A peer that dialed several addresses concurrently may have closed
+        its newest connection and kept an older one.
         """
         remaining = [row for row in self._inbound.pop(link.peer, ()) if row[2] != link.route]
         if not remaining:

@@ -1,24 +1,24 @@
 """Relays connections between two machines that cannot dial each other, through a third that both can reach.
 
-To libzmq, a relayed link is a Unix socket in the peer's runtime directory. The byte stream of each connection
-to that socket is split into pieces and sent to the relay, which forwards them. The receiving peer writes them
-to its own listening port. The two peers therefore have their usual end-to-end encrypted and authenticated
-connection, and the relay sees only ciphertext.
+To libzmq, a relayed link is a Unix socket in the peer's runtime directory. The bytes of each connection to
+that socket are split into *relay messages* and sent to the relay, which forwards them. The receiving peer
+writes the bytes to its own listening port. The two peers therefore have their usual end-to-end encrypted and
+authenticated connection, and the relay sees only ciphertext.
 
 A sender keeps at most ``RELAY_WINDOW_BYTES`` bytes in flight per connection, which bounds the relay's memory
 use.
 
-Any piece can be lost, because links break and each of the three machines may be suspended or restarted.
-Pieces are never retransmitted. Instead, a loss closes the connection at both ends, and libzmq reconnects.
-Losses are detected as follows:
+Any relay message can be lost, because links break and each of the three machines may be suspended or
+restarted. Messages are never retransmitted. Instead, a loss closes the connection at both ends, and libzmq
+reconnects. Losses are detected as follows:
 
-* Every piece carries its offset in the stream, so the receiver sees a gap when the next piece arrives.
-* Each end sends a heartbeat with its sent and acknowledged byte counts every ``HEARTBEAT_INTERVAL_S``. There
-  is thus always a next piece, and lost acknowledgments are repeated.
-* A peer that receives a piece for an unknown connection, or cannot forward a piece, replies with ``CLOSE``.
-  If an ``OPEN`` or ``CLOSE`` is lost, the next heartbeat therefore closes the connection.
-* An end that receives nothing for ``MAX_MISSED_HEARTBEATS`` of its own heartbeats closes the connection. It
-  counts heartbeats instead of seconds, so that time during which it was suspended does not count.
+* Every message carries its byte offset, so the receiver sees a gap when the next message arrives.
+* Each end sends a heartbeat with its sent and acknowledged byte counts every ``HEARTBEAT_INTERVAL_S``. The
+  heartbeat reveals a gap even if no more data follows, and it repeats any acknowledgment that was lost.
+* A peer that receives a message for an unknown connection, or cannot forward a message, replies with
+  ``CLOSE``. If an ``OPEN`` or ``CLOSE`` is lost, the next heartbeat therefore closes the connection.
+* An end closes the connection if it has sent ``MAX_MISSED_HEARTBEATS`` heartbeats without receiving anything.
+  It counts heartbeats instead of seconds, so that time during which it was suspended does not count.
 """
 
 from __future__ import annotations
@@ -53,10 +53,10 @@ MAX_MISSED_HEARTBEATS = 10
 class RelayTransport(Protocol):
     """The part of ``Transport`` that the relay uses."""
 
-    attached: dict[str, Any]
+    attached: dict[str, Any]  # peer id -> the link that is in use for that peer
 
     def send_piece(self, peer: str, head: bytes, payload: Any) -> bool:
-        """Send a piece in order. Return False if the peer is not attached or its queue is full."""
+        """Send a relay message in order. Return False if there is no link to ``peer``, or it is full."""
 
     def local_port(self) -> tuple[str, int]:
         """Return the (host, port) at which this process can connect to its own encrypted listener."""
@@ -69,7 +69,7 @@ class RelayedConnection:
     sock: socket.socket
     relay: str
     peer: str
-    number: int
+    number: int  # chosen by the end that opened the connection; sent as ``RelayHeader.stream``
     outbound: bool
     sent_bytes: int = 0  # bytes sent to the remote end
     acked_bytes: int = 0  # how many of those the remote end has acknowledged
@@ -79,7 +79,7 @@ class RelayedConnection:
     # received, but not yet written to the local socket
     recv_buffer: bytearray = field(default_factory=bytearray)
     remote_closed: bool = False  # The remote end has closed the connection. Only the buffered data remains.
-    missed_heartbeats: int = 0  # heartbeats sent since the last piece was received
+    missed_heartbeats: int = 0  # heartbeats sent since the last message was received
 
     @property
     def key(self) -> tuple[str, str, int, bool]:
@@ -89,22 +89,24 @@ class RelayedConnection:
 class Relay:
     """Manages this peer's ends of relayed connections.
 
-    If ``forwards`` is true, it also forwards pieces between other peers.
+    If ``forwards`` is true, it also acts as the relay for connections between other peers.
     """
 
-    def __init__(self, carrier: RelayTransport, sockets: Sockets, directory: Path, *, forwards: bool) -> None:
-        self._transport = carrier
+    def __init__(
+        self, transport: RelayTransport, sockets: Sockets, directory: Path, *, forwards: bool
+    ) -> None:
+        self._transport = transport
         self._sockets = sockets
         self.directory = directory
         self._forwards = forwards
-        self.deadline = math.inf  # This class is a ``PeriodicTask``.
+        self.deadline = math.inf  # when the event loop next calls ``run`` (see ``loop.PeriodicTask``)
         self._socket_counter = count(1)  # numbers the Unix socket files
         self._stream_counter = count(secrets.randbits(62))
         """Numbers the connections. The random start avoids collisions with those from before a restart."""
         self._listeners: dict[str, tuple[socket.socket, Path]] = {}
         self._streams: dict[tuple[str, str, int, bool], RelayedConnection] = {}
         self.forwarded_bytes = 0  # bytes forwarded for other peers
-        # Called with each directly linked peer from which a piece is received or to which one is forwarded.
+        # Reports that a link carries relayed traffic. Called with the id of the peer at its other end.
         self.on_use: Callable[[str], None] = lambda peer: None
 
     # --------------------------------------------------------------------- links
@@ -129,11 +131,15 @@ class Relay:
             path.unlink(missing_ok=True)
 
     def _accept_local(self, endpoint: str, listener: socket.socket) -> bool:
-        """Accept a connection from libzmq and open a relayed connection to the other peer for it."""
+        """Accept a connection from libzmq and open a relayed connection to the other peer for it.
+
+        Returns True if a connection was accepted, so that the event loop calls again for any further ones.
+        """
         try:
             sock, _ = listener.accept()
         except OSError as error:
-            if error.errno in (errno.EMFILE, errno.ENFILE):  # Otherwise epoll would report it forever.
+            # Without a free descriptor, the connection stays pending and epoll would report it forever.
+            if error.errno in (errno.EMFILE, errno.ENFILE):
                 self.close(endpoint)
             return False
         relay, _, peer = address_of(endpoint).removeprefix(RELAY_SCHEME).partition("/")
@@ -142,166 +148,165 @@ class Relay:
         )
         return True
 
-    def _start_stream(self, stream: RelayedConnection, action: RelayAction | None = None) -> None:
-        stream.sock.setblocking(False)
-        self._streams[stream.key] = stream
+    def _start_stream(self, conn: RelayedConnection, action: RelayAction | None = None) -> None:
+        conn.sock.setblocking(False)
+        self._streams[conn.key] = conn
         self.deadline = min(self.deadline, time.monotonic() + HEARTBEAT_INTERVAL_S)
-        self._update_watch(stream)
-        if action is not None and not self._send_piece(stream, action):
-            self._close_stream(stream)
+        self._update_watch(conn)
+        if action is not None and not self._send_piece(conn, action):
+            self._close_stream(conn)
 
-    def _send_piece(self, stream: RelayedConnection, action: RelayAction, data: bytes = b"") -> bool:
-        stream.reported_bytes = stream.delivered_bytes
-        piece = RelayHeader(
-            0, action, stream.outbound, stream.peer, stream.number, stream.sent_bytes, stream.delivered_bytes
+    def _send_piece(self, conn: RelayedConnection, action: RelayAction, data: bytes = b"") -> bool:
+        """Send a relay message that also acknowledges the delivered bytes. Return False if it was dropped."""
+        conn.reported_bytes = conn.delivered_bytes
+        header = RelayHeader(
+            0, action, conn.outbound, conn.peer, conn.number, conn.sent_bytes, conn.delivered_bytes
         )
-        return self._transport.send_piece(stream.relay, encode_relay_header(piece), data)
+        return self._transport.send_piece(conn.relay, encode_relay_header(header), data)
 
-    def _close_stream(self, stream: RelayedConnection, *, notify: bool = False) -> None:
-        if self._streams.pop(stream.key, None) is not None:
+    def _close_stream(self, conn: RelayedConnection, *, notify: bool = False) -> None:
+        if self._streams.pop(conn.key, None) is not None:
             if notify:
-                self._send_piece(stream, RelayAction.CLOSE)
-            self._sockets.watch_fd(stream.sock.fileno(), None)
-            stream.sock.close()
+                self._send_piece(conn, RelayAction.CLOSE)
+            self._sockets.watch_fd(conn.sock.fileno(), None)
+            conn.sock.close()
 
     def run(self, now: float) -> None:
         """Send heartbeats, and close the connections that are silent or have lost their relay."""
-        for stream in list(self._streams.values()):
-            stream.missed_heartbeats += 1
-            if (
-                stream.missed_heartbeats > MAX_MISSED_HEARTBEATS
-                or stream.relay not in self._transport.attached
-            ):
-                self._close_stream(stream, notify=True)
-            elif not stream.remote_closed:
-                self._send_piece(stream, RelayAction.DATA)
-                # detects a closed local socket, which is not read while the window is full
-                self._pump(stream)
+        for conn in list(self._streams.values()):
+            conn.missed_heartbeats += 1
+            if conn.missed_heartbeats > MAX_MISSED_HEARTBEATS or conn.relay not in self._transport.attached:
+                self._close_stream(conn, notify=True)
+            elif not conn.remote_closed:
+                self._send_piece(conn, RelayAction.DATA)
+                # The local socket is not watched while the window is full, so check here whether it closed.
+                self._pump(conn)
         self.deadline = now + HEARTBEAT_INTERVAL_S if self._streams else math.inf
 
     # --------------------------------------------------------------- the local end
-    def _pump(self, stream: RelayedConnection) -> bool:
-        """Move data in both directions between the local socket and the relay, within the window."""
-        if stream.key not in self._streams:
+    def _pump(self, conn: RelayedConnection) -> bool:
+        """Move data in both directions between the local socket and the relay, within the window.
+
+        Always returns False ("no need to call again"), because epoll reports any remaining data.
+        """
+        if conn.key not in self._streams:
             return False
         try:
-            self._write(stream)
-            window_left = limits.RELAY_WINDOW_BYTES - (stream.sent_bytes - stream.acked_bytes)
-            if stream.remote_closed:
-                still_open = bool(stream.recv_buffer)
+            self._write(conn)
+            window_left = limits.RELAY_WINDOW_BYTES - (conn.sent_bytes - conn.acked_bytes)
+            if conn.remote_closed:
+                still_open = bool(conn.recv_buffer)
             elif window_left > 0:
-                data = stream.sock.recv(min(window_left, limits.RELAY_PAYLOAD_BYTES))
-                still_open = bool(data) and self._send_piece(stream, RelayAction.DATA, data)
-                stream.sent_bytes += len(data)
+                data = conn.sock.recv(min(window_left, limits.RELAY_PAYLOAD_BYTES))
+                still_open = bool(data) and self._send_piece(conn, RelayAction.DATA, data)
+                conn.sent_bytes += len(data)
             else:
-                still_open = bool(stream.sock.recv(1, socket.MSG_PEEK))
+                still_open = bool(conn.sock.recv(1, socket.MSG_PEEK))
         except BlockingIOError:
             still_open = True
         except OSError:
             still_open = False
         if still_open:
-            self._update_watch(stream)
+            self._update_watch(conn)
         else:
-            self._close_stream(stream, notify=not stream.remote_closed)
+            self._close_stream(conn, notify=not conn.remote_closed)
         return False
 
-    def _update_watch(self, stream: RelayedConnection) -> None:
+    def _update_watch(self, conn: RelayedConnection) -> None:
         """Update the epoll registration: read if the window has space, and write if data is buffered."""
-        can_read = (
-            stream.sent_bytes - stream.acked_bytes < limits.RELAY_WINDOW_BYTES and not stream.remote_closed
-        )
-        events = (select.EPOLLIN if can_read else 0) | (select.EPOLLOUT if stream.recv_buffer else 0)
-        # Unregister if there are no events. Otherwise epoll would keep reporting a closed local socket.
-        ready = (lambda: self._pump(stream)) if events else None
-        self._sockets.watch_fd(stream.sock.fileno(), ready, events)
+        can_read = conn.sent_bytes - conn.acked_bytes < limits.RELAY_WINDOW_BYTES and not conn.remote_closed
+        events = (select.EPOLLIN if can_read else 0) | (select.EPOLLOUT if conn.recv_buffer else 0)
+        # With no events to wait for, unregister. epoll reports a closed socket even if the mask is empty.
+        ready = (lambda: self._pump(conn)) if events else None
+        self._sockets.watch_fd(conn.sock.fileno(), ready, events)
 
-    def _write(self, stream: RelayedConnection) -> None:
-        while stream.recv_buffer:
+    def _write(self, conn: RelayedConnection) -> None:
+        while conn.recv_buffer:
             try:
-                size = stream.sock.send(stream.recv_buffer)
+                size = conn.sock.send(conn.recv_buffer)
             except BlockingIOError:
                 break
-            del stream.recv_buffer[:size]
-            stream.delivered_bytes += size
+            del conn.recv_buffer[:size]
+            conn.delivered_bytes += size
         if (
-            stream.delivered_bytes - stream.reported_bytes >= limits.RELAY_WINDOW_BYTES // 4
-            and not stream.remote_closed
+            conn.delivered_bytes - conn.reported_bytes >= limits.RELAY_WINDOW_BYTES // 4
+            and not conn.remote_closed
         ):
-            self._send_piece(stream, RelayAction.DATA)
+            self._send_piece(conn, RelayAction.DATA)
 
     # ------------------------------------------------------------------ the network
     def on_piece(self, sender: str, head: bytes, payload: bytes) -> None:
-        """Forward or consume a piece from an attached peer. Raises ``WireError`` if it is malformed."""
-        piece = decode_relay_header(head, len(payload))
+        """Forward or consume a relay message from ``sender``. Raises ``WireError`` if it is malformed."""
+        header = decode_relay_header(head, len(payload))
         self.on_use(sender)
-        if not piece.forwarded:
-            self._forward(sender, piece, payload)
+        if not header.forwarded:
+            self._forward(sender, header, payload)
             return
-        stream = self._streams.get((sender, piece.peer, piece.stream, not piece.from_opener))
-        if stream is not None:
-            self._receive(stream, piece, payload)
-        elif piece.action == RelayAction.OPEN and piece.from_opener:
-            self._accept_remote(sender, piece)
+        conn = self._streams.get((sender, header.peer, header.stream, not header.from_opener))
+        if conn is not None:
+            self._receive(conn, header, payload)
+        elif header.action == RelayAction.OPEN and header.from_opener:
+            self._accept_remote(sender, header)
         else:
-            self._refuse(sender, piece)
+            self._refuse(sender, header)
 
-    def _refuse(self, sender: str, piece: RelayHeader, *, forwarded: int = 0) -> None:
-        """Reply with ``CLOSE`` to say that the connection does not exist, unless ``piece`` is a ``CLOSE``."""
-        if piece.action != RelayAction.CLOSE:
-            reply = piece._replace(
+    def _refuse(self, sender: str, header: RelayHeader, *, forwarded: int = 0) -> None:
+        """Reply with ``CLOSE`` to say that the connection does not exist. A ``CLOSE`` gets no reply."""
+        if header.action != RelayAction.CLOSE:
+            reply = header._replace(
                 forwarded=forwarded,
                 action=RelayAction.CLOSE,
-                from_opener=1 - piece.from_opener,
+                from_opener=1 - header.from_opener,
                 offset=0,
                 acked=0,
             )
             self._transport.send_piece(sender, encode_relay_header(reply), b"")
 
-    def _forward(self, sender: str, piece: RelayHeader, payload: bytes) -> None:
-        link = self._transport.attached.get(piece.peer)
+    def _forward(self, sender: str, header: RelayHeader, payload: bytes) -> None:
+        link = self._transport.attached.get(header.peer)
         can_forward = self._forwards and link is not None and route_type_of(link.endpoint) != "relayed"
-        head = encode_relay_header(piece._replace(forwarded=1, peer=sender))
-        if can_forward and self._transport.send_piece(piece.peer, head, payload):
+        head = encode_relay_header(header._replace(forwarded=1, peer=sender))
+        if can_forward and self._transport.send_piece(header.peer, head, payload):
             self.forwarded_bytes += len(payload)
-            self.on_use(piece.peer)
+            self.on_use(header.peer)
         else:
-            self._refuse(sender, piece, forwarded=1)
+            self._refuse(sender, header, forwarded=1)
 
-    def _accept_remote(self, relay: str, piece: RelayHeader) -> None:
+    def _accept_remote(self, relay: str, header: RelayHeader) -> None:
         """Handle an ``OPEN`` by connecting to this peer's own listener, which checks the client's key."""
         try:
             if len(self._streams) >= MAX_STREAMS:
                 raise OSError("too many relayed connections")
             sock = socket.create_connection(self._transport.local_port(), 1.0)  # local, so it does not block
         except OSError as error:
-            log.warning("Rejected a relayed connection from %s: %s", piece.peer, error)
-            self._refuse(relay, piece)
+            log.warning("Rejected a relayed connection from %s: %s", header.peer, error)
+            self._refuse(relay, header)
         else:
-            self._start_stream(RelayedConnection(sock, relay, piece.peer, piece.stream, outbound=False))
+            self._start_stream(RelayedConnection(sock, relay, header.peer, header.stream, outbound=False))
 
-    def _receive(self, stream: RelayedConnection, piece: RelayHeader, payload: bytes) -> None:
-        stream.missed_heartbeats = 0
-        if piece.action == RelayAction.CLOSE:
-            stream.remote_closed = True
-        elif piece.offset != stream.received_bytes or len(stream.recv_buffer) > limits.RELAY_WINDOW_BYTES:
+    def _receive(self, conn: RelayedConnection, header: RelayHeader, payload: bytes) -> None:
+        conn.missed_heartbeats = 0
+        if header.action == RelayAction.CLOSE:
+            conn.remote_closed = True
+        elif header.offset != conn.received_bytes or len(conn.recv_buffer) > limits.RELAY_WINDOW_BYTES:
             # Data was lost or the window was exceeded. libzmq will reconnect.
-            self._close_stream(stream, notify=True)
+            self._close_stream(conn, notify=True)
             return
-        stream.acked_bytes = min(max(stream.acked_bytes, piece.acked), stream.sent_bytes)
-        stream.received_bytes += len(payload)
-        stream.recv_buffer += payload
-        self._pump(stream)
+        conn.acked_bytes = min(max(conn.acked_bytes, header.acked), conn.sent_bytes)
+        conn.received_bytes += len(payload)
+        conn.recv_buffer += payload
+        self._pump(conn)
 
     def on_peer_down(self, relay: PeerId) -> None:
-        for stream in [stream for stream in self._streams.values() if stream.relay == relay]:
-            self._close_stream(stream)
+        for conn in [conn for conn in self._streams.values() if conn.relay == relay]:
+            self._close_stream(conn)
 
     def inbound_peers(self) -> set[PeerId]:
         """Return the peers that have an inbound relayed connection to this one."""
-        return {PeerId(stream.peer) for stream in self._streams.values() if not stream.outbound}
+        return {PeerId(conn.peer) for conn in self._streams.values() if not conn.outbound}
 
     def stop(self) -> None:
         for endpoint in list(self._listeners):
             self.close(endpoint)
-        for stream in list(self._streams.values()):
-            self._close_stream(stream)
+        for conn in list(self._streams.values()):
+            self._close_stream(conn)

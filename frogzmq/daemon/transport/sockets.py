@@ -54,7 +54,8 @@ _INFO = struct.Struct("=2xB13xI4xII24xI8xI8xI16xIQ8xQ16xII4xI8xQQ")
 def tcp_info(fd: int) -> TcpInfo | None:
     """Return a connection's TCP statistics, or None if it is closed or the kernel does not provide them."""
     try:
-        # This runs hundreds of times per second, and the base class costs a third of ``borrow_socket``.
+        # This runs hundreds of times per second, and the base class takes a third of the time of
+        # ``borrow_socket``.
         sock = socket.SocketType(socket.AF_INET6, socket.SOCK_STREAM, 0, fd)
     except OSError:
         return None
@@ -119,9 +120,10 @@ def normalize_address(address: str) -> str:
 def set_tcp_mss(size: int, ports: set[int]) -> None:
     """Limit the TCP MSS to ``size`` bytes on this process's listeners on ``ports``.
 
-    This works around path MTU black holes, which silently drop large packets. ``TCP_MAXSEG`` on a listening
-    socket applies to all connections that it accepts, in both directions (RFC 9293, 3.7.1). Outbound
-    connections are limited by the other machine's listener, so both machines need the setting.
+    The MSS (maximum segment size) is the payload size of a packet. Limiting it works around path MTU black
+    holes, which silently drop large packets. ``TCP_MAXSEG`` on a listening socket applies to all connections
+    that it accepts, in both directions (RFC 9293, 3.7.1). Outbound connections are limited by the other
+    machine's listener, so both machines need the setting.
     """
     for sock in tcp_sockets():
         try:
@@ -137,7 +139,7 @@ def set_tcp_mss(size: int, ports: set[int]) -> None:
 ZmqSocket = zmq.Socket[bytes]
 ZmqContext = zmq.Context[ZmqSocket]
 
-# precomputed: combining the enums costs as much as sending a frame
+# Precomputed, because combining the enums costs as much as sending a frame.
 NOBLOCK_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 _EVENTS = int(zmq.EVENTS)
 _READABLE = int(zmq.POLLIN)
@@ -149,7 +151,10 @@ class Sockets:
     """Integrates the sockets of one ZeroMQ context into the event loop, each with a read callback.
 
     Queues are bounded by high-water marks. A message that does not fit is dropped and counted in
-    ``stats.drops``. This happens only if a peer stops reading, and chunk repair and probing handle that case.
+    ``stats.drops``. This happens only if a peer stops reading. Dropped chunks are requested again, and
+    failure detection handles a peer that stays unresponsive.
+
+    A socket is *dirty* if it may have unread messages (see ``drain``).
     """
 
     def __init__(self, stats: Counters, epoll: select.epoll) -> None:
@@ -165,7 +170,7 @@ class Sockets:
         self.context.set(zmq.MAX_SOCKETS, 16_384)
 
     def watch(self, socket: ZmqSocket, drain: Callable[[], bool]) -> None:
-        """Call ``drain`` whenever ``socket`` may have messages. It returns True if it left some unread."""
+        """Call ``drain`` whenever ``socket`` may have messages. ``drain`` returns True if any remain."""
         fd = socket.getsockopt(zmq.FD)
         assert isinstance(fd, int)
         self._fds[socket] = fd
@@ -183,13 +188,14 @@ class Sockets:
 
         def drain() -> bool:
             for _ in range(DRAIN_BUDGET):
-                # A message is almost certainly there, so skip the costly check.
+                # If epoll has just reported this socket, a message is almost certainly there, so skip the
+                # costly ``readable`` check.
                 if self._last_reported_fd == fd:
                     self._last_reported_fd = -1
                 elif socket.closed or not readable(socket):  # The previous message may have closed the link.
                     return False
                 try:
-                    frame: Any = socket.recv(zmq.NOBLOCK, routed)
+                    frame: Any = socket.recv(zmq.NOBLOCK, routed)  # ``copy=routed``: a copy is plain bytes
                 except zmq.Again:
                     return False
                 on_message(frame, recv_remaining_frames(socket) if routed or frame.more else [])
@@ -206,7 +212,10 @@ class Sockets:
             self._deferred.discard(fd)
 
     def watch_fd(self, fd: int, ready: Callable[[], bool] | None, events: int = select.EPOLLIN) -> None:
-        """Call ``ready`` when a plain file descriptor has one of ``events``. Pass None to stop watching."""
+        """Call ``ready`` when a plain file descriptor has one of ``events``. Pass None to stop watching.
+
+        ``ready`` returns True to be called again without waiting for epoll.
+        """
         known = fd in self._callbacks
         if ready is None:
             if known:
@@ -260,7 +269,10 @@ class Sockets:
             self.drain()
 
     def mark_dirty(self, socket: ZmqSocket) -> None:
-        """Schedule ``socket`` to be read. Call this before any other use of it, even one that may fail."""
+        """Schedule ``socket`` to be read. Call this before any other use of it, even a use that may fail.
+
+        A send can consume the signal that epoll would have reported (see ``drain``).
+        """
         fd = self._fds.get(socket)
         if fd is not None:
             self._dirty.add(fd)
@@ -361,7 +373,7 @@ class TransportSettings:
 
     bind: str = "*"
     port: int | None = 0  # None means the default port, or any free port if that one is in use
-    pub_port: int = 0  # 0 means that announcements use the regular links
+    pub_port: int = 0  # port for broadcasts to other peers; 0 means that they use the regular links
     encrypted: bool = True
     lanes: int = 2
     relay: bool = True  # relay connections between machines that cannot dial each other
@@ -389,12 +401,12 @@ def keep_freed_buffers() -> None:
     """Configure malloc to keep freed buffers for reuse. Must be called before any threads start.
 
     ZeroMQ allocates a separate buffer for every received chunk. By default glibc maps and unmaps each one,
-    and the kernel zeroes every new page on first access. For a 64 MiB operation, that costs as much as the
-    copy.
+    and the kernel zeroes every new page on first access. For a 64 MiB operation, that costs as much as
+    copying the data.
     """
     libc = _glibc()
     if libc is not None:
-        libc.mallopt(M_ARENA_MAX, 1)  # Otherwise the allocating and freeing threads use different heaps.
+        libc.mallopt(M_ARENA_MAX, 1)  # one heap, shared by the threads that allocate and that free buffers
         libc.mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
         libc.mallopt(M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
 

@@ -40,16 +40,21 @@ peer_log = logging.getLogger("frogzmq.peer")
 SMALL_CHUNK_BYTES = 32 << 10
 TRIM_EVERY_N_LINKS = 8  # The heap is trimmed each time this many links (60 KB each) have been closed.
 AnyLink: TypeAlias = Link | ReturnLink
-# The route of a message received on an outbound link is this prefix plus the endpoint.
+# A "route" identifies the connection on which a message arrived, so that the core can reply on it. For an
+# outbound link, it is this prefix plus the endpoint.
 LINK_ROUTE_PREFIX = b"l"
 
 
 class Transport:
     """Manages all links to other peers.
 
-    Each peer is attached to one link. Messages use the link's control connection, and chunks use its lanes
-    (parallel connections for bulk data). Announcements use the control connections too, or a single PUB
-    socket if ``pub_port`` is set.
+    A peer may have several links, for example while its addresses are being tried. It is *attached* to the
+    one that carries its traffic. Messages use the link's control connection, and large chunks use its lanes
+    (parallel connections for bulk data).
+
+    *Announcements* are broadcasts that tell all peers which chunks this machine has. They use the control
+    connections too, or a single PUB socket if ``pub_port`` is set. They are unrelated to the chunk
+    announcements of ``aes_port``.
     """
 
     def __init__(
@@ -223,7 +228,8 @@ class Transport:
     def _on_message(self, link: Link, frames: list[zmq.Frame]) -> None:
         """Handle a message on an outbound link.
 
-        It is either a reply, or regular traffic from a peer that cannot dial us and reuses our connection.
+        The message is either a reply, or regular traffic from a peer that cannot dial this one and reuses
+        this connection.
         """
         if link.peer and self.frames.handle_data(link.peer, frames):
             return
@@ -278,7 +284,7 @@ class Transport:
         """Send one message on ``link``. Return False if it was dropped.
 
         With ``defer_read``, the socket is not checked for incoming messages until the event loop is idle.
-        This applies only to links on which little is received.
+        The option is ignored if the remote peer sends its regular traffic on this link too.
         """
         deferred = defer_read and isinstance(link, Link) and not link.shared
         try:
@@ -327,7 +333,7 @@ class Transport:
             self.dial(return_endpoint, "")  # The peer has reconnected, so data in flight to it is lost.
 
     def is_authenticated(self, route: bytes) -> bool:
-        """Return whether the sender on ``route`` has proved its key in a CURVE handshake."""
+        """Return whether the sender on ``route`` has proved its key in a CurveZMQ handshake."""
         if route[:1] == LINK_ROUTE_PREFIX:
             link = self.links.get(route[1:].decode())
             return isinstance(link, Link) and link.encrypted
@@ -370,6 +376,7 @@ class Transport:
         if len(payload) <= SMALL_CHUNK_BYTES:
             return self._send(link, head, payload)
         now = time.monotonic()
+        # ``header[:2]`` is (group id, operation number).
         if self.scheduler.put(link.bulk, header[:2], head, payload, now, cost_of(header), build_frames):
             link.messages_out += 1
             link.bytes_out += len(head) + len(payload)
@@ -381,7 +388,7 @@ class Transport:
         return self._send(link, head, payload, bulk=True)
 
     def pop_dropped_costs(self) -> list[tuple[str, int]]:
-        """Return and reset (peer, flow-control cost of its dropped chunks) for peers that had any dropped."""
+        """Return (peer, flow-control cost of its dropped chunks) pairs, and reset the costs."""
         costs = [
             (peer, link.bulk.dropped_cost) for peer, link in self.attached.items() if link.bulk.dropped_cost
         ]
@@ -390,7 +397,10 @@ class Transport:
         return costs
 
     def send_piece(self, peer: str, head: bytes, payload: Any) -> bool:
-        """Send a piece of a relayed connection. Pieces use the control connection, so they stay in order."""
+        """Send a relay message (see ``relay``). Return False if it was dropped.
+
+        Relay messages use the control connection, so they stay in order.
+        """
         link = self.attached.get(peer)
         return link is not None and self._send(link, head, payload)
 
