@@ -57,9 +57,11 @@ TUNNEL_INTERFACE_PREFIXES = (
     "sit",
 )
 """Name prefixes of VPN and tunnel interfaces."""
-VIRTUAL_MBPS = 10  # the meaningless speed that software interfaces report
+VIRTUAL_MBPS = 10  # software interfaces report this speed, whatever their real bandwidth is
 DEFAULT_PORT = 29650  # the only port of a peer that other machines must be able to reach
-BULK_PORT = DEFAULT_PORT - 1  # for large chunks on a LAN; DEFAULT_PORT + 1 is often used by a second peer
+# The bulk port is a second port that receives large chunks from machines on the same LAN. It is below the
+# main port, because a second peer on the same machine often uses DEFAULT_PORT + 1.
+BULK_PORT = DEFAULT_PORT - 1
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _NET_NAMESPACE = Path("/proc/self/ns/net")
 _HOST = re.compile(r"\[[0-9A-Fa-f:.%\w]+\]|[A-Za-z0-9_.-]+")
@@ -87,9 +89,9 @@ def candidate_addresses(destination: str | None = None) -> list[str]:
     """Return the addresses at which another machine may reach this one, best first, without duplicates.
 
     The first is the source address for packets to ``destination``, which is an IP address, a host name, or
-    None for the internet. IPv4 and then global IPv6 addresses follow, and those of container and VM bridges
-    come last. Loopback, link-local, multicast and unspecified addresses are excluded, so the list may be
-    empty.
+    None for the internet. IPv4 addresses come next, then IPv6 addresses, and finally the addresses of
+    container and VM bridges. Loopback, link-local, multicast and unspecified addresses are excluded, so the
+    list may be empty.
     """
     return order_addresses(source_addresses(destination), interface_addresses())
 
@@ -138,7 +140,7 @@ def _interface_states() -> dict[str, Any]:
 
 
 def _query(function: Callable[[], dict[str, Any]], description: str) -> dict[str, Any]:
-    """Call a psutil function that describes all interfaces. Returns no interfaces if it fails.
+    """Call a psutil function that describes all interfaces. Returns an empty dict if the call fails.
 
     psutil fails as a whole if a sandbox or a single driver rejects one of its system calls.
     """
@@ -177,7 +179,10 @@ def _sort_key(row: InterfaceAddress) -> tuple[bool, bool]:
 
 
 def is_dialable(address: str) -> bool:
-    """Whether another machine could dial this IP address. False for host names and addresses with a zone."""
+    """Whether another machine could connect to this IP address.
+
+    False for a host name, and for an IPv6 address with a zone suffix such as ``%eth0``.
+    """
     try:
         ip = ipaddress.ip_address(address)
     except ValueError:
@@ -227,15 +232,16 @@ class Routes:
             return Route()
         source = _source_address(_FAMILIES[ip.version], (host, _DISCARD_PORT))
         network, route = self._interfaces.get(source, (None, Route()))
-        near = (
+        same_subnet = (
             network is not None
             and ip in network
             and not route.interface.startswith(CONTAINER_INTERFACE_PREFIXES)
         )
-        return replace(route, same_subnet=near)
+        return replace(route, same_subnet=same_subnet)
 
 
 def _interface_route(interface: str, stats: Any) -> Route:
+    """Describe an interface from its psutil ``stats``. ``Routes.lookup`` fills in ``same_subnet`` later."""
     if stats is None:
         return Route(interface, tunnel=interface.startswith(TUNNEL_INTERFACE_PREFIXES))
     flags = getattr(stats, "flags", "").split(",")

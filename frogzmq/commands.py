@@ -45,7 +45,7 @@ class Commands(TyperGroup):
             raise typer.Exit(0) from None
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        """Look up a subcommand and add the group's ``--version`` option to it."""
+        """Look up a subcommand and add the top-level ``--version`` option to it."""
         command = super().get_command(ctx, cmd_name)
         if command is not None:
             version = [param for param in self.params if param.name == "version"]

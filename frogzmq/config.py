@@ -118,7 +118,10 @@ _MAX_VALUE_CHARS = 200
 
 
 def _parse_quantity(value: object, units: Mapping[str, float], expected: str) -> float:
-    """Parse a number with a unit. The ``ValueError`` has the text ``expected``, to follow "It must be"."""
+    """Parse a number with a unit, or raise ``ValueError(expected)``.
+
+    ``expected`` describes the valid values, as a fragment that completes "It must be ...".
+    """
     match = _QUANTITY.fullmatch(value) if isinstance(value, str) else None
     if match is None or match[2].lower() not in units:
         raise ValueError(expected)
@@ -185,7 +188,10 @@ def _as_advertised(value: object) -> object:
 
 
 def _as_seed(value: object) -> object:
-    """Normalize an entry of ``peers`` to ``tcp://host:port[/KEY]``. The input may omit ``tcp://``."""
+    """Normalize an entry of the ``peers`` setting (a seed address) to ``tcp://host:port[/KEY]``.
+
+    The input may omit ``tcp://``.
+    """
     match = _SEED.fullmatch(value) if isinstance(value, str) else None
     if match is not None and 0 < int(match[2]) < 1 << 16:
         return f"tcp://{match[1]}:{match[2]}" + (f"/{match[3].lower()}" if match[3] else "")
@@ -200,7 +206,7 @@ def _as_seed(value: object) -> object:
 
 
 def _as_tcp_mss(value: object) -> object:
-    """Reject an MSS outside the usable range. Values other than integers are left to pydantic."""
+    """Reject a maximum segment size (MSS) outside the usable range. Non-integers are left to pydantic."""
     if isinstance(value, int) and value and not 500 <= value <= 9000:
         raise ValueError("0 for the system default, or 500 to 9000 bytes, such as 1180")
     return value
@@ -212,11 +218,11 @@ Address = Annotated[str, BeforeValidator(_as_host)]
 Port = Annotated[int, Field(ge=0, lt=1 << 16)]
 
 _OLD_KEYS = {"encryption": "secrecy", "compression": "packing", "tcp_mss": "segment"}
-"""The older spelling of each setting that has two."""
+"""Maps each renamed setting to its older name, which is still accepted."""
 
 
 def _either_spelling(key: str) -> Any:
-    """Field metadata that accepts ``key`` and its older spelling. Errors name the one that was used."""
+    """Field metadata that accepts ``key`` and its older name. Errors show the name that the user wrote."""
     return Field(validation_alias=AliasChoices(key, _OLD_KEYS[key]))
 
 
@@ -299,7 +305,7 @@ class PeerConfig(BaseModel):
 
     @model_serializer(mode="wrap")
     def _dump_with_old_keys(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Use the older spellings in dumps, because every release can read those."""
+        """Write renamed settings under their older names, so that older releases can read the output."""
         return {_OLD_KEYS.get(key, key): value for key, value in dump(self).items()}
 
     @property
@@ -329,12 +335,18 @@ def as_gloo_from_environment(env: Mapping[str, str] | None = None) -> bool | Non
 
 
 def store_variable(round_id: str, machines: int, address: str, port: int) -> str:
-    """Return the value of FROGZMQ_STORE for ranks started with this MASTER_ADDR and MASTER_PORT."""
+    """Return the value of FROGZMQ_STORE, which tells ranks to use a rendezvous round's key-value store.
+
+    ``machines`` is the number of machines in the round. ``address`` and ``port`` are the MASTER_ADDR and
+    MASTER_PORT that the ranks are started with.
+    """
     return f"{round_id}/{machines}/{address}:{port}"
 
 
 def store_from_environment(env: Mapping[str, str] | None = None) -> tuple[str, int]:
-    """Return ``(round id, machine count)`` of the store for ``env://``, or ``("", 0)`` for torch's own store.
+    """Return ``(round id, machine count)`` of the key-value store that ``env://`` should use.
+
+    Returns ``("", 0)`` if ``env://`` should use torch's own store instead of a rendezvous round's.
 
     FROGZMQ_STORE applies only while MASTER_ADDR and MASTER_PORT still have the launcher's values. If a rank
     has changed them to start a separate job, that job must not use the launcher's store.
@@ -501,7 +513,8 @@ def _choice(source: str, value: str, allowed: Iterable[str]) -> str:
 def _suggestion(name: str, known: Iterable[str], prefix: str = "") -> str:
     """Return a " (did you mean ...?)" suffix, or "" if no known name is close.
 
-    The common ``prefix`` is ignored, because it would make any two names look similar.
+    ``prefix`` is removed from all names before comparing them, because a shared prefix would make any two
+    names look similar.
     """
     by_suffix = {known_name.removeprefix(prefix).lower(): known_name for known_name in known}
     matches = difflib.get_close_matches(name.removeprefix(prefix).lower(), by_suffix, n=1, cutoff=0.5)
@@ -516,7 +529,10 @@ MAX_SOCKET_PATH = directories.MAX_SOCKET_PATH
 def locate_runtime_dir(
     env: Mapping[str, str] | None = None, explicit: Path | None = None
 ) -> tuple[Path, str]:
-    """Return the local peer's runtime directory and the setting that selects it, without creating it."""
+    """Return the local peer's runtime directory, and the name of the setting that selects it.
+
+    The runtime directory holds the peer's socket and log. This function does not create it.
+    """
     return directories.locate(environment(env), explicit)
 
 

@@ -1,4 +1,7 @@
-"""BLAKE3 digests of chunks, and Merkle roots that identify a tensor by the list of its chunks."""
+"""BLAKE3 digests of chunks, and Merkle roots that identify a tensor by its manifest.
+
+A manifest is the ordered list of the digests of a tensor's chunks.
+"""
 
 from __future__ import annotations
 
@@ -68,13 +71,18 @@ def root_of(digests: Sequence[Digest]) -> Digest:
 
 
 def _hash_node(kind: bytes, level: int, count: int, digests: Sequence[Digest]) -> Digest:
+    """Hash one node of the Merkle tree.
+
+    ``kind`` is ``b"n"`` for an inner node and ``b"r"`` for the root. ``count`` is the number of children of
+    an inner node, or the total number of chunks for the root.
+    """
     hasher = _MANIFEST_HASHER.copy()
     hasher.update(kind + bytes((level,)) + count.to_bytes(8, "little") + b"".join(digests))
     return Digest(hasher.digest())
 
 
 def tensor_root(data: NDArray[np.uint8]) -> Digest:
-    """Return the Merkle root of a tensor's bytes. The fixed chunk size makes it equal on all machines."""
+    """Return the Merkle root of a tensor's bytes. With the fixed chunk size, all machines agree on it."""
     return root_of([digest_chunk(data[start:stop]) for start, stop in chunk_ranges(len(data))])
 
 

@@ -1,8 +1,8 @@
 """The exceptions that frogzmq raises.
 
-All of them derive from `FrogError`. When a `torch.distributed` call raises one, it is also a
-`torch.distributed.DistBackendError`: `frogzmq.backend.errors` defines subclasses with the same names. A
-frogzmq bug inside a rank raises `AssertionError`, never one of these.
+All of them derive from `FrogError`. An error that a `torch.distributed` call raises is also a
+`torch.distributed.DistBackendError`, because `frogzmq.backend.errors` defines subclasses that have the same
+names and inherit from both. A frogzmq bug inside a rank raises `AssertionError`, never a `FrogError`.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class VersionMismatch(WireError):
     def __init__(self, ours: int, theirs: int, who: str = "the other side") -> None:
         self.ours = ours
         self.theirs = theirs
-        # Other code, including other releases, matches "protocol version mismatch" and "speaks N".
+        # Other code, including other releases, searches for "protocol version mismatch" and "speaks N".
         super().__init__(
             f"protocol version mismatch: this side speaks {ours}, {who} speaks {theirs}. "
             "Install the same frogzmq release on both machines."

@@ -1,7 +1,10 @@
 """File helpers that tolerate common text encodings, expand user-typed paths and report full disks.
 
-Every file that a user may have edited or moved is read through this module: settings, layouts, scenarios,
-records, tokens and known hosts. Files that must be replaced atomically are written through it.
+Every file that a user may have edited or moved is read through this module: settings, invite tokens, known
+hosts, and the testbed's files. The testbed has layouts (descriptions of an emulated network), scenarios
+(inputs of the simulator) and campaign records (results of a series of training runs).
+
+Files that must be replaced atomically are written with ``write_atomic``.
 """
 
 from __future__ import annotations
@@ -53,9 +56,10 @@ _LONG_DOTTED_KEY = re.compile(rf"(?:\.[ \t]*+[\w-]++[ \t]*+){{{MAX_NESTING}}}")
 
 # --------------------------------------------------------------------------- reading
 def decode(data: bytes) -> str:
-    """Decode UTF-8 or UTF-16 text, with or without a byte order mark, and normalize line endings to ``\\n``.
+    """Decode text, and normalize line endings to ``\\n``.
 
-    Other encodings are not guessed, because a wrong guess would silently corrupt names.
+    UTF-8 and UTF-16 are accepted with or without a byte order mark, and UTF-32 only with one. Other encodings
+    are not guessed, because a wrong guess would silently corrupt names.
 
     Raises:
         ValueError: If the data is not valid text. The message is a fragment that gives the line number.
@@ -167,7 +171,7 @@ def _too_deep(path: Path) -> ConfigError:
 def expand_path(path: str | Path, env: Mapping[str, str], source: str = "") -> Path:
     """Expand ``~`` and environment variables in a path that has not passed through a shell.
 
-    Variables are not expanded if a file with the literal name, including the dollar sign, exists.
+    If the path exists as it is written, dollar sign included, variables are not expanded.
 
     Raises:
         ConfigError: If a variable is not set. ``source`` names the setting that the path came from.
@@ -204,10 +208,10 @@ def home_dir(env: Mapping[str, str]) -> str:
 def find_toml(
     name: str | Path, directories: Iterable[Path], description: str, env: Mapping[str, str]
 ) -> Path:
-    """Resolve ``name`` to a TOML file. It is either the stem of a file in ``directories``, or a path.
+    """Resolve ``name`` to a TOML file. ``name`` is a path, or the stem of a file in one of ``directories``.
 
     If several directories have a file with that stem, the first is used. ``description`` is a noun for the
-    error message, such as "layout".
+    error message, such as "scenario".
     """
     known: dict[str, Path] = {}
     for directory in directories:
@@ -228,7 +232,10 @@ def find_toml(
 
 # --------------------------------------------------------------------------- writing
 def check_parent_dir(path: Path, source: str) -> None:
-    """Raise ``ConfigError`` if the parent directory of ``path`` is missing. Call it before long work."""
+    """Raise ``ConfigError`` if the parent directory of ``path`` is missing.
+
+    Call this before a long task that writes ``path`` at its end. ``source`` names the setting in the error.
+    """
     directory = path.absolute().parent
     if not directory.is_dir():
         raise ConfigError(f"{source}: The directory {directory} does not exist. Create it first.")
@@ -284,7 +291,11 @@ def write_atomic(path: Path, text: str, description: str, *, private: bool = Fal
 
 
 class Disk(NamedTuple):
-    """A mounted file system. ``free`` is the number of bytes that are available to this user."""
+    """A mounted file system. ``free`` is the number of bytes that are available to this user.
+
+    ``str(disk)`` is a fragment for error messages that always says that the disk is full, so use it only if
+    ``full`` is true.
+    """
 
     mount: Path
     free: int

@@ -1,8 +1,8 @@
 """Fork safety: locks that are released in a forked child, and callbacks that reset module state there.
 
 A fork copies the memory but only the forking thread, so a lock that another thread held would stay locked
-forever in the child. All locks in a training process therefore come from ``lock``, and the child releases
-them.
+forever in the child. All of frogzmq's locks in a training process are therefore created with ``lock()``, and
+the child releases them.
 
 Acquiring all locks before the fork, as memory allocators do, would not work. A thread that waits for an
 operation may keep reading the peer's socket for minutes, which would block the fork, and a thread that forks

@@ -1,9 +1,10 @@
 """Block-wise quantization of float32 values to 8 or 4 bits.
 
-Each block of ``BLOCK`` values is encoded as one row of bytes: the quantized values, followed by a float32
-scale. With 8 bits, the levels are the integers from -127 to 127. With 4 bits, they are E2M1 floats: a sign
-and one of 0, 0.5, 1, 1.5, 2, 3, 4 and 6. With 32 bits, the values are stored unchanged and without a scale.
-Decoding is a single multiplication, so it gives bitwise identical results on every processor.
+A block is ``BLOCK`` consecutive values that share one scale. It is encoded as one row of bytes: the quantized
+values (levels), followed by the float32 scale. With 8 bits, the levels are the integers from -127 to 127.
+With 4 bits, they are E2M1 floats (2 exponent bits, 1 mantissa bit): a sign and one of 0, 0.5, 1, 1.5, 2, 3, 4
+and 6. With 32 bits, the values are stored unchanged and without a scale. Decoding is a single multiplication,
+so it gives bitwise identical results on every processor.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor
 
-BLOCK = 256
-LEVELS = 127
-CACHED_BLOCKS = 512  # blocks per slice on a CPU, few enough that a dozen passes over them stay in cache
+BLOCK = 256  # values per block
+LEVELS = 127  # the largest 8-bit level
+# Blocks that a CPU processes at a time. They stay in its cache during the dozen passes that encoding needs.
+CACHED_BLOCKS = 512
 _MAX_LEVEL = {8: LEVELS, 4: 12}  # by bit width; the 4-bit levels are doubled, which makes them all integers
 
 
@@ -38,8 +40,9 @@ def block_slices(blocks: Tensor) -> Iterator[slice]:
 def encode(blocks: Tensor, bits: int) -> Tensor:
     """Quantize ``blocks`` and return the encoded rows.
 
-    ``blocks`` is overwritten with the quantization error. For error feedback, add the next values to it. A
-    block that contains an infinity or a NaN decodes as NaN, and its error is reset to zero.
+    ``blocks`` is overwritten with the quantization error. For error feedback, add the next values to
+    ``blocks`` before encoding it again. A block that contains an infinity or a NaN decodes as NaN, and its
+    error is reset to zero.
     """
     rows = blocks.new_empty((len(blocks), row_bytes(bits)), dtype=torch.uint8)
     if bits == 32:
@@ -58,12 +61,14 @@ def _encode(blocks: Tensor, bits: int, rows: Tensor) -> None:
     if bits == 8:
         levels = scaled.round_().clamp_(-LEVELS, LEVELS).to(torch.int8)
         rows[:, :-4] = levels.view(torch.uint8)
-    # Levels are 1 apart up to 4, 2 apart up to 8, then 4 apart. A lookup table is several times slower.
     else:
+        # The doubled levels are 0, 1, 2, 3, 4, 6, 8 and 12. A piecewise linear function maps them to the
+        # codes 0 to 7, so rounding selects the nearest level. A lookup table would be several times slower.
         clamped = scaled.clamp(-8, 8)
         scaled.add_(clamped).add_(clamped.clamp_(-4, 4), alpha=2).mul_(0.25)
         codes = scaled.round_().to(torch.int8).clamp_(-7, 7)
         levels = _levels(codes)
+        # Byte i holds value i in its low 4 bits, and value i + BLOCK / 2 in its high 4 bits.
         low, high = codes.add_(8).view(torch.uint8).chunk(2, 1)
         torch.add(low, high, alpha=16, out=rows[:, :-4])
     rows[:, -4:] = scale.view(torch.uint8)
@@ -87,7 +92,10 @@ def decode(rows: Tensor, bits: int) -> Tensor:
 
 
 def decode_into(flat: Tensor, rows: Tensor, bits: int) -> None:
-    """Dequantize ``rows`` into ``flat``, which may have any floating-point dtype and may be shorter."""
+    """Dequantize ``rows`` into the 1-D tensor ``flat``, which may have any floating-point dtype.
+
+    If ``flat`` is shorter than the decoded blocks, the extra values are dropped.
+    """
     for block_slice in block_slices(rows):
         part = flat[block_slice.start * BLOCK : block_slice.stop * BLOCK]
         part.copy_(decode(rows[block_slice], bits).view(-1)[: len(part)])

@@ -15,7 +15,7 @@ from blake3 import blake3
 from frogzmq.errors import WireError
 
 PeerId = NewType("PeerId", str)  # 16 hex characters derived from the peer's public key
-GroupId = NewType("GroupId", bytes)  # a 16-byte hash of a process group's session nonce and name
+GroupId = NewType("GroupId", bytes)  # 16 bytes: a hash of a process group's name and a random session nonce
 Digest = NewType("Digest", bytes)  # a 32-byte BLAKE3 digest
 ConnId = NewType("ConnId", int)  # a rank's connection to its peer; valid only inside that peer
 
@@ -125,8 +125,9 @@ _HASHER = blake3(derive_key_context="frogzmq 2026 v1 descriptor")
 
 REDUCING = (OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.REDUCE_SCATTER)
 ROOTED = (OpKind.REDUCE, OpKind.BROADCAST, OpKind.GATHER, OpKind.SCATTER)  # these need a root rank
-SPLIT = (OpKind.ALL_GATHER, OpKind.GATHER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)  # these may be uneven
-# These are elementwise, so a large operation can run as several smaller ones.
+# These accept ``Descriptor.splits``, which gives each rank a different size.
+SPLIT = (OpKind.ALL_GATHER, OpKind.GATHER, OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL)
+# These are elementwise, so a large operation can run as several smaller ones, each on a range (a segment).
 SEGMENTED = (OpKind.ALL_REDUCE, OpKind.REDUCE, OpKind.BROADCAST)
 
 
@@ -139,11 +140,13 @@ class Descriptor:
         reduce: The reduce op, or ``NONE`` if the collective does not reduce.
         dtype: The name of the element type.
         shape: The shape of each rank's input, such as the tensor of a broadcast or the input of an
-            all_gather. For scatter, it is the shape of each rank's output. With ``splits``, it is their sum.
+            all_gather. For scatter, it is the shape of each rank's output. If ``splits`` is set, the shape's
+            element count is the sum of the splits.
         root: The global rank of the root, or -1 if there is none.
-        splits: The element counts of an uneven operation, or empty. For all_gather and gather they are the
-            input sizes by rank, and for reduce_scatter the output sizes. For all_to_all they form a square
-            matrix in row-major order: rank ``s`` sends ``splits[s * world + d]`` elements to rank ``d``.
+        splits: The element counts of an operation whose sizes differ between ranks, or empty. For all_gather
+            and gather they are the input sizes by rank, and for reduce_scatter the output sizes. For
+            all_to_all they form a square matrix in row-major order: rank ``s`` sends
+            ``splits[s * world + d]`` elements to rank ``d``.
         segment: ``(first element, element count)`` if the operation covers only that range of the flattened
             tensor, or empty.
     """
@@ -169,7 +172,7 @@ class Descriptor:
 
     @cached_property
     def nbytes(self) -> int:
-        """The size of ``shape`` or the segment in bytes. In an even operation, this is one contribution."""
+        """The size of ``shape`` or the segment in bytes. Without ``splits``, this is one contribution."""
         return self.numel * self.itemsize
 
     @cached_property
@@ -189,7 +192,11 @@ class Descriptor:
         return Digest(hasher.digest())
 
     def block_sizes(self, rank: int, world: int) -> list[int]:
-        """Return the bytes that ``rank`` sends to each rank, or one total if its input is not partitioned."""
+        """Return the sizes in bytes of the blocks that ``rank``'s input is divided into.
+
+        Scatter, reduce_scatter and all_to_all have one block for each of the ``world`` destination ranks. In
+        the other collectives, the whole input is a single block.
+        """
         if self.kind == OpKind.SCATTER:
             return [self.nbytes] * world
         if self.kind not in (OpKind.REDUCE_SCATTER, OpKind.ALL_TO_ALL):

@@ -1,4 +1,8 @@
-"""``frogzmq doctor``: diagnoses this machine or the connection to another one, and suggests fixes."""
+"""``frogzmq doctor``: diagnoses this machine or the connection to another one, and suggests fixes.
+
+A *snapshot* here is the local peer's status as JSON values (``PeerQuery.snapshot``). Its ``peers`` list has a
+*row* for each other machine, which describes the link (the connections) to that machine.
+"""
 
 from __future__ import annotations
 
@@ -41,8 +45,11 @@ from frogzmq.wire.messages import PROTOCOL
 MIN_OPEN_FILES = 4096  # a lower open-file limit is reported
 MIN_SHM_BYTES = 1 << 30  # less free space in /dev/shm is reported
 MIN_DISK_BYTES = 16 << 20  # less free disk space is reported
-MTU_PROBE_BYTES = 256 << 10  # large enough to need full-size packets; takes seconds on a slow uplink
-MAX_RTT_S = 0.5  # bounds the test connection to a bulk port; with a higher RTT, bandwidth is not measured
+# Test data for detecting an MTU (maximum packet size) problem. It is large enough to need full-size packets,
+# and takes seconds on a slow uplink.
+MTU_PROBE_BYTES = 256 << 10
+# Bandwidth is measured only below this round-trip time. It is also the timeout for connecting to a bulk port.
+MAX_RTT_S = 0.5
 QUERY_TIMEOUT_S = 15.0  # for each query to the local peer while testing a connection
 RECENT_FAILURE_S = 86400.0  # an older failure is not reported once a peer is running again
 
@@ -156,7 +163,7 @@ def _check_permissions(runtime: Path | None) -> Iterator[Finding]:
 
 
 def _check_duplicate_keys(directory: Path) -> Iterator[Finding]:
-    """Report both keys if the default identity has two."""
+    """Report if the default identity has two keys, which releases before 0.3.0 could create."""
     env = environment()
     states = [state for state in directories.default_state_dirs(env) if (state / KEY_FILE).exists()]
     if len(states) < 2 or not directories.is_default(directory, env):
@@ -185,9 +192,9 @@ def _describe_key(state: Path, *, in_use: bool) -> str:
 
 def _explain_missing_peer(directory: Path, failure: last_failure.PeerFailure | None) -> Iterator[Finding]:
     """Report why no peer is running."""
-    killed = directories.locking_pid(directory)
-    if killed is not None and not process.is_alive(killed):
-        text = f"A peer (pid {killed}) was killed or crashed."
+    lock_pid = directories.locking_pid(directory)
+    if lock_pid is not None and not process.is_alive(lock_pid):
+        text = f"A peer (pid {lock_pid}) was killed or crashed."
         yield Finding(
             "note", text, f"Check {directory / directories.LOG_NAME}, and `dmesg` for the OOM killer."
         )
@@ -239,7 +246,7 @@ def _check_running_peer(snapshot: dict[str, Any]) -> Iterator[Finding]:
         yield Finding(
             "bad", text, "Remove `encryption` from its settings, unless you alone have access to the network."
         )
-    if me["clear"]:
+    if me["clear"]:  # whether the peer sends and accepts plaintext chunks
         yield Finding(
             "note",
             "`encryption` is 'control', so tensors are sent in plaintext between machines on the local "
@@ -274,7 +281,7 @@ def _check_links(snapshot: dict[str, Any], rows: list[dict[str, Any]] | None = N
             if describe_skew(row):
                 fix = "Synchronize the clocks of both machines with `timedatectl set-ntp true`."
                 yield Finding("note", f"{name}: {describe_skew(row)}.", fix)
-        elif row["state"] not in ("self", "known"):
+        elif row["state"] not in ("self", "known"):  # these two are not connection failures
             tried = "; ".join(
                 f"{endpoint}: {reason}" for endpoint, reason in (row.get("tried") or {}).items()
             )
@@ -285,8 +292,10 @@ def _check_links(snapshot: dict[str, Any], rows: list[dict[str, Any]] | None = N
 
 
 def _reinstall_advice(row: dict[str, Any], snapshot: dict[str, Any]) -> str:
-    """Return advice for an unreachable machine that shares its name with a running one, or an empty
-    string."""
+    """Return advice for an unreachable machine that was probably reinstalled, or an empty string.
+
+    A reinstalled machine has a new key, so its old entry has the same name as a running machine.
+    """
     if not row.get("peer"):
         return ""
     name = base_name(row["name"], row["peer"])
@@ -298,11 +307,11 @@ def _reinstall_advice(row: dict[str, Any], snapshot: dict[str, Any]) -> str:
 
 
 def _check_bulk_port(name: str, at: str, clear: bool, why: str, failed: bool) -> Iterator[Finding]:
-    """Check the bulk port, which carries large chunks to a machine on the same local network.
+    """Check the bulk port, a second port on which a machine on the same local network receives large chunks.
 
     The parameters after ``name`` are the keys of the snapshot's ``bulk`` row. ``at`` is the port's endpoint
-    (empty if it is not used), ``clear`` means plaintext, ``why`` is the reason that chunks do not use the
-    port yet or any more, and ``failed`` is whether that reason is a failure.
+    (empty if there is none to use), and ``clear`` means plaintext. ``why`` is empty while chunks use the
+    port, and gives the reason while they do not. ``failed`` is whether that reason is a failure.
     """
     if not at:
         return
@@ -367,6 +376,7 @@ def check_connection(runtime: Path | None, other: str) -> Iterator[Finding]:
             return
         yield _compare_versions(me, row)
         report = peer.examine(row["peer"], MTU_PROBE_BYTES)
+        # The report's keys are "there" for the direction to the other machine, and "back" for the return.
         yield from _check_routes(me["name"], row, report)
         echo_complete = int((report.get("back") or {}).get("bytes") or 0) >= MTU_PROBE_BYTES
         if not (report.get("there") and echo_complete):
@@ -381,7 +391,9 @@ def check_connection(runtime: Path | None, other: str) -> Iterator[Finding]:
 
 def _link_to(peer: PeerQuery, machine: NamedMachine) -> dict[str, Any] | None:
     """Return the snapshot's row for the connection to ``machine``, or None if there is none."""
-    if machine.status.get("state") == "alive":  # a cluster member with no link: requesting reports opens one
+    # "alive" means that the machine is in the cluster, but that the local peer has no link to it. Requesting
+    # the machines' status reports opens one.
+    if machine.status.get("state") == "alive":
         read_state_once(peer.directory)
     return next((row for row in peer.snapshot()["peers"] if row["peer"] == machine.peer), None)
 
@@ -413,7 +425,10 @@ def _compare_versions(me: dict[str, Any], row: dict[str, Any]) -> Finding:
 
 
 def _check_routes(name: str, row: dict[str, Any], report: dict[str, Any]) -> Iterator[Finding]:
-    """Report for each direction whether the sender could connect directly. ``name`` is this machine."""
+    """Report for each direction whether the sender could connect directly. ``name`` is this machine.
+
+    A route's ``way`` is its type. ``called`` means that it uses a connection that the destination opened.
+    """
     for source, destination, route in (
         (name, row["name"], row),
         (row["name"], name, report.get("there") or {}),

@@ -38,8 +38,8 @@ from frogzmq.wire import limits
 CONNECT_TIMEOUT_S = 25.0  # how long `join` waits for the two peers to connect after pairing
 # expired invites are kept this long, so that a late `join` gets a specific error
 INVITE_RETENTION_S = 7 * 86400.0
-MAX_PATH = 4096
-_KEY_CHARS = 40  # length of a key in Z85; in hex it is 64
+MAX_PATH = 4096  # a longer TOKEN argument cannot be a file path
+_KEY_CHARS = 40  # length of a key in Z85, ZeroMQ's text encoding for keys; in hex it is 64
 _KEY_LIKE = re.compile(r"[0-9a-fA-F]+|\S{40}")
 _DURATION = re.compile(r"\s*(\d{1,4})\s*(m|min|h|d)\s*", re.IGNORECASE)
 _SECONDS_PER_UNIT = {"m": 60, "min": 60, "h": 3600, "d": 86400}
@@ -123,7 +123,8 @@ def _resolve_other_machine(
 ) -> tuple[NamedMachine, str]:
     """Resolve a name or key to a machine other than this one.
 
-    Also returns the error from querying the local peer, which is empty if the query succeeded.
+    Returns the machine, and the error from querying the local peer (empty if the query succeeded).
+    ``command`` is the calling subcommand, and ``hint`` is appended to the error for an unknown machine.
     """
     directory = locate_peer_files(runtime)[0]
     machines, query_error = read_machines(directory)
@@ -176,7 +177,7 @@ def _listing(machine: NamedMachine, host: KnownHost) -> dict[str, Any]:
         "alias": host.alias,
         "state": state,
         "endpoint": status.get("endpoint") or "",
-        "way": status.get("way") or "",
+        "way": status.get("way") or "",  # route type: direct, relayed or called (an inbound connection)
         "addresses": host.addresses,
         "how": host.how,
         "key": keys.format_key(host.key),
@@ -216,17 +217,17 @@ def show_peers(runtime: Path | None, *, as_json: bool) -> None:
 
 
 def _connection_rows(directory: Path) -> dict[str, dict[str, Any]]:
-    """Return the local peer's connection rows by peer id."""
+    """Return the local peer's status of its connection to each other machine, by peer id."""
     with PeerQuery(directory) as peer:
         return {row["peer"]: row for row in peer.snapshot()["peers"] if row.get("peer")}
 
 
 # ---------------------------------------------------------------- invite and join
 def ensure_persistent_peer(runtime: Path | None) -> Path:
-    """Start a persistent peer if none is running, and return its runtime directory.
+    """Start a peer that keeps running between jobs, unless one is running. Return its runtime directory.
 
     Raises:
-        ConfigError: The running peer is ephemeral, so it would exit with its job.
+        ConfigError: The running peer is ephemeral: a job started it, and it exits with that job.
     """
     directory = runtime_dir(explicit=runtime)
     connect(directory, persistent=True).close()
@@ -256,7 +257,7 @@ def invite(runtime: Path | None, valid_for: str) -> None:
     with locate_peer_files(runtime)[1].edit() as contents:
         retained = [row for row in contents.invites if row.until > time.time() - INVITE_RETENTION_S]
         contents.invites = [
-            *retained[1 - MAX_INVITES :],
+            *retained[1 - MAX_INVITES :],  # the most recent invites, leaving space for the new one
             Invite(key=token.key_pair().public, until=expires_at),
         ]
     address_text = ", ".join(token.endpoints) or "an address that `frogzmq join` discovers on the LAN"
@@ -306,8 +307,10 @@ def join(runtime: Path | None, text: str) -> None:
 
 
 def _read_token_argument(text: str) -> str:
-    """Return the token for a TOKEN argument: standard input for ``-``, a file's contents, or the text
-    itself."""
+    """Return the token that a TOKEN argument refers to.
+
+    The argument is ``-`` for standard input, the path of a file that contains the token, or the token itself.
+    """
     file = (
         expand_path(text, environment()) if len(text) < MAX_PATH and keys.TOKEN_PREFIX not in text else Path()
     )

@@ -1,4 +1,8 @@
-"""Resolves the machine names that commands accept, from the known-hosts file and the running peer."""
+"""Resolves the machine names that commands accept, from the known-hosts file and the running peer.
+
+A *snapshot* here is the local peer's status as JSON values (``PeerQuery.snapshot``). It lists the machines
+that the peer has a link to in ``peers``, and all machines that it tracks by gossip in ``swarm``.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,8 @@ from frogzmq.types import PeerId
 from frogzmq.wire.reports import printable
 
 MAX_LISTED = 20  # machines named in one error message
-CONNECTED = ("up", "slow", "alive")  # link states, and the membership state, of a reachable machine
+# States of a reachable machine. "up" and "slow" describe a link, and "alive" comes from gossip.
+CONNECTED = ("up", "slow", "alive")
 
 
 @dataclass
@@ -28,7 +33,7 @@ class NamedMachine:
     name: str
     key: str = ""  # empty if only the running peer knows the machine, and it has not authenticated
     host: KnownHost | None = None  # its entry in the known-hosts file
-    status: Mapping[str, Any] = field(default_factory=dict)  # its link or membership row in the snapshot
+    status: Mapping[str, Any] = field(default_factory=dict)  # its row in the snapshot, if it has one
     other_names: list[str] = field(default_factory=list)
     is_local: bool = False
 
@@ -45,7 +50,10 @@ class NamedMachine:
 
 
 def read_machines(directory: Path) -> tuple[list[NamedMachine], str]:
-    """Return the machines known to the peer of ``directory``, and the error if it could not be queried."""
+    """Return the machines known to the peer of ``directory``, and the error from querying that peer.
+
+    The error is empty on success. If the query fails, the machines come from the known-hosts file only.
+    """
     try:
         with PeerQuery(directory) as peer:
             snapshot = peer.snapshot()

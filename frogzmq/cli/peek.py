@@ -32,7 +32,11 @@ def _inputs_cell(row: Row) -> str:
 
 
 def _receivers_cell(row: Row) -> Text:
-    """List the ranks that received the result and, in red, those whose output differs from it."""
+    """List the ranks that received the result and, in red, those whose output differs from it.
+
+    ``got`` maps each receiving rank to the digest of its output. ``said`` holds the digests that this machine
+    reports to the others, and its ``odd`` lists ``(rank, digest)`` for each rank whose output differs.
+    """
     differing = {rank for rank, _ in (row["said"] or {"odd": []})["odd"]}
     cell = Text(",".join(rank for rank in row["got"] if int(rank) not in differing) or "-")
     return cell.append(f" (differs: {','.join(map(str, sorted(differing)))})" if differing else "", "red")
@@ -68,6 +72,7 @@ def show_receipts(directories: Sequence[Path], *, as_json: bool) -> Difference |
     out = console()
     for answer in answers:
         rows = answer["receipts"]
+        # "left_off" counts the older receipts that did not fit into the peer's reply.
         skipped = answer["left_off"] + max(0, len(rows) - MAX_ROWS)
         title = f"Receipts of peer {answer['me']['name']}"
         title += f" (the latest {MAX_ROWS}; {skipped} earlier ones not shown)" if skipped else ""
@@ -84,14 +89,14 @@ def show_receipts(directories: Sequence[Path], *, as_json: bool) -> Difference |
 # ----------------------------------------------------------------------------------------------------
 # ``frogzmq peek``: the live state, as text or JSON.
 
-# topics that announce a change to the snapshot
+# topics of the published messages that signal a change in the peer's status
 SNAPSHOT_TOPICS = ("group", "peer", "member", "job", "counters")
 # a healthy peer publishes every second; after this much silence it is queried directly
 PUBLISH_TIMEOUT_S = 3.0
 
 
 class LiveSnapshot:
-    """A cached snapshot of the local peer, in ``state``.
+    """Caches the local peer's snapshot (its status as JSON values) in ``state``.
 
     To keep the load on the peer low, a new snapshot is requested only if the peer has published a change,
     has operations or messages in flight, or has stopped publishing.
@@ -114,6 +119,7 @@ class LiveSnapshot:
     def _is_stale(self) -> bool:
         if self._subscriber is None:
             return True
+        # group["mail"]["waits"] is the number of pending point-to-point sends and receives.
         stale = any(group["ops_in_flight"] or group["mail"]["waits"] for group in self.state["groups"])
         for topic, message in self._subscriber.pending_events():
             self._last_message_at = time.monotonic()
@@ -123,7 +129,8 @@ class LiveSnapshot:
     def _apply_counters(self, counters: dict[str, Any]) -> bool:
         """Copy a ``counters`` message into ``state``, and return whether a full snapshot is needed too.
 
-        It is needed if the number of local processes or of live cluster members has changed.
+        A full snapshot is needed if the number of local processes or of live machines in the cluster has
+        changed.
         """
         state = self.state
         peers = counters["peers"]
@@ -153,7 +160,7 @@ def peek(directory: Path, *, once: bool, as_json: bool, interval_s: float) -> No
                 if error := PeekApp(peer, feed, interval_s).run(mouse=False):
                     raise error
             return
-        # Take the snapshot first: a short job may end while the other machines' reports are awaited.
+        # Take the snapshot first, because a short job may end during the wait for other machines' reports.
         snapshot = peer.snapshot()
         overview = feed.read_until_complete().overview()
         if not as_json:

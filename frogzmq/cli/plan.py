@@ -17,11 +17,11 @@ from frogzmq.errors import ConfigError, PeerUnreachable
 HEADER_OVERHEAD = 1.05  # overhead factor for TCP, IP and frogzmq headers
 # relative size of float32 data after the lossless compression on slow links (``wire.frames``)
 COMPRESSION_RATIO = 0.84
-# size of a quantized block relative to float32, by bit width
+# size after quantization relative to float32, by bit width: 256 values and a 4-byte scale replace 1024 bytes
 QUANTIZATION_RATIO = {8: 260 / 1024, 4: 132 / 1024}
 # a method is recommended only if machines compute for at least this fraction of the time
 MIN_COMPUTE_FRACTION = 0.8
-# DiLoCo's inner steps per outer step; raised for streaming DiLoCo if the exchange needs longer
+# DiLoCo's inner (local) steps between two synchronizations; streaming DiLoCo gets more if the link is slow
 DILOCO_INNER_STEPS = 30
 HEADROOM = 1.5  # the inner steps of streaming DiLoCo must take this many times as long as the exchange
 _PARAMETERS = re.compile(r"(\d+(?:\.\d+)?) ?([kmbg])", re.IGNORECASE)
@@ -54,6 +54,8 @@ def estimate_costs(nbytes: int, links: Sequence[MachineLink], compute_s: float) 
     bytes_per_machine = 2 * (machine_count - 1) / machine_count * nbytes * HEADER_OVERHEAD
     equal_shards_s = bytes_per_machine / min(rates)  # with equal shards, the slowest link determines the time
     compression_ratio = COMPRESSION_RATIO if is_slow_link(8 * min(rates)) else 1.0
+    # With shards weighted by bandwidth, the slowest machine must still transfer the model once, and the total
+    # traffic is limited by the total bandwidth.
     weighted_shards_s = compression_ratio * max(
         nbytes * HEADER_OVERHEAD / min(rates), machine_count * bytes_per_machine / sum(rates)
     )
@@ -70,6 +72,7 @@ def estimate_costs(nbytes: int, links: Sequence[MachineLink], compute_s: float) 
             weighted_shards_s / DILOCO_INNER_STEPS,
         ),
     ]
+    # Streaming DiLoCo needs enough inner steps to hide a 4-bit exchange. Round up to a multiple of 10.
     every = max(
         DILOCO_INNER_STEPS, 10 * math.ceil(HEADROOM * equal_shards_s * QUANTIZATION_RATIO[4] / compute_s / 10)
     )
@@ -99,6 +102,7 @@ def show_plan(model: str, machines: str, step: str, directory: Path) -> None:
         cost._asdict() | {"busy": compute_s / cost.step_s}
         for cost in estimate_costs(nbytes, links, compute_s)
     ]
+    # The first row is Gloo, which is shown only for comparison.
     best = next(row for row in rows[1:] if row["busy"] >= MIN_COMPUTE_FRACTION)
     columns: Columns = {
         "method": lambda row: row["name"],
@@ -155,7 +159,10 @@ def _parse_step_time(text: str) -> float:
 
 
 def _parse_links(text: str) -> list[MachineLink]:
-    """Parse ``--machines``, which is either a lab layout or a comma-separated list of ``UP[:DOWN]`` rates."""
+    """Parse ``--machines``: comma-separated ``UP[:DOWN]`` rates, or the name or path of a layout.
+
+    A layout is a file that describes the machines and links of an emulated network (``frogzmq lab``).
+    """
     if not text.strip()[:1].isdigit() or text.lower().endswith(".toml"):
         from frogzmq.workbench.lab.layout import load_layout
 
@@ -177,7 +184,7 @@ def _parse_links(text: str) -> list[MachineLink]:
 
 
 def _measured_links(directory: Path) -> list[MachineLink]:
-    """Return the bandwidth that the responding machines report, with measured machines first.
+    """Return the bandwidth that the responding machines report. Machines with a known uplink come first.
 
     An unknown uplink is assumed to equal the slowest known one, and an unknown downlink to be unlimited.
     """

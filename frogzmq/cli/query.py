@@ -13,7 +13,7 @@ from frogzmq.types import PeerId
 from frogzmq.wire import local
 from frogzmq.wire.messages import PROTOCOL
 
-STOP_S = STOP_TIMEOUT_S
+STOP_S = STOP_TIMEOUT_S  # default timeout of ``PeerQuery.stop``
 
 
 class PeerQuery(ControlConnection):
@@ -27,7 +27,7 @@ class PeerQuery(ControlConnection):
         super().__init__(directory, environment(), timeout_s)
 
     def snapshot(self) -> dict[str, Any]:
-        """Return the peer's full state as JSON values (see ``daemon.monitoring.status``)."""
+        """Return a snapshot: the peer's full status as JSON values (see ``daemon.monitoring.status``)."""
         self._require_same_protocol()
         return dict(self._request(local.Peek(), local.PeekReply).snapshot)
 
@@ -41,16 +41,21 @@ class PeerQuery(ControlConnection):
         return dict(self._request(local.Peek(receipts=True), local.PeekReply).snapshot)
 
     def examine(self, peer: str, size: int) -> dict[str, Any]:
-        """Send ``size`` bytes to another peer and back, and return the report. It is empty if there is no
-        link."""
+        """Test the link to another peer by sending ``size`` bytes in each direction.
+
+        Returns the measurements under the keys ``there`` (to that peer) and ``back``, or an empty dict if
+        there is no link.
+        """
         self._require_same_protocol()
         return dict(
             self._request(local.PathCheckRequest(peer=PeerId(peer), size=size), local.PathCheckReply).report
         )
 
     def pause(self, seconds: float) -> bool:
-        """Sleep, but return True immediately if the peer has exited. The next query then raises the
-        reason."""
+        """Sleep for ``seconds`` and return False, or return True as soon as the peer has exited.
+
+        After True, the next query raises an error with the reason for the exit.
+        """
         return bool(select.select([self._socket], [], [], seconds)[0])
 
     def stop(self, timeout_s: float | None = None) -> None:

@@ -39,8 +39,9 @@ from frogzmq.wire.messages import StoreCall, StoreOp
 
 # ----------------------------------------------------------------------------------------------------
 # Straggler report: one line at the end of a job that names the ranks that slowed it down.
-# Each rank's figure comes from its own machine's peer. Only that peer knows when the rank called an
-# operation; other machines cannot tell a slow rank from a slow uplink (``core.collectives.stragglers``).
+# A rank's *wait share* is the fraction of the time that the other ranks waited for it. It comes from the peer
+# on that rank's machine, because only that peer knows when the rank called an operation. Other machines
+# cannot tell a slow rank from a slow uplink (``core.collectives.stragglers``).
 
 STRAGGLER_MARGIN = 0.2  # a rank is a straggler if its wait share exceeds the median by at least this much
 MIN_STRAGGLER_WAIT_S = 1.0  # a rank that delayed the others by less than this in total is ignored
@@ -104,7 +105,7 @@ def describe_stragglers(rows: Sequence[Straggler]) -> str:
 # ----------------------------------------------------------------------------------------------------
 # The local rank processes: starting them, prefixing their output, and stopping them.
 
-PR_SET_PDEATHSIG = 1
+PR_SET_PDEATHSIG = 1  # the prctl(2) option that sets the signal to receive when the parent dies
 MAX_LINE = 64 << 10  # bytes; longer output without a newline is split into several lines
 _libc = ctypes.CDLL(None)
 
@@ -215,7 +216,10 @@ class RankProcesses:
             self.forward_output(0.05)
 
     def signal(self, signum: int, *, by_launcher: bool = False) -> None:
-        """Signal all running ranks. ``by_launcher`` marks a signal that is not just being forwarded."""
+        """Signal all running ranks.
+
+        ``by_launcher`` means that the launcher itself is stopping them, instead of forwarding a signal.
+        """
         for rank_process in self.running:
             rank_process.stopped_by_launcher |= by_launcher
             rank_process.send_signal(signum)
@@ -230,19 +234,23 @@ class RankProcesses:
 # ----------------------------------------------------------------------------------------------------
 # The launcher. The launchers of a job rendezvous through their peers and communicate through the job's
 # key-value store. The key ``failed`` holds the first failure on any machine, and ``end/N/...`` holds the
-# outcomes of the ranks of launcher N.
+# outcomes (how each rank ended) from the launcher with node rank N.
+#
+# In the result of the rendezvous (``JobFormed``), ``seats`` lists the launchers by node rank, ``here`` is the
+# node rank of this launcher, and a launcher's ``slots`` is its number of ranks.
 
 # after a failure or interrupt, ranks get this long to report their own error before SIGTERM
 EXIT_GRACE_S = 2.0
 TERMINATE_GRACE_S = 2.0  # between SIGTERM and SIGKILL
 POLL_INTERVAL_S = 0.1
 PROGRESS_INTERVAL_S = 30.0  # between messages that another machine is still running
-# timeout for storing the local outcomes; also the delay before the first such message
+# timeout for storing the local outcomes; also the delay before the first "still running" message
 OUTCOME_STORE_TIMEOUT_S = 10.0
 # After a failure, how long to wait for the other machines' outcomes (their ranks are stopped within 5 s).
 # Also how long Team members get to exit after a signal.
 OUTCOME_WAIT_TIMEOUT_S = 15.0
-SCRIPT_TIMEOUT_S = 10.0  # for the other launchers' script digests; then the job starts without the check
+# how long to wait for the other launchers' script digests before starting the job without comparing them
+SCRIPT_TIMEOUT_S = 10.0
 INTERRUPTED = 130  # exit code
 FAILURE_KEY = "failed"
 RankOutcome = tuple[int, str, float]  # rank, how it ended, fraction of the time that the others waited for it
@@ -315,6 +323,7 @@ def run_members(spec: LaunchSpec, max_nodes: int, runtime: Path | None) -> int:
     code = next(
         (rank_process.process.returncode for rank_process in ranks.all if rank_process.process.returncode), 0
     )
+    # As in a shell, a process that was killed by signal N (code -N) gives the exit code 128 + N.
     return INTERRUPTED if kill_at < math.inf else code if code >= 0 else 128 - code
 
 
@@ -382,10 +391,10 @@ class Launcher:
         join = JobJoin(
             job=validate_job_name(spec.job),
             slots=spec.nproc,
-            place=spec.node_rank,
-            low=spec.nnodes,
-            high=spec.nnodes,
-            last_call_s=0.0,
+            place=spec.node_rank,  # the required position among the launchers, or -1 for any
+            low=spec.nnodes,  # minimum number of launchers
+            high=spec.nnodes,  # maximum number of launchers
+            last_call_s=0.0,  # how long to wait for more launchers once the minimum has joined
             timeout_s=spec.timeout_s,
         )
         self._formed = self.client.jobs.join(join)
@@ -453,7 +462,7 @@ class Launcher:
             per_rank = {"RANK": str(rank), "ROLE_RANK": str(rank), "LOCAL_RANK": str(local_rank)}
             ranks.start(rank, self.spec.command, env | per_rank)
         self._waiting = False
-        # keep receiving notifications while this thread watches the ranks
+        # Start the client's background reader, so that notifications arrive while this thread is in _watch.
         self.client.connection.add_demand()
 
     def _watch(self, ranks: RankProcesses) -> None:
@@ -498,7 +507,7 @@ class Launcher:
         for rank_process in ranks.all:
             code = rank_process.exit_code()
             if code:
-                self._exit_code = code if code > 0 else 128 - code
+                self._exit_code = code if code > 0 else 128 - code  # signal N gives 128 + N, as in a shell
                 self._fail(f"rank {rank_process.rank} on {self._machine_name} {rank_process.describe()}")
                 return True
         return False
@@ -579,7 +588,8 @@ class Launcher:
         """Return the outcomes of another launcher's ranks.
 
         This waits as long as that launcher is running, but only ``OUTCOME_WAIT_TIMEOUT_S`` after a failure.
-        If the outcomes are not available, each rank gets the reason instead, and the job counts as failed.
+        If the outcomes cannot be fetched, the job counts as failed, and the reason is returned as the outcome
+        of each of those ranks.
         """
         machine = self._formed.seats[node_rank]
         report_at = time.monotonic() + OUTCOME_STORE_TIMEOUT_S
@@ -592,7 +602,7 @@ class Launcher:
             except (FrogError, ValueError, TypeError) as error:
                 if node_rank in self._departed:
                     missing_reason = self._departed[node_rank].text
-                elif "timeout" not in str(error):
+                elif "timeout" not in str(error):  # after a timeout, try again
                     missing_reason = str(error)
             now = time.monotonic()
             if now >= self._outcome_deadline:
@@ -608,7 +618,7 @@ class Launcher:
     def _process_signals(self) -> None:
         """Handle signals while waiting for other machines.
 
-        A terminating signal fails the job. If the job has already failed, it ends the wait.
+        A terminating signal fails the job. If the job has already failed, the signal ends the wait instead.
         """
         while self._signals:
             signum = self._signals.popleft()

@@ -21,7 +21,8 @@ from frogzmq.files import describe_os_error, expand_path, make_private_dir, writ
 from frogzmq.runtime import beacon, process
 
 START_TIMEOUT_S = 60.0
-TAKEOVER_TIMEOUT_S = 3600.0  # then the service exits, and systemd starts it again
+# How long the service waits for another peer to exit. After that, it exits and systemd starts it again.
+TAKEOVER_TIMEOUT_S = 3600.0
 POLL_INTERVAL_S = 0.1
 TAKEOVER_POLL_INTERVAL_S = 1.0
 RESTART_COMMAND = "systemctl --user restart frogzmq-peer"
@@ -144,22 +145,22 @@ def _unit_path() -> Path:
 
 def _settings_file(explicit: Path | None) -> Path | None:
     env = environment()
-    if chosen := explicit or env.get("FROGZMQ_CONFIG"):
-        return expand_path(chosen, env, "settings file").absolute()
+    if path := explicit or env.get("FROGZMQ_CONFIG"):
+        return expand_path(path, env, "settings file").absolute()
     default = _config_home() / "frogzmq" / "peer.toml"
     return default if default.exists() else None
 
 
 def _service_variables(settings: Path | None, runtime: Path | None) -> dict[str, str | None]:
-    """The variables that make the service the same installation and paired machine as this shell.
+    """Return the environment variables that give the service this shell's installation, settings and key.
 
-    systemd does not read shell profiles. FROGZMQ_RUNTIME_DIR is set only if the user chose a directory,
-    because such a directory has its own identity.
+    The unit must set them, because systemd does not read shell profiles. FROGZMQ_RUNTIME_DIR is set only if
+    the user chose a directory, because a directory other than the default has its own key.
     """
     env = environment()
-    chosen = runtime is not None or env.get("FROGZMQ_RUNTIME_DIR")
+    has_explicit_dir = runtime is not None or env.get("FROGZMQ_RUNTIME_DIR")
     variables = {
-        "FROGZMQ_RUNTIME_DIR": os.fspath(_directory(runtime)) if chosen else None,
+        "FROGZMQ_RUNTIME_DIR": os.fspath(_directory(runtime)) if has_explicit_dir else None,
         "FROGZMQ_CONFIG": os.fspath(settings) if settings else None,
         "XDG_STATE_HOME": env.get("XDG_STATE_HOME"),
     }
@@ -170,7 +171,7 @@ def _service_variables(settings: Path | None, runtime: Path | None) -> dict[str,
 
 
 def _write_unit(path: Path, text: str) -> None:
-    """Write the unit. One that this command did not write is kept as a backup."""
+    """Write the unit file. An existing file that this command did not write is kept as a backup."""
     try:
         make_private_dir(path.parent)
         if path.exists() and not path.read_bytes().startswith(systemd.UNIT_HEADER.encode()):
@@ -182,6 +183,7 @@ def _write_unit(path: Path, text: str) -> None:
 
 
 def _set_up_lingering(enable: bool) -> None:
+    """Enable lingering if requested, and warn if it is off. It lets user services run without a login."""
     if systemd.is_lingering():
         return
     problem = "Lingering is off"
@@ -202,7 +204,7 @@ def _set_up_lingering(enable: bool) -> None:
 
 # ---------------------------------------------------------------------------------- the running peer
 def _start(runtime: Path | None) -> None:
-    """Make the service this machine's peer, now if the current peer is idle and otherwise later."""
+    """Start the service. It replaces an idle peer immediately, and a busy peer after that peer has exited."""
     if _service_is_busy():
         print(
             "The service was not restarted, because jobs may be using it. To apply any changes after they "
@@ -211,11 +213,11 @@ def _start(runtime: Path | None) -> None:
         return
     systemctl("stop", UNIT_NAME)
     directory = _directory(runtime)
-    other = _peer_pid(directory)  # started by `frogzmq join`, manually, or by a job
-    if other is not None and _is_idle(directory):
+    other_pid = _peer_pid(directory)  # started by `frogzmq join`, manually, or by a job
+    if other_pid is not None and _is_idle(directory):
         with PeerQuery(directory) as peer:
             if peer.stop_if_idle():
-                print(f"Stopped the idle peer that was running (pid {other}).")
+                print(f"Stopped the idle peer that was running (pid {other_pid}).")
     systemctl("start", UNIT_NAME)
     deadline = time.monotonic() + START_TIMEOUT_S
     while (pid := _peer_pid(_directory(runtime))) is None:
@@ -248,7 +250,7 @@ def _service_is_busy() -> bool:
 
 
 def _is_idle(directory: Path) -> bool:
-    """Whether the peer confirms that no job is using it, whatever its version."""
+    """Whether the peer confirms that no job is using it. This works with a peer of any release."""
     try:
         with PeerQuery(directory) as peer:
             return not any(peer.usage())
@@ -257,7 +259,7 @@ def _is_idle(directory: Path) -> bool:
 
 
 def _peer_pid(directory: Path) -> int | None:
-    """The process that listens on the directory's socket, whatever its version. None if there is none."""
+    """Return the pid of the peer (of any release) that listens in ``directory``, or None if there is none."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
         sock.setblocking(False)
         try:

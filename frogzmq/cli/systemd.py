@@ -45,7 +45,8 @@ def unit_text(command: Sequence[str], variables: Mapping[str, str | None]) -> st
 
     Args:
         command: The absolute path of the executable, and its arguments.
-        variables: Environment variables of the service. ``None`` unsets one that systemd would pass on.
+        variables: Environment variables of the service. A variable whose value is ``None`` is unset, so the
+            service does not inherit it from systemd.
     """
     if any(char in command[0] for char in "\"'\\$"):  # systemd allows these only in arguments
         command = ["/usr/bin/env", *command]
@@ -117,7 +118,7 @@ def is_lingering() -> bool:
 
 
 def enable_lingering() -> None:
-    """Raises ``ConfigError`` if only an administrator may enable lingering."""
+    """Turn on lingering for this user. Raises ``ConfigError`` if only an administrator may do that."""
     _run("loginctl", "--no-ask-password", "enable-linger", str(os.getuid()))
 
 

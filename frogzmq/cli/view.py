@@ -1,7 +1,19 @@
 """Renders a peer's snapshot in full detail, and formats sizes, durations and rank lists.
 
-The functions here do no I/O: they turn a dict into Rich renderables. A snapshot may come from another
-release, so a missing key is shown as ``-`` and never raises (see ``Lenient``).
+A snapshot is the peer's status as JSON values (``PeerQuery.snapshot``). The functions here do no I/O: they
+turn a dict into Rich renderables. A snapshot may come from another release, so a missing key is shown as
+``-`` and never raises (see ``Lenient``).
+
+Some keys of the snapshot need an explanation:
+
+- ``swarm``: the machines in the cluster, as tracked by gossip.
+- ``parties``: a job's participants on one machine.
+- ``mail``: a process group's point-to-point messages.
+- ``places``: the directories that hold the arena's files.
+- ``heard_s_ago``: seconds since the last message from a machine or a Team member.
+- ``way`` and ``why``: the type of a route, and the reason that it was chosen.
+- ``bulk``: the other machine's second port for large chunks. Its ``clear`` means plaintext, and its ``why``
+  is empty while the port is in use.
 """
 
 from __future__ import annotations
@@ -29,10 +41,10 @@ MAX_GROUPS = 12
 MAX_OPS = 8
 MAX_RECENT = 3
 MAX_STRAGGLERS = 3
-# a rank that the others waited for during a smaller fraction of the time is not listed
+# a straggler is listed only if the other ranks waited for it during at least this fraction of the time
 MIN_STRAGGLER_SHARE = 0.05
 MAX_SKEW_S = 5.0  # a larger clock difference is reported, because it distorts logs and breaks certificates
-# counter of bugs in the peer; each one ended a group, job or process and is logged
+# name of the counter of bugs that the peer hit; each bug ended a group, job or process and was logged
 INTERNAL_ERRORS = "internal_errors"
 _INBOUND_ADDRESS = re.compile(r"from://\w+(?:#\d+)?")
 _RELAYED_ADDRESS = re.compile(r"via://(\w+)/\w+(?:#\d+)?")
@@ -80,8 +92,10 @@ class Lenient(dict[str, Any]):
 
     @staticmethod
     def of(value: Any) -> Any:
-        """Convert a JSON value recursively. Strings are made printable; None and "" become the
-        placeholder."""
+        """Convert a JSON value recursively.
+
+        Dicts become ``Lenient``, strings are made printable, and None and "" become the placeholder.
+        """
         if isinstance(value, Mapping):
             return Lenient({key: Lenient.of(item) for key, item in value.items()})
         if isinstance(value, list):
@@ -232,7 +246,10 @@ def _peers_table(snapshot: Row, names: Names) -> RenderableType:
 
 
 def _members_table(snapshot: Row) -> RenderableType:
-    """List the cluster's members, starting with those that are not alive. ``~`` marks an estimated RTT."""
+    """List the machines in the cluster, starting with those that are not alive.
+
+    ``~`` marks a round-trip time (RTT) that is estimated instead of measured.
+    """
 
     def rtt(row: Row) -> str:
         measured = format_duration(row["rtt_s"])
@@ -380,8 +397,7 @@ def _counters(snapshot: Row) -> Text:
 
 # ------------------------------------------------------- routes to other machines
 def describe_skew(row: Row) -> str:
-    """Describe the clock skew, as in ``its clock is 26h 00m behind``. Empty if it is within
-    ``MAX_SKEW_S``."""
+    """Describe the clock skew, as in ``its clock is 26h 00m behind``. Empty if within ``MAX_SKEW_S``."""
     value = row.get("skew_s") or 0
     if abs(value) <= MAX_SKEW_S:
         return ""
@@ -414,7 +430,10 @@ def describe_route_with_reason(row: Row, names: Names) -> str:
 
 
 def describe_problem(row: Row) -> str:
-    """Describe the clock skew of a machine that is up, or else its connection errors. Usually empty."""
+    """Describe a machine's problem: its clock skew if it is up, and its connection errors if it is not.
+
+    Returns an empty string if there is no problem.
+    """
     if row.get("state") in ("up", "self"):
         return describe_skew(row)
     reasons = [str(row["reason"])] if row.get("reason") else []

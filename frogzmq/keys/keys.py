@@ -1,7 +1,7 @@
 """This machine's key pair, which is also its identity, and the invite tokens that pair machines.
 
-The CURVE key pair is stored in ``keys/peer.key`` as two lines of Z85 text. The peer id is a hash of the
-public key.
+The key pair is for CURVE, ZeroMQ's encryption mechanism. It is stored in ``keys/peer.key`` as two lines of
+Z85, ZeroMQ's text encoding for keys. The peer id is a hash of the public key.
 
 An invite token contains the inviter's public key, a 16-byte secret and a few addresses. The secret is the
 seed of a temporary key pair, whose public key the inviter authorizes for a single use. As a result, the
@@ -174,7 +174,7 @@ def check_private(path: Path, kind: str, mode: int, status: os.stat_result | Non
 
 
 class Token(NamedTuple):
-    """A decoded invite token, with the inviter's public ``key`` (Z85) and the ``endpoints`` to dial it at."""
+    """A decoded invite token. ``key`` (the public key, in Z85) and ``endpoints`` are the inviter's."""
 
     key: str
     secret: bytes
@@ -202,6 +202,7 @@ def write_token(token: Token) -> str:
     """Encode a token as ``frog-`` followed by 75 to 120 URL-safe Base64 characters."""
     from zmq.utils import z85
 
+    # The body has 1 version byte, the 32-byte public key, the secret and the endpoints.
     body = bytes((_TOKEN_VERSION,)) + z85.decode(token.key) + token.secret
     body += b"".join(_encode_endpoint(endpoint) for endpoint in token.endpoints)
     return TOKEN_PREFIX + base64.urlsafe_b64encode(body + _checksum(body)).decode().rstrip("=")
@@ -221,6 +222,7 @@ def read_token(text: str) -> Token:
     body = raw[:-_CHECKSUM_BYTES]
     checksum = raw[-_CHECKSUM_BYTES:]
     has_valid_start = prefix and leading_text.strip("'\"`<") in ("", "frogzmqjoin")
+    # The first 33 bytes of the body are the version byte and the 32-byte public key.
     if not has_valid_start or len(body) < 33 + _SECRET_BYTES or checksum != _checksum(body):
         raise ConfigError(
             f"This is not a complete invite token. A token starts with {TOKEN_PREFIX!r}. "

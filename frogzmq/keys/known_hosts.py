@@ -1,9 +1,12 @@
-"""The known-hosts file: the machines that this one authorizes and dials, and its open invitations.
+"""The known-hosts file: the machines that this one authorizes and connects to, and its invite tokens.
 
 The file is ``keys/known.json``, next to the machine's key. Both CLI commands and the running peer change it,
 by replacing it atomically under a lock. The peer notices a change within a second
-(``KnownHosts.fingerprint``), so commands need no protocol for this and work even if no peer is running.
-Denied, revoked and forgotten machines keep their entries, so that other machines cannot introduce them again.
+(``KnownHosts.fingerprint``), so commands do not have to notify it, and they work even if no peer is running.
+
+A machine can be *denied* (refused by this machine only), *revoked* (refused by all machines) or *forgotten*
+(removed from all machines' lists, but able to join again). It keeps its entry in all three cases, so that the
+records that other machines replicate cannot add it back.
 """
 
 from __future__ import annotations
@@ -47,7 +50,11 @@ class _StoredModel(BaseModel):
 
 
 class KnownHost(_StoredModel):
-    """One machine. ``HostRecord`` explains the fields that are replicated; the others are local."""
+    """One machine's entry.
+
+    The fields that ``HostRecord`` also has are replicated to other machines, and are explained there. The
+    remaining fields are local.
+    """
 
     key: Key
     name: Name = ""
@@ -57,8 +64,8 @@ class KnownHost(_StoredModel):
     alias: Name = ""  # set by `frogzmq allow --name`
     other_names: Annotated[list[Name], Field(max_length=limits.HOST_NAMES)] = []
     name_version: U63 = 0
-    revocations: U63 = 0
-    removals: U63 = 0
+    revocations: U63 = 0  # odd while the key is revoked
+    removals: U63 = 0  # odd while the machine is forgotten
 
     @property
     def peer(self) -> PeerId:
@@ -93,7 +100,11 @@ class KnownHost(_StoredModel):
         self.removals = with_flag(self.removals, forgotten)
 
     def note_name(self, name: str) -> None:
-        """Remember a name that has no version. It does not replace one that the machine has published."""
+        """Record a name that arrived without a ``name_version``, for example while pairing.
+
+        It becomes the current name only if the machine has not published a versioned name yet. The name that
+        is not current is kept in ``other_names``.
+        """
         if not name or name == self.name:
             return
         if not self.name_version:
@@ -144,7 +155,10 @@ class KnownHostsData(_StoredModel):
         return next((machine for machine in self.machines if machine.key == key), None)
 
     def entry(self, key: str, how: str = "") -> KnownHost:
-        """Return the entry of ``key``, adding one if needed. A full list drops its oldest forgotten entry."""
+        """Return the entry of ``key``, adding one if needed.
+
+        If the list is full, the oldest entry that is forgotten but not blocked is dropped.
+        """
         row = self.find(key)
         if row is not None:
             return row
@@ -160,7 +174,10 @@ class KnownHostsData(_StoredModel):
         return self.machines[-1]
 
     def record_announcement(self, key: str, name: str, addresses: list[str]) -> None:
-        """Record the name and addresses that a machine announced. They replace others on the same hosts."""
+        """Record the name and addresses that a machine reported for itself.
+
+        A new address replaces any stored address that has the same host and another port.
+        """
         row = self.find(key)
         if row is not None:
             hosts = {address.rpartition(":")[0] for address in addresses}
@@ -169,7 +186,7 @@ class KnownHostsData(_StoredModel):
             row.addresses = list(dict.fromkeys([*addresses, *old]))[:MAX_ADDRESSES]
 
     def allow(self, key: str, name: str = "", addresses: Iterable[str] = (), how: str = "") -> KnownHost:
-        """Authorize a machine, also if it was denied here or forgotten. This does not undo a revocation."""
+        """Authorize a machine, even if it was denied here or forgotten. This does not undo a revocation."""
         row = self.entry(key, how)
         row.allowed = True
         row.set_forgotten(False)
@@ -191,7 +208,7 @@ def valid_endpoints(endpoints: Iterable[str]) -> list[str]:
 class KnownHosts:
     """Reads and edits the known-hosts file. Any problem with the file raises ``ConfigError``.
 
-    ``lock_timeout_s`` is how long an edit waits for another process to finish its own.
+    ``lock_timeout_s`` is how long ``edit`` waits if another process is editing the file.
     """
 
     def __init__(self, directory: Path, lock_timeout_s: float = 30.0) -> None:

@@ -1,11 +1,15 @@
 """The beacon: an abstract Unix socket on which a running peer reports its runtime directory.
 
-An abstract socket has no file. It cannot be deleted, it does not depend on ``XDG_RUNTIME_DIR`` or ``TMPDIR``,
-and the kernel releases its name when the process ends. The name is derived from the peer's identity, so
-binding it also keeps a second peer with that identity from starting in another directory.
+The runtime directory holds the peer's regular socket. Its default path depends on ``XDG_RUNTIME_DIR`` and
+``TMPDIR``, so a process with another environment asks the beacon where the peer is.
+
+An abstract socket has no file. It cannot be deleted, it does not depend on environment variables, and the
+kernel releases its name when the process ends. The name is derived from the peer's identity (see
+``directories``), so binding it also keeps a second peer with that identity from starting in another
+directory.
 
 Abstract sockets have no permissions either, so both ends check the other's user id. A name that another user
-holds is ignored.
+has bound is ignored.
 """
 
 from __future__ import annotations
@@ -22,18 +26,18 @@ from frogzmq.wire.limits import PATH_CHARS
 
 ANSWER_TIMEOUT_S = 3.0
 RETRY_INTERVAL_S = 0.02
-_CREDENTIALS = struct.Struct("iII")
+_CREDENTIALS = struct.Struct("iII")  # struct ucred: pid, uid, gid
 
 
 class BeaconAnswer(NamedTuple):
-    """The peer that holds a beacon."""
+    """The process id and runtime directory of the peer that has bound a beacon."""
 
     pid: int
     directory: Path | None  # None: it did not answer, because it is starting, stopping or suspended
 
 
 def name_for(identity: str) -> bytes:
-    """The socket name for an identity of this user."""
+    """Return the beacon's socket name for one of this user's peer identities."""
     digest = hashlib.sha256(os.fsencode(identity)).hexdigest()[:32]
     return f"\0frogzmq-{os.getuid()}-{digest}".encode()
 

@@ -1,7 +1,8 @@
 """A blocking connection to this machine's peer that works across protocol versions.
 
-Every release understands the same Hello, Peek and Stop datagrams, provided that the Hello carries the peer's
-own protocol number. That is enough to see whether a peer of another release is idle, and to stop it.
+Every release understands the same ``LocalHello``, ``Peek`` and ``Stop`` messages, provided that the
+``LocalHello`` carries the peer's own protocol number. That is enough to see whether a peer of another release
+is idle, and to stop it.
 """
 
 from __future__ import annotations
@@ -33,17 +34,17 @@ class NoPeerRunning(PeerUnreachable):
 
 
 class PeerUsage(NamedTuple):
-    """What is using a peer."""
+    """The processes and jobs that are using a peer."""
 
     pids: list[int]  # ranks and launchers on this machine
-    has_job_state: bool  # groups or store keys, which other machines may still need
+    has_job_state: bool  # whether it has process groups or store keys, which other machines may still need
 
 
 class ControlConnection:
     """A connection to the peer in ``directory``; a context manager.
 
     ``protocol`` is the peer's protocol number. ``pid`` is its process id, or 0 if it is in another pid
-    namespace.
+    namespace. ``welcome`` is its reply to the handshake.
 
     Raises:
         NoPeerRunning: No peer listens there.
@@ -55,11 +56,13 @@ class ControlConnection:
         self._env = env
         self._timeout_s = timeout_s
         self.protocol = PROTOCOL
-        self._is_ephemeral = False
+        self._is_ephemeral = False  # whether the peer exits when its last job ends
         try:
             self.welcome = self._open()
         except VersionMismatch as mismatch:
-            if mismatch.theirs:  # not the peer's refusal, but a greeting that cannot be decoded
+            # `theirs` is 0 in an error that the peer sent. Any other value means that the error was raised
+            # here, because the peer's reply cannot be decoded, and a second attempt would not help.
+            if mismatch.theirs:
                 raise
             # Every release names both protocol numbers in the text of its refusal.
             others = {int(number) for number in re.findall(r"speaks (\d+)", str(mismatch))} - {PROTOCOL}
@@ -79,7 +82,7 @@ class ControlConnection:
         self._socket.close()
 
     def usage(self) -> PeerUsage:
-        """What is using the peer."""
+        """Ask the peer which processes and jobs are using it."""
         snapshot: dict[str, Any] = self._request(local.Peek(), local.PeekReply).snapshot
         pids = sorted({row["pid"] for row in snapshot["processes"] if row["rank"]})
         return PeerUsage(pids, bool(snapshot["groups"] or snapshot.get("stores")))
@@ -90,10 +93,10 @@ class ControlConnection:
         self._await_exit(timeout_s)
 
     def stop_if_idle(self) -> bool:
-        """Like ``stop``, but return False if a job is using the peer.
+        """Stop the peer like ``stop`` and return True, or return False if a job is using it.
 
-        A peer with another protocol is stopped regardless. It refuses this release's ranks, so the caller's
-        check of ``usage`` is enough.
+        A peer with another protocol is stopped unconditionally, so the caller must check ``usage`` first. No
+        rank of this release can start using that peer in between, because the peer refuses such ranks.
         """
         if self.protocol != PROTOCOL:
             self._send(local.Stop())
@@ -166,7 +169,7 @@ class ControlConnection:
             except TimeoutError:
                 break
             except ConnectionResetError:
-                continue  # reported once, before the datagrams that the peer sent last
+                continue  # the kernel reports the reset once; the peer's last datagrams can still be read
             except OSError as error:
                 raise self._exit_error(error.strerror) from None
             if not datagram:
@@ -186,7 +189,8 @@ class ControlConnection:
     def _decode(self, datagram: bytes) -> local.Datagram | None:
         if self.protocol == PROTOCOL or datagram[0] != local.KINDS[local.LocalWelcome]:
             return self._assembler.feed(datagram)
-        try:  # only the fields that every release has
+        # This is the `LocalWelcome` of another protocol. Read only the fields that every release has.
+        try:
             fields = json.loads(datagram[2:])
             identity = {
                 name: fields["who"][name] for name in ("peer", "instance", "name", "endpoints", "version")
@@ -216,7 +220,7 @@ def unread_datagrams(sock: socket.socket) -> list[bytes]:
             while datagram := sock.recv(limits.DATAGRAM_BYTES + 1, socket.MSG_DONTWAIT):
                 datagrams.append(datagram)
         except ConnectionResetError:
-            continue  # reported once, before the datagrams
+            continue  # the kernel reports the reset once; the second attempt reads the datagrams
         except OSError:
             pass
         break

@@ -1,9 +1,10 @@
 """Where this machine's peer keeps its socket (the runtime directory) and its key (the state directory).
 
-A user has one *default identity* per machine. Its key is in ``$XDG_STATE_HOME/frogzmq``. Its runtime
-directory is wherever its peer is running; a new peer uses ``$XDG_RUNTIME_DIR/frogzmq``, or the temporary
-directory if that variable is not set (cron, ``su``, system units). Any other runtime directory has its own
-identity, whose key is inside it.
+A peer's *identity* is its key. A user has one *default identity* per machine, whose key is in
+``$XDG_STATE_HOME/frogzmq``. If the peer with that identity is running, its directory is the default runtime
+directory. A new peer uses ``$XDG_RUNTIME_DIR/frogzmq``, or a directory under the system's temporary directory
+if that variable is not set (cron, ``su``, system units). Any other runtime directory has its own identity,
+whose key is stored in that directory.
 
 Relative paths in XDG variables are ignored, as the specification requires. ``frogzmq.config`` calls these
 functions with the process's environment.
@@ -40,7 +41,8 @@ _TEMPORARY = "temporary directory"
 def locate(env: Mapping[str, str], explicit: Path | None = None) -> tuple[Path, str]:
     """Return the runtime directory to use, and the name of the setting that selects it. Creates nothing.
 
-    If the peer of the selected identity is running in another directory, that directory is returned.
+    If the peer of the selected identity is running in another directory, that directory is returned. The
+    peer's beacon reports it (see ``beacon``).
     """
     path, source = _configured(env, explicit)
     default = is_default(path, env)
@@ -82,8 +84,8 @@ def create(path: Path, source: str) -> Path:
 def recreate(path: Path, *, movable: bool) -> Path:
     """Create a running peer's deleted runtime directory again, and return the directory to use from now on.
 
-    If the parent is gone too, a ``movable`` peer uses the temporary directory: logind removes
-    ``$XDG_RUNTIME_DIR`` at the last logout, and only logind may create it.
+    If the parent is gone too and ``movable`` is set, the peer moves to the temporary directory. This happens
+    when systemd-logind removes ``$XDG_RUNTIME_DIR`` at the last logout, because only logind may create it.
     """
     outer = _outer(path)
     if movable and not (outer.parent.is_dir() and os.access(outer.parent, os.W_OK)):
@@ -104,7 +106,7 @@ def is_listening(directory: Path) -> bool:
 
 
 def locking_pid(directory: Path) -> int | None:
-    """The pid in the lock file. A peer erases it when it exits, unless it is killed."""
+    """Return the pid in the lock file, or None. A peer erases its pid when it exits, unless it is killed."""
     try:
         return int((directory / LOCK_NAME).read_bytes())
     except (OSError, ValueError):
@@ -140,7 +142,7 @@ def _usual_defaults() -> list[Path]:
 
 
 def _peer_without_beacon(env: Mapping[str, str]) -> Path | None:
-    """The directory of a running peer of the default identity from a release before 0.3.0."""
+    """Find the directory of a default-identity peer that runs a release before 0.3.0 and has no beacon."""
     for path in _usual_defaults():
         try:
             _check_private(path, path.lstat(), _TEMPORARY)
@@ -160,7 +162,10 @@ def _outer(path: Path) -> Path:
 
 
 def _private_part(path: Path) -> Path:
-    """``path``, or the private directory inside it if other users can (or once could) enter ``path``."""
+    """Return ``path``, or its ``PRIVATE_SUBDIR`` if other users can enter ``path``.
+
+    Once the subdirectory exists, it stays in use even if ``path`` is made private later.
+    """
     try:
         info = path.stat()
     except OSError:
@@ -192,7 +197,10 @@ def _check_private(path: Path, info: os.stat_result, source: str) -> None:
 
 # --------------------------------------------------------------------------------------- identity
 def is_default(runtime: Path, env: Mapping[str, str]) -> bool:
-    """Whether a runtime directory belongs to the default identity, even if a setting names it."""
+    """Whether a runtime directory belongs to the default identity.
+
+    This depends on the directory, not on how it was selected: FROGZMQ_RUNTIME_DIR may name the default one.
+    """
     runtime = runtime.absolute()
     if runtime == _session_default(env)[0] or os.path.islink(runtime / STATE_LINK):
         return True
@@ -207,7 +215,7 @@ def beacon_name(runtime: Path, env: Mapping[str, str]) -> bytes:
 
 
 def state_dir(runtime: Path, env: Mapping[str, str]) -> Path:
-    """The directory with the key and the known hosts of the peer of ``runtime``. Creates nothing."""
+    """Return the directory with the key and known hosts of the peer in ``runtime``. Creates nothing."""
     own = _own_state(runtime)
     if not is_default(runtime, env):
         return own
@@ -219,15 +227,16 @@ def state_dir(runtime: Path, env: Mapping[str, str]) -> Path:
     with_keys = [path for path in candidates if _has_keys(path)]
     if with_keys:
         return next((path for path in with_keys if is_paired(path)), with_keys[0])
-    # Without a writable home, the key is created in the runtime directory. It stays valid while it is there.
+    # Without a writable home, the key is created in the runtime directory. A key that is already there stays
+    # in use.
     return own if _has_keys(own) or not candidates else candidates[0]
 
 
 def default_state_dirs(env: Mapping[str, str]) -> list[Path]:
     """Where the default identity's key can be, in order of preference.
 
-    Each machine has its own directory, because several may share a home. Releases before 0.3.0 created a
-    second key in the ``-tmp`` directory when ``XDG_RUNTIME_DIR`` was not set.
+    Each machine has its own directory, because several machines may share a home directory. Releases before
+    0.3.0 created a second key in the ``-tmp`` directory when ``XDG_RUNTIME_DIR`` was not set.
     """
     root = _state_root(env)
     return [] if root is None else [root / _machine_id(), root / f"{_machine_id()}-tmp"]
@@ -247,7 +256,7 @@ def is_paired(state: Path) -> bool:
 def xdg_dir(variable: str, fallback: str, env: Mapping[str, str]) -> Path | None:
     """An XDG base directory: the value of ``variable``, else ``fallback`` in the home directory.
 
-    It may not exist yet. None if it could not be written.
+    The directory may not exist yet. Returns None if this user cannot write there.
     """
     configured = env.get(variable, "")
     home = home_dir(env)

@@ -1,7 +1,7 @@
 """Why this machine's last peer refused to start or stopped with an error.
 
-A peer usually runs in the background, so it records the reason in its state directory, where commands find
-it. The record is removed when a later peer stops cleanly.
+A peer usually runs in the background, so it records the reason in its state directory (the directory with its
+key), where commands can read it. The record is removed when a later peer stops cleanly.
 """
 
 from __future__ import annotations

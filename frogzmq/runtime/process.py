@@ -1,4 +1,4 @@
-"""What ``/proc`` reveals about a running peer, whatever its release."""
+"""Reads facts about a running peer process from ``/proc``, which works with every release of frogzmq."""
 
 from __future__ import annotations
 
@@ -63,8 +63,8 @@ def config_file_of(pid: int) -> str:
 def systemd_unit_of(pid: int) -> SystemdUnit | None:
     """The service that runs the peer, if any.
 
-    A peer that a cron job or an SSH session started is also in a service's cgroup, but is not its main
-    process. Restarting that service would be wrong.
+    A peer that a cron job or an SSH session started is also in a service's cgroup, that of cron or sshd. It
+    is not that service's main process, so the service is not returned: restarting it would be wrong.
     """
     is_main = environment_of(pid).get("SYSTEMD_EXEC_PID") == str(pid)
     for line in _read(pid, "cgroup").splitlines():
@@ -75,10 +75,10 @@ def systemd_unit_of(pid: int) -> SystemdUnit | None:
 
 
 def is_replaceable(pid: int) -> bool:
-    """Whether a process started from here can take this one's place.
+    """Whether the calling process can stop the process ``pid`` and start a replacement for it.
 
-    It cannot if the process is in another container or network namespace, or if it is a container's first
-    process, whose exit ends the container.
+    False if ``pid`` is in another container or network namespace, or if it is a container's first process,
+    whose exit ends the container.
     """
     try:
         return pid > 1 and os.readlink(f"/proc/{pid}/ns/net") == os.readlink("/proc/self/ns/net")

@@ -1,4 +1,4 @@
-"""Decides whether a running peer of another release may be replaced, and explains it if not."""
+"""Decides whether a running peer of another release may be replaced, and builds the error if it may not."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ POLL_INTERVAL_S = 0.2
 
 
 def is_older_release(version: str) -> bool:
-    """Whether ``version`` is a release before this one. An unknown version is not."""
+    """Whether ``version`` is a release before this one. False if ``version`` contains no numbers."""
     other, current = (
         [int(n) for n in re.findall(r"\d+", text)[:3]] for text in (version, frogzmq.__version__)
     )
@@ -28,10 +28,11 @@ def is_older_release(version: str) -> bool:
 
 
 def should_replace(peer: ControlConnection, env: Mapping[str, str]) -> bool:
-    """Whether the peer is outdated and idle. False means that it can be used as it is.
+    """Whether the peer is outdated and idle, and should be restarted. False means that it is usable as it is.
 
     A newer peer is never replaced, so two installations on one machine do not take turns restarting it. For
-    the same reason, an older peer with this protocol is replaced only if it runs from this installation.
+    the same reason, an older peer with the current protocol is replaced only if it runs from the same Python
+    environment as this process.
 
     Raises:
         VersionMismatch: The peer can be neither used nor replaced.
@@ -39,9 +40,12 @@ def should_replace(peer: ControlConnection, env: Mapping[str, str]) -> bool:
     unit = process.systemd_unit_of(peer.pid)
     replaceable = process.is_replaceable(peer.pid) and (unit is None or unit.is_user_unit)
     if peer.protocol == PROTOCOL:
-        upgraded = process.interpreter_of(peer.pid).parent == Path(sys.executable).parent
+        same_installation = process.interpreter_of(peer.pid).parent == Path(sys.executable).parent
         return (
-            replaceable and upgraded and is_older_release(peer.welcome.who.version) and not peer.usage().pids
+            replaceable
+            and same_installation
+            and is_older_release(peer.welcome.who.version)
+            and not peer.usage().pids
         )
     if peer.protocol > PROTOCOL or not replaceable:
         raise mismatch(peer, env)

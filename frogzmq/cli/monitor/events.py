@@ -90,10 +90,10 @@ def _poll_cluster(directory: Path, name: str) -> Iterator[set[LogEntry]]:
         machines = list_machines(KnownHosts(state_dir(directory)).read().machines, peer.snapshot())
         local = next(machine for machine in machines if machine.is_local)
         local.other_names += {entry.machine for entry in local_entries}
-        chosen = find_machine(machines, name) if name else None
-        if chosen is not None:
-            _require_responding(chosen, rows.get(chosen.peer, {}))
-        for row in rows.values() if chosen is None else ():
+        selected = find_machine(machines, name) if name else None
+        if selected is not None:
+            _require_responding(selected, rows.get(selected.peer, {}))
+        for row in rows.values() if selected is None else ():
             if not row["answers"]:
                 print(
                     f"frogzmq: Cannot get the events of {row['name']}, because it is {row['state']}.",
@@ -106,7 +106,7 @@ def _poll_cluster(directory: Path, name: str) -> Iterator[set[LogEntry]]:
                 for entry, source in (
                     dict.fromkeys(local_entries, str(local.peer)) | feed.state.events
                 ).items()
-                if chosen is None or source == chosen.peer
+                if selected is None or source == selected.peer
             }
             feed.read(POLL_INTERVAL_S)
             if peer.pause(0):
@@ -114,7 +114,7 @@ def _poll_cluster(directory: Path, name: str) -> Iterator[set[LogEntry]]:
 
 
 def _require_responding(machine: NamedMachine, row: dict[str, Any]) -> None:
-    """Raise ``ConfigError`` if the machine's overview row shows that it is not sending reports."""
+    """Raise ``ConfigError`` if the machine is not responding. ``row`` is from ``FabricState.overview``."""
     if not row.get("answers"):
         state = "denied" if machine.host and machine.host.blocked else row.get("state", "not connected")
         raise ConfigError(

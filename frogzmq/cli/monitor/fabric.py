@@ -1,4 +1,8 @@
-"""Merges the machines' reports into one overview for the terminal, web page, metrics and JSON. No I/O."""
+"""Merges the machines' status reports into one overview of the fabric (all peers and their connections).
+
+The terminal, the web page, the metrics and the JSON output are all produced from this overview. The module
+does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +20,8 @@ Row = dict[str, Any]
 REPORT_TIMEOUT_S = 4.0  # a machine whose latest report is older than this counts as not responding
 MIN_BLOCKED_S = 1.0  # an operation is reported as blocked once it has been in flight this long
 HISTORY_LENGTH = 60  # number of reports per machine whose transfer rates are kept
-SHOWN_EVENTS = 50
-KEPT_EVENTS = limits.REPORTED_EVENTS * (limits.MONITORED_MACHINES + 1)
+SHOWN_EVENTS = 50  # the overview includes this many of the latest events
+KEPT_EVENTS = limits.REPORTED_EVENTS * (limits.MONITORED_MACHINES + 1)  # beyond this, the oldest is dropped
 UNREACHABLE_STATES = ("lost", "down", "dead", "left")
 
 
@@ -67,7 +71,7 @@ class FabricState:
 
     @property
     def _links(self) -> dict[str, LinkReport]:
-        """The local peer's view of the other machines, by peer id."""
+        """The state of each other machine as the local peer reports it, by peer id."""
         return (
             {link.peer: link for link in self._machines[self.local_peer].report.links}
             if self.local_peer
@@ -89,7 +93,8 @@ class FabricState:
     def is_complete(self) -> bool:
         """Whether every machine that is believed to be alive has reported.
 
-        A machine with process groups must have reported twice, because rates need two samples.
+        A machine with process groups must have reported twice, because rates need two samples. ``load.cpu``
+        is None in the first report.
         """
         alive = [peer for peer, link in self._links.items() if link.state in ("up", "alive")]
         reported = [self._machines.get(peer) for peer in (self.local_peer, *alive)]
@@ -110,13 +115,13 @@ class FabricState:
         for peer, machine in responding_machines.items():
             for group in machine.report.groups:
                 groups[group.gid][peer] = group
-        waiting = [row for views in groups.values() for row in self._waiting_rows(views)]
+        waiting = [row for reports in groups.values() for row in self._waiting_rows(reports)]
         latest = sorted(self.events, key=lambda event: event.at)[-SHOWN_EVENTS:]
         return {
             "jobs": self._job_rows(responding_machines, groups),
             "waiting": sorted(waiting, key=lambda row: -row["for_s"]),
             "machines": sorted(machines, key=lambda row: (row["name"], row["peer"])),
-            "ops": [row for views in groups.values() for row in self._op_rows(views)],
+            "ops": [row for reports in groups.values() for row in self._op_rows(reports)],
             "events": [event.model_dump() | {"peer": self.events[event]} for event in latest],
         }
 
@@ -130,7 +135,7 @@ class FabricState:
             "peer": peer,
             "name": known.name if known else (link and link.name) or peer,
             "state": "up",
-            "here": peer == self.local_peer,
+            "here": peer == self.local_peer,  # whether this is the local machine
             "answers": responding,
             "reason": "",
             "links": [],
@@ -163,7 +168,9 @@ class FabricState:
                 processes[process.job].append(_process_row(peer, machine, process, groups))
         jobs = []
         for name, rows in sorted(processes.items()):
-            job_groups = [group for views in groups.values() for group in views.values() if group.job == name]
+            job_groups = [
+                group for reports in groups.values() for group in reports.values() if group.job == name
+            ]
             rates = [row["steps_per_s"] for row in rows if row["steps"]]
             job = {
                 "name": name,
@@ -184,16 +191,17 @@ class FabricState:
             jobs.append(job)
         return jobs
 
-    def _waiting_rows(self, views: dict[str, GroupReport]) -> Iterator[Row]:
+    def _waiting_rows(self, reports: dict[str, GroupReport]) -> Iterator[Row]:
         """Yield a row for each rank that blocks the group's earliest incomplete operation.
 
-        ``views`` holds each machine's report of the group, by peer id. The reason comes from the rank's own
-        machine. If no rank has one, the ranks whose data is still in flight are yielded instead.
+        ``reports`` holds each machine's report of the group, by peer id. A rank blocks the operation if
+        ``_absence_reason`` can say why it has not contributed. If there is no such rank, the rows list the
+        ranks whose data is still in flight instead, with ``absent`` set to False.
         """
         # Each entry is the operation, its start time, and the peer that is waiting in it.
         waits = [
             (op, self._machines[peer].received_at - op.age_s, peer)
-            for peer, group in views.items()
+            for peer, group in reports.items()
             for op in group.ops
             if not op.complete and op.age_s >= MIN_BLOCKED_S
         ]
@@ -202,10 +210,10 @@ class FabricState:
         # Collectives take precedence over receives, whose sequence number is 0.
         op, started_at, peer = min(waits, key=lambda wait: (not wait[0].seq, wait[0].seq, wait[1]))
         same_op = [wait for wait in waits if (wait[0].seq, wait[0].what) == (op.seq, op.what)]
-        group = views[peer]
+        group = reports[peer]
         missing_ranks = {rank for wait in same_op for rank in wait[0].missing}
         reasons = [
-            (rank, host, self._absence_reason(views, host.peer, rank, op, started_at))
+            (rank, host, self._absence_reason(reports, host.peer, rank, op, started_at))
             for host in group.hosts
             for rank in host.ranks
             if op.seq or rank in missing_ranks
@@ -227,25 +235,25 @@ class FabricState:
             }
 
     def _absence_reason(
-        self, views: dict[str, GroupReport], peer: str, rank: int, op: OpReport, started_at: float
+        self, reports: dict[str, GroupReport], peer: str, rank: int, op: OpReport, started_at: float
     ) -> str:
         """Return why ``rank`` on ``peer`` has not contributed to ``op``. Empty if it has, or if unknown."""
-        if peer not in views:
+        if peer not in reports:
             return "" if peer in self._responding else "machine is not responding"
         machine = self._machines[peer]
-        rank_report = next((item for item in views[peer].ranks if item.rank == rank), None)
+        rank_report = next((item for item in reports[peer].ranks if item.rank == rank), None)
         if rank_report is None or machine.received_at < started_at:
             return ""
-        partly_submitted = any(item.seq == op.seq and rank in item.missing for item in views[peer].ops)
+        partly_submitted = any(item.seq == op.seq and rank in item.missing for item in reports[peer].ops)
         if op.seq and rank_report.called >= op.seq and not partly_submitted:
             return ""
         if any(item.pid == rank_report.pid and item.state == "stopped" for item in machine.report.processes):
             return f"process {rank_report.pid} is stopped"
         return "operation not called yet" if op.seq else "message not sent yet"
 
-    def _op_rows(self, views: dict[str, GroupReport]) -> Iterator[Row]:
-        """Yield each machine's view of the group's recent operations, latest first."""
-        for peer, group in views.items():
+    def _op_rows(self, reports: dict[str, GroupReport]) -> Iterator[Row]:
+        """Yield a row for each of the group's recent operations in each machine's report, latest first."""
+        for peer, group in reports.items():
             names = {host.peer: host.name for host in group.hosts}
             for op in reversed(group.ops):
                 arrivals = sorted(op.observed, key=lambda arrival: arrival.at_s)
@@ -269,11 +277,17 @@ def _process_row(
     largest = max(
         memberships, key=lambda membership: sum(len(host.ranks) for host in membership[0].hosts), default=None
     )
-    waited = [  # the maximum over all machines, because the rank's own does not see the transfer time
-        max(view.waited_for_s.get(rank_report.rank, 0.0) for view in groups[group.gid].values())
+    # Take the maximum over all machines, because the rank's own machine does not see the transfer time.
+    waited = [
+        max(
+            group_report.waited_for_s.get(rank_report.rank, 0.0)
+            for group_report in groups[group.gid].values()
+        )
         for group, rank_report in memberships
     ]
-    stalled = process.steps_per_s * (process.told_s_ago - 2) > 3  # more than three steps are overdue
+    # `told_s_ago` is the age of the process's last progress report. The process counts as stalled if more
+    # than three steps are overdue, after allowing 2 s for the reporting interval.
+    stalled = process.steps_per_s * (process.told_s_ago - 2) > 3
     return process.model_dump(exclude={"job", "told_s_ago"}) | {
         "peer": peer,
         "machine": machine.name,
@@ -283,5 +297,5 @@ def _process_row(
         "elapsed_s": process.elapsed_s + process.told_s_ago,
         "waiting_share": process.waiting_share if process.steps_per_s and not stalled else None,
         "waited_for_s": sum(waited),
-        "grouped_s": largest[0].elapsed_s if largest else 0.0,
+        "grouped_s": largest[0].elapsed_s if largest else 0.0,  # elapsed time of its largest process group
     }

@@ -37,7 +37,7 @@ class FabricFeed:
     def read_until_complete(self) -> FabricState:
         """Read until every live machine has reported or the timeout expires.
 
-        There is no wait if the peer has no publishing socket.
+        This returns immediately if the local peer does not publish, for example because it is not running.
         """
         deadline = time.monotonic() + FIRST_REPORTS_TIMEOUT_S * (self._directory / PUB_SOCKET).exists()
         while not self.read().is_complete and time.monotonic() < deadline:

@@ -1,4 +1,4 @@
-"""Renders the overview as text, most important information first.
+"""Renders the cluster overview (``FabricState.overview``) as text, most important information first.
 
 The functions here do no I/O. The layout fits 80 columns and uses more if they are available.
 """
@@ -33,8 +33,10 @@ EVENT_STYLES = {"lost": "red", "failed": "red", "slow": "yellow", "joined": "gre
 
 @dataclass
 class ViewChoice:
-    """The user's selection. An empty ``job`` means all jobs, and an empty ``peer`` means the default
-    machine."""
+    """The user's choice of sort column, job and machine.
+
+    An empty ``job`` means all jobs. With an empty ``peer``, ``draw`` selects a machine.
+    """
 
     sort: str = "name"
     job: str = ""
@@ -44,8 +46,8 @@ class ViewChoice:
 def draw(overview: Row, choice: ViewChoice, width: int) -> RenderableType:
     """Render jobs, machines, operations, processes and events for a terminal of ``width`` columns.
 
-    Operations are shown as one machine observed them. That is the selected machine, or else one that has
-    observed any, preferably this machine.
+    Operations are shown as one machine observed them. If the user has not selected a machine, this is a
+    machine that has observed any operations, preferably the local one.
     """
     if not overview["machines"]:
         return Text("Waiting for the first report from this machine's peer.", "dim")
@@ -53,7 +55,7 @@ def draw(overview: Row, choice: ViewChoice, width: int) -> RenderableType:
     machines = sorted(overview["machines"], key=SORT_KEYS[choice.sort])
     ops = [op for op in overview["ops"] if any(op["job"] == job["name"] for job in jobs)]
     observers = {op["seen_by"] for op in ops}
-    chosen = max(
+    selected = max(
         machines, key=lambda row: (row["peer"] == choice.peer, row["peer"] in observers, row["here"])
     )
     if jobs and jobs[0]["name"] == choice.job:
@@ -64,14 +66,14 @@ def draw(overview: Row, choice: ViewChoice, width: int) -> RenderableType:
         _title(f"Machines (sorted by {choice.sort}, rates in Mbit/s, * = this machine)"),
         *_machines(machines, width),
     ]
-    if choice.peer == chosen["peer"]:
-        blocks += [_title(f"Links of {chosen['name']}"), *_links(chosen)]
+    if choice.peer == selected["peer"]:
+        blocks += [_title(f"Links of {selected['name']}"), *_links(selected)]
     if jobs:
-        blocks.append(_title(f"Operations (ranks in order of arrival at {chosen['name']})"))
-        blocks += _ops([op for op in ops if op["seen_by"] == chosen["peer"]])
+        blocks.append(_title(f"Operations (ranks in order of arrival at {selected['name']})"))
+        blocks += _ops([op for op in ops if op["seen_by"] == selected["peer"]])
     for job in jobs:
         blocks += [_title(f"Processes of {job['name']}"), _table(PROCESS_COLUMNS, job["processes"])]
-    events = [event for event in overview["events"] if not choice.peer or event["peer"] == chosen["peer"]]
+    events = [event for event in overview["events"] if not choice.peer or event["peer"] == selected["peer"]]
     return Group(*blocks, _title("Events (latest first)"), *map(event_line, events[: -MAX_EVENTS - 1 : -1]))
 
 
@@ -126,6 +128,7 @@ def _machines(machines: list[Row], width: int) -> Iterator[RenderableType]:
         return lambda row: cell(row) if row["answers"] else "-"
 
     has_gpus = any(row.get("gpus") for row in machines)
+    # The machine names and the history share the width that the other columns (about 60 characters) leave.
     name_width = min(max((len(row["name"]) for row in machines), default=0) + 1, max(width - 66, 8))
     history_width = min(max(width - max(name_width, 7) - 60 - 6 * has_gpus, 0), 30)
     load_columns: dict[str, Callable[[Row], str]] = {
@@ -162,6 +165,7 @@ def _links(machine: Row) -> Iterator[RenderableType]:
     columns: Columns = {
         "machine": lambda row: row["name"],
         "state": state_text,
+        # "way" is the route type. "called" means that the other machine opened the connection.
         "route": lambda row: "inbound" if row["way"] == "called" else row["way"],
         "sent": lambda row: _mbit(row["sent_bytes_per_s"]),
         "RTT": lambda row: format_duration(row["rtt_s"]),

@@ -45,7 +45,7 @@ HEADERS = {
 
 
 class LatestOverview:
-    """The most recent overview. One thread produces it in ``follow``, and all request threads share it."""
+    """The most recent cluster overview. One thread produces it in ``follow``, for all request threads."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -53,7 +53,7 @@ class LatestOverview:
         self._wanted_until = -math.inf
 
     def wait_for_next(self, last: Row | None) -> Row:
-        """Wait for an overview other than ``last``, and keep the subscription open for another ``LINGER_S``.
+        """Wait for an overview other than ``last``, and keep ``follow`` updating for another ``LINGER_S``.
 
         On timeout, return the current overview, or an empty one if there is none.
         """
@@ -66,7 +66,7 @@ class LatestOverview:
             return self._overview or FabricState().overview()
 
     def follow(self, directory: Path) -> None:
-        """Update the overview forever. The subscription is open only while there are recent requests."""
+        """Update the overview forever. Subscribe to the local peer only while there are recent requests."""
         while True:
             with self._changed:
                 self._overview = None
@@ -112,7 +112,8 @@ class PageRequest(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         path = self.path.partition("?")[0]
-        # Prevents DNS rebinding: another site can point its name at this server, but cannot forge Host.
+        # Prevents DNS rebinding: another site can point its name at this server, but a browser then sends
+        # that site's name in the Host header.
         if _host_of(self.headers.get("Host", "")) not in self.server.hosts:
             text = b"This host name is not allowed. To allow it, run: frogzmq peek --web --host NAME\n"
             self._respond("text/plain", text, HTTPStatus.FORBIDDEN)
