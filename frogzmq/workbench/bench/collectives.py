@@ -28,7 +28,7 @@ class ExpectedOutput(NamedTuple):
 
 
 def pattern(numel: int) -> torch.Tensor:
-    """Return the integers 1 to 7, repeated and scaled down so that sums stay finite during a block."""
+    """Return the integers 1 to 7, repeated, and scaled down so that repeated all_reduces stay finite."""
     base = torch.arange(numel, dtype=torch.float32)
     return base.remainder_(7).add_(1).mul_(2.0**-20)
 
@@ -80,7 +80,10 @@ class CollectiveCase:
         return self.collective == "reduce"
 
     def expected_outputs(self, runs: int) -> list[ExpectedOutput]:
-        """Return the expected outputs after ``runs`` runs since ``fill``. Repeated all_reduces compound."""
+        """Return the expected outputs after ``runs`` runs since ``fill``.
+
+        Only all_reduce depends on ``runs``, because each run sums the result of the previous run.
+        """
         total = self.ranks * (self.ranks + 1) / 2
         own_shard = self.base[self.rank * self.shard_numel : (self.rank + 1) * self.shard_numel]
         output_shards = list(self.output.chunk(self.ranks)) if self.output.numel() > self.shard_numel else []
@@ -110,8 +113,8 @@ class CollectiveCase:
     def check(self, label: str, runs: int) -> None:
         """Check every output element, and raise ``RuntimeError`` for the first wrong one.
 
-        The values are small integers times powers of the world size, so the comparison is exact if the world
-        size is a power of two.
+        The values are small integers times powers of two and of the world size, so the comparison is exact if
+        the world size is a power of two.
         """
         tolerance = 0.0 if self.ranks & (self.ranks - 1) == 0 else 1e-6 * runs
         for index, output in enumerate(self.expected_outputs(runs)):

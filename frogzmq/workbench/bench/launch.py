@@ -1,8 +1,10 @@
 """Launches the ranks of a benchmark on this machine, collects their output, and cleans up.
 
-Each runtime directory represents one machine, so ranks that share a directory share a peer. The ranks start
-their peers, which normally exit with them. However a run ends, any remaining peer is asked to stop, then
-terminated, and finally killed, by pid.
+Each runtime directory represents one machine, so ranks that share a directory share a peer. A peer is started
+by its ranks and normally exits with them. After every run, even a failed one, any remaining peer is asked to
+stop, and is sent SIGTERM and then SIGKILL if it keeps running.
+
+``measure`` defines the terms *layout*, *cell* and *block*.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ from frogzmq.workbench.bench.probes import PeerView, children_of, query_peer
 from frogzmq.workbench.bench.spec import DDP, RESULT_PREFIX, RankLayout, Spec, labels_of, tensor_bytes
 
 _GRACE_S = 3.0
+"""How long a process has to exit after a stop request or a signal."""
 _TAIL_LINES = 40
 """How many of each rank's last output lines are kept for error messages."""
 
@@ -150,10 +153,10 @@ class Ranks:
                 self._on_line(rank, line.rstrip("\n"))
 
     def peers(self) -> list[tuple[int, PeerView]]:
-        """Return the machine index and a snapshot of each peer that currently responds."""
-        views = [(host, query_peer(path)) for host, path in enumerate(self.runtime_dirs)]
-        found = [(host, view) for host, view in views if view is not None]
-        self._peer_pids.update(view.pid for _, view in found)
+        """Return the machine index and the status of each peer that currently responds."""
+        statuses = [(host, query_peer(path)) for host, path in enumerate(self.runtime_dirs)]
+        found = [(host, status) for host, status in statuses if status is not None]
+        self._peer_pids.update(status.pid for _, status in found)
         return found
 
     def wait(
@@ -313,6 +316,7 @@ class Collector:
             elif kind == "ready":
                 self.ready[rank] = message
         if kind == "progress" and self._on_progress is not None:
+            # The key "share" is the fraction of the cell's time used, and "turns" is the rounds completed.
             self._on_progress(message["collective"], message["nbytes"], message["share"], message["turns"])
 
     def sample(self) -> None:
@@ -373,7 +377,8 @@ def _backend_stats(
     collective, nbytes = cell
     backend_blocks = select(blocks, label, collective, nbytes)
     memory = None
-    if collective != DDP:  # The DDP case keeps the gradients and buckets of all backends in memory.
+    # Memory is not reported for DDP, because the gradients and buckets of all backends stay allocated.
+    if collective != DDP:
         memory = peak_memory(
             backend_blocks, samples, tensor_bytes(collective, nbytes, layout.ranks), uses_peers
         )

@@ -1,4 +1,8 @@
-"""The ``frogzmq bench`` command, also run by ``make bench`` and ``python -m frogzmq.workbench.bench``."""
+"""The ``frogzmq bench`` command, also run by ``make bench`` and ``python -m frogzmq.workbench.bench``.
+
+A *layout* is a number of ranks and a number of peers. A *cell* is one collective at one tensor size in one
+layout. Within a cell, the backends take turns, and each turn is a *block* of consecutive iterations.
+"""
 
 from __future__ import annotations
 
@@ -66,13 +70,18 @@ def make_spec(
             f"{seconds} is out of range. It must be greater than 0 and at most 3600.", param_hint="--seconds"
         )
     selected = (DDP,) if ddp else COLLECTIVES if collectives else ("all_reduce",)
+    # The zeros are placeholders for the numbers of ranks and peers, which ``_run_all`` sets for each layout.
     return Spec(0, 0, names, parsed_sizes, seconds, block_s=min(0.4, seconds / 8), collectives=selected)
 
 
 def make_layouts(ranks: str, peers: str) -> list[RankLayout]:
-    """Return every combination of rank count and peer count that has at least one rank per peer."""
+    """Return every combination of rank count and peer count, skipping those with fewer ranks than peers.
+
+    Raises ``typer.BadParameter`` if a count is less than 1, or if all combinations are skipped.
+    """
     try:
         pairs = [(r, p) for p in _parse_numbers(peers, "--peers") for r in _parse_numbers(ranks, "--ranks")]
+        # Pairs with a count below 1 are kept on purpose, so that ``RankLayout`` raises an error for them.
         layouts = [RankLayout(r, p) for r, p in pairs if r >= p or min(r, p) < 1]
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--ranks/--peers") from None

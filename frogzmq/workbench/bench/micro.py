@@ -18,9 +18,12 @@ _PASS_BYTES = 32 << 20
 def micro(seconds: float = 0.3) -> dict[str, float]:
     """Return each microbenchmark's throughput in GB/s (1e9 input bytes per second), keyed by name.
 
-    Each one is repeated for ``seconds``, and its fastest pass counts. ``copy`` is a plain memcpy for
-    comparison. The ``fold`` entries are sum reductions, for which only the added operand counts as input.
-    The names are keys in the JSON output.
+    Each microbenchmark is repeated for ``seconds``, and its fastest pass counts. The names are also keys in
+    the JSON output:
+
+    - ``copy``: a plain memcpy, for comparison.
+    - ``hash``: computing the digest of each chunk.
+    - ``fold DTYPE``: the elementwise sum of two arrays. Only one of the two counts as input bytes.
     """
     rng = np.random.default_rng(0)
     left = rng.random(_PASS_BYTES // 4, dtype=np.float32).view(np.uint8)
@@ -47,7 +50,8 @@ def micro(seconds: float = 0.3) -> dict[str, float]:
         "fold float32": over_chunks(reduce("float32")),
     }
     rates = {name: _best_rate(job, seconds) for name, job in jobs.items()}
-    # Random float32 bytes contain NaNs and infinities when read as 16-bit floats, so use float16 ones.
+    # Random float32 bytes contain NaNs and infinities when read as 16-bit floats. Replace them with 0x3C00,
+    # which is 1.0 in float16 and is also finite in bfloat16.
     float16_ones = np.full(_PASS_BYTES // 2, 0x3C00, dtype=np.uint16).view(np.uint8)
     left[:] = float16_ones
     right[:] = float16_ones

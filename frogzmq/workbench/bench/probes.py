@@ -111,29 +111,30 @@ def bytes_sent_to_other_hosts(ports: Mapping[int, int], host: int) -> int:
 
 
 def arena_files(directories: Iterable[str]) -> list[Path]:
-    """Return the segment files that currently exist in an arena's directories."""
+    """Return the arena's shared-memory files that currently exist in ``directories``."""
     return sorted(path for directory in directories for path in Path(directory).glob("arena.*"))
 
 
 # ----------------------------------------------------------------------------------------------------
-# Querying a local peer for its status snapshot over its Unix socket, as the command-line tools do.
+# Querying a local peer for its status over its Unix socket, as the command-line tools do.
 
 SOCKET_NAME = "peer.sock"
 
 
 @dataclass(frozen=True)
 class PeerView:
-    """A peer's identity and its status snapshot at one point in time."""
+    """A peer's identity and its status at one point in time."""
 
     pid: int
     name: str
     arena: tuple[str, ...]
     """The directories of the peer's arena."""
     snapshot: dict[str, Any]
+    """The peer's status report, as sent in reply to a ``Peek`` request."""
 
 
 def query_peer(runtime_dir: Path, *, stop: bool = False, timeout_s: float = 2.0) -> PeerView | None:
-    """Return a snapshot of the peer that serves ``runtime_dir``, or None if it does not respond in time.
+    """Return the status of the peer that serves ``runtime_dir``, or None if it does not respond in time.
 
     If ``stop`` is true, ask the peer to stop instead and return None.
     """
@@ -174,9 +175,10 @@ def _read_snapshot(connection: socket.socket, deadline: float) -> PeerView | Non
     return None
 
 
-def bytes_sent(view: PeerView) -> int:
+def bytes_sent(peer_status: PeerView) -> int:
     """Return the total bytes that the peer has sent to other machines, according to its link counters."""
-    fabric = view.snapshot.get("fabric")
+    # The "fabric" section of the status report describes the peer's connections to other machines.
+    fabric = peer_status.snapshot.get("fabric")
     links = fabric.get("links") if isinstance(fabric, dict) else None
     if not isinstance(links, list):
         return 0

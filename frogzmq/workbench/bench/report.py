@@ -39,7 +39,8 @@ def layout_table(result: LayoutResult) -> Table:
     """Return the table for one layout, with one row per collective, size and backend."""
     collectives = {collective for collective, _ in result.cells}
     sizes = {nbytes for _, nbytes in result.cells}
-    # A value shared by all rows goes in the title, except that a single collective always has a size column.
+    # If all rows have the same collective or size, it goes in the title instead of a column. The size column
+    # is kept if there is only one collective.
     show_collective = len(collectives) > 1
     show_size = len(collectives) == 1 or len(sizes) > 1
     subject = "collectives" if show_collective else "".join(collectives)
@@ -116,7 +117,11 @@ def show(console: Console, results: list[LayoutResult], micro: dict[str, float],
 def as_json(
     spec: Spec, results: list[LayoutResult], micro: dict[str, float], elapsed_s: float
 ) -> dict[str, Any]:
-    """Return all results as JSON-serializable values, in seconds, bytes and GB/s."""
+    """Return all results as JSON-serializable values, in seconds, bytes and GB/s.
+
+    Each entry of ``cells`` is one collective at one size. Its ``figures`` are the statistics of each backend,
+    and its ``ratio`` is the speedup of the last backend over the first.
+    """
     return {
         "frogzmq": __version__,
         "python": platform.python_version(),

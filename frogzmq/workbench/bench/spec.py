@@ -1,4 +1,8 @@
-"""The benchmark specification, and parsing and formatting of sizes. Performs no I/O and needs no torch."""
+"""The benchmark specification, and parsing and formatting of sizes. Performs no I/O and needs no torch.
+
+A *cell* is one collective at one tensor size. Within a cell, the backends take turns, and each turn is a
+*block* of consecutive iterations.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +53,10 @@ COLLECTIVES = tuple(TENSOR_EXTENTS)
 
 @dataclass(frozen=True)
 class RankLayout:
-    """``ranks`` training processes distributed evenly over ``peers`` machines (runtime directories)."""
+    """``ranks`` training processes distributed evenly over ``peers`` peers.
+
+    All processes run on this machine. Each peer has its own runtime directory and represents one machine.
+    """
 
     ranks: int
     peers: int
@@ -130,8 +137,8 @@ def labels_of(backends: tuple[str, ...]) -> list[str]:
 def block_length(iteration_s: float, budget_s: float, ranks: int) -> int:
     """Return how many iterations of about ``iteration_s`` each make a block last ``budget_s``.
 
-    The count is also capped because each all_reduce multiplies the values by the number of ranks, and they
-    must stay finite in float32.
+    The count is also capped because each all_reduce multiplies the values by the number of ranks. Letting
+    them grow by at most 2**96 keeps them finite in float32.
     """
     overflow_limit = int(96 / math.log2(max(ranks, 2)))
     return max(1, min(MAX_BLOCK_ITERATIONS, overflow_limit, round(budget_s / max(iteration_s, 1e-6))))

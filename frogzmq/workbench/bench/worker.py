@@ -3,6 +3,9 @@
 All backends run in the same processes, each in a separate process group. The default Gloo group carries the
 benchmark's control traffic. Each rank prints its measurements as JSON lines that start with
 ``RESULT_PREFIX``, and ``launch.Collector`` merges them.
+
+A *cell* is one collective at one tensor size. Within a cell, the backends take turns, and each turn is a
+*block* of consecutive iterations. In a *round*, every backend runs one block.
 """
 
 from __future__ import annotations
@@ -61,9 +64,9 @@ class BenchRank:
         for contender in self.contenders:
             dist.all_reduce(torch.ones(1), group=contender.group)
         self.ports = self._exchange_ports()
-        view = query_peer(self.runtime_dir) if self.is_first_local_rank else None
-        self.peer_pid = view.pid if view else 0
-        arena = list(view.arena) if view else []
+        peer_status = query_peer(self.runtime_dir) if self.is_first_local_rank else None
+        self.peer_pid = peer_status.pid if peer_status else 0
+        arena = list(peer_status.arena) if peer_status else []
         emit("ready", rank=self.rank, pid=os.getpid(), peer=self.peer_pid, arena=arena)
         dist.barrier()
 
@@ -87,7 +90,9 @@ class BenchRank:
         return time.process_time() + (probes.cpu_seconds(self.peer_pid) if include_peer else 0.0)
 
     def _sent_by_rank(self, contender: Contender) -> int:
-        """Return the bytes that this process has sent to other machines, or 0 for frogzmq, which uses a peer.
+        """Return the bytes that this process has sent to other machines.
+
+        This is 0 for frogzmq, because the peer sends the data.
 
         Read this before any barrier that follows the operations, because the barrier's traffic would be
         counted too.
@@ -106,8 +111,8 @@ class BenchRank:
         dist.barrier()
         if self.layout.peers == 1 or contender.backend != "frogzmq":
             return 0
-        view = query_peer(self.runtime_dir) if self.is_first_local_rank else None
-        return bytes_sent(view) if view else 0
+        peer_status = query_peer(self.runtime_dir) if self.is_first_local_rank else None
+        return bytes_sent(peer_status) if peer_status else 0
 
     def run_block(self, contender: Contender, case: CollectiveCase | DdpCase, count: int) -> dict[str, Any]:
         """Run one untimed iteration to synchronize the ranks, then ``count`` timed ones back to back."""
@@ -165,6 +170,7 @@ class BenchRank:
             elapsed = time.monotonic() - start
             if self.rank == 0:
                 fraction = min(1.0, elapsed / self.spec.seconds)
+                # The key "share" is the fraction of the cell's time used, and "turns" counts the rounds.
                 emit("progress", collective=collective, nbytes=nbytes, share=fraction, turns=rounds)
             done = bool(self.broadcast_value(float(elapsed >= self.spec.seconds and rounds >= 2)))
 

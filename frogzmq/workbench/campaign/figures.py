@@ -1,4 +1,8 @@
-"""Summarizes a campaign record: medians, speedups over Gloo, and bitwise comparisons. Performs no I/O."""
+"""Summarizes a campaign record: medians, speedups over Gloo, and bitwise comparisons. Performs no I/O.
+
+A *system* is a method of exchanging gradients, and a *variant* is a system that changes the training
+algorithm. A *cell* is a set of runs that differ only in their system and repeat number.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,10 @@ class SystemStats(BaseModel):
     ratio: float | None
     """The speedup over Gloo: Gloo's median time divided by this system's. None for variants."""
     of_floor: float | None
-    """The median time divided by the lower bound for all steps. None for variants, which send less data."""
+    """The median time divided by the lower bound on the time to all-reduce all steps' gradients.
+
+    None for variants, because the bound assumes that they send as much data as plain DDP.
+    """
     ranks_apart_s: float | None
     """The largest time difference between the fastest and slowest rank of any run."""
     losses: list[str]
@@ -63,6 +70,7 @@ class Cell(BaseModel):
     ranks_per_host: int
     bucket_view: bool
     rows: list[SystemStats]
+    """The systems that compute the same steps as plain DDP."""
     variants: list[SystemStats]
 
     @property

@@ -1,4 +1,8 @@
-"""The ``frogzmq campaign`` commands."""
+"""The ``frogzmq campaign`` commands.
+
+A campaign trains the same model repeatedly over emulated links, to compare *systems* (methods of exchanging
+gradients). Its settings and results are saved in a JSON file, the *record*.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Draws the plots of a report as SVG. The same record always produces identical files."""
+"""Draws the plots of a campaign report as SVG. The same record always produces identical files.
+
+``figures`` defines the terms *system* and *cell*.
+"""
 
 from __future__ import annotations
 

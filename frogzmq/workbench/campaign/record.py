@@ -1,6 +1,7 @@
 """The campaign record: a JSON file that is saved after every run and from which a campaign can resume.
 
-The field names of the models below are the keys of the stored file.
+The field names of the models below are the keys of the stored file. A *system* is a method of exchanging
+gradients, and a *variant* is a system that changes the training algorithm (see ``systems``).
 """
 
 from __future__ import annotations
@@ -84,11 +85,12 @@ class Run(RecordModel):
     turn: RunSpec
     """The system, configuration and repeat of this run."""
     began: str
+    """When the run started, as an ISO 8601 timestamp."""
     wall_s: float
     """The total wall time, including process startup, imports and rendezvous."""
     error: str = ""
     shards: list[RankResult] = []
-    """The result of each rank, in rank order."""
+    """The result of each rank, in rank order. The name is unrelated to the ``shard`` mode."""
     sent: list[int] = []
     """Bytes that each machine's uplink carried during the steps, including headers and retransmissions."""
     received: list[int] = []
@@ -105,8 +107,10 @@ class Record(RecordModel):
     format: Literal[1] = 1
     settings: Settings
     layout: Layout
+    """The emulated machines and links."""
     versions: Versions
     parameters: int
+    """The number of model parameters."""
     gradient_bytes: int
     """The size of each rank's gradients in one step."""
     floor_s: float
@@ -130,8 +134,8 @@ class Record(RecordModel):
     def estimate_remaining_s(self, pending: Sequence[RunSpec]) -> float | None:
         """Estimate the seconds needed for the pending runs, or return None if no run has succeeded yet.
 
-        Each estimate is the median over earlier runs with the same system and ranks per machine, or over
-        all runs if there are none.
+        A run's estimate is the median duration of the successful runs with the same system and ranks per
+        machine. If there is no such run, it is the median of all successful runs.
         """
         successful = [run for run in self.runs if not run.error]
         if not successful:
@@ -165,7 +169,7 @@ def resume_record(path: Path, fresh: Record) -> Record:
 
     Raises:
         ConfigError: If the stored record has different settings, layout or versions, because a campaign is
-            a single experiment. Only the number of repeats may differ, and the larger one is used.
+            a single experiment. Only the number of repeats may differ, and the larger number is used.
     """
     if not path.exists():
         return fresh
@@ -215,7 +219,8 @@ def versions() -> Versions:
 
 def _commit() -> str:
     root = Path(frogzmq.__file__).resolve().parents[1]
-    if not (root / ".git").exists():  # Otherwise, git could find a repository that contains the virtualenv.
+    # Without this check, git could report the commit of another repository that contains the virtualenv.
+    if not (root / ".git").exists():
         return ""
     try:
         command = ["git", "-C", os.fspath(root), "describe", "--always", "--abbrev=12", "--exclude=*"]

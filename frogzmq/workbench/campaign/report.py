@@ -1,4 +1,7 @@
-"""Generates a Markdown report, with tables and optional plots, from one or more campaign records."""
+"""Generates a Markdown report, with tables and optional plots, from one or more campaign records.
+
+``figures`` defines the terms *system*, *variant* and *cell*.
+"""
 
 from __future__ import annotations
 
@@ -235,7 +238,7 @@ def _traffic_table(cell: Cell, record: Record) -> Table:
 
 
 def variants_table(record: Record) -> Table:
-    """Return the table of variants. It has no speedups, because their steps compute different results."""
+    """Return the table of variants. It has no speedups, because a variant's steps differ from DDP's."""
     table = [
         ["variant", "configuration", "runs", "median (s)", "range (s)", "held-out loss", "contributions used"]
     ]
@@ -287,5 +290,5 @@ def _equal(value: bool | None) -> str:
 
 
 def _inline_code(text: str) -> str:
-    """Format a failed rank's arbitrary output as a single line of inline code."""
+    """Format a failed rank's arbitrary output as one line of inline code. Backticks become apostrophes."""
     return f"`{' '.join(text.split()).replace('`', chr(39))}`"

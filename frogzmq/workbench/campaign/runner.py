@@ -1,4 +1,7 @@
-"""Executes the runs of a campaign in sequence. Each gets a new lab, so no state carries over between runs."""
+"""Executes the training runs of a campaign in sequence.
+
+Each run gets a new lab (an emulated network of machines), so no state carries over between runs.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +82,7 @@ class RunOutput:
             return ""
         summary = (
             f"Timed out after {timeout_s:.0f} s"
-            if exit_code == 124
+            if exit_code == 124  # The exit code that ``lab.run.run`` returns on timeout.
             else f"A rank exited with code {exit_code}"
         )
         last_lines = [
@@ -106,6 +109,7 @@ def execute_run(spec: RunSpec, record: Record, timeout_s: float) -> Run:
         return outcome
     results = [output.results[rank] for rank in sorted(output.results)]
     measurements = {
+        # The keys "shards" and "shard" hold per-rank results. They are unrelated to the ``shard`` mode.
         "shards": [result["shard"] for result in results],
         "sent": results[0]["sent"],
         "received": results[0]["received"],

@@ -1,4 +1,4 @@
-"""The systems that a campaign compares, its settings, and the order of its runs."""
+"""A campaign's settings, the order of its runs, and the systems (gradient exchange methods) to compare."""
 
 from __future__ import annotations
 
@@ -15,7 +15,17 @@ GLOO = "gloo"
 TORCHFT = "torchft"
 NON_DDP_VARIANTS = ("diloco", "streaming", "quorum", "alone")  # These train without DistributedDataParallel.
 VARIANTS = ("fresh_only", "every_k", "quantized", "quantized:4", *NON_DDP_VARIANTS, TORCHFT)
-"""Systems that change what a step computes. They are never compared with systems that keep DDP semantics."""
+"""Systems that change what a step computes. They are reported separately from those that match plain DDP.
+
+- ``fresh_only`` steps with the gradients that have arrived.
+- ``every_k`` synchronizes once every ``Settings.k`` steps.
+- ``quantized`` and ``quantized:4`` send 8-bit and 4-bit gradients, respectively.
+- ``diloco`` synchronizes once every ``Settings.every`` steps.
+- ``streaming`` is DiLoCo that synchronizes in the background, in four fragments quantized to 4 bits.
+- ``quorum`` is ``streaming`` without waiting for the slowest rank.
+- ``alone`` does not communicate.
+- ``torchft`` is torchft's streaming DiLoCo.
+"""
 MODES = tuple(str(mode) for mode in Mode)
 ORDERS = tuple(str(order) for order in Order)
 WorkloadName = Literal["digits", "text"]
@@ -47,7 +57,9 @@ class System(BaseModel):
     mode: str = ""
     """The frogzmq mode, or "" if the system uses Gloo."""
     order: str = ""
+    """The reduction order, or "" if the system uses Gloo."""
     variant: str = ""
+    """One of ``VARIANTS``, or "" for plain DDP."""
 
     @property
     def backend(self) -> str:
@@ -76,13 +88,16 @@ def parse_system(name: str) -> System:
 
 
 class Settings(BaseModel):
-    """A campaign's settings. Together with the layout, they determine what its runs compute and send."""
+    """A campaign's settings. Together with the network layout, they determine what is computed and sent."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     layout: str
+    """The name of the layout, which describes the emulated machines and links."""
     training: WorkloadName
+    """The workload."""
     congestion: Congestion
+    """The TCP congestion control."""
     steps: int = Field(ge=1)
     batch: int = Field(ge=1)
     lr: float
@@ -92,7 +107,7 @@ class Settings(BaseModel):
     every: int = Field(default=30, ge=4)
     """The number of inner steps per outer step for the DiLoCo variants."""
     pace: float = Field(default=0.0, ge=0)
-    """The minimum duration of a step in seconds. A faster step sleeps, leaving the cores to the lab."""
+    """The minimum duration of a step in seconds. A faster step sleeps, which emulates work on a GPU."""
     systems: list[str]
     ranks_per_host: list[int] = [1]
     bucket_view: list[bool] = [True]
@@ -103,11 +118,12 @@ class Settings(BaseModel):
 
 
 class RunSpec(BaseModel):
-    """Identifies one run by its system, cell and repeat."""
+    """Identifies one run by its system, its configuration, and its repeat number (starting at 0)."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     system: str
+    """The system's name, as accepted by ``parse_system``."""
     ranks_per_host: int
     bucket_view: bool
     repeat: int
@@ -120,8 +136,9 @@ class RunSpec(BaseModel):
 def schedule(settings: Settings) -> list[RunSpec]:
     """Return all runs in execution order.
 
-    The systems alternate within each cell, and every second repeat reverses their order. Drift over time,
-    for example from heat or background load, then affects all systems equally.
+    All systems run in turn for each combination of ``ranks_per_host`` and ``bucket_view``, and every second
+    repeat reverses their order. Drift over time, for example from heat or background load, then affects all
+    systems equally.
     """
     return [
         RunSpec(system=name, ranks_per_host=ranks_per_host, bucket_view=bucket_view, repeat=repeat)

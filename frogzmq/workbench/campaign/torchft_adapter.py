@@ -1,4 +1,4 @@
-"""An adapter that runs torchft's streaming DiLoCo as a system in a campaign."""
+"""An adapter that lets a campaign compare torchft's streaming DiLoCo with frogzmq's."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from frogzmq.addresses import source_addresses
 from frogzmq.config import environment
 
 LIGHTHOUSE_PORT = 29510
-# On a slow link, torchft's control messages queue behind the tensors.
+# The timeout is long because, on a slow link, torchft's control messages queue behind the tensors.
 TIMEOUT = timedelta(minutes=10)
 
 
 class TorchftDiLoCo:
-    """torchft's DiLoCo with the outer optimizer and mixing factor of the ``streaming`` variant.
+    """torchft's DiLoCo, with the same outer optimizer and mixing factor as frogzmq's streaming DiLoCo.
 
     It uses the longest synchronization delay that torchft allows. It sends float32 over Gloo, because
     torchft's quantization needs a GPU.
@@ -79,7 +79,7 @@ class TorchftDiLoCo:
         self._dummy_optimizer.step()
 
     def finish(self) -> None:
-        """Finish the pending synchronization, then average the parameters, as ``streaming`` does."""
+        """Finish the pending synchronization, then average the parameters, as frogzmq's DiLoCo does."""
         while self._steps % self._steps_per_fragment:  # A fragment is in flight.
             self.step()
         if lost := self._steps // self._steps_per_fragment - self._manager.current_step():

@@ -1,4 +1,9 @@
-"""One rank of a campaign run. Arguments: CONTROL_SOCKET SETTINGS_JSON RUN_SPEC_JSON."""
+"""One rank of one training run in a campaign. Arguments: CONTROL_SOCKET SETTINGS_JSON RUN_SPEC_JSON.
+
+A campaign trains the same model repeatedly over emulated links, to compare *systems* (methods of exchanging
+gradients). A *variant* is a system that changes the training algorithm, such as DiLoCo; ``systems.VARIANTS``
+describes each one. CONTROL_SOCKET belongs to the link emulator, which counts the traffic.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ from frogzmq.workbench.campaign.workloads import Workload, example_module, make_
 from frogzmq.workbench.lab.emulator import Emulator
 
 PEER_QUERY_TIMEOUT_S = 15.0
-"""How long a peer on a busy machine may take to return its snapshot. The timed steps are over by then."""
+"""How long a peer on a busy machine may take to report its status. It is queried after the timed steps."""
 TIMEOUT = timedelta(hours=12)
 """The timeout for collectives. In practice, the launcher's timeout for the whole run expires first."""
 
@@ -41,8 +46,9 @@ class GradientExchange:
     finish: Callable[[], None] = lambda: None
     """Called after the last step. Its duration counts as training time."""
     report: Any = None
+    """The counts of used and skipped contributions (a ``hooks.Report``), if the variant keeps them."""
     after_step: Callable[[], object] = lambda: None
-    """Called after each step, including the sleep that pads it to ``pace``."""
+    """Called after each step, and after any sleep that extends the step to ``Settings.pace`` seconds."""
 
 
 def make_exchange(variant: str, model: nn.Module, settings: Settings, bucket_view: bool) -> GradientExchange:
@@ -53,6 +59,7 @@ def make_exchange(variant: str, model: nn.Module, settings: Settings, bucket_vie
         torchft_diloco = TorchftDiLoCo(model, settings.every)
         return GradientExchange(model, _step, torchft_diloco.finish, after_step=torchft_diloco.step)
     if variant in NON_DDP_VARIANTS:
+        # The variant "alone" trains on each rank without any communication. The others use DiLoCo.
         return (
             GradientExchange(model, _step) if variant == "alone" else _diloco(variant, model, settings.every)
         )
@@ -65,12 +72,17 @@ def make_exchange(variant: str, model: nn.Module, settings: Settings, bucket_vie
         every_k_state = hooks.EveryKState(settings.k)
         ddp.register_comm_hook(every_k_state, hooks.every_k)
         return GradientExchange(ddp, every_k_state.step, report=every_k_state.report)
-    if variant:
+    if variant:  # The remaining variants are "quantized" (8 bits) and "quantized:4" (4 bits).
         ddp.register_comm_hook(hooks.QuantizedState(bits=8 if variant == "quantized" else 4), hooks.quantized)
     return GradientExchange(ddp, _step)
 
 
 def _diloco(variant: str, model: nn.Module, every: int) -> GradientExchange:
+    """Set up a DiLoCo variant that synchronizes once per ``every`` steps.
+
+    ``diloco`` is plain DiLoCo. ``streaming`` synchronizes in the background, in four fragments quantized to 4
+    bits. ``quorum`` is ``streaming`` without waiting for the slowest rank.
+    """
     quorum = max(dist.get_world_size() - 1, 1) if variant == "quorum" else None
     streaming_options: dict[str, Any] = (
         {} if variant == "diloco" else {"fragments": 4, "bits": 4, "quorum": quorum}
@@ -129,11 +141,14 @@ def train(workload: Workload, gradient_exchange: GradientExchange, settings: Set
 def arrivals(ranks_per_host: int) -> list[dict[str, Any]]:
     """Return when contributions arrived at this machine's peer during its most recent all_reduces.
 
-    Only the first rank of each machine queries the peer. The other ranks get an empty list.
+    Only the first rank of each machine queries the peer. The other ranks get an empty list. Each entry has
+    the fields of ``record.Arrival``.
     """
     host, local_rank = divmod(dist.get_rank(), ranks_per_host)
-    view = query_peer(locate_runtime_dir()[0], timeout_s=PEER_QUERY_TIMEOUT_S) if local_rank == 0 else None
-    groups = view.snapshot.get("groups", []) if view is not None else []
+    peer_status = (
+        query_peer(locate_runtime_dir()[0], timeout_s=PEER_QUERY_TIMEOUT_S) if local_rank == 0 else None
+    )
+    groups = peer_status.snapshot.get("groups", []) if peer_status is not None else []
     return [
         {"op": op["seq"], "seen_by": host, "ranks": row["ranks"], "at_s": round(row["at_s"], 6)}
         for group in groups[:1]
@@ -147,16 +162,16 @@ def main(control_path: str, settings_json: str, spec_json: str) -> None:
     """Run the training and print one line of results."""
     torch.set_num_threads(1)
     settings = Settings.model_validate_json(settings_json)
-    spec = RunSpec.model_validate_json(spec_json)
-    chosen = parse_system(spec.system)
+    run_spec = RunSpec.model_validate_json(spec_json)
+    system = parse_system(run_spec.system)
     frogzmq.install(as_gloo=False)  # A Gloo run must use the real Gloo, regardless of the environment.
     options = None
-    if chosen.mode:
-        options = frogzmq.Options(chosen.mode, chosen.order, receipts=False, verify=False)
+    if system.mode:  # Only systems that use the frogzmq backend have a mode.
+        options = frogzmq.Options(system.mode, system.order, receipts=False, verify=False)
     workload = make_workload(settings.training, settings.seed)
     start = time.perf_counter()
-    dist.init_process_group(chosen.backend, timeout=TIMEOUT, pg_options=options)
-    gradient_exchange = make_exchange(chosen.variant, workload.model, settings, spec.bucket_view)
+    dist.init_process_group(system.backend, timeout=TIMEOUT, pg_options=options)
+    gradient_exchange = make_exchange(system.variant, workload.model, settings, run_spec.bucket_view)
     counters = TrafficCounters(Path(control_path))
     setup_s = time.perf_counter() - start
     stepping_s = train(workload, gradient_exchange, settings)
@@ -164,11 +179,11 @@ def main(control_path: str, settings_json: str, spec_json: str) -> None:
     gradient_exchange.finish()
     finish_s = time.perf_counter() - start
     sent, received = counters.since_start()
-    observed = arrivals(spec.ranks_per_host) if chosen.mode and not chosen.variant else []
+    observed = arrivals(run_spec.ranks_per_host) if system.mode and not system.variant else []
     loss, accuracy = example_module().evaluate(workload.model, workload.test_x, workload.test_y)
     rank_result = {
         "rank": dist.get_rank(),
-        "host": dist.get_rank() // spec.ranks_per_host,
+        "host": dist.get_rank() // run_spec.ranks_per_host,
         "setup_s": setup_s,
         "elapsed_s": stepping_s + finish_s,
         "finish_s": finish_s,
@@ -178,6 +193,7 @@ def main(control_path: str, settings_json: str, spec_json: str) -> None:
     }
     if gradient_exchange.report is not None:
         rank_result |= {"used": gradient_exchange.report.used, "skipped": gradient_exchange.report.skipped}
+    # The key "shard" holds this rank's ``record.RankResult``. It is unrelated to the ``shard`` mode.
     results = {"shard": rank_result, "sent": sent, "received": received, "arrivals": observed}
     print(RESULT_PREFIX + json.dumps(results), flush=True)
     dist.barrier()

@@ -1,4 +1,4 @@
-"""Runs a team's members on the machines of a lab, injects faults, and collects the members' events."""
+"""Runs a team's members in a lab (an emulated network), injects faults, and collects the members' events."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from frogzmq.workbench.lab.emulator import LabError
 from frogzmq.workbench.lab.lab import Lab
 
 CLONE_NEWNET = 0x40000000
-# The team is considered hung after this long without a step. Also bounds other waits.
+# The team is considered hung after this long without a step. This is also the default timeout for waiting.
 STALL_TIMEOUT_S = 240.0
 
 
@@ -34,9 +34,10 @@ class MemberControls(ctypes.Structure):
 
     Attributes:
         sample_s: The seconds to sleep per sample, which emulates computation.
-        busy: If nonzero, the member stalls in its computation once it has completed this many steps, until
-            the value is reset to 0.
-        armed: If true, the member reports when it is inside its next backward pass and pauses there briefly.
+        busy: A step count, or 0 to disable. After completing this many steps, the member stalls in its next
+            step, as in a long computation, until the value is reset to 0.
+        armed: If true, the member sends a ``"backward"`` event from inside its next backward pass, and pauses
+            there briefly so that the test can inject a fault.
     """
 
     _fields_ = (("sample_s", ctypes.c_double), ("busy", ctypes.c_long), ("armed", ctypes.c_bool))
@@ -94,8 +95,8 @@ def _run_member(
 class TeamHarness:
     """Starts, controls and observes one team member on each machine of a lab.
 
-    Members are forked from a server process that has already imported torch, because the imports would
-    otherwise take CPU time from the members that are training.
+    Members are forked from a server process that has already imported torch. Importing it in each new member
+    would take CPU time from the members that are training.
     """
 
     def __init__(self, lab: Lab, directory: Path, config: TrainingConfig, *, verbose: bool) -> None:
@@ -255,9 +256,10 @@ class TeamHarness:
         return matches()[0]
 
     def wait_for_steps(self, count: int, host: int, members: int = 0) -> list[StepRecord]:
-        """Wait for and return at least ``count`` new steps of a machine that have ``members`` participants.
+        """Wait until ``host`` has taken ``count`` more steps with ``members`` participants, and return them.
 
-        If ``members`` is 0, all running members must take part.
+        The result can have more than ``count`` steps. If ``members`` is 0, all running members must take
+        part.
         """
         first_record = len(self.step_records)
         wanted = (host, members or len(self.running))

@@ -1,6 +1,8 @@
 """The fault-injection tests of ``frogzmq lab team``.
 
-Each test prints its measurements. It fails if a gradient, the use of a sample or a parameter is wrong.
+Each test trains a ``Team`` in a *lab*, an emulated network whose machines and links are described by a
+*layout*, and prints its measurements. A test fails if an averaged gradient is wrong, if a sample is skipped
+or repeated, or if the members' parameters differ.
 """
 
 from __future__ import annotations
@@ -32,7 +34,8 @@ from frogzmq.workbench.lab.main import LayoutArgument
 
 FAULTS = ("kill", "peer", "cut", "sleep")
 TESTS = (*FAULTS, "split", "join", "speeds", "power", "churn", "diloco")
-# The minimum duration of a DiLoCo inner step, long enough for four machines to need less than two cores.
+# The minimum duration of a DiLoCo inner step, by workload. Steps are padded with sleep to this length, so
+# that four emulated machines together use less than two CPU cores.
 INNER_STEP_S = {"text": 0.3, "digits": 0.05}
 PHASE_STEPS = 60  # Inner steps per machine in each phase of the DiLoCo test.
 OUTAGE_S = 30.0  # How long a machine stays partitioned or suspended.
@@ -111,7 +114,11 @@ def _report_inner_steps(harness: TeamHarness, phase: str) -> None:
 
 @dataclass(frozen=True)
 class FaultTests:
-    """The fault-injection tests. Except for ``faults``, public methods are looked up by CLI argument."""
+    """The fault-injection tests.
+
+    ``faults`` runs the tests listed in ``FAULTS``. Every other public method runs the test of the same name,
+    and must keep that name because the command looks it up with ``getattr``.
+    """
 
     layout: Layout
     workload: WorkloadName
@@ -139,7 +146,8 @@ class FaultTests:
         """Inject a fault into each machine in turn during a backward pass, and let the machine rejoin."""
         normal_times = list[float]()
         interrupted_times = list[float]()
-        # An isolated machine must wait, because it would otherwise get ahead of the others.
+        # An isolated machine must wait. If it trained alone, it could get ahead and make the others roll
+        # back.
         with self._harness(alone="wait", least=2) as harness:
             harness.start(*harness.hosts)
             for index in range(times):
@@ -164,6 +172,7 @@ class FaultTests:
         elif fault == "peer":
             os.kill(harness.peer_pid(victim), signal.SIGKILL)
         else:
+            # "cut" only disconnects the machine. Signal 0 has no effect on its processes.
             harness.signal(victim, signal.SIGSTOP if fault == "sleep" else 0)
             harness.isolate(victim)
             harness.pause(injected_at + OUTAGE_S - time.monotonic())
@@ -209,7 +218,10 @@ class FaultTests:
                     print(f"{harness.names[event.host]} | {event.value}")
 
     def join(self) -> None:
-        """Add the first machine without any state: first during one long step, then while steps continue."""
+        """Add the first machine as a member without any state, twice.
+
+        The first time, the other members are stalled in one long step. The second time, they keep training.
+        """
         with self._harness(least=len(self.layout.hosts) - 1) as harness:
             harness.start(*harness.hosts[1:])
             for controls in harness.controls[1:]:
@@ -249,7 +261,7 @@ class FaultTests:
             )
 
     def speeds(self) -> None:
-        """Train at equal speeds, then again with speed ratios of 4:2:1:1, reversed after 8 steps."""
+        """Train at equal speeds, then again at speed ratios of 4:2:1:1, which are reversed after 8 steps."""
         num_hosts = len(self.layout.hosts)
         batch = 96
         with self._harness(least=num_hosts, batch=batch, samples=15 * batch, epochs=1) as harness:

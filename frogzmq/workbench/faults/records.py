@@ -22,7 +22,7 @@ class TrainingConfig:
         epochs: The number of epochs.
         least: The minimum number of members, passed to ``Team`` in ``nnodes``.
         checkpoint: The number of steps between checkpoints, or 0 for no checkpoints.
-        alone: Passed to ``Team``.
+        alone: Whether members continue or wait after losing half of the team or more. Passed to ``Team``.
         inner_steps: The total number of DiLoCo inner steps over all members. If 0, DiLoCo is not used and
             gradients are averaged in every step.
     """
@@ -53,8 +53,8 @@ class StepRecord(NamedTuple):
     finished_at: float
     step: int  # Starts at 1.
     epoch: int
-    parent_lineage: str  # The lineage before the step.
-    lineage: str  # The lineage after the step.
+    parent_lineage: str  # The lineage (a digest of the sequence of steps) before this step.
+    lineage: str  # The lineage after this step.
     global_indices: Sequence[int]  # The samples in the mean gradient, verified against the gradient itself.
     epoch_size: int  # The number of samples in the epoch if this step ends it, otherwise 0.
     local_batch_size: int
@@ -64,7 +64,10 @@ class StepRecord(NamedTuple):
 
 
 def history(records: Sequence[StepRecord]) -> list[StepRecord]:
-    """Return the chain of steps that led to the most advanced state, using the first record of each step."""
+    """Return the chain of steps that led to the most advanced state, which excludes rolled-back steps.
+
+    If several members reported the same step, the first record is used.
+    """
     by_lineage = {record.lineage: record for record in reversed(records)}
     steps = [max(records, key=lambda record: record.step)]
     while steps[-1].parent_lineage in by_lineage:
@@ -95,6 +98,7 @@ def verify(records: Sequence[StepRecord]) -> str:
         epochs[record.epoch] += record.global_indices
     epoch_sizes = {record.epoch: record.epoch_size for record in steps if record.epoch_size}
     for epoch, indices in epochs.items():
+        # An unfinished epoch has no known size, so it is only checked for duplicate samples.
         if sorted(indices) != sorted(range(epoch_sizes[epoch]) if epoch in epoch_sizes else set(indices)):
             raise LabError(
                 f"Epoch {epoch} did not use each sample exactly once: it used {len(indices)} samples, "

@@ -39,7 +39,11 @@ class _LogForwarder(logging.Handler):
 
 
 def train(config: TrainingConfig, host: int, runtime_dir: Path, report: ReportEvent, controls: Any) -> None:
-    """Train with gradient averaging in every step. ``controls`` is a ``harness.MemberControls``."""
+    """Train with gradient averaging in every step.
+
+    ``report(kind, value)`` sends an event to the harness; ``harness.MemberEvent`` lists the kinds.
+    ``controls`` is a ``harness.MemberControls``.
+    """
     torch.set_num_threads(1)
     logging.getLogger("frogzmq").addHandler(_LogForwarder(report))
     workload = workloads.make_workload(config.workload, seed=0)
@@ -94,7 +98,7 @@ def train(config: TrainingConfig, host: int, runtime_dir: Path, report: ReportEv
                 parent_lineage,
                 team.lineage,
                 indices,
-                samples * team.epoch_ends,
+                samples * team.epoch_ends,  # The epoch size if this step ends the epoch, otherwise 0.
                 len(x),
                 len(team.shares),
                 workloads.example_module().parameter_hash(model),

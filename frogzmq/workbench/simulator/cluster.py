@@ -57,7 +57,7 @@ class SimPeer:
         self.endpoint = f"tcp://{name}:1"
         self.starts = 0
         self.settings = settings
-        self.wall_clock_error_s = 0.0  # The wall clock only affects the instance id of the next start.
+        self.wall_clock_error_s = 0.0  # Affects only the instance id that the next start generates.
         self.monotonic_offset_s = 0.0
         self.start()
 
@@ -67,7 +67,10 @@ class SimPeer:
         return self.world.now + self.monotonic_offset_s
 
     def start(self, endpoints: list[str] | None = None) -> None:
-        """Start or restart the peer with a new instance id. ``endpoints`` overrides what it advertises."""
+        """Start or restart the peer. ``endpoints`` overrides the addresses that it advertises.
+
+        Each start has a new instance id, by which other peers recognize a restart.
+        """
         self.starts += 1
         started_ms = round((EPOCH_S + self.world.now + self.wall_clock_error_s) * 1000) + self.starts
         instance = f"{started_ms * 10**6:020d}-{self.name}.{self.starts}"
@@ -140,6 +143,7 @@ class SimPeer:
         self.run_action(lambda: self.driver.feed(event))
 
     def seed(self, endpoint: str) -> None:
+        """Give the peer the address of another peer to connect to. This is unrelated to random seeds."""
         self.run_action(lambda: self.driver.execute(self.core.add_seed(endpoint, self.now)))
 
     def run_action(self, action: Callable[[], None]) -> None:
@@ -164,11 +168,14 @@ class SimPeer:
 
     @property
     def _slack_s(self) -> float:
-        """An extra wakeup delay, because rounding with a clock offset could cause endless early wakeups."""
+        """An extra delay for wakeups if the monotonic clock has an offset.
+
+        Rounding could otherwise wake the peer just before its deadline, again and again.
+        """
         return 1e-6 if self.monotonic_offset_s else 0.0
 
     def _alarm(self, deadline: float) -> None:
-        if deadline == self._wake_at:  # Otherwise, an earlier deadline has superseded this one.
+        if deadline == self._wake_at:  # An alarm is ignored if an earlier deadline has superseded it.
             self.run_action(self._wake)
 
     def _wake(self) -> None:
@@ -207,7 +214,7 @@ class SimPeer:
         self.world.after(RECONNECT_INTERVAL_S, lambda: self.try_connect(endpoint))
 
     def close_connections(self, endpoint: str, reason: str) -> None:
-        """Close this peer's connections to an endpoint. They reconnect automatically, as real ones do."""
+        """Close this peer's connections to an endpoint. They reconnect automatically, as in ZeroMQ."""
         for link in [link for link, up in self.dialed.items() if up and address_of(link) == endpoint]:
             if self.alive:
                 self.dialed[link] = False
@@ -221,7 +228,11 @@ class SimPeer:
         self.attached[effect.peer] = effect.endpoint
 
     def post(self, endpoint: str, message: Message, *, reply_link: str = "") -> None:
-        """Send a control message. For a reply, ``reply_link`` is the dialer's name for the connection."""
+        """Send a control message.
+
+        For a reply, ``reply_link`` is the endpoint that the recipient dialed, which identifies its
+        connection.
+        """
         other = self.cluster.peer_at(endpoint)
         if other is None:
             return
@@ -309,7 +320,7 @@ class SimPeer:
         if effect.final:
             data = None
             plane = self.plane
-            if effect.ready_bytes >= 0:
+            if effect.ready_bytes >= 0:  # -1 means that the rank gets no result.
                 result = plane.result(effect.gid, effect.seq, effect.rank)
                 data = result.inline
                 if data is None:
@@ -324,12 +335,16 @@ class SimPeer:
         """Do nothing, because no per-group state is kept here."""
 
     def disconnect(self, fault: effects.Fault) -> None:
-        """Record an internal error so that it is raised. A real peer would contain it and keep running."""
+        """Record an internal error, which ``run_action`` raises. A real peer would keep running instead."""
         self._internal_error = fault.error
 
 
 class Cluster:
-    """Simulated peers named ``A``, ``B``, ..., whose consecutively numbered ranks form one process group."""
+    """Simulated peers named ``A``, ``B``, ..., whose ranks form one process group.
+
+    By default, ranks are numbered consecutively, machine by machine. ``placement`` overrides this with the
+    machine index of each rank.
+    """
 
     def __init__(
         self,
@@ -435,7 +450,10 @@ class Cluster:
         self.host_of[rank].event(events.RankLeft(self.gid, rank, clean, reason))
 
     def run(self, seq: int | None = None, limit_s: float = 60.0) -> None:
-        """Run until every rank has an error or the result of operation ``seq``, by default its latest."""
+        """Run until every rank has an error or the result of operation ``seq``.
+
+        By default, each rank waits for the last operation that it posted.
+        """
 
         def done() -> bool:
             if any(self.seq[r] < (seq or 0) and r not in self.errors for r in self.host_of):
@@ -456,7 +474,7 @@ class Cluster:
 
     # ----------------------------------------------------- notifications from peers
     def on_result(self, peer: SimPeer, gid: GroupId, rank: int, seq: int, data: bytes | None) -> None:
-        """Record a rank's result, and simulate the rank copying it out if necessary."""
+        """Record a rank's result, and schedule the event that the rank sends after reading it, if any."""
         if data is not None:
             data = self.read(rank, seq, data)
             if self.options.keeps_receipts:
@@ -499,7 +517,9 @@ class SimMessages:
         self.received: dict[tuple[int, int], tuple[int, bytes]] = {}
         """Maps (rank, receive number) to (source rank, data)."""
         self.failed: dict[tuple[int, int], FrogError] = {}
+        """The errors of failed receives, keyed by (rank, receive number)."""
         self.unsent: dict[events.MessageKey, FrogError] = {}
+        """The errors of failed sends."""
         self.done: dict[events.MessageKey, bool] = {}
         """Messages whose data is no longer needed on either machine."""
 

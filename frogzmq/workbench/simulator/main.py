@@ -32,7 +32,10 @@ METRIC_LABELS = {
     "bytes_per_peer_s": "bytes per peer per second",
     "links_per_peer": "connections per peer",
 }
-"""The printed label of each metric. The keys appear in the JSON output and in a scenario's ``expect``."""
+"""The printed label of each metric. The keys appear in the JSON output and in a scenario's ``expect``.
+
+An announcement is an update that one peer publishes, in order to measure how fast updates spread.
+"""
 
 
 def run_scenarios(

@@ -4,8 +4,8 @@ Control messages are delivered reliably, as with TCP, and in order unless there 
 everything in flight and blocks new connections until it heals. It does not close existing connections; use
 ``SimPeer.close_connections`` to make a peer see ``LinkDown``, followed by ``LinkUp`` once it reconnects.
 
-Chunks can also be lost, duplicated or corrupted individually. A real connection does that only if something
-is broken, but the repair protocol must handle it.
+Chunks can also be lost, duplicated or corrupted individually. On a real connection, that happens only if
+something is broken, but the peers must still recover from it.
 """
 
 from __future__ import annotations

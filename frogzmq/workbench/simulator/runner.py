@@ -1,4 +1,8 @@
-"""Runs a membership scenario and measures dissemination times, false positives and traffic."""
+"""Runs a membership scenario and measures dissemination times, false positives and traffic.
+
+An *incarnation* is the version number of a peer's membership entry. In an *announcement*, a peer increases
+its incarnation, so that the simulation can measure how fast the update spreads.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +62,7 @@ class SimulationReport:
     """A description of each expectation that was not met."""
 
     def as_json(self) -> dict[str, Any]:
+        """Return the report as JSON values. ``broken`` lists the expectations that were not met."""
         return {
             "about": self.scenario.about,
             "peers": self.scenario.peers,
@@ -153,8 +158,8 @@ class Simulation:
         """Apply a crash, leave or announce event to randomly chosen live peers."""
         swarm = self.swarm
         live_nodes = swarm.live_nodes()
-        chosen = self._event_rng.sample(live_nodes, min(event.peers, len(live_nodes) - 1))
-        for node in chosen:
+        affected_nodes = self._event_rng.sample(live_nodes, min(event.peers, len(live_nodes) - 1))
+        for node in affected_nodes:
             if event.do == "announce":
                 self._announce(node, now)
                 continue

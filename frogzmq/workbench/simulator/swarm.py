@@ -1,11 +1,11 @@
-"""Simulates the production SWIM state machine on thousands of peers, with a virtual clock.
+"""Simulates the production SWIM membership protocol on thousands of peers, with a virtual clock.
 
 For speed, the event loop uses one heap of tuples and slotted objects, with no pydantic models or closures. A
 message costs about 15 us, mostly in the state machine itself. Runs are reproducible: each purpose has its own
 random stream, seeded by a string, and sets are never iterated if the order matters.
 
 A lost message is never delivered, whereas TCP would only delay it. As in a real cluster, the first message to
-a peer pays for opening a connection.
+a peer also incurs the delay and traffic of opening a connection.
 """
 
 from __future__ import annotations
@@ -42,8 +42,9 @@ HANDSHAKE_BYTES = 2500
 IDLE_TIMEOUT_S = 60.0
 """A connection is closed after it has been idle for this long."""
 RECONNECT_TIMEOUT_S = 2.5
-"""A closed connection counts as lost unless it is back within this time (``CoreSettings.lost_after_s``)."""
+"""A closed connection counts as lost unless it reconnects in this time (``CoreSettings.lost_after_s``)."""
 EPOCH_MS = 1_700_000_000_000
+"""The Unix time in milliseconds at which every simulation starts."""
 
 
 BASE_MESSAGE_BYTES: dict[type[messages.Control], int] = {
@@ -62,8 +63,8 @@ def size_of(message: messages.Control) -> int:
     """Estimate a message's size on the wire, including all overhead, without encoding it."""
     size = MESSAGE_OVERHEAD_BYTES + BASE_MESSAGE_BYTES.get(type(message), 60)
     if isinstance(message, (messages.ProbeBase, messages.News, messages.Share)):
-        for claim in message.rows:
-            size += 62 + len(claim[4])
+        for update in message.rows:
+            size += 62 + len(update[4])  # The fixed-size fields of an update, plus its reason text.
     elif isinstance(message, messages.AskCards):
         size += 19 * len(message.peers)
     return size
@@ -73,9 +74,9 @@ class Node:
     """One simulated peer.
 
     Attributes:
-        x: The first coordinate of its position, in seconds of one-way delay.
+        x: The first coordinate of its position. Distances between positions are one-way delays in seconds.
         y: The second coordinate of its position.
-        partition: Peers can communicate only if this number is equal.
+        partition: The network partition that it is in. Peers can communicate only within a partition.
         started_at: When it last started. Messages sent to it before then are dropped.
         free_at: When its uplink finishes sending the queued messages.
         wake_at: When its next timer fires, or infinity if none is scheduled.
@@ -118,7 +119,8 @@ class Node:
 class Swarm:
     """A set of simulated peers and their event loop.
 
-    ``notify(node, notice, now)`` is called with each notice that a peer's state machine emits.
+    ``notify(node, notice, now)`` is called whenever a peer's state machine reports a membership event, such
+    as a join, a suspicion or a departure.
     """
 
     def __init__(self, count: int, links: Links, seed: str) -> None:
@@ -178,6 +180,8 @@ class Swarm:
         for peer, member in members.items():
             digest.toggle(bucket_of(peer), member_hash(peer, member.incarnation))
         neighbors: dict[PeerId, list[RingNeighbors]] = {peer: [] for peer in members}
+        # Each peer monitors its two neighbors on each of several hash rings. A side is one direction on a
+        # ring.
         for side in range(2 * MONITOR_RINGS):
             ring = sorted(
                 members, key=lambda peer: positions(peer)[side % MONITOR_RINGS], reverse=side >= MONITOR_RINGS
@@ -204,7 +208,11 @@ class Swarm:
             self.flush(receiver)
 
     def stop(self, node: Node, *, closes: bool) -> None:
-        """Stop a peer without notice. With ``closes``, its machine stays up and closes its connections."""
+        """Stop a peer without notice.
+
+        With ``closes``, only the process dies, so other peers see its connections close. Without it, the
+        whole machine stops responding.
+        """
         node.alive = False
         if closes:
             for peer in list(node.links):
@@ -237,7 +245,7 @@ class Swarm:
             elif not node.alive:
                 continue
             elif source is None:
-                if now >= node.wake_at:  # Otherwise, an earlier wakeup has superseded this timer.
+                if now >= node.wake_at:  # A timer is ignored if an earlier wakeup has superseded it.
                     node.wake_at = math.inf
                     node.swim.tick(now)
                     flush(node)
@@ -280,7 +288,7 @@ class Swarm:
             other.messages += 4
             node.bytes += HANDSHAKE_BYTES
             other.bytes += HANDSHAKE_BYTES
-            handshake_s = 8 * delay  # The TCP, CURVE and Hello handshakes take four RTTs.
+            handshake_s = 8 * delay  # The TCP, CURVE and frogzmq handshakes take four round trips in total.
             other.links[node.peer] = now
         node.links[target] = now
         node.messages += 1

@@ -1,1 +1,1 @@
-"""``frogzmq lab bench``: benchmarks all_reduce over the emulated links of a lab."""
+"""``frogzmq lab bench``: benchmarks all_reduce in a lab, which is an emulated network of machines."""

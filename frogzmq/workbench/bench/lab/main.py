@@ -1,4 +1,8 @@
-"""The ``frogzmq lab bench`` command, which compares all_reduce in Gloo and frogzmq over emulated links."""
+"""The ``frogzmq lab bench`` command, which compares all_reduce in Gloo and frogzmq over emulated links.
+
+A *lab* is an emulated network of machines on this computer, and a *layout* describes its machines and links.
+A *system* is an implementation of all_reduce: Gloo, frogzmq or a third-party library.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ if TYPE_CHECKING:
 
 # ----------------------------------------------------------------------------------------------------
 # Third-party systems that ``frogzmq lab bench --also`` can measure, if their packages are installed.
-# - ``pccl``: PCCL (Keiblinger et al. 2025, arXiv 2505.14065).
+# - ``pccl``: the Prime Collective Communications Library (Keiblinger et al. 2025, arXiv 2505.14065).
 # - ``mpi``: Open MPI. Its ranks are started by mpirun; see ``workbench.bench.lab.mpi``.
 
 AllReduce: TypeAlias = "Callable[[torch.Tensor], object]"
@@ -44,7 +48,7 @@ THIRD_PARTY_SYSTEMS = {
 """The module that each system needs and the packages that provide it, by system name."""
 PCCL_PORT = 48148
 PCCL_CONNECTIONS = 8
-"""Connections from each machine to the next. Paths with high latency or loss need several."""
+"""Connections from each machine to the next in PCCL's ring. Paths with high latency or loss need several."""
 PCCL_JOIN_TIMEOUT_S = 60.0
 
 
@@ -130,7 +134,11 @@ class Pccl:
         self._comm.all_reduce_multiple_with_retry(ops, max_in_flight=PCCL_CONNECTIONS)
 
     def close(self) -> None:
-        """Disconnect. Rank 0 should call this last, and its process cannot exit until it has."""
+        """Disconnect from PCCL.
+
+        Rank 0 should call this after the other ranks, because it also stops the master node. Rank 0's process
+        cannot exit while the master node is running.
+        """
         self._comm = None
         if self._master is not None:
             self._master.interrupt()
@@ -138,9 +146,10 @@ class Pccl:
 
 
 # ----------------------------------------------------------------------------------------------------
-# The benchmark itself. Times are those of the slowest rank. Each is compared with Gloo's time and with the
-# layout's lower bound (see ``frogzmq.workbench.lab.layout``), which only compression can beat. Bytes are
-# counted by the link emulator, so they include headers and retransmissions.
+# The benchmark itself. An operation's time is that of its slowest rank. It is compared with Gloo's time and
+# with the lower bound that the layout's bandwidths impose (see ``frogzmq.workbench.lab.layout``). Only a
+# system that compresses its data can beat that bound. Bytes are counted by the link emulator, so they include
+# headers and retransmissions.
 
 RESULT_PREFIX = "frogzmq-lab-bench "
 """Marks the lines of a rank's output that carry results."""
@@ -226,7 +235,11 @@ def _measure(
     declare: bool,
     extra_systems: list[str],
 ) -> list[dict[str, Any]]:
-    """Start a lab, benchmark every system in it, and return one result row per system and size."""
+    """Start a lab, benchmark every system in it, and return one result row per system and size.
+
+    In a row, ``cc`` is the TCP congestion control, ``declared`` is whether the peers were configured with
+    their bandwidths, and ``floor_s`` is the lower bound on the time of one all_reduce.
+    """
     rows: list[dict[str, Any]] = []
 
     def on_line(origin: str, line: str) -> None:

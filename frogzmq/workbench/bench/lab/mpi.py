@@ -1,4 +1,7 @@
-"""Starts ranks on the machines of a lab with mpirun, which Open MPI's all_reduce requires.
+"""Starts the Open MPI ranks for ``frogzmq lab bench --also mpi``.
+
+The benchmark runs in a *lab*, an emulated network in which each machine is a network namespace. Open MPI's
+ranks must be started by mpirun instead of by the lab's own launcher.
 
 mpirun starts a daemon on each machine through a remote shell, and it treats machines with the same hostname
 as one. ``python -m frogzmq.workbench.bench.lab.mpi MACHINE COMMAND`` serves as that remote shell and gives
@@ -51,7 +54,7 @@ def launch(
         "ob1",
         "--mca",
         "btl_tcp_if_include",
-        DEVICE,
+        DEVICE,  # The name of each machine's network interface.
         "--prtemca",
         "prte_if_include",
         DEVICE,
@@ -81,7 +84,7 @@ def launch(
 
 
 def on_machine(machine: str, command: Sequence[str]) -> list[str]:
-    """Wrap ``command`` so that it runs in a lab machine's namespace, with that name as the hostname."""
+    """Wrap ``command`` so that it runs in the network namespace ``machine``, with that name as hostname."""
     script = 'hostname "$0" && exec "$@"'
     return ["ip", "netns", "exec", machine, "unshare", "--uts", "sh", "-c", script, machine, *command]
 

@@ -1,5 +1,9 @@
 """One rank of ``frogzmq lab bench``. Arguments: SYSTEMS CONTROL_SOCKET SIZES ROUNDS OPS.
 
+SYSTEMS lists the all_reduce implementations to measure, such as ``gloo,frogzmq``. CONTROL_SOCKET belongs to
+the link emulator, which counts the bytes sent. In each of ROUNDS rounds, every system runs OPS timed
+operations.
+
 A process started by mpirun reads its rank and world size from Open MPI's environment variables.
 """
 
@@ -29,8 +33,9 @@ from frogzmq.workbench.lab.emulator import Emulator
 
 TIMEOUT = timedelta(seconds=600)
 SMALL_BYTES = 64 << 10
+"""Operations up to this size are timed together instead of individually."""
 SETTLE_S = 4.0
-"""Peers are still opening connections when their first job starts. Measurements wait this long for them."""
+"""How long to wait before measuring, because newly started peers are still opening their connections."""
 
 
 class LabBenchRank:
@@ -85,7 +90,7 @@ class LabBenchRank:
             durations.append(time.perf_counter() - start)
             if len(durations) == 1:
                 timed_start = time.perf_counter()
-            # Otherwise, the repeated sums would overflow after about 60 operations.
+            # Without this division, the repeated sums would overflow after about 60 operations.
             tensor /= self.world_size
         total_s = time.perf_counter() - timed_start
         if not torch.allclose(tensor, original, rtol=1e-4):
