@@ -73,7 +73,7 @@ class Client(PeerSession):
         PeerUnreachable: No peer could be started, or the running peer did not accept the connection.
         VersionMismatch: The running peer uses a different protocol version and cannot be replaced.
         ConfigError: The runtime directory cannot be used.
-        StoreFull: The disk that holds the runtime directory is full.
+        StoreFull: The disk that holds the runtime directory is full. This is unrelated to PyTorch's `Store`.
 
     Example:
         ```python
@@ -112,7 +112,11 @@ class Client(PeerSession):
         lifecycle.register_client(self, env)
 
     def _try_connect(self, directory: Path, env: Mapping[str, str] | None, retry_until: float) -> bool:
-        """Connect and do the handshake. Return False to retry if the peer was exiting or was outdated."""
+        """Connect and do the handshake.
+
+        Return True once connected. Return False, so that the caller retries, if the peer was exiting or was
+        outdated.
+        """
         self._handshake_reply = PendingReply()
         self._handlers[local.LocalWelcome] = self._handshake_reply.resolve
         self.connection = PeerConnection(
@@ -295,11 +299,12 @@ class Client(PeerSession):
         """
         if not self.departed and not self.forked and self.connection.lost is None:
             for group in self.groups():
-                group.release(group.seq)  # other ranks may be waiting for ops that are still held here
+                # Other ranks may be waiting for ops that this rank has held back for the intranode fast path.
+                group.release(group.seq)
             self.say(local.LocalBye(clean=clean, reason=clip(reason)))
             self.departed = True
 
-    # ---------------------------------------------- message handlers (run in the leader thread)
+    # -------------------------------- message handlers (run in the thread that is reading the socket)
 
     def _on_joined(self, message: local.LocalJoined | local.Failed) -> None:
         reply = self._pending_joins.get(message.handle)
@@ -343,6 +348,6 @@ class Client(PeerSession):
         for reply in list(self._pending_joins.values()):
             reply.resolve(error=error)
         for group in self.groups():
-            group.fail(0, error)
+            group.fail(0, error)  # from sequence number 0 on, which means all operations
         for directory in self.arena.directories:  # shared memory outlives a peer that was killed
             remove_stale_arena(directory, 0.0 if self._closed else ARENA_CLEANUP_TIMEOUT_S)

@@ -1,4 +1,9 @@
-"""A process's connection to its machine's peer: pending requests, the socket, and dispatch of the replies."""
+"""A process's connection to its machine's peer: pending requests, the socket, and dispatch of the replies.
+
+Only one thread at a time reads the socket. This module calls that thread the *leader* (see
+``PeerConnection``), which is unrelated to the leader of a ``Team``. An *arena block* is a range of shared
+memory that the peer has leased to this process.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +26,14 @@ from frogzmq.runtime.control import unread_datagrams
 from frogzmq.wire import limits, local
 
 T = TypeVar("T")
-TICK_INTERVAL_S = 0.2  # how often an idle leader checks deadlines; each wake-up costs about 20 us
+TICK_INTERVAL_S = 0.2  # how often an idle leader thread checks deadlines; each wake-up costs about 20 us
 POLL_INTERVAL_S = 0.02  # the background thread's shorter interval, used once `schedule_due` has been called
 SEND_TIMEOUT_S = 30  # the peer counts as lost if it does not read its socket for this long
 
 
 # -------------------------------------------------------------------- pending requests and operations
 class Waitable(Protocol):
-    """Anything that a thread can wait for. ``done`` becomes true once, in the leader thread."""
+    """Anything that a thread can wait for. ``done`` changes from False to True once."""
 
     @property
     def done(self) -> bool: ...
@@ -148,8 +153,8 @@ class Handle:
         """Register a callback that runs once, when the operation completes or fails.
 
         Args:
-            watcher: Called with this handle, immediately if the operation is already done. Otherwise it runs
-                in a receiving thread, so it must not block.
+            watcher: Called with this handle. If the operation is already done, the call is immediate. If not,
+                it may come from the thread that is reading the socket, so the callback must not block.
             waited: Whether `wait()` will also be called soon. If so, the operation stays eligible for the
                 intranode fast path.
         """
@@ -194,7 +199,10 @@ class Handle:
 
 
 class QueueDrainer:
-    """Starts queued items, which wait for an arena block or a slot in the window, in one thread at a time.
+    """Starts the items of a queue, in one thread at a time.
+
+    An item is queued while it waits for an arena block, or for the number of open operations to drop below
+    the limit.
 
     Any thread that notices that an item may have become ready calls ``run``, which never blocks. If another
     thread is already draining the queue (and holds ``lock``), that thread picks up the new work.
@@ -208,8 +216,8 @@ class QueueDrainer:
     def run(self, head: Callable[[], T | None], start: Callable[[T], bool]) -> None:
         """Call ``start`` on each item that ``head`` returns, until there is none or ``start`` returns False.
 
-        False means that the item needs a resource that is not available yet. The code that provides the
-        resource must call ``run`` again, which is safe at any time after ``start`` has requested it.
+        ``start`` returns False if the item needs a resource that is not available yet. The code that provides
+        the resource must call ``run`` again, which is safe at any time after ``start`` has requested it.
         """
         self._wakeup_token = object()
         while head() is not None and self.lock.acquire(False):
@@ -242,7 +250,7 @@ class PeerConnection:
         dispatch: Called by the leader for every message. It must not block or run user code.
         on_tick: Called by the leader with the current time, a few times a second.
         on_lost: Called once, with the error, when the connection is lost or closed.
-        on_due: Called with the current time after a time that was passed to ``schedule_due``.
+        on_due: Called with the current time, once the time that was passed to ``schedule_due`` has come.
     """
 
     def __init__(
@@ -263,6 +271,7 @@ class PeerConnection:
         self._on_lost = on_lost
         self._on_due = on_due
         self._assembler = local.Assembler(local.FROM_PEER)
+        # The extra byte reveals a datagram that exceeds the limit.
         self._buffer = memoryview(bytearray(limits.DATAGRAM_BYTES + 1))
         self._json_lock = forks.lock()
         self._leader_lock = forks.lock()
@@ -449,7 +458,7 @@ class PeerConnection:
             finally:
                 self._release_leadership()
             if self._followers:
-                time.sleep(0)
+                time.sleep(0)  # release the GIL, so that a follower can become the leader
 
     def _run_due(self) -> None:
         now = time.monotonic()
@@ -503,14 +512,14 @@ class PeerSession:
     leases: LeasePool
     posted: BlocksInUse  # arena blocks that hold the inputs of collectives
     given: BlocksInUse  # arena blocks that hold outgoing point-to-point messages
-    _groups: Mapping[int, SessionGroup]  # by handle
+    _groups: Mapping[int, SessionGroup]  # keyed by the group's number on this connection
 
     def __init__(self) -> None:
         self._pid = os.getpid()
-        # Set once `LocalBye` has been sent. Nothing else is sent then, and exit handlers skip the peer.
+        # Set once `LocalBye` has been sent. After that, `say` sends nothing and exit handlers skip the peer.
         self.departed = False
-        # The deadline for other ranks to call this rank's last ops. Groups that are closed one after the
-        # other share it: see `GroupHandle._wait_for_confirmation`.
+        # How long a closing group waits for the other ranks to call this rank's last ops, as a monotonic
+        # time. Groups that are closed in a row share this deadline: see `GroupHandle._wait_for_confirmation`.
         self.patient_until = 0.0
         self.arena = ArenaMap([])
         self.lock = forks.lock()
@@ -548,7 +557,11 @@ class PeerSession:
             raise copy_error(self.connection.lost)
 
     def say(self, message: local.Json) -> None:
-        """Send a best-effort notification. It is dropped after a disconnect, `goodbye()` or a fork."""
+        """Send a best-effort notification to the peer.
+
+        Unlike `connection.send_json()`, this does not raise if the peer is unreachable. The message is
+        silently dropped after a disconnect, after `goodbye()`, and in a forked child.
+        """
         if self.connection.lost is None and not self.departed and not self.forked:
             with suppress(FrogError):
                 self.connection.send_json(message)
@@ -644,9 +657,9 @@ class PeerSession:
         assert isinstance(snapshot, dict)
         return snapshot
 
-    # ------------------------------------------------ reply handlers (run in the leader thread)
+    # ---------------------------------- reply handlers (run in the thread that is reading the socket)
     def _dispatch(self, message: local.Datagram) -> None:
-        """Pass a message to its group, unless this rank has left it, and then to the handler for its type."""
+        """Pass a message to its group, if this rank is still in it, and then to the handler for its type."""
         group = self._groups.get(getattr(message, "handle", 0))
         if group is not None:
             group.heard(message)

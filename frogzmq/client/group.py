@@ -1,4 +1,10 @@
-"""A rank's handle to one process group, which queues, submits and completes the rank's collectives."""
+"""A rank's handle to one process group, which queues, submits and completes the rank's collectives.
+
+An *arena block* is a range of shared memory that the peer has leased to this process. In a scatter or
+all-to-all, a *block* is instead the slice of the input that goes to one rank. A *segment* is one of the
+smaller operations into which a large collective is split (see ``Series``), whereas an *arena segment* is one
+of the arena's files.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +36,9 @@ from frogzmq.wire.messages import JoinGroup
 
 logger = logging.getLogger("frogzmq")
 
-# Bytes copied between two `Ready` messages. This takes much longer than a message (20 us), but is only a
-# small part of a large tensor.
+# Bytes copied into the arena between two `Ready` messages, which report the progress to the peer. Copying
+# this much takes far longer than sending the message (20 us), yet it is only a small fraction of a large
+# tensor.
 COPY_STEP_BYTES = 4 << 20
 SEGMENT_BYTES = 128 << 20  # smaller segments were no faster: 8 to 32 MiB cost up to 10% on one machine
 MAX_SEGMENTS_IN_FLIGHT = 2  # per group, so that one segment is copied while the other is being transferred
@@ -39,9 +46,11 @@ POLL_INTERVAL_S = 0.05  # how often a rank on the intranode fast path polls the 
 DDP_HOLD_S = 1.0  # maximum extra time to hold an op that DDP will wait for at the end of the backward pass
 EXPLAIN_TIMEOUT_S = 1.0  # how long a timed-out op waits for the peer to report which ranks are missing
 DRAIN_TIMEOUT_S = 60.0  # how long `close` waits for queued ops to be submitted to the peer
-# how long closing all groups waits for other ranks to call this rank's unconfirmed ops
+# How long closing all groups waits for the other ranks to call the ops that have already completed on this
+# rank. See `GroupHandle._unconfirmed_seq`.
 CONFIRM_TIMEOUT_S = 3.0
-CONFIRM_BACKOFF_S = (0.002, 0.1)  # initial and maximum interval for polling whether they have called them
+CONFIRM_BACKOFF_S = (0.002, 0.1)  # initial and maximum polling interval during that wait
+# Added to an op's deadline when waiting, so that the peer's explanation of the timeout can arrive first.
 _GRACE_S = EXPLAIN_TIMEOUT_S + 2.0
 
 
@@ -54,12 +63,12 @@ class OpHandle(Handle):
     nothing. It is copied before `post()` returns, unless the operation had to be queued. The block that a
     rank sends to itself in a scatter or all-to-all is an exception: it is read until the operation is done.
 
-    The output buffers `sinks` have `descriptor.output_bytes(rank, size)` bytes in total, and there are none
-    if that is -1. They are filled one after the other as the result arrives.
+    The output buffers `sinks` have `descriptor.output_bytes(rank, size)` bytes in total. If that call returns
+    -1, this rank has no output and `sinks` is empty. The buffers are filled in order as the result arrives.
 
     Attributes:
         descriptor: The collective's kind, reduce op, dtype, shape and root.
-        fence: Whether the operation starts only after all earlier ones of the group are done on this rank.
+        fence: Whether the operation starts only after the group's earlier operations are done on this rank.
         first: The sequence number of the first segment of the same collective, or `seq` if it is not split.
         own: The block that this rank sends to itself, if it is copied directly from `src` to `sinks`.
         own_at: The byte offset of `own` in the result.
@@ -108,7 +117,7 @@ class OpHandle(Handle):
         return start, stop
 
     def put_runs(self, arena: ArenaMap, runs: Sequence[tuple[int, int, int]], ready: int) -> None:
-        """Copy the new part of the result's first `ready` bytes from the arena to the output buffers.
+        """Copy the result from the arena to the output buffers, from byte `taken` up to byte `ready`.
 
         The result is the concatenation of `runs`, each of which is `(arena segment, offset, size)`.
         """
@@ -120,7 +129,7 @@ class OpHandle(Handle):
             start += size
 
     def put(self, data: Bytes, start: int = 0) -> None:
-        """Copy the new part of `data`, which holds the result from byte `start` on, to the output buffers.
+        """Copy `data`, which begins at byte `start` of the result, skipping the bytes already copied.
 
         The block that this rank sends to itself is taken from `own` instead.
         """
@@ -159,7 +168,8 @@ class OpHandle(Handle):
 def needs_segments(descriptor: Descriptor, order: Order) -> bool:
     """Return whether an op is split into segments.
 
-    Ops in ``gloo`` order never are, because their result depends on each element's position in the tensor.
+    Ops in ``gloo`` order are never split, because their result depends on each element's position in the
+    tensor.
     """
     splittable = descriptor.kind in SEGMENTED and not descriptor.segment
     return splittable and descriptor.nbytes > SEGMENT_BYTES and order != Order.GLOO
@@ -198,9 +208,9 @@ class Series:
     It is done when all segments are done, and its error is that of the first segment that failed.
 
     An elementwise collective can be split anywhere. A rank then needs arena blocks for only a few segments,
-    however large the tensor is. The peers also hold only a few, which keeps their data in the CPU caches.
-    Each segment's descriptor describes the whole tensor, so a mismatch between ranks is detected in the first
-    segment.
+    however large the tensor is. The peers also hold only a few segments at a time, which keeps the data in
+    the CPU caches. Each segment's descriptor describes the whole tensor, so a mismatch between ranks is
+    detected in the first segment.
 
     Attributes:
         ops: The handles of the segments, in order.
@@ -274,16 +284,17 @@ class Series:
 class GroupHandle:
     """This rank's handle to one process group, returned by `Client.join()`.
 
-    `post()` can be called from any thread and never waits for the peer. An operation that cannot start yet,
-    because the window is full, no arena block is free or it is a fence, stays in a queue that references the
-    caller's buffers. Any thread that notices that it can start, starts it. Only one thread drains the queue
-    at a time and the others do not wait for it, so a receiving thread never blocks on one that is copying.
+    `post()` can be called from any thread and never waits for the peer. An operation stays in a queue, which
+    references the caller's buffers, while the group has too many open operations, while no arena block is
+    free, or while it has `fence` set and earlier operations are pending. Any thread may start the operation
+    once it is ready. Only one thread drains the queue at a time, and other threads do not wait for their
+    turn. The thread that reads the socket therefore never blocks while another thread copies a tensor.
 
     **Intranode fast path.** If all ranks are on this machine, operations are briefly *held* in the queue. A
-    thread that waits for one runs it, and all earlier ones in sequence order, directly with the other ranks
-    through shared memory (`IntranodeOps`). An operation goes to the peer instead in three cases: no thread
-    waits for it in time, it has a future (whose callbacks must run even if no thread waits), or another rank
-    has already submitted it to the peer.
+    thread that waits for a held operation runs the queue up to that operation, in order, directly with the
+    other ranks through shared memory (`IntranodeOps`). An operation goes to the peer instead in three cases:
+    no thread waits for it in time, it has a future (whose callbacks must run even if no thread waits), or
+    another rank has already submitted it to the peer.
 
     If there are at least as many ranks as CPU cores, DDP's buckets are held until the backward pass ends.
     Without an idle core, overlapping their reduction with the backward pass gains nothing, and going through
@@ -324,7 +335,7 @@ class GroupHandle:
         # submitted to the peer and not done yet, by sequence number
         self._submitted: dict[int, OpHandle] = {}
         self._segments_in_flight: set[int] = set()  # segments that count toward `MAX_SEGMENTS_IN_FLIGHT`
-        self._has_demand = False  # whether the queued work is registered as demand on the connection
+        self._has_demand = False  # whether `add_demand` is keeping the background thread receiving
         self._failure: FrogError | None = None
         self._first_failed_seq = 0
         self._unconfirmed_seq = 0
@@ -406,8 +417,8 @@ class GroupHandle:
         return handle
 
     def _hold(self, intranode: IntranodeOps, ops: Sequence[OpHandle], waits: bool) -> bool:
-        """Mark ``ops`` as held if they should try the fast path, and return whether they were."""
-        now = ops[0].deadline - ops[0].timeout_s
+        """Mark ``ops`` as held if they should try the fast path. Return whether they are held."""
+        now = ops[0].deadline - ops[0].timeout_s  # the time of the call, without reading the clock again
         if waits and now >= self._polled_at + POLL_INTERVAL_S:
             self._polled_at = now
             self.client.connection.pump()  # otherwise a rank on the fast path would never read the socket
@@ -431,9 +442,10 @@ class GroupHandle:
 
     # ------------------------------------------------------- intranode fast path
     def _run_held_ops(self, op: OpHandle) -> None:
-        """Run the held ops up to ``op`` on the fast path, or submit them to the peer if that fails."""
-        # Another thread may be running this same op, and it would not wake a thread that is reading the
-        # socket, so wait for the lock. If that takes too long, the other thread starts the ops released here.
+        """Run the held ops up to ``op`` on the fast path. Submit those that cannot use it to the peer."""
+        # Another thread may be running this same op on the fast path. Completing it there would not wake this
+        # thread from a read of the socket, so wait for the other thread's lock instead. If that takes too
+        # long, release the ops, and the other thread submits them to the peer.
         if self._drainer.lock.acquire(timeout=FALLBACK_TIMEOUT_S if op.held else 0):
             try:
                 while (
@@ -448,8 +460,7 @@ class GroupHandle:
             self.release(op.seq)
 
     def _try_intranode(self, op: OpHandle) -> bool:
-        """Run ``op``, the head of the queue, on the fast path. Return False if it must go to the
-        peer."""
+        """Run ``op``, the head of the queue, on the fast path. Return False if it must go to the peer."""
         intranode = self.intranode
         if intranode is None:
             return False
@@ -457,7 +468,7 @@ class GroupHandle:
             if not intranode.try_run(op):
                 return False
             with self._lock:
-                if self._queue and self._queue[0] is op:  # otherwise it has just failed
+                if self._queue and self._queue[0] is op:  # an op that has just failed is no longer queued
                     self._queue.popleft()
             self.complete(op, None)
         except BaseException as error:
@@ -505,7 +516,8 @@ class GroupHandle:
             if self.intranode is not None and isinstance(op, OpHandle) and op.seq not in self._submitted:
                 self._run_held_ops(op)
             op.deadline = min(op.deadline, time.monotonic() + op.timeout_s)
-            # The leader thread detects a timeout in `tick`, and asks the peer which ranks are missing.
+            # The thread that reads the socket detects a timeout in `tick`, and asks the peer which ranks are
+            # missing.
             while not op.done:
                 client.connection.wait_for(op, max(op.deadline, time.monotonic()) + _GRACE_S)
                 lost = client.connection.lost
@@ -525,7 +537,9 @@ class GroupHandle:
         return op.seq in self._submitted or op.seq >= MESSAGE_SEQ
 
     def watch(self, op: Handle, watcher: Callable[[Any], None], waited: bool) -> bool:
-        """Have `watcher(op)` called when `op` is done. Return False, without calling it, if it already is.
+        """Have `watcher(op)` called when `op` is done.
+
+        Return True if `watcher` was registered. Return False, without calling it, if `op` is already done.
 
         `waited` means that a thread will also wait for `op`, at the end of the backward pass.
         """
@@ -578,7 +592,7 @@ class GroupHandle:
 
     # ------------------------------------------------------------------ submitting
     def start_queued(self) -> None:
-        """Submit the queued operations that can start. If another thread is doing so, it checks again."""
+        """Submit the queued operations that can start, or leave that to a thread that is submitting."""
         self._drainer.run(self._head, self._try_submit)
         if bool(self._queue or self.messages.has_queued) != self._has_demand:
             self.settle_demand()
@@ -593,7 +607,7 @@ class GroupHandle:
         """Return the head of the queue if it can start. With ``include_held``, it may also be a held op."""
         try:
             op = self._queue[0] if self._queue else None
-        except IndexError:  # it has just failed
+        except IndexError:  # another thread has just failed the op and emptied the queue
             return None
         if op is None or (
             not include_held and (op.held or (self._segments_in_flight and self._at_segment_limit(op)))
@@ -616,7 +630,11 @@ class GroupHandle:
             self.client.connection.drop_demand()
 
     def _try_submit(self, op: OpHandle) -> bool:
-        """Submit ``op``, the head of the queue. Return False if no block or segment slot is free."""
+        """Submit ``op``, the head of the queue.
+
+        Return False if it must keep waiting, because no arena block is free or too many segments are in
+        flight.
+        """
         block: LeasedBlock | None = None
         if self._segments_in_flight and self._at_segment_limit(op):
             return False
@@ -654,6 +672,8 @@ class GroupHandle:
         intranode = self.intranode  # another thread may leave the group
         if intranode is not None:
             intranode.mark_posted(op.seq)
+        # The arguments after the flags are the arena segment, the offset, the size and the bytes that are
+        # ready.
         if src is None:
             send(local.encode_post(self.handle, op.seq, NODATA, 0, 0, 0, 0, encoded))
         elif block is None:
@@ -693,7 +713,7 @@ class GroupHandle:
         finally:
             client.posted.mark_written(self.handle, op.seq)
 
-    # ----------------------------------------------------- completion (runs in the leader thread)
+    # -------------------------------------- completion (runs in the thread that is reading the socket)
     def heard(self, message: local.Datagram) -> None:
         """Handle a message from the peer about this group."""
         match message:
@@ -711,9 +731,9 @@ class GroupHandle:
                 self.messages.on_message(message)
 
     def on_result(self, message: local.Result) -> None:
-        """Copy the newly available part of a result, and complete the operation if it was the last part."""
+        """Copy the newly available bytes of a result, and complete the operation after the last ones."""
         op = self._submitted.get(message.seq)
-        if op is None:  # it has already failed here, together with a later segment
+        if op is None:  # the op has already failed here, together with a later segment of its collective
             if message.flags & FINAL and not message.flags & (INLINE | NODATA) and not self.keeps_receipts:
                 self.client.connection.send(local.encode_consumed(self.handle, message.seq))
             return
@@ -740,7 +760,7 @@ class GroupHandle:
             self.complete(op, None)
 
     def _hash_for_receipt(self, op: OpHandle, flags: int, start_offset: int) -> None:
-        """Hash the output from byte ``start_offset`` on, and send the digest to the peer after the last part.
+        """Hash the output from byte ``start_offset`` on. Once it is complete, send the digest to the peer.
 
         The op then completes, unless it has to wait for verification.
         """
@@ -778,6 +798,7 @@ class GroupHandle:
                 if op.sinks or error is not None:
                     self._segments_in_flight.discard(op.seq)
                 if op.seq > self._unconfirmed_seq or error is not None:
+                    # Only an op with a root rank can complete before all other ranks have called it.
                     is_confirmed = op.descriptor.root < 0 or op.committed or error is not None
                     self._unconfirmed_seq = 0 if is_confirmed else op.seq
             op.error = error
@@ -813,7 +834,7 @@ class GroupHandle:
             self.settle_demand()
 
     def tick(self, now: float) -> None:
-        """Check for timeouts. After one, ask the peer for an explanation and then break the group."""
+        """If an op has timed out, ask the peer for an explanation and then break the group."""
         with self._lock:
             timed_out = [op for op in self._pending_handles() if now >= op.deadline]
         if not timed_out:
@@ -878,8 +899,9 @@ class GroupHandle:
             reason: The explanation that the other ranks see.
 
         Raises:
-            Mismatch: Another rank called a different collective than one that had already completed here,
-                and no earlier call has reported it. This rank has left the group all the same.
+            Mismatch: An operation had already completed on this rank, another rank called a different
+                collective in its place, and no earlier call has reported that. This rank still leaves the
+                group.
         """
         self.client.check_usable()
         try:
@@ -902,13 +924,13 @@ class GroupHandle:
             raise copy_error(group_error)
 
     def _wait_for_confirmation(self) -> None:
-        """Wait briefly until all other ranks have called the unconfirmed op, or a mismatch is reported."""
+        """Wait briefly until all ranks have called op ``_unconfirmed_seq``, or a mismatch is reported."""
         client = self.client
         interval_s = CONFIRM_BACKOFF_S[0]
         if not self._unconfirmed_seq or self.left or client.departed or sys.exc_info()[0] is not None:
             return
         now = time.monotonic()
-        # otherwise share the deadline of a group that just closed
+        # Start a new deadline, unless this group can share the deadline of a group that has just closed.
         if now > client.patient_until + CONFIRM_TIMEOUT_S:
             client.patient_until = now + CONFIRM_TIMEOUT_S
         while self._failure is None and client.connection.lost is None:

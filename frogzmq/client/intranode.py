@@ -1,12 +1,13 @@
 """The intranode fast path: collectives between the ranks of one machine, without going through the peer.
 
-The ranks exchange data in a shared buffer (see ``frogzmq.memory.shared_buffer``). The fast path is only used
-while the caller is waiting for the op. If anything unusual happens (a rank is late, has died, called a
-different op or is not waiting), the caller posts the op to the peer, which reports any missing ranks.
+The ranks exchange data in a shared buffer. ``frogzmq.memory.shared_buffer`` defines its *rows*, *pages* and
+*slots*. The fast path is only used while the caller is waiting for the op. If anything unusual happens (a
+rank is late, has died, called a different op or is not waiting), the caller *posts* the op, which means that
+it sends the op to the peer as usual. The peer then reports any missing ranks.
 
-Small inputs are published in one step. Large inputs are pipelined in chunks: each rank copies only the parts
-that other ranks need into shared memory, and reads its own part directly. The data therefore passes through
-the CPU caches once on the way in and once on the way out.
+Small inputs are written to the buffer in one step. Large inputs are pipelined in chunks: each rank copies
+only the bytes that other ranks need into shared memory, and reads the rest directly from its input. The data
+therefore passes through the CPU caches once on the way in and once on the way out.
 """
 
 from __future__ import annotations
@@ -39,14 +40,14 @@ from frogzmq.memory.shared_buffer import (
 from frogzmq.reduce.kernels import PartKernel, part_kernel
 from frogzmq.types import ROOTED, Descriptor, Mode, OpKind, Order, PeerId
 
-# after waiting this long, the extra cost of going through the peer is small in comparison
+# How long to wait for the fast path before going through the peer, whose extra cost is small in comparison.
 FALLBACK_TIMEOUT_S = 0.02
 # how often a waiting rank polls the peer, for example to learn that another rank has died
 POLL_INTERVAL_S = 0.02
-# An optional wait is a wait for ranks whose input this rank does not need. See `WaitBudget`.
-# maximum fraction of a rank's time spent in optional waits, not counting brief ones
+# An optional wait is a wait for ranks whose input this rank does not need (see `WaitBudget`). This is the
+# maximum fraction of a rank's time spent in optional waits, not counting brief waits.
 OPTIONAL_WAIT_FRACTION = 0.1
-BRIEF_WAIT_S = 0.002  # a wait up to this long always pays off, and none is started with a smaller budget
+BRIEF_WAIT_S = 0.002  # a wait up to this long always pays off; no wait starts with a smaller budget
 MAX_OPTIONAL_WAIT_S = 0.25
 _MAX_BACKOFF_LEVEL = 8  # at least one in 2**8 asynchronous calls still tries the fast path
 # The low bits of `STEP` count chunks. The high bits hold the op's sequence number, so that the progress of an
@@ -76,11 +77,12 @@ class WaitBudget:
     """A token bucket that limits how long a rank waits for ranks whose input it does not need.
 
     The root of a broadcast, or a non-root rank of a reduce or gather, could return before the other ranks
-    arrive. All ranks finish sooner on the fast path, so a short wait pays off, but not a wait for a rank that
-    is busy with other work.
+    arrive. It waits for them anyway, because all ranks finish sooner on the fast path. That pays off for a
+    short wait, but not if the awaited rank is busy with other work.
 
-    After a failed wait, the next one starts only when twice as much budget has accumulated. While ranks post
-    their ops to the peer, some get several ops ahead, and it takes a longer wait to realign them.
+    After a failed wait, the next wait starts only when twice as much budget has accumulated. The reason is
+    that ranks that post their ops to the peer can get several ops ahead of the others, and it then takes a
+    longer wait to realign them.
 
     All times are in seconds on the same clock.
     """
@@ -166,9 +168,10 @@ class ChunkedReduce:
 
     Each rank reduces its shard of every chunk, and each rank that has an output then copies all shards.
 
-    An algorithm defines what one rank does with chunk number ``step``, out of ``steps`` chunks. It has no
-    per-op state, so ops with the same descriptor share one instance. All algorithms have these methods, in
-    which ``chunks`` lists the shared-memory chunks of all ranks, indexed by rank:
+    This class and ``ChunkedExchange`` are the two *algorithms*. An algorithm defines what one rank does with
+    chunk number ``step``, out of ``steps`` chunks. It has no per-op state, so ops with the same descriptor
+    share one object. Both algorithms have these methods, in which ``chunks`` lists the shared-memory chunks
+    of all ranks, indexed by rank:
 
     * ``output_views`` arranges the caller's buffers for ``read_chunk``, or returns None if they do not fit.
     * ``write_chunk`` copies the input that other ranks need into shared memory.
@@ -176,7 +179,7 @@ class ChunkedReduce:
     * ``read_chunk`` copies the result into the caller's buffers.
     """
 
-    # `read_chunk` needs the other ranks' `reduce`. It runs one chunk later, to give them some slack.
+    # `read_chunk` needs the other ranks' `reduce`, so it runs this many chunks later to give them some slack.
     lag = 1
 
     def __init__(self, descriptor: Descriptor, rank: int, world: int, kernel: PartKernel) -> None:
@@ -189,6 +192,7 @@ class ChunkedReduce:
         self._last_chunk_shards = _shard_ranges(nbytes - (self.steps - 1) * CHUNK_BYTES, world)
 
     def output_views(self, sinks: Sequence[Bytes]) -> Sequence[Bytes] | None:
+        # Exactly one buffer if this rank has an output, and none if it has not (the bool counts as 1 or 0).
         fits = len(sinks) == self._has_output and (not sinks or len(sinks[0]) == self._nbytes)
         return sinks if fits else None
 
@@ -268,6 +272,8 @@ class ChunkedExchange:
         # By source rank: the bytes that it sends to this rank, and their offset in its chunks. The sizes are
         # empty if this rank has no output.
         self._incoming_sizes = [row[0 if same_for_all else rank] for row in blocks] if has_output else []
+        # A source rank has no entry for itself in its chunks, so the entries of higher ranks move down by
+        # one.
         self._incoming_offsets = [
             0 if same_for_all else (rank - (rank > other)) * step_bytes for other in self._ranks
         ]
@@ -328,7 +334,8 @@ class _OpInfo:
     kernel: PartKernel | None = None  # reduces a small all_reduce directly into the output
     algorithm: Algorithm | None = None  # set if the op is large, or not every rank waits for every other
     required_ranks: Rows = ()  # the other ranks whose input this rank needs
-    # also waited for, because no rank may start while another is still at an earlier op
+    # The remaining ranks. This rank waits for them too, because no rank may start an op while another rank is
+    # still at an earlier op.
     optional_ranks: Rows = ()
     calls: int = 0
     backoff_level: int = 0  # only one in 2**backoff_level asynchronous calls is held for the fast path
@@ -342,10 +349,11 @@ class IntranodeOps:
     back by posting the op to the peer, and the others see this and do the same. After that, all ranks depend
     on each other, and the failure of one rank fails the op, as it would with the peer.
 
-    **Why each rank has four chunk slots.** A rank that writes chunk k+1 has seen every other rank at ``STEP``
-    k or later (k-1 if ``lag`` is 0). Those ranks have therefore finished the preceding ``read_chunk``, which
-    was for chunk k-3 or a later one, and chunk k+1 reuses the slot of chunk k-3. This also holds from one op
-    to the next, because no rank starts an op before all others have reached it.
+    **Why each rank has four chunk slots.** Chunk k+1 reuses the slot of chunk k-3, so all ranks must have
+    read chunk k-3 by then. A rank that writes chunk k+1 has seen every other rank at ``STEP`` k or later (k-1
+    if ``lag`` is 0). Those ranks have therefore finished the preceding ``read_chunk``, which was for chunk
+    k-3 or a later chunk. This also holds from one op to the next, because no rank starts an op before all
+    others have reached it.
 
     Args:
         buffer: The group's shared buffer.
@@ -385,8 +393,8 @@ class IntranodeOps:
         """Return whether to hold an op for the fast path. ``waits`` means that the caller waits right away.
 
         Asynchronous calls back off exponentially: each time that no thread waits for a held op in time, ops
-        with that descriptor are held half as often. All ranks count the same calls, so they retry on the same
-        call even if their backoff levels differ.
+        with that descriptor are held half as often. All ranks count the same calls and the intervals are
+        powers of two, so the ranks' retries coincide even if their backoff levels differ.
         """
         info = self._op_infos.get(descriptor.encoded) or self._build_op_info(descriptor)
         info.calls += 1
@@ -481,8 +489,7 @@ class IntranodeOps:
             buffer.fence()
 
     def _mark_completed(self, seq: int) -> None:
-        """Mark op ``seq`` as completed here, and notify the peer if another rank has posted
-        it."""
+        """Mark op ``seq`` as completed here, and notify the peer if another rank has posted it."""
         self._page ^= 1  # all ranks have reached this op, so none of them still reads the other page
         words = self._buffer.words
         words[self._row + COMPLETED] = seq
@@ -570,7 +577,10 @@ class IntranodeOps:
             self.awaited_rank = -1
 
     def _run_chunked(self, op: HeldOp, info: _OpInfo, algorithm: Algorithm) -> bool:
-        """Run a chunked op. Return False if it must be posted, or True if it completed or failed midway."""
+        """Run a chunked op.
+
+        Return False if the op must be posted to the peer. Return True if it completed, or failed midway.
+        """
         buffer = self._buffer
         words = self._buffer.words
         src = op.src
@@ -607,7 +617,7 @@ class IntranodeOps:
                 slot = (slot + 1) % CHUNK_SLOTS
                 algorithm.write_chunk(src, step + 1, buffer.slots[rank][slot])
                 algorithm.reduce(src, step, chunks[step % CHUNK_SLOTS])
-                op.committed = True  # the other ranks may proceed once they see the next write
+                op.committed = True  # the other ranks may proceed once they see the `STEP` written below
                 words[self._row + STEP] = base + step + 1
                 buffer.wake(rank)
             if not lag and not self._wait_for_step(op, base, max(step, 1)):
@@ -645,7 +655,8 @@ class IntranodeOps:
             while words[row + STEP] < base + step:
                 event = words[row + EVENT]
                 posted = words[row + POSTED] >= op.seq
-                # Check this last, because a rank that has finished this op may already be posting later ones.
+                # Read `STEP` after `POSTED`, because a rank that has finished this op may be posting later
+                # ops.
                 if words[row + STEP] >= base + step:
                     break
                 if op.done or (posted and step == 1):

@@ -1,4 +1,8 @@
-"""The client side of jobs: joining and leaving a job, and calls to its key-value store."""
+"""The client side of jobs: joining and leaving a job, and calls to its key-value store.
+
+A *participant* is a process that takes part in a job: either a launcher that represents its ranks, or a
+single rank. A *round* is one agreed set of participants.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +24,11 @@ from frogzmq.wire.limits import JOB_ADDRESSES, STORE_CALLS, clip
 from frogzmq.wire.messages import StoreCall, StoreOutcome
 
 DNS_TIMEOUT_S = 8.0  # the system resolver can take half a minute if no name server responds
-# Added to a call's own timeout, so that the peer can report what is missing or that a key's owner is
-# unresponsive.
+# Added to a call's own timeout, so that the peer's more specific error can arrive first. That error says
+# which participants have not joined, or that the machine that stores a key is not responding.
 REPLY_GRACE_S = 8.0
-# A participant on standby receives a status note every few seconds. After this long without one, the peer is
-# assumed to be stuck.
+# A participant is on standby while it waits for a free slot in a full job. The peer then sends it a status
+# note every few seconds. After this long without a note, the peer is assumed to be stuck.
 STANDBY_NOTE_TIMEOUT_S = 20.0
 QUERY_TIMEOUT_S = 5.0
 
@@ -32,9 +36,9 @@ QUERY_TIMEOUT_S = 5.0
 def resolve_rendezvous_endpoints(text: str) -> list[str]:
     """Resolve an ``--rdzv-endpoint`` (``host`` or ``host:port``) to endpoints at which a peer may listen.
 
-    No rendezvous server runs there: it is the address of any machine in the job. Users often give the port of
-    another rendezvous backend (29400), so the peer's default port is always included. A loopback address
-    yields no endpoints.
+    No rendezvous server runs at that address. It can be the address of any machine in the job. Users often
+    give the port of another rendezvous backend (29400), so the peer's default port is always included. A
+    loopback address yields no endpoints.
 
     Raises:
         ConfigError: ``text`` is not a valid address.
@@ -83,7 +87,7 @@ def validate_job_name(name: str) -> str:
 
 
 def derive_job_name(kind: str, name: str) -> str:
-    """Map the name of a torchrun run or a team to a valid job name that is unique to it."""
+    """Return a valid job name that is unique to ``name``, the name of a torchrun run or of a team."""
     try:
         return validate_job_name(f"{kind} {name}")
     except ConfigError:  # too long, or not printable ASCII
@@ -99,7 +103,8 @@ class JobCalls:
         on_note: Called with status text for the user, such as which machines are still missing.
         on_participant_left: Called when another participant leaves the round or fails.
         on_heartbeat: Called with the heartbeat of a team member.
-        has_team: Whether ``num_waiting`` has found that this launcher's workers form a team.
+        has_team: Whether a ``num_waiting`` call has found that the workers started by this process (a
+            launcher) train as a ``Team``. Once True, it stays True.
     """
 
     def __init__(self, client: PeerSession) -> None:
@@ -121,7 +126,8 @@ class JobCalls:
         """Join a job and wait until its rendezvous round starts.
 
         Raises:
-            DeadlineExceeded: No round started within ``request.timeout_s``. The message says what is missing.
+            DeadlineExceeded: No round started within ``request.timeout_s``. The message says what the job is
+                still waiting for.
             GroupBroken: A participant has closed the job. ``closed_jobs`` has the details.
             FrogError: The peer reported another problem.
         """
@@ -134,6 +140,8 @@ class JobCalls:
         deadline = time.monotonic() + request.timeout_s + REPLY_GRACE_S
         try:
             while not connection.wait_for(reply, deadline):
+                # With `request.stays`, the participant may wait on standby beyond its timeout. Keep waiting
+                # for as long as the peer's status notes arrive.
                 deadline = self._last_note_at + STANDBY_NOTE_TIMEOUT_S
                 if connection.lost is not None or not request.stays or time.monotonic() >= deadline:
                     raise connection.lost or DeadlineExceeded(
@@ -148,10 +156,14 @@ class JobCalls:
         return reply.value
 
     def leave(self, clean: bool, reason: str) -> None:
+        """Leave the job. This uses ``say``, which unlike ``send_json`` does not raise if the peer is gone."""
         self._client.say(local.JobLeave(clean=clean, reason=clip(reason)))
 
     def close(self, job: str, reason: str) -> None:
-        """Close a job, so that none of its current participants starts another round."""
+        """Close a job, so that none of its current participants starts another round.
+
+        Raises ``PeerUnreachable`` if the request cannot be sent.
+        """
         self._client.connection.send_json(local.JobClose(job=job, reason=clip(reason)))
 
     def num_waiting(self) -> int:
@@ -217,7 +229,7 @@ class JobCalls:
         timeout_error = DeadlineExceeded("This machine's peer did not answer before the timeout.")
         self._client.connection.wait_for_reply(reply, timeout_s + REPLY_GRACE_S, timeout_error)
 
-    # ------------------------------------------------------ message handlers (run in the leader thread)
+    # -------------------------------- message handlers (run in the thread that is reading the socket)
     def _on_message(self, message: local.JobJson) -> None:
         match message:
             case local.JobFormed():

@@ -6,7 +6,7 @@ publishes its peer's address to the other ranks, so they must all end up at a pe
 rules ensure this:
 
 * A peer exits only while it has no ranks, and completes no handshake once it has decided to exit. A rank that
-  has completed the handshake can therefore rely on it.
+  has completed the handshake can therefore rely on the peer to keep running.
 * If the connection closes during the handshake, the ``Client`` looks for a peer again.
 * A peer creates its socket after acquiring its lock, and removes it before releasing the lock. A rank that
   finds a socket without a listener starts a new peer, which waits for the previous one to exit.
@@ -54,7 +54,7 @@ START_TIMEOUT_S = 30.0  # for a new peer to open its socket, which takes 0.3 to 
 MAX_QUOTED_LOG_LINES = 15
 POLL_INTERVAL_S = 0.01
 
-# These are kept because Popen warns if it is garbage-collected while its child is running.
+# These references are kept because Popen warns if it is garbage-collected while its child is running.
 _started_peers: list[subprocess.Popen[bytes]] = []
 
 
@@ -63,8 +63,9 @@ def connect(
 ) -> socket.socket:
     """Return a socket connected to the peer of ``directory``, starting the peer if none is running.
 
-    A peer that is started here exits with its last rank, unless it is ``persistent``. With ``persistent``, an
-    outdated peer is also replaced first. ``Client`` does that itself, after the handshake.
+    A peer that is started here exits with its last rank, unless ``persistent`` is set. ``persistent`` also
+    replaces a running peer of an older release first. A ``Client`` does not need that, because it replaces an
+    outdated peer after the handshake.
 
     Raises:
         PeerUnreachable: The peer did not start. The message quotes its output.
@@ -118,7 +119,8 @@ def _replace(peer: ControlConnection, env: Mapping[str, str], *, persistent: boo
     """
     unit = process.systemd_unit_of(peer.pid)
     if unit is not None:
-        # Ranks may be connecting to a peer with the same protocol, so that peer must confirm that it is idle.
+        # If the peer uses this protocol version, ranks may be connecting to it, so it must confirm that it is
+        # idle.
         if force or peer.protocol != PROTOCOL or peer.stop_if_idle():
             _restart_unit(unit, peer, env)
         return
@@ -187,8 +189,7 @@ def _start(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> 
     deadline = time.monotonic() + START_TIMEOUT_S
     num_started = len(_started_peers)
     try:
-        # Spawn in a thread, because an interrupt during Popen would leave an untracked peer
-        # running.
+        # Spawn in a thread, because an interrupt during Popen would leave an untracked peer running.
         with ThreadPoolExecutor(1, "frogzmq-start") as executor:
             child = executor.submit(_spawn, directory, env, persistent).result()
         while time.monotonic() < deadline and child.poll() is None:
@@ -203,7 +204,8 @@ def _start(directory: Path, env: Mapping[str, str] | None, persistent: bool) -> 
     exit_code = child.poll()
     if exit_code is None:
         child.terminate()
-    # Another session may have started this identity's peer in another directory at the same time.
+    # Another login session may have started a peer with the same identity at the same time, in another
+    # runtime directory. If so, use that peer.
     sock = _try_connect(locate_runtime_dir(env, directory)[0] / SOCKET_NAME)
     if sock is not None:
         return sock
@@ -432,7 +434,8 @@ interrupts = InterruptDetector()
 class LauncherWatch:
     """A thread that ends this process if its launcher dies.
 
-    It waits on the launcher's pidfd. If pidfds are unavailable, it polls the parent pid every 2 s.
+    It waits on a pidfd (a file descriptor that becomes readable when the launcher exits). If pidfds are
+    unavailable, it polls the parent pid every 2 s.
     """
 
     def __init__(self, parent_pid: int) -> None:
@@ -463,7 +466,7 @@ class LauncherWatch:
         while os.getppid() == self._parent_pid:
             if any(fd == self._wake_read for fd, _ in poller.poll(2000)):
                 break
-        else:
+        else:  # the loop ended without `break`: the parent pid has changed, so the launcher has died
             _terminate_orphan(self._parent_pid)
         for fd in (self._wake_read, self._pidfd):
             if fd >= 0:

@@ -23,7 +23,7 @@ COPY_STEP_BYTES = 2 << 20  # copied between two `MessageBytes` datagrams
 
 
 class MessageGroup(HandleGroup, Protocol):
-    """The part of ``GroupHandle`` that messages use. The members are documented there."""
+    """The part of ``GroupHandle`` that messages use. The attributes and methods are documented there."""
 
     client: PeerSession
     handle: int
@@ -40,7 +40,7 @@ class MessageGroup(HandleGroup, Protocol):
 class MessageHandle(Handle):
     """A pending send or receive.
 
-    Its timeout starts when a thread waits for it, because a receive may be posted long in advance.
+    Its timeout starts only when a thread waits for it, because a receive may be posted long in advance.
 
     Attributes:
         rank: The destination of a send, or the requested source of a receive, which may be `ANY_RANK`.
@@ -49,7 +49,7 @@ class MessageHandle(Handle):
         dtype: The name of the element type.
         size: The size of the payload in bytes.
         n: The message's number, counted from 1. Sends are numbered per destination, and receives per group.
-        told: Whether the send has been announced to the peer.
+        told: Whether the peer has been sent the announcement of this send (see `RankMessages`).
         asked: Whether the receiver has posted a matching receive and is waiting for the payload.
     """
 
@@ -70,7 +70,7 @@ class MessageHandle(Handle):
 
     @property
     def receives(self) -> bool:
-        """Whether this is a receive rather than a send."""
+        """Whether this is a receive rather than a send. Only a receive has a nonzero `seq`."""
         return self.seq > 0
 
     def describe(self) -> str:
@@ -85,11 +85,12 @@ class RankMessages:
     """The point-to-point messages of one ``GroupHandle``.
 
     ``send`` and ``receive`` can be called from any thread and never wait for the peer. Each message is
-    announced to the peer immediately, so messages are ordered as the calls were.
+    *announced* to the peer immediately, which means that the peer learns its ranks, tag, dtype and size.
+    Messages are therefore ordered as the calls were.
 
-    A small payload is sent inline with the announcement, and a large one follows as soon as an arena block is
-    available. If too much eagerly sent data is still unread, the payload is submitted only when the receiver
-    requests it. A send is done once its payload has been copied.
+    A small payload is sent *inline*, inside the announcement. A large payload follows as soon as an arena
+    block (a leased range of shared memory) is available. If too much eagerly sent data is still unread, the
+    payload is submitted only when the receiver requests it. A send is done once its payload has been copied.
     """
 
     def __init__(self, group: MessageGroup) -> None:
@@ -194,7 +195,7 @@ class RankMessages:
 
     # -------------------------------------------------------------------- submitting payloads
     def start_queued(self) -> None:
-        """Submit the payloads that can be submitted. If another thread is doing so, it checks again."""
+        """Submit the payloads that are ready. A thread that is already submitting takes over the work."""
         try:
             self._drainer.run(self._next_ready, self._try_submit)
         except FrogError as error:
@@ -294,7 +295,7 @@ class RankMessages:
             client.given.mark_written(self.handle, (dst, n))
         self.group.complete(message, None)
 
-    # ------------------------------------------------- notifications from the peer (run in the leader thread)
+    # ---------------------- notifications from the peer (run in the thread that is reading the socket)
     def on_message(self, notice: local.Datagram) -> None:
         match notice:
             case local.MessageArrived():
@@ -319,8 +320,9 @@ class RankMessages:
     def on_done(self, notice: local.MessageDone) -> None:
         """Handle a ``MessageDone``, which has two meanings.
 
-        If ``dst`` is ``ANY_SOURCE``, ``n`` is the cumulative number of inline sends that have finished.
-        Otherwise, the peer no longer needs the payload of send ``n``, which completes if it was still queued.
+        If ``dst`` is ``ANY_SOURCE``, ``n`` is the cumulative number of inline sends that have finished. With
+        any other ``dst``, the peer no longer needs the payload of send ``n``, which completes if it was still
+        queued.
         """
         message = None
         with self._lock:
@@ -333,7 +335,7 @@ class RankMessages:
         self.start_queued()
 
     def on_arrived(self, notice: local.MessageArrived) -> None:
-        """Copy the newly available part of a received message, and ack it to the peer."""
+        """Copy the newly available bytes of a received message, and acknowledge them to the peer."""
         message = self._receiving.get(notice.n)
         flags = notice.flags
         error = None

@@ -11,7 +11,7 @@ from frogzmq.client.connection import PeerSession, PendingReply
 from frogzmq.errors import FrogError
 from frogzmq.wire import local
 
-# minimum time between two progress reports to the peer, and between two snapshot requests
+# minimum time between two progress reports to the peer, and between two requests for a snapshot of its status
 REPORT_INTERVAL_S = 1.0
 RATE_WINDOW_SAMPLES = 6  # rates are averaged over this many progress reports
 SNAPSHOT_WAIT_S = 0.02  # a snapshot that takes longer is picked up by a later call
@@ -49,7 +49,7 @@ class TrainingProgress:
         self._next_request_at = 0.0
 
     def record_join(self, client: PeerSession) -> None:
-        """Record that ``client`` joined a group, and query the peer through it if no other one is usable."""
+        """Record that ``client`` joined a group. Keep the current ``self.client`` if it is still usable."""
         if self.client is None or self.client.forked or self.client.connection.lost is not None:
             # A new connection also starts a new training run, so the next step resets the counters.
             self.client = client
@@ -64,7 +64,7 @@ class TrainingProgress:
             client: The connection over which the report is sent.
             job: The name of the job. The counters restart when it changes.
             steps: The total number of steps so far, or None to add one.
-            done: The completed fraction of the training run, or 0 if it is unknown.
+            fraction_done: The completed fraction of the training run, or 0 if it is unknown.
         """
         now = time.monotonic()
         if job != self._job:

@@ -1,6 +1,6 @@
 """Digests of a job's main script, used to warn if machines run different versions of it.
 
-Launchers of a fixed-size job exchange digests through the job's store, and team members send theirs in
+Launchers of a fixed-size job exchange digests through its key-value store, and team members send theirs in
 heartbeats. Only the main file is compared, not the modules that it imports.
 """
 

@@ -1,14 +1,19 @@
-"""The arena's allocator. It tracks which owner holds which bytes of each segment, and performs no I/O.
+"""The arena's allocator. It tracks which owner holds which bytes, and performs no I/O.
 
-Each segment is divided into contiguous blocks, each of which is in one of three states:
+A *segment* is one of the arena's files, and an *extent* is a byte range in a segment. An *owner* is a rank's
+connection or the peer itself. Each segment is divided into contiguous blocks, each of which is in one of
+three states:
 
 * **leased**: held by an owner.
-* **warm**: free, but still allocated in the file system, so reusing it costs nothing.
-* **cold**: free, and only address space.
+* **warm** (also called *idle*): free, but still allocated in the file system, so reusing it costs nothing.
+* **cold**: free, and not allocated in the file system, so it uses no memory.
+
+A *run* is a sequence of adjacent free blocks. *Pinning* an extent keeps it from being reused after its lease
+ends, and is unrelated to CUDA's pinned memory.
 
 Changes that involve the file system take two steps, so that a failed system call leaves nothing to undo. To
-lease, call ``find``, allocate the ``cold_ranges`` and call ``take``. To trim, call ``oldest_idle``,
-deallocate the returned extents and call ``mark_cold`` on each.
+lease, call ``find``, allocate the ``cold_ranges`` and call ``take``. To return idle memory to the system,
+call ``oldest_idle``, deallocate the returned extents and call ``mark_cold`` on each.
 """
 
 from __future__ import annotations
@@ -22,7 +27,7 @@ PAGE_BYTES = 4096  # Extents are whole pages, because file systems allocate and 
 SPLIT_FACTOR = 4
 """A warm run larger than this multiple of the requested size is split only if no cold block is available.
 
-Cutting small pieces off large warm blocks would force the next large lease to allocate new pages.
+Cutting small extents off large warm blocks would force the next large lease to allocate new pages.
 """
 
 
@@ -119,7 +124,7 @@ class Allocator:
         return len(self._segments) - 1
 
     def find(self, size: int, segments: Sequence[int], budget: int) -> Extent | None:
-        """Find a free extent of ``size`` bytes in ``segments`` that needs at most ``budget`` new bytes.
+        """Find a free extent of ``size`` bytes in ``segments``, of which at most ``budget`` bytes are cold.
 
         Returns None if there is none. The order of preference is:
 
@@ -127,7 +132,7 @@ class Allocator:
            caches and page tables.
         2. The smallest warm run that is at most ``SPLIT_FACTOR`` times that size.
         3. The smallest cold block.
-        4. The smallest larger warm run.
+        4. The smallest warm run that is too large for rule 2.
         5. Any run of free blocks that fits.
         """
         size = round_up(size)
@@ -243,10 +248,10 @@ class Allocator:
     # ------------------------------------------------------------------- trim
     def oldest_idle(self, keep: int, segments: Sequence[int] | None = None) -> list[Extent]:
         """Choose warm blocks to deallocate, least recently used first, leaving at most ``keep`` bytes."""
-        chosen = range(len(self._segments)) if segments is None else segments
+        segment_numbers = range(len(self._segments)) if segments is None else segments
         warm = sorted(
             (block.freed_tick, seg, block.off, block.size)
-            for seg in chosen
+            for seg in segment_numbers
             for block in self._segments[seg].blocks.values()
             if block.warm and block.owner is None
         )
@@ -307,7 +312,10 @@ class Allocator:
         return None
 
     def _candidates(self, seg: int, size: int, budget: int) -> Iterator[tuple[int, int, int, int]]:
-        """Yield (priority, run size, segment, offset) for each position that fits. The smallest is best."""
+        """Yield (priority, run size, segment, offset) for each position that fits.
+
+        The smallest tuple is best. Priorities 0 to 3 are rules 2 to 5 of ``find``.
+        """
         segment = self._segments[seg]
         free_run = warm_run = cold_bytes = 0
         for off in segment.starts:
@@ -322,8 +330,8 @@ class Allocator:
                 yield (0 if warm_run <= SPLIT_FACTOR * size else 2), warm_run, seg, end - warm_run
             elif not block.warm and block.size >= size and size <= budget:
                 yield 1, block.size, seg, off
-            # Offer the last ``size`` bytes of a mixed run. The cold bytes of the whole run are an upper bound
-            # on the cold bytes in that range, so the exact count is needed only if the bound is too large.
+            # Offer the last ``size`` bytes of a run of warm and cold blocks. That range has at most as many
+            # cold bytes as the whole run, so count them exactly only if the whole run exceeds the budget.
             cold_bytes += 0 if block.warm else block.size
             if free_run >= size and (
                 min(cold_bytes, size) <= budget or self._cold_bytes(seg, end - size, size) <= budget

@@ -1,14 +1,16 @@
 """The arena: shared memory that the peer owns, backed by files that local ranks also map.
 
-Segments are sparse files of a fixed size. Bytes are leased only after the file system has allocated them, so
-a full ``/dev/shm`` raises ``StoreFull`` here instead of causing SIGBUS in the process that writes. Segments
-are kept in a shared-memory directory while it has space. After that they go to a fallback directory on disk,
-with a single warning.
+The arena consists of *segments*, which are sparse files of a fixed size. It leases out *extents*, which are
+byte ranges in a segment. An extent is leased only after the file system has allocated its bytes. A full
+``/dev/shm`` therefore raises ``StoreFull`` here instead of causing SIGBUS in the process that writes.
+(``StoreFull`` means "out of storage space", and is unrelated to PyTorch's key-value ``Store``.) Segments are
+kept in a shared-memory directory while it has space. After that they go to a fallback directory on disk, with
+a single warning.
 
 A directory belongs to one live arena at a time. The arena holds an advisory lock on it, which the kernel
 releases no matter how the peer exits. Any process that acquires the lock may therefore delete the directory's
-contents. The ranks of a killed peer do so, and every peer does so at startup for all directories of its user.
-Existing mappings of a deleted file stay valid.
+contents. If a peer is killed, its ranks clean up its directories. At startup, every peer also cleans up the
+directories that other dead peers of the same user have left. Existing mappings of a deleted file stay valid.
 """
 
 from __future__ import annotations
@@ -38,13 +40,15 @@ if TYPE_CHECKING:
 
 PREFIX = "arena."  # Segment ``n`` is the file ``arena.<n>`` in one of the arena's directories.
 SHARED_MEMORY = Path("/dev/shm")
-# A segment is only address space until it is used. A larger extent gets a segment sized to fit.
+# A segment uses no memory until its extents are leased. An extent larger than this gets a segment sized to
+# fit.
 SEGMENT_BYTES = 4 << 30
 # The fraction of a directory's free space to use. The rest is left for other programs.
 FREE_SPACE_FRACTION = 0.75
 IDLE_FRACTION = 0.25
 MIN_IDLE_BYTES = 64 << 20
-"""The arena keeps freed bytes for reuse, up to ``IDLE_FRACTION`` of its limit or this many if that is more.
+"""The arena keeps up to ``max(MIN_IDLE_BYTES, IDLE_FRACTION * limit)`` freed (*idle*) bytes allocated for
+reuse.
 
 Allocating a page again after releasing it takes about 0.3 us, which is longer than copying into it.
 """
@@ -81,7 +85,7 @@ def remove_stale_arena(directory: Path, lock_timeout_s: float = 0.0) -> bool:
             or not lock(fd, lock_timeout_s)
             or not _is_same_file(directory, fd)
         ):
-            return False  # If the last check failed, a new arena has replaced the directory and owns it.
+            return False  # If the path is no longer the same file, a new arena has replaced the directory.
         _remove_segments(fd)
         directory.rmdir()
         return True
@@ -291,15 +295,19 @@ class Arena:
         self._trim_excess()
 
     def reclaim(self, owner: str) -> int:
-        """End all leases of ``owner`` and return the bytes freed. Pinned extents are freed when unpinned."""
+        """End all leases of ``owner`` and return the bytes freed.
+
+        An extent that ``pin`` protects is freed later, by ``unpin``.
+        """
         freed = self._allocator.reclaim(owner)
         self._trim_excess()
         return freed
 
     def pin(self, seg: int, off: int) -> Extent:
-        """Keep the leased extent that contains ``off`` from being reused until ``unpin``.
+        """Keep the extent that contains ``off`` from being reused until ``unpin``, even if its lease ends.
 
-        Raises ``ValueError`` if no lease contains ``off``.
+        The peer pins a rank's input so that it stays valid if the rank dies. This is unrelated to CUDA's
+        pinned memory. Raises ``ValueError`` if no lease contains ``off``.
         """
         return self._allocator.pin(seg, off)
 
@@ -339,6 +347,11 @@ class Arena:
         return next((arena_dir.directory for arena_dir in self._directories if arena_dir.is_open), None)
 
     def usage(self) -> dict[str, object]:
+        """Return the arena's usage for the status snapshot.
+
+        ``places`` has one entry per open directory, and ``fallback`` says whether the fallback directory has
+        been used.
+        """
         return {
             "max_bytes": self._allocator.limit,
             "leased_bytes": self._allocator.leased,
@@ -394,7 +407,10 @@ class Arena:
         return extent if extent is not None and self._allocate(extent) else None
 
     def _allocate(self, extent: Extent) -> bool:
-        """Allocate the cold ranges of ``extent``. Return False if the file system is out of space."""
+        """Allocate the bytes of ``extent`` that the file system has not allocated yet (its *cold ranges*).
+
+        Return False if the file system is out of space.
+        """
         fd = self._segments[extent.seg].fd
         for off, size in self._allocator.cold_ranges(extent):
             try:

@@ -1,4 +1,8 @@
-"""A rank's side of the arena: its mappings of the peer's segment files, and the blocks it has leased."""
+"""A rank's side of the arena: its mappings of the peer's segment files, and the blocks it has leased.
+
+A *segment* is one of the arena's files. A *block* is a byte range in a segment that the peer has leased to
+this process.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,8 @@ from frogzmq.wire.local import LeaseReply, encode_lease, encode_release_lease
 Bytes: TypeAlias = npt.NDArray[np.uint8]  # One-dimensional and contiguous.
 BYTE = np.dtype(np.uint8)  # numpy accepts a dtype instance faster than the scalar type.
 MIN_BLOCK_BYTES = 1 << 20
-# Block sizes up to this are powers of two. Larger ones are multiples of a quarter of it, which wastes less.
+# Block sizes up to this value are powers of two. Larger sizes are multiples of a quarter of this value, which
+# wastes less memory.
 MAX_POWER_OF_TWO_BYTES = 1 << 26
 MAX_IDLE_BYTES = 512 << 20  # Enough for the gradient buckets of one step, and small compared with a model.
 
@@ -102,7 +107,7 @@ def block_size(nbytes: int) -> int:
 
 
 class LeasePool:
-    """The blocks that one connection has leased. They are kept for reuse, because their pages are warm.
+    """The blocks that one connection has leased. They are kept for reuse, which avoids faulting in new pages.
 
     The pool is thread-safe and never blocks. If ``take`` returns None, the caller retries when its own event
     loop receives ``LeaseReply`` or ``Freed``.
@@ -121,7 +126,7 @@ class LeasePool:
     def take(self, nbytes: int) -> LeasedBlock | None:
         """Return a block of at least ``nbytes``, or None if the caller must wait for one.
 
-        None means that a block has been requested from the peer, or that one in use must be freed first.
+        None means that a block has been requested from the peer, or that a block in use must be freed first.
 
         Raises:
             StoreFull: If the peer refused the lease and this pool has no block that could be freed.
@@ -193,10 +198,11 @@ class LeasePool:
 
 
 class BlocksInUse:
-    """Tracks blocks that hold this process's inputs, until writing has finished and the peer is done.
+    """Tracks the blocks that hold this process's inputs, until they are written and the peer has read them.
 
-    Each block belongs to an op or message (``key``) of a group (``handle``), and may outlive it. ``on_freed``
-    is called after a block has returned to the pool. The class is thread-safe.
+    Each block belongs to one op or message, and may outlive it. ``handle`` identifies the group. ``key`` is
+    the op's sequence number, or the message's (destination, number). ``on_freed`` is called after a block has
+    returned to the pool. The class is thread-safe.
     """
 
     def __init__(self, leases: LeasePool, on_freed: Callable[[], None]) -> None:

@@ -41,6 +41,7 @@ class _MessageBuffer:
 
 
 def key_of(header: ChunkHeader) -> MessageKey:
+    """Return the key of the message that a chunk belongs to: group, sender, receiver and message number."""
     dst, n = split_seq(header.seq)
     return MessageKey(header.gid, header.part, dst, n)
 

@@ -1,4 +1,9 @@
-"""The buffers of in-flight collectives on one machine, and the reductions that run on them."""
+"""The buffers of in-flight collectives on one machine, and the reductions that run on them.
+
+A *span* is a byte range of a part that is sent as one chunk. The *sources* of a piece are the spans that it
+is reduced from. *Inline* data is small enough to travel inside a message between a rank and its peer, instead
+of through the arena. A *segment* is one of the arena's files.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ from frogzmq.wire.messages import ChunkHeader
 
 Buffer: TypeAlias = bytes | bytearray | memoryview | Bytes
 ChunkKey: TypeAlias = tuple[int, int, int]
-"""Identifies a chunk within an op: (role, part, index)."""
+"""Identifies a chunk within an op: (role, part, index). The role is ``PART`` or ``RESULT``."""
 
 EMPTY: Bytes = np.empty(0, BYTE)
 OWNER = "results"
@@ -52,7 +57,7 @@ class ResultLocation:
     Attributes:
         inline: The result itself if it has at most ``INLINE_BYTES`` bytes, otherwise None.
         seg: The arena segment of a contiguous result. -1 if the result is neither inline nor in the arena,
-            as in a data plane without one. Use ``DataPlane.result_bytes`` in that case.
+            as in a ``DataPlane`` without an arena. Use ``DataPlane.result_bytes`` in that case.
         off: The offset of a contiguous result in that segment.
         total: The size of the result in bytes.
         runs: For a result that is spread over several ranges, their (segment, offset, size) in order.
@@ -66,7 +71,7 @@ class ResultLocation:
 
 
 class OpBuffers:
-    """The buffers of one op on one machine. Until the op is opened and ``local`` is set, it has no plan.
+    """The buffers of one op on one machine. ``local`` and ``plan`` are set when the op is opened.
 
     The design goal is that each byte is copied only into and out of shared memory. A separate result buffer
     in the peer would cost a third pass over the data.
@@ -76,7 +81,8 @@ class OpBuffers:
     * An op that only moves data within one machine (all_gather, gather, all_to_all) is *mapped*. It has no
       result buffer, and each rank reads directly from the other ranks' contributions.
     * A contribution chunk from another machine stays in its network buffer until the op is closed, if a third
-      machine may request it. A chunk that appears unchanged in the result is served from the result instead.
+      machine may request it. If the chunk appears unchanged in the result, such requests are answered from
+      the result, and the network buffer is freed.
     """
 
     __slots__ = (
@@ -115,7 +121,7 @@ class OpBuffers:
         self.mapped_runs: dict[int, tuple[tuple[int, int, int], ...]] = {}
         """For a mapped op, maps a rank to the (segment, offset, size) ranges that make up its result."""
         self.pieces: dict[int, Bytes] = {}
-        """Result pieces that this machine reduces for others, if it does not need the result itself."""
+        """Result pieces that this machine reduces for other machines. Used if it needs no result itself."""
         self.ready_chunks: set[ChunkKey] = set()
         """The local part chunks and the result pieces that are complete."""
         self.inline: dict[tuple[int, int], bytes] = {}
@@ -234,7 +240,7 @@ class OpBuffers:
     def _inputs(self, sources: Sequence[tuple[int, int]]) -> list[Bytes]:
         local_parts = self.local_parts
         chunks = self.chunks
-        # No local part has to be reduced first.
+        # Shortcut: each part is a single chunk, and no local part has to be reduced first.
         if self.local is not None and self.local.single_piece_no_prereduce:
             return [local_parts[part] if part in local_parts else chunks[part, 0] for part, _ in sources]
         return [self._source(part, span) for part, span in sources]
@@ -269,8 +275,8 @@ class OpBuffers:
     def has(self, role: int, part: int, index: int) -> bool:
         """Return whether a chunk is available.
 
-        A part that consists of a single rank counts as available as soon as the rank has called the op,
-        because the rank separately reports how much it has written.
+        A local part that consists of a single rank's input counts as available as soon as the rank has called
+        the op. The rank may still be writing the input, but it reports that progress separately.
         """
         if self.local is None:
             return (role, part, index) in self.early
@@ -468,7 +474,7 @@ class DataPlane:
 
     # ---------------------------------------------------------------- arithmetic
     def reduce_part(self, gid: GroupId, seq: int, part: int, span: int) -> Digest | None:
-        """Reduce one span of the local ranks' inputs to ``part``, in place, and return its digest.
+        """Reduce one span of the local ranks' inputs into ``part``, in place, and return the span's digest.
 
         Returns None if the op has been closed. May be called from any thread.
         """
@@ -488,7 +494,7 @@ class DataPlane:
         """
         op = self._ops.get((gid, seq))
         if op is not None and op.local is not None and op.local.reduces_synchronously:
-            # Quick ops run in the thread that closes ops, so need no lock.
+            # Quick ops are reduced in the same thread that calls `close`, so they need no lock.
             return op.reduce(piece, will_send)
         op = self._begin_call(gid, seq)
         if op is None:
@@ -501,7 +507,7 @@ class DataPlane:
     def hash_result(
         self, gid: GroupId, seq: int, intervals: Sequence[tuple[int, int]]
     ) -> list[Digest] | None:
-        """Return the root digest of each interval of the op's current result, or None if the op is closed.
+        """Return the Merkle root of each (start, stop) range of the result, or None if the op is closed.
 
         May be called from any thread.
         """
@@ -554,8 +560,8 @@ class DataPlane:
     def result(self, gid: GroupId, seq: int, rank: int) -> ResultLocation:
         """Return where a local rank can read its result.
 
-        An inline result is a snapshot, so request it only after it has been reduced. Raises ``LookupError``
-        if this machine has no result.
+        An inline result is a copy, so request it only after it has been reduced. Raises ``LookupError`` if
+        this machine has no result.
         """
         op = self._ops[gid, seq]
         interval = op.local.result_intervals.get(rank) if op.local is not None else None
@@ -569,7 +575,7 @@ class DataPlane:
                 runs = op.mapped_runs[rank] = tuple(self._locate(op, run) for run in op.runs(rank))
             return ResultLocation(None, 0, 0, total, runs)
         if total and op.plan.num_pieces == 1 and (Role.RESULT, 0, 0) not in op.ready_chunks:
-            # The reduction failed earlier in the same batch of effects.
+            # The driver is executing a batch of the core's effects, and the reduction failed earlier in it.
             raise LookupError(f"Operation {seq} has not been reduced.")
         if total <= INLINE_BYTES:
             inline = op.inline.get((start, stop))
@@ -606,7 +612,7 @@ class DataPlane:
         return op.result
 
     def usage(self) -> dict[str, int]:
-        """Return the number of ops in flight, the heap bytes held, reserved and allowed, and early bytes."""
+        """Return the number of ops in flight, their heap use and its limit, and the early chunks' size."""
         return {
             "ops": len(self._ops),
             "heap_bytes": sum(op.heap_bytes() for op in self._ops.values()),
@@ -626,7 +632,8 @@ class DataPlane:
         """Register a running call on the op, which delays ``close``. Return None if the op is closed."""
         op = self._ops.get((gid, seq))
         if op is None or op.local is None:
-            # The op is closed. An entry without a plan holds only late arrivals and is about to be dropped.
+            # The op is closed. An entry without a plan holds only data that arrived after that, and is about
+            # to be dropped.
             return None
         with self._lock:
             if op.closed:

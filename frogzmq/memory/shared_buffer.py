@@ -1,10 +1,10 @@
 """The shared buffer: a file through which the ranks of one machine run collectives without the peer.
 
-Each rank has a row of 64-bit words that record its progress. Only that rank writes the row, except that the
-peer does so after the rank is gone. Each rank also has two pages for its inputs to small ops, and several
-slots for the chunks of large ops. To wait for a rank, another rank sleeps on a word of its row with a futex,
-which works across processes. Two ranks exchange a few bytes in 10 us this way, compared with 100 us through
-the peer.
+Each rank has a *row* of 64-bit words that record its progress. Only that rank writes the row, except that the
+peer writes it after the rank is gone. Each rank also has two *pages* (buffers of ``INLINE_BYTES``, used in
+turn) for its inputs to small ops, and several *slots* for the chunks of large ops. A rank waits for another
+rank by sleeping on a word of that rank's row with a futex, which works across processes. Two ranks exchange a
+few bytes in 10 us this way, compared with 100 us through the peer.
 
 Theory of operation
 -------------------
@@ -15,16 +15,17 @@ may time out and post just as another arrives. These rules let both paths comple
 * A rank that posts an op writes ``POSTED`` before it sends the op to the peer.
 * A rank that completes an op without the peer writes ``COMPLETED``. It then checks whether any rank has
   posted the op, and notifies the peer if so.
-* When an op is posted, or when it is notified, the peer reads the published inputs of the ranks that have
-  completed the op.
+* Whenever the peer receives a posted op or such a notification, it reads the published inputs of the ranks
+  that have completed the op.
 
 As in Dekker's algorithm, if two processes each write and then read with a memory barrier (``fence``) in
-between, at least one sees the other's write. A rank that posts therefore always gets an answer. A rank does
-not reuse a page until all other ranks have published a later op, at which point they have finished with it.
+between, at least one sees the other's write. Either the completing rank sees ``POSTED`` or the peer sees
+``COMPLETED``, so a rank that posts always gets an answer. A rank does not reuse a page until all other ranks
+have published a later op, at which point they have finished reading the page.
 
-Asynchronous calls follow the same rules. Each rank runs its ops in sequence order. To the other ranks, an op
-that was called long ago looks like that of a late rank: it is either published or posted. See
-``frogzmq.client.intranode`` for how chunks are pipelined.
+Asynchronous calls follow the same rules. Each rank runs its ops in sequence order. If a rank called an op
+long ago but starts it only now, the other ranks simply see a late rank that either publishes or posts the op.
+See ``frogzmq.client.intranode`` for how chunks are pipelined.
 
 The buffer is used only on x86-64, whose memory model guarantees that a reader that sees a word also sees all
 earlier writes.
@@ -58,14 +59,14 @@ COMPLETED_COUNT = 3  # The number of ops completed without the peer.
 STEP = 4  # The progress within the current large op. See ``client.intranode``.
 FIRST_SLOT = 5  # The slot that holds the first chunk of that op.
 STARTED = 6  # The sequence number of the last large op that was started.
-PAGES = 8  # For each of the two pages, two words: the sequence number of its op, and that op's tag.
+PAGES = 8  # For each of the two pages, two words: the sequence number of its op, and that op's `tag_of` hash.
 ROW_WORDS = 16
-# Each rank's slots for large ops. They are small enough that those of all ranks stay in the CPU caches.
+# Each rank's slots for large ops. They are small enough that the slots of all ranks stay in the CPU caches.
 CHUNK_SLOTS = 4
 CHUNK_BYTES = 1 << 20
 # The `POSTED` value of a rank that publishes nothing, because it has not joined or has left.
 ABSENT = 1 << 62
-_SYS_FUTEX = 202
+_SYS_FUTEX = 202  # The number of the futex system call on x86-64.
 _FUTEX_WAIT = 0
 _FUTEX_WAKE = 1
 _ALL_WAITERS = 1 << 30
@@ -113,7 +114,10 @@ def tag_of(descriptor: Descriptor) -> int:
 
 
 def path_of(directory: Path, gid: str) -> Path:
-    """Return the path of a group's buffer. It has the segment prefix, so stale-arena cleanup removes it."""
+    """Return the path of a group's buffer.
+
+    The name starts like that of the arena's own files, so the cleanup after a dead peer removes it too.
+    """
     return directory / f"{PREFIX}group-{gid}"
 
 
@@ -185,7 +189,7 @@ class SharedBuffer:
 
     def fence(self) -> None:
         """Issue a memory barrier, so that this process's writes become visible before its next reads."""
-        with self._lock:  # The lock is uncontended. Acquiring it runs a locked instruction, a full barrier.
+        with self._lock:  # The lock is uncontended. Acquiring it runs an atomic instruction, a full barrier.
             pass
 
     def wake(self, rank: int) -> None:
@@ -227,7 +231,7 @@ class SharedBuffer:
         """Mark ``rank`` as gone, and return the last op to which it contributed here, or 0 if there is none.
 
         A fully published input counts even if the rank exited before it saw the result. The input to an
-        unfinished large op does not.
+        unfinished large op does not count.
         """
         words = self.words
         row = rank * ROW_WORDS

@@ -1,8 +1,8 @@
 """Floating-point reductions that match torch's Gloo bit for bit, including its rounding after every step.
 
-Each step of Gloo's ring takes the local value as its first operand and the received value as its second.
-``std::min`` and ``std::max`` return their first argument unless the second wins the comparison, so a local
-NaN is kept and a received NaN is dropped.
+Each step of Gloo's ring all-reduce takes the local value as its first operand and the received value as its
+second. Gloo's ``std::min`` and ``std::max`` return their first argument unless the second wins the
+comparison. Every comparison with NaN is false, so a local NaN is kept and a received NaN is dropped.
 
 If both operands are NaN, the one that numpy propagates depends on the element's position in the array, so two
 machines could get different results from the same bytes. A reduction that produces a NaN is therefore
@@ -123,7 +123,7 @@ def _reduce_halves(out: Bytes, inputs: Sequence[Bytes], name: str, reduce: Reduc
 
 
 def _as_floats(bits: Array, name: str) -> Array:
-    """Return the values of half-precision bit patterns, in their original order, for comparisons."""
+    """Convert half-precision bits to floats for comparisons. Unlike ``widen``, this never permutes them."""
     if name == "float16":
         return bits.view(np.float16)
     return (bits.astype(np.uint32) << np.uint32(16)).view(np.float32)

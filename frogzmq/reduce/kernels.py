@@ -1,4 +1,8 @@
-"""Reduces byte arrays from left to right. Results do not depend on the machine, offset or block size."""
+"""Reduction kernels, which combine byte arrays elementwise, from the first input to the last.
+
+Long arrays are processed in *blocks* of consecutive elements. Results do not depend on the machine, on an
+element's offset or on the block size.
+"""
 
 from __future__ import annotations
 
@@ -129,12 +133,13 @@ def canonicalize_nans(values: Array) -> None:
 
 
 # Exact conversions between float32 and float16 or bfloat16, using vectorized integer operations.
-# numpy converts float16 one element at a time and does not support bfloat16.
+# numpy converts float16 one element at a time and does not support bfloat16. *Widening* converts to float32,
+# and *narrowing* converts back.
 #
 # Widening float16 shifts its bits to their float32 positions. One exact multiplication then rebiases the
 # exponent, which also works for subnormals. Narrowing rounds to nearest, ties to even, as IEEE 754 requires.
-# A float32 addition does the rounding: the sum of ``x`` and a power of two 13 binades above it has the same
-# unit in the last place as ``x`` has in float16.
+# A float32 addition does the rounding. Adding a power of two whose exponent is 13 higher than that of ``x``
+# gives a sum whose last bit is worth as much as the last bit of ``x`` in float16.
 #
 # bfloat16 is widened two elements at a time, which permutes the float32 values. That does not affect an
 # elementwise reduction, and ``narrow_bfloat16`` restores the order.
@@ -272,8 +277,8 @@ def narrow_bfloat16(source: F32, out: U16, scratch: Scratch) -> None:
 # determine the rounding to at most three fraction bits, which is to nearest, ties to even.
 #
 # Overflow matches torch 2.13. It gives infinity in e5m2, the largest finite value in e4m3fn (even for an
-# infinite input), and NaN in the two ``uz`` formats. Every NaN becomes the positive NaN. The ``uz`` formats
-# have only one NaN.
+# infinite input), and NaN in the two ``uz`` (unsigned zero) formats. Every NaN becomes the positive NaN. The
+# ``uz`` formats have only one NaN.
 
 U8 = NDArray[np.uint8]
 
@@ -425,8 +430,8 @@ def reduce_narrow(
 BLOCK_BYTES = 1 << 20
 """The bytes of each input that are processed at a time.
 
-Blocks are sized for the L3 cache rather than L2. Every numpy call releases and reacquires the GIL, which
-costs a busy peer more than L2-sized blocks would save.
+Blocks are sized for the L3 cache rather than L2. Smaller blocks would need more numpy calls, and every call
+releases and reacquires the GIL, which costs a busy peer more than the L2 cache would save.
 """
 MAX_DOT_CHECK_ELEMENTS = 1024  # Results with up to this many elements are checked for NaN with a dot product.
 
@@ -583,7 +588,7 @@ def small_kernel(dtype: str, reduce: ReduceOp, divide_by: int) -> SmallKernel | 
     """Return a ``part_kernel`` that suppresses numpy's warnings and returns its result as new bytes.
 
     Entering ``np.errstate`` takes longer than a small reduction. Since numpy 2, the error state is a context
-    variable, so it is entered once and the resulting context is reused.
+    variable, so this function enters ``np.errstate`` once and reuses the resulting context.
     """
     kernel = part_kernel(dtype, reduce, divide_by)
     if kernel is None:

@@ -1,9 +1,9 @@
 """Encoding of peer-to-peer messages and chunks as ZeroMQ frames.
 
-Frame 1 starts with a four-byte prefix that is the same in every protocol version: ``FZ``, the version and the
-kind. A control message is one frame, which holds the prefix and compact JSON. A chunk is two frames: a fixed
-little-endian header (``CHUNK_LAYOUT``) and the payload, which may be compressed. A small chunk may combine
-both in one frame.
+A message's first frame ("frame 1") starts with a four-byte prefix whose format is the same in every protocol
+version: ``FZ``, the version and the *kind*, a number that identifies the message type. A control message is
+one frame, which holds the prefix and compact JSON. A chunk is two frames: a fixed little-endian header
+(``CHUNK_LAYOUT``) and the payload, which may be compressed. A small chunk may combine both in one frame.
 
 This module does not verify a chunk's digest. The consumer of the payload does that (see ``frogzmq.digests``).
 """
@@ -214,6 +214,8 @@ def decode_tag_and_dtype(raw: bytes) -> tuple[int, str]:
 
 
 # ------------------------------------------------- chunks sent to the bulk port
+# The *bulk port* is a peer's second port, on which large chunks bypass CurveZMQ's slow encryption. For each
+# such chunk, the sender also sends an *announcement* over the main connection, which authenticates the chunk.
 ANNOUNCE_KIND = 34
 ANNOUNCE_ENCRYPTED_KIND = 35
 NAME_BYTES = 16
@@ -223,7 +225,7 @@ KEY_BYTES = 32
 class ChunkAnnouncement(NamedTuple):
     """A decoded announcement of a chunk that arrives on the bulk port."""
 
-    name: bytes  #: Frame 1 as it appears on the bulk port; it matches the payload to this announcement.
+    name: bytes  #: Frame 1 as it appears on the bulk port. It is used to find the announced payload.
     head: bytes  #: The chunk's header.
     key: bytes = b""  #: Key that decrypts the payload; empty if the payload is plaintext.
 
@@ -232,8 +234,8 @@ def announce(head: bytes) -> bytes:
     """Announce a chunk that is sent to the receiver's ``bulk_port`` in plaintext.
 
     The announcement is one frame on the encrypted connection: the chunk's frame 1, with its kind replaced by
-    this one. The bulk port accepts only chunks, and uses a chunk only if its frame 1 matches an announcement
-    byte for byte. The chunk and its announcement may arrive in either order.
+    the announcement's kind. The bulk port accepts only chunks. The receiver uses a chunk only if its frame 1
+    matches an announcement byte for byte. The chunk and its announcement may arrive in either order.
 
     The bulk port is a PULL socket with ZeroMQ's PLAIN mechanism (RFC 24), which does not encrypt. The user
     name is the ID of the peer that the sender expects to reach, and the password is ``-``.
@@ -362,8 +364,9 @@ BYTE_PLANES = {2: ((0, 1), (1, 1)), 4: ((0, 2), (2, 1), (3, 1)), 8: ((0, 4), (4,
 """Maps an element size to the ``(offset, size)`` of each of its planes, in bytes."""
 WIDTHS = tuple(BYTE_PLANES)
 MAX_COMPRESSED_RATIO = 0.95  #: A chunk that does not shrink below this ratio is sent uncompressed.
-# All planes are compressed if the lowest plane is zero in more than one in SPARSE_ONE_IN elements. This is
-# estimated from every SAMPLE_STRIDE-th element.
+# All planes are compressed if the lowest plane is zero in more than one in SPARSE_ONE_IN elements, as
+# estimated from every SAMPLE_STRIDE-th element. In all other cases, only the most significant plane is
+# compressed.
 SPARSE_ONE_IN = 4
 SAMPLE_STRIDE = 16
 DENSE_PARAMS = zstandard.ZstdCompressionParameters(
@@ -377,8 +380,8 @@ DENSE_PARAMS = zstandard.ZstdCompressionParameters(
     write_content_size=1,
     write_checksum=0,
 )
-"""Zstandard with almost no match search, because exponents do not form repeated sequences. This is three
-times as fast as level 1, and the output is smaller.
+"""Zstandard settings with almost no match search, because exponents do not form repeated sequences. They are
+three times as fast as level 1, and the output is smaller.
 """
 SPARSE_PARAMS = zstandard.ZstdCompressionParameters.from_level(1, write_content_size=1, write_checksum=0)
 
@@ -434,7 +437,7 @@ def decompress_floats(compressed: bytes | memoryview, width: int, size: int) -> 
 
 def _decompress_plane(plane: bytes | memoryview, size: int) -> bytes:
     try:
-        # checked first: the decompressor allocates this much
+        # Check the declared size first, because the decompressor allocates that much memory.
         declared_size = zstandard.frame_content_size(plane)
         if declared_size != size:
             raise WireError(

@@ -1,7 +1,8 @@
 """Upper bounds on the messages that another process may send.
 
-Every number received from another process is checked against its limit before it is used as a size. Sizes are
-in bytes, ``*_CHARS`` limits are in characters, ``*_S`` limits are in seconds, and the rest are counts.
+Every number received from another process is checked against its limit before it is used as a size. The
+constants are limits even if their names do not start with ``MAX_``. Sizes are in bytes, ``*_CHARS`` limits
+are in characters, ``*_S`` limits are in seconds, and the rest are counts.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ DATAGRAM_BYTES = 64 << 10
 """
 INLINE_BYTES = 32 << 10  #: Largest contribution or result inside a datagram. Larger ones use the arena.
 RESULT_EXTENTS = 1 << 10
-"""Arena extents that one result may consist of. A result has several if the rank reads the contributions of
-other local ranks in place.
+"""Extents (byte ranges of the arena) that one result may consist of. A result has several extents if the rank
+reads the contributions of other local ranks in place.
 """
 JSON_FRAGMENT_BYTES = 48 << 10  #: JSON in one datagram. Longer messages are fragmented.
 JSON_BYTES = 16 << 20  #: Largest JSON message on the local socket, after reassembly.
@@ -40,7 +41,7 @@ NAME_CHARS = 256  #: Length of a name, version, key or error code.
 TEXT_CHARS = 4096  #: Length of a reason, or of a group's options as text.
 EXPLAIN_CHARS = 64 << 10  #: Length of an error, note or explanation that a peer sends to a local rank.
 PATH_CHARS = 4096  #: Length of a file path.
-SEGMENTS = 1024  #: Segment files in one arena.
+SEGMENTS = 1024  #: Shared-memory files (segments) in one arena.
 WANT_ITEMS = 256  #: Chunks requested in one ``Want``.
 MESSAGE_ITEMS = 256  #: Message numbers in one ``MessageAck`` or ``MessageAckRequest``.
 MESSAGE_WINDOW = 1 << 16
@@ -68,11 +69,11 @@ MEMBER_ROWS = 512  #: Membership updates in one ``News`` or ``Share``.
 PIGGYBACKED_UPDATES = 16  #: Membership updates piggybacked on one probe or ack.
 REQUESTED_IDENTITIES = 64  #: Members whose identity is requested in one ``AskCards``.
 MEMBER_REASON_CHARS = 160  #: Length of the reason in a membership update.
-WORST_HEALTH_SCORE = 8  #: Highest (worst) local health score of a peer, as defined by Lifeguard.
+WORST_HEALTH_SCORE = 8  #: Highest (worst) local health score of a peer, as in SWIM's Lifeguard extension.
 COORDINATE_S = 100  #: Largest magnitude of a Vivaldi network coordinate, in seconds.
 KEY_CHARS = 1024  #: Length of a key in a job's key-value store.
 VALUE_BYTES = 64 << 10  #: Size of a value in a job's key-value store.
-STORE_KEYS = 1 << 16  #: Keys, blocked reads and queue entries that one machine holds for one round.
+STORE_KEYS = 1 << 16  #: Keys, blocked reads and queue entries that one machine stores for one round.
 STORE_BYTES = 64 << 20  #: Total size of the values that one machine holds for one round.
 STORE_KEYS_PAGE = 16  #: Keys listed in one store reply.
 STORE_CALLS = 256  #: Pending store calls per local process.
@@ -84,12 +85,12 @@ JOB_ROWS = 1024  #: Job records (one per job and machine) in a peer's table.
 JOB_LIFETIME_S = 300  #: Longest lifetime of a job record, in seconds.
 JOB_DENIALS = 256  #: Denied machines listed in one job record.
 TEAM_MEMBERS = 256  #: Processes of one team that a peer or a member tracks.
-TEAM_DONORS = 8  #: Donors that a joining member fetches the training state from.
+TEAM_DONORS = 8  #: Members (donors) from which a joining member fetches the training state.
 TEAM_LOSSES = 4  #: Failed members listed in one heartbeat.
 TEAM_SPANS = 1024  #: Ranges of samples in one member's batch, or in the remainder of an epoch.
 TEAM_VIEWS = 64
-"""Recent views recorded in a team's position. They are used to find where the two sides of a network
-partition diverged.
+"""Recent views (agreed memberships) recorded in a team's ``Position``. They are used to find where the two
+sides of a network partition diverged.
 """
 TEAM_OFFER_BYTES = 64 << 20  #: Total size of the manifests in one reply from a donor.
 MONITORED_MACHINES = 64  #: Other machines that a peer polls for reports while it is being monitored.

@@ -5,6 +5,9 @@ are little-endian structs, some followed by a payload. The others are JSON: a by
 fragments follow, then a fragment of one JSON object. A sender writes all fragments of a JSON message while
 holding one lock, but packed datagrams may be interleaved with them.
 
+Tensor data is either *inline*, which means inside the datagram, or in an *extent*: a byte range at offset
+``off`` of the arena's file (*segment*) number ``seg``. ``handle`` is a group's number on this connection,
+``seq`` is an operation's number in its group, and ``req`` matches a reply to its request.
 The ``encode_*`` functions trust their callers. The decoders validate their input and raise ``WireError``.
 """
 
@@ -53,7 +56,8 @@ INLINE = 1  #: Flag: the entire payload follows in the datagram.
 NODATA = 2  #: Flag of ``Post``: the rank contributes no data. Flag of ``Result``: the rank receives none.
 FINAL = 4  #: Flag of ``Result`` and ``MessageArrived``: the data is complete.
 MAPPED = 8
-"""Flag of ``Result``: the data is in several arena extents, which the payload lists (see ``encode_extents``).
+"""Flag of ``Result``: the data is in several extents (byte ranges of the arena), which the payload lists (see
+``encode_extents``).
 """
 ANY_SOURCE = RANKS - 1  #: Source rank of a receive that accepts a message from any rank.
 
@@ -121,7 +125,7 @@ class LocalWelcome(_Versioned):
     who: Identity
     pid: U32
     arena: Annotated[list[FilePath], Field(max_length=limits.SEGMENTS)]
-    """Paths of the arena's segment files."""
+    """Paths of the arena's files, and of the directories in which more of them may appear."""
     ephemeral: bool  #: Whether the peer was started by a rank and exits with the last rank.
 
 
@@ -401,7 +405,7 @@ class LocalVerified(NamedTuple):
 
 
 class IntranodeDone(NamedTuple):
-    """The local ranks completed operation ``seq`` without the peer, except for any that posted it."""
+    """The sending rank completed operation ``seq`` without the peer, but another local rank has posted it."""
 
     handle: GroupNumber
     seq: OpNumber
@@ -450,7 +454,10 @@ class MessageBytesRequest(NamedTuple):
 
 
 class MessageDone(NamedTuple):
-    """The payload of message ``n`` to ``dst`` is no longer needed."""
+    """The payload of message ``n`` to ``dst`` is no longer needed.
+
+    If ``dst`` is 65535, ``n`` is instead the total number of this rank's inline messages that have finished.
+    """
 
     handle: GroupNumber
     n: MessageNumber
@@ -520,7 +527,7 @@ class JobJoin(JobJson):
     slots: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]
     """Number of ranks that the participant provides."""
     place: Annotated[int, Field(ge=-1, lt=limits.GROUP_RANKS)]
-    """The position that it requires among the participants; -1 for any."""
+    """The position that the participant requires in the list of participants; -1 for any."""
     low: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]  #: Minimum number of participants.
     high: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]  #: Maximum number of participants.
     last_call_s: Seconds
@@ -529,12 +536,14 @@ class JobJoin(JobJson):
     at: Annotated[list[Endpoint], Field(max_length=limits.JOB_ADDRESSES)] = Field(default=[])
     """Additional ``tcp://address:port`` addresses at which machines of the job may be found."""
     stays: bool = False
-    """Whether to wait for a free slot without a timeout while ``high`` participants are running."""
+    """Whether to wait on standby, without a timeout, while the job is full (``high`` participants are
+    running)."""
     member: bool = False
-    """Whether this is a team member, which waits for no round and receives the team's heartbeats."""
+    """Whether this is a team member. A member receives the team's heartbeats and does not wait for a
+    round."""
     team: Name = ""
-    """Set by a launcher. While a team with this name is running, the launcher starts on its own and causes no
-    restart of other participants.
+    """Set by a launcher. While a team with this name is running, the launcher starts its workers without
+    waiting for other participants, and the other participants are not restarted.
     """
 
 
@@ -780,14 +789,14 @@ def encode_post(
     descriptor: bytes,
     payload: Buffer = b"",
 ) -> bytes:
-    head = _pack_post(4, handle, seq, flags, seg, off, nbytes, ready, len(descriptor))
+    head = _pack_post(4, handle, seq, flags, seg, off, nbytes, ready, len(descriptor))  # 4 is KINDS[Post]
     return b"".join((head, descriptor, payload))
 
 
 def encode_result(
     handle: int, seq: int, flags: int, seg: int, off: int, ready: int, total: int, payload: Buffer = b""
 ) -> bytes:
-    head = _pack_result(67, handle, seq, flags, seg, off, ready, total)
+    head = _pack_result(67, handle, seq, flags, seg, off, ready, total)  # 67 is KINDS[Result]
     return b"".join((head, payload)) if payload else head
 
 
@@ -823,7 +832,7 @@ _EXTENT_RULES = (
     f"Expected at most {RESULT_EXTENTS} entries of "
     f"{_extent.size} bytes each, whose sizes add up to the result's size."
 )
-_new = tuple.__new__  #: Twice as fast as a named tuple's constructor, which costs as much as the decoding.
+_new = tuple.__new__  #: Twice as fast as a named tuple's constructor, which takes as long as the decoding.
 
 
 def _decoder(cls: type[T]) -> Callable[[Buffer], T]:

@@ -3,8 +3,8 @@
 Control messages are pydantic models and are validated on receipt. Chunks are on the hot path, so they have a
 fixed binary header (``ChunkHeader``). Descriptors have a canonical text encoding (``decode_descriptor``).
 
-Field names are part of the wire format. Kind numbers are append-only; 42, 49 and 73 to 76 are retired and
-must not be reused.
+Field names are part of the wire format. Each message type has a *kind* number. Kind numbers are append-only;
+42, 49 and 73 to 76 are retired and must not be reused.
 """
 
 from __future__ import annotations
@@ -87,14 +87,16 @@ class Identity(WireModel):
 
     peer: HexId  #: The peer ID.
     instance: Name
-    """Unique to each start of the process. It distinguishes a restart from a duplicate identity."""
+    """Unique to each start of the peer's process. It distinguishes a restart from a duplicate identity."""
     name: Name  #: Display name: the machine's host name, unless its configuration sets another.
     endpoints: Endpoints
     """``tcp://ip:port`` addresses for other machines, best first. Never a loopback address."""
     local_endpoint: Endpoint = ""  #: ``tcp://127.0.0.1:port`` for peers in the same network namespace.
     pub_endpoints: Endpoints = []
-    """Addresses of the announcement socket, in the order of ``endpoints``, followed by the local address."""
-    key: Name = ""  #: CURVE public key (Z85); empty if encryption is off.
+    """Addresses of the optional PUB socket that publishes ``Have`` messages, in the order of ``endpoints``,
+    followed by the local address.
+    """
+    key: Name = ""  #: CurveZMQ public key in Z85 encoding; empty if encryption is off.
     netns: Name = ""  #: Boot ID and network namespace. Equal on peers that share a loopback interface.
     python: Name = ""  #: Python version.
     version: Name = ""  #: frogzmq version.
@@ -198,7 +200,7 @@ class RankGone(GroupControl, kind=9):
     clean: bool  #: Whether the rank left deliberately.
     reason: Text
     mail: Annotated[list[tuple[Rank, U63]], Field(max_length=limits.GROUP_RANKS)] = []
-    """``(destination rank, count)`` for each rank to which it sent point-to-point messages."""
+    """``(destination rank, count)`` for each rank to which this rank sent point-to-point messages."""
 
 
 class OpDescriptor(OpControl, kind=10):
@@ -215,10 +217,10 @@ class Manifest(OpControl, kind=11):
     """Describes a contribution. Sent by the machine that produced it."""
 
     part: Rank  #: Index of the contribution.
-    root: HexDigest  #: Root digest over the contribution's chunk digests.
+    root: HexDigest  #: Merkle root of the contribution's chunk digests.
     observed: Annotated[list[tuple[Rank, float]], Field(max_length=limits.GROUP_RANKS)]
-    """``(rank, seconds)`` for each contributing rank: how long after the first call on that machine the rank
-    called the operation.
+    """``(rank, seconds)`` for each contributing rank: how much later it called the operation than the first
+    rank on its machine.
     """
 
 
@@ -247,12 +249,12 @@ class Have(Control, kind=13):
     gid: HexGroup
     seq: U63
     parts: Annotated[list[Rank], Field(max_length=limits.GROUP_RANKS)]
-    """Parts of which the sender holds every chunk that the plan assigns to it."""
-    results: bool = False  #: Whether the sender also holds every result chunk that the plan assigns to it.
+    """Parts for which the sender holds every chunk that the plan requires on its machine."""
+    results: bool = False  #: Whether the same is true of the result chunks.
 
 
 class OpDone(GroupControl, kind=14):
-    """Reports the sender's completion watermark for a group."""
+    """Reports the sender's watermark for a group: the number below which all operations are complete."""
 
     upto: U63  #: All operations below this number are complete on the sender's machine.
     ask: bool = False  #: The sender is missing the receiver's watermark and requests it again.
@@ -293,7 +295,7 @@ class BandwidthStart(GroupControl, kind=29):
 
 
 class OpReceipt(OpControl, kind=17):
-    """The sender's root digests for operation ``seq``. See ``core.collectives.receipts``."""
+    """The sender's receipt (Merkle roots) for operation ``seq``. See ``core.collectives.receipts``."""
 
     op: HexDigest  #: Digest of the operation's number and descriptor.
     given: Annotated[list[tuple[Rank, HexDigest]], Field(max_length=limits.RECEIPT_ROWS)]
@@ -357,10 +359,10 @@ class ChunkHeader(NamedTuple):
     gid: GroupId  #: ID of the process group.
     seq: int
     """Operation number. For a point-to-point message: ``2**62 + 2**40 * receiving rank + message number``."""
-    role: Role  #: 0: part of a contribution. 1: part of a result. 2: part of a point-to-point message.
+    role: Role  #: What the chunk belongs to. 0: a contribution. 1: a result. 2: a point-to-point message.
     part: int  #: Index of the contribution; 0 for a result; the sending rank for a point-to-point message.
     index: int  # type: ignore[assignment]  # shadows tuple.index, which is not used
-    """Span index in a contribution, piece index in a result, or chunk index in a point-to-point message."""
+    """Index of the chunk within its contribution, result or point-to-point message."""
     size: int  #: Size of the uncompressed payload in bytes.
     digest: Digest  #: BLAKE3 digest of the uncompressed payload.
     descriptor: bytes
@@ -385,6 +387,8 @@ def _decode(encoded: bytes) -> Descriptor:
         raise WireError(f"The descriptor has {len(encoded)} bytes; the limit is {limits.DESCRIPTOR_BYTES}.")
     try:
         kind, reduce, dtype, shape, root, *rest = json.loads(encoded)
+        # The splits and the segment are optional and default to empty. Any further field fails this
+        # unpacking.
         splits, segment = [*rest, [], []][: max(2, len(rest))]
         if not isinstance(dtype, str) or not all(map(_is_size_list, (shape, splits, segment))):
             raise WireError("The descriptor's fields have the wrong types.")
@@ -406,7 +410,10 @@ def _decode(encoded: bytes) -> Descriptor:
 
 
 def _check_consistency(descriptor: Descriptor) -> None:
-    """Check the tensor's size, and that the splits and the segment fit the operation's kind and shape."""
+    """Check the tensor's size, and that the splits and the segment fit the operation's kind and shape.
+
+    A segment is the (start, count) range of elements covered by one operation of a split collective.
+    """
     kind = descriptor.kind
     numel = prod(descriptor.shape)
     segment = descriptor.segment
@@ -577,7 +584,7 @@ class Participant(WireModel):
     pid: U32
     slots: Annotated[int, Field(ge=1, le=limits.GROUP_RANKS)]  #: Number of ranks that it provides.
     place: Annotated[int, Field(ge=-1, lt=limits.GROUP_RANKS)]
-    """The position that it requires among the participants; -1 for any."""
+    """The position that the participant requires in the list of participants; -1 for any."""
     low: Count  #: Minimum number of participants that it accepts for the job.
     high: Count  #: Maximum number of participants that it accepts for the job.
     state: ParticipantState = Field(strict=False)
@@ -602,7 +609,9 @@ class JobRecordMessage(Control, kind=48):
     parties: Annotated[list[Participant], Field(max_length=limits.PARTICIPANTS)]
     """The machine's participants in the job."""
     denies: Annotated[list[HexId], Field(max_length=limits.JOB_DENIALS)]
-    """Machines that the owner has denied. They are excluded from the job while the owner takes part."""
+    """Machines that the user has denied on the record's machine. They are excluded from the job while that
+    machine takes part.
+    """
 
 
 class RoundPropose(Control, kind=50):
@@ -703,9 +712,9 @@ SampleSpans = Annotated[list[tuple[U63, U63]], Field(max_length=limits.TEAM_SPAN
 class TeamPhase(StrEnum):
     """The state of a process in its team."""
 
-    JOINING = "joining"  #: Catching up. The other members do not wait for it.
-    SPARE = "spare"  #: Waiting because the team is full.
-    READY = "ready"  #: Waiting for a new view. The other members wait for it.
+    JOINING = "joining"  #: Catching up with the training state. The other members do not wait for it.
+    SPARE = "spare"  #: Waiting on standby because the team is full.
+    READY = "ready"  #: Waiting for a new view (agreed membership). The other members wait for it.
     TRAINING = "training"
     LEFT = "left"
     LOST = "lost"
@@ -732,7 +741,7 @@ class Heartbeat(WireModel):
     last_view: MaybeRound = ""  #: The view in which the member finished its last step.
     size: Count = 0  #: Number of members in that view.
     since: Annotated[int, Field(ge=-1, lt=1 << 63)] = -1
-    """The first step in which the member took part; -1 if it has not yet."""
+    """The first step in which the member took part; -1 if it has not taken part in any."""
     held: SampleSpans = []  #: Samples of an interrupted step whose gradient the member still holds.
     share: U32 = 0  #: Number of samples that the member processed in its last step.
     speed: PerSecond = 0.0  #: Samples per second; 0 if unknown.
@@ -758,8 +767,9 @@ class TeamHeartbeat(Control, kind=55):
 
 
 # ----------------------------------------------------------- cluster membership
-# A membership update is (peer, incarnation, status, reporting peer, reason). The status is 0 for alive, 1 for
-# suspect, 2 for dead and 3 for left.
+# In this section, a *member* is a peer in the cluster, not a process of a team. A membership update is (peer,
+# incarnation, status, reporting peer, reason). The incarnation is SWIM's version number of a peer's status.
+# The status is 0 for alive, 1 for suspect, 2 for dead and 3 for left.
 
 MemberReason = Annotated[str, Field(max_length=limits.MEMBER_REASON_CHARS, pattern=r"^[ !#-\[\]-~]*$")]
 MemberUpdate: TypeAlias = tuple[HexId, U63, Annotated[int, Field(ge=0, le=3)], HexId, MemberReason]
@@ -848,7 +858,10 @@ class Digests(GossipControl, kind=78):
 
 
 class Compare(GossipControl, kind=69):
-    """Starts an anti-entropy exchange by requesting the receiver's records in the buckets that differ."""
+    """Starts an anti-entropy exchange by requesting the receiver's records in the buckets that differ.
+
+    A bucket is a subset of a table's records that has its own digest.
+    """
 
     table: TableId = Field(strict=False)
     buckets: BucketDigests  #: The sender's digest of each bucket.
@@ -873,7 +886,8 @@ class Share(GossipControl, kind=70):
 
     living: U32  #: Number of live members that the sender knows of.
     doubt: Annotated[int, Field(ge=0, le=limits.WORST_HEALTH_SCORE)]
-    """The sender's Lifeguard health score. It rises when the sender misses expected replies."""
+    """The sender's health score, as in SWIM's Lifeguard extension. It rises when expected replies do not
+    arrive."""
     rows: MemberUpdates  #: Membership updates, as in ``News``.
 
 

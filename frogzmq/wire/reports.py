@@ -27,7 +27,7 @@ NonNegativeFloat = Annotated[
 
 
 class ReportModel(BaseModel):
-    """Base class of the report models. They are built from status snapshot rows and ignore extra keys."""
+    """Base class of the report models. They are built from the peer's status and ignore extra keys."""
 
     model_config = ConfigDict(frozen=True, extra="ignore", allow_inf_nan=False, defer_build=True)
 

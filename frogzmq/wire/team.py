@@ -1,4 +1,8 @@
-"""The data that members of a team exchange and store in checkpoints: positions, manifests and reports."""
+"""The data that members of a team exchange and store in checkpoints: positions, manifests and reports.
+
+A *manifest* lists the tensors of a training state by the digests of their chunks. A *donor* is a member that
+sends the state to a joining member. A *view* is one agreed membership of the team.
+"""
 
 from __future__ import annotations
 
@@ -29,10 +33,10 @@ same time.
 REQUEST_BYTES = 256  #: Every ``StateRequest`` is padded to this size, because a receive needs a known size.
 REPORT_BYTES = 2048  #: Every ``OuterReport`` is padded to this size.
 LEASE_SPANS = 16
-"""Most ranges of batches that a member may lease. This many leased ranges and this many trained ranges
-together fit in ``REPORT_BYTES``.
+"""Maximum number of batch ranges that a DiLoCo member may lease (reserve for itself to train on). An
+``OuterReport`` with the maximum number of both ``held`` and ``done`` ranges still fits in ``REPORT_BYTES``.
 """
-UNBOUNDED_END = 1 << 62  #: End of an epoch's initial sample pool, because a stream has no known length.
+UNBOUNDED_END = 1 << 62  #: End of the initial ``Position.pool``, because a dataset's length may be unknown.
 
 
 class Position(WireModel):
@@ -83,8 +87,8 @@ class StateManifest(WireModel):
 class StateRequest(WireModel):
     """A request to a donor.
 
-    ``what`` selects the steps after ``lineage``, the state at ``step`` or later, or the chunk with
-    ``digest``.
+    ``what`` selects the data: ``"steps"`` for the results of the steps after ``lineage``, ``"state"`` for the
+    state at ``step`` or later, and ``"chunk"`` for the chunk with ``digest``.
     """
 
     what: Literal["steps", "state", "chunk"]
@@ -101,18 +105,18 @@ class StateOffer(WireModel):
 
 
 class Readiness(IntEnum):
-    """The state of a DiLoCo member with respect to the current fragment exchange."""
+    """Whether a DiLoCo member is ready to exchange the current fragment (a group of consecutive layers)."""
 
     TRAINING = 0  #: The member is still running inner steps.
     DUE = 1  #: The member has completed its inner steps.
     IDLE = 2  #: The member has no batches to train on.
-    REQUESTS_REPORTS = 3  #: Used only in notices: the member wants the reports to be gathered now.
+    REQUESTS_REPORTS = 3  #: The member wants the reports to be gathered now. Not used inside a report.
 
 
 class OuterReport(WireModel):
     """The report that each DiLoCo member sends to all other members in every outer step."""
 
-    place: int  #: The member's rank in the torch process group, which orders the sums; -1 in a ``Team``.
+    place: int  #: The member's rank in the torch process group, which sets the sum order; -1 in a ``Team``.
     readiness: Readiness
     steps: U63  #: Inner steps covered by the fragment that the member can contribute; 0 if it is late.
     speed: PerSecond  #: Inner steps per second.
