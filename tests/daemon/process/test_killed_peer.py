@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from support.accounts import eventually
 from support.fabrics import ZmqFabric
 from support.fleet import Fleet
 from support.leftovers import shared_memory
@@ -27,6 +28,8 @@ def test_the_ranks_of_a_killed_peer_remove_its_arena(fleet: Fleet, calls_again: 
     if calls_again:
         errors = fabric.run([(descriptor, data.tobytes())] * 2)
         assert [type(error) for error in errors] == [PeerUnreachable] * 2
+        # The thread that detects the loss fails the calls first, and removes the arena afterward.
+        eventually(lambda: not arena.exists(), "the arena is removed")
     else:
         fabric.close()
     assert not arena.exists()
