@@ -161,7 +161,7 @@ def _autoload() -> None:
             register()
     except Exception as error:
         with contextlib.suppress(Exception):  # warnings may be configured to raise
-            warnings.warn(f"Could not register the frogzmq backend: {error}", RuntimeWarning, stacklevel=2)
+            warnings.warn(f"Could not set up frogzmq: {error}", RuntimeWarning, stacklevel=2)
 
 
 def __getattr__(name: str) -> Any:
