@@ -566,6 +566,11 @@ class LocalPlan:
         }
         self.first_pieces = [readers.first_piece for readers in self.reader_groups]
         self.initial_next_span = dict.fromkeys(self.targets, 0)
+        self._init_fast_paths(plan, local_parts, ranks)
+
+    def _init_fast_paths(self, plan: Plan, local_parts: list[Part], ranks: tuple[int, ...]) -> None:
+        """Set the attributes that select and serve the fast paths for small operations."""
+        descriptor = plan.descriptor
         self.single_piece_no_prereduce = plan.num_pieces == 1 and all(
             len(part.ranks) == 1 for part in local_parts
         )
