@@ -37,8 +37,10 @@ class Attach:
 
     peer: PeerId
     endpoint: str
-    pub_endpoint: str = ""
-    bulk: bool = field(default=True, repr=False)  # Chunks will follow, so open the lanes for them.
+    pub_endpoint: str = ""  # The peer's socket for `Publish` broadcasts, or empty to not subscribe.
+    # Whether chunks will follow. If so, the driver opens the lanes: the parallel connections that carry
+    # chunks.
+    bulk: bool = field(default=True, repr=False)
 
 
 @dataclass(slots=True)
@@ -111,7 +113,7 @@ class ReducePiece:
     synchronous: bool = False
     """Reduce synchronously, because the following effects need the result. No `PieceReduced` event follows.
 
-    This saves two events per small operation, which would cost a fifth of the peer's time for it.
+    This saves two events, which would otherwise take a fifth of the peer's time for a small operation.
     """
 
 
@@ -199,7 +201,7 @@ class SendToProcess:
 
 @dataclass(slots=True)
 class AuthorizeKey:
-    """Authorize `key`, because an authorized peer or a job on this machine vouches for its holder."""
+    """Authorize `key`, because an authorized peer or a local job vouches for the machine that has it."""
 
     key: str
 

@@ -87,7 +87,7 @@ class MessageCopied:
 
 @dataclass(slots=True)
 class MessagesRead:
-    """A local rank acknowledges the inline messages that it has read."""
+    """A local rank acknowledges the inline messages (small ones that bypass the arena) that it has read."""
 
     gid: GroupId
     rank: int
@@ -141,7 +141,7 @@ class Received:
     """A control message arrived from another peer."""
 
     peer: PeerId  # The sender, as identified by the transport.
-    instance: str
+    instance: str  # Identifies the run of the sender's peer process. It changes with each restart.
     route: bytes  # The connection that delivered the message, for use in `ReplyOn`.
     message: Message
 
@@ -209,7 +209,7 @@ class RankResultHashed:
     gid: GroupId
     rank: int
     seq: int
-    root: Digest  # Root digest of the bytes that the rank received.
+    root: Digest  # Merkle root of the bytes that the rank received.
 
 
 @dataclass(slots=True)
@@ -220,7 +220,7 @@ class RankLeft:
     rank: int
     clean: bool  # False if the rank failed or its process died.
     reason: str  # Human-readable.
-    # The last operation that it ran with the other local ranks without the peer, or 0.
+    # The last operation that the rank ran on the single-machine fast path, which bypasses the peer, or 0.
     last_intranode_seq: int = 0
 
 
@@ -296,7 +296,7 @@ class PeerDown:
 
     peer: PeerId
     reason: str  # Human-readable.
-    graceful: bool = field(default=False, repr=False, compare=False)
+    graceful: bool = field(default=False, repr=False, compare=False)  # The peer announced its shutdown.
 
 
 Event: TypeAlias = (

@@ -20,7 +20,7 @@ class GroupState(ABC):
     """State shared by the components of a `Group`, such as its plans, receipts and messages.
 
     Machines are identified by their *host index*, which is their position in `hosts`. `my_host` is the index
-    of this machine.
+    of this machine. `members` has one entry per rank, whose `who` is the identity of that rank's peer.
     """
 
     def __init__(self, join: JoinGroup, me: PeerId, settings: CoreSettings) -> None:
@@ -49,7 +49,7 @@ class GroupState(ABC):
         self.first_failure: tuple[int, str, str] | None = None
         """(first failing sequence number, error code, error message), or None if no operation has to fail."""
         self.broken = False
-        """Whether the group has failed. A rank that leaves cleanly can set `first_failure` without this."""
+        """Whether the group has failed. It stays False if `first_failure` comes from a clean departure."""
 
     def machine_text(self, host: int) -> str:
         """Describe a machine for use in messages, for example `machine vm (ranks 2, 3)`."""
@@ -57,7 +57,7 @@ class GroupState(ABC):
         return machine_text(self.members[ranks[0]].who.name, ranks)
 
     def instance(self, host: int) -> str:
-        """Return the id of the peer instance through which a machine's ranks joined."""
+        """Return the instance ID (one run of the peer process) under which a machine's ranks joined."""
         return self.members[self.hosts[host].ranks[0]].who.instance
 
     def rank_text(self, rank: int) -> str:

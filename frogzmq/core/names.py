@@ -43,8 +43,8 @@ def distinct_names(names: Mapping[PeerId, str]) -> dict[PeerId, str]:
 def announced_name(name: str, me: PeerId, others: Mapping[PeerId, str]) -> str:
     """Return the name that this peer announces, given its configured `name` and the other machines' names.
 
-    The others' suffixes are ignored in the comparison. All machines that share a name therefore keep their
-    suffixes, and none of them inherits the bare name.
+    The other machines' suffixes are ignored when names are compared. Otherwise the last machine with a shared
+    name would see no conflict and would keep the name without a suffix.
     """
     same_name = {peer: name for peer, other in others.items() if base_name(other, peer) == name}
     return distinct_names(same_name | {me: name})[me]

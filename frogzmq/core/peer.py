@@ -148,7 +148,7 @@ class PeerCore:
         runnable: list[Effect] = []
         for effect in out:
             if type(effect) is SendChunk:
-                if effect.header.done == 0:  # The watermark is set once a chunk has passed flow control.
+                if effect.header.done == 0:  # `done`, the watermark, is 0 until flow control sends the chunk.
                     self.flow_control.send(effect, runnable)
                     continue
             elif type(effect) is CloseOp:
@@ -163,6 +163,7 @@ class PeerCore:
         header = effect.header
         group = self.groups.get(header.gid)
         watermark = 1 if group is None else group.piggyback_watermark(effect.peer)
+        # Replace the last field, `done`. This is faster than `_replace`.
         effect.header = tuple.__new__(ChunkHeader, (*header[:-1], watermark))
         self.stats.chunks_sent += 1
         self.stats.chunk_bytes_sent += header.size
@@ -197,7 +198,7 @@ class PeerCore:
 
     @property
     def busy(self) -> bool:
-        """Whether a group or job is active on this machine. An ephemeral peer must not exit while busy."""
+        """Whether a group or job is active on this machine. An automatically started peer then stays up."""
         return bool(self.groups) or self.jobs.busy
 
     # ------------------------------------------------------------ internal errors
@@ -376,7 +377,7 @@ class PeerCore:
         return self.apply_flow_control(out)
 
     def add_seed(self, endpoint: str, now: float) -> list[Effect]:
-        """Start dialing a seed address from the configuration."""
+        """Start dialing a seed: a configured address whose peer is not known until it responds."""
         return self._process_peer_effects(self.peers.add_seed(endpoint, now), now)
 
     def add_known_host(self, identity: Identity, addresses: list[str], now: float) -> list[Effect]:
@@ -438,7 +439,10 @@ class PeerCore:
         return group is None or op is None or (op.complete and not group.is_needed(op))
 
     def snapshot(self, now: float) -> dict[str, Any]:
-        """Return the state shown by `frogzmq peek`, as JSON-compatible values."""
+        """Return the state shown by `frogzmq peek`, as JSON-compatible values.
+
+        The key `swarm` holds the cluster membership, and `transfer` holds the flow control state.
+        """
         counters = {name: getattr(self.stats, name) for name in self.stats.__slots__}
         counters["ops_done"] += sum(group.ops_done for group in self.groups.values())
         return {

@@ -26,11 +26,16 @@ from frogzmq.wire.limits import CHUNK_BYTES, INLINE_BYTES, POST_BODY_BYTES
 # it and sends it to the receivers. A broadcast is treated as a reduction with one source, and an all_gather
 # as a reduction with one source per piece, so `core.collectives.op` can execute every kind of collective.
 #
+# A **host index** (`host` in the code) is a machine's position in `Plan.hosts`. A **descriptor** states what
+# was called: the kind of collective, its reduce op, dtype, shape and root. The option `order` selects the
+# reduction order.
+#
 # If the result has a different shape than a contribution, or differs between machines, a `ResultLayout` gives
-# the position of each piece. A machine's result buffer then holds the intervals of its ranks back to back.
+# the position of each piece. The result of one rank is its *interval*, and a machine's result buffer holds
+# the intervals of its ranks back to back.
 
 RING_SEGMENT_BYTES = 1 << 20  # The largest segment that Gloo sends along its ring. See `ring_ranges`.
-# Dtype kinds whose result depends on the reduction order, unlike integers.
+# Dtype kinds whose result depends on the reduction order. Integer results do not depend on it.
 ORDER_SENSITIVE_DTYPE_KINDS = ("float", "half")
 
 
@@ -59,7 +64,8 @@ def ring_chunk_nbytes(kind: OpKind, nbytes: int, itemsize: int, world_size: int)
 def ring_ranges(descriptor: Descriptor, world_size: int) -> tuple[RingRange, ...]:
     """Split a contribution into the chunks of Gloo's ring, to reproduce Gloo's reduction order.
 
-    The result is empty if the order does not affect the operation's result.
+    Returns an empty tuple if the order does not affect the operation's result. These ring chunks are Gloo's
+    own division of the tensor, and are unrelated to the chunks that peers send.
 
     Gloo reduces along a ring of P ranks and splits the tensor into P chunks. Chunk c starts as the input of
     rank c - 1, visits ranks c - 2, c - 3, ..., c + 1, and ends at rank c (all modulo P). Each rank adds its
@@ -505,7 +511,7 @@ class ReaderGroup(NamedTuple):
 
 
 class LocalPlan:
-    """The view of a plan from machine `my_host`, computed once and shared by all operations with that plan.
+    """The work that a plan assigns to machine `my_host`, computed once for all operations with that plan.
 
     A training loop repeats a handful of plans. Querying the plan for every span of every operation would cost
     more than the rest of the operation's bookkeeping. `Op` copies the counters here as its initial state.
@@ -529,6 +535,7 @@ class LocalPlan:
             for part in local_parts
         }
         pieces = range(plan.num_pieces)
+        # For each piece, whether this machine reduces it, and whether it receives it from the owner.
         self.reduces = [my_host in plan.reducers(piece) for piece in pieces]
         receivers = [plan.receivers(piece) for piece in pieces]
         self.receives = [my_host in hosts for hosts in receivers]
@@ -569,7 +576,7 @@ class LocalPlan:
         self._init_fast_paths(plan, local_parts, ranks)
 
     def _init_fast_paths(self, plan: Plan, local_parts: list[Part], ranks: tuple[int, ...]) -> None:
-        """Set the attributes that select and serve the fast paths for small operations."""
+        """Set the flags and precomputed values for the fast paths of small operations."""
         descriptor = plan.descriptor
         self.single_piece_no_prereduce = plan.num_pieces == 1 and all(
             len(part.ranks) == 1 for part in local_parts
@@ -652,7 +659,7 @@ class LocalPlan:
             ReaderGroup(tuple(ranks), shared.start, shared.first_piece, shared.stop_piece)
             for shared, ranks in ranks_by_interval.items()
         )
-        if len(groups) <= 1:
+        if len(groups) <= 1:  # `bytes(n)` is a compact sequence of n zeros: every piece is in group 0.
             return groups or (ReaderGroup((), 0, 0, plan.num_pieces),), bytes(plan.num_pieces)
         group_of_piece = [0] * plan.num_pieces
         for index, group in enumerate(groups):
@@ -662,7 +669,8 @@ class LocalPlan:
         return groups, group_of_piece
 
 
-# Shard sizes are chosen by water-filling over the machines' bandwidths.
+# Shard sizes are chosen by water-filling: machines with more spare bandwidth get more of the work. A *share*
+# is the size of a machine's shard relative to the whole tensor.
 #
 # Take a tensor of S bytes and N machines with shares f that sum to 1. Machine i sends its contribution to the
 # shards of the other machines, and sends its own reduced shard to the other N - 1 machines. In total it sends
@@ -765,9 +773,9 @@ one half are sent while the inputs of the other half arrive, so sharding adds no
 tensor takes longer than the one-way latency. The drawback is that the operation fails if the other machine
 fails before it has sent its half of the result.
 """
-# Tensors of at least this many chunks fill the pipeline anyway, so their chunks double.
+# For a tensor of at least this many chunks, the chunk size is doubled. The pipeline stays full anyway.
 LARGE_TENSOR_CHUNKS = 48
-# The target number of turns per owner, provided that each turn reaches the minimum turn size.
+# The target number of turns per owner (see `split_spans`), provided that each turn reaches the minimum size.
 TARGET_TURNS = 24
 MIN_TURNS = 8
 """The minimum number of turns on links of any speed, provided that each turn covers `SHORT_TURN_BYTES`.
@@ -777,7 +785,7 @@ lower bound.
 """
 SHORT_TURN_BYTES = 128 << 10
 LONG_TURN_BYTES = 256 << 10
-"""Turns above this size are split beyond `TARGET_TURNS`, because links idle during the last turn."""
+"""More than `TARGET_TURNS` are used to keep turns near this size, because links idle in the last turn."""
 
 
 def resolve_mode(descriptor: Descriptor, hosts: int, mode: Mode, small_bytes: int) -> Mode:
@@ -811,10 +819,11 @@ def split_spans(
     and sending results throughout the operation. With one contiguous range per owner, the last owner would
     start only when the first had nearly finished.
 
-    In each turn, an owner gets its accumulated deficit if that is large enough for a span, and in the last
-    turn it gets whatever remains (deficit round robin; Shreedhar & Varghese, 1995). There are at least enough
-    turns for the largest share to fit into one full-size chunk per turn. More turns are used if the average
-    turn still covers `turn_bytes`, or to reach `MIN_TURNS`.
+    An owner's *deficit* is the number of bytes by which it is behind its share. In each turn, an owner gets
+    its deficit if that is large enough for a span, and in the last turn it gets whatever remains (deficit
+    round robin; Shreedhar & Varghese, 1995). There are at least enough turns for the largest share to fit
+    into one full-size chunk per turn. More turns are used if the average turn still covers `turn_bytes`, or
+    to reach `MIN_TURNS`.
 
     Shares do not have to sum to 1. An owner with a share of 0 gets nothing, unless all shares are 0, in which
     case they are treated as equal. The result always has at least one span, which may be empty.

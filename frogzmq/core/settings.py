@@ -28,7 +28,7 @@ class CoreSettings:
     repair_after_s: float = 0.5
     """A missing chunk is requested again after this long without progress."""
     ping_interval_s: float = 1.0
-    """Each attached peer exchanges one small message in each direction per interval."""
+    """Each connected peer exchanges one small message in each direction per interval."""
     slow_after_s: float = 3.0
     """A peer that is silent for this long is shown as slow. Nothing fails because of it."""
     silent_dead_after_s: float = 15.0
@@ -40,9 +40,12 @@ class CoreSettings:
     lost_after_s: float = 2.5
     """A peer whose connection closed is declared failed unless it reconnects within this time."""
     probe_timeout_s: float = 1.5
-    """How long the current holder of an identity has to respond when another instance claims it."""
+    """How long a connected peer has to respond when a second process claims the same identity."""
     hello_timeout_s: float = 2.0
-    """Time from dialing one address to its `Welcome` (4 round trips). Grows with each round of attempts."""
+    """Time allowed from dialing one address to receiving its `Welcome`, which takes 4 round trips.
+
+    The timeout grows with each failed round of attempts.
+    """
     reach_timeout_s: float = 20.0
     """Total time for trying all addresses of a peer before it is declared unreachable."""
     redial_min_s: float = 1.0

@@ -1,7 +1,8 @@
 """Selects the plan for each operation of a group, based on bandwidths that all machines have agreed on.
 
-Every machine must make the same plan, so measured bandwidths take effect through a versioned table. The
-group's first machine (host 0) coordinates each change:
+Every machine must make the same plan, so measured bandwidths (*rates*) take effect through a versioned table
+with one rate per machine. The table determines the *shares*, which are the relative shard sizes, and the turn
+size (see `plan.split_spans`). The group's first machine (host 0) coordinates each change:
 
 1. Every machine sends its measured bandwidth to the coordinator (`BandwidthReport`).
 2. The coordinator proposes a new table if the gain is large enough (`BandwidthProposal`).
@@ -35,7 +36,9 @@ BandwidthMessage: TypeAlias = BandwidthReport | BandwidthProposal | BandwidthHol
 
 MIN_GAIN_FRACTION = 0.8
 """A new table is proposed if it achieves this fraction of the maximum gain from unequal shares.
-Measurements are not accurate enough to justify a lower threshold."""
+
+Measurements are not accurate enough to justify a lower threshold.
+"""
 MAX_SLOWDOWN_FACTOR = 1.05
 """A new table is also proposed if the current shares are slower than equal shares by this factor."""
 WRONG_RATE_FACTOR = 2
@@ -52,17 +55,17 @@ REPORT_BATCH_S = 0.3  # Delay after a report, so that the reports of the other m
 INITIAL_PERIOD_S = 4.0
 """For this long after a link is first measured, a clearly better table is proposed immediately."""
 CONFIRMATION_PERIOD_S = 3.0
-"""In all other cases, a new table must remain worthwhile for this long before it is proposed.
+"""Outside `INITIAL_PERIOD_S`, a new table must remain worthwhile for this long before it is proposed.
 
-Measurements are occasionally too low during a job. The first ones can be too low by up to half while
-connections ramp up, so the delay also applies to early unequal shares for links that differ by less than
-that.
+The delay filters out measurements that are occasionally too low. The first measurements can be too low by up
+to half while connections ramp up. The delay therefore applies during the initial period too, if the table has
+unequal shares and the rates differ by less than a factor of `WRONG_RATE_FACTOR`.
 """
 # A link with spare capacity is assumed to be this many times the fastest measured link.
 SPARE_CAPACITY_FACTOR = 1.25
 ASSUMED_RATE_DISCOUNT = 1.5  # An assumed rate may be too high by this factor, so early decisions discount it.
 MAX_CACHED_PLANS = 256  # Cached plans per table.
-# Pieces in all cached plans. Plans with uneven splits rarely repeat and may be large.
+# Limits the total pieces in all cached plans. Plans with uneven splits rarely repeat and may be large.
 MAX_CACHED_PIECES = 1 << 16
 
 
@@ -122,8 +125,8 @@ class GroupPlans:
     """The bandwidth tables and cached plans of one group on one machine.
 
     The first table holds the rates that the machines declared. Switching tables holds back sharded operations
-    for two round trips, while other operations continue. A table that took effect 64 operations ahead would
-    need no hold, but on a slow link that point can be minutes away.
+    for two round trips, while other operations continue. The hold could be avoided by switching a full window
+    (64 operations) ahead, but on a slow link that point can be minutes away.
     """
 
     def __init__(self, group: GroupState) -> None:
@@ -133,6 +136,7 @@ class GroupPlans:
         # Oldest first. An older table is kept while operations may still use it.
         self.tables = [BandwidthTable(0, 0, declared)]
         self.latest_rates = list(declared)  # On the coordinator, the latest rate of each machine.
+        # Whether measurements can change the table. With one or two machines, shares make no difference.
         self.adaptive = 2 < len(declared) <= limits.BANDWIDTH_ROWS
         self.hold_from: float = math.inf  # The first operation that must wait for the next table.
         self.deadline = math.inf
@@ -147,7 +151,7 @@ class GroupPlans:
         self._last_report_at = -math.inf  # The time of the latest report from any machine.
 
     def local_plan(self, seq: int, descriptor: Descriptor) -> LocalPlan:
-        """Return this machine's view of the plan for operation `seq`.
+        """Return this machine's `LocalPlan` for operation `seq`, from the cache if possible.
 
         Raises:
             Mismatch: If this group cannot run the operation.
@@ -221,15 +225,16 @@ class GroupPlans:
         self._new_link_at = min(self._new_link_at, now) if self.latest_rates[host] else now
         self._last_report_at = now
         self.latest_rates[host] = _slower(rate, group.members[group.hosts[host].ranks[0]].who.downlink)
-        if self._offer is None:  # Otherwise `_activate` schedules the next evaluation.
+        if self._offer is None:  # During a proposal, `_activate` schedules the next evaluation.
             self.deadline = min(self.deadline, max(now + REPORT_BATCH_S, self._next_table_at))
 
     def _maybe_propose(self, now: float, out: list[Effect]) -> None:
         """Propose a table with the current rates if it would improve the plans enough.
 
-        A link is not necessarily slow just because it was measured first. It is treated as slow if it keeps
-        saturating while links with the same traffic never do. Small tensors leave those faster links too
-        quickly to yield a measurement.
+        Some links may not have been measured yet. A link is not necessarily slow just because it was measured
+        first, so the proposal waits. If one link keeps saturating for `INITIAL_PERIOD_S` while the others,
+        which carry the same traffic, never do, the others are assumed to be faster. Small tensors cross such
+        links too quickly to yield a measurement.
         """
         self.deadline = math.inf
         if not all(self.latest_rates) and self._last_report_at < self._new_link_at + INITIAL_PERIOD_S:
@@ -308,7 +313,8 @@ class GroupPlans:
         if self._received_offer is None and message.version > self.tables[-1].version:
             self._received_offer = message
             self._start_hold()
-        # If the hold is for an older table whose `BandwidthStart` was lost, that table is activated first.
+        # This machine may have missed the `BandwidthStart` of an older proposal. It then repeats its response
+        # to that proposal, and the coordinator replies with the missing `BandwidthStart`.
         self._send_pending(now, out)
 
     def _on_hold(self, host: int, message: BandwidthHold, now: float, out: list[Effect]) -> bool:

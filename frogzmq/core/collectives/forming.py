@@ -41,6 +41,8 @@ def shared_config(join: JoinGroup, settings: CoreSettings) -> str:
 def member_prefix_digests(join: JoinGroup) -> list[str]:
     """Return a digest for each prefix of the member table: the first row, the first two rows, and so on.
 
+    The member table has one row per rank, which names the rank's process and peer.
+
     The last digest covers the whole table. The others identify a machine that was given a smaller world size.
     """
     hasher = blake3(derive_key_context="frogzmq 2026 v1 members")
@@ -128,7 +130,8 @@ class GroupFormation:
         # Maps each machine that sent `GroupReady` to whether it is settled.
         self.ready_hosts: dict[int, bool] = {}
         self.settled = False
-        # A generic member table error, used unless the other machine reports a precise one.
+        # A generic error about differing member tables. It is used unless the other machine sends a precise
+        # one.
         self.pending_mismatch = ""
         # The machines that have been notified that this machine is settled.
         self.notified_hosts: set[int] = set()
@@ -239,7 +242,7 @@ class GroupFormation:
             group.fail(0, "Mismatch", text, now, out)
         elif not self.pending_mismatch:
             # The other machine probably has a larger world size. Its table then starts with this machine's
-            # rows, so it can derive this machine's world size from the digest and report both.
+            # rows, so it can derive this machine's world size from the digest and report both sizes.
             self.pending_mismatch = text
             self.fail_at = min(self.fail_at, now + MISMATCH_DETAIL_TIMEOUT_S)
             out.append(Send(peer, self._ready_message()))

@@ -49,7 +49,10 @@ from frogzmq.wire.messages import (
 )
 
 MAX_WINDOWS_AHEAD = 4
-"""Chunks that are this many windows or more ahead of this machine's watermark violate the protocol."""
+"""Chunks that are this many windows or more ahead of this machine's watermark violate the protocol.
+
+A window is `CoreSettings.window` operations. The watermark is defined in `Group`.
+"""
 MAX_OPEN_WINDOWS = 2
 """If more windows of operations than this are open, ranks that only contribute are held back."""
 EAGER_DONE_BYTES = 1 << 20
@@ -75,9 +78,12 @@ MAX_REPAIR_CHUNKS = 64
 ORPHAN_TIMEOUT_S = 3.0
 """How long an operation may try to fetch a failed machine's chunks from other holders before it fails."""
 BLACK_HOLE_GRACE_S = 12.0
-"""With more than two machines, how long other holders get to supply a chunk that an MTU black hole blocks."""
+"""With more than two machines, how long other holders get to supply a chunk that an MTU black hole blocks.
+
+An MTU (maximum transmission unit) black hole is a route that silently drops large packets.
+"""
 REPAIR_REQUEST_TTL_S = 12.0
-"""A request that is not repeated within this time was fulfilled, since repair delays are always shorter."""
+"""A request that is not repeated within this time counts as fulfilled. Repair delays are always shorter."""
 MAX_REPAIR_REQUESTS = 1024
 """The size limit of `Group.repair_requests`. An operation whose entry is evicted fails by timeout instead."""
 POINT_TO_POINT_SEQ = 0
@@ -104,10 +110,11 @@ class Group(GroupState):
     complete on this machine. It is piggybacked on every chunk, and sent in `OpDone` if there is no chunk to
     carry it. An operation is closed, which frees its buffers, once all machines' watermarks have passed it.
 
-    Chunks are pushed according to the plan. Each machine knows exactly which chunks it is missing, so no
-    request is needed in the normal case. If nothing arrives for a while, the machine sends `Want` to any
-    holder of the missing chunks. It learns about holders from `Have`, which machines publish for delayed
-    operations, and from watermarks, because a machine that has completed an operation has all its chunks.
+    Chunks are pushed according to the plan, so no request is needed in the normal case. Each machine knows
+    exactly which chunks it is missing. If nothing arrives for a while, it starts a *repair*: it sends `Want`
+    to a *holder*, which is any machine that has the missing chunks. Holders are known from `Have`, which
+    machines publish for delayed operations, and from watermarks, because a machine that has completed an
+    operation has all its chunks.
 
     A group fails from the first operation that cannot complete, with the same error on every machine. Earlier
     operations still complete. A rank that only contributes, such as the source of a broadcast, may already
@@ -153,11 +160,14 @@ class Group(GroupState):
         """
         self.send_watermark_at = self.next_repair = math.inf
         self.deferred_events: list[RankPosted | RankLeft] = []
-        """Calls that wait for a new bandwidth table, and departures of the ranks that made those calls."""
+        """Calls that wait for the machines to agree on new bandwidths, and the callers' later departures."""
         self.throttled: deque[tuple[Op, int]] = deque()
-        """(operation, rank) for independent ranks that ran too far ahead. Their completion is delayed."""
+        """(operation, rank) for each of `LocalPlan.independent_ranks` that is held back for being ahead."""
         self.mismatched_seq = 1 << 62
-        """The first operation for which another machine has a different descriptor. It is about to fail."""
+        """The first operation for which another machine has a different descriptor, or a huge number if none.
+
+        That operation is about to fail.
+        """
         self.departed_ranks: dict[int, int] = {}
         """Maps each rank that left or failed to the last operation that has its contribution."""
         self.failed_hosts: dict[int, int] = {}
@@ -288,12 +298,12 @@ class Group(GroupState):
         self.messages.on_control(self.hosts[host].peer, message, now, out)
 
     def on_bandwidth(self, host: int, message: BandwidthMessage, now: float, out: list[Effect]) -> None:
-        """Handle another machine's bandwidth message, and resume held operations if it allows that."""
+        """Handle another machine's bandwidth message, and resume the deferred calls if they can now run."""
         if self.plans.handle(host, message, now, out):
             self._resume(now, out)
 
     def _resume(self, now: float, out: list[Effect]) -> None:
-        """Replay the deferred events. Those that still have to wait are deferred again."""
+        """Replay the deferred events. An event that still has to wait is deferred again."""
         waiting = self.deferred_events
         self.deferred_events = []
         for event in waiting:
@@ -347,6 +357,7 @@ class Group(GroupState):
         if op is not None and op.plan is not None and header.descriptor != op.tag:
             self._send_descriptor(op, host, out)
             return
+        # When closing is deferred, only record the sender's watermark (`done`) and close nothing yet.
         if self.defer_close and len(self.ops) <= MAX_DEFERRED_CLOSES and header.done < FINAL_WATERMARK:
             self.host_watermarks[host] = max(self.host_watermarks[host], header.done)
         else:
@@ -397,7 +408,7 @@ class Group(GroupState):
         self._send_want(op, candidates[0] if candidates else self.host_of[peer], [key], out, arrived=True)
 
     def on_manifest(self, host: int, message: Manifest, now: float, out: list[Effect]) -> None:
-        """Verify a received contribution against the root digest from the machine that produced it."""
+        """Verify a received part against its manifest: the Merkle root from the machine that produced it."""
         op = self.ops.get(message.seq)
         if op is None or op.plan is None or message.part >= len(op.plan.parts):
             return
@@ -463,7 +474,7 @@ class Group(GroupState):
             }
 
     def _send_manifests(self, op: Op, out: list[Effect]) -> None:
-        """Send the root digest of each local part that was sent as several chunks.
+        """Send a manifest (the Merkle root) of each local part that was sent as several chunks.
 
         A part with a single chunk needs no manifest, because the chunk's digest already covers it.
         """
@@ -471,7 +482,7 @@ class Group(GroupState):
             dict.fromkeys(op.local_plan.part_of.values()) if op.local_plan.plan.num_pieces > 1 else ()
         ):
             root = op.part_root(part.index) if len(op.local_plan.plan.part_spans[part.index]) > 1 else None
-            if root is not None:  # Otherwise some of its chunks were never sent, and so were not hashed.
+            if root is not None:  # Chunks that were never sent were not hashed, so there may be no root.
                 arrivals = [
                     (rank, elapsed_s)
                     for ranks, host, elapsed_s in op.observed
@@ -542,7 +553,7 @@ class Group(GroupState):
         if watermark <= previous:
             return
         self.host_watermarks[host] = watermark
-        # Otherwise another machine still needs the same operations.
+        # Nothing can be closed while another machine's watermark is still at or below `previous`.
         if self._min_remote_watermark() > previous:
             self.close_finished_ops(out)
         if watermark >= FINAL_WATERMARK:
@@ -552,8 +563,8 @@ class Group(GroupState):
     def on_done(self, host: int, message: OpDone, now: float, out: list[Effect]) -> None:
         """Handle another machine's watermark.
 
-        A machine keeps a group open for a limited time while others need its chunks. If it closes the group
-        before they have arrived and no other machine holds them, the operation fails.
+        A machine keeps a group open for a limited time while other machines need its chunks. An operation
+        fails if that machine closes the group while chunks are missing here that no other machine holds.
         """
         self.update_host_watermark(host, message.upto, out)
         for seq in sorted(self.ops) if message.upto >= FINAL_WATERMARK else ():
@@ -629,8 +640,9 @@ class Group(GroupState):
             plan = op.plan
             in_flight = False
             if plan is not None and any(not plan.expects_chunk(host, *item) for item in message.items):
-                # The plan does not send that chunk to the requester, so it called a different operation. If
-                # both machines are waiting, as in a gather with different roots, no chunk would reveal that.
+                # The plan does not send that chunk to the requester, so the requester called a different
+                # operation. If both machines only wait, as in a gather with different roots, no chunk would
+                # ever reveal the mismatch.
                 self._send_descriptor(op, host, out)
             for key in message.items:
                 if key[0] not in (Role.PART, Role.RESULT):
@@ -645,9 +657,8 @@ class Group(GroupState):
             if in_flight:
                 out.append(Send(peer, ChunksInFlight(gid=self.gid_hex, seq=op.seq)))
         late_ranks = self.late_ranks(message.seq)
-        if (
-            late_ranks
-        ):  # This must come last, because `ChunksInFlight` clears the receiver's list of late ranks.
+        # This must come last, because `ChunksInFlight` clears the receiver's list of late ranks.
+        if late_ranks:
             out.append(Send(peer, RanksLate(gid=self.gid_hex, seq=message.seq, ranks=late_ranks)))
 
     def late_ranks(self, seq: int) -> list[int]:
@@ -723,7 +734,8 @@ class Group(GroupState):
                             out.append(
                                 Send(machine.peer, OpDone(gid=self.gid_hex, upto=self.watermark, ask=True))
                             )
-                    # Otherwise the watermark already implies that the chunks are here.
+                    # Below the watermark, `Have` is redundant: the watermark implies that the chunks are
+                    # here.
                     if seq >= self.watermark:
                         self._publish_have(op, out)
                     if op.receipt_pending and self.receipts is not None:
@@ -749,6 +761,7 @@ class Group(GroupState):
             attempt = op.repair_attempts[origin] = op.repair_attempts.get(origin, -1) + 1
             keys_by_host: dict[int, list[ChunkKey]] = {}
             for key in keys[:MAX_REPAIR_CHUNKS]:
+                # The original sender is a candidate only if it is alive.
                 candidates = [origin] * alive + self._other_holders(op, key)
                 if candidates:
                     keys_by_host.setdefault(candidates[attempt % len(candidates)], []).append(key)
@@ -762,6 +775,7 @@ class Group(GroupState):
             return
         complete_parts = [part for part, remaining in op.chunks_left_by_part.items() if remaining == 0]
         receives = op.local_plan.receives
+        # Whether every piece that this machine receives is done (`a <= b` means "a implies b").
         has_results = any(receives) and all(map(int.__le__, receives, op.piece_done))
         out.append(
             Publish(
@@ -799,7 +813,7 @@ class Group(GroupState):
                 f"{self.machine_text(self.my_host)} reach {self.machine_text(host)}, "
                 f"but large packets are lost. {MTU_ADVICE}"
             )
-            # The failure is resent if it reconnects.
+            # Record the machine as failed, so that it is sent this failure again if it reconnects.
             self.failed_hosts.setdefault(host, self.host_watermarks[host])
             self.fail(seq or self.next_op, "PeerUnreachable", text, now, out)
 
@@ -939,8 +953,8 @@ class Group(GroupState):
         last_seq = self._last_contributed_seq(rank)
         sent_counts = self.messages.sender.sent_counts(rank)
         if self.broken and self.first_failure is not None and self.first_failure[1] != "RankLost":
-            # Send the real cause first, or a machine that missed it would blame this departure. `RankLost`
-            # is left for each machine to determine, since one that called fewer operations may be unaffected.
+            # Send the real cause first, or a machine that missed it would blame this departure. A `RankLost`
+            # failure is not sent, because a machine that called fewer operations may be unaffected by it.
             self._broadcast(self.failure_message(), out)
         self._broadcast(
             RankGone(

@@ -27,12 +27,12 @@ from frogzmq.wire.messages import (
     OpReceipt,
 )
 
-MAX_EARLY_GROUPS = 1024
+MAX_EARLY_GROUPS = 1024  # Limits the groups whose `GroupReady` is kept before any local rank has joined.
 EARLY_READY_TTL_S = 300.0
 """How long a `GroupReady` is kept if it arrives before any local rank has joined the group."""
-MAX_FAILED_GROUPS = 256
-MAX_PAST_RECEIPTS = 8
-MAX_PAST_GROUPS = 8
+MAX_FAILED_GROUPS = 256  # Limits the errors of failed groups that are kept.
+MAX_PAST_RECEIPTS = 8  # Limits the closed groups whose receipts are kept.
+MAX_PAST_GROUPS = 8  # Limits the closed groups that `peek` shows.
 LINGER_CHECK_INTERVAL_S = 30.0
 """How often to check whether other machines still need a group that has no local ranks left."""
 
@@ -42,9 +42,9 @@ AddPeer: TypeAlias = Callable[[Identity, float, list[Effect]], None]
 class GroupRegistry:
     """All process groups of the peer `me`.
 
-    A group without local ranks stays open as long as another machine may request its chunks. The registry
-    also keeps, within limits, `GroupReady` messages for groups that no local rank has joined yet, and the
-    errors of groups that have failed.
+    A group without local ranks stays open (*lingers*) as long as another machine may request its chunks. The
+    registry also keeps a limited number of errors of failed groups, and of `GroupReady` messages for groups
+    that no local rank has joined yet.
 
     `add_peer` is a callback that adds one of a group's machines to the peer table.
     """
@@ -201,10 +201,10 @@ class GroupRegistry:
         """Send the pending messages for a machine that became reachable.
 
         A machine that was suspended or partitioned may not know that the others declared it failed. It is
-        sent the failures of its groups, because its ranks would otherwise keep waiting for them.
+        sent the failures of its groups, because its ranks would otherwise keep waiting for those groups.
         """
         identity = self.peers.identity_of(peer)
-        # A restarted peer has no ranks in the old groups.
+        # Failures are matched by instance, because a restarted peer has no ranks in the old groups.
         instance = identity.instance if identity is not None else ""
 
         def notify(group: Group) -> None:
@@ -231,7 +231,7 @@ class GroupRegistry:
         def remove_host(group: Group) -> None:
             host = group.host_of.get(event.peer)
             if host is None or (identity is not None and identity.instance == group.instance(host)):
-                return  # Either it is not in this group, or the group uses the instance that replaced it.
+                return  # The machine is not in this group, or the group already uses its restarted peer.
             if group.formation is not None and not group.formation.settled:
                 text = f"Cannot reach {group.machine_text(host)} to form group {group.name!r}: {event.reason}"
                 group.fail(0, "PeerUnreachable", text, now, out)
@@ -309,7 +309,7 @@ class GroupRegistry:
                 or (group.ops and len(group.departed_ranks) < group.size)
             )
             if group is not None and needed and now < group.left_at + group.timeout_s:
-                # On a slow link, the rest can take minutes.
+                # On a slow link, sending the remaining chunks can take minutes.
                 self._lingering[gid] = now + LINGER_CHECK_INTERVAL_S
             else:
                 self._drop(gid, out)

@@ -12,7 +12,7 @@ from frogzmq.wire.limits import INLINE_BYTES
 from frogzmq.wire.messages import ChunkHeader
 
 DELIVERY_STEP_BYTES = 4 << 20
-"""Ranks are notified of result progress in steps of this size, which overlaps copying with few messages."""
+"""Ranks are notified of result progress in steps of this size, so they can start copying the result early."""
 
 ROLES = tuple(Role)
 ChunkKey: TypeAlias = tuple[int, int, int]
@@ -24,7 +24,7 @@ class Op:
 
     An operation goes through these stages, which overlap for different chunks:
 
-    1. Local ranks post the operation and write their inputs.
+    1. Local ranks call (*post*) the operation and write their inputs.
     2. Once every rank of a local part has written a span that other machines reduce, the part chunk is
        produced (`ReducePart`) and pushed to those machines.
     3. Once all local and remote sources of a piece are available, the piece is reduced (`ReducePiece`). Its
@@ -89,6 +89,7 @@ class Op:
         self.plan: Plan | None = None
         self.descriptor: Descriptor | None = None
         self.tag = b""
+        """The first 8 bytes of the descriptor's digest. Chunks carry it, which reveals mismatched calls."""
         self.posted: dict[int, float] = {}
         """Maps each local rank that has called the operation to its delay in seconds after `opened_at`."""
         self.ready_bytes: dict[int, int] = {}
@@ -101,7 +102,7 @@ class Op:
         self.early_chunks: dict[ChunkKey, tuple[ChunkHeader, float]] = {}
         """Chunks that arrived before the plan was known, with their arrival times."""
         self.early_tags: dict[int, bytes] = {}
-        """The descriptor tag of those early chunks, by sending machine."""
+        """The `tag` of the chunks in `early_chunks`, by sending machine."""
         self.local_chunks_left = self.pieces_left = self.unconfirmed_parts = 0
         self.piece_done = bytearray()
         self.observed: list[tuple[tuple[int, ...], int, float]] = []
@@ -116,7 +117,7 @@ class Op:
         self.keeps_receipt = self.receipt_pending = False
         """Whether the group keeps receipts, and whether a pending receipt still needs the buffers."""
         self.throttle = False
-        """Whether to delay the completion of independent ranks, so that they do not run further ahead."""
+        """Whether to delay the completion of `LocalPlan.independent_ranks`, which are too far ahead."""
         self.throttled_ranks: list[int] = []
         """Ranks whose completion was just delayed. The group moves them to its own queue."""
         self.repair_delay_s = repair_after_s
@@ -124,7 +125,7 @@ class Op:
         self.corrupt_senders: dict[ChunkKey, list[int]] = {}
         """For each chunk, the machines that sent a corrupted copy."""
         self.repair_attempts: dict[int, int] = {}
-        """For each machine that owes chunks, the index of the latest attempt to get them from any holder."""
+        """For each machine that owes chunks, the number of the latest attempt to get them, from 0."""
         self.late_remote_ranks: dict[int, list[int]] = {}
         """For each other machine, the ranks that it has reported it is still waiting for."""
         self.holders: dict[int, set[int]] = {}
@@ -142,7 +143,7 @@ class Op:
         self.piece_done = bytearray(local_plan.plan.num_pieces)
         self.next_span = local_plan.initial_next_span.copy()
         self.first_missing_piece = local_plan.first_pieces.copy()
-        """For each reader group, the first piece that is still missing."""
+        """For each of `LocalPlan.reader_groups`, the first piece that is still missing."""
         self.sources_left = local_plan.sources_per_piece.copy()
         self.chunks_left_by_part = local_plan.chunks_per_part.copy()
         out.append(OpenOp(self.gid, self.seq, local_plan, self.tag))
@@ -199,7 +200,7 @@ class Op:
         targets = local_plan.targets[part.index]
         index = self.next_span[part.index]
         if len(spans) > 1 or len(part.ranks) > 1:
-            digest = None
+            digest = None  # It covers one rank's whole input, so it is not the digest of any chunk.
         while index < len(spans) and spans[index].stop <= ready_bytes:
             if self.keeps_receipt or targets[index]:
                 if digest is not None:
@@ -262,6 +263,7 @@ class Op:
         if not local_plan.reduces[piece]:
             return
         remaining = self.chunks_left_by_part[part] = self.chunks_left_by_part[part] - 1
+        # The first chunk of a part confirms that the part's ranks called the same operation.
         if self.unconfirmed_parts and remaining == local_plan.chunks_per_part[part] - 1:
             self.unconfirmed_parts -= 1
             if not self.unconfirmed_parts:
@@ -320,7 +322,7 @@ class Op:
         readers = local_plan.reader_groups[index]
         prefix = self.first_missing_piece[index]
         if prefix == readers.stop_piece:
-            # If the rank were finished earlier, it would stop writing the rest of its input.
+            # Wait for the rank's whole input. A rank that is told that it has finished stops writing.
             if self.ready_bytes[rank] >= local_plan.input_bytes.get(rank, 0):
                 self._finish_or_throttle(rank, out)
         elif prefix > readers.first_piece and rank in local_plan.result_intervals:
@@ -358,6 +360,7 @@ class Op:
     def _header(self, key: ChunkKey, digest: Digest) -> ChunkHeader:
         role, part, index = key
         start, stop = self.local_plan.plan.chunk_bounds(role, part, index)
+        # The final 0 is `done`, the watermark. It is filled in when flow control sends the chunk.
         fields = self.gid, self.seq, ROLES[role], part, index, stop - start, digest, self.tag, 0
         return tuple.__new__(ChunkHeader, fields)  # Twice as fast as the NamedTuple constructor.
 
@@ -387,7 +390,7 @@ class Op:
         return plan.sender(index) == self.my_host
 
     def part_root(self, part: int) -> Digest | None:
-        """Return the root digest of a part, or None unless the digests of all its chunks are known here."""
+        """Return the Merkle root of a part, or None unless the digests of all its chunks are known here."""
         digests = [
             self.chunk_digests.get((part, span)) for span in range(len(self.local_plan.plan.part_spans[part]))
         ]
@@ -411,7 +414,7 @@ class Op:
         digest = self.chunk_digests.get((part, index) if role == Role.PART else (-1, index))
         if digest is None and role == Role.RESULT and index < plan.num_pieces and self.piece_done[index]:
             sources = plan.sources(index)
-            # It equals its only source.
+            # A piece with a single source has the same bytes, and so the same digest, as that source.
             digest = self.chunk_digests.get(sources[0]) if len(sources) == 1 else None
         if digest is not None:
             out.append(SendChunk(peer, self._header(key, digest)))

@@ -6,6 +6,8 @@ rank copies out and hashes its result -> RankResultHashed ----------------------
 another machine's digests arrive -> OpReceipt ----------------------------------+--> all digests are compared
 ```
 
+A *root* in this module is a Merkle root: one digest that covers all chunks of a part or a result.
+
 With the `verify` option, ranks wait for the comparison. They either continue (`NotifyVerified`), or the group
 fails with `IntegrityError` from that operation onward, with the same message on every machine. Without
 `verify`, ranks do not wait. A difference is reported to them as a notice and recorded in the receipt log.
@@ -59,11 +61,11 @@ class OpDigests:
     """The digests that one machine reports for one operation. They stay small for any group size."""
 
     descriptor: Digest
-    contributed: tuple[tuple[int, Digest], ...] = ()  # (part index, root) of each part that it contributed.
-    # `digest_parts` of all parts as it saw them, or None if it did not see all.
+    contributed: tuple[tuple[int, Digest], ...] = ()  # (part index, root) of each of the machine's own parts.
+    # `digest_parts` of all parts as the machine saw them, or None if it did not see every part.
     all_parts: Digest | None = None
-    result: Digest | None = None  # The root of its result, or None if it has no result that others share.
-    # (rank, root) of its ranks whose bytes differ from its own.
+    result: Digest | None = None  # The root of the result, or None unless all machines get the same result.
+    # (rank, root) of each of the machine's ranks whose copy of the result differs from the machine's.
     deviating_ranks: tuple[tuple[int, Digest], ...] = ()
 
     def to_dict(self) -> dict[str, Any]:
@@ -149,7 +151,7 @@ def compare(
 
 
 def _is_outvoted(report: OpDigests, num_readers: int) -> bool:
-    """Return whether a machine's ranks, of which there are several, agree with each other but not with it."""
+    """Return whether a machine has several reading ranks that all agree on a result other than its own."""
     rank_roots = {root for _, root in report.deviating_ranks}
     return (
         report.result is not None
@@ -199,7 +201,8 @@ _PHRASES = {
     "result": ("results", "an incorrect result"),
 }
 
-# One machine's receipt for one operation. See `status.receipts_of`.
+# One machine's receipt for one operation. `status.receipts_of` builds it. The key `said` holds that machine's
+# `OpDigests`, and the key `root` is the operation's root rank.
 ReceiptRow: TypeAlias = Mapping[str, Any]
 
 
@@ -329,7 +332,7 @@ class ReceiptLog:
             for rank in readers
         }
         if not intervals and plan.descriptor.kind in SHARED_RESULT_KINDS:
-            # No rank reads it, as at a broadcast source.
+            # No local rank reads the result, as on a broadcast's source. Hash it under the dummy rank -1.
             intervals[-1] = (0, plan.result_nbytes(group.my_host))
         pending_ranks = {rank for rank in readers if rank not in record.rank_roots}
         pending = self.pending[op.seq] = PendingReceipt(op, intervals, pending_ranks)
@@ -503,6 +506,7 @@ class ReceiptLog:
     def _enforce_limits(self, record: OpRecord) -> None:
         """Recount a record's digests, and evict the oldest unused records if a limit is exceeded."""
         self._num_digests -= record.num_digests
+        # The constants count the single-digest fields: three in each report, and about two in the record.
         reported = sum(
             3 + len(report.contributed) + len(report.deviating_ranks) for report in record.reports.values()
         )

@@ -77,7 +77,11 @@ def _explain_remote(group: Group, op: Op, peers: PeerTable) -> list[str]:
 
 
 def group_snapshot(group: Group, now: float) -> dict[str, Any]:
-    """Return the state of an active group for `peek`, as JSON-compatible values."""
+    """Return the state of an active group for `peek`, as JSON-compatible values.
+
+    The key `lines` holds the agreed bandwidths, `mail` the point-to-point messages, and `gone` the ranks that
+    have left or failed.
+    """
     is_forming = group.formation is not None and not group.formation.settled
     state = "broken" if group.broken else "forming" if is_forming else "running"
     # Leave out operations that are open only because closing them is deferred (`LocalPlan.can_defer_close`).
@@ -168,7 +172,11 @@ def receipts_of(group: Group) -> list[dict[str, Any]]:
 
 
 def _receipt(group: Group, record: OpRecord, plan: Plan) -> dict[str, Any]:
-    """Convert a record to JSON-compatible values. The key `said` holds this machine's `OpDigests`."""
+    """Convert a record to JSON-compatible values.
+
+    The key `said` holds this machine's `OpDigests`, and `got` the digest of each local rank's result. The
+    top-level `root` is the root rank, whereas a part's `root` is its Merkle root.
+    """
     descriptor = plan.descriptor
     digest = descriptor.digest(record.seq)
     result = record.result

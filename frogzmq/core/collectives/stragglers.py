@@ -1,17 +1,18 @@
 """Straggler detection: how long each rank kept its group waiting, as seen from one machine.
 
 An operation waits for a rank from the time that half of the other ranks have contributed until that rank's
-own contribution is complete. Only the longest wait in each *step* is counted. Most operations in a step
-overlap with computation, as DDP's buckets do. A rank that is slightly late for the first one is late for all
-of them, so the sum would be several times what the other ranks really lost. A training loop repeats, so a
-step is assumed to end when an operation recurs with the same kind, dtype and shape.
+own contribution is complete. Only a rank's longest wait in each training *step* is counted. Most operations
+in a step overlap with computation, as DDP's buckets do. A rank that is slightly late for the first bucket is
+late for every bucket, so the sum of its waits would be several times what the other ranks really lost. A
+training loop repeats, so a step is assumed to end when an operation recurs with the same kind, dtype and
+shape.
 
 A rank's waits therefore never overlap and can be compared with the elapsed time. The first operation is
 excluded, because ranks start at different times.
 
 A local contribution is complete when the rank has written it. A remote one is complete when all chunks needed
-here have arrived, so the sender's link counts toward the wait. A rank's own machine gives the more reliable
-measurement, because there the other machines' links can only make its wait look shorter.
+here have arrived, so the sender's link counts toward the wait. The measurement on a rank's own machine is the
+more reliable one: there, network delays affect only the other ranks, so they can only shorten the wait.
 """
 
 from __future__ import annotations
@@ -61,7 +62,8 @@ class StragglerTracker:
         if self.began_at is None:
             self.began_at = now
         self._pending.append(op)
-        # Other kinds are processed immediately, because late calls could still change their waits.
+        # A non-synchronizing operation is processed at once, because a late call could still change its
+        # waits.
         is_synchronizing = op.local_plan.plan.descriptor.kind in SYNCHRONIZING_KINDS
         if len(self._pending) >= BATCH_SIZE or len(op.piece_done) > 1 or not is_synchronizing:
             self._process_pending()

@@ -63,6 +63,7 @@ class RateMeter:
         )
 
 
+# Bandwidths are in bits per second.
 AMPLE_MIN_BPS = 120e6  # minimum bandwidth assumed for a link that was never the bottleneck
 AMPLE_BPS = 2e9  # cap on bandwidth estimates; above it, the machines themselves are the bottleneck
 DROP_RATIO = 0.7  # a saturated link below this fraction of its estimate has lost bandwidth
@@ -78,8 +79,8 @@ send ever more slowly.
 class BandwidthEstimate:
     """The bandwidth of an uplink or a path in bits per second: the maximum of the recent samples.
 
-    Many samples are too low because another link was the bottleneck at the time. BBR uses a windowed maximum
-    for the same reason (Cardwell et al. 2016).
+    Many samples are too low because another link was the bottleneck at the time. The BBR congestion control
+    algorithm uses a windowed maximum for the same reason (Cardwell et al. 2016).
     """
 
     window_s: float = 5.0
@@ -138,12 +139,12 @@ class State(StrEnum):
 
 
 REACHABLE = (State.UP, State.SLOW)
-ATTACHED = (State.UP, State.SLOW, State.LOST)
+ATTACHED = (State.UP, State.SLOW, State.LOST)  # the states in which a contact has a link
 
 
 @dataclass(slots=True)
 class Challenger:
-    """A process that claims the identity of a live peer. It waits while the current holder is probed."""
+    """A process that claims the identity of a live peer. It waits while the live peer is probed."""
 
     who: Identity
     route: bytes  # the connection of its Hello; empty if it was learned from a job
@@ -177,11 +178,12 @@ class Contact:
 
     who: Identity
     state: State = State.DOWN
-    epoch: int = 0
+    epoch: int = 0  # increases with each connection or reconnection
     endpoint: str = ""  # the link in use; empty if there is none
     attempts: dict[str, Attempt] = field(default_factory=dict)
-    """Connection attempts that are racing, by endpoint. The first to receive a Welcome becomes the link,
-    replacing a silent link if there is one.
+    """Concurrent connection attempts, by endpoint.
+
+    The first to receive a Welcome becomes the link, replacing a silent link if there is one.
     """
     trials: dict[str, PathTrial] = field(default_factory=dict)  # paths that may be better
     search_at: float = math.inf  # time of the next search for a better path
@@ -192,8 +194,8 @@ class Contact:
     bandwidths: dict[str, BandwidthEstimate] = field(default_factory=dict)
     """Throughput while saturated, by address."""
     next_attempt_at: float = math.inf  # when to dial the next address, even if attempts are still pending
-    deadline: float = math.inf  # when the wait of the current state ends
-    idle: bool = False  # no job needs the peer, so it is not pinged and SWIM decides whether it is alive
+    deadline: float = math.inf  # when to redial, or in state LOST when to declare the peer failed
+    idle: bool = False  # no job needs the peer, so it is not pinged and gossip decides whether it is alive
     relaying: bool = False  # only relayed connections need the peer; it is monitored as if a job did
     relayed_at: float = -math.inf  # time of the last relayed traffic
     rehello_pending: bool = False
@@ -206,7 +208,7 @@ class Contact:
     dial_errors: dict[str, str] = field(default_factory=dict)  # the error at each address since ``since``
     seeds: dict[str, str] = field(default_factory=dict)
     """Configured addresses that lead to this peer, each with its key."""
-    persistent: bool = False  # a known host, which keeps a link whether or not a job needs it
+    persistent: bool = False  # the peer is a known host, so it is dialed whether or not a job needs it
     since: float = 0.0  # when the current dialing or downtime began
     round_at: float = -math.inf  # when the last dialing round began
     reason: str = ""  # why the peer is lost or down
@@ -217,7 +219,7 @@ class Contact:
     replace_at: float = -math.inf  # earliest time to dial another replacement for a silent link
     stale: bool = False  # the link was silent for so long that it will be replaced even if it recovers
     inbound_streak: int = 0  # consecutive replacement rounds with inbound traffic from the peer
-    inbound_at: float = -math.inf  # when it last sent anything over its own outbound connection
+    inbound_at: float = -math.inf  # when anything last arrived on the connection that the other peer opened
     ping_at: float = math.inf
     pings: dict[int, float] = field(default_factory=dict)  # send time by nonce
     clock: tuple[float, float] | None = None  # (its Unix time, this peer's clock at that moment)
@@ -266,7 +268,7 @@ class Contact:
         return list(dict(rows).items())[:MAX_ENDPOINTS]
 
     def pub_endpoint(self, endpoint: str) -> str:
-        """Return the announcement socket that corresponds to ``endpoint``; empty if there is none."""
+        """Return the address of the peer's ``Publish`` socket that matches ``endpoint``; empty if none."""
         pubs = self.who.pub_endpoints
         endpoint = address_of(endpoint)
         if not pubs or route_type_of(endpoint) != "direct":
@@ -276,7 +278,7 @@ class Contact:
         if endpoint in self.who.endpoints:
             index = self.who.endpoints.index(endpoint)
             return pubs[index] if index < len(pubs) else ""
-        # The peer does not advertise this configured address. Use the same host with its announcement port.
+        # The peer does not advertise this configured address. Use the same host with the ``Publish`` port.
         return endpoint.rpartition(":")[0] + ":" + pubs[0].rpartition(":")[2]
 
     @property
@@ -300,7 +302,10 @@ class Contact:
         )
 
     def row(self, now: float) -> dict[str, object]:
-        """Return this peer's row in the status snapshot."""
+        """Return this peer's row in the status snapshot.
+
+        The key ``way`` is the route type, ``why`` the reason for that route, and ``tried`` the dial errors.
+        """
         return {
             "peer": self.who.peer,
             "name": self.who.name,
@@ -364,7 +369,10 @@ def host_of(endpoint: str) -> str:
 
 
 def route_type_of(endpoint: str) -> str:
-    """Return ``direct``, ``relayed`` or ``called`` (the peer's own connection); empty for no endpoint."""
+    """Return ``direct``, ``relayed`` or ``called``, or an empty string if there is no endpoint.
+
+    ``called`` means that traffic uses the connection that the other peer opened to this machine.
+    """
     if not endpoint:
         return ""
     if endpoint.startswith(RELAY_SCHEME):

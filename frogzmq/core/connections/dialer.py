@@ -1,8 +1,9 @@
 """Establishes links to other peers, replaces silent links, and searches for better paths.
 
-A peer's addresses are raced, best first, in rounds with exponential backoff. The first address that yields a
-Welcome becomes the link. If none does and the peer has connected to this machine, that inbound connection is
-used in both directions. ``core.connections.table`` decides which peers are alive and which links are needed.
+A peer's addresses are dialed concurrently, best first, in rounds with exponential backoff. The first address
+that answers this peer's Hello with a Welcome becomes the link. If no address answers and the other peer has
+connected to this machine, that inbound connection is used in both directions. ``core.connections.table``
+decides which peers are alive and which links are needed.
 """
 
 from __future__ import annotations
@@ -35,8 +36,9 @@ STAGGER_S = 0.25  # delay before the next address is dialed in parallel (RFC 830
 AUTH_REDIAL_S = 0.5
 AUTH_BACKOFF_FACTOR = 2.7  # delays after failed authentication: 0.5, 1.4, 3.6, 10, 27, 30 s
 RELAYS_PER_ROUND = 2  # other peers that are tried as relays in one round
+# While a job is waiting for the peer, the delay between rounds stays in this range.
 EAGER_REDIAL_S = 0.25
-EAGER_REDIAL_MAX_S = 2.0  # longest delay between rounds while something is waiting for the peer
+EAGER_REDIAL_MAX_S = 2.0
 MAX_TIMEOUT_FACTOR = 4  # ``hello_timeout_s`` is multiplied by the round number, up to this
 REPLACE_INTERVAL_S = 1.0  # initial interval between attempts to replace a silent link
 MAX_REPLACE_ROUNDS = 20  # after this many failed rounds, a link that has recovered is kept
@@ -77,18 +79,19 @@ class Dialer:
 
     # ------------------------------------------------------------------- rounds
     def begin_round(self, contact: Contact, others: Iterable[Contact], now: float) -> bool:
-        """Start a round that tries every address and then the fallback routes. Returns as ``dial_next`` does.
+        """Start a round that tries every address and then the fallback routes.
 
         ``others`` are the possible relays. The peer's inbound connection is tried after its addresses,
         because two machines that switched to each other's connections at the same moment would both
-        disconnect.
+        disconnect. Returns False if the round has already failed.
         """
         contact.queue = [endpoint for endpoint, _ in contact.candidates(self.me)]
         contact.queue.sort(key=lambda endpoint: not self.route(endpoint).direct)
         contact.round_at = now
         contact.deadline = math.inf
         contact.fallbacks = [INBOUND_SCHEME + contact.peer, *self._relay_endpoints(contact, others)]
-        # If all connections were refused, the peer may just have started late, and retrying costs no time.
+        # After a failed round, try the inbound connection first. The exception is a round in which every
+        # address refused the connection: the peer may just have started late, and a refusal takes no time.
         all_refused = all(
             "refused" in contact.dial_errors.get(endpoint, "").lower() for endpoint in contact.queue
         )
@@ -125,7 +128,7 @@ class Dialer:
 
     @staticmethod
     def _relay_endpoints(contact: Contact, others: Iterable[Contact]) -> list[str]:
-        """Return the relayed endpoints for this round, rotating through the other peers in order of RTT.
+        """Return the relayed endpoints for this round, rotating through the other peers, nearest first.
 
         The first round uses no relay, so that a slow direct path gets a second chance before a detour is
         chosen.
@@ -149,8 +152,8 @@ class Dialer:
     def backoff_after_round(self, contact: Contact) -> float:
         """Return the delay in seconds before redialing a peer after a failed round."""
         if any(error.startswith(AUTH_FAILED) for error in contact.dial_errors.values()):
-            # Only a user, or a job that also starts on that machine, can fix this. Make at most 6 attempts
-            # per minute.
+            # The key becomes authorized only if a user acts or the job also starts on that machine. Make at
+            # most 6 attempts per minute.
             contact.auth_failures += 1
             delay = AUTH_REDIAL_S * AUTH_BACKOFF_FACTOR ** min(contact.auth_failures - 1, 16)
             return min(delay, self.settings.redial_max_s) * self._rng.uniform(0.9, 1.0)
@@ -176,7 +179,8 @@ class Dialer:
     # ------------------------------------------------------ replacing a silent link
     # After an outage, TCP waits about as long as the outage lasted before it retransmits. New connections are
     # therefore dialed every second while a link is silent. The first to receive a Welcome replaces the link,
-    # even if the link recovers, because its chunk lanes may still be waiting to retransmit.
+    # even if the link recovers, because the link's parallel connections for chunks may still be waiting to
+    # retransmit.
 
     def cancel_replacement(self, contact: Contact) -> None:
         """Keep the contact's current link and cancel any attempts to replace it."""
@@ -196,8 +200,8 @@ class Dialer:
     def dial_replacements(self, contact: Contact, now: float) -> None:
         """Dial the silent link's address and a rotating subset of the other addresses.
 
-        If none of them responds but the peer keeps sending on its own connection, that connection is tried
-        too.
+        If no address responds but the peer keeps sending on the connection that it opened, that inbound
+        connection is tried too.
         """
         contact.replace_at = now + REPLACE_INTERVAL_S * (1 + contact.rounds // MAX_REPLACE_ROUNDS)
         contact.stale = True
@@ -225,8 +229,9 @@ class Dialer:
     def greet_replacement(self, contact: Contact) -> None:
         """Send Hello on one connected replacement, unless a Hello is already pending.
 
-        Only one Hello may be pending. A peer that relies on this machine's outbound connection switches to
-        every connection that sends a Hello, and all but one of them would then be closed.
+        Only one Hello may be pending. If the other peer sends over this machine's outbound connection, it
+        switches to each connection on which it receives a Hello. This machine keeps only one of those
+        connections, so the other peer could end up on a closed one.
         """
         ready = [endpoint for endpoint, attempt in contact.attempts.items() if attempt.connected]
         if ready and not any(attempt.hello_sent for attempt in contact.attempts.values()):
@@ -356,7 +361,7 @@ class PathSearch:
         trial = contact.trials[endpoint]
         trial.deadline = now + TRIAL_TIMEOUT_S
         contact.unresponsive.discard(address_of(endpoint))
-        # the peer has never received a Hello from this machine
+        # If the link is the other peer's own connection, that peer has never received a Hello from here.
         if route_type_of(contact.endpoint) == "called":
             self._dialer.send_hello(endpoint)
         else:

@@ -1,6 +1,6 @@
 """Credit-based flow control, which limits the chunks in flight to each peer.
 
-A sender keeps at most ``window`` units of unacknowledged chunks in flight to one peer. Further chunks are
+A sender keeps at most ``window`` bytes (see ``cost_of``) of chunks in flight to one peer. Further chunks are
 queued here, earliest operation first. Without this limit, chunks would pile up in ZeroMQ's queues, delay
 control messages and use unbounded memory. A ``Credit`` is a cumulative acknowledgment, so the next credit
 makes up for a lost one. The receiver grants credit when it verifies a chunk, not when it uses it, so data
@@ -123,7 +123,8 @@ class FlowControl:
         if flow.in_flight <= 0:
             flow.in_flight_chunks.clear()
         else:
-            # A link has several lanes, so chunks may arrive out of order. Allow a quarter of the window.
+            # A link has several parallel connections, so chunks may arrive out of order. A chunk counts as
+            # delivered only once the credit is a quarter of the window past it.
             delivered = flow.written_off + flow.acked - self.window // 4
             while flow.in_flight_chunks and next(iter(flow.in_flight_chunks.values())) <= delivered:
                 del flow.in_flight_chunks[next(iter(flow.in_flight_chunks))]
@@ -159,8 +160,9 @@ class FlowControl:
         self._drain(flow, out)
 
     def on_peer_down(self, peer: PeerId) -> None:
-        """Drop the chunks for a failed peer. The counters stay, because a suspended peer resumes with its
-        own.
+        """Drop the chunks for a failed peer.
+
+        The counters are kept, because a peer that was only suspended resumes with its old cumulative credit.
         """
         flow = self._flows.get(peer)
         if flow is not None:
@@ -187,7 +189,7 @@ class FlowControl:
     def on_want(self, peer: PeerId, now: float, out: list[Effect]) -> None:
         """Handle a repair request. If the link is stalled, write off its chunks and send the queued ones.
 
-        Otherwise the queue would wait forever behind lost chunks that are no longer requested.
+        Without the write-off, lost chunks that are no longer requested would block the queue forever.
         """
         flow = self._flows[peer]
         if flow.in_flight > 0 and flow.is_stalled(now):
@@ -229,6 +231,7 @@ class FlowControl:
         }
 
     def snapshot(self) -> dict[str, dict[str, int]]:
+        """Return, for each peer, the units in flight (``under_way``) and the number of queued chunks."""
         return {
             str(peer): {"under_way": max(flow.in_flight, 0), "queued": len(flow.queue)}
             for peer, flow in self._flows.items()

@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-# A path is rated by the time for one chunk of a large tensor plus the round trips that an operation waits
-# for.
+# The cost of a path is the time to send one chunk of a large tensor, plus the time for the round trips that
+# an operation waits for. RTT stands for round-trip time.
 CHUNK_BITS = 8 << 20
 ROUND_TRIPS_PER_OP = 8
 # Switching to another path must improve that time by both this factor and this many seconds.
@@ -22,7 +22,7 @@ WIRELESS_BPS = 2e8
 ROUTED_BPS = 1e8
 TUNNEL_BPS = 9e7
 RELAYED_BPS = 2e7
-MIN_DIRECT_MTU = 1400  # an interface with a smaller MTU is treated as a tunnel, whatever its reported type
+MIN_DIRECT_MTU = 1400  # an interface with a smaller maximum packet size is always treated as a tunnel
 # Round-trip times that are assumed for untried addresses, on the local network and beyond a router.
 LOCAL_RTT_S = 0.0002
 ROUTED_RTT_S = 0.002
@@ -77,7 +77,7 @@ def reason_to_switch(new: NetworkPath, old: NetworkPath) -> str:
     """Return the reason to switch from ``old`` to ``new``, or an empty string if there is no clear gain."""
     if old.rtt_s == math.inf:
         return f"{old.host} does not respond"
-    # a measurement is not comparable with an estimate
+    # A measurement is not comparable with an estimate, so use estimates unless both paths were measured.
     both_measured = new.measured_bps > 0 and old.measured_bps > 0
     old_s = old.cost_s(measured=both_measured)
     new_s = new.cost_s(measured=both_measured)

@@ -47,10 +47,14 @@ class PeerTable:
     A peer sends on its own link, and replies to Hello and Ping come back on the same link. A peer is *up*
     from its Welcome until the link stays closed for ``lost_after_s`` or nothing is received for
     ``silent_dead_after_s``. ``PeerUp`` and ``PeerDown`` notify the rest of the core. Each ``PeerUp`` starts a
-    new epoch, because messages that were in flight before it may have been lost.
+    new *epoch* (a numbered period of connectivity), because messages that were in flight may have been lost.
 
-    Any traffic on either connection counts as a sign of life, because chunks can delay a Pong. If a path is
-    blocked in only one direction, the transport detects that and reports the link as down.
+    The table has a ``Contact`` for each peer, and a ``Seed`` for each configured address. A contact is *idle*
+    if no job needs it. The gossip protocol (SWIM) then decides whether it is alive. An *instance* is one run
+    of a peer process, and a *challenger* is a second instance that claims a connected peer's identity.
+
+    Any traffic on the outbound or the inbound connection counts as a sign of life, because chunks can delay a
+    Pong. If a path is blocked in only one direction, the transport detects that and reports the link as down.
 
     Deadlines are kept in a heap. Each contact or seed is scheduled for its earliest deadline and reevaluated
     at that time, so postponing a deadline, for example when a Pong arrives, costs nothing.
@@ -58,7 +62,7 @@ class PeerTable:
 
     def __init__(self, me: Identity, settings: CoreSettings, rng: Random) -> None:
         self.settings = settings
-        # set to the reason if this peer must stop because of a duplicate identity
+        # If this peer must stop because of a duplicate identity, the reason.
         self.fatal: str | None = None
         self.denied: set[PeerId] = set()  # peers that the user has denied on this machine
         self.contacts: dict[PeerId, Contact] = {}
@@ -95,8 +99,9 @@ class PeerTable:
 
     # ------------------------------------------------------- which peers are needed
     def connect_for_job(self, who: Identity, now: float) -> list[Effect]:
-        """Connect to a peer that a job needs. Results in ``PeerUp``, or ``PeerDown`` within
-        ``reach_timeout_s``.
+        """Connect to a peer that a job needs.
+
+        Unless the peer is already up, either ``PeerUp`` or ``PeerDown`` follows within ``reach_timeout_s``.
         """
         reason = ""
         if who.peer == self.me.peer:
@@ -173,7 +178,7 @@ class PeerTable:
     def add_known_host(self, who: Identity, addresses: list[str], now: float) -> list[Effect]:
         """Dial a known host indefinitely, at ``addresses`` and at its advertised addresses.
 
-        ``who`` has no instance yet.
+        The ``instance`` of ``who`` is empty, because it is not known until the peer responds.
         """
         contact = self._get_or_create(who) if who.peer != self.me.peer else None
         if contact is not None:
@@ -219,7 +224,7 @@ class PeerTable:
         return self._finish(now)
 
     def ping_idle(self, peers: list[PeerId], now: float) -> list[Effect]:
-        """Ping the idle peers among ``peers`` for monitoring. Nothing else keeps their RTTs up to date."""
+        """Ping the idle peers among ``peers``, because nothing else keeps their round-trip times current."""
         for contact in [self.contacts[peer] for peer in peers if self.is_up(peer)]:
             if contact.idle:
                 self._ping(contact, now)
@@ -437,8 +442,9 @@ class PeerTable:
         elif who.instance > self.me.instance:
             self._refuse(route, duplicate_text(self.me, who), "DuplicateIdentity")
         else:
-            # Instance IDs start with the start time, so this peer is the newer one. The newer peer stops,
-            # whichever side detected the conflict, and must not make the older one stop too.
+            # Instance IDs begin with the process's start time, so this peer is the newer of the two. The
+            # newer peer stops, whichever side detected the conflict. It does not refuse with
+            # `DuplicateIdentity`, which would make the older peer stop too.
             self.fatal = self.fatal or duplicate_text(who, self.me)
             self._refuse(route, "this peer is stopping")
 
@@ -588,7 +594,7 @@ class PeerTable:
         seed.failures = 0
         seed.dialed = False
         contact.seeds[seed.endpoint] = ""
-        # the peer is already connected at another address; one link is enough
+        # If the peer is already connected at another address, keep that link.
         if contact.state in REACHABLE:
             self._dialer.disconnect(seed.endpoint)
             return
@@ -659,7 +665,7 @@ class PeerTable:
         elif owner is not None and endpoint in owner.trials:
             self._search.on_trial_failed(owner, endpoint, now)
         elif owner is not None:
-            # a link still exists, and its own state decides
+            # If only a replacement for an existing link was refused, the peer is not marked as down.
             is_replacement = bool(owner.endpoint) and endpoint in owner.attempts
             if owner.state != State.DOWN and not is_replacement:
                 owner.dial_errors[endpoint] = text
@@ -688,7 +694,7 @@ class PeerTable:
 
     def _on_round_failed(self, contact: Contact, now: float) -> None:
         """Handle a round in which every address failed."""
-        # nothing is waiting, so one round is enough
+        # No job is waiting for an idle peer, so it gets only one round.
         if contact.idle and contact.state == State.DIALING:
             self._mark_down(contact, unreachable_text(contact, self.me, now), now)
         elif contact.idle and not contact.is_configured:
@@ -731,7 +737,7 @@ class PeerTable:
         contact.idle = contact.idle or contact.relaying
         contact.relaying = False
         self._disconnect(contact)
-        # it was never reported as up, and no job is waiting
+        # No `PeerDown` is needed for a peer that was never reported as up and that no job is waiting for.
         is_unreported = contact.idle and contact.state == State.DIALING
         contact.dormant |= contact.idle and not contact.is_configured
         contact.state = State.DOWN
@@ -860,7 +866,7 @@ class PeerTable:
     def _on_seed_timer(self, seed: Seed, now: float) -> None:
         if seed.dialed:
             self._on_seed_failed(seed, attempt_timeout_text(seed.connected), now)
-        # a contact is using this address; wait for the outcome
+        # If a contact is using this address, wait for the outcome.
         elif seed.endpoint in self._dialer.links:
             seed.deadline = now + self.settings.hello_timeout_s
         else:

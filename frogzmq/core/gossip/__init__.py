@@ -1,5 +1,8 @@
 """Cluster membership and the tables that all peers replicate.
 
+Membership uses the SWIM gossip protocol with the Lifeguard extensions, which reduce false reports of failure.
+In this package, a *member* is a peer of the cluster, not a process of a ``Team``.
+
 ``anti_entropy``      the protocol that keeps the replicas of all tables equal
 ``hosts``             the known hosts as a replicated table
 ``members``           the member list, and which members monitor each other

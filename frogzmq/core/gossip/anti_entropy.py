@@ -1,7 +1,8 @@
 """Anti-entropy: the one protocol that keeps replicated tables equal on all peers (Demers et al. 1987).
 
 Members, job records and known hosts are each a ``ReplicatedTable``. A table defines which of two records is
-newer and merges the records it receives. This module finds the differences:
+newer and merges the records it receives. Records are hashed into a fixed number of *buckets*. This module
+finds the differences:
 
 1. Peers exchange one digest per table. The digests are piggybacked on every SWIM probe, and are sent in a
    ``Digests`` message when a link comes up or a table changes.
@@ -64,7 +65,7 @@ class TableDigest:
 
 
 class ReplicatedTable(ABC, Generic[RowT]):
-    """One peer's replica of a table. Its owner merges the messages that ``pack`` builds on other peers."""
+    """One peer's replica of a table. A subclass also merges the messages that ``pack`` builds elsewhere."""
 
     TABLE: ClassVar[TableId]
     digest: TableDigest
@@ -147,9 +148,7 @@ class AntiEntropy:
         self.check_digests(source, message.digests, now)
 
     def check_digests(self, source: PeerId, digests: Sequence[int], now: float) -> None:
-        """Compare the digests of ``source`` with the local ones, and start an exchange if they keep
-        differing.
-        """
+        """Compare the digests of ``source`` with the local ones. Start an exchange if a difference lasts."""
         for number, table in self._tables.items():
             if not table.shared_with(source):
                 continue

@@ -4,6 +4,9 @@ A new update is pushed immediately to a few monitored members, so it crosses the
 delays. It is then piggybacked on probes a bounded number of times, least-sent updates first (SWIM, section
 4.1). A member is suspected before it is declared dead, and the suspicion timeout shrinks as more members
 confirm it (Lifeguard: Dadgar, Phillips and Currey 2017).
+
+An update is the tuple ``(member, incarnation, status, reporter, reason)``. It does not include the member's
+identity (name, key and addresses), which is requested with ``AskCards`` and arrives in a ``Card``.
 """
 
 from __future__ import annotations
@@ -30,8 +33,8 @@ from frogzmq.types import PeerId
 from frogzmq.wire.limits import MEMBER_REASON_CHARS, REQUESTED_IDENTITIES
 from frogzmq.wire.messages import AskCards, Card, Identity, MemberUpdate, News
 
-FANOUT = 4  # members that a new update is pushed to; this reaches 98%, and probes reach the rest
-RETRANSMIT_FACTOR = 4.0  # an update is sent this many times log10(members) times (SWIM's lambda)
+FANOUT = 4  # members that a new update is pushed to; pushes reach 98% of the cluster, and probes the rest
+RETRANSMIT_FACTOR = 4.0  # the number of sends per update is this factor * log10(members) (SWIM's lambda)
 PIGGYBACK_COUNT = 6  # updates piggybacked on a probe or an ack
 PUSH_BATCH_SIZE = 128  # updates in one ``News`` message
 CONFIRMATIONS = 3  # independent confirmations that minimize the suspicion timeout (Lifeguard's K)
@@ -59,7 +62,7 @@ class Suspicion:
     shortest_s: float
     longest_s: float
     needed: int  # confirmations that give the shortest timeout; 0 if no other member can confirm
-    accusers: dict[PeerId, str] = field(default_factory=dict)  # the reason that each one gave
+    accusers: dict[PeerId, str] = field(default_factory=dict)  # members that suspect it, with their reasons
 
     def confirm(self, reporter: PeerId, reason: str) -> bool:
         """Add an accuser. Returns False if it was already counted or there are enough accusers."""
@@ -113,7 +116,7 @@ class UpdateQueue:
         return updates
 
     def flush(self, to: tuple[PeerId, ...], limit: int) -> list[tuple[PeerId, list[MemberUpdate]]]:
-        """Return one batch of new updates for each peer in ``to``. The rest is left for the next call."""
+        """Return one batch of new updates for each peer in ``to``. Further updates wait for the next call."""
         batch = [
             pending
             for pending in self.unpushed[:PUSH_BATCH_SIZE]
@@ -187,7 +190,8 @@ class Dissemination:
 
     def accuse(self, peer: PeerId, reason: str, now: float, others: Iterable[PeerId] = ()) -> None:
         """Suspect ``peer`` because it did not answer this peer or the indirect probes sent by ``others``."""
-        # The suspicion is not spread. A member has links only to its monitors, so no other member could help.
+        # The suspicion is not spread. The suspect has links only to the members that monitor it, so no other
+        # member could confirm the suspicion or pass it on to the suspect.
         member = self.members.records.get(peer)
         if member is None or member.status >= DEAD:
             return
@@ -197,6 +201,7 @@ class Dissemination:
             )
             self.runtime.notices.append(MemberSuspected(peer, reason))
         suspicion = self.suspects[peer]
+        # A list instead of a generator, so that ``any`` does not skip the remaining reporters.
         if any([suspicion.confirm(reporter, "") for reporter in (self.me, *others)]):
             self.runtime.call_at(suspicion.deadline, self._on_suspicion_timeout, peer)
 
@@ -207,14 +212,14 @@ class Dissemination:
             self.members.put(peer, self.members.records[peer]._replace(status=ALIVE))
 
     def revive(self, update: MemberUpdate, source: PeerId, now: float) -> None:
-        """Revive a member that this peer declared dead while it was itself isolated, if the update allows."""
+        """Revive a member that this peer declared dead while isolated, if the update reports it alive."""
         peer, incarnation, status = update[:3]
         member = self.members.records.get(peer)
         if status <= SUSPECT and member is not None and member[:2] == (incarnation, DEAD):
             self._mark_alive(peer, incarnation, source, now)
 
     def leave(self, reason: str) -> None:
-        """Announce that this peer is leaving. The driver then sends the messages in ``out`` and stops."""
+        """Announce that this peer is leaving. The caller must then send the messages in ``out`` and stop."""
         self.leaving = True
         update = (self.me, self.incarnation, LEFT, self.me, sanitize_reason(reason))
         for peer in self.members.monitored:
@@ -252,7 +257,7 @@ class Dissemination:
             self._notify_joined(peer, who, now)
 
     def _notify_joined(self, peer: PeerId, who: Identity, now: float) -> None:
-        """Notify the driver that a member has joined. For a flapping member, the notice is delayed."""
+        """Emit ``MemberJoined``. The notice is delayed for a member that keeps failing and returning."""
         departure = self.members.gone.get(peer)
         timing = self.runtime.timing
         flaps = departure.flaps_at(now, timing) if departure is not None else 0.0
@@ -375,7 +380,7 @@ class Dissemination:
             elif len(batches.setdefault(source, [])) < REQUESTED_IDENTITIES:
                 batches[source].append(peer)
         others = [other for other in members.monitored if members.has_identity(other)]
-        # most monitored members have just started and are unidentified too
+        # If most monitored members are unidentified too, as when they have just started, ask any member.
         if 2 * len(others) < len(members.monitored):
             others = [peer for peer in members if members.has_identity(peer) and peer != self.me]
         for source, peers in batches.items():

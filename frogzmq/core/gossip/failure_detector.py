@@ -4,8 +4,8 @@ A member that does not answer is probed a second time, then indirectly through o
 suspected.
 
 The next target is the member with the longest time since the last exchange in either direction. This bounds
-the detection time, as SWIM's shuffled round-robin does (section 4.3). Because monitoring is mutual, each
-probe also saves the other side a probe, which halves their number.
+the detection time, as SWIM's shuffled round-robin does (section 4.3). Monitoring is mutual, and a probe also
+shows that its sender is alive, so two members need only half as many probes.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ from frogzmq.wire.messages import (
 )
 
 # ----------------------------------------------------------------------------------------------------
-# Estimation of the round-trip time between any two members from the measured round trips.
+# Estimation of the round-trip time (RTT) between any two members from the measured round trips.
 #
 # This is Vivaldi with height vectors (Dabek, Cox, Kaashoek and Morris 2004). Members are points in a plane,
 # connected by springs whose rest lengths are their round-trip times. The height models the delay that a
 # member's own access link adds to every path. All distances are in seconds.
 
-INITIAL_COORDINATES: Coordinates = (0.0, 0.0, 1e-4, 1.5)
+INITIAL_COORDINATES: Coordinates = (0.0, 0.0, 1e-4, 1.5)  # (x, y, height, relative error)
 MIN_HEIGHT_S = 1e-5
-GAIN = 0.25  # the paper's c_e and c_c
+GAIN = 0.25  # the step size for both the position and the error (the paper's c_c and c_e)
 
 
 def round_trip(a: Coordinates, b: Coordinates) -> float:
@@ -81,8 +81,9 @@ MAX_RELAYED = 256  # concurrent probes on behalf of other members; further reque
 MAX_COORDINATES = 1 << 14  # members whose coordinates are learned from others
 LATE_ACK_FACTOR = 1.5  # for distant members: the next timeout is this multiple of a late ack's delay
 EARLY_PROBE_FRACTION = 0.8
-"""A process that is already awake probes up to this fraction of a period early, because wakeups are the main
-cost.
+"""If the process is already awake, it sends the next probe up to this fraction of a period early.
+
+Waking the process is the main cost of a probe.
 """
 
 
@@ -97,7 +98,9 @@ class PendingProbe:
     seen_alive: bool = False  # another message arrived first, so the ack is needed only for the RTT
     helpers: int = 0  # number of members that were asked for an indirect probe
     nacks: list[PeerId] = field(default_factory=list)
-    """Helpers that got no answer either. A helper that does not reply at all worsens the local health score.
+    """Helpers whose indirect probe got no answer either.
+
+    A helper that does not reply at all suggests a local problem, and worsens this peer's health score.
     """
     timer: list[Any] = field(default_factory=lambda: [None])
 
@@ -144,8 +147,9 @@ class FailureDetector:
 
     # --------------------------------------------------------------- sending probes
     def _on_period(self, _: None, now: float) -> None:
-        """Send the next probe. After a suspension, discard the pending probes and extend the suspicions
-        first.
+        """Send the next probe.
+
+        If this process was suspended, first discard the pending probes and extend the suspicions.
         """
         late = now - self._due
         if late > SUSPEND_THRESHOLD_S:
@@ -201,7 +205,7 @@ class FailureDetector:
         self.runtime.send(peer, message)
 
     def _piggyback_for(self, peer: PeerId) -> list[MemberUpdate]:
-        """Return the updates for ``peer``. A suspicion of ``peer`` comes first (Lifeguard's buddy system)."""
+        """Return the updates for ``peer``. If ``peer`` is a suspect, the suspicion comes first."""
         member = self.members.records.get(peer)
         first = None
         if member is not None and member.status == SUSPECT:
@@ -324,9 +328,7 @@ class FailureDetector:
         self.runtime.timing = timing_for(values[len(values) // 2], self.runtime.timing)
 
     def _next_coordinates(self, now: float) -> list[MemberCoordinates]:
-        """Return the coordinates of one member, in rotation, so that all members eventually learn all of
-        them.
-        """
+        """Return one member's coordinates, rotating through the members so that all coordinates spread."""
         peer = next(self._coordinate_rotation, None)
         if peer is None:
             self._coordinate_rotation = iter(list(self.member_coordinates))

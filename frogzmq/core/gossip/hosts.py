@@ -1,12 +1,14 @@
-"""The replicated table of known hosts.
+"""The replicated table of known hosts, which are the machines that have been paired with this one.
 
 Every field of a record merges by taking a maximum, so replicas converge in any order and no clock is needed:
 
-- The name has a version that only the machine itself increases. It refutes a stale name, as in SWIM.
+- The name has a version that only the machine itself increases. If the machine sees a stale name for itself,
+  it supersedes that name with a higher version.
 - "Revoked" and "forgotten" each have a counter that is odd while the flag is set. Setting and clearing both
   increment it, so only a machine that has seen a revocation can undo it.
 
-The daemon owns the file. It calls ``load`` with the file's records, and saves those in ``StoreHosts``.
+The daemon owns the known-hosts file. It calls ``load`` with the file's records, and saves the records that a
+``StoreHosts`` effect reports as changed.
 """
 
 from __future__ import annotations
@@ -78,7 +80,7 @@ class HostTable(ReplicatedTable[HostRecord]):
     def __init__(self, me: Identity, sync: AntiEntropy) -> None:
         self._sync = sync
         self.digest = TableDigest()
-        self.records: dict[str, HostRecord] = {}  # of other machines, by key
+        self.records: dict[str, HostRecord] = {}  # the other machines' records, by public key
         # Skip validation, because a peer with encryption off has no key. Such a peer does not share this
         # table.
         self.own = HostRecord.model_construct(key=me.key, name="", endpoints=[])

@@ -17,7 +17,7 @@ from frogzmq.types import PeerId
 from frogzmq.wire.limits import MEMBER_ROWS
 from frogzmq.wire.messages import MemberUpdate, Probe, Share, TableId
 
-HEALTH_MARGIN = 4  # a peer whose health score is this much worse than another's defers to that peer
+HEALTH_MARGIN = 4  # a peer whose health score is this much worse than another's assumes it was isolated
 RECONNECT_NONCE = 0  # nonce of a probe to a member that was declared dead
 
 
@@ -31,6 +31,7 @@ class MemberTable(ReplicatedTable[MemberUpdate]):
         self.dissemination = dissemination
         self.members = dissemination.members
         self.digest = self.members.digest
+        # Until this time, this peer assumes that it was isolated and revives the members it declared dead.
         self._defers_until = -math.inf
         self.idle = True  # no member is gone, so no reconnect timer is running
 
@@ -39,7 +40,7 @@ class MemberTable(ReplicatedTable[MemberUpdate]):
         for peer, member in self.members.records.items():
             bucket = bucket_of(peer)
             if bucket in buckets:
-                # suspicions stay local
+                # A suspect is reported as alive, because suspicions are not shared.
                 status = member.status if member.status >= DEAD else ALIVE
                 yield bucket, (peer, member.incarnation, status, me, "")
 
@@ -50,15 +51,17 @@ class MemberTable(ReplicatedTable[MemberUpdate]):
             yield Share(living=live_count, doubt=health_score, rows=rows[start : start + MEMBER_ROWS])
 
     def settle_s(self, peer: PeerId) -> float:
-        """Gossip usually resolves a difference, but a member that was declared dead has missed it."""
+        """Return how long to wait for gossip to resolve a difference. A dead member gets no gossip, so 0."""
         return 0.0 if self.members.is_gone(peer) else self.runtime.timing.settle_s
 
     def on_share(self, source: PeerId, message: Share, now: float) -> None:
         """Merge another peer's rows. A failure that only that peer knows of becomes a refutable suspicion.
 
-        The exception is a side that was clearly the isolated one, because it is much smaller or much less
-        healthy. That side withdraws its own declarations of failure. Otherwise a single machine that was
-        disconnected for a while would force every member to refute its own failure.
+        The exception is the side of a partition that was clearly the isolated one, because it is much smaller
+        or much less healthy. That side withdraws its own declarations of failure. Otherwise a single machine
+        that was disconnected for a while would force every member to refute its own failure.
+
+        ``message.living`` is the sender's number of live members, and ``message.doubt`` is its health score.
         """
         me = self.members.me
         live_count = self.members.live_count
@@ -93,8 +96,9 @@ class MemberTable(ReplicatedTable[MemberUpdate]):
         self.runtime.call_at(now + wait, self._on_reconnect_timer)
 
     def _on_reconnect_timer(self, _: None, now: float) -> None:
-        """Probe a dead member, so that a cluster of any size sends one such probe per
-        ``reconnect_interval_s``.
+        """Probe a dead member, with a probability that decreases with the size of the cluster.
+
+        The whole cluster then sends about one such probe per ``reconnect_interval_s``.
         """
         timing = self.runtime.timing
         rng = self.runtime.rng
@@ -109,7 +113,7 @@ class MemberTable(ReplicatedTable[MemberUpdate]):
         if rng.random() * members.live_count * timing.reconnect_interval_s < timing.min_reconnect_interval_s:
             dead = [p for p in members.gone if members.records[p].status == DEAD and members.has_identity(p)]
             if dead:
-                coordinates = (0.0, 0.0, 0.0, 1.5)
+                coordinates = (0.0, 0.0, 0.0, 1.5)  # placeholder: the origin, with the maximum error
                 digests = [self.digest.total] + [0] * (len(TableId) - 1)
                 probe = Probe(nonce=RECONNECT_NONCE, digests=digests, spot=coordinates, others=[], rows=[])
                 self.runtime.send(rng.choice(dead), probe)

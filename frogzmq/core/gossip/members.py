@@ -1,14 +1,14 @@
 """One peer's member list: which members are alive or gone, which monitor each other, and a digest.
 
-Updates about a member are ordered by ``(incarnation, status)``. Only the member itself increases its
-incarnation, and within one incarnation the worse status wins (SWIM: Das, Gupta and Motivala 2002, section
-4.2).
+Each member has an *incarnation*, a version number that only the member itself increases. It does so to
+*refute* a report of its failure. Updates about a member are ordered by ``(incarnation, status)``, so within
+one incarnation the worse status wins (SWIM: Das, Gupta and Motivala 2002, section 4.2).
 
 Monitoring follows rings. Every peer ID has a position on each of ``MONITOR_RINGS`` rings and monitors the
 nearest live member on either side (the overlay of Rapid: Suresh et al. 2018). All members therefore compute
-the same random regular graph without communicating, a join or a failure changes only the links of its
-neighbors, and every member is always monitored. Probing arbitrary members, as SWIM does over datagrams, would
-require a new encrypted connection for each probe.
+the same random regular graph without communicating. A join or a failure changes only the links of that
+member's neighbors, and every member is always monitored. Probing arbitrary members, as SWIM does over
+datagrams, would require a new encrypted connection for each probe.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Departure(NamedTuple):
 
     at: float
     reason: str
-    flaps: float  # flap count: one per departure, halved every ``TimingProfile.flap_half_life_s``
+    flaps: float  # how often it departed recently; halved every ``TimingProfile.flap_half_life_s``
 
     def flaps_at(self, now: float, timing: TimingProfile) -> float:
         """Return the flap count, decayed to time ``now``."""
@@ -62,8 +62,9 @@ class Departure(NamedTuple):
 
 
 def start_ms(who: Identity) -> int:
-    """Return a peer's start time in milliseconds on its own clock. Its instance ID begins with that time in
-    nanoseconds.
+    """Return a peer's start time in milliseconds on its own clock.
+
+    The time is parsed from the peer's instance ID, which begins with the start time in nanoseconds.
     """
     digits = re.search(r"\d+", who.instance)
     start = int(digits[0]) if digits else 0
@@ -158,9 +159,7 @@ class MemberList:
     def adopt(
         self, members: dict[PeerId, MemberState], digest: TableDigest, neighbors: list[RingNeighbors]
     ) -> None:
-        """Replace the list with a precomputed list of live members. The simulator uses this to start a
-        cluster.
-        """
+        """Replace the list with a precomputed list of live members, to start a simulated cluster."""
         self.records = members
         self.live_count = len(members)
         self.digest.buckets = list(digest.buckets)
@@ -182,7 +181,10 @@ class MemberList:
         return (peer for peer, member in self.records.items() if member.status <= SUSPECT)
 
     def accepts(self, peer: PeerId, update: tuple[int, int]) -> bool:
-        """Whether an ``(incarnation, status)`` update is newer than the entry, or a new entry would fit."""
+        """Whether an ``(incarnation, status)`` update is newer than the entry for ``peer``.
+
+        An unknown member is accepted if the list is not full.
+        """
         member = self.records.get(peer)
         return update > member[:2] if member is not None else len(self.records) < CLUSTER_MEMBERS
 
@@ -197,9 +199,7 @@ class MemberList:
     # -------------------------------------------------------------------------- rings
     @property
     def monitored(self) -> tuple[PeerId, ...]:
-        """The members that this peer monitors, and that monitor it. In a small cluster, these are all
-        members.
-        """
+        """The members that this peer monitors, and that monitor it: all other members in a small cluster."""
         if self._monitored is None:
             if self.live_count - 1 <= 2 * MONITOR_RINGS:
                 members = [peer for peer in self if peer != self.me]
@@ -256,8 +256,10 @@ class MemberList:
 
 
 def distance(origin: tuple[int, ...], other: tuple[int, ...], side: int) -> int:
-    """Return the ring distance between two members: clockwise for the first half of the sides,
-    counterclockwise for the second.
+    """Return the distance between two members' positions on one ring.
+
+    ``side`` selects the ring and the direction: values below ``MONITOR_RINGS`` measure clockwise, and the
+    remaining values measure counterclockwise.
     """
     ring = side % MONITOR_RINGS
     return ((other[ring] - origin[ring]) if side < MONITOR_RINGS else (origin[ring] - other[ring])) & _MASK

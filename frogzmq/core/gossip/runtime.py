@@ -13,7 +13,8 @@ from frogzmq.types import PeerId
 from frogzmq.wire.limits import WORST_HEALTH_SCORE
 from frogzmq.wire.messages import Control, Identity
 
-# The WAN profile is selected above the first median RTT, and the LAN profile below the second.
+# A median round-trip time (RTT) above ``WAN_RTT_S`` selects the WAN profile, and one below ``LAN_RTT_S``
+# selects the LAN profile.
 WAN_RTT_S = 0.015
 LAN_RTT_S = 0.008
 
@@ -24,16 +25,17 @@ class TimingProfile:
 
     name: str = "lan"
     probe_interval_s: float = 1.4  # one monitored member is probed per interval
-    ack_timeout_s: float = 0.25  # or four RTTs, if longer; then a second probe and indirect probes follow
+    # Wait for an ack this long, or four RTTs if that is longer. A second probe and indirect probes follow.
+    ack_timeout_s: float = 0.25
     min_suspicion_s: float = 2.6  # minimum time for a suspect to refute the suspicion
-    max_suspicion_factor: float = 3.0  # multiplies that time if no other member confirms the suspicion
+    max_suspicion_factor: float = 3.0  # multiplies ``min_suspicion_s`` if no member confirms the suspicion
     batch_interval_s: float = 0.1  # updates that arrive within this interval are pushed together
     settle_s: float = 2.0  # member lists that differ for this long are compared
     reconnect_interval_s: float = 5.0  # the cluster as a whole probes one dead member about this often
-    min_reconnect_interval_s: float = 15.0  # a single member does so at most about this often
+    min_reconnect_interval_s: float = 15.0  # a single member probes a dead member at most about this often
     forget_s: float = 3600.0  # members that have been gone for this long are removed from the list
-    flap_half_life_s: float = 120.0  # half-life of a member's flap count
-    flap_delay_s: float = 5.0  # delay before a flapping member is announced; doubles per flap beyond two
+    flap_half_life_s: float = 120.0  # half-life of the count of a member's recent departures (flaps)
+    flap_delay_s: float = 5.0  # delays ``MemberJoined`` after more than two flaps; doubles with each flap
     max_flap_delay_s: float = 120.0
 
 
@@ -82,7 +84,7 @@ Notice: TypeAlias = MemberJoined | MemberDeparted | MemberSuspected
 
 
 class Runtime:
-    """The shared state of one member. The driver drains ``out`` and ``notices`` after every call."""
+    """The shared state of one member. ``Swim.drain`` empties ``out`` and ``notices`` after every call."""
 
     def __init__(self, rng: Random) -> None:
         self.rng = rng

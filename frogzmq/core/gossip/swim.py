@@ -1,11 +1,11 @@
-"""SWIM with Lifeguard for one peer.
+"""The SWIM gossip protocol for one peer, with the Lifeguard extensions that reduce false reports of failure.
 
 ``Swim`` is the protocol as a state machine that knows nothing about links. ``Membership`` runs it over the
 links of a real peer.
 
-A driver calls a method for each event and passes the current time. It then drains ``out`` (messages to
-members) and ``notices`` (membership changes), and calls ``tick`` at ``deadline``. Messages may be lost,
-duplicated or delayed. Sending to a member that is not monitored may require a new connection first.
+The caller of ``Swim`` invokes a method for each event and passes the current time. It then drains ``out``
+(messages to members) and ``notices`` (membership changes), and calls ``tick`` at ``deadline``. Messages may
+be lost, duplicated or delayed. Sending to a member that is not monitored may require a new connection first.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Swim:
         if source in self.dissemination.suspects:
             self.dissemination.clear_suspicion(source)
         if isinstance(message, messages.Probe):
-            # last, so that this message does not count as the answer to the new probe
+            # This comes last, so that the message does not count as the answer to the new probe.
             self.detector.probe_early(now)
         if self.detector.idle or self.table.idle:
             self.start(now)
@@ -89,7 +89,7 @@ class Swim:
             self.start(now)
 
     def on_connected(self, who: messages.Identity, incarnation: int, now: float) -> None:
-        """Add a member to which the driver has a direct connection, either a seed or an inbound peer."""
+        """Add a member that is directly connected, through a configured address or an inbound connection."""
         is_new = who.peer not in self.members.records or self.members.is_gone(who.peer)
         self.dissemination.on_connected(who, incarnation, now)
         if is_new:
@@ -135,13 +135,17 @@ class Swim:
     def _on_news(self, source: PeerId, message: messages.News | messages.ProbeBase, now: float) -> None:
         self.dissemination.apply_all(message.rows, source, now)
         for peer, _, status, _, _ in message.rows:
-            # A suspect's monitors notify it of the suspicion, so that it can refute it.
+            # If this peer monitors the suspect, probe it. The probe carries the suspicion for it to refute.
             suspected = status == SUSPECT and peer in self.dissemination.suspects
             if suspected and peer in self.members.monitored and self.members.has_identity(peer):
                 self.detector.probe(peer, now)
 
     def snapshot(self, now: float) -> list[dict[str, Any]]:
-        """Return one row per member for the status snapshot."""
+        """Return one row per member for the status snapshot.
+
+        The key ``watched`` is whether this peer monitors the member, and ``spot`` holds its network
+        coordinates.
+        """
         rows = []
         states = ("alive", "suspect", "dead", "left")
         for peer, member in self.members.records.items():
@@ -183,7 +187,7 @@ class Swim:
 
 
 # ----------------------------------------------------------------------------------------------------
-# Membership in a real peer. Its messages use the control links, and it keeps few of them open.
+# Membership in a real peer. SWIM's messages use the peer table's links, and only a few links are kept open.
 #
 # Members that monitor each other (eight per member, see ``members``) have a link even if no job needs one.
 # Such links are *idle*: the peer table does not ping them, and SWIM decides whether the other end is alive. A
@@ -201,8 +205,9 @@ EffectHandler = Callable[[list[Effect], float, list[Effect]], None]
 
 
 class Membership:
-    """Runs ``Swim`` over a peer's links. ``dispatch`` passes the peer table's effects to the rest of the
-    core.
+    """Runs ``Swim`` over a peer's links.
+
+    ``dispatch`` is a callback that passes the peer table's effects to the rest of the core.
     """
 
     def __init__(self, me: Identity, peers: PeerTable, rng: Random, dispatch: EffectHandler) -> None:
@@ -316,7 +321,8 @@ class Membership:
     def _on_notice(self, notice: Notice, now: float, out: list[Effect]) -> None:
         if isinstance(notice, MemberJoined):
             out.append(AuthorizeKey(notice.who.key))
-            self.anti_entropy.retry(TableId.JOBS)  # its records were rejected while it was unknown or dead
+            # The member's job records were rejected while it was unknown or dead.
+            self.anti_entropy.retry(TableId.JOBS)
             if notice.peer in self.members.monitored:
                 self._connect(notice.peer, now, out)
         elif isinstance(notice, MemberDeparted):
@@ -369,6 +375,7 @@ class Membership:
             out.append(SendOnLink(event.endpoint, Hello(who=self.me)))
 
     def snapshot(self, now: float) -> dict[str, Any]:
+        """Return the membership status. ``living`` counts the live members, and ``pace`` names the timing."""
         return {
             "living": self.members.live_count,
             "pace": self.swim.runtime.timing.name,

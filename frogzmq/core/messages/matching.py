@@ -39,7 +39,7 @@ class RankMessage:
     size: int
     created_at: float
     sent_locally: bool  # Whether the sending rank is on this machine.
-    # Length of the readable prefix, or -1 while even an empty payload is only announced.
+    # Length of the readable prefix. -1 if the message is only announced, since 0 would complete an empty one.
     ready_bytes: int = -1
     order: int = 0  # Position in the matching queue. Lower values are matched first.
     receive: PostedReceive | None = None  # The receive that it was matched with.
@@ -55,7 +55,7 @@ class RankMessage:
     # Sender: chunks may be sent, either eagerly or because they were requested.
     cleared_to_send: bool = False
     payload_requested: bool = False  # `RequestPayload` was sent to the local sending rank.
-    # The bytes that it uses of the receiver's eager buffer, or 0 if it is not sent eagerly.
+    # The bytes that the message uses in the receiver's buffer for eager (unrequested) messages, or 0.
     eager_cost: int = 0
     # Receiver: one flag per chunk. None while no buffer is allocated.
     chunk_received: bytearray | None = None
@@ -72,15 +72,16 @@ class RankMessage:
 class MatchingQueue:
     """One rank's unmatched messages and receives, and the flow control for its inline messages.
 
-    An *inline* message is small enough to be delivered to the rank inside a datagram.
+    An *inline* message is small enough to reach the rank over its socket instead of through the arena.
     """
 
     def __init__(self) -> None:
-        self._messages: dict[int, dict[int, deque[RankMessage]]] = {}
-        self._receives: dict[tuple[int, int], deque[PostedReceive]] = {}
+        self._messages: dict[int, dict[int, deque[RankMessage]]] = {}  # By tag, then by source rank.
+        self._receives: dict[tuple[int, int], deque[PostedReceive]] = {}  # By (source rank, tag).
         self._last_order = 0
         self.num_receives = 0  # The number of unmatched receives.
-        # Inline messages sent to or reserved for the rank, and those it has read.
+        # The number of inline messages that were sent to or reserved for the rank, and the number it has
+        # read.
         self.inline_sent = self.inline_read = 0
         # Matched inline messages that wait for the rank to catch up.
         self.backlog: deque[RankMessage] = deque()

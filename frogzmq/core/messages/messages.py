@@ -5,8 +5,10 @@ same machine, the receiver then reads directly from the sender's buffer. A messa
 `MessageSender` until that machine needs its payload. A message from another machine waits in
 `MessageReceiver` until it is read.
 
-If too much data is unread, a sending rank only announces its message, and the payload is requested once a
-receive matches it. Any call order that works with synchronous sends therefore also works here.
+If too much data is unread, a sending rank only *announces* its message: it passes the tag, dtype and size,
+but no payload. The payload is requested once a receive matches the message. Any call order that works with
+synchronous sends therefore also works here. An *inline* message is small enough to reach the receiving rank
+over its socket instead of through the arena.
 
 Messages do not use the sequence numbers of collectives. If a receive matches a message with a different size
 or dtype, the group fails, as it does when ranks disagree on a collective. Any group failure also ends all of
@@ -106,6 +108,7 @@ class GroupMessages:
             return
         self.sent += 1
         ready_bytes = event.size if event.has_payload else -1
+        # `True` is `sent_locally`.
         message = RankMessage(key, event.tag, event.dtype, event.size, now, True, ready_bytes=ready_bytes)
         if key.dst in self.queues:
             self.local_messages[key] = message
@@ -142,7 +145,7 @@ class GroupMessages:
             self._fail_unmatchable_receives(event.rank, event.src, out)
 
     def _on_inline_read(self, rank: int, count: int, now: float, out: list[Effect]) -> None:
-        """Record that a local rank has read `count` inline messages in total, and work off its backlog."""
+        """Record that a local rank has read `count` inline messages in total, and deliver waiting ones."""
         queue = self.queues[rank]
         queue.inline_read = min(max(queue.inline_read, count), queue.inline_sent)
         while queue.backlog and queue.has_capacity:
@@ -376,7 +379,10 @@ class GroupMessages:
         return sorted(entries, key=lambda entry: entry.created_at)
 
     def snapshot(self, now: float) -> dict[str, Any]:
-        """Return the message counters and pending messages for `peek`."""
+        """Return the message counters and pending messages for `peek`.
+
+        The key `waiting` lists the oldest pending sends and receives, and `waits` counts all of them.
+        """
         pending = self.pending()
         return {
             "sent": self.sent,

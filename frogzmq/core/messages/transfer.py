@@ -1,4 +1,10 @@
-"""The sending and receiving ends of point-to-point messages between ranks on different machines."""
+"""The sending and receiving ends of point-to-point messages between ranks on different machines.
+
+A message is sent *eagerly* if its payload is sent before a matching receive has requested it.
+
+Message chunks reuse the `ChunkHeader` of collectives: `seq` encodes the destination rank and the message
+number, `part` is the source rank, and `descriptor` encodes the tag and dtype.
+"""
 
 from __future__ import annotations
 
@@ -54,16 +60,15 @@ class RankPair:
     eager_bytes: int = 0  # Sent eagerly and not yet consumed.
     messages: dict[int, RankMessage] = field(default_factory=dict)  # Unfinished messages, by number.
     known_through: int = 0  # The receiver's machine knows every message up to this number.
-    deadline: float = float(
-        "inf"
-    )  # When to send the next `MessageAckRequest` (sender) or `MessageAck` (receiver).
-    retry_delay_s: float = 0.0  # Sender: the current delay between two `MessageAckRequest`.
+    # When to send the next `MessageAckRequest` (sender) or `MessageAck` (receiver).
+    deadline: float = float("inf")
+    retry_delay_s: float = 0.0  # Sender: the current delay between two `MessageAckRequest` messages.
     last_sent: int = 0  # Sender: the number of the latest message.
     # The remaining fields are used only by the receiver.
     num_open: int = 0  # Unfinished messages among those up to `known_through`.
     unacked: list[int] = field(default_factory=list)  # Finished messages that have not been acknowledged yet.
     unacked_bytes: int = 0
-    # By (message number, chunk index).
+    # The number of corrupted copies received, by (message number, chunk index).
     corrupt_copies: dict[tuple[int, int], int] = field(default_factory=dict)
 
 
@@ -109,8 +114,8 @@ class MessagePairs:
 # the message order.
 #
 # A message is kept until the receiver acknowledges that it is no longer needed. If no acknowledgment arrives,
-# the sender requests one with `MessageAckRequest` and retransmits the messages that the receiver does not
-# know.
+# the sender requests one with `MessageAckRequest`. The reply shows which messages never reached the receiver,
+# and those are retransmitted.
 
 # The maximum number of messages that are retransmitted in response to one acknowledgment.
 MAX_RETRANSMIT_MESSAGES = 64
@@ -232,18 +237,19 @@ class MessageSender(MessagePairs):
             self._retransmit(message, index, want.arrived, now, out)
         self._hash_ready_chunks(message, out)
 
-    def on_seen(self, seen: MessageAck, now: float, out: list[Effect]) -> None:
+    def on_seen(self, ack: MessageAck, now: float, out: list[Effect]) -> None:
         """Handle an acknowledgment: free the finished messages and retransmit those that were lost."""
-        pair = self.pairs.get((seen.src, seen.dst))
+        pair = self.pairs.get((ack.src, ack.dst))
         if pair is None:
             return
-        pair.known_through = max(pair.known_through, min(seen.known, pair.last_sent))
-        for number in seen.numbers:
+        pair.known_through = max(pair.known_through, min(ack.known, pair.last_sent))
+        for number in ack.numbers:
             message = pair.messages.pop(number, None)
             if message is not None:
                 pair.eager_bytes -= message.eager_cost
                 self._close(message, out)
-        missing = [number for number in pair.messages if seen.known < number <= seen.answers]
+        # `answers` is the last message sent before the request that this ack replies to, so these were lost.
+        missing = [number for number in pair.messages if ack.known < number <= ack.answers]
         for number in missing[:MAX_RETRANSMIT_MESSAGES]:
             message = pair.messages[number]
             if message.offered:
@@ -301,8 +307,7 @@ class MessageSender(MessagePairs):
         self.deadline = float("inf")
 
     def _schedule_ask(self, pair: RankPair, now: float, delay_factor: int = 1) -> None:
-        """Schedule the next `MessageAckRequest` for a pair, `delay_factor` times `repair_after_s` from "
-        "now."""
+        """Schedule a pair's next `MessageAckRequest` for `delay_factor * repair_after_s` from now."""
         pair.retry_delay_s = delay_factor * self.group.settings.repair_after_s
         pair.deadline = now + pair.retry_delay_s
         self.deadline = min(self.deadline, pair.deadline)
@@ -332,7 +337,8 @@ class MessageSender(MessagePairs):
 # payload of an offered message is requested when a receive matches it, and is written directly to the buffer
 # that the receiving rank reads.
 
-MAX_FETCH_BYTES = 256 << 20  # Limits the messages being fetched per group. A larger message is fetched alone.
+# Limits the total size of the messages being fetched per group. A larger message is fetched alone.
+MAX_FETCH_BYTES = 256 << 20
 # Out-of-order messages kept per pair. Further ones are dropped and retransmitted later.
 MAX_OUT_OF_ORDER = 4096
 ACK_DELAY_S = 0.02  # Acknowledgments are delayed this long, unless one of the next two limits is reached.
@@ -398,7 +404,7 @@ class MessageReceiver(MessagePairs):
         )
 
     def _fits_eager_buffer(self, header: ChunkHeader, pair: RankPair) -> bool:
-        """Return whether a chunk can be a whole eager message that fits into the pair's buffer."""
+        """Return whether a chunk could be an entire eager message, and fits into the pair's buffer."""
         is_single_chunk = header.size <= self.group.settings.chunk_bytes
         return (
             header.index == 0
@@ -551,7 +557,7 @@ class MessageReceiver(MessagePairs):
         """Send a pair's pending acknowledgments. `reply_to` is the `upto` of a `MessageAckRequest`, or 0."""
         for start in range(0, max(1, len(pair.unacked)), MESSAGE_ITEMS):
             numbers = pair.unacked[start : start + MESSAGE_ITEMS]
-            seen = MessageAck(
+            ack = MessageAck(
                 gid=self.group.gid_hex,
                 src=src,
                 dst=dst,
@@ -559,13 +565,13 @@ class MessageReceiver(MessagePairs):
                 numbers=numbers,
                 answers=0 if start else reply_to,
             )
-            self.send_control(src, seen, out)
+            self.send_control(src, ack, out)
         pair.unacked = []
         pair.unacked_bytes = 0
         pair.deadline = float("inf")
 
     def on_ask(self, peer: PeerId, ask: MessageAckRequest, out: list[Effect]) -> None:
-        """Reply to the sender's request for an acknowledgment, repeating any that it has missed."""
+        """Reply to the sender's `MessageAckRequest`, repeating the acknowledgments that the sender missed."""
         if self._is_valid_pair(peer, ask.src, ask.dst):
             pair = self.pair(ask.src, ask.dst)
             finished = [
