@@ -68,12 +68,12 @@ def test_large_packets_vanish_until_segments_are_smaller(net: Net, tmp_path: Pat
         for error in large + small:  # sooner than the timeout of the group, which is 30 s
             assert isinstance(error, PeerUnreachable), error
             assert "large packets are lost" in str(error)
-            assert "segment = 1180" in str(error)
+            assert "tcp_mss = 1180" in str(error)
         assert "machine a (rank 0)" in str(large[0])
         assert "machine b (rank 1)" in str(large[0])
         for peer in peers:
             peer.stop()
-        smaller = "segment = 1180"
+        smaller = "tcp_mss = 1180"
         check_sum(start(fleet, net, {"a": smaller, "b": smaller}), 250_000)
 
 
@@ -81,7 +81,7 @@ def test_connections_that_a_router_has_forgotten_are_opened_anew(net: Net, tmp_p
     """Those for chunks idle between two tensors; the one with pings stays known."""
     net.nft("r", "flush chain ip m f")
     with Fleet(tmp_path) as fleet:
-        soon = "\nimport frogzmq.daemon.bandwidth.mtu as hole\nhole.IDLE_S = 2.5"
+        soon = "\nimport frogzmq.daemon.bandwidth.mtu as mtu\nmtu.NAT_IDLE_S = 2.5"
         a, b = start(fleet, net, {"a": "", "b": ""}, soon)
         fabric = ZmqFabric([0, 1], Mode.AUTO, Order.MACHINE, [a, b])
         try:

@@ -17,7 +17,7 @@ from support.nets import Net, lan_of_three
 pytestmark = pytest.mark.netns
 
 PORT = 29649
-CONTROL = 'secrecy = "control"'
+CONTROL = 'encryption = "control"'
 both = pytest.mark.parametrize("config", ["", CONTROL], ids=["sealed", "clear"])
 
 FLIP = """
@@ -88,13 +88,13 @@ def test_only_machines_that_agree_send_tensors_in_the_clear(net: Net, tmp_path: 
         sums_until([a, b, c], lambda: not any("".join(why(peer).values()) for peer in (a, b, c)))
         assert [clear(peer) for peer in (a, b, c)] == [{"b"}, {"a"}, set()]
         assert all(link["encrypted"] for link in a.peek()["fabric"]["links"])
-        assert "tcp://10.8.0.2:29650 (encrypted: control only)" in frogzmq(a.runtime_dir, "peek", "--once")
+        assert "tcp://10.8.0.2:29650 (tensors in plaintext)" in frogzmq(a.runtime_dir, "peek", "--once")
         said = frogzmq(a.runtime_dir, "doctor", on=partial(net.command, "a"))
-        assert f"tensors to b travel in the clear, to tcp://10.8.0.2:{PORT}" in said
-        assert f"tensors to c travel sealed, to tcp://10.8.0.3:{PORT}" in said
+        assert f"Tensors for b are sent in plaintext to tcp://10.8.0.2:{PORT}" in said
+        assert f"Tensors for c are sent encrypted to tcp://10.8.0.3:{PORT}" in said
         for text in (said, a.text()):
-            assert "secrecy is 'control'" in text
-        assert "secrecy" not in c.text()
+            assert "`encryption` is 'control'" in text
+        assert "`encryption`" not in c.text()
 
 
 @both
@@ -106,9 +106,12 @@ def test_a_closed_port_and_a_lost_connection_change_no_result(net: Net, tmp_path
         sums_until([a, b, c], lambda: why(a)["b"] == "")
         assert why(a)["c"] != ""
         said = frogzmq(a.runtime_dir, "doctor", on=partial(net.command, "a"))
-        assert f"tensors to c take more CPU than they must: tcp://10.8.0.3:{PORT} is not reached" in said
+        assert (
+            "Sending tensors to c uses more CPU than necessary: "
+            f"its bulk port tcp://10.8.0.3:{PORT} is unreachable"
+        ) in said
         net.nft("b", f"{wall} add rule inet w in tcp dport {PORT} reject with tcp reset")
-        sums_until([a, b, c], lambda: "broke" in why(a)["b"])
+        sums_until([a, b, c], lambda: "AES port was lost" in why(a)["b"])
 
 
 @both
@@ -116,7 +119,7 @@ def test_bytes_that_are_changed_on_the_way_are_never_used(net: Net, tmp_path: Pa
     with Fleet(tmp_path) as fleet:
         a = start(fleet, net, {"a": config}, FLIP)[0]
         b = start(fleet, net, {"b": config})[0]
-        sums_until([a, b], lambda: "did not arrive whole" in why(a)["b"])  # other connections from then on
+        sums_until([a, b], lambda: "lost or corrupted" in why(a)["b"])  # other connections from then on
         if config:
             assert b.peek()["counters"]["rejected_chunks"] > 0
             assert "does not match its digest" in b.text()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -42,27 +43,27 @@ def test_the_way_between_two_machines_with_clocks_a_day_apart(net: Net, tmp_path
     wrong = "\nimport time\nreal, real_ns = time.time, time.time_ns\ntime.time = lambda: real() - 93600\n"
     wrong += "time.time_ns = lambda: real_ns() - 93600 * 10**9"
     with Fleet(tmp_path) as fleet:
-        hasty = "\nimport frogzmq.daemon.bandwidth.path_check as examine\nexamine.PATIENCE_S = 3.0"
+        hasty = "\nfrom frogzmq.daemon.bandwidth import path_check\npath_check.CHECK_TIMEOUT_S = 3.0"
         a = start(fleet, net, {"a": ""}, hasty)[0]
         b = start(fleet, net, {"b": ""}, wrong)[0]
         check_sum([a, b], 100_000)
         a.wait_for(lambda now: now["peers"][0]["skew_s"] is not None)
         said = frogzmq(a.runtime_dir, "doctor", "b")
         assert "its clock is 26h 00m behind" in said
-        assert "a -> b: port open at tcp://10.6.2.1:29650" in said
-        assert "b -> a: port open at tcp://10.6.1.1:29650" in said
-        assert "large messages arrive both ways" in said
+        assert "a -> b: direct connection to tcp://10.6.2.1:29650" in said
+        assert "b -> a: direct connection to tcp://10.6.1.1:29650" in said
+        assert re.search(r"Large messages \(.+\) arrive in both directions", said)
         assert "Mbit/s" in said
         assert "its clock is 26h 00m ahead" in frogzmq(b.runtime_dir, "peek", "--once")
         alone = frogzmq(a.runtime_dir, "doctor")
-        assert "others may dial it at tcp://10.6.1.1:29650" in alone
+        assert "Other machines can connect to it at tcp://10.6.1.1:29650" in alone
         # Small packets pass from now on, full ones are dropped without a word.
         net.nft("r", "add table ip m; add chain ip m f { type filter hook forward priority 0; }")
         net.nft("r", "add rule ip m f meta length > 1200 drop")
         said = frogzmq(a.runtime_dir, "doctor", "b", code=1)
-        assert "small messages arrive, large ones to b do not" in said
+        assert "Small messages arrive, but large messages to b do not" in said
         assert "mtu 1280" in said
-        assert "segment = 1180" in said
+        assert "tcp_mss = 1180" in said
 
 
 def test_a_stop_does_not_wait_for_who_cannot_be_reached(net: Net, tmp_path: Path) -> None:
@@ -81,7 +82,7 @@ def test_a_stop_does_not_wait_for_who_cannot_be_reached(net: Net, tmp_path: Path
             a.process.terminate()
             assert a.wait(10) == 0
             assert time.monotonic() - started < 10
-            line = next(line for line in a.text().splitlines() if "were not delivered" in line)
+            line = next(line for line in a.text().splitlines() if "bytes not delivered" in line)
             assert int(line.split(" bytes ")[0].split()[-1]) > 50_000_000
         finally:
             fabric.close()
@@ -95,7 +96,9 @@ def test_fifty_machines_that_are_gone_cost_next_to_nothing(net: Net, tmp_path: P
     net.nft("r", "add table ip m; add chain ip m f { type filter hook forward priority 0; }")
     net.nft("r", "add rule ip m f ip daddr 10.99.9.0/24 drop")
     with Fleet(tmp_path) as fleet:
-        config = 'secrecy = "off"\npeers = [' + ", ".join(f'"tcp://{address}"' for address in addresses) + "]"
+        config = (
+            'encryption = "off"\npeers = [' + ", ".join(f'"tcp://{address}"' for address in addresses) + "]"
+        )
         (a,) = start(fleet, net, {"a": config})
         time.sleep(4)
         before = a.peek()

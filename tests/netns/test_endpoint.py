@@ -81,7 +81,7 @@ def test_a_name_in_upper_case_and_one_that_leads_nowhere(lan: Lan, tmp_path: Pat
     lost = Machine(lan, tmp_path / "nowhere", 0, [])
     start(lost, "no-such-box.invalid:29650")
     assert lost.launchers[0].wait(60) != 0
-    assert "the name 'no-such-box.invalid' leads nowhere" in lost.text
+    assert "Cannot resolve the host name 'no-such-box.invalid'" in lost.text
 
 
 @pytest.mark.usefixtures("exhaustive")
@@ -96,6 +96,6 @@ def test_every_spelling_starts_a_job(lan: Lan, tmp_path: Path) -> None:
     lost.launchers[0].wait(60)
     took["leads nowhere"] = round(time.monotonic() - began, 1)
     print("seconds until the ranks run, or the error:", took)
-    assert "the name 'no-such-box.invalid' leads nowhere" in lost.text
+    assert "Cannot resolve the host name 'no-such-box.invalid'" in lost.text
     assert took.pop("leads nowhere") < 10
     assert max(took.values()) < 15

@@ -60,7 +60,7 @@ def test_without_multicast_the_list_does_and_the_log_has_a_hint(net: Net, tmp_pa
     for name in "ab":  # else the one still hears the other's announcement, if it comes late enough
         net.nft(name, "add table inet m; add chain inet m in { type filter hook input priority 0; }")
         net.nft(name, "add rule inet m in udp dport 5353 drop")
-    hasty = "\nimport frogzmq.daemon.discovery.lan as n\nn.QUIET_S = 1.0"
+    hasty = "\nimport frogzmq.daemon.discovery.lan as lan\nlan.MULTICAST_HINT_AFTER_S = 1.0"
     with Fleet(tmp_path) as fleet:
         a, b = start(fleet, net, {"a": "", "b": ""}, hasty)
         acquaint([a, b])
@@ -99,4 +99,4 @@ def test_a_token_whose_address_is_wrong_is_good_on_the_lan(net: Net, tmp_path: P
         a, b = start(fleet, net, {"a": 'advertise = ["127.0.0.9"]', "b": ""})
         token = frogzmq(a.runtime_dir, "invite").strip()
         time.sleep(6)  # it is announced from now on
-        assert "joined a" in frogzmq(b.runtime_dir, "join", token, on=partial(net.command, "b"))
+        assert "Joined a" in frogzmq(b.runtime_dir, "join", token, on=partial(net.command, "b"))

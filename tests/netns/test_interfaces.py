@@ -21,12 +21,12 @@ psutil.net_if_stats = net_if_stats
 
 RESTARTS = """
 import threading
-from frogzmq.daemon.discovery.lan import Lan, usable_addresses
+from frogzmq.daemon.discovery.lan import MdnsService, usable_addresses
 
 for _ in range(3):
-    lan = Lan("0" * 16, 0, print, usable_addresses())
+    service = MdnsService("0" * 16, 0, print, usable_addresses())
     assert any("ServiceBrowser" in thread.name for thread in threading.enumerate())
-    lan.close()
+    service.close()
 print([thread.name for thread in threading.enumerate()])
 """
 
@@ -34,7 +34,7 @@ print([thread.name for thread in threading.enumerate()])
 def test_peers_connect_although_interface_stats_fail(lan: Lan, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         for number, seeds in enumerate(["", f'peers = ["tcp://{lan.address(0)}:29650"]']):
-            fleet.start(config=f'secrecy = "off"\n{seeds}', before=lan.entering(number) + BROKEN_STATS)
+            fleet.start(config=f'encryption = "off"\n{seeds}', before=lan.entering(number) + BROKEN_STATS)
         for number, peer in enumerate(fleet.peers):
             snapshot = peer.wait_for(lambda shot: any(row["state"] == "up" for row in shot["peers"]), 60)
             assert snapshot["me"]["endpoints"] == [f"tcp://{lan.address(number)}:29650"]

@@ -32,8 +32,8 @@ def test_three_machines_are_a_mesh_after_two_joins_and_after_a_restart(lan: Lan,
         tokens = [frogzmq(peers[0].runtime_dir, "invite").strip() for _ in range(2)]
         for number in (1, 2):
             said = join(lan, peers, number, tokens[number - 1])
-            assert "joined machine0" in said
-            assert "there is a link to machine0" in said
+            assert "Joined machine0" in said
+            assert "Connected to machine0" in said
         for peer in peers:
             peer.wait_for(knows(2), 30)
         assert "introduced by machine0" in frogzmq(peers[2].runtime_dir, "peers")
@@ -55,16 +55,16 @@ def test_a_token_is_good_once_and_for_a_time_and_only_whole(lan: Lan, tmp_path: 
         peers = [fleet.start(before=lan.entering(number), ready=False) for number in range(3)]
         peers = [peer.wait_ready() for peer in peers]
         token = frogzmq(peers[0].runtime_dir, "invite", "--for", "30m").strip()
-        assert "not a whole token" in join(lan, peers, 1, token[:-1], code=2)
+        assert "not a complete invite token" in join(lan, peers, 1, token[:-1], code=2)
         join(lan, peers, 1, token)
         refused = join(lan, peers, 2, token, code=2)
         assert "authentication failed" in refused
-        assert "was used or has expired" in refused
+        assert "was already used or has expired" in refused
         late = frogzmq(peers[0].runtime_dir, "invite", "--for", "0m").strip()
-        assert "was used or has expired" in join(lan, peers, 2, late, code=2)
-        assert "own" in join(lan, peers, 0, late, code=2)
+        assert "was already used or has expired" in join(lan, peers, 2, late, code=2)
+        assert "was created on this machine" in join(lan, peers, 0, late, code=2)
         assert [row["name"] for row in peers[0].peek()["peers"]] == ["machine1"]
         until = time.monotonic() + 15
-        while "has an invitation that was used" not in peers[0].text():
+        while "invite token that was already used" not in peers[0].text():
             assert time.monotonic() < until, peers[0].text()
             time.sleep(0.1)

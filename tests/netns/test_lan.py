@@ -139,7 +139,7 @@ def test_machines_whose_own_name_is_loopback_need_no_setting(lan: Lan, tmp_path:
     for rank in range(size):
         log = job.log(rank)
         others = [lan.address(other) for other in range(size) if other != rank]
-        assert f"ready: tcp://{lan.address(rank)}:" in log
+        assert f"is ready. Endpoints: tcp://{lan.address(rank)}:" in log
         for other in others:
             assert f"is up at tcp://{other}:" in log
         assert log.count("(encrypted)") == len(others)
@@ -256,7 +256,7 @@ def test_three_machines_in_shard_mode_and_a_stranger_beside_them(lan: Lan, tmp_p
 def test_secrecy_off_is_a_choice_of_all_machines(lan: Lan, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         plain = [
-            fleet.start(before=lan.entering(number), config='secrecy = "off"', ready=False)
+            fleet.start(before=lan.entering(number), config='encryption = "off"', ready=False)
             for number in range(2)
         ]
         fabric = ZmqFabric([0, 1], Mode.AUTO, Order.MACHINE, [peer.wait_ready() for peer in plain])
@@ -267,7 +267,7 @@ def test_secrecy_off_is_a_choice_of_all_machines(lan: Lan, tmp_path: Path) -> No
         finally:
             fabric.close()
         assert f"is up at tcp://{lan.address(1)}:" in plain[0].text()
-        assert "(plain)" in plain[0].text()
+        assert "(plaintext)" in plain[0].text()
 
 
 @pytest.mark.soak

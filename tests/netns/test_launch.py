@@ -72,7 +72,7 @@ def test_the_same_command_on_three_machines_trains_with_no_store(
     arguments = ["--nnodes", "3", os.fspath(tmp_path / "train.py"), os.fspath(tmp_path)]
     machines[1].run(*arguments)
     machines[0].run(*arguments)
-    until("says who is missing", 60, lambda: "of 3 here: " in machines[1].text, machines[:2])
+    until("says who is missing", 60, lambda: "of 3 participants: " in machines[1].text, machines[:2])
     machines[2].run(*arguments)
     until("training", 200, lambda: len(list(tmp_path.glob("running.*"))) == 3, machines)
     assert [machine.strangers() for machine in machines] == [[], [], []]

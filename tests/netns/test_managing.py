@@ -102,13 +102,13 @@ def test_every_command_accepts_the_old_and_the_new_name_after_a_rename(machines:
     machines.boot(1, new)
     machines.wait(0, {new: "up"})
     for name in (new, "beta"):
-        assert f"allowed {new} (" in machines.run(0, "allow", name)
+        assert f"Allowed {new} (" in machines.run(0, "allow", name)
         assert machines.event_sources(0, "--machine", name) == {new}
     own = machines.run(1, "events", "--machine", "beta").splitlines()
-    assert sum("began: its peer" in line for line in own) == 2
+    assert sum("began: peer process" in line for line in own) == 2
     assert f"{new} is up" in machines.doctor(0, "beta")
-    assert "peer alpha" in machines.doctor(0, "alpha")
-    assert f"denied {new} (" in machines.run(0, "deny", new)
+    assert "Peer alpha" in machines.doctor(0, "alpha")
+    assert f"Denied {new} (" in machines.run(0, "deny", new)
     machines.wait(0, {new: "denied"})
     assert f"frogzmq allow {machines.id(1)}" in machines.doctor(0, new, code=1)
 
@@ -162,7 +162,7 @@ def test_deny_acts_on_this_machine_only_and_a_refused_invitation_names_allow(mac
     machines.wait(0, {"beta": "up", "gamma": "denied"})
     machines.wait(1, {"alpha": "up", "gamma": "up"})
     machines.run(0, "allow", machines.id(2))
-    assert "joined alpha" in machines.join(2, token)
+    assert "Joined alpha" in machines.join(2, token)
 
 
 def test_a_revocation_reaches_an_offline_machine_and_can_be_undone(machines: Machines) -> None:

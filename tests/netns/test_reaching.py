@@ -149,7 +149,7 @@ def test_two_homes_behind_routers_need_a_third_machine(net: Net, tmp_path: Path)
     two_homes(net)
     with Fleet(tmp_path) as fleet:
         for text in refusals(start(fleet, net, {"home0": "", "home1": ""}, HASTY)):
-            assert "a known machine that both can reach would relay" in text
+            assert "A known host that both machines can reach could relay" in text
     (tmp_path / "again").mkdir()
     with Fleet(tmp_path / "again") as fleet:
         peers = start(fleet, net, {"home0": "", "home1": "", "public": ""})

@@ -62,7 +62,7 @@ class Boom:
 bomb, peer = pickle.dumps(Boom()), "00000000000000aa"
 me = Identity(peer=peer, instance="1-x", name="stranger", endpoints=[], key=zmq.curve_keypair()[0].decode())
 context = zmq.Context()
-keys = {"none": None, "own": zmq.curve_keypair(), "old token": tuple(k.encode() for k in token.pair())}
+keys = {"none": None, "own": zmq.curve_keypair(), "old token": tuple(k.encode() for k in token.key_pair())}
 answered = []
 
 def say(sock, *parts):
@@ -165,7 +165,7 @@ def test_what_was_recorded_on_the_way_cannot_be_played_again(net: Net, tmp_path:
         )
         try:
             time.sleep(0.5)
-            assert "joined a" in frogzmq(b.runtime_dir, "join", token, on=partial(net.command, "b"))
+            assert "Joined a" in frogzmq(b.runtime_dir, "join", token, on=partial(net.command, "b"))
             time.sleep(2)
         finally:
             between.kill()

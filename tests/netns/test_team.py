@@ -21,12 +21,12 @@ model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
 team = frogzmq.Team(model, optimizer)
 print("started")
-for x in team.batches(torch.linspace(0, 1, 600).unsqueeze(1), batch=6, epochs=10):
+for x in team.batches(torch.linspace(0, 1, 600).unsqueeze(1), global_batch_size=6, epochs=10):
     (model(x) - x.sin()).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
-    if team.shares and not os.path.exists(sys.argv[0] + ".hurry"):
-        print("members", len(team.shares))
+    if team.local_batch_sizes and not os.path.exists(sys.argv[0] + ".hurry"):
+        print("members", len(team.local_batch_sizes))
         time.sleep(0.3)
 print("parameters", model.weight.item().hex())
 """

@@ -241,9 +241,9 @@ def test_one_line_or_path_is_set_by_command(lab: Lab) -> None:
     hosts = Hosts(lab)
     assert hosts.rate(0, 12e6) == pytest.approx(4e6, rel=0.05)
     assert 0.050 <= hosts.rtts()[0] <= 0.054
-    assert "'up': each change is KEY=VALUE" in refused("set", NAME, "a", "up")
-    assert "no host is called 'c'; the layout has a, b" in refused("set", NAME, "c", "up=1Mbit")
-    assert f"4 hosts are too many or few: lab {NAME} has 2" in refused("set", NAME, "homes")
+    assert "Invalid changes 'up'. Write each change as KEY=VALUE" in refused("set", NAME, "a", "up")
+    assert "no machine named 'c'. Its machines: a, b" in refused("set", NAME, "c", "up=1Mbit")
+    assert f"The layout has 4 machines, but lab {NAME} has 2" in refused("set", NAME, "homes")
     assert json.loads(command("stats", NAME).output)["overflow"] == 0
 
 
@@ -268,7 +268,7 @@ def test_machines_have_names_and_a_second_network() -> None:
         counted = json.loads(command("stats", NAME).output)
         assert counted["networks"]["vpn"]["paths"][0]["1"]["lost"] > 0
         pids = [pid for _, pid in lab.manifest.emulators]
-        with pytest.raises(ConfigError, match=f"lab {NAME} has other networks: vpn"):
+        with pytest.raises(ConfigError, match=f"same networks as lab {NAME}, which has vpn"):
             lab.manifest.apply_layout(layout())
     assert not any(Path(f"/proc/{pid}").exists() for pid in pids)
     assert not any((Path("/etc/netns") / space).exists() for space in lab.manifest.namespaces)
@@ -280,7 +280,7 @@ def test_a_detached_lab_stays_until_it_is_taken_down() -> None:
     done = subprocess.run(words, capture_output=True, text=True, cwd=ROOT, timeout=60, check=False)
     try:
         assert done.returncode == 0, done.stderr
-        assert f"`frogzmq lab down {name}` takes it down" in done.stdout
+        assert f"Stop it with `frogzmq lab down {name}`" in done.stdout
         (note,) = [note for note in list_labs() if note.name == name]
         assert all((Path("/run/netns") / space).exists() for space in note.namespaces)
         ping = ["ip", "netns", "exec", note.namespaces[0], sys.executable, "-c", PROBE]
@@ -296,11 +296,11 @@ def test_a_detached_lab_stays_until_it_is_taken_down() -> None:
         )
         assert len(json.loads(asked.stdout)) == 5
     finally:
-        assert command("down", name).output == f"{name} is down\n"
+        assert command("down", name).output == f"Lab {name} is down.\n"
     assert echo.wait(10) != 0
     echo.stdout.close()
     assert name not in [note.name for note in list_labs()]
-    assert f"no lab called '{name}' is up" in refused("down", name)
+    assert f"No lab named '{name}' is running" in refused("down", name)
 
 
 def test_a_refused_command_says_so(lab: Lab) -> None:
@@ -310,13 +310,13 @@ def test_a_refused_command_says_so(lab: Lab) -> None:
         "path 0 1",
         "x" * 2000,
     ):
-        with pytest.raises(LabError, match="refuses|does not answer"):
+        with pytest.raises(LabError, match="rejected the command|is not responding"):
             lab.emulator.send_command(line)
     assert lab.emulator.stats().overflow == 0
 
 
 def test_a_name_is_taken_once_and_everything_goes(lab: Lab) -> None:
-    with pytest.raises(ConfigError, match=f"a lab called '{NAME}' is up already"), Lab(lab.layout, NAME):
+    with pytest.raises(ConfigError, match=f"A lab named '{NAME}' is already running"), Lab(lab.layout, NAME):
         pass
     spaces = lab.manifest.namespaces
     pid = lab.manifest.emulator
@@ -339,7 +339,7 @@ def test_what_a_killed_command_left_is_taken_down() -> None:
     )
     assert process.stdout is not None
     for line in process.stdout:
-        if line.startswith("up;"):
+        if line.startswith("The lab is up."):
             break
     process.send_signal(signal.SIGKILL)
     process.communicate()
@@ -393,5 +393,5 @@ def test_run_ends_all_when_one_fails_or_time_is_over() -> None:
     assert done.returncode == 7
     done = lab_run("--timeout", "1", "--", sys.executable, "-c", RANK, "-", "300")
     assert done.returncode == 124
-    assert "not done after 1 s" in done.stderr
+    assert "timed out after 1 s" in done.stderr
     assert NAME not in [note.name for note in list_labs()]

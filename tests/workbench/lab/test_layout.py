@@ -91,7 +91,7 @@ def test_what_a_file_says(tmp_path: Path) -> None:
     assert layout.rtt_s() == 0.08
     assert layout.host_lower_bounds_s(1_000_000) == pytest.approx([1.003, 16.003, 0.12])
     assert [layout.host_index(name) for name in "abc"] == [0, 1, 2]
-    with pytest.raises(ConfigError, match="no host is called 'd'; the layout has a, b, c"):
+    with pytest.raises(ConfigError, match="no machine named 'd'. Its machines: a, b, c"):
         layout.host_index("d")
 
 
@@ -99,18 +99,22 @@ def test_what_a_file_says(tmp_path: Path) -> None:
     ("old", "new", "complaint"),
     [
         ('up = "8Mbit"', 'up = "8MB"', r"hosts.0.up = '8MB' .*a rate such as '40Mbit'"),
-        ('up = "8Mbit"', 'upp = "8Mbit"', r"unknown key 'hosts.0.upp' \(did you mean 'up'\?\)"),
-        ('delay = "3ms"', "delay = 3", r"delay = 3 .*a time such as .*'35ms'"),
-        ('delay = "3ms"', 'delay = "3h"', r"delay = '3h' .*(a time such as|less than or equal)"),
-        ('loss = "1%"', "loss = 0.01", r"paths.0.loss = 0.01 .*a share such as '0.5%'"),
+        ('up = "8Mbit"', 'upp = "8Mbit"', r"Unknown key 'hosts.0.upp' \(did you mean 'up'\?\)"),
+        ('delay = "3ms"', "delay = 3", r"delay = 3 .*a duration such as .*'35ms'"),
+        ('delay = "3ms"', 'delay = "3h"', r"delay = '3h' .*(a duration such as|less than or equal)"),
+        ('loss = "1%"', "loss = 0.01", r"paths.0.loss = 0.01 .*a percentage such as '0.5%'"),
         ('loss = "1%"', 'loss = "101%"', r"paths.0.loss = '101%' .*less than or equal to 1"),
-        ('name = "b"', 'name = "a"', r"two hosts are called 'a'"),
+        ('name = "b"', 'name = "a"', r"More than one machine is named 'a'"),
         ('name = "b"', 'name = "B b"', r"hosts.1.name"),
-        ('to = "b"', 'to = "z"', r"a path names 'z'; known: a, b, c, x"),
-        ('to = "b"', "", r"'from' and 'to' go together"),
+        (
+            'to = "b"',
+            'to = "z"',
+            r"A path refers to the unknown machine or site 'z'\. Known names: a, b, c, x",
+        ),
+        ('to = "b"', "", r"'from' and 'to' must be used together"),
         ('from = "c"\nto = "b"', "", r"either 'between'.*or 'from' and 'to'"),
         ('queue = "20ms"', 'queue = "many"', r"hosts.1.queue = 'many' .*a number of bytes"),
-        ("[[hosts]]", "[[host", r"not a TOML file"),
+        ("[[hosts]]", "[[host", r"not a valid TOML file"),
     ],
 )
 def test_what_is_wrong_is_said_with_its_place(tmp_path: Path, old: str, new: str, complaint: str) -> None:
@@ -140,11 +144,11 @@ def test_single_lines_and_paths_change(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("what", "key", "value", "complaint"),
     [
-        ("d", "up", "1Mbit", "no host is called 'd'"),
+        ("d", "up", "1Mbit", "no machine named 'd'"),
         ("a", "up", "1", "a: hosts.0.up = '1' .*a rate such as"),
-        ("a", "upp", "1Mbit", r"a: unknown key 'hosts.0.upp' \(did you mean 'up'\?\)"),
-        ("a:z", "loss", "1%", "a:z: .*a path names 'z'"),
-        ("a>c", "delay", "1", "a>c: paths.2.delay = '1' .*a time such as"),
+        ("a", "upp", "1Mbit", r"a: Unknown key 'hosts.0.upp' \(did you mean 'up'\?\)"),
+        ("a:z", "loss", "1%", "a:z: .*A path refers to the unknown machine or site 'z'"),
+        ("a>c", "delay", "1", "a>c: paths.2.delay = '1' .*a duration such as"),
     ],
 )
 def test_a_wrong_change_is_refused(tmp_path: Path, what: str, key: str, value: str, complaint: str) -> None:
@@ -180,11 +184,19 @@ def test_a_second_network_has_lines_of_its_own(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("old", "new", "complaint"),
     [
-        ('name = "vpn"', 'name = "a"', "two hosts or networks are called 'a'"),
-        ('["a", "c"]', '["a", "d"]', "network 'vpn' names 'd'; known: a, b, c"),
-        ('["a", "c"]', '["a"]', "network 'vpn' needs two hosts at least"),
-        ('["a", "c"]', '["b", "c"]', "master: a hosts jobs and is not on 'vpn'"),
-        ('master = "vpn"', 'master = "lan"', "master names 'lan'; networks: vpn"),
+        ('name = "vpn"', 'name = "a"', "More than one machine or network is named 'a'"),
+        (
+            '["a", "c"]',
+            '["a", "d"]',
+            "Network 'vpn' refers to the unknown machine 'd'. Known machines: a, b, c",
+        ),
+        ('["a", "c"]', '["a"]', "Network 'vpn' needs at least two machines"),
+        ('["a", "c"]', '["b", "c"]', "a, hosts the rendezvous, so it must be on the 'master' network 'vpn'"),
+        (
+            'master = "vpn"',
+            'master = "lan"',
+            "'master' refers to the unknown network 'lan'. Known networks: vpn",
+        ),
         ("mtu = 1280", "mtu = 100", "networks.0.mtu = 100 .*greater than or equal to 576"),
     ],
 )
@@ -194,7 +206,7 @@ def test_a_wrong_second_network_is_refused(tmp_path: Path, old: str, new: str, c
 
 
 def test_a_missing_layout_names_those_there_are() -> None:
-    with pytest.raises(ConfigError, match="no layout is called 'home'; known: gigabit, homes, lan"):
+    with pytest.raises(ConfigError, match="Unknown layout 'home'.* known name: gigabit, homes, lan"):
         load_layout("home")
 
 
@@ -210,5 +222,5 @@ def test_the_floor_is_that_of_the_slowest_direction(nbytes: int, up: float, down
 def test_the_command_prints_floors() -> None:
     result = CliRunner().invoke(app, ["floor", "homes", "--size", "8MB"])
     assert result.exit_code == 0
-    assert "no all_reduce of 8MB is faster than 3.215 s" in result.output
-    assert "together 2.743 s" in result.output
+    assert "Lower bound for an all_reduce of 8MB, from the slowest link: 3.215 s" in result.output
+    assert "total bandwidth of all links: 2.743 s" in result.output

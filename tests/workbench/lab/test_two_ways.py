@@ -72,13 +72,13 @@ def test_bytes_take_the_fast_network_and_go_on_over_the_slow_one(tmp_path) -> No
         try:
             why = at(None, 60)
             # Where the fast network's address answered first, there was nothing better to look for.
-            assert "ms instead of" in why or why == "the first address that answered"
+            assert "ms instead of" in why or why == "the first address that responded"
             before = sent()
             time.sleep(5.0)
             lan, vpn = (now - then for now, then in zip(sent(), before, strict=True))
             assert lan > 20 * vpn
             lab.manifest.apply_layout(layout.with_changes("desk:attic", {"loss": "100%"}))
-            assert at("vpn", 30).endswith("fell silent")
+            assert at("vpn", 30).endswith("stopped responding")
             lab.manifest.apply_layout(layout)
             at(None, 60)
         finally:
