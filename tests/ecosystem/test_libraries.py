@@ -1,7 +1,7 @@
-"""Accelerate, the Hugging Face Trainer, Lightning and Ray Train, started as docs/FRAMEWORKS.md says.
+"""Accelerate, the Hugging Face Trainer, Lightning and Ray Train, started as in docs/guides/frameworks.md.
 
-The same script runs over Gloo and over the fabric, with two ranks, and ends with the same numbers. A library
-that is not installed is a skip; `make soak` installs all but Ray.
+Each script runs with two ranks on Gloo and on frogzmq, and must produce the same numbers. Tests of libraries
+that are not installed are skipped. `make soak` installs all but Ray.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ import pytest
 
 pytestmark = [pytest.mark.torch, pytest.mark.ecosystem, pytest.mark.soak, pytest.mark.timeout(400)]
 
-FIRST = """
+PROLOGUE = """
 import sys, torch, torch.distributed as dist
 if sys.argv[1] == "frogzmq":
     dist.init_process_group("frogzmq")
 """
-"""What a script begins with where the library takes no name of its own, but any group that is there."""
-LAST = """
+"""The start of a script whose library rejects third-party backend names but uses an existing group."""
+EPILOGUE = """
 import os, sys, torch.distributed as dist
 if sys.argv[1] == "gloo" and not os.environ.get("FROGZMQ_AS_GLOO"):
     sys.stdout.flush()
-    if dist.is_initialized():  # else the script has destroyed it, and its threads may live all the same
+    if dist.is_initialized():  # Even if the script has destroyed the group, its threads may still run.
         dist.barrier()
     os._exit(0)
 """
-"""Gloo's own threads outlive Python, and now and then abort a finished job. Ours end as any script does."""
+"""Gloo's threads outlive Python and occasionally abort a finished job. frogzmq scripts exit normally."""
 ACCELERATE = """
 from accelerate import Accelerator
 from torch import nn
@@ -118,31 +118,31 @@ def train(config):
     if ray.train.get_context().get_world_rank() == 0:
         with open(config["out"], "w") as out:
             out.write(f"loss {loss} {kind} {torch.distributed.get_world_size()}")
-folder = tempfile.mkdtemp(prefix="ray-")  # short: the path of a unix socket holds 107 bytes
-ray.init(num_cpus=4, include_dashboard=False, _temp_dir=folder, log_to_driver=False)
+directory = tempfile.mkdtemp(prefix="ray-")  # Keep it short: a Unix socket path is limited to 107 bytes.
+ray.init(num_cpus=4, include_dashboard=False, _temp_dir=directory, log_to_driver=False)
 trainer = TorchTrainer(
     train, torch_config=TorchConfig(backend=sys.argv[1]), scaling_config=ScalingConfig(num_workers=2),
-    run_config=RunConfig(storage_path=folder), train_loop_config={"out": folder + "/out"},
+    run_config=RunConfig(storage_path=directory), train_loop_config={"out": directory + "/out"},
 )
 trainer.fit()
-print(open(folder + "/out").read())
+print(open(directory + "/out").read())
 ray.shutdown()
 """
 
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
-OURS = (sys.executable, "-m", "frogzmq", "run", "--nproc-per-node", "2")
-ITSELF = (sys.executable,)
-"""The library starts the ranks."""
+FROGZMQ_RUN = (sys.executable, "-m", "frogzmq", "run", "--nproc-per-node", "2")
+PLAIN_PYTHON = (sys.executable,)
+"""For libraries that start the ranks themselves."""
 
 
-def run(tmp_path: Path, script: str, name: str, launcher: tuple[str, ...], **variables: str) -> list[str]:
-    """The words of the line with ``loss``: the losses, the kind of group and its size."""
+def run(tmp_path: Path, script: str, backend: str, launcher: tuple[str, ...], **variables: str) -> list[str]:
+    """Run ``script``, and return the fields of its ``loss`` line: the losses, group class and world size."""
     path = tmp_path / "script.py"
-    path.write_text(script + LAST)
+    path.write_text(script + EPILOGUE)
     (tmp_path / "peer").mkdir(mode=0o700, exist_ok=True)
     env = {k: v for k, v in os.environ.items() if not k.startswith("FROGZMQ_")}
     env |= {"FROGZMQ_RUNTIME_DIR": str(tmp_path / "peer"), "OMP_NUM_THREADS": "1", **variables}
-    command = [*launcher, str(path), name]
+    command = [*launcher, str(path), backend]
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=150, check=False)
     assert done.returncode == 0, done.stderr[-4000:]
     line = next(line for line in done.stdout.splitlines() if "loss " in line)
@@ -150,21 +150,21 @@ def run(tmp_path: Path, script: str, name: str, launcher: tuple[str, ...], **var
 
 
 @pytest.mark.parametrize(("library", "script"), [("accelerate", ACCELERATE), ("transformers", TRAINER)])
-def test_hugging_face_takes_the_group_that_is_there_or_the_name_gloo(
+def test_hugging_face_uses_an_existing_group_or_frogzmq_as_gloo(
     tmp_path: Path, library: str, script: str
 ) -> None:
-    """On a CPU they know the name gloo only."""
+    """On a CPU, these libraries accept only the backend name "gloo"."""
     pytest.importorskip(library)
-    numbers, *theirs = run(tmp_path, FIRST + script, "gloo", TORCHRUN)
-    assert theirs == ["ProcessGroup", "2"]
-    want = [numbers, "FrogProcessGroup", "2"]
-    assert run(tmp_path, FIRST + script, "frogzmq", OURS) == want
-    assert run(tmp_path, FIRST + script, "gloo", TORCHRUN, FROGZMQ_AS_GLOO="1") == want
+    losses, *gloo_group = run(tmp_path, PROLOGUE + script, "gloo", TORCHRUN)
+    assert gloo_group == ["ProcessGroup", "2"]
+    expected = [losses, "FrogProcessGroup", "2"]
+    assert run(tmp_path, PROLOGUE + script, "frogzmq", FROGZMQ_RUN) == expected
+    assert run(tmp_path, PROLOGUE + script, "gloo", TORCHRUN, FROGZMQ_AS_GLOO="1") == expected
 
 
 @pytest.mark.parametrize(("library", "script"), [("pytorch_lightning", LIGHTNING), ("ray.train", RAY)])
-def test_others_take_the_name(tmp_path: Path, library: str, script: str) -> None:
+def test_lightning_and_ray_accept_the_backend_name(tmp_path: Path, library: str, script: str) -> None:
     pytest.importorskip(library)
-    numbers, *theirs = run(tmp_path, script, "gloo", ITSELF)
-    assert theirs == ["ProcessGroup", "2"]
-    assert run(tmp_path, script, "frogzmq", ITSELF) == [numbers, "FrogProcessGroup", "2"]
+    losses, *gloo_group = run(tmp_path, script, "gloo", PLAIN_PYTHON)
+    assert gloo_group == ["ProcessGroup", "2"]
+    assert run(tmp_path, script, "frogzmq", PLAIN_PYTHON) == [losses, "FrogProcessGroup", "2"]

@@ -1,4 +1,4 @@
-"""What torch builds on collectives, over Gloo and over the fabric: the same outcome."""
+"""PyTorch features that are built on collectives give the same results on frogzmq as on Gloo."""
 
 from __future__ import annotations
 
@@ -125,21 +125,21 @@ def uneven_batches(rank: int, size: int, join: bool) -> str | list[float]:
 
 
 def test_uneven_batches_join(pool: Pool):
-    ours = pool.run(uneven_batches, [0, 1], True)
-    theirs = pool.run(uneven_batches, [0, 1], True, backend="gloo")
-    assert ours[0] == ours[1]
-    torch.testing.assert_close(torch.tensor(ours[0]), torch.tensor(theirs[0]), atol=1e-6, rtol=1e-5)
+    on_frogzmq = pool.run(uneven_batches, [0, 1], True)
+    on_gloo = pool.run(uneven_batches, [0, 1], True, backend="gloo")
+    assert on_frogzmq[0] == on_frogzmq[1]
+    torch.testing.assert_close(torch.tensor(on_frogzmq[0]), torch.tensor(on_gloo[0]), atol=1e-6, rtol=1e-5)
 
 
-def test_without_join_the_waiting_rank_hears_who_left(pool: Pool):
+def test_uneven_batches_without_join_report_the_rank_that_left(pool: Pool):
     texts = pool.run(uneven_batches, [0, 1], False, timeout_s=20.0)
     assert texts[0] == ""
     assert "rank 0" in texts[1]
     assert "left" in texts[1]
 
 
-def unused(rank: int, size: int, detect: bool) -> list[float] | str:
-    """A branch that is used on odd steps only, and on rank 1 only."""
+def train_with_unused_branch(rank: int, size: int, find_unused: bool) -> list[float] | str:
+    """Train a model with a branch that only rank 1 uses, and only on odd steps."""
     torch.manual_seed(1)
     one = nn.Linear(4, 2)
     two = nn.Linear(4, 2)
@@ -153,7 +153,7 @@ def unused(rank: int, size: int, detect: bool) -> list[float] | str:
         def forward(self, x: torch.Tensor, second: bool) -> torch.Tensor:
             return self.one(x) + self.two(x) if second else self.one(x)
 
-    ddp = DistributedDataParallel(Branching(), find_unused_parameters=detect)
+    ddp = DistributedDataParallel(Branching(), find_unused_parameters=find_unused)
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
     try:
         for step in range(20):
@@ -166,19 +166,21 @@ def unused(rank: int, size: int, detect: bool) -> list[float] | str:
     return flat(ddp.parameters())
 
 
-@pytest.mark.parametrize("detect", [True, False])
-def test_parameters_without_gradient(pool: Pool, detect: bool):
-    ours = pool.run(unused, [0, 1], detect)
-    theirs = pool.run(unused, [0, 1], detect, backend="gloo")
-    if detect:
-        assert ours[0] == ours[1]
-        torch.testing.assert_close(torch.tensor(ours[0]), torch.tensor(theirs[0]), atol=1e-6, rtol=1e-6)
+@pytest.mark.parametrize("find_unused", [True, False])
+def test_parameters_without_gradient(pool: Pool, find_unused: bool):
+    on_frogzmq = pool.run(train_with_unused_branch, [0, 1], find_unused)
+    on_gloo = pool.run(train_with_unused_branch, [0, 1], find_unused, backend="gloo")
+    if find_unused:
+        assert on_frogzmq[0] == on_frogzmq[1]
+        torch.testing.assert_close(
+            torch.tensor(on_frogzmq[0]), torch.tensor(on_gloo[0]), atol=1e-6, rtol=1e-6
+        )
     else:
-        assert ours == theirs
-        assert "RuntimeError" in ours
+        assert on_frogzmq == on_gloo
+        assert "RuntimeError" in on_frogzmq
 
 
-def checkpoint(rank: int, size: int, folder: str, write: bool) -> list[float]:
+def checkpoint(rank: int, size: int, directory: str, write: bool) -> list[float]:
     import torch.distributed.checkpoint as dcp
     from torch.distributed.checkpoint.state_dict import get_model_state_dict, set_model_state_dict
     from torch.distributed.device_mesh import init_device_mesh
@@ -192,23 +194,23 @@ def checkpoint(rank: int, size: int, folder: str, write: bool) -> list[float]:
     fully_shard(net, mesh=init_device_mesh("cpu", (size,)))
     state = get_model_state_dict(net)
     if write:
-        dcp.save(state, checkpoint_id=folder)
+        dcp.save(state, checkpoint_id=directory)
     else:
-        dcp.load(state, checkpoint_id=folder)
+        dcp.load(state, checkpoint_id=directory)
         set_model_state_dict(net, state)
     return flat(p.full_tensor() for p in net.parameters())
 
 
-def test_a_checkpoint_of_three_ranks_is_read_by_two(pool: Pool):
-    with tempfile.TemporaryDirectory() as folder:
-        written = pool.run(checkpoint, [0, 1, 1], folder, True, deadline_s=120.0)
-        assert list(Path(folder).glob("*.distcp"))
-        read = pool.run(checkpoint, [0, 1], folder, False, deadline_s=120.0)
+def test_checkpoint_saved_by_three_ranks_loads_on_two(pool: Pool):
+    with tempfile.TemporaryDirectory() as directory:
+        written = pool.run(checkpoint, [0, 1, 1], directory, True, deadline_s=120.0)
+        assert list(Path(directory).glob("*.distcp"))
+        read = pool.run(checkpoint, [0, 1], directory, False, deadline_s=120.0)
     assert read == [written[0]] * 2
     assert written[0] == flat(model().parameters())
 
 
-def few_rows(rank: int, size: int) -> int:
+def state_dict_with_empty_shard(rank: int, size: int) -> int:
     from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
     from torch.distributed.fsdp import FullyShardedDataParallel
 
@@ -216,24 +218,24 @@ def few_rows(rank: int, size: int) -> int:
     return len(get_model_state_dict(net, options=StateDictOptions(cpu_offload=True)))
 
 
-def test_a_rank_without_rows_of_a_parameter_asks_for_no_gpu(pool: Pool):
-    assert pool.run(few_rows, [0, 1]) == [2, 2]
+def test_rank_with_an_empty_shard_does_not_require_a_gpu(pool: Pool):
+    assert pool.run(state_dict_with_empty_shard, [0, 1]) == [2, 2]
 
 
-def sharded(generation: int) -> nn.Module:
-    """A model whose last layer has fewer rows than there are ranks."""
+def sharded(fsdp_version: int) -> nn.Module:
+    """Return a model, sharded with FSDP1 or FSDP2, whose last layer has fewer rows than there are ranks."""
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 
     torch.manual_seed(3)
     net = nn.Sequential(nn.Linear(32, 9), nn.GELU(), nn.Linear(9, 1))
-    if generation == 1:
+    if fsdp_version == 1:
         return FullyShardedDataParallel(net, device_id=torch.device("cpu"), use_orig_params=True)
     return fully_shard(net, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
 
 
-def stopped_and_resumed(rank: int, size: int, generation: int, folder: str) -> dict[str, list[float]]:
-    """Three steps, a checkpoint by each way of saving, and from each of them three steps more."""
+def save_and_resume(rank: int, size: int, fsdp_version: int, directory: str) -> dict[str, list[float]]:
+    """Train three steps, save a checkpoint with each method, and train three more steps from each."""
     import torch.distributed.checkpoint as dcp
     from torch.distributed.checkpoint.state_dict import (
         StateDictOptions,
@@ -254,50 +256,50 @@ def stopped_and_resumed(rank: int, size: int, generation: int, folder: str) -> d
         return {"net": parts[0], "optimizer": parts[1]}
 
     def fresh() -> tuple[nn.Module, torch.optim.Optimizer]:
-        net = sharded(generation)
+        net = sharded(fsdp_version)
         return net, torch.optim.AdamW(net.parameters(), lr=1e-2)
 
-    flattened = {"flatten_optimizer_state_dict": True}  # else torch cannot load the first generation's
+    flattened = {"flatten_optimizer_state_dict": True}  # Otherwise torch cannot load FSDP1's optimizer state.
     trained = fresh()
     steps(*trained, 0)
-    # With the first generation on a CPU, torch 2.13 ends in a segmentation fault there, whatever the backend.
-    whole = copy.deepcopy(states(*trained, full_state_dict=True, cpu_offload=generation == 2))
-    dcp.save(states(*trained, **flattened), checkpoint_id=f"{folder}/now")
-    if generation == 2:  # torch cannot do it with the first one's tensors
+    # With FSDP1 on a CPU, cpu_offload causes a segmentation fault in torch 2.13 with any backend.
+    full_state = copy.deepcopy(states(*trained, full_state_dict=True, cpu_offload=fsdp_version == 2))
+    dcp.save(states(*trained, **flattened), checkpoint_id=f"{directory}/sync")
+    if fsdp_version == 2:  # async_save does not support FSDP1's tensors.
         offloaded = states(*trained, cpu_offload=True, **flattened)
-        dcp.async_save(offloaded, checkpoint_id=f"{folder}/later").result()
-    ends = {}
-    for name in ("none", "now", "whole", *(["later"] if generation == 2 else [])):
+        dcp.async_save(offloaded, checkpoint_id=f"{directory}/async").result()
+    results = {}
+    for name in ("none", "sync", "full", *(["async"] if fsdp_version == 2 else [])):
         net, optimizer = trained if name == "none" else fresh()
-        if name == "whole":
-            # One by one: given both, ranks that hold nothing would leave torch's broadcast out.
+        if name == "full":
+            # Load them separately. If both are passed at once, ranks with empty state skip the broadcast.
             options = StateDictOptions(full_state_dict=True, broadcast_from_rank0=True)
-            set_model_state_dict(net, whole["net"], options=options)
-            set_optimizer_state_dict(net, optimizer, whole["optimizer"], options=options)
+            set_model_state_dict(net, full_state["net"], options=options)
+            set_optimizer_state_dict(net, optimizer, full_state["optimizer"], options=options)
         elif name != "none":
             state = states(net, optimizer, **flattened)
-            dcp.load(state, checkpoint_id=f"{folder}/{name}")
+            dcp.load(state, checkpoint_id=f"{directory}/{name}")
             set_model_state_dict(net, state["net"])
             set_optimizer_state_dict(
                 net, optimizer, state["optimizer"], options=StateDictOptions(**flattened)
             )
         steps(net, optimizer, 3)
         full = states(net, optimizer, full_state_dict=True)["net"]
-        ends[name] = flat(full.values()) if rank == 0 else []
-    return ends
+        results[name] = flat(full.values()) if rank == 0 else []
+    return results
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("generation", [1, 2])
-def test_fsdp_goes_on_from_every_kind_of_checkpoint_as_with_gloo(pool: Pool, tmp_path: Path, generation: int):
+@pytest.mark.parametrize("fsdp_version", [1, 2])
+def test_fsdp_resumes_from_every_kind_of_checkpoint_as_on_gloo(pool: Pool, tmp_path: Path, fsdp_version: int):
     (tmp_path / "gloo").mkdir()
     (tmp_path / "ours").mkdir()
-    theirs = pool.run(
-        stopped_and_resumed, [0, 1], generation, f"{tmp_path}/gloo", backend="gloo", deadline_s=100.0
+    on_gloo = pool.run(
+        save_and_resume, [0, 1], fsdp_version, f"{tmp_path}/gloo", backend="gloo", deadline_s=100.0
     )[0]
-    ours = pool.run(stopped_and_resumed, [0, 1], generation, f"{tmp_path}/ours", deadline_s=100.0)[0]
-    assert ours == theirs
-    assert all(end == ours["none"] for end in ours.values())
+    on_frogzmq = pool.run(save_and_resume, [0, 1], fsdp_version, f"{tmp_path}/ours", deadline_s=100.0)[0]
+    assert on_frogzmq == on_gloo
+    assert all(result == on_frogzmq["none"] for result in on_frogzmq.values())
 
 
 def compiled_ddp(rank: int, size: int, backend: str) -> list[float]:
@@ -315,8 +317,8 @@ def compiled_ddp(rank: int, size: int, backend: str) -> list[float]:
 @pytest.mark.soak
 @pytest.mark.parametrize("backend", ["aot_eager", "inductor"])
 def test_compiled_ddp_equals_gloo(pool: Pool, backend: str):
-    theirs = pool.run(compiled_ddp, [0, 1], backend, backend="gloo", deadline_s=200.0)
-    assert pool.run(compiled_ddp, [0, 1], backend, deadline_s=200.0) == theirs
+    on_gloo = pool.run(compiled_ddp, [0, 1], backend, backend="gloo", deadline_s=200.0)
+    assert pool.run(compiled_ddp, [0, 1], backend, deadline_s=200.0) == on_gloo
 
 
 def tensor_parallel(rank: int, size: int) -> list[float]:
@@ -328,11 +330,11 @@ def tensor_parallel(rank: int, size: int) -> list[float]:
     torch.manual_seed(2)
     net = nn.Sequential(nn.Linear(8, 12), nn.ReLU(), nn.Linear(12, 4))
     x = torch.randn(5, 8)
-    want = net(x)
+    expected = net(x)
     split = parallelize_module(net, mesh, {"0": ColwiseParallel(), "2": RowwiseParallel()})
-    torch.testing.assert_close(split(x), want)
-    spread = distribute_tensor(torch.arange(24.0).reshape(6, 4), mesh, [Shard(0)])
-    return (spread.redistribute(placements=[Shard(1)]).full_tensor() + 1).sum().reshape(1).tolist()
+    torch.testing.assert_close(split(x), expected)
+    dtensor = distribute_tensor(torch.arange(24.0).reshape(6, 4), mesh, [Shard(0)])
+    return (dtensor.redistribute(placements=[Shard(1)]).full_tensor() + 1).sum().reshape(1).tolist()
 
 
 def test_tensor_parallel_and_dtensor(pool: Pool):
@@ -344,8 +346,8 @@ def functional(rank: int, size: int, compiled: bool) -> list[float]:
 
     def step(x: torch.Tensor) -> torch.Tensor:
         total = funcol.all_reduce(x * 2, "sum", dist.group.WORLD)
-        every = funcol.all_gather_tensor(total + rank, 0, dist.group.WORLD)
-        return funcol.reduce_scatter_tensor(every, "sum", 0, dist.group.WORLD) + 1
+        gathered = funcol.all_gather_tensor(total + rank, 0, dist.group.WORLD)
+        return funcol.reduce_scatter_tensor(gathered, "sum", 0, dist.group.WORLD) + 1
 
     call = torch.compile(step, backend="eager", fullgraph=True) if compiled else step
     return call(torch.tensor([1.0, 2.0]) + rank).tolist()
@@ -353,9 +355,9 @@ def functional(rank: int, size: int, compiled: bool) -> list[float]:
 
 @pytest.mark.parametrize("compiled", [False, True])
 def test_functional_collectives(pool: Pool, compiled: bool):
-    # sum of 2x = [6, 10]; gathered with + r; slice r summed over ranks: 2 * (6 + r, 10 + r); then + 1
-    want = [[13.0, 21.0], [15.0, 23.0]]
-    assert pool.run(functional, [0, 1], compiled, deadline_s=200.0) == want
+    # The sum of 2x is [6, 10]. Rank r's slice after the reduce-scatter is 2 * (6 + r, 10 + r). Then add 1.
+    expected = [[13.0, 21.0], [15.0, 23.0]]
+    assert pool.run(functional, [0, 1], compiled, deadline_s=200.0) == expected
 
 
 def embeddings(rank: int, size: int, sparse: bool, disjoint: bool) -> list[float]:

@@ -1,4 +1,4 @@
-"""What the demo concludes from what it saw; the demo itself is run by the slow test at the end."""
+"""Unit tests for the demo's result checks, and one slow test that runs the whole demo."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def demo() -> ModuleType:
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module  # dataclasses look their module up
+    sys.modules[spec.name] = module  # dataclasses needs to find the module there
     spec.loader.exec_module(module)
     return module
 
@@ -42,7 +42,7 @@ def test_equal_runs_pass(demo: ModuleType) -> None:
     assert demo.verdict(runs) == []
 
 
-def test_a_rank_with_other_parameters_is_named(demo: ModuleType) -> None:
+def test_rank_with_different_parameters_is_reported(demo: ModuleType) -> None:
     runs = [run(demo, "frogzmq", [outcome()] * 3 + [outcome("cd" * 32)]), run(demo, "gloo", [outcome()] * 4)]
     (text,) = demo.verdict(runs)
     assert text.startswith("frogzmq: ranks ended with different parameters")
@@ -50,12 +50,12 @@ def test_a_rank_with_other_parameters_is_named(demo: ModuleType) -> None:
 
 
 @pytest.mark.parametrize("loss", [0.2502, float("nan")])
-def test_losses_that_differ_are_named(demo: ModuleType, loss: float) -> None:
+def test_loss_mismatch_between_backends_is_reported(demo: ModuleType, loss: float) -> None:
     runs = [run(demo, "frogzmq", [outcome(loss=loss)] * 4), run(demo, "gloo", [outcome()] * 4)]
     assert any("held-out losses differ" in text and "gloo 0.25000000" in text for text in demo.verdict(runs))
 
 
-def test_ranks_that_got_different_losses_are_a_failure(demo: ModuleType) -> None:
+def test_loss_mismatch_between_ranks_is_reported(demo: ModuleType) -> None:
     runs = [
         run(demo, "frogzmq", [outcome()] * 3 + [outcome(loss=0.25001)]),
         run(demo, "gloo", [outcome()] * 4),
@@ -71,9 +71,9 @@ def op(seq: int, *ranks: list[int], what: str = "all_reduce(SUM) of float32[9]")
     return {"seq": seq, "what": what, "observed": [{"ranks": each, "at_s": 0.1} for each in ranks]}
 
 
-def test_orders_of_observation_are_collected_once_per_op(demo: ModuleType) -> None:
+def test_arrival_order_is_counted_once_per_operation(demo: ModuleType) -> None:
     observed = demo.Observed()
-    observed.record(0, snapshot(op(1, [0], [1]), key="ops"))  # not complete: counts nothing yet
+    observed.record(0, snapshot(op(1, [0], [1]), key="ops"))  # Incomplete, so it is not counted yet.
     observed.record(0, snapshot(op(1, [0], [1], [2, 3]), op(2, [2, 3], [1], [0])))
     observed.record(0, snapshot(op(2, [2, 3], [1], [0]), op(3, [0], [1], [2, 3])))
     observed.record(1, snapshot(op(1, [2], [3], [0, 1]), op(4, [0], what="broadcast of float32[9] root 0")))
@@ -82,7 +82,7 @@ def test_orders_of_observation_are_collected_once_per_op(demo: ModuleType) -> No
     assert observed.mode == "auto, order machine"
 
 
-def test_a_snapshot_without_groups_is_fine(demo: ModuleType) -> None:
+def test_snapshot_without_groups_is_accepted(demo: ModuleType) -> None:
     observed = demo.Observed()
     observed.record(0, {})
     assert observed.orders(0) == []
@@ -93,7 +93,7 @@ def test_a_snapshot_without_groups_is_fine(demo: ModuleType) -> None:
 @pytest.mark.timeout(300)
 @pytest.mark.soak
 @pytest.mark.cold_start  # exactly as a user runs it
-def test_the_demo_ends_well() -> None:
+def test_demo_runs_successfully() -> None:
     command = [sys.executable, str(TOOL), "--epochs", "1"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

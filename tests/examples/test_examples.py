@@ -1,4 +1,4 @@
-"""The examples as a user runs them: separate processes, each with its place in the environment."""
+"""Runs the examples as a user would: as separate processes that get their rank from the environment."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def allreduce(layout: RankLayout, *arguments: str) -> list[str]:
 
 
 def train(tmp_path: Path, layout: RankLayout, *arguments: str) -> list[dict[str, Any]]:
-    """What every rank wrote."""
+    """Run ``train_ddp.py``, and return the JSON result of each rank."""
     out = tmp_path / "rank-{rank}.json"
     script = str(EXAMPLES / "train_ddp.py")
     command = [sys.executable, script, "--epochs", "3", "--json", str(out), *arguments]
@@ -39,12 +39,12 @@ def train(tmp_path: Path, layout: RankLayout, *arguments: str) -> list[dict[str,
 
 
 def check_ranks_agree(outcomes: list[dict[str, Any]]) -> None:
-    own = [outcome["parameter_hash"] for outcome in outcomes]
-    assert len(set(own)) == 1
-    assert all(re.fullmatch("[0-9a-f]{64}", digest) for digest in own)
-    assert all(outcome["hashes"] == own for outcome in outcomes)
+    hashes = [outcome["parameter_hash"] for outcome in outcomes]
+    assert len(set(hashes)) == 1
+    assert all(re.fullmatch("[0-9a-f]{64}", digest) for digest in hashes)
+    assert all(outcome["hashes"] == hashes for outcome in outcomes)
     assert len({outcome["held_out_loss"] for outcome in outcomes}) == 1
-    # Ten digits: ln 10 = 2.3026 is the loss of guessing.
+    # With ten classes, random guessing has a loss of ln 10 = 2.3026.
     assert 0 < outcomes[0]["held_out_loss"] < 2.0
     assert 0.2 < outcomes[0]["accuracy"] <= 1
 
@@ -57,7 +57,7 @@ def test_allreduce_sums_on_every_rank(backend: str) -> None:
 
 
 @pytest.fixture(scope="module")
-def over_gloo(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+def gloo_outcome(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     outcomes = train(tmp_path_factory.mktemp("gloo"), RankLayout(4, 2), "--backend", "gloo")
     check_ranks_agree(outcomes)
     return outcomes[0]
@@ -66,17 +66,17 @@ def over_gloo(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 @pytest.mark.slow
 @pytest.mark.parametrize("view", ["--bucket-view", "--no-bucket-view"])
 @pytest.mark.soak
-def test_training_over_frogzmq_equals_gloo(tmp_path: Path, over_gloo: dict[str, Any], view: str) -> None:
+def test_training_over_frogzmq_equals_gloo(tmp_path: Path, gloo_outcome: dict[str, Any], view: str) -> None:
     outcomes = train(tmp_path, RankLayout(4, 2), "--backend", "frogzmq", view)
     check_ranks_agree(outcomes)
     assert outcomes[0]["backend"] == "frogzmq"
     assert outcomes[0]["bucket_view"] is (view == "--bucket-view")
-    assert outcomes[0]["held_out_loss"] == pytest.approx(over_gloo["held_out_loss"], abs=1e-4)
-    assert outcomes[0]["steps"] == over_gloo["steps"] == 36
+    assert outcomes[0]["held_out_loss"] == pytest.approx(gloo_outcome["held_out_loss"], abs=1e-4)
+    assert outcomes[0]["steps"] == gloo_outcome["steps"] == 36
 
 
 @pytest.mark.soak
-def test_training_with_a_file_for_rendezvous(tmp_path: Path) -> None:
+def test_training_with_file_rendezvous(tmp_path: Path) -> None:
     outcomes = train(
         tmp_path, RankLayout(2, 1), "--backend", "gloo", "--init", f"file://{tmp_path}/rendezvous"
     )
@@ -84,7 +84,7 @@ def test_training_with_a_file_for_rendezvous(tmp_path: Path) -> None:
     assert [outcome["rank"] for outcome in outcomes] == [0, 1]
 
 
-def test_training_without_a_launch_says_how_to() -> None:
+def test_training_without_a_launcher_explains_how_to_start_it() -> None:
     env = {name: value for name, value in os.environ.items() if name not in ("RANK", "WORLD_SIZE")}
     env["OMP_NUM_THREADS"] = "1"
     command = [sys.executable, str(EXAMPLES / "train_ddp.py")]
@@ -98,7 +98,7 @@ def test_allreduce_is_short_enough_to_read() -> None:
 
 
 @pytest.mark.soak
-def test_the_variants_report_what_they_left_out() -> None:
+def test_variants_example_reports_used_and_skipped_contributions() -> None:
     lines: list[str] = []
     command = [
         sys.executable,

@@ -1,4 +1,4 @@
-"""The variants against plain references, on real ranks."""
+"""The DDP hooks and DiLoCo on real ranks, compared with simple single-process references."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ def _values(model: nn.Module) -> list[float]:
     return torch.cat([p.detach().reshape(-1) for p in model.parameters()]).tolist()
 
 
-def _same_everywhere(model: nn.Module) -> bool:
-    mine = torch.tensor(_values(model), dtype=torch.float64)
-    every = [torch.empty_like(mine) for _ in range(dist.get_world_size())]
-    dist.all_gather(every, mine)
-    return all(torch.equal(each, mine) for each in every)
+def _equal_on_all_ranks(model: nn.Module) -> bool:
+    local = torch.tensor(_values(model), dtype=torch.float64)
+    gathered = [torch.empty_like(local) for _ in range(dist.get_world_size())]
+    dist.all_gather(gathered, local)
+    return all(torch.equal(each, local) for each in gathered)
 
 
 def every_k_run(rank: int, size: int, k: int, steps: int) -> tuple[list[float], list[int], str]:
@@ -56,11 +56,11 @@ def every_k_run(rank: int, size: int, k: int, steps: int) -> tuple[list[float], 
             stepped.append(step)
         else:
             assert all(not p.grad.any() for p in ddp.parameters())
-        assert _same_everywhere(ddp)
+        assert _equal_on_all_ranks(ddp)
     return _values(ddp), stepped, str(state.report)
 
 
-def test_every_k_is_a_step_with_a_larger_batch(pool: Pool):
+def test_every_k_equals_one_step_with_a_larger_batch(pool: Pool):
     k = 3
     steps = 9
     placement = [0, 0, 1]
@@ -79,7 +79,7 @@ def test_every_k_is_a_step_with_a_larger_batch(pool: Pool):
 
 
 class _Branch(nn.Module):
-    """Its second layer is used in some passes only, the third never."""
+    """A model whose second layer is used only in some passes, and whose third layer is never used."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -90,24 +90,26 @@ class _Branch(nn.Module):
         return self.a(x) + self.b(x) if both else self.a(x)
 
 
-def every_k_unused_run(rank: int, size: int, view: bool, none: bool) -> list[float]:
+def every_k_unused_run(rank: int, size: int, bucket_view: bool, set_to_none: bool) -> list[float]:
     from frogzmq.hooks import EveryKState, every_k
 
     ddp = DistributedDataParallel(
-        _Branch(), find_unused_parameters=True, bucket_cap_mb=0.00001, gradient_as_bucket_view=view
+        _Branch(), find_unused_parameters=True, bucket_cap_mb=0.00001, gradient_as_bucket_view=bucket_view
     )
     state = EveryKState(2)
     ddp.register_comm_hook(state, every_k)
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.05, momentum=0.9, weight_decay=0.1)
     for step in range(8):
-        optimizer.zero_grad(set_to_none=none)
+        optimizer.zero_grad(set_to_none=set_to_none)
         ddp(_batch(rank, step)[0], step % 4 in (0, 3)).square().mean().backward()
         state.step(optimizer)
     return _values(ddp)
 
 
-@pytest.mark.parametrize(("view", "none"), [(False, True), (True, False)])
-def test_every_k_keeps_what_a_parameter_got_before_the_last_pass(pool: Pool, view: bool, none: bool):
+@pytest.mark.parametrize(("bucket_view", "set_to_none"), [(False, True), (True, False)])
+def test_every_k_keeps_gradients_of_parameters_unused_in_the_last_pass(
+    pool: Pool, bucket_view: bool, set_to_none: bool
+):
     model = _Branch()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9, weight_decay=0.1)
     for start in range(0, 8, 2):
@@ -116,7 +118,7 @@ def test_every_k_keeps_what_a_parameter_got_before_the_last_pass(pool: Pool, vie
         losses = [model(_batch(r, s)[0], s % 4 in (0, 3)).square().mean() for r, s in pairs]
         torch.stack(losses).mean().backward()
         optimizer.step()
-    for values in pool.run(every_k_unused_run, [0, 1], view, none):
+    for values in pool.run(every_k_unused_run, [0, 1], bucket_view, set_to_none):
         torch.testing.assert_close(torch.tensor(values), torch.tensor(_values(model)))
 
 
@@ -134,33 +136,33 @@ def join_run(rank: int, size: int) -> tuple[int, bool]:
             optimizer.zero_grad()
             _loss(ddp, rank, step).backward()
             state.step(optimizer)
-    return state.report.count, _same_everywhere(ddp)
+    return state.report.count, _equal_on_all_ranks(ddp)
 
 
 def test_every_k_under_join(pool: Pool):
     assert pool.run(join_run, [0, 1]) == [(4, True)] * 2
 
 
-def fresh_run(rank: int, size: int, slow: int, steps: int) -> tuple[list[tuple], list[float], bool]:
+def fresh_run(rank: int, size: int, slow_rank: int, steps: int) -> tuple[list[tuple], list[float], bool]:
     from frogzmq.hooks import FreshState, fresh_only
 
     model = _model()
     ddp = DistributedDataParallel(model)
-    state = FreshState(grace_s=0.0 if slow >= 0 else 20.0, max_behind=3)
+    state = FreshState(grace_s=0.0 if slow_rank >= 0 else 20.0, max_behind=3)
     ddp.register_comm_hook(state, fresh_only)
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.05)
-    first: list[float] = []
+    first_gradient: list[float] = []
     for step in range(steps):
         optimizer.zero_grad()
         loss = _loss(ddp, rank, step)
-        if rank == slow:
+        if rank == slow_rank:
             time.sleep(0.4)
         loss.backward()
-        if not first:
-            first = torch.cat([p.grad.reshape(-1) for p in ddp.parameters()]).tolist()
+        if not first_gradient:
+            first_gradient = torch.cat([p.grad.reshape(-1) for p in ddp.parameters()]).tolist()
         optimizer.step()
     state.resync(model)
-    return list(state.report.steps), first, _same_everywhere(model)
+    return list(state.report.steps), first_gradient, _equal_on_all_ranks(model)
 
 
 def _gradient(ranks: list[int]) -> torch.Tensor:
@@ -169,32 +171,32 @@ def _gradient(ranks: list[int]) -> torch.Tensor:
     return torch.cat([p.grad.reshape(-1) for p in model.parameters()])
 
 
-def test_fresh_only_with_patience_is_the_mean_of_all(pool: Pool):
+def test_fresh_only_with_a_long_grace_period_averages_all_ranks(pool: Pool):
     for steps, first, same in pool.run(fresh_run, [0, 1, 1], -1, 4):
         assert [(s.used, s.skipped, s.missing) for s in steps] == [(3, 0, ())] * 4
         torch.testing.assert_close(torch.tensor(first, dtype=torch.float64), _gradient([0, 1, 2]))
         assert same
 
 
-def test_fresh_only_skips_a_straggler_and_weighs_what_it_has(pool: Pool):
-    slow = 2
-    outcomes = pool.run(fresh_run, [0, 0, 1], slow, 6)
+def test_fresh_only_skips_a_straggler_and_averages_the_rest(pool: Pool):
+    slow_rank = 2
+    outcomes = pool.run(fresh_run, [0, 0, 1], slow_rank, 6)
     for rank, (steps, first, same) in enumerate(outcomes):
-        assert same, "resync makes all parameters equal"
+        assert same, "resync must make the parameters equal on all ranks"
         assert len(steps) == 6
         assert all(s.used + s.skipped == 3 and s.used >= 1 for s in steps)
-        assert all(rank not in s.missing for s in steps), "the own contribution is always among them"
+        assert all(rank not in s.missing for s in steps), "a rank must always use its own contribution"
         ranks = [r for r in range(3) if r not in steps[0].missing]
         torch.testing.assert_close(torch.tensor(first, dtype=torch.float64), _gradient(ranks))
     for rank in (0, 1):
-        assert slow in outcomes[rank][0][0].missing, "nobody waited for the straggler"
+        assert slow_rank in outcomes[rank][0][0].missing, "the fast ranks must not wait for the straggler"
 
 
 def diloco_run(rank: int, size: int, options: dict, steps: int) -> tuple[list[float], int, bool]:
     from frogzmq.diloco import DiLoCo
 
     model = _model()
-    if rank:  # every rank starts from the first one's
+    if rank:  # DiLoCo must overwrite these changes with the parameters of rank 0.
         with torch.no_grad():
             for p in model.parameters():
                 p.add_(rank)
@@ -206,44 +208,44 @@ def diloco_run(rank: int, size: int, options: dict, steps: int) -> tuple[list[fl
         inner.step()
         outer.step()
     outer.finish()
-    ended = _values(model)
-    outer.finish()  # nothing was trained since: nothing moves
-    assert _values(model) == ended
-    return ended, outer.report.count, _same_everywhere(model)
+    final_values = _values(model)
+    outer.finish()  # Without new inner steps, this must not change the parameters.
+    assert _values(model) == final_values
+    return final_values, outer.report.count, _equal_on_all_ranks(model)
 
 
 def _diloco_reference(size: int, steps: int, every: int, lr: float, momentum: float) -> torch.Tensor:
     anchor = torch.tensor(_values(_model()), dtype=torch.float64)
     velocity = torch.zeros_like(anchor)
     rounds = [range(a, min(a + every, steps)) for a in range(0, steps, every)]
-    for chosen in rounds:
-        ends = []
+    for inner_steps in rounds:
+        local_params = []
         for rank in range(size):
             model = _model()
             nn.utils.vector_to_parameters(anchor.clone(), model.parameters())
             inner = torch.optim.SGD(model.parameters(), lr=0.05)
-            for step in chosen:
+            for step in inner_steps:
                 inner.zero_grad()
                 _loss(model, rank, step).backward()
                 inner.step()
-            ends.append(torch.tensor(_values(model), dtype=torch.float64))
-        gradient = anchor - torch.stack(ends).mean(0)
+            local_params.append(torch.tensor(_values(model), dtype=torch.float64))
+        gradient = anchor - torch.stack(local_params).mean(0)
         velocity = momentum * velocity + gradient
         anchor = anchor - lr * (gradient + momentum * velocity)
     return anchor
 
 
-@pytest.mark.parametrize("steps", [7, 9])  # the last round of 7 is ended by finish(), that of 9 is whole
-def test_diloco_is_its_definition(pool: Pool, steps: int):
+@pytest.mark.parametrize("steps", [7, 9])  # With 7 steps, finish() completes a partial last round.
+def test_diloco_matches_the_reference(pool: Pool, steps: int):
     options = {"every": 3, "outer_lr": 0.7, "outer_momentum": 0.9}
-    want = _diloco_reference(3, steps, 3, 0.7, 0.9)
+    expected = _diloco_reference(3, steps, 3, 0.7, 0.9)
     for values, rounds, same in pool.run(diloco_run, [0, 1, 1], options, steps):
-        torch.testing.assert_close(torch.tensor(values, dtype=torch.float64), want)
+        torch.testing.assert_close(torch.tensor(values, dtype=torch.float64), expected)
         assert rounds == 3
         assert same
 
 
-def test_diloco_of_single_plain_steps_is_gradient_averaging(pool: Pool):
+def test_diloco_with_one_inner_step_and_no_momentum_equals_gradient_averaging(pool: Pool):
     model = _model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     for step in range(5):
@@ -256,7 +258,7 @@ def test_diloco_of_single_plain_steps_is_gradient_averaging(pool: Pool):
         assert same
 
 
-def test_diloco_that_overlaps_ends_equal_and_learns(pool: Pool):
+def test_overlapped_diloco_converges_and_ends_with_equal_parameters(pool: Pool):
     start = sum(float(_loss(_model(), r, 99).detach()) for r in range(2))
     for values, rounds, same in pool.run(diloco_run, [0, 1], {"every": 4, "overlap": True}, 40):
         assert same
@@ -266,7 +268,7 @@ def test_diloco_that_overlaps_ends_equal_and_learns(pool: Pool):
         assert sum(float(_loss(model, r, 99).detach()) for r in range(2)) < start / 2
 
 
-def test_bad_settings_are_refused_by_value():
+def test_invalid_settings_are_rejected_with_their_values():
     from frogzmq.diloco import DiLoCo
     from frogzmq.hooks import EveryKState, FreshState
 
@@ -278,7 +280,7 @@ def test_bad_settings_are_refused_by_value():
         DiLoCo(nn.Linear(1, 1), every=0, outer_lr=0.7)
 
 
-def test_names_of_the_first_release_are_there() -> None:
+def test_names_from_the_first_release_are_still_exported() -> None:
     from frogzmq import diloco, hooks
 
     names = ["EveryKState", "FreshState", "QuantizedState", "Report", "StepReport"]
@@ -288,8 +290,8 @@ def test_names_of_the_first_release_are_there() -> None:
     assert diloco.Report is hooks.Report
 
 
-def checkpointed_steps(rank: int, size: int, name: str, inner: bool) -> list[list[float]]:
-    """Gradients of five steps where layers, all but the first, are computed anew in the backward pass."""
+def checkpointed_steps(rank: int, size: int, name: str, reentrant: bool) -> list[list[float]]:
+    """Return the gradients of five steps, with activation checkpointing on all layers but the first."""
     from torch.utils.checkpoint import checkpoint
 
     from frogzmq import hooks
@@ -301,7 +303,7 @@ def checkpointed_steps(rank: int, size: int, name: str, inner: bool) -> list[lis
 
         def forward(self, x: torch.Tensor) -> torch.Tensor:
             for number, layer in enumerate(self.layers):
-                x = checkpoint(layer, x, use_reentrant=inner) if number else layer(x)
+                x = checkpoint(layer, x, use_reentrant=reentrant) if number else layer(x)
             return x
 
     torch.manual_seed(0)
@@ -312,17 +314,17 @@ def checkpointed_steps(rank: int, size: int, name: str, inner: bool) -> list[lis
         "quantized": (hooks.QuantizedState(), hooks.quantized),
     }[name]
     ddp.register_comm_hook(state, hook)  # type: ignore[arg-type]
-    seen = []
+    history = []
     for _ in range(5):
         ddp.zero_grad()
         ddp(torch.full((2, 4), 1.0 + rank)).square().sum().backward()
         gradients = [parameter.grad for parameter in ddp.parameters() if parameter.grad is not None]
-        seen.append(torch.cat([gradient.reshape(-1) for gradient in gradients]).tolist())
-    return seen
+        history.append(torch.cat([gradient.reshape(-1) for gradient in gradients]).tolist())
+    return history
 
 
 @pytest.mark.parametrize("name", ["every_k", "fresh_only", "quantized"])
-def test_a_pass_with_inner_ones_is_one_pass(pool: Pool, name: str) -> None:
-    inner = pool.run(checkpointed_steps, [0, 0], name, True)
-    assert inner == pool.run(checkpointed_steps, [0, 0], name, False)
-    assert any(inner[0][1])
+def test_reentrant_checkpointing_counts_as_one_backward_pass(pool: Pool, name: str) -> None:
+    reentrant = pool.run(checkpointed_steps, [0, 0], name, True)
+    assert reentrant == pool.run(checkpointed_steps, [0, 0], name, False)
+    assert any(reentrant[0][1])

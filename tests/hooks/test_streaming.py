@@ -1,4 +1,5 @@
-"""Streaming DiLoCo in a plain script: it is its definition, and with a quorum nobody is waited for."""
+"""Streaming DiLoCo without a ``Team``: it matches the reference, and a quorum does not wait for
+stragglers."""
 
 from __future__ import annotations
 
@@ -22,7 +23,7 @@ from frogzmq.team.outer.state import cut
 from frogzmq.wire.team import LEASE_SPANS, REPORT_BYTES, UNBOUNDED_END, OuterReport, Readiness
 
 pytestmark = pytest.mark.torch
-COUNT = 1200
+NUMEL = 1200
 
 
 def _model() -> nn.Module:
@@ -34,7 +35,7 @@ def _flat(model: nn.Module) -> torch.Tensor:
 
 
 def _target(rank: int) -> torch.Tensor:
-    return torch.randn(COUNT, generator=torch.Generator().manual_seed(rank))
+    return torch.randn(NUMEL, generator=torch.Generator().manual_seed(rank))
 
 
 def descend(rank: int, size: int, options: dict[str, Any], *epochs: list[int]) -> list[float]:
@@ -49,25 +50,25 @@ def descend(rank: int, size: int, options: dict[str, Any], *epochs: list[int]) -
     return _flat(model).tolist()
 
 
-def definition(size: int, steps: int, delay: int) -> torch.Tensor:
-    """Three fragments, each once in six steps."""
-    own = torch.zeros(size, COUNT)
-    anchor = torch.zeros(COUNT)
-    velocity = torch.zeros(COUNT)
+def reference(size: int, steps: int, delay: int) -> torch.Tensor:
+    """Compute the expected result for three fragments, each synchronized once every six steps."""
+    local = torch.zeros(size, NUMEL)
+    anchor = torch.zeros(NUMEL)
+    velocity = torch.zeros(NUMEL)
     targets = torch.stack([_target(rank) for rank in range(size)])
-    lands = {}
+    merge_at = {}
     for step in range(1, steps + 1 + delay):
         if step <= steps:
-            own.lerp_(targets, 0.1)
+            local.lerp_(targets, 0.1)
         if step <= steps and step % 2 == 0:
             first = (step // 2 - 1) % 3 * 400
-            part = lands[step + delay] = slice(first, first + 400)
-            gradient = anchor[part] - own[:, part].mean(0)
+            part = merge_at[step + delay] = slice(first, first + 400)
+            gradient = anchor[part] - local[:, part].mean(0)
             velocity[part] = 0.9 * velocity[part] + gradient
             anchor[part] -= 0.4 * (gradient + 0.9 * velocity[part])
-        if step in lands:
-            own[:, lands[step]] = (own[:, lands[step]] + anchor[lands[step]]) / 2
-    return own.mean(0)
+        if step in merge_at:
+            local[:, merge_at[step]] = (local[:, merge_at[step]] + anchor[merge_at[step]]) / 2
+    return local.mean(0)
 
 
 @pytest.mark.parametrize(
@@ -80,36 +81,40 @@ def definition(size: int, steps: int, delay: int) -> torch.Tensor:
         ([0, 1, 1], 4, 1, 0.06),
     ],
 )
-def test_it_is_its_definition(pool: Pool, placement: list[int], bits: int, delay: int, error: float) -> None:
+def test_streaming_matches_the_reference(
+    pool: Pool, placement: list[int], bits: int, delay: int, error: float
+) -> None:
     options = {"every": 6, "fragments": 3, "bits": bits, "delay": delay}
     size = len(placement)
     first, *others = pool.run(descend, placement, options, [25] * size)
-    assert (torch.tensor(first) - definition(size, 25, delay)).abs().mean() < error
-    if bits == 4:  # and a fixed delay gives the same bits wherever ranks are
+    assert (torch.tensor(first) - reference(size, 25, delay)).abs().mean() < error
+    if bits == 4:  # With a fixed delay, the result is also bitwise independent of the ranks' placement.
         others += pool.run(descend, placement[::-1], options, [25] * size)
     assert all(other == first for other in others)
 
 
-@pytest.mark.parametrize("more", [{}, {"delay": 2}, {"quorum": 3}, {"fragments": 1}])
-def test_ranks_may_make_unequal_steps_and_go_on_after_finish(pool: Pool, more: dict[str, Any]) -> None:
-    options = {"every": 5, "fragments": 4, "bits": 4} | more
+@pytest.mark.parametrize("extra_options", [{}, {"delay": 2}, {"quorum": 3}, {"fragments": 1}])
+def test_ranks_can_take_unequal_steps_and_continue_after_finish(
+    pool: Pool, extra_options: dict[str, Any]
+) -> None:
+    options = {"every": 5, "fragments": 4, "bits": 4} | extra_options
     a, b, c = pool.run(descend, [0, 1, 1], options, [7, 0, 21], [0, 0, 0], [80, 80, 80])
     assert a == b == c
     assert any(a)
-    if "delay" in more:  # else the clock decides whose steps are in which exchange
+    if "delay" in extra_options:  # Without a delay, timing determines which steps go into each exchange.
         assert (torch.tensor(a) - sum(map(_target, range(3))) / 3).abs().mean() < 0.2
 
 
-def one_is_late(rank: int, size: int) -> tuple[Any, ...]:
-    """Each rank moves its own column; the last does so once, and takes many exchanges for it."""
+def run_with_straggler(rank: int, size: int) -> tuple[Any, ...]:
+    """Each rank updates its own column. The last rank does so once, in a step that spans many exchanges."""
     model = nn.ParameterList([torch.zeros(2, size)])
     outer = DiLoCo(model, every=4, fragments=2, quorum=2, outer_lr=1.0, outer_momentum=0.0, mixing=0.0)
     waited_s = frogzmq.stats()["frogzmq/waited_s"]
-    end = time.monotonic() + 30
-    while not outer.over and time.monotonic() < end and (rank == 2 or not model[0][:, 2].all()):
+    deadline = time.monotonic() + 30
+    while not outer.finished and time.monotonic() < deadline and (rank == 2 or not model[0][:, 2].all()):
         model[0].data[:, rank] += rank < 2 or not outer.inner_steps
         time.sleep(0.01)
-        while rank == 2 and outer.report.count < 6 and time.monotonic() < end:
+        while rank == 2 and outer.report.count < 6 and time.monotonic() < deadline:
             time.sleep(0.01)
         outer.step()
     waited_s = frogzmq.stats()["frogzmq/waited_s"] - waited_s
@@ -121,8 +126,8 @@ def one_is_late(rank: int, size: int) -> tuple[Any, ...]:
     )
 
 
-def test_who_is_late_delays_nobody_and_is_counted_later(pool: Pool) -> None:
-    a, b, c = pool.run(one_is_late, [0, 1, 1])
+def test_straggler_delays_no_rank_and_contributes_later(pool: Pool) -> None:
+    a, b, c = pool.run(run_with_straggler, [0, 1, 1])
     assert a == b == c
     values, waited_s, missing = a
     assert min(values) > 0
@@ -130,16 +135,16 @@ def test_who_is_late_delays_nobody_and_is_counted_later(pool: Pool) -> None:
     assert missing[:6] == [(2,)] * 6
 
 
-def one_dies(rank: int, size: int) -> tuple[object, str]:
+def run_with_crash(rank: int, size: int) -> tuple[object, str]:
     import os
 
     from frogzmq.diloco import DiLoCo
 
     model = torch.nn.Linear(40, 40)
-    ended = ""
-    strict = DiLoCo(torch.nn.Linear(4, 4), every=4, bits=8)
+    error_text = ""
+    without_quorum = DiLoCo(torch.nn.Linear(4, 4), every=4, bits=8)
     outer = DiLoCo(model, every=4, fragments=4, bits=4, quorum=2)
-    while outer.report.count < 20 and not outer.over:
+    while outer.report.count < 20 and not outer.finished:
         if rank == 0 and outer.report.count >= 5:
             os.kill(os.getpid(), 9)
         model.weight.data += torch.randn(40, 40)
@@ -147,24 +152,24 @@ def one_dies(rank: int, size: int) -> tuple[object, str]:
         outer.step()
     outer.finish()
     try:
-        strict.finish()
+        without_quorum.finish()
     except frogzmq.RankLost as error:
-        ended = str(error)
-    return model.weight.tolist(), ended
+        error_text = str(error)
+    return model.weight.tolist(), error_text
 
 
-def test_a_quorum_outlives_a_death_which_is_named_without_one(pool: Pool, tmp_path: Path) -> None:
+def test_crash_is_tolerated_with_a_quorum_and_reported_without_one(pool: Pool, tmp_path: Path) -> None:
     with Ranks(tmp_path) as ranks:
-        ranks.start(one_dies, 3, [pool.machine(0), pool.machine(1)])
-        dead, a, b = ranks.finish()
-    assert (dead.code, a.code, b.code) == (-9, 0, 0), a.stderr + b.stderr
+        ranks.start(run_with_crash, 3, [pool.machine(0), pool.machine(1)])
+        crashed, a, b = ranks.finish()
+    assert (crashed.code, a.code, b.code) == (-9, 0, 0), a.stderr + b.stderr
     assert a.value[0] == b.value[0]
     assert "needs 3 of its 3 ranks" in a.value[1]
-    assert f"(pid {dead.process.pid}) is gone" in a.value[1]
+    assert f"(pid {crashed.process.pid}) is gone" in a.value[1]
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "invalid",
     [
         {"fragments": 7},
         {"fragments": 2.0},
@@ -176,18 +181,18 @@ def test_a_quorum_outlives_a_death_which_is_named_without_one(pool: Pool, tmp_pa
     ],
     ids=str,
 )
-def test_bad_settings_are_named(wrong: dict[str, Any]) -> None:
-    with pytest.raises(ValueError, match=next(iter(wrong))):
-        DiLoCo(_model(), every=6, **wrong)
+def test_invalid_settings_are_rejected_by_name(invalid: dict[str, Any]) -> None:
+    with pytest.raises(ValueError, match=next(iter(invalid))):
+        DiLoCo(_model(), every=6, **invalid)
 
 
-def test_without_a_group_it_says_what_is_missing() -> None:
+def test_step_without_a_process_group_explains_what_is_missing() -> None:
     with pytest.raises(ValueError, match="init_process_group"):
         DiLoCo(_model(), every=6).step()
 
 
 @given(st.lists(st.lists(st.integers(1, 9), max_size=3), min_size=1, max_size=5), st.integers(1, 9))
-def test_fragments_hold_every_number_once_and_in_order(shapes: list[list[int]], fragments: int) -> None:
+def test_fragments_cover_every_element_once_and_in_order(shapes: list[list[int]], fragments: int) -> None:
     parameters = [torch.rand(shape) for shape in shapes]
     parts = [
         torch.atleast_1d(p)[start:stop] for each in cut(parameters, fragments) for p, start, stop in each
@@ -219,14 +224,14 @@ def test_no_batch_is_leased_twice(pool: Any, reports: list[OuterReport]) -> None
     assert max(map(len, leases)) <= LEASE_SPANS
 
 
-def test_the_longest_report_fits() -> None:
+def test_largest_report_fits_the_size_limit() -> None:
     assert (
         len(_report([(UNBOUNDED_END, UNBOUNDED_END)] * (LEASE_SPANS + 2), UNBOUNDED_END).model_dump_json())
         <= REPORT_BYTES
     )
 
 
-def one_diverges(rank: int, size: int) -> list[float] | str:
+def run_with_nan(rank: int, size: int) -> list[float] | str:
     model = nn.ParameterList([torch.zeros(4)])
     outer = DiLoCo(model, every=2, quorum=1)
     model[0].data += float("nan") if rank else 1.0
@@ -240,7 +245,7 @@ def one_diverges(rank: int, size: int) -> list[float] | str:
     return model[0].tolist()
 
 
-def test_who_diverges_leaves_and_spoils_nobody(pool: Pool) -> None:
-    good, bad = pool.run(one_diverges, [0, 1])
+def test_rank_with_nan_parameters_fails_without_corrupting_the_others(pool: Pool) -> None:
+    good, bad = pool.run(run_with_nan, [0, 1])
     assert all(0 < value < 9 for value in good)
     assert "not finite" in bad

@@ -1,4 +1,4 @@
-"""Peers, ranks and runtime folders for tests of how jobs start, end and die."""
+"""Peers, ranks and runtime directories for tests of how jobs start, finish and fail."""
 
 from __future__ import annotations
 
@@ -14,32 +14,32 @@ from support.light import LightJob
 from support.ranks import machine_dirs
 
 IDLE_S = 10.0
-"""How soon after a job's end, whatever it was, nothing of it is left in a peer."""
+"""A peer must release all resources of a job within this time, however the job ended."""
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Tests marked by ``repeated`` get their ``run``."""
-    least, most = getattr(metafunc.function, "repeats", (1, 1))
+    """Parametrize the ``run`` argument of tests that are decorated with ``repeated``."""
+    default_runs, max_runs = getattr(metafunc.function, "repeats", (1, 1))
     if "run" in metafunc.fixturenames:
-        more = range(least, most) if metafunc.config.getoption("--repeats") else ()
-        runs = [*range(least), *(pytest.param(run, marks=pytest.mark.slow) for run in more)]
+        extra_runs = range(default_runs, max_runs) if metafunc.config.getoption("--repeats") else ()
+        runs = [*range(default_runs), *(pytest.param(run, marks=pytest.mark.slow) for run in extra_runs)]
         metafunc.parametrize("run", runs)
 
 
 @pytest.fixture(scope="package")
 def long_lived(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess]]:
-    """Two machines' peers that serve the jobs of all tests, as they do in life.
+    """The peers of two machines. They serve the jobs of all tests, like long-running peers in production.
 
-    They are not forked, because tests measure their memory.
+    They are started without the fork server, because tests measure their memory.
     """
     with Fleet(tmp_path_factory.mktemp("peers")) as fleet:
-        two = [fleet.start(name=name, env={COLD: "1"}, ready=False) for name in ("alpha", "beta")]
-        yield [peer.wait_ready() for peer in two]
+        started = [fleet.start(name=name, env={COLD: "1"}, ready=False) for name in ("alpha", "beta")]
+        yield [peer.wait_ready() for peer in started]
 
 
 @pytest.fixture
 def peers(long_lived: list[PeerProcess]) -> Iterator[list[PeerProcess]]:
-    """The two peers; after every test they must live and hold nothing of any job."""
+    """The two peers. After each test, they must still be running and hold no resources of any job."""
     yield long_lived
     for peer in long_lived:
         assert peer.process.poll() is None, peer.text()[-4000:]
@@ -48,25 +48,28 @@ def peers(long_lived: list[PeerProcess]) -> Iterator[list[PeerProcess]]:
 
 @pytest.fixture
 def job(tmp_path: Path, peers: list[PeerProcess]) -> Iterator[LightJob]:
-    """Torch-free ranks; none is left at the end (``peers`` is checked after them)."""
+    """Starts ranks without torch. They are all stopped before the ``peers`` fixture runs its checks."""
     with LightJob(tmp_path) as job:
         yield job
 
 
 @pytest.fixture
 def machines() -> Iterator[Callable[[int], list[Path]]]:
-    """``machines(n)``: runtime folders whose peers the ranks start; all must have ended, and cleaned up."""
-    made: list[Path] = []
+    """``machines(n)`` creates runtime directories in which the ranks start their own peers.
+
+    After the test, all processes must have exited and cleaned up.
+    """
+    created: list[Path] = []
 
     def make(count: int) -> list[Path]:
-        made.extend(machine_dirs(count))
-        return made[-count:]
+        created.extend(machine_dirs(count))
+        return created[-count:]
 
     yield make
     try:
-        wait_gone(made, 5.0)
-        for folder in made:
-            nothing_left(folder)
+        wait_gone(created, 5.0)
+        for directory in created:
+            nothing_left(directory)
     finally:
-        for folder in made:
-            shutil.rmtree(folder, ignore_errors=True)
+        for directory in created:
+            shutil.rmtree(directory, ignore_errors=True)

@@ -1,6 +1,6 @@
-"""A rank is killed: the others are told within seconds, by name, whatever the operations' timeout is.
+"""If a rank is killed, the survivors get an error that names it within seconds, regardless of the timeout.
 
-Three ranks on two machines; rank 1 is a process, the survivors are threads.
+Three ranks run on two machines. Rank 1 is a process, and the survivors are threads.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ def between_ops(me: LightRank) -> tuple[str, str, float]:
     return error
 
 
-def in_the_middle(me: LightRank, nbytes: int) -> tuple[str, str, float]:
+def during_an_op(me: LightRank, nbytes: int) -> tuple[str, str, float]:
     group = me.join()
     me.barrier(group)
     data = np.ones(nbytes // 4, np.float32)
     if me.rank == 1:
-        # It stops when the first 4 MiB are handed over: the others have reduced what there is.
+        # Stop after the first 4 MiB are handed over, so that the others reduce only part of the tensor.
         send = me.client.connection.send
 
-        def stop_after_the_first(datagram: bytes) -> None:
+        def send_and_stop_after_post(datagram: bytes) -> None:
             send(datagram)
             if datagram[0] == 4:  # POST
                 me.say("posted")
                 me.pause()
 
-        me.client.connection.send = stop_after_the_first
+        me.client.connection.send = send_and_stop_after_post
     else:
         me.say("posted")
     return me.error_of(lambda: me.all_reduce(group, data).wait())
@@ -57,22 +57,22 @@ def while_running(me: LightRank, nbytes: int) -> tuple[str, str, float]:
     group = me.join()
     me.say("running")
 
-    def for_ever() -> None:
+    def reduce_forever() -> None:
         for i in range(1_000_000):
             data = np.full(nbytes // 4, i, np.float32)
             me.all_reduce(group, data).wait()
             assert data[0] == data[-1] == data[nbytes // 8] == i * me.size
 
-    return me.error_of(for_ever)
+    return me.error_of(reduce_forever)
 
 
 def before_first_use(me: LightRank) -> tuple[str, str, float]:
     group = me.join()
     me.barrier(group)
-    sub = me.join("second")
+    subgroup = me.join("second")
     me.say("idle")
     me.pause()
-    return me.error_of(lambda: me.all_reduce(sub, np.ones(10, np.float32)).wait())
+    return me.error_of(lambda: me.all_reduce(subgroup, np.ones(10, np.float32)).wait())
 
 
 def while_a_group_forms(me: LightRank) -> tuple[str, str, float]:
@@ -83,14 +83,14 @@ def while_a_group_forms(me: LightRank) -> tuple[str, str, float]:
     return me.error_of(lambda: me.join("second"))
 
 
-def check(ranks: list[Any], killed: float) -> None:
-    """Both survivors raised in time, naming the dead rank and its process."""
+def check_survivors(ranks: list[Any], killed_at: float) -> None:
+    """Check that both survivors raised in time, and that the error names the killed rank and its PID."""
     for rank in (ranks[0], ranks[2]):
-        kind, text, at = rank.finish(LIMIT_S + 5)
+        kind, text, raised_at = rank.finish(LIMIT_S + 5)
         assert kind == "RankLost"
         assert "rank 1" in text
         assert str(ranks[1].pid) in text
-        assert at - killed < LIMIT_S
+        assert raised_at - killed_at < LIMIT_S
 
 
 @repeated(20)
@@ -99,20 +99,20 @@ def test_killed_between_ops(job: LightJob, peers: list[PeerProcess], pause: floa
     ranks = job.start(between_ops, 3, peers, processes={1})
     for rank in ranks:
         rank.expect("idle")
-    killed = ranks[1].kill()
+    killed_at = ranks[1].kill()
     time.sleep(pause)
     ranks[0].go()
     ranks[2].go()
-    check(ranks, killed)
+    check_survivors(ranks, killed_at)
 
 
 @repeated(20)
 def test_killed_in_the_middle_of_an_op(job: LightJob, peers: list[PeerProcess], run: int) -> None:
-    ranks = job.start(in_the_middle, 3, peers, 32 << 20, processes={1})
+    ranks = job.start(during_an_op, 3, peers, 32 << 20, processes={1})
     for rank in ranks:
         rank.expect("posted")
     time.sleep(0.3)
-    check(ranks, ranks[1].kill())
+    check_survivors(ranks, ranks[1].kill())
 
 
 @repeated(20, 3)
@@ -121,7 +121,7 @@ def test_killed_at_any_time(job: LightJob, peers: list[PeerProcess], run: int) -
     for rank in ranks:
         rank.expect("running")
     time.sleep(0.05 + 0.11 * (run % 7))
-    check(ranks, ranks[1].kill())
+    check_survivors(ranks, ranks[1].kill())
 
 
 @repeated(20)
@@ -132,11 +132,11 @@ def test_killed_before_a_groups_first_use(
     ranks = job.start(before_first_use, 3, peers, processes={1})
     for rank in ranks:
         rank.expect("idle")
-    killed = ranks[1].kill()
+    killed_at = ranks[1].kill()
     time.sleep(pause)
     ranks[0].go()
     ranks[2].go()
-    check(ranks, killed)
+    check_survivors(ranks, killed_at)
 
 
 @repeated(20)
@@ -145,4 +145,4 @@ def test_killed_while_a_group_forms(job: LightJob, peers: list[PeerProcess], run
     for rank in ranks:
         rank.expect("idle")
     time.sleep(0.3)
-    check(ranks, ranks[1].kill())
+    check_survivors(ranks, ranks[1].kill())

@@ -1,4 +1,4 @@
-"""A rank ends by an error, an interrupt or with its launcher: the others hear why, and nothing stays."""
+"""A rank exits on an error, an interrupt or its launcher's death. The others learn why, and nothing leaks."""
 
 from __future__ import annotations
 
@@ -25,68 +25,68 @@ Machines = Callable[[int], list[Path]]
 LIMIT_S = 10.0
 
 
-def wait_for_the_last(me: LightRank, how: str) -> tuple[str, str, float]:
-    """All but the last rank are inside an all_reduce which that one never calls."""
+def wait_for_last_rank(me: LightRank, scenario: str) -> tuple[str, str, float]:
+    """All ranks but the last block in an all-reduce that the last rank never calls."""
     import atexit
 
     group = me.join()
     me.all_reduce(group, np.ones(10, np.float32)).wait()
     if me.rank == me.size - 1:
         me.say("ready")
-        if how == "exit handler":
+        if scenario == "exit handler":
             atexit.register(group.close)
-        elif how == "interrupt":
+        elif scenario == "interrupt":
             me.pause()
-        elif how == "in the op":
+        elif scenario == "in the op":
             data = np.ones(10, np.float32)
             me.all_reduce(group, data).wait()
             me.say("waiting")
             me.all_reduce(group, data).wait()
         raise ValueError("label 7 of batch 5 is out of range")
-    if how == "in the op":
+    if scenario == "in the op":
         me.all_reduce(group, np.ones(10, np.float32)).wait()
         me.say("waiting")
         me.pause()
-        me.all_reduce(group, np.ones(10, np.float32)).wait()  # the last rank had given what this needs
+        me.all_reduce(group, np.ones(10, np.float32)).wait()  # The last rank already contributed to this one.
     return me.error_of(lambda: me.all_reduce(group, np.ones(10, np.float32)).wait())
 
 
-def told(ranks: list[Any], since: float) -> list[str]:
-    """What the ranks raised, all in time."""
+def rank_lost_errors(ranks: list[Any], since: float) -> list[str]:
+    """Check that all ranks raised ``RankLost`` in time, and return the error texts."""
     errors = [rank.finish(LIMIT_S + 5) for rank in ranks]
     assert [kind for kind, _, _ in errors] == ["RankLost"] * len(ranks)
-    assert all(at - since < LIMIT_S for _, _, at in errors)
+    assert all(raised_at - since < LIMIT_S for _, _, raised_at in errors)
     return [text for _, text, _ in errors]
 
 
 @repeated(20)
-@pytest.mark.parametrize("how", ["plain", "exit handler"])
+@pytest.mark.parametrize("scenario", ["plain", "exit handler"])
 def test_an_uncaught_error_reaches_all_ranks(
-    job: LightJob, peers: list[PeerProcess], how: str, run: int
+    job: LightJob, peers: list[PeerProcess], scenario: str, run: int
 ) -> None:
-    ranks = job.start(wait_for_the_last, 4, peers, how, processes={3})
+    ranks = job.start(wait_for_last_rank, 4, peers, scenario, processes={3})
     ranks[3].expect("ready")
-    begin = time.time()
-    for text in told(ranks[:3], begin):
+    start = time.time()
+    for text in rank_lost_errors(ranks[:3], start):
         assert "rank 3" in text
         assert "ValueError: label 7 of batch 5 is out of range" in text
     assert ranks[3].code(5) == 1
     assert "ValueError: label 7" in ranks[3].stderr
-    assert time.time() - begin < 15
+    assert time.time() - start < 15
 
 
 @repeated(20)
-@pytest.mark.parametrize("how", ["interrupt", "in the op"])
+@pytest.mark.parametrize("scenario", ["interrupt", "in the op"])
 def test_an_interrupt_reaches_remote_ranks(
-    job: LightJob, peers: list[PeerProcess], how: str, run: int
+    job: LightJob, peers: list[PeerProcess], scenario: str, run: int
 ) -> None:
-    ranks = job.start(wait_for_the_last, 2, peers, how, processes={1})
-    ranks[1].expect("ready" if how == "interrupt" else "waiting")
+    ranks = job.start(wait_for_last_rank, 2, peers, scenario, processes={1})
+    ranks[1].expect("ready" if scenario == "interrupt" else "waiting")
     time.sleep(0.2)
-    at = ranks[1].kill(signal.SIGINT)
+    interrupted_at = ranks[1].kill(signal.SIGINT)
     assert ranks[1].code(5) != 0
     ranks[0].go()
-    (text,) = told(ranks[:1], at)
+    (text,) = rank_lost_errors(ranks[:1], interrupted_at)
     assert "rank 1" in text
     assert "interrupted" in text
 
@@ -105,10 +105,10 @@ def test_interrupted_while_a_group_forms(job: LightJob, peers: list[PeerProcess]
     ranks[0].expect("joining")
     ranks[1].expect("late")
     time.sleep(0.3)
-    at = ranks[0].kill(signal.SIGINT)
+    interrupted_at = ranks[0].kill(signal.SIGINT)
     assert ranks[0].code(5) != 0
-    ranks[1].go()  # one that comes when the group has failed already
-    for text in told(ranks[1:], at):
+    ranks[1].go()  # This rank arrives after the group has already failed.
+    for text in rank_lost_errors(ranks[1:], interrupted_at):
         assert "rank 0" in text
         assert "interrupted" in text
 
@@ -147,12 +147,12 @@ group.close()
 """
 
 
-def launch(tmp: Path, folder: Path, steps: int) -> tuple[subprocess.Popen[bytes], Path]:
-    """A launcher of two ranks, which say in the returned folder that they run."""
+def launch(tmp: Path, runtime_dir: Path, steps: int) -> tuple[subprocess.Popen[bytes], Path]:
+    """Start a launcher with two ranks. They create marker files in the returned directory once they run."""
     out = tmp / f"launch{time.monotonic_ns()}"
     out.mkdir()
     env = {k: v for k, v in os.environ.items() if not k.startswith("FROGZMQ_")}
-    env |= {"PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}", "FROGZMQ_RUNTIME_DIR": str(folder)}
+    env |= {"PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}", "FROGZMQ_RUNTIME_DIR": str(runtime_dir)}
     env |= {"TORCHELASTIC_RUN_ID": "none", "STEPS": str(steps)}
     with open(out / "log", "wb") as log:
         command = [sys.executable, "-c", LAUNCHER, WORKER, str(out)]
@@ -160,36 +160,36 @@ def launch(tmp: Path, folder: Path, steps: int) -> tuple[subprocess.Popen[bytes]
 
 
 @repeated(20)
-def test_ranks_end_with_their_launcher_and_the_next_start_works(
+def test_ranks_exit_with_their_launcher_and_the_next_launch_works(
     tmp_path: Path, machines: Machines, run: int
 ) -> None:
-    (folder,) = machines(1)
-    launcher, out = launch(tmp_path, folder, 1 << 30)
-    until = time.monotonic() + 30
+    (runtime_dir,) = machines(1)
+    launcher, out = launch(tmp_path, runtime_dir, 1 << 30)
+    deadline = time.monotonic() + 30
     while not all((out / f"running{rank}").exists() for rank in range(2)):
-        assert time.monotonic() < until, (out / "log").read_text()
+        assert time.monotonic() < deadline, (out / "log").read_text()
         time.sleep(0.02)
     ranks = [int((out / f"pid{rank}").read_text()) for rank in range(2)]
     launcher.kill()
     launcher.wait()
-    until = time.monotonic() + LIMIT_S
-    while set(ranks) & set(living([folder])):
-        assert time.monotonic() < until, (out / "log").read_text()
+    deadline = time.monotonic() + LIMIT_S
+    while set(ranks) & set(living([runtime_dir])):
+        assert time.monotonic() < deadline, (out / "log").read_text()
         time.sleep(0.02)
-    # Both notice it by themselves, or one hears of the other.
+    # Each rank either notices the launcher's death itself or fails because the other rank exited.
     assert f"the launcher (process {launcher.pid}) has died" in (out / "log").read_text()
-    time.sleep([0.0, 0.9, 1.0, 1.1, 1.2][run % 5])  # the first job's peer is about to end
-    launcher, out = launch(tmp_path, folder, 25)
+    time.sleep([0.0, 0.9, 1.0, 1.1, 1.2][run % 5])  # Race with the idle shutdown of the first job's peer.
+    launcher, out = launch(tmp_path, runtime_dir, 25)
     assert launcher.wait(30) == 0, (out / "log").read_text()
-    wait_gone([folder], 5.0)
+    wait_gone([runtime_dir], 5.0)
 
 
-def test_a_rank_that_meets_a_peer_about_to_end_gets_the_next_one(machines: Machines) -> None:
-    (folder,) = machines(1)
-    with_rank = Client(folder)
-    old = with_rank.welcome.pid
-    member = Member(rank=0, pid=os.getpid(), host="h", who=with_rank.welcome.who)
-    with_rank.join(
+def test_client_that_reaches_an_exiting_peer_gets_a_new_peer(machines: Machines) -> None:
+    (runtime_dir,) = machines(1)
+    client = Client(runtime_dir)
+    old_pid = client.welcome.pid
+    member = Member(rank=0, pid=os.getpid(), host="h", who=client.welcome.who)
+    client.join(
         JoinGroup(
             gid="ab" * 16,
             job="j",
@@ -201,37 +201,39 @@ def test_a_rank_that_meets_a_peer_about_to_end_gets_the_next_one(machines: Machi
             members=[member],
         )
     ).close()
-    with_rank.close()
+    client.close()
     time.sleep(0.2)
-    os.kill(old, signal.SIGSTOP)
-    time.sleep(1.2)  # it has nobody for longer than it waits, but could not end yet
-    found: list[Client] = []
-    thread = threading.Thread(target=lambda: found.append(Client(folder)))
+    os.kill(old_pid, signal.SIGSTOP)
+    time.sleep(1.2)  # The peer's idle timeout expires while it is suspended and cannot exit.
+    clients: list[Client] = []
+    thread = threading.Thread(target=lambda: clients.append(Client(runtime_dir)))
     thread.start()
     time.sleep(0.3)
-    os.kill(old, signal.SIGCONT)
+    os.kill(old_pid, signal.SIGCONT)
     thread.join(20)
     assert not thread.is_alive()
-    new = found[0].welcome.pid
-    assert found[0].peek()["process"]["pid"] == new != old
-    found[0].close()
-    os.kill(new, signal.SIGTERM)  # no rank ever came to it: it would wait for one
+    new_pid = clients[0].welcome.pid
+    assert clients[0].peek()["process"]["pid"] == new_pid != old_pid
+    clients[0].close()
+    os.kill(new_pid, signal.SIGTERM)  # No rank has used this peer, so it would keep waiting for one.
 
 
 @pytest.mark.cold_start  # the peer must still be starting
-def test_interrupted_while_it_starts_its_peer(tmp_path: Path, machines: Machines) -> None:
-    (folder,) = machines(1)
+def test_rank_interrupted_while_starting_its_peer_leaves_no_process(
+    tmp_path: Path, machines: Machines
+) -> None:
+    (runtime_dir,) = machines(1)
     env = {k: v for k, v in os.environ.items() if not k.startswith("FROGZMQ_")}
-    env |= {"PYTHONPATH": str(ROOT), "FROGZMQ_RUNTIME_DIR": str(folder)}
-    code = "import frogzmq.client as c; print('begun', flush=True); c.Client(); import time; time.sleep(60)"
+    env |= {"PYTHONPATH": str(ROOT), "FROGZMQ_RUNTIME_DIR": str(runtime_dir)}
+    code = "import frogzmq.client as c; print('started', flush=True); c.Client(); import time; time.sleep(60)"
     with subprocess.Popen(
         [sys.executable, "-c", code], env=env, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
     ) as rank:
         assert rank.stdout is not None
-        assert rank.stdout.readline() == b"begun\n"
-        until = time.monotonic() + 10
-        while not set(living([folder])) - {rank.pid}:
-            assert time.monotonic() < until
+        assert rank.stdout.readline() == b"started\n"
+        deadline = time.monotonic() + 10
+        while not set(living([runtime_dir])) - {rank.pid}:
+            assert time.monotonic() < deadline
             time.sleep(0.005)
         rank.send_signal(signal.SIGINT)
-        wait_gone([folder], 5.0)
+        wait_gone([runtime_dir], 5.0)

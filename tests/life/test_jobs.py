@@ -1,4 +1,4 @@
-"""Jobs beside each other, many threads, many ops: exact, and nothing stays in the peers that they share."""
+"""Concurrent jobs, many threads and many operations give exact results and leak nothing in shared peers."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from support.fleet import PeerProcess
 from support.leftovers import is_idle
 from support.light import LightJob, LightRank, repeated
 
-FLAT_BYTES = 3 << 20
-"""How much a peer's memory may move while nothing but small ops happens (allocators round)."""
+MAX_GROWTH_BYTES = 3 << 20
+"""The allowed growth of a peer's memory during small operations. Allocators round their requests up."""
 
 
 def many_ops(me: LightRank, count: int, nbytes: int, base: int) -> int:
@@ -21,15 +21,15 @@ def many_ops(me: LightRank, count: int, nbytes: int, base: int) -> int:
     for i in range(count):
         data = np.full(nbytes // 4, base + i + me.rank, np.float32)
         me.all_reduce(group, data).wait()
-        want = me.size * (base + i) + sum(range(me.size))
-        assert (data == want).all(), (i, data[0], want)
+        expected = me.size * (base + i) + sum(range(me.size))
+        assert (data == expected).all(), (i, data[0], expected)
         me.say(f"op {i}.")
     group.close()
     return count
 
 
 @repeated(3)
-def test_one_of_two_jobs_is_killed(
+def test_killing_one_job_does_not_affect_another(
     job: LightJob,
     peers: list[PeerProcess],
     caplog: pytest.LogCaptureFixture,
@@ -39,27 +39,27 @@ def test_one_of_two_jobs_is_killed(
     full = pytestconfig.getoption("--repeats")
     count, nbytes = (200, 10_000_000) if full else (40, 2_000_000)
     with caplog.at_level(logging.WARNING, logger="frogzmq"):
-        doomed = job.start(many_ops, 2, peers, 1 << 30, nbytes, 1000, processes={0, 1})
+        victim = job.start(many_ops, 2, peers, 1 << 30, nbytes, 1000, processes={0, 1})
         other = job.start(many_ops, 2, peers, count, nbytes, 0)
         other[0].expect(f"op {count // 4}.", 60)
-        doomed[0].expect("op 1.", 60)
-        doomed[run % 2].kill()
-        killed = time.monotonic()
-        assert doomed[1 - run % 2].code(10) == 1
-        assert time.monotonic() - killed < 10
+        victim[0].expect("op 1.", 60)
+        victim[run % 2].kill()
+        killed_at = time.monotonic()
+        assert victim[1 - run % 2].code(10) == 1
+        assert time.monotonic() - killed_at < 10
         assert [rank.finish(100) for rank in other] == [count, count]
-    assert "RankLost" in doomed[1 - run % 2].stderr
+    assert "RankLost" in victim[1 - run % 2].stderr
     assert not caplog.records, caplog.text
 
 
-def test_one_job_ends_the_other_goes_on(job: LightJob, peers: list[PeerProcess]) -> None:
+def test_job_continues_after_another_finishes(job: LightJob, peers: list[PeerProcess]) -> None:
     long = job.start(many_ops, 2, peers, 60, 100_000, 7)
     short = job.start(many_ops, 2, peers, 5, 100_000, 70)
     assert [rank.finish() for rank in short] == [5, 5]
     assert [rank.finish() for rank in long] == [60, 60]
 
 
-def threads_with_groups(me: LightRank, ops: int, churns: int) -> int:
+def threads_with_groups(me: LightRank, ops: int, short_lived_groups: int) -> int:
     from concurrent.futures import ThreadPoolExecutor
 
     sizes = [1, 1000, 3, 9000, 100, 50_000, 0, 300_000]
@@ -76,7 +76,7 @@ def threads_with_groups(me: LightRank, ops: int, churns: int) -> int:
 
     with ThreadPoolExecutor(8) as pool:
         futures = [pool.submit(work, number) for number in range(8)]
-        for i in range(churns):
+        for i in range(short_lived_groups):
             group = me.join(f"ninth {i}")
             data = np.full(100, float(i), np.float32)
             op = me.all_reduce(group, data)
@@ -92,15 +92,15 @@ def threads_with_groups(me: LightRank, ops: int, churns: int) -> int:
 def test_eight_threads_with_their_own_groups(
     job: LightJob, peers: list[PeerProcess], machines: int, run: int, pytestconfig: pytest.Config
 ) -> None:
-    ops, churns = (1000, 100) if pytestconfig.getoption("--repeats") else (25, 10)
-    ranks = job.start(threads_with_groups, 2, peers[:machines], ops, churns, processes={1})
+    ops, short_lived_groups = (1000, 100) if pytestconfig.getoption("--repeats") else (25, 10)
+    ranks = job.start(threads_with_groups, 2, peers[:machines], ops, short_lived_groups, processes={1})
     assert [rank.finish(110) for rank in ranks] == [8 * ops, 8 * ops]
 
 
-def small_ops(me: LightRank, first: int, then: int) -> None:
+def small_ops(me: LightRank, warmup_ops: int, measured_ops: int) -> None:
     group = me.join()
     data = np.ones(16, np.float32)
-    for count in (first, then):
+    for count in (warmup_ops, measured_ops):
         for _ in range(count):
             me.all_reduce(group, data).wait()
             data[:] = 1
@@ -109,11 +109,11 @@ def small_ops(me: LightRank, first: int, then: int) -> None:
     group.close()
 
 
-@pytest.mark.parametrize(("machines", "then"), [(1, 10_000), (2, 1_500)])
+@pytest.mark.parametrize(("machines", "measured_ops"), [(1, 10_000), (2, 1_500)])
 def test_memory_is_flat_over_thousands_of_small_ops(
-    job: LightJob, peers: list[PeerProcess], machines: int, then: int
+    job: LightJob, peers: list[PeerProcess], machines: int, measured_ops: int
 ) -> None:
-    ranks = job.start(small_ops, 2, peers[:machines], 1500, then, processes={0, 1})
+    ranks = job.start(small_ops, 2, peers[:machines], 1500, measured_ops, processes={0, 1})
     sizes = []
     for _ in range(2):
         for rank in ranks:
@@ -123,10 +123,10 @@ def test_memory_is_flat_over_thousands_of_small_ops(
             rank.go()
     for rank in ranks:
         rank.finish()
-    assert all(after - before < FLAT_BYTES for before, after in zip(*sizes, strict=True)), sizes
+    assert all(after - before < MAX_GROWTH_BYTES for before, after in zip(*sizes, strict=True)), sizes
 
 
-def start_and_vanish(me: LightRank) -> None:
+def post_and_exit(me: LightRank) -> None:
     group = me.join()
     ops = [me.all_reduce(group, np.ones(400_000, np.float32)) for _ in range(4)]
     ops[0].wait()
@@ -135,17 +135,17 @@ def start_and_vanish(me: LightRank) -> None:
 
 
 def test_many_short_jobs_leave_memory_and_descriptors_flat(job: LightJob, peers: list[PeerProcess]) -> None:
-    seen = []
+    usage = []
     for _ in range(3):
-        ranks = job.start(start_and_vanish, 2, peers, processes={0})
+        ranks = job.start(post_and_exit, 2, peers, processes={0})
         for rank in ranks:
             rank.expect("posted")
         ranks[0].kill()
         ranks[1].go()
         ranks[1].finish()
         ranks[1].close()
-        facts = [peer.wait_for(is_idle)["process"] for peer in peers]
-        seen.append([(fact["descriptors"], fact["threads"]) for fact in facts])
+        processes = [peer.wait_for(is_idle)["process"] for peer in peers]
+        usage.append([(process["descriptors"], process["threads"]) for process in processes])
         assert threading.active_count() < 20
-    # The first may open connections between the peers, which then stay.
-    assert seen[1] == seen[2], seen
+    # The first job may open connections between the peers, which then stay open.
+    assert usage[1] == usage[2], usage

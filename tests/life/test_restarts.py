@@ -1,4 +1,4 @@
-"""torchrun starts a job again after a crash, and its workers find each other in the launcher's store."""
+"""After a crash, torchrun restarts the workers, and they rendezvous again through the launcher's store."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ dist.destroy_process_group()
 """
 
 
-def test_workers_that_torchrun_starts_again_go_on(
+def test_workers_restarted_by_torchrun_form_groups_again(
     tmp_path: Path, machines: Callable[[int], list[Path]]
 ) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)

@@ -1,4 +1,4 @@
-"""A machine that is ten times slower than the other: the job is as right as ever, and the report names it."""
+"""One machine is ten times slower than the other. The results stay correct, and the report names it."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from frogzmq.cli.view import stragglers
 
 pytestmark = pytest.mark.torch
 
-BRAKE = """
+THROTTLE_SCRIPT = """
 import os, select, signal, sys, time
 rank = int(sys.argv[1])
 print("ready", flush=True)
-while not select.select([0], [], [], 0.02)[0]:  # until the rank ends, or has enough of it
+while not select.select([0], [], [], 0.02)[0]:  # until the rank exits or closes our stdin
     os.kill(rank, signal.SIGSTOP)
     time.sleep(0.18)
     os.kill(rank, signal.SIGCONT)
@@ -35,7 +35,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-folder, peers, brake = Path(sys.argv[1]), sys.argv[2:4], sys.argv[4]
+directory, peers, throttle_script = Path(sys.argv[1]), sys.argv[2:4], sys.argv[4]
 torch.set_num_threads(1)
 torch.manual_seed(1)
 dist.init_process_group("frogzmq", timeout=timedelta(seconds=60))
@@ -50,41 +50,42 @@ def cpu_s():
 
 
 def train(steps):
-    "Seconds that passed, and that this rank and its peer were on a core."
-    began, cpu = time.monotonic(), cpu_s()
+    "Return the wall time, and the CPU time of this rank and its peer."
+    start, cpu = time.monotonic(), cpu_s()
     for step in range(steps):
         optimizer.zero_grad()
         model(torch.full((512, 256), 0.01 * (step + rank))).square().mean().backward()
         optimizer.step()
-    return time.monotonic() - began, cpu_s() - cpu
+    return time.monotonic() - start, cpu_s() - cpu
 
 
 train(5)
-free = train(50)
+baseline = train(50)
 if rank == 1:
-    slow = subprocess.Popen([sys.executable, "-S", "-c", brake, str(os.getpid())], stdin=-1, stdout=-1)
-    slow.stdout.readline()
-braked = train(50)
+    command = [sys.executable, "-S", "-c", throttle_script, str(os.getpid())]
+    throttle = subprocess.Popen(command, stdin=-1, stdout=-1)
+    throttle.stdout.readline()
+throttled = train(50)
 if rank == 1:
-    slow.stdin.close()
-    slow.wait()
+    throttle.stdin.close()
+    throttle.wait()
 weights = b"".join(value.detach().numpy().tobytes() for value in model.parameters())
-told = {"free": free, "braked": braked, "weights": hashlib.sha256(weights).hexdigest()}
-(folder / f"told.{rank}").write_text(json.dumps(told))
+result = {"baseline": baseline, "throttled": throttled, "weights": hashlib.sha256(weights).hexdigest()}
+(directory / f"result.{rank}").write_text(json.dumps(result))
 """
 
 
 @pytest.mark.skipif(
-    not Path("/proc/self/schedstat").exists(), reason="this kernel does not count CPU exactly"
+    not Path("/proc/self/schedstat").exists(), reason="this kernel has no precise CPU accounting"
 )
-def test_the_rank_that_all_wait_for_is_named_and_waiting_costs_nothing(tmp_path: Path) -> None:
+def test_straggler_is_reported_and_waiting_uses_little_cpu(tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     port = free_port()
     launchers = []
     script.write_text(SCRIPT)
     with Fleet(tmp_path) as fleet:
-        fleet.start(name="a", config=f'secrecy = "off"\nport = {port}')
-        fleet.start(name="b", config=f'secrecy = "off"\npeers = ["tcp://127.0.0.1:{port}"]')
+        fleet.start(name="a", config=f'encryption = "off"\nport = {port}')
+        fleet.start(name="b", config=f'encryption = "off"\npeers = ["tcp://127.0.0.1:{port}"]')
         pids = [str(peer.pid) for peer in fleet.peers]
         command = [sys.executable, "-m", "frogzmq", "run", "--nnodes", "2", os.fspath(script)]
         for peer in fleet.peers:
@@ -94,29 +95,29 @@ def test_the_rank_that_all_wait_for_is_named_and_waiting_costs_nothing(tmp_path:
             }
             launchers.append(
                 subprocess.Popen(
-                    [*command, os.fspath(tmp_path), *pids, BRAKE],
+                    [*command, os.fspath(tmp_path), *pids, THROTTLE_SCRIPT],
                     env=env,
                     text=True,
                     stdout=subprocess.PIPE,
                     stderr=subprocess.STDOUT,
                 )
             )
-        said = [launcher.communicate(timeout=100)[0] for launcher in launchers]
-        assert [launcher.returncode for launcher in launchers] == [0, 0], said
-        past = [peer.peek()["past_groups"][-1] for peer in fleet.peers]
+        outputs = [launcher.communicate(timeout=100)[0] for launcher in launchers]
+        assert [launcher.returncode for launcher in launchers] == [0, 0], outputs
+        past_groups = [peer.peek()["past_groups"][-1] for peer in fleet.peers]
 
-    first, second = (json.loads((tmp_path / f"told.{rank}").read_text()) for rank in range(2))
+    first, second = (json.loads((tmp_path / f"result.{rank}").read_text()) for rank in range(2))
     assert first["weights"] == second["weights"]
-    for text in said:
+    for text in outputs:
         print(text)
-        found = re.search(r"the others waited for rank 1 on b during (\d+) % of the time\n", text)
-        assert found, text
-        assert int(found[1]) > 30
-    for group in past:
+        match = re.search(r"the others waited for rank 1 on b during (\d+) % of the time\n", text)
+        assert match, text
+        assert int(match[1]) > 30
+    for group in past_groups:
         print(stragglers(group, {}))
         assert group["waits"]["for"][0]["ranks"] == [1]
-    # What the same steps cost while nobody waits is the rank's own work.
-    waited_s = first["braked"][0]
-    cpu_s = first["braked"][1] - first["free"][1]
-    print(f"free {first['free']}, braked {first['braked']}: {cpu_s / waited_s:.1%} of a core for waiting")
+    # Subtract the CPU time of the same steps without a straggler, which is the rank's own work.
+    waited_s = first["throttled"][0]
+    cpu_s = first["throttled"][1] - first["baseline"][1]
+    print(f"baseline {first['baseline']}, throttled {first['throttled']}: waiting {cpu_s / waited_s:.1%} CPU")
     assert cpu_s / waited_s < 0.1

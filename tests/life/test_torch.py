@@ -1,4 +1,4 @@
-"""What only torch's own ranks can show: claims of a rank, errors that pass a ``finally``, forked workers."""
+"""Lifecycle cases that need real torch ranks: duplicate ranks, errors in ``try/finally``, forked workers."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ Machines = Callable[[int], list[Path]]
 
 
 def claim(rank: int, size: int, url: str) -> dict[str, object]:
-    # All have imported torch before any begins: who is missing after 5 s must not depend on that.
-    folder = os.path.dirname(url.removeprefix("file://"))  # noqa: F821
-    open(f"{folder}/here.{os.getpid()}", "w").close()  # noqa: F821
-    while sum(name.startswith("here.") for name in os.listdir(folder)) < size:  # noqa: F821
+    # Wait until all processes have imported torch, so that import time does not count against the timeouts.
+    directory = os.path.dirname(url.removeprefix("file://"))  # noqa: F821
+    open(f"{directory}/here.{os.getpid()}", "w").close()  # noqa: F821
+    while sum(name.startswith("here.") for name in os.listdir(directory)) < size:  # noqa: F821
         time.sleep(0.02)
     from frogzmq.backend import create
 
-    moments = {"begin": time.time()}
-    meet = create.rendezvous_group
+    timestamps = {"begin": time.time()}
+    rendezvous_group = create.rendezvous_group
 
-    def claiming(*args: object) -> object:
-        moments["claim"] = time.time()
-        return meet(*args)
+    def timed_rendezvous(*args: object) -> object:
+        timestamps["claim"] = time.time()
+        return rendezvous_group(*args)
 
-    create.rendezvous_group = claiming
+    create.rendezvous_group = timed_rendezvous
     try:
         dist.init_process_group(
             "frogzmq",
@@ -46,7 +46,7 @@ def claim(rank: int, size: int, url: str) -> dict[str, object]:
             "pid": os.getpid(),  # noqa: F821
             "error": type(error).__name__,
             "text": str(error),
-            **moments,
+            **timestamps,
             "ended": time.time(),
         }
     return {}
@@ -58,19 +58,21 @@ def test_two_processes_claim_the_same_rank(tmp_path: Path, machines: Machines, r
     with Ranks(tmp_path) as ranks:
         ranks.start(claim, 4, machines(2), url, url="none", numbers=[0, 1, 0, 1])
         done = ranks.finish(90)
-    said = [rank.value for rank in done]
-    assert all(said), [rank.stderr for rank in done]
-    refused = [value for value in said if value["error"] == "DuplicateIdentity"]
-    waited = {
-        value["rank"]: (value, rank) for value, rank in zip(said, done, strict=True) if value not in refused
+    results = [rank.value for rank in done]
+    assert all(results), [rank.stderr for rank in done]
+    refused = [value for value in results if value["error"] == "DuplicateIdentity"]
+    timed_out = {
+        value["rank"]: (value, rank)
+        for value, rank in zip(results, done, strict=True)
+        if value not in refused
     }
-    assert sorted(value["rank"] for value in refused) == sorted(waited) == [0, 1]
+    assert sorted(value["rank"] for value in refused) == sorted(timed_out) == [0, 1]
     for value in refused:
-        first = waited[value["rank"]][0]
-        # From when it can claim at all: what a busy machine takes to start its peer comes before.
+        first = timed_out[value["rank"]][0]
+        # Measure from the claim, because starting the peer can take long on a busy machine.
         assert value["ended"] - value["claim"] < 5
         assert f"belongs to process {first['pid']} on host" in value["text"]
-    for value, rank in waited.values():
+    for value, rank in timed_out.values():
         assert value["error"] == "DeadlineExceeded"
         assert "missing ranks 2, 3" in value["text"]
         assert "waiting for ranks 2, 3" in rank.stderr
@@ -89,7 +91,7 @@ def raise_before_finally(rank: int, size: int) -> None:
 
 
 @repeated(20)
-def test_an_error_on_its_way_through_a_finally(
+def test_error_that_passes_through_finally_reaches_the_other_ranks(
     tmp_path: Path, machines: Machines, run: int, pytestconfig: pytest.Config
 ) -> None:
     size = 4 if pytestconfig.getoption("--repeats") else 2
@@ -133,19 +135,21 @@ def load_with_workers(rank: int, size: int, epochs: int) -> tuple[int, float]:
     t = torch.ones(100_000)
     dist.all_reduce(t)
     assert (t == size).all()
-    begin = time.monotonic()
-    dist.destroy_process_group()  # the workers live
-    return batches, time.monotonic() - begin
+    start = time.monotonic()
+    dist.destroy_process_group()  # The workers are still running.
+    return batches, time.monotonic() - start
 
 
 @repeated(30)
-def test_forked_workers_of_a_data_loader(tmp_path: Path, machines: Machines, run: int) -> None:
+def test_forked_data_loader_workers_do_not_disturb_the_group(
+    tmp_path: Path, machines: Machines, run: int
+) -> None:
     with Ranks(tmp_path) as ranks:
-        env = {"TORCHELASTIC_RUN_ID": "none"}  # as under torchrun, the launcher is watched
+        env = {"TORCHELASTIC_RUN_ID": "none"}  # Makes the ranks monitor their launcher, as under torchrun.
         ranks.start(load_with_workers, 2, machines(2), 3, env=env)
         done = ranks.finish(90)
     for rank in done:
         assert rank.code == 0, rank.stderr
         batches, seconds = rank.value
         assert batches == 24
-        assert seconds < 4, "leaving waited for a thread that could not end"
+        assert seconds < 4, "destroy_process_group() waited for a thread that could not exit"

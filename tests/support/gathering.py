@@ -1,4 +1,4 @@
-"""Simulated machines whose processes take part in jobs: the production core on a virtual network."""
+"""Simulated machines whose processes join jobs. They run the production core on a virtual network."""
 
 from __future__ import annotations
 
@@ -13,25 +13,29 @@ from frogzmq.workbench.simulator.cluster import Cluster, SimPeer
 
 
 class Gathered:
-    """``count`` machines ``A``, ``B``, ...; ``knows`` are pairs (who, whom) of configured addresses."""
+    """``count`` machines named ``A``, ``B``, ...
 
-    def __init__(self, count: int, knows: Sequence[tuple[str, str]], seed: str = "0") -> None:
+    Each pair ``(source, target)`` in ``seeds`` puts the address of ``target`` in the settings of ``source``.
+    """
+
+    def __init__(self, count: int, seeds: Sequence[tuple[str, str]], seed: str = "0") -> None:
         self.cluster = Cluster([1] * count, seed=seed)
         self.world = self.cluster.world
         self.peers = self.cluster.peers
-        self.knows = list(knows)
+        self._seeds = list(seeds)
+        # The messages that each process has received, by machine name and connection.
         self.told: dict[tuple[str, int], list[JobJson]] = {}
-        self.cluster.on_process_message = self._told
+        self.cluster.on_process_message = self._record_message
         self._req = 0
-        for who, whom in knows:
-            self.introduce(who, whom)
+        for source, target in seeds:
+            self.introduce(source, target)
 
-    def _told(self, peer: SimPeer, effect: SendToProcess) -> None:
+    def _record_message(self, peer: SimPeer, effect: SendToProcess) -> None:
         self.told.setdefault((peer.name, effect.conn), []).append(effect.message)
 
-    def introduce(self, who: str, whom: str) -> None:
-        """``who`` dials the configured address of ``whom``."""
-        self.peers[who].seed(self.peers[whom].endpoint)
+    def introduce(self, source: str, target: str) -> None:
+        """Make ``source`` connect to the configured address of ``target``."""
+        self.peers[source].seed(self.peers[target].endpoint)
 
     def join(
         self,
@@ -44,7 +48,7 @@ class Gathered:
         timeout_s: float = 1000.0,
         stays: bool = False,
     ) -> None:
-        """A process on a machine joins the job."""
+        """Make a process on machine ``name`` join the job. The keywords are fields of ``JobJoin``."""
         join = JobJoin(
             job="job",
             slots=1,
@@ -58,32 +62,32 @@ class Gathered:
         self.peers[name].event(JobRequestReceived(ConnId(conn), 100 + conn, join))
 
     def leave(self, name: str, conn: int = 1, *, clean: bool = False) -> None:
-        """A process ends."""
+        """Make a process exit."""
         self.peers[name].event(JobClosed(ConnId(conn), clean, "ended"))
 
     def close(self, name: str, conn: int = 1) -> None:
-        """A process closes the job."""
+        """Make a process close the job."""
         self.peers[name].event(
             JobRequestReceived(ConnId(conn), 100 + conn, JobClose(job="job", reason="done"))
         )
 
     def over(self, name: str, conn: int = 1) -> JobCloseNotice | None:
-        """What a process was told of the end of its job."""
+        """Return the notice that a process received when its job was closed, if any."""
         return next((m for m in self.told.get((name, conn), []) if isinstance(m, JobCloseNotice)), None)
 
     def restart(self, name: str) -> None:
-        """A machine that was killed is started again, with its configuration."""
+        """Restart a killed machine with its original settings."""
         self.peers[name].start()
         for key in [key for key in self.told if key[0] == name]:
             del self.told[key]
         for other in self.peers.values():
             other.try_connect(self.peers[name].endpoint)
-        for who, whom in self.knows:
-            if who == name:
-                self.introduce(who, whom)
+        for source, target in self._seeds:
+            if source == name:
+                self.introduce(source, target)
 
     def cut(self, one: str, other: str) -> None:
-        """Break the links between two machines, until the network heals."""
+        """Partition two machines from each other until the network is healed."""
         self.cluster.network.partition(one, other)
         a = self.peers[one]
         b = self.peers[other]
@@ -91,12 +95,12 @@ class Gathered:
         b.close_connections(a.endpoint, "cut")
 
     def formed(self, name: str, conn: int = 1) -> JobFormed | None:
-        """The last round that a process was told of."""
+        """Return the latest round that a process was notified of."""
         rounds = [m for m in self.told.get((name, conn), []) if isinstance(m, JobFormed)]
         return rounds[-1] if rounds else None
 
     def together(self, names: str) -> bool:
-        """Whether the processes 1 of these machines are in one round, and nobody else."""
+        """Return whether the first processes of exactly these machines form one round."""
         rounds = [self.formed(name) for name in names]
         first = rounds[0]
         if first is None or len(first.seats) != len(names):
@@ -104,7 +108,7 @@ class Gathered:
         return all(r is not None and r.round == first.round and r.seats == first.seats for r in rounds)
 
     def ask(self, name: str, op: StoreOp, key: str, *, conn: int = 1, **fields: object) -> int:
-        """Ask the store of the process's round; the number of the request."""
+        """Send a request to the store of the process's round, and return the request's number."""
         formed = self.formed(name, conn)
         assert formed is not None
         self._req += 1
@@ -114,7 +118,7 @@ class Gathered:
         return self._req
 
     def outcome(self, name: str, req: int, conn: int = 1) -> StoreOutcome | None:
-        """The answer to a request, if there is one; never two."""
+        """Return the reply to a store request, if any. Asserts that there is at most one."""
         found = [
             m.outcome for m in self.told.get((name, conn), []) if isinstance(m, StoreReply) and m.req == req
         ]

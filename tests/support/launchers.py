@@ -1,4 +1,4 @@
-"""Machines of a LAN on which launchers are started, each with a runtime folder and a configuration."""
+"""Runs launchers on the machines of an emulated LAN, each with its own runtime directory and settings."""
 
 from __future__ import annotations
 
@@ -20,26 +20,28 @@ PORT = 29650
 
 
 class Machine:
-    """One machine; ``knows`` are those whose address its configuration names."""
+    """One machine. ``seeds`` are the numbers of the machines whose addresses are in its settings file."""
 
-    def __init__(self, lan: Lan, folder: Path, number: int, knows: Sequence[int]) -> None:
+    def __init__(self, lan: Lan, directory: Path, number: int, seeds: Sequence[int]) -> None:
         self.lan = lan
-        self.folder = folder
+        self.directory = directory
         self.number = number
         self.name = NAMES[number]
-        self.runtime = folder / f"m{number}"
+        self.runtime = directory / f"m{number}"
         self.runtime.mkdir(mode=0o700)
-        self.config = folder / f"m{number}.toml"
-        peers = ", ".join(f'"tcp://{lan.address(other)}:{PORT}"' for other in knows)
-        self.config.write_text(f'name = "{self.name}"\nport = {PORT}\nsecrecy = "off"\npeers = [{peers}]\n')
+        self.config = directory / f"m{number}.toml"
+        peers = ", ".join(f'"tcp://{lan.address(other)}:{PORT}"' for other in seeds)
+        self.config.write_text(
+            f'name = "{self.name}"\nport = {PORT}\nencryption = "off"\npeers = [{peers}]\n'
+        )
         self.launchers: list[subprocess.Popen[bytes]] = []
 
     def env(self) -> dict[str, str]:
-        """What a user's shell has on it."""
+        """Return the environment of a user's shell on this machine."""
         env = {name: text for name, text in os.environ.items() if not name.startswith("FROGZMQ_")}
         path = os.fspath(ROOT)
-        if not entry_points(group="torchrun.handlers", name="frogzmq"):  # installed before there was one
-            path += os.pathsep + os.fspath(_entry_point(self.folder))
+        if not entry_points(group="torchrun.handlers", name="frogzmq"):  # The installation predates it.
+            path += os.pathsep + os.fspath(_entry_point(self.directory))
         return env | {
             "FROGZMQ_RUNTIME_DIR": os.fspath(self.runtime),
             "FROGZMQ_CONFIG": os.fspath(self.config),
@@ -48,10 +50,10 @@ class Machine:
         }
 
     def start(self, *arguments: str) -> subprocess.Popen[bytes]:
-        """Start ``python -m ...`` on it; its output is ``text``."""
-        with open(self.folder / f"out{self.number}", "ab") as out:
+        """Start ``python -m ...`` on this machine. Its output is appended to ``text``."""
+        with open(self.directory / f"out{self.number}", "ab") as out:
             launcher = subprocess.Popen(
-                self.lan.command(self.number, [sys.executable, "-m", *arguments], self.folder),
+                self.lan.command(self.number, [sys.executable, "-m", *arguments], self.directory),
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=subprocess.STDOUT,
@@ -66,17 +68,17 @@ class Machine:
 
     @property
     def text(self) -> str:
-        """What its launchers wrote."""
-        return (self.folder / f"out{self.number}").read_text()
+        """The output of this machine's launchers."""
+        return (self.directory / f"out{self.number}").read_text()
 
     @property
     def story(self) -> str:
-        """What launchers and peer wrote, for messages of failing tests."""
+        """The launchers' output and the peer's log, for assertion messages."""
         log = self.runtime / "peer.log"
         return f"--- {self.name}\n{self.text}\n{log.read_text() if log.exists() else 'no peer'}"
 
     def strangers(self) -> list[str]:
-        """TCP listeners on it that are not its peer's."""
+        """Return this machine's listening TCP sockets that do not belong to its peer."""
         command = self.lan.command(self.number, ["ss", "-Hltnp"])
         rows = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True).stdout
         peer = (self.runtime / "peer.lock").read_text().strip()
@@ -85,7 +87,7 @@ class Machine:
         return [row for row in listening if f"pid={peer}," not in row]
 
     def cut_power(self) -> None:
-        """Everything on it ends at once."""
+        """Kill all processes of this machine at once."""
         for pid in living([self.runtime]):
             try:
                 os.kill(pid, signal.SIGKILL)
@@ -95,20 +97,22 @@ class Machine:
             launcher.wait(10)
 
 
-def _entry_point(folder: Path) -> Path:
-    """A folder that, on the module path, has torch find the handler of this checkout."""
-    info = folder / "plugins" / "frogzmq_checkout-0.dist-info"
+def _entry_point(directory: Path) -> Path:
+    """Create a directory that, when it is on ``PYTHONPATH``, registers this checkout's torchrun handler."""
+    info = directory / "plugins" / "frogzmq_checkout-0.dist-info"
     info.mkdir(parents=True, exist_ok=True)
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: frogzmq-checkout\nVersion: 0\n")
     (info / "entry_points.txt").write_text("[torchrun.handlers]\nfrogzmq = frogzmq:_torchrun_handler\n")
     return info.parent
 
 
-def until(what: str, seconds: float, condition: object, machines: Sequence[Machine]) -> float:
-    """Wait for ``condition()``; how long it took."""
-    begin = time.monotonic()
+def until(description: str, seconds: float, condition: object, machines: Sequence[Machine]) -> float:
+    """Wait until ``condition()`` is true, and return the elapsed seconds."""
+    start = time.monotonic()
     while not condition():  # type: ignore[operator]
-        waited = time.monotonic() - begin
-        assert waited < seconds, f"{what}: not in {seconds} s\n" + "\n".join(m.story for m in machines)
+        waited = time.monotonic() - start
+        assert waited < seconds, f"{description}: timed out after {seconds} s\n" + "\n".join(
+            m.story for m in machines
+        )
         time.sleep(0.05)
-    return time.monotonic() - begin
+    return time.monotonic() - start

@@ -1,4 +1,4 @@
-"""Members of a team as processes of one machine, and the one process that they must be equal to."""
+"""Runs ``Team`` members as processes on one machine, and provides a single-process reference for them."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Stream(torch.utils.data.IterableDataset):
 
 
 class Net(nn.Module):
-    """With a layer that nobody uses, one that is thawed later, and one that is used twice."""
+    """A model with an unused layer, a parameter that is unfrozen later, and a layer that is used twice."""
 
     def __init__(self, norm: bool, reentrant: bool) -> None:
         super().__init__()
@@ -62,28 +62,29 @@ class Net(nn.Module):
 
 @dataclass
 class Script:
-    """What a member does. By step: ``die`` in backward, ``stray`` from the others, ``leave`` the loop."""
+    """The behavior of one member. The ``*_at`` fields are step numbers; -1 means never."""
 
     epochs: int = 4
     seed: int = 0
     norm: bool = False
     reentrant: bool = False
     stream: bool = False
-    cut_up: bool = False
+    micro_batches: bool = False
     diloco: dict[str, Any] = field(default_factory=dict)
     bits: int = 0
     sample_s: float = 0.0
-    die: int = -1
-    stray: int = -1
-    leave: int = -1
-    miss: int = -1  # its exchange breaks just when the others' has ended
-    crawl: tuple[int, int] = (0, 0)  # from this step on it is slow until the team has so many members
+    kill_at: int = -1  # The process is killed during backward().
+    diverge_at: int = -1  # The member changes a parameter behind the team's back.
+    leave_at: int = -1  # The member exits its training loop.
+    miss_result_at: int = -1  # Its gradient exchange fails just after the others' has completed.
+    # (step, size): from this step on, the member runs slowly until the team has this many members.
+    throttle: tuple[int, int] = (0, 0)
     team: dict[str, Any] = field(default_factory=dict)
     loader: dict[str, Any] = field(default_factory=dict)
 
 
 class Learner:
-    """A loop with clipping, a schedule and a scaler, none of which a team knows."""
+    """A training loop with gradient clipping, a scheduler and a scaler, written without regard to a team."""
 
     def __init__(self, script: Script) -> None:
         torch.manual_seed(script.seed)
@@ -105,17 +106,17 @@ class Learner:
         self.schedule.step()
         self.optimizer.zero_grad()
 
-    def numbers(self) -> list[float]:
+    def flat_state(self) -> list[float]:
         return [x for each in self.model.state_dict().values() for x in each.reshape(-1).tolist()]
 
 
-def alone(steps: list[list[int]]) -> list[float]:
-    """What one process gets of these batches."""
+def single_process_result(steps: list[list[int]]) -> list[float]:
+    """Train in one process on these batches of indices, and return the final state."""
     learner = Learner(Script())
     for step, indices in enumerate(steps):
         learner.backward(step, *torch.utils.data.default_collate([ROWS[index] for index in indices]))
         learner.update()
-    return learner.numbers()
+    return learner.flat_state()
 
 
 def _train(script: Script, pipe: Connection) -> None:
@@ -131,121 +132,126 @@ def _train(script: Script, pipe: Connection) -> None:
         **script.team,
     )
 
-    def finish_in_vain(exchange: Any, report: Any) -> Any:
+    def finish_or_miss_result(exchange: Any, report: Any) -> Any:
         outcome = finish(exchange, report)
-        if team.step == script.miss:
-            script.miss = -1
+        if team.step == script.miss_result_at:
+            script.miss_result_at = -1
             time.sleep(0.3)
-            raise frogzmq.RankLost("the last chunk did not come")
+            raise frogzmq.RankLost("the last chunk did not arrive")
         return outcome
 
-    gradients.StepExchange.finish = finish_in_vain
+    gradients.StepExchange.finish = finish_or_miss_result
     learner.model.first.weight.register_hook(
-        lambda _: os.kill(os.getpid(), signal.SIGKILL) if team.step == script.die else None
+        lambda _: os.kill(os.getpid(), signal.SIGKILL) if team.step == script.kill_at else None
     )
     for x, y in team.batches(Stream() if script.stream else ROWS, BATCH, script.epochs, **script.loader):
         assert torch.equal(x, X[team.indices])
-        if team.step == script.leave:
+        if team.step == script.leave_at:
             break
-        crawls = team.step >= script.crawl[0] and 0 < len(team.shares) < script.crawl[1]
-        time.sleep(len(x) * script.sample_s + 0.25 * crawls)
-        parts = torch.arange(len(x)).split(3 if script.cut_up else BATCH)
+        throttled = team.step >= script.throttle[0] and 0 < len(team.local_batch_sizes) < script.throttle[1]
+        time.sleep(len(x) * script.sample_s + 0.25 * throttled)
+        parts = torch.arange(len(x)).split(3 if script.micro_batches else BATCH)
         for part in parts:
             with nullcontext() if part is parts[-1] else team.no_sync():
                 learner.backward(team.step, x[part], y[part], len(part) / len(x))
         learner.update()
-        if team.step == script.stray:
+        if team.step == script.diverge_at:
             learner.model.last.bias.data += 1
-        if team.counted:
-            row = {"epoch": team.epoch, "counted": team.counted, "numbers": learner.numbers()}
-            pipe.send((team.step, row | {"members": len(team.shares), "share": len(x)}))
-    pipe.send(("end", learner.numbers()))
+        if team.global_indices:
+            row = {"epoch": team.epoch, "indices": team.global_indices, "state": learner.flat_state()}
+            pipe.send((team.step, row | {"members": len(team.local_batch_sizes), "batch_size": len(x)}))
+    pipe.send(("end", learner.flat_state()))
 
 
-def _train_apart(script: Script, pipe: Connection) -> None:
-    """``die`` and ``leave`` count this member's own steps."""
+def _train_diloco(script: Script, pipe: Connection) -> None:
+    """Train with DiLoCo. The step numbers in ``script`` count this member's own inner steps."""
     learner = Learner(script)
     outer = DiLoCo(learner.model, **script.diloco)
     team = frogzmq.Team(learner.model, learner.optimizer, job="test", exchange=outer, **script.team)
-    for own, (x, y) in enumerate(team.batches(ROWS, BATCH, script.epochs, **script.loader)):
+    for inner_step, (x, y) in enumerate(team.batches(ROWS, BATCH, script.epochs, **script.loader)):
         assert torch.equal(x, X[team.indices])
-        if own == script.die:
+        if inner_step == script.kill_at:
             os.kill(os.getpid(), signal.SIGKILL)
-        if own == script.leave:
+        if inner_step == script.leave_at:
             break
-        crawls = own >= script.crawl[0] and len(team.shares) < script.crawl[1]
-        time.sleep(len(x) * script.sample_s + 0.25 * crawls)
+        throttled = inner_step >= script.throttle[0] and len(team.local_batch_sizes) < script.throttle[1]
+        time.sleep(len(x) * script.sample_s + 0.25 * throttled)
         learner.backward(0, x, y)
         learner.update()
-        row = {"epoch": team.epoch, "counted": team.counted, "shares": team.shares}
+        row = {"epoch": team.epoch, "indices": team.global_indices, "batch_sizes": team.local_batch_sizes}
         pipe.send(
             (team._member.number, row | {"step": team.step, "waited_s": frogzmq.stats()["frogzmq/waited_s"]})
         )
-    pipe.send(("end", learner.numbers()))
+    pipe.send(("end", learner.flat_state()))
 
 
 def main() -> None:
-    """A member's process. Its argument is the descriptor of its connection to the test."""
-    atexit.register(os._exit, 0)  # runs after frogzmq's own handler, and skips 0.6 s of unloading torch
+    """Run one member. ``sys.argv[1]`` is the file descriptor of its connection to the test."""
+    atexit.register(os._exit, 0)  # Runs after frogzmq's own handler and skips 0.6 s of unloading torch.
     pipe = Connection(int(sys.argv[1]))
-    script, runtime, start = pipe.recv()
-    multiprocessing.set_start_method("fork", force=True)  # for loaders, as in a script
-    logging.getLogger("frogzmq").addHandler(logging.FileHandler(runtime / f"{os.getpid()}.said"))
+    script, runtime, num_others = pipe.recv()
+    multiprocessing.set_start_method("fork", force=True)  # for DataLoader workers, as in a normal script
+    logging.getLogger("frogzmq").addHandler(logging.FileHandler(runtime / f"{os.getpid()}.member.log"))
     torch.set_num_threads(1)
     gradients.BUCKET_BYTES = 64
     decide = membership.TeamMembership.decide
 
-    def decide_together(self: Any, now: float) -> Any:  # however busy this machine is
-        return (
-            decide(self, now) if len(self.others) >= start else membership.KeepWaiting("waits for the test")
-        )
+    def decide_once_all_are_present(self: Any, now: float) -> Any:
+        """Make members that were started together form one team, however busy this machine is."""
+        if len(self.others) < num_others:
+            return membership.KeepWaiting("Waiting for the test's other members.")
+        return decide(self, now)
 
-    membership.TeamMembership.decide = decide_together
+    membership.TeamMembership.decide = decide_once_all_are_present
     membership.LISTEN_S = 0.1
     try:
-        (_train_apart if script.diloco else _train)(script, pipe)
+        (_train_diloco if script.diloco else _train)(script, pipe)
     except frogzmq.FrogError as error:
         pipe.send(("end", f"{type(error).__name__}: {error}"))
 
 
 @dataclass
-class Started:
+class MemberProcess:
+    """A started member, and what it has reported to the test."""
+
     process: subprocess.Popen[bytes]
     pipe: Connection
-    log: Path
+    log_path: Path
     steps: dict[int, dict[str, Any]] = field(default_factory=dict)
-    end: Any = None
+    result: Any = None  # The final state, or the text of the error that ended the training.
 
     @property
-    def said(self) -> str:
-        return self.log.read_text() if self.log.exists() else ""
+    def log(self) -> str:
+        return self.log_path.read_text() if self.log_path.exists() else ""
 
 
 class Members:
+    """Starts members that share one peer, and collects their reports."""
+
     def __init__(self, runtime: Path) -> None:
         self.runtime = runtime
-        self.all = list[Started]()
+        self.all = list[MemberProcess]()
 
-    def start(self, *scripts: Script) -> list[Started]:
-        others = sum(each.process.poll() is None for each in self.all) + len(scripts) - 1
+    def start(self, *scripts: Script) -> list[MemberProcess]:
+        num_others = sum(each.process.poll() is None for each in self.all) + len(scripts) - 1
         env = os.environ | {
             "FROGZMQ_RUNTIME_DIR": os.fspath(self.runtime),
             "OMP_NUM_THREADS": "1",
             "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'tests'}",
         }
         for script in scripts:
-            ours, theirs = multiprocessing.Pipe()
-            with theirs:
-                command = [sys.executable, "-c", MEMBER, str(theirs.fileno())]
-                process = subprocess.Popen(command, pass_fds=[theirs.fileno()], env=env)
-            ours.send((script, self.runtime, others))
-            self.all.append(Started(process, ours, self.runtime / f"{process.pid}.said"))
+            test_end, member_end = multiprocessing.Pipe()
+            with member_end:
+                command = [sys.executable, "-c", MEMBER, str(member_end.fileno())]
+                process = subprocess.Popen(command, pass_fds=[member_end.fileno()], env=env)
+            test_end.send((script, self.runtime, num_others))
+            self.all.append(MemberProcess(process, test_end, self.runtime / f"{process.pid}.member.log"))
         return self.all[-len(scripts) :]
 
-    def until(self, condition: Callable[[], object]) -> None:
+    def wait_until(self, condition: Callable[[], object]) -> None:
         deadline = time.monotonic() + 90
         while not condition():
-            assert time.monotonic() < deadline, "\n".join(each.said for each in self.all)
+            assert time.monotonic() < deadline, "\n".join(each.log for each in self.all)
             ready = wait([each.pipe for each in self.all if not each.pipe.closed], 0.05)
             for each in [each for each in self.all if each.pipe in ready]:
                 try:
@@ -255,16 +261,16 @@ class Members:
                     each.process.wait(60)
                     continue
                 if step == "end":
-                    each.end = value
+                    each.result = value
                 else:
                     each.steps[step] = value
 
     def finish(self) -> None:
-        self.until(lambda: all(each.pipe.closed for each in self.all))
+        self.wait_until(lambda: all(each.pipe.closed for each in self.all))
 
     def close(self) -> None:
         for each in self.all:
             each.process.kill()
             each.process.wait(60)
             each.pipe.close()
-            print(f"--- {each.process.pid}\n{each.said}")
+            print(f"--- {each.process.pid}\n{each.log}")

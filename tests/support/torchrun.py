@@ -1,4 +1,4 @@
-"""Jobs under torchrun, one launcher a machine: how users start them, and what is left when launchers die."""
+"""Starts jobs under torchrun with one launcher per machine, and finds the ranks that outlive a launcher."""
 
 from __future__ import annotations
 
@@ -18,61 +18,61 @@ ROOT = Path(__file__).resolve().parents[2]
 
 SCRIPT = """
 import os, sys, time
-what, out, steps = sys.argv[1], sys.argv[2], int(sys.argv[3])
+scenario, out, steps = sys.argv[1], sys.argv[2], int(sys.argv[3])
 import torch
 import torch.distributed as dist
 torch.set_num_threads(1)
 rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 
-def tell(name):
-    open(f"{out}/{name}.{rank}", "w").close()
+def reached(stage):
+    open(f"{out}/{stage}.{rank}", "w").close()
 
-if what == "startup":
-    tell("begun")
+if scenario == "startup":
+    reached("started")
     if rank == size - 1:
         time.sleep(600)
 dist.init_process_group("frogzmq")
-size_of = {"large": 16_000_000}.get(what, 1000)
-t = torch.empty(size_of)
+numel = {"large": 16_000_000}.get(scenario, 1000)
+t = torch.empty(numel)
 for step in range(steps):
     t.fill_(rank + step)
     dist.all_reduce(t)
-    want = sum(range(size)) + size * step
-    assert t[0] == t[-1] == want, (step, t[0], want)
-    if step == (1 if what == "large" else 20):
-        tell("running")
-if what == "idle":
-    tell("idle")
+    expected = sum(range(size)) + size * step
+    assert t[0] == t[-1] == expected, (step, t[0], expected)
+    if step == (1 if scenario == "large" else 20):
+        reached("running")
+if scenario == "idle":
+    reached("idle")
     time.sleep(600)
-tell("done")
+reached("done")
 dist.destroy_process_group()
 """
 
 
 def free_port() -> int:
-    """A TCP port that nobody listens on."""
+    """Return a TCP port that is not in use."""
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
         return int(sock.getsockname()[1])
 
 
 class Torchrun:
-    """One job: a launcher on each of ``machines`` (runtime folders) with ``nproc`` ranks.
+    """A job with one launcher and ``nproc`` ranks on each of ``machines`` (runtime directories).
 
-    A context manager: whatever still lives of it at the end is killed.
+    Use it as a context manager. On exit, it kills all launchers and ranks that are still running.
     """
 
     def __init__(
-        self, tmp: Path, machines: Sequence[Path], nproc: int, port: int, what: str, steps: int = 1 << 30
+        self, tmp: Path, machines: Sequence[Path], nproc: int, port: int, scenario: str, steps: int = 1 << 30
     ) -> None:
-        self.out = tmp / f"{what}{time.monotonic_ns()}"
+        self.out = tmp / f"{scenario}{time.monotonic_ns()}"
         self.out.mkdir()
         self.machines = list(machines)
         self.size = nproc * len(machines)
         script = self.out / "train.py"
         script.write_text(textwrap.dedent(SCRIPT))
         self.launchers = []
-        for node, folder in enumerate(machines):
+        for node, runtime_dir in enumerate(machines):
             command = [
                 sys.executable,
                 "-m",
@@ -92,29 +92,29 @@ class Torchrun:
                 "--monitor-interval",
                 "0.1",
                 str(script),
-                what,
+                scenario,
                 str(self.out),
                 str(steps),
             ]
             env = {k: v for k, v in os.environ.items() if not k.startswith(("FROGZMQ_", "TORCHELASTIC_"))}
-            env |= {"PYTHONPATH": str(ROOT), "FROGZMQ_RUNTIME_DIR": str(folder), "OMP_NUM_THREADS": "1"}
+            env |= {"PYTHONPATH": str(ROOT), "FROGZMQ_RUNTIME_DIR": str(runtime_dir), "OMP_NUM_THREADS": "1"}
             with open(self.out / f"node{node}.log", "wb") as log:
                 self.launchers.append(
                     subprocess.Popen(command, stdout=log, stderr=log, env=env, cwd=self.out)
                 )
 
-    def wait(self, what: str, seconds: float = 60.0, count: int | None = None) -> None:
-        """Wait until all (or ``count``) ranks have told ``what``."""
-        until = time.monotonic() + seconds
-        while len(list(self.out.glob(f"{what}.*"))) < (self.size if count is None else count):
+    def wait(self, stage: str, seconds: float = 60.0, count: int | None = None) -> None:
+        """Wait until all ranks, or ``count`` ranks, have reached ``stage``."""
+        deadline = time.monotonic() + seconds
+        while len(list(self.out.glob(f"{stage}.*"))) < (self.size if count is None else count):
             assert all(launcher.poll() is None for launcher in self.launchers), self.text()
-            assert time.monotonic() < until, f"not {what} after {seconds} s\n{self.text()}"
+            assert time.monotonic() < deadline, f"{stage!r} was not reached in {seconds} s\n{self.text()}"
             time.sleep(0.02)
 
-    def codes(self, seconds: float = 30.0) -> list[int]:
-        """Wait for the launchers' ends."""
-        until = time.monotonic() + seconds
-        return [launcher.wait(max(0.1, until - time.monotonic())) for launcher in self.launchers]
+    def exit_codes(self, seconds: float = 30.0) -> list[int]:
+        """Wait for the launchers to exit, and return their exit codes."""
+        deadline = time.monotonic() + seconds
+        return [launcher.wait(max(0.1, deadline - time.monotonic())) for launcher in self.launchers]
 
     def signal(self, number: int, nodes: Sequence[int] = (0, 1)) -> None:
         """Send a signal to launchers (not to their ranks)."""
@@ -122,11 +122,11 @@ class Torchrun:
             self.launchers[node].send_signal(number)
 
     def ranks(self) -> list[int]:
-        """Processes of ranks that live."""
+        """Return the PIDs of the ranks that are still running."""
         return [pid for pid in living(self.machines) if _environment(pid).get("RANK") is not None]
 
     def text(self, node: int | None = None) -> str:
-        """What a machine's launcher and ranks (or all) wrote."""
+        """Return the output of the launcher and ranks on one machine, or on all machines."""
         nodes = range(len(self.machines)) if node is None else [node]
         return "\n".join((self.out / f"node{n}.log").read_text(errors="replace") for n in nodes)
 
@@ -147,7 +147,7 @@ def _environment(pid: int) -> dict[str, str]:
         data = Path(f"/proc/{pid}/environ").read_bytes().decode(errors="replace")
     except OSError:
         return {}
-    # A peer that a rank has started has the rank's environment.
+    # A peer inherits the environment of the rank that started it, but is not a rank.
     if b"frogzmq.daemon" in Path(f"/proc/{pid}/cmdline").read_bytes():
         return {}
     return dict(entry.partition("=")[::2] for entry in data.split("\0"))

@@ -1,4 +1,4 @@
-"""State by content, in memory and on disk; and what a team says of what it cannot take."""
+"""Content-addressed training state in memory and on disk, and the errors for invalid uses of ``Team``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.torch
 ROWS = torch.ones(8, 2)
 
 
-def test_a_state_comes_back_as_it_was_and_only_from_its_own_bytes() -> None:
+def test_state_round_trips_and_corrupt_chunks_are_rejected() -> None:
     state = {
         0: (None, True, -math.inf, 0.1, 1 << 70, "tensor", b"\0", ["tensor", 0], torch.bfloat16),
         "kinds": [Counter({3: 1}), deque([1], 4), np.float64(2), np.arange(3), {}],
@@ -36,45 +36,45 @@ def test_a_state_comes_back_as_it_was_and_only_from_its_own_bytes() -> None:
     assembly.fill(lambda digest: content.chunks[digest].data ^ 1)
     assert not assembly.found
     assembly.fill(lambda digest: content.chunks[digest].data)
-    back = assembly.contents()[0].value
-    assert repr(back) == repr(state)
-    assert all(map(torch.equal, back["tensors"], state["tensors"]))
-    assert back["model"]._metadata == state["model"]._metadata
+    restored = assembly.contents()[0].value
+    assert repr(restored) == repr(state)
+    assert all(map(torch.equal, restored["tensors"], state["tensors"]))
+    assert restored["model"]._metadata == state["model"]._metadata
 
 
-def test_only_what_changed_is_written_and_a_torn_checkpoint_gives_way(tmp_path: Path) -> None:
-    kept = Checkpoint(tmp_path)
+def test_only_changed_chunks_are_written_and_a_damaged_checkpoint_is_skipped(tmp_path: Path) -> None:
+    checkpoint = Checkpoint(tmp_path)
     frozen = torch.rand(300_000)
     written = set()
     for step in (1, 2, 3):
         content = Content.copy_of(Position(step=step), [frozen, torch.tensor(step)])
-        kept.save(content)
+        checkpoint.save(content)
         written |= {(path.name, path.stat().st_mtime_ns) for path in (tmp_path / "chunks").iterdir()}
     assert (len(written), len([*(tmp_path / "chunks").iterdir()])) == (3 + 3, 3 + 2)
     (tmp_path / "chunks" / content.manifest.tensors[1].chunks[0]).write_bytes(bytes(8))
-    kept = Checkpoint(tmp_path)
-    assert kept.load().value[1] == 2
-    kept.save(content)
-    assert kept.load().value[1] == 3
+    checkpoint = Checkpoint(tmp_path)
+    assert checkpoint.load().value[1] == 2
+    checkpoint.save(content)
+    assert checkpoint.load().value[1] == 3
 
 
-def test_damaged_checkpoints_push_no_new_one_out(tmp_path: Path) -> None:
-    kept = Checkpoint(tmp_path)
+def test_damaged_checkpoints_do_not_evict_a_new_one(tmp_path: Path) -> None:
+    checkpoint = Checkpoint(tmp_path)
     for step in (900, 1000):
         (tmp_path / f"step-{step:012}.json").write_text("{")
     with pytest.raises(IntegrityError):
-        kept.load()
-    kept.save(Content(Position(step=300), "new"))
+        checkpoint.load()
+    checkpoint.save(Content(Position(step=300), "new"))
     assert Checkpoint(tmp_path).load().value == "new"
 
 
-def test_strays_are_the_fewer_the_junior_and_who_has_nan() -> None:
+def test_divergence_is_attributed_to_the_minority_the_newer_member_or_nan() -> None:
     assert strays(np.array([[2.0], [1.0], [1.000001]])) == [0]
     assert strays(np.array([[2.0], [1.0]])) == [1]
     assert strays(np.array([[math.nan], [1.0]])) == [0]
 
 
-def test_other_rates_and_disabled_scalers_are_other_trainings() -> None:
+def test_learning_rate_and_scaler_settings_are_part_of_the_setup() -> None:
     model = nn.Linear(2, 1)
     setups = set()
     for rate, enabled in ((0.1, True), (0.2, True), (0.1, False)):
@@ -84,12 +84,12 @@ def test_other_rates_and_disabled_scalers_are_other_trainings() -> None:
     assert len(setups) == 3
 
 
-def team_of(*more: Any, **options: Any) -> Team:
+def make_team(*args: Any, **options: Any) -> Team:
     model = nn.Linear(2, 1)
-    return Team(model, torch.optim.SGD(model.parameters()), *more, **options)
+    return Team(model, torch.optim.SGD(model.parameters()), *args, **options)
 
 
-class Odd:
+class Unserializable:
     load_state_dict = None
 
     def state_dict(self) -> Any:
@@ -97,25 +97,25 @@ class Odd:
 
 
 @pytest.mark.parametrize(
-    ("call", "words"),
+    ("call", "expected"),
     [
-        (lambda: team_of(alone="halt"), "allowed: 'continue', 'wait'"),
-        (lambda: team_of(nnodes="3:2"), "as in 2:8"),
-        (lambda: team_of(checkpiont="here"), "checkpiont (str) has no state_dict"),
-        (lambda: team_of(log=Odd()), "log.state_dict()['where'][0] is a PosixPath"),
-        (lambda: team_of(torch.optim.SGD(nn.Linear(1, 1).parameters())), "not the model's"),
-        (lambda: team_of().batches(ROWS, 0), "batch=0"),
-        (lambda: team_of().batches(torch.utils.data.DataLoader(ROWS), 2), "not a DataLoader"),
-        (lambda: team_of().batches(iter(ROWS), 2), "more than once"),
-        (lambda: team_of().batches({1, 2}, 2, num_workers=2), "reads the whole stream"),
-        (lambda: next(team_of(checkpoint=__file__).batches(ROWS, 2)), "cannot keep checkpoints in"),
+        (lambda: make_team(alone="halt"), "allowed: 'continue', 'wait'"),
+        (lambda: make_team(nnodes="3:2"), "as in 2:8"),
+        (lambda: make_team(checkpiont="here"), "checkpiont (str) has no state_dict"),
+        (lambda: make_team(log=Unserializable()), "log.state_dict()['where'][0] is a PosixPath"),
+        (lambda: make_team(torch.optim.SGD(nn.Linear(1, 1).parameters())), "not the model's"),
+        (lambda: make_team().batches(ROWS, 0), "batch=0"),
+        (lambda: make_team().batches(torch.utils.data.DataLoader(ROWS), 2), "not a DataLoader"),
+        (lambda: make_team().batches(iter(ROWS), 2), "more than once"),
+        (lambda: make_team().batches({1, 2}, 2, num_workers=2), "reads the whole stream"),
+        (lambda: next(make_team(checkpoint=__file__).batches(ROWS, 2)), "cannot keep checkpoints in"),
         (lambda: Checkpoint("here", steps=0), "above 0"),
     ],
 )
-def test_what_cannot_work_is_refused(call: Any, words: str) -> None:
-    with pytest.raises(ConfigError) as refused:
+def test_invalid_arguments_are_rejected(call: Any, expected: str) -> None:
+    with pytest.raises(ConfigError) as raised:
         call()
-    assert words in str(refused.value)
+    assert expected in str(raised.value)
 
 
 @pytest.fixture
@@ -127,7 +127,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def test_each_batch_needs_one_backward_pass(machine: None) -> None:
-    team = team_of()
+    team = make_team()
     batches = team.batches(ROWS, 2)
     team.model(next(batches)).mean().backward()
     team.model.zero_grad()
@@ -137,11 +137,11 @@ def test_each_batch_needs_one_backward_pass(machine: None) -> None:
         list(batches)
     with pytest.raises(ConfigError, match="called once"):
         team.batches(ROWS, 2)
-    team.model(ROWS).mean().backward()  # the model is its owner's again
+    team.model(ROWS).mean().backward()  # The team has removed its hooks from the model.
 
 
 def test_gradients_are_not_carried_into_the_next_step(machine: None) -> None:
-    team = team_of()
+    team = make_team()
     batches = team.batches(ROWS, 2)
     team.model(next(batches)).mean().backward()
     with pytest.raises(ConfigError, match="call optimizer.zero_grad"):
@@ -150,7 +150,7 @@ def test_gradients_are_not_carried_into_the_next_step(machine: None) -> None:
     assert list(batches) == []
 
 
-def test_a_schedule_of_fixed_length_outlasts_added_steps(machine: None) -> None:
+def test_fixed_length_scheduler_keeps_its_last_rate_for_extra_steps(machine: None) -> None:
     model = nn.Linear(2, 1)
     rates = []
     optimizer = torch.optim.SGD(model.parameters())

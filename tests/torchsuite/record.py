@@ -1,4 +1,4 @@
-"""Write anew what of ``DistributedTest`` passes for torch's Gloo: ``python tests/torchsuite/record.py``."""
+"""Record which ``DistributedTest`` tests pass with torch's Gloo: ``python tests/torchsuite/record.py``."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from harness import Suite
 
 
 def main() -> None:
-    """Three minutes on two cores."""
+    """Regenerate ``gloo.json``. This takes three minutes on two cores."""
     passing = {}
     for ranks in (2, 3, 4):
-        outcomes = Suite(ranks, "gloo", ours=False).run()
+        outcomes = Suite(ranks, "gloo", use_frogzmq=False).run()
         passing[str(ranks)] = sorted(name for name, each in outcomes.items() if each.outcome == "pass")
         print(f"{ranks} ranks: {len(passing[str(ranks)])} of {len(outcomes)} pass", file=sys.stderr)
     record = {"torch": version("torch"), "passing": passing}

@@ -1,8 +1,8 @@
-"""torch's own tests of a backend, ``DistributedTest`` from its wheel: what passes for Gloo passes here.
+"""Runs PyTorch's own backend tests, ``DistributedTest``. Every test that passes with Gloo must pass here.
 
-``gloo.json`` holds what passes for Gloo itself in this harness (``python tests/torchsuite/record.py`` writes
-it), ``exceptions.json`` what does not pass here, with the reason. By default a selection runs;
-``--exhaustive`` runs everything, at worlds 2, 3 and 4, by our own name and standing behind "gloo".
+``gloo.json`` lists the tests that pass with Gloo in this harness; ``python tests/torchsuite/record.py``
+regenerates it. ``exceptions.json`` lists those that fail with frogzmq, and why. By default, only a selection
+runs. ``--exhaustive`` runs all tests with 2, 3 and 4 ranks, under both backend names "frogzmq" and "gloo".
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ import pytest
 from torchsuite.harness import Suite
 
 HERE = Path(__file__).parent
-GLOO: dict[str, list[str]] = json.loads((HERE / "gloo.json").read_text())["passing"]
+PASSING_WITH_GLOO: dict[str, list[str]] = json.loads((HERE / "gloo.json").read_text())["passing"]
 EXCEPTIONS: dict[str, str] = json.loads((HERE / "exceptions.json").read_text())
-BY_NAME = {2: 66, 3: 80, 4: 81}
-"""How many of them torch lets a third-party name run; the others are written for a list of names."""
+THIRD_PARTY_TEST_COUNTS = {2: 66, 3: 80, 4: 81}
+"""The number of tests that torch runs for a third-party backend. The rest require specific backend names."""
 SELECTION = [
     "test_accumulate_gradients_no_sync_allreduce_hook",
     "test_all_gather_coalesced_with_empty",
@@ -39,8 +39,8 @@ pytestmark = [pytest.mark.torch, pytest.mark.torchsuite, pytest.mark.timeout(900
 
 
 def check(ranks: int, backend: str, tests: list[str]) -> int:
-    """Run them; how many passed. Whatever neither passes nor is skipped by its backend's name is an error."""
-    outcomes = Suite(ranks, backend, ours=True).run(tests)
+    """Run ``tests`` and return how many passed. None may fail, and under the name "gloo" none may skip."""
+    outcomes = Suite(ranks, backend, use_frogzmq=True).run(tests)
     failed = {name: each.text[-1500:] for name, each in outcomes.items() if each.outcome == "fail"}
     assert not failed, "\n\n".join(f"{name}: {text}" for name, text in failed.items())
     skipped = {name: each.text for name, each in outcomes.items() if each.outcome == "skip"}
@@ -49,19 +49,19 @@ def check(ranks: int, backend: str, tests: list[str]) -> int:
     return sum(each.outcome == "pass" for each in outcomes.values())
 
 
-def test_a_selection_passes_behind_the_name_gloo() -> None:
-    assert set(SELECTION) <= set(GLOO["3"])
+def test_selection_passes_with_frogzmq_as_gloo() -> None:
+    assert set(SELECTION) <= set(PASSING_WITH_GLOO["3"])
     assert check(3, "gloo", SELECTION) == len(SELECTION)
 
 
 @pytest.mark.parametrize("ranks", [2, 3, 4])
 @pytest.mark.usefixtures("exhaustive")
-def test_all_that_passes_for_gloo_passes_behind_its_name(ranks: int) -> None:
-    tests = [name for name in GLOO[str(ranks)] if name not in EXCEPTIONS]
+def test_all_gloo_tests_pass_with_frogzmq_as_gloo(ranks: int) -> None:
+    tests = [name for name in PASSING_WITH_GLOO[str(ranks)] if name not in EXCEPTIONS]
     assert check(ranks, "gloo", tests) == len(tests) >= 84
 
 
 @pytest.mark.parametrize("ranks", [2, 3, 4])
 @pytest.mark.usefixtures("exhaustive")
-def test_all_that_torch_lets_us_run_passes_by_our_own_name(ranks: int) -> None:
-    assert check(ranks, "frogzmq", GLOO[str(ranks)]) >= BY_NAME[ranks]
+def test_all_third_party_backend_tests_pass(ranks: int) -> None:
+    assert check(ranks, "frogzmq", PASSING_WITH_GLOO[str(ranks)]) >= THIRD_PARTY_TEST_COUNTS[ranks]

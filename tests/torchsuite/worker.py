@@ -1,8 +1,8 @@
-"""One rank of torch's own ``DistributedTest``: runs the tests that it is told to, one after the other.
+"""One rank of torch's ``DistributedTest``. It runs the requested tests one after another.
 
-Reads a test's name per line, answers with a line of JSON: ``{"test", "outcome", "text"}``, outcome being
-``pass``, ``skip`` or ``fail``. Every test gets a process group of its own, as in torch's runner, but not a
-process of its own: importing torch takes longer than most tests.
+It reads one test name per line and replies with a line of JSON, ``{"test", "outcome", "text"}``. The outcome
+is ``pass``, ``skip`` or ``fail``. Each test gets a new process group, as in torch's runner. The process is
+reused, because importing torch takes longer than most tests.
 """
 
 from __future__ import annotations
@@ -18,36 +18,38 @@ from typing import Any
 
 
 def main() -> int:
-    """Serve until the end of input."""
-    answers = os.fdopen(os.dup(1), "w", buffering=1)
-    os.dup2(2, 1)  # tests print
+    """Run tests until stdin is closed."""
+    replies = os.fdopen(os.dup(1), "w", buffering=1)
+    os.dup2(2, 1)  # Keep the tests' output out of the replies.
     rank = int(sys.argv[1])
-    folder = Path(sys.argv[2])
-    ours = bool(sys.argv[3])
+    directory = Path(sys.argv[2])
+    use_frogzmq = bool(sys.argv[3])
     backend = os.environ["BACKEND"]
-    common, suite, case = load(backend, ours)
+    common, suite, case = load(backend, use_frogzmq)
     names = sorted(name for name in dir(case) if name.startswith("test_"))
-    print(json.dumps({"tests": names}), file=answers)
+    print(json.dumps({"tests": names}), file=replies)
     for number, line in enumerate(sys.stdin, 1):
         name = line.strip()
-        suite.Barrier.barrier_id = 1000 * number  # whatever became of the test before
-        outcome, text = attempt(lambda name=name: run(suite, case(name), name, rank, folder, backend), common)
+        suite.Barrier.barrier_id = 1000 * number  # Resynchronize, in case the previous test failed midway.
+        outcome, text = attempt(
+            lambda name=name: run(suite, case(name), name, rank, directory, backend), common
+        )
         try:
             if suite.dist.is_initialized():
                 suite.dist.destroy_process_group()
         except Exception:
             outcome = "fail"
             text = text + traceback.format_exc()
-        print(json.dumps({"test": name, "outcome": outcome, "text": text}), file=answers)
+        print(json.dumps({"test": name, "outcome": outcome, "text": text}), file=replies)
     return 0
 
 
-def load(backend: str, ours: bool) -> tuple[Any, Any, type]:
-    """torch's helpers, its suite, and the class of tests, with our name let in."""
+def load(backend: str, use_frogzmq: bool) -> tuple[Any, Any, type]:
+    """Return torch's test helpers, its suite module and the test class, with ``backend`` enabled."""
     import torch
 
     torch.set_num_threads(1)
-    if ours:
+    if use_frogzmq:
         import frogzmq
 
         frogzmq.install(as_gloo=backend == "gloo")
@@ -56,11 +58,11 @@ def load(backend: str, ours: bool) -> tuple[Any, Any, type]:
     for feature in ("ddp", "subgroup", "plugin"):
         common.DistTestCases.backend_feature[feature].add(backend)
     if int(os.environ["WORLD_SIZE"]) > 2:
-        common.skip_if_small_worldsize = lambda function: function  # else: skipped below 8 ranks
+        common.skip_if_small_worldsize = lambda function: function  # It would skip tests below 8 ranks.
     from torch.testing._internal.distributed import distributed_test as suite
 
-    if ours and backend == "gloo":
-        # Checks of the events that Gloo's own code gives to the profiler; ours have another name.
+    if use_frogzmq and backend == "gloo":
+        # Disable the checks for Gloo's profiler events, because frogzmq's events have different names.
         for events in (suite.PROFILING_SUPPORTED_BACKENDS, suite.SEND_RECV_PROFILING_SUPPORTED_BACKENDS):
             events.remove("gloo")
 
@@ -72,7 +74,7 @@ def load(backend: str, ours: bool) -> tuple[Any, Any, type]:
 
 
 def attempt(task: Any, common: Any) -> tuple[str, str]:
-    """Outcome and text of a test; torch's suite skips by leaving the process."""
+    """Run a test and return its outcome and text. torch's suite skips tests by calling ``sys.exit``."""
     try:
         task()
     except unittest.SkipTest as error:
@@ -87,15 +89,15 @@ def attempt(task: Any, common: Any) -> tuple[str, str]:
     return "pass", ""
 
 
-def run(suite: Any, case: Any, name: str, rank: int, folder: Path, backend: str) -> None:
-    """As ``TestDistBackend._run`` does it, in this process."""
+def run(suite: Any, case: Any, name: str, rank: int, directory: Path, backend: str) -> None:
+    """Run one test like ``TestDistBackend._run``, but in this process."""
     from torch.testing._internal.common_utils import set_rng_seed
 
     if getattr(getattr(type(case), name), "__unittest_skip__", False):
         raise unittest.SkipTest(getattr(type(case), name).__unittest_skip_why__)
-    # with a rank, the method runs here
+    # If the rank is set, the test method runs in this process instead of spawning new ones.
     case.rank = rank
-    case.file_name = os.fspath(folder / name)
+    case.file_name = os.fspath(directory / name)
     seconds = suite.CUSTOM_PG_TIMEOUT.get(name, suite.default_pg_timeout)
     suite.dist.init_process_group(
         init_method=f"file://{case.file_name}",

@@ -1,4 +1,4 @@
-"""``init_method="frogzmq://JOB?size=N"``: ranks that meet by their peers alone."""
+"""``init_method="frogzmq://JOB?size=N"``: rendezvous through the peers, without an external store."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from frogzmq.backend.rendezvous.init_method import open_store
 pytestmark = pytest.mark.torch
 
 
-def nothing(rank: int, size: int) -> None:
-    """A job that only makes the machines know each other."""
+def connect_machines(rank: int, size: int) -> None:
+    """Do nothing. Running this as a job connects the machines to each other."""
 
 
-def by_name(rank: int, size: int, url: str) -> list[int]:
-    """Twice, as a notebook would: the second world finds nothing of the first."""
+def init_twice(rank: int, size: int, url: str) -> list[int]:
+    """Initialize twice, as a notebook would. The second world must not see any state of the first."""
     ranks = []
     for _ in range(2):
         dist.init_process_group("frogzmq", init_method=url)
@@ -37,40 +37,40 @@ def by_name(rank: int, size: int, url: str) -> list[int]:
 
 
 @pytest.mark.parametrize("placement", [[0, 0], [1, 0, 1]])
-def test_ranks_agree_on_who_is_which(pool: Pool, placement: list[int]) -> None:
-    pool.run(nothing, placement)
+def test_each_process_is_assigned_a_distinct_rank(pool: Pool, placement: list[int]) -> None:
+    pool.run(connect_machines, placement)
     size = len(placement)
-    found = pool.run(by_name, placement, f"frogzmq://meet{size}?size={size}", init=False)
-    for ranks in zip(*found, strict=True):
+    results = pool.run(init_twice, placement, f"frogzmq://meet{size}?size={size}", init=False)
+    for ranks in zip(*results, strict=True):
         assert sorted(ranks) == list(range(size))
-    on_first = {ranks[0] for ranks, machine in zip(found, placement, strict=True) if machine == 0}
-    assert len(on_first) == placement.count(0)
+    ranks_on_machine_0 = {ranks[0] for ranks, machine in zip(results, placement, strict=True) if machine == 0}
+    assert len(ranks_on_machine_0) == placement.count(0)
 
 
-def claims(rank: int, size: int, url: str) -> tuple[str, str, float]:
-    """Claim a rank that somebody else has, too."""
-    began = time.monotonic()
+def claim_duplicate_rank(rank: int, size: int, url: str) -> tuple[str, str, float]:
+    """Claim a rank that another process also claims."""
+    start = time.monotonic()
     try:
         dist.init_process_group(
             "frogzmq", init_method=url, rank=rank % 2, world_size=size, timeout=timedelta(seconds=7)
         )
     except dist.DistBackendError as error:
-        return type(error).__name__, str(error), time.monotonic() - began
-    raise AssertionError("it began")
+        return type(error).__name__, str(error), time.monotonic() - start
+    raise AssertionError("init_process_group succeeded unexpectedly")
 
 
-def test_the_second_claimant_of_a_rank_is_refused_and_the_others_hear_who_is_missing(
+def test_duplicate_claim_is_refused_and_the_timeout_lists_the_missing_ranks(
     pool: Pool,
 ) -> None:
-    pool.run(nothing, [0, 1, 0, 1])
-    found = pool.run(claims, [0, 1, 0, 1], "frogzmq://twice", init=False)
-    refused = [(text, took) for kind, text, took in found if kind == "DuplicateIdentity"]
-    waited = [text for kind, text, _ in found if kind == "DeadlineExceeded"]
-    assert len(refused) == len(waited) == 2, found
-    for text, took in refused:
+    pool.run(connect_machines, [0, 1, 0, 1])
+    results = pool.run(claim_duplicate_rank, [0, 1, 0, 1], "frogzmq://twice", init=False)
+    refused = [(text, elapsed) for kind, text, elapsed in results if kind == "DuplicateIdentity"]
+    timed_out = [text for kind, text, _ in results if kind == "DeadlineExceeded"]
+    assert len(refused) == len(timed_out) == 2, results
+    for text, elapsed in refused:
         assert "belongs to process" in text
-        assert took < 5
-    assert all("missing 2, 3" in text for text in waited), waited
+        assert elapsed < 5
+    assert all("missing 2, 3" in text for text in timed_out), timed_out
 
 
 def url_errors(rank: int, size: int) -> list[str]:
@@ -83,13 +83,15 @@ def url_errors(rank: int, size: int) -> list[str]:
     return texts
 
 
-def test_a_wrong_url_says_what_is_wrong(pool: Pool) -> None:
+def test_invalid_url_error_names_the_problem(pool: Pool) -> None:
     (texts,) = pool.run(url_errors, [0], init=False)
-    for text, want in zip(texts, ["cannot name a job", "size=4", "not a number", "known: size"], strict=True):
-        assert want in text
+    for text, expected in zip(
+        texts, ["cannot name a job", "size=4", "not a number", "known: size"], strict=True
+    ):
+        assert expected in text
 
 
-def test_rank_0_serves_at_an_address_that_is_not_the_launchers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rank_0_hosts_the_store_if_the_address_is_not_the_launchers(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"USE_AGENT_STORE": "True", "RESTART_COUNT": "0"}.items():
         monkeypatch.setenv(f"TORCHELASTIC_{name}", value)
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
@@ -99,26 +101,26 @@ def test_rank_0_serves_at_an_address_that_is_not_the_launchers(monkeypatch: pyte
 
 
 @pytest.mark.parametrize("rank", [0, 1])
-def test_a_port_that_cannot_be_is_refused(rank: int) -> None:
+def test_out_of_range_port_is_rejected(rank: int) -> None:
     with pytest.raises(ValueError, match="not 70000"):
         open_store("127.0.0.1", 70000, rank, 2, timedelta(seconds=3))
 
 
-def test_a_master_whose_answer_takes_seconds_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_master_that_takes_seconds_to_accept_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     connection = socket.socket()
 
-    def slow(address: tuple[str, int], timeout: float) -> socket.socket:
+    def slow_connect(address: tuple[str, int], timeout: float) -> socket.socket:
         time.sleep(min(timeout, 1.5))
         if timeout < 1.5:
             raise TimeoutError("timed out")
         return connection
 
-    monkeypatch.setattr(socket, "create_connection", slow)
+    monkeypatch.setattr(socket, "create_connection", slow_connect)
     init_method._await_master("127.0.0.1", 29500, 20.0)
     assert connection.fileno() == -1
 
 
-def test_who_left_the_job_of_a_parent_process_is_none_of_its_childs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forked_child_does_not_inherit_departed_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     for pid, gone in ((os.getppid(), {1: "gone"}), (os.getpid(), {2: "gone"})):
         monkeypatch.setitem(init_method._clients, (pid, "job"), None)
         monkeypatch.setitem(init_method._departures, (pid, "job"), gone)

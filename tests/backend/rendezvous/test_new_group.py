@@ -1,7 +1,7 @@
-"""Ranks that meet through a store, played in threads: one step at a time, in any order, any of them killed.
+"""A deterministic simulation of ranks that rendezvous through a store and may be killed at any point.
 
-Every call of the store is a step. Who takes the next one is drawn by a seeded generator, so a failure can be
-played again; the clock moves when nobody can go on.
+Each rank is a thread, and each store call is one step. A seeded generator chooses the rank that takes the
+next step, so failures are reproducible. The clock advances only when all ranks are sleeping.
 """
 
 from __future__ import annotations
@@ -23,71 +23,71 @@ KERNELS = ["here", "there"]
 
 
 class Killed(BaseException):
-    """The process ends between two steps, without another word."""
+    """Ends a simulated process between two steps, without any cleanup in the store."""
 
 
 class Process(ThisProcess):
-    """One process of the play: a thread that goes on when it is let."""
+    """A simulated process: a thread that runs only when the simulation schedules it."""
 
-    def __init__(self, play: Play, number: int, kernel: str) -> None:
-        self._play = play
+    def __init__(self, sim: Simulation, number: int, kernel: str) -> None:
+        self._sim = sim
         self.pid = number
         self.token = f"token {number}"
         self.host = f"host-{kernel}"
         self.kernel = kernel
         self.start_ticks = number
-        self.born = play.now
-        self.turn = threading.Semaphore(0)
-        self.done = threading.Semaphore(0)
-        self.wakes = 0.0
+        self.created_at = sim.now
+        self.resume = threading.Semaphore(0)
+        self.paused = threading.Semaphore(0)
+        self.wake_at = 0.0
         self.killed = False
-        self.over = False
+        self.exited = False
         self.result: Any = None
 
     @property
     def started_at(self) -> float:
-        return self.born
+        return self.created_at
 
     def is_alive(self, life: Any) -> bool | None:
         if life["kernel"] != self.kernel:
             return None
-        return not self._play.processes[life["pid"]].over
+        return not self._sim.processes[life["pid"]].exited
 
     def uptime(self) -> float:
-        return self._play.now
+        return self._sim.now
 
     clock = uptime
 
-    def sleep(self, seconds: float) -> None:
-        self.wakes = self._play.now + seconds
+    def sleep(self, has_elapsed: float) -> None:
+        self.wake_at = self._sim.now + has_elapsed
         self.step()
 
     def step(self) -> None:
-        """Let the others go on; return when it is this one's turn."""
+        """Yield to the scheduler, and return when this process is scheduled again."""
         if self.killed:
             raise Killed
-        self.done.release()
-        self.turn.acquire()
+        self.paused.release()
+        self.resume.acquire()
         if self.killed:
             raise Killed
 
     def start(self, work: Callable[[], Any]) -> None:
         def run() -> None:
-            self.turn.acquire()
+            self.resume.acquire()
             try:
                 self.result = work() if not self.killed else None
             except Killed:
                 pass
             except errors.FrogError as error:
                 self.result = error
-            self.over = True
-            self.done.release()
+            self.exited = True
+            self.paused.release()
 
         threading.Thread(target=run, daemon=True).start()
 
 
-class Steps:
-    """The store as one process calls it."""
+class SteppedStore:
+    """One process's view of the store. Each call is a scheduling point."""
 
     def __init__(self, store: HashStore, process: Process) -> None:
         self._store = store
@@ -101,50 +101,52 @@ class Steps:
         return call
 
 
-class Offer:
-    """A group that a process has told its peer to join."""
+class PendingJoin:
+    """Stands in for a pending join: a group that a process has told its peer to expect."""
 
-    def __init__(self, offers: list[Offer], session: str, records: dict[int, Any]) -> None:
+    def __init__(self, joins: list[PendingJoin], session: str, records: dict[int, Any]) -> None:
         self.session = session
         self.pids = [records[rank]["member"]["pid"] for rank in sorted(records)]
         self.valid = True
-        offers.append(self)
+        joins.append(self)
 
     def leave(self, clean: bool, reason: str) -> None:
         assert self.valid
         self.valid = False
 
 
-class Play:
-    """Processes that share a store, and the order in which they take their steps."""
+class Simulation:
+    """Processes that share a store, and the scheduler that interleaves their steps."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.store = HashStore()
-        self.began = self.now = 100.0
+        self.started_at = self.now = 100.0
         self.processes: list[Process] = []
 
-    def enter(
-        self, rank: int, size: int, timeout_s: float = 300.0, tries: int = 1, kernel: str = ""
+    def spawn(
+        self, rank: int, size: int, timeout_s: float = 300.0, attempts: int = 1, kernel: str = ""
     ) -> Process:
-        """A process comes that wants to be ``rank``."""
+        """Start a process that claims ``rank``."""
         process = Process(self, len(self.processes), kernel or self.random.choice(KERNELS))
         self.processes.append(process)
 
         def work() -> Any:
-            for left in reversed(range(tries)):
-                # one for each process
-                new_group._last_rendezvous_at = process.born if left == tries - 1 else self.now
+            for retries_left in reversed(range(attempts)):
+                # All simulated processes share this module global, so set it for the current one.
+                new_group._last_rendezvous_at = (
+                    process.created_at if retries_left == attempts - 1 else self.now
+                )
                 record = {"member": {"pid": process.pid, "host": process.host}}
-                store: Any = Steps(self.store, process)
-                offers: list[Offer] = []
-                all_here = partial(Offer, offers)
+                store: Any = SteppedStore(self.store, process)
+                joins: list[PendingJoin] = []
+                on_all_present = partial(PendingJoin, joins)
                 try:
-                    RankRendezvous(store, "g", rank, size, record, process, all_here).run(timeout_s)
-                    assert [offer.valid for offer in offers] == [False] * (len(offers) - 1) + [True]
-                    return offers[-1]
+                    RankRendezvous(store, "g", rank, size, record, process, on_all_present).run(timeout_s)
+                    assert [join.valid for join in joins] == [False] * (len(joins) - 1) + [True]
+                    return joins[-1]
                 except errors.FrogError:
-                    if not left:
+                    if not retries_left:
                         raise
             return None
 
@@ -153,154 +155,157 @@ class Play:
 
     @property
     def idle(self) -> bool:
-        """Whether nobody is left who could take a step."""
-        return all(process.over for process in self.processes)
+        """Whether all processes have exited."""
+        return all(process.exited for process in self.processes)
 
-    def go_on(self, until: Callable[[], bool], steps: int = 100_000) -> None:
-        """Let processes take steps in any order until something is true."""
+    def run_until(self, until: Callable[[], bool], steps: int = 100_000) -> None:
+        """Schedule processes in random order until ``until()`` is true."""
         for _ in range(steps):
             if until():
                 return
-            living = [p for p in self.processes if not p.over]
-            ready = [p for p in living if p.wakes <= self.now]
+            alive = [p for p in self.processes if not p.exited]
+            ready = [p for p in alive if p.wake_at <= self.now]
             if not ready:
-                self.now = min(p.wakes for p in living)
+                self.now = min(p.wake_at for p in alive)
                 continue
             process = self.random.choice(ready)
-            process.turn.release()
-            process.done.acquire()
-        raise AssertionError([(p.pid, p.over, p.result) for p in self.processes])
+            process.resume.release()
+            process.paused.acquire()
+        raise AssertionError([(p.pid, p.exited, p.result) for p in self.processes])
 
     def kill(self, process: Process) -> None:
         process.killed = True
-        if not process.over:
-            process.turn.release()
-            while not process.over:
-                process.done.acquire()
+        if not process.exited:
+            process.resume.release()
+            while not process.exited:
+                process.paused.acquire()
 
 
 def members(process: Process) -> tuple[str, list[int]]:
-    assert isinstance(process.result, Offer), process.result
+    assert isinstance(process.result, PendingJoin), process.result
     return process.result.session, process.result.pids
 
 
-def seconds(play: Play, moment: float) -> Callable[[], bool]:
-    return lambda: play.now >= play.began + moment
+def has_elapsed(sim: Simulation, elapsed_s: float) -> Callable[[], bool]:
+    return lambda: sim.now >= sim.started_at + elapsed_s
 
 
 @pytest.mark.parametrize("start", range(0, 80, 20))
-def test_a_job_that_starts_anew_is_one_group_whatever_is_left_and_who_comes_first(start: int) -> None:
+def test_restarted_job_forms_one_group_despite_stale_state_in_any_order(start: int) -> None:
     for seed in range(start, start + 20):
-        play = Play(seed)
-        size = play.random.choice([1, 2, 3, 4])
-        for _ in range(play.random.randrange(1, 4)):  # earlier starts, all killed at some moment
-            other = play.random.choice([size, size, 1, 2, 3, 4])  # it may have been of another size
-            old = [play.enter(rank, other) for rank in range(other) if play.random.random() < 0.8]
-            steps = iter(range(play.random.randrange(40 * size)))
-            play.go_on(lambda steps=steps, old=old: next(steps, None) is None or all(p.over for p in old))
-            play.random.shuffle(old)
+        sim = Simulation(seed)
+        size = sim.random.choice([1, 2, 3, 4])
+        for _ in range(sim.random.randrange(1, 4)):  # earlier runs, each killed at a random point
+            # An earlier run may have had another size.
+            old_size = sim.random.choice([size, size, 1, 2, 3, 4])
+            old = [sim.spawn(rank, old_size) for rank in range(old_size) if sim.random.random() < 0.8]
+            steps = iter(range(sim.random.randrange(40 * size)))
+            sim.run_until(
+                lambda steps=steps, old=old: next(steps, None) is None or all(p.exited for p in old)
+            )
+            sim.random.shuffle(old)
             for process in old:
-                play.kill(process)
-            play.now += play.random.choice([0.01, 1.0, 30.0])
+                sim.kill(process)
+            sim.now += sim.random.choice([0.01, 1.0, 30.0])
         new: dict[int, Process] = {}
-        for rank in play.random.sample(range(size), size):
-            new[rank] = play.enter(rank, size)
-            late = play.now + play.random.choice([0.0, 0.0, 0.3, 2.0, 40.0])
-            play.go_on(lambda late=late, play=play: play.now >= late or play.idle)
-        play.go_on(lambda play=play: play.idle)
-        found = [members(new[rank]) for rank in range(size)]
-        assert found == [(found[0][0], [new[rank].pid for rank in range(size)])] * size, f"seed {seed}"
+        for rank in sim.random.sample(range(size), size):
+            new[rank] = sim.spawn(rank, size)
+            late = sim.now + sim.random.choice([0.0, 0.0, 0.3, 2.0, 40.0])
+            sim.run_until(lambda late=late, sim=sim: sim.now >= late or sim.idle)
+        sim.run_until(lambda sim=sim: sim.idle)
+        results = [members(new[rank]) for rank in range(size)]
+        assert results == [(results[0][0], [new[rank].pid for rank in range(size)])] * size, f"seed {seed}"
 
 
-def test_no_two_groups_mix_whoever_dies_or_lives_on_at_any_moment() -> None:
-    """Starts that overlap: ranks may be refused or told of a death; a group has its members and no others."""
+def test_overlapping_runs_never_form_inconsistent_groups() -> None:
+    """Ranks may be refused or see a failure, but all members of a group agree on it and are in no other."""
     formed = 0
     for seed in range(40):
-        play = Play(seed)
-        size = play.random.choice([2, 3])
+        sim = Simulation(seed)
+        size = sim.random.choice([2, 3])
         for _ in range(3):
-            for rank in play.random.sample(range(size), size):
-                play.enter(rank, size, timeout_s=15.0, tries=2)
-                steps = iter(range(play.random.randrange(60)))
-                play.go_on(lambda steps=steps, play=play: next(steps, None) is None or play.idle)
-            if play.random.random() < 0.7:
-                play.kill(play.random.choice(play.processes))
-        play.go_on(lambda play=play: play.idle)
+            for rank in sim.random.sample(range(size), size):
+                sim.spawn(rank, size, timeout_s=15.0, attempts=2)
+                steps = iter(range(sim.random.randrange(60)))
+                sim.run_until(lambda steps=steps, sim=sim: next(steps, None) is None or sim.idle)
+            if sim.random.random() < 0.7:
+                sim.kill(sim.random.choice(sim.processes))
+        sim.run_until(lambda sim=sim: sim.idle)
         groups: dict[str, set[tuple[int, ...]]] = {}
-        for process in play.processes:
-            if isinstance(process.result, Offer):
+        for process in sim.processes:
+            if isinstance(process.result, PendingJoin):
                 session, pids = members(process)
                 assert process.pid in pids
                 groups.setdefault(session, set()).add(tuple(pids))
         assert all(len(tables) == 1 for tables in groups.values()), f"seed {seed}: {groups}"
-        taken = [pid for tables in groups.values() for pids in tables for pid in pids]
-        assert len(taken) == len(set(taken)), f"seed {seed}: {groups}"
+        all_pids = [pid for tables in groups.values() for pids in tables for pid in pids]
+        assert len(all_pids) == len(set(all_pids)), f"seed {seed}: {groups}"
         formed += len(groups)
     assert formed > 10
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_death_while_the_group_forms_is_told_to_all_who_wait(seed: int) -> None:
-    play = Play(seed)
-    first, second, dies = (play.enter(rank, 4) for rank in range(3))  # rank 3 is late
-    play.go_on(seconds(play, play.random.uniform(1.5, 9)))
-    play.kill(dies)
-    killed = play.now
-    play.go_on(lambda: first.over and second.over)
-    assert play.now - killed < (2.5 if dies.kernel in (first.kernel, second.kernel) else 17)
+def test_crash_during_formation_is_reported_to_all_waiting_ranks(seed: int) -> None:
+    sim = Simulation(seed)
+    first, second, victim = (sim.spawn(rank, 4) for rank in range(3))  # rank 3 is late
+    sim.run_until(has_elapsed(sim, sim.random.uniform(1.5, 9)))
+    sim.kill(victim)
+    killed = sim.now
+    sim.run_until(lambda: first.exited and second.exited)
+    assert sim.now - killed < (2.5 if victim.kernel in (first.kernel, second.kernel) else 17)
     for process in (first, second):
         assert isinstance(process.result, errors.RankLost), process.result
-        assert f"rank 2 (process {dies.pid} on host {dies.host}) died while group 'g' formed" in str(
+        assert f"rank 2 (process {victim.pid} on host {victim.host}) died while group 'g' formed" in str(
             process.result
         )
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_of_two_living_processes_that_claim_a_rank_the_second_is_refused(seed: int) -> None:
-    play = Play(seed)
-    first = play.enter(1, 3)
-    play.go_on(seconds(play, play.random.uniform(0.1, 9)))
-    second = play.enter(1, 3)
-    came = play.now
-    play.go_on(lambda: second.over)
-    assert play.now - came < 5
+def test_second_live_process_that_claims_a_rank_is_refused(seed: int) -> None:
+    sim = Simulation(seed)
+    first = sim.spawn(1, 3)
+    sim.run_until(has_elapsed(sim, sim.random.uniform(0.1, 9)))
+    second = sim.spawn(1, 3)
+    spawned_at = sim.now
+    sim.run_until(lambda: second.exited)
+    assert sim.now - spawned_at < 5
     assert isinstance(second.result, errors.DuplicateIdentity)
     assert f"belongs to process {first.pid} on host {first.host}; process {second.pid}" in str(second.result)
-    others = [play.enter(0, 3), play.enter(2, 3)]
-    play.go_on(lambda: play.idle)
+    others = [sim.spawn(0, 3), sim.spawn(2, 3)]
+    sim.run_until(lambda: sim.idle)
     assert [members(process)[1][1] for process in (first, *others)] == [first.pid] * 3
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_who_gave_up_meets_the_others_at_the_next_try(seed: int) -> None:
-    play = Play(seed)
-    hasty = play.enter(0, 3, timeout_s=7.0, tries=4)
-    patient = play.enter(1, 3)
-    play.go_on(seconds(play, 17.0))
-    late = play.enter(2, 3)
-    play.go_on(lambda: play.idle)
-    assert members(hasty) == members(patient) == members(late)
+def test_rank_that_timed_out_joins_the_group_on_retry(seed: int) -> None:
+    sim = Simulation(seed)
+    retrying = sim.spawn(0, 3, timeout_s=7.0, attempts=4)
+    early = sim.spawn(1, 3)
+    sim.run_until(has_elapsed(sim, 17.0))
+    late = sim.spawn(2, 3)
+    sim.run_until(lambda: sim.idle)
+    assert members(retrying) == members(early) == members(late)
 
 
 @pytest.mark.parametrize("sizes", [(2, 3), (3, 2), (3, 2, 3), (3, 3, 2), (2, 3, 3), (2, 2, 3), (4, 2, 4, 4)])
-def test_different_world_sizes_are_told_to_all_who_have_one(sizes: tuple[int, ...]) -> None:
+def test_world_size_mismatch_is_reported_to_all_ranks(sizes: tuple[int, ...]) -> None:
     for seed in range(15):
-        play = Play(seed)
-        ranks = [play.enter(rank, size, timeout_s=60.0, kernel="here") for rank, size in enumerate(sizes)]
-        play.go_on(lambda play=play: play.idle)
-        found = [process.result for process in ranks]
-        if sizes == (2, 2, 3) and not isinstance(found[0], errors.Mismatch):
-            assert members(ranks[0]) == members(ranks[1])  # these two are whole, and rank 2 is one too many
-            found = found[2:]
-        assert all(isinstance(error, errors.Mismatch) for error in found), f"seed {seed}: {found}"
-        assert all("the world size is " in str(error) for error in found)
-        assert play.now - play.began < 30, seed
+        sim = Simulation(seed)
+        ranks = [sim.spawn(rank, size, timeout_s=60.0, kernel="here") for rank, size in enumerate(sizes)]
+        sim.run_until(lambda sim=sim: sim.idle)
+        results = [process.result for process in ranks]
+        if sizes == (2, 2, 3) and not isinstance(results[0], errors.Mismatch):
+            assert members(ranks[0]) == members(ranks[1])  # These two form a full group; rank 2 is surplus.
+            results = results[2:]
+        assert all(isinstance(error, errors.Mismatch) for error in results), f"seed {seed}: {results}"
+        assert all("the world size is " in str(error) for error in results)
+        assert sim.now - sim.started_at < 30, seed
 
 
-def test_the_last_word_names_who_never_came() -> None:
-    play = Play(1)
-    waiting = [play.enter(0, 4, timeout_s=7.0), play.enter(1, 4, timeout_s=7.2)]
-    play.go_on(lambda: play.idle)
+def test_timeout_error_lists_the_missing_ranks() -> None:
+    sim = Simulation(1)
+    waiting = [sim.spawn(0, 4, timeout_s=7.0), sim.spawn(1, 4, timeout_s=7.2)]
+    sim.run_until(lambda: sim.idle)
     for process in waiting:
         assert isinstance(process.result, errors.DeadlineExceeded)
         assert "missing ranks 2, 3;" in str(process.result)

@@ -1,4 +1,4 @@
-"""Other members in the same processes: ``reconfigure``, ``frogzmq://JOB?size=2:8`` and ``waiting``."""
+"""Changing a group's members in place: ``reconfigure``, ``frogzmq://JOB?size=2:8``, ``num_nodes_waiting``."""
 
 from __future__ import annotations
 
@@ -17,26 +17,26 @@ from support.fleet import Fleet
 from support.pool import Pool
 
 from frogzmq import errors
-from frogzmq.backend.rendezvous.init_method import waiting
+from frogzmq.backend.rendezvous.init_method import num_nodes_waiting
 from frogzmq.client.client import Client
 from frogzmq.config import store_variable
 from frogzmq.wire.local import JobJoin
 
 pytestmark = pytest.mark.torch
 
-PATIENCE = timedelta(seconds=40)
+TIMEOUT = timedelta(seconds=40)
 HAS_RECONFIGURE = hasattr(dist, "_reconfigure")
 
 
-def board(folder: Path) -> Any:
-    """Where the processes of a test tell each other things, beside any group."""
-    store = dist.FileStore(os.fspath(folder / "board"))
-    store.set_timeout(PATIENCE)
+def side_store(directory: Path) -> Any:
+    """Return a store through which the test's processes communicate outside any group."""
+    store = dist.FileStore(os.fspath(directory / "board"))
+    store.set_timeout(TIMEOUT)
     return store
 
 
-def exchange(folder: Path, uuid: int, me: int, members: list[int], group: Any = None) -> list[str]:
-    store = board(folder)
+def exchange_handles(directory: Path, uuid: int, me: int, members: list[int], group: Any = None) -> list[str]:
+    store = side_store(directory)
     store.set(f"{uuid}/{me}", (group or dist.group.WORLD).get_reconfigure_handle())
     return [store.get(f"{uuid}/{member}").decode() for member in members]
 
@@ -50,28 +50,28 @@ def reconfigure(uuid: int, handles: Any, group: Any = None, timeout: timedelta |
     assert work.get_future().wait() == []
 
 
-def check(me: int, members: list[int], group: Any = None) -> None:
+def check_group(me: int, members: list[int], group: Any = None) -> None:
     assert (dist.get_rank(group), dist.get_world_size(group)) == (members.index(me), len(members))
-    got = [torch.zeros(1) for _ in members]
-    dist.all_gather(got, torch.tensor([float(me)]), group)
-    assert torch.cat(got).tolist() == members
+    tensors = [torch.zeros(1) for _ in members]
+    dist.all_gather(tensors, torch.tensor([float(me)]), group)
+    assert torch.cat(tensors).tolist() == members
     last = torch.tensor([me])
     dist.broadcast(last, dist.get_process_group_ranks(group)[-1], group)
     assert last.item() == members[-1]
-    dist.monitored_barrier(group, PATIENCE)
+    dist.monitored_barrier(group, TIMEOUT)
 
 
-def become(folder: Path, uuid: int, me: int, members: list[int], group: Any = None) -> None:
-    reconfigure(uuid, exchange(folder, uuid, me, members, group), group)
-    check(me, members, group)
+def reconfigure_to(directory: Path, uuid: int, me: int, members: list[int], group: Any = None) -> None:
+    reconfigure(uuid, exchange_handles(directory, uuid, me, members, group), group)
+    check_group(me, members, group)
 
 
-def alone() -> None:
-    dist.init_process_group("frogzmq", store=dist.HashStore(), rank=0, world_size=1, timeout=PATIENCE)
+def init_single_rank() -> None:
+    dist.init_process_group("frogzmq", store=dist.HashStore(), rank=0, world_size=1, timeout=TIMEOUT)
 
 
-def through_cpp(me: int, members: list[int]) -> None:
-    """DDP's reducer and functional collectives ask the group for its rank and size in C++."""
+def check_cpp_users(me: int, members: list[int]) -> None:
+    """Check DDP's reducer and functional collectives, which read the group's rank and size in C++."""
     world: Any = dist.group.WORLD
     assert (dist.ProcessGroup.rank(world), dist.ProcessGroup.size(world)) == (members.index(me), len(members))
     net = torch.nn.Linear(1, 1, bias=False)
@@ -87,55 +87,56 @@ def through_cpp(me: int, members: list[int]) -> None:
     assert ops.wait_tensor(gathered).tolist() == members
 
 
-def grows_and_shrinks(me: int, size: int, folder: Path) -> None:
-    alone()
+def grows_and_shrinks(me: int, size: int, directory: Path) -> None:
+    init_single_rank()
     if me < 2:
-        become(folder, 1, me, [0, 1])
+        reconfigure_to(directory, 1, me, [0, 1])
         pair = dist.new_group()
-    become(folder, 2, me, [2, 1, 0])
-    through_cpp(me, [2, 1, 0])
-    check(me, [2, 1, 0], dist.new_group())  # with no store in common, and unlike counts of groups
+    reconfigure_to(directory, 2, me, [2, 1, 0])
+    check_cpp_users(me, [2, 1, 0])
+    # The ranks share no store, and have created different numbers of groups.
+    check_group(me, [2, 1, 0], dist.new_group())
     if me < 2:
         assert dist.get_process_group_ranks(pair) == [2, 1]
-        check(me, [0, 1], pair)
-        become(folder, 1, me + 10, [11, 10], pair)
+        check_group(me, [0, 1], pair)
+        reconfigure_to(directory, 1, me + 10, [11, 10], pair)
         assert dist.get_process_group_ranks(pair) == [1, 2]
-        reconfigure(3, set(exchange(folder, 3, me, [0, 1])))
-        check(me, [1, 0])
-        through_cpp(me, [1, 0])
+        reconfigure(3, set(exchange_handles(directory, 3, me, [0, 1])))
+        check_group(me, [1, 0])
+        check_cpp_users(me, [1, 0])
 
 
 def test_a_group_grows_and_shrinks(pool: Pool, tmp_path: Path) -> None:
     pool.run(grows_and_shrinks, [0, 0, 1], tmp_path, init=False, deadline_s=110)
 
 
-def survives(me: int, size: int, folder: Path) -> None:
-    check(me, [0, 1, 2])
+def survives(me: int, size: int, directory: Path) -> None:
+    check_group(me, [0, 1, 2])
     if me == 0:
-        board(folder).wait(["ready 1", "ready 2"])
+        side_store(directory).wait(["ready 1", "ready 2"])
         os.kill(os.getpid(), signal.SIGKILL)
-    board(folder).set(f"ready {me}", "1")
+    side_store(directory).set(f"ready {me}", "1")
     with pytest.raises(errors.RankLost):
         dist.all_reduce(torch.ones(1))
     if me == 1:
         dist.group.WORLD.abort()
-    become(folder, 1, me, [1, 2])
+    reconfigure_to(directory, 1, me, [1, 2])
     assert dist.group.WORLD.get_error().name == "SUCCESS"
-    board(folder).add("survivors", 1)
+    side_store(directory).add("survivors", 1)
 
 
-def test_survivors_go_on_after_a_member_was_killed(pool: Pool, tmp_path: Path) -> None:
-    with pytest.raises(AssertionError, match="rank 0 of 3: the process died") as told:
+def test_survivors_continue_after_a_member_is_killed(pool: Pool, tmp_path: Path) -> None:
+    with pytest.raises(AssertionError, match="rank 0 of 3: the process died") as raised:
         pool.run(survives, [0, 0, 1], tmp_path)
-    assert board(tmp_path).add("survivors", 0) == 2, told.value
+    assert side_store(tmp_path).add("survivors", 0) == 2, raised.value
 
 
-def loses_its_peer(me: int, size: int, folder: Path, machine: Path, pid: int) -> None:
+def loses_its_peer(me: int, size: int, directory: Path, machine: Path, pid: int) -> None:
     if me == 0:
         os.environ["FROGZMQ_RUNTIME_DIR"] = os.fspath(machine)
-    alone()
-    become(folder, 1, me, [0, 1])
-    stale = exchange(folder, 2, me, [0, 1])
+    init_single_rank()
+    reconfigure_to(directory, 1, me, [0, 1])
+    stale = exchange_handles(directory, 2, me, [0, 1])
     if me == 0:
         os.kill(pid, signal.SIGKILL)
     with pytest.raises(errors.FrogError):
@@ -143,32 +144,32 @@ def loses_its_peer(me: int, size: int, folder: Path, machine: Path, pid: int) ->
     if me == 0:
         with pytest.raises(errors.ConfigError, match="peer has restarted"):
             reconfigure(2, stale)
-    become(folder, 3, me, [1, 0])
+    reconfigure_to(directory, 3, me, [1, 0])
 
 
-def test_a_group_goes_on_after_a_peer_was_killed(pool: Pool, fleet: Fleet, tmp_path: Path) -> None:
+def test_group_continues_after_a_peer_is_killed(pool: Pool, fleet: Fleet, tmp_path: Path) -> None:
     peer = fleet.start(name="doomed")
     pool.run(loses_its_peer, [0, 1], tmp_path, peer.runtime_dir, peer.pid, init=False)
-    until(lambda: not peer.shared_memory.exists())  # its successor ends with its last rank
+    wait_until(lambda: not peer.shared_memory.exists())  # The replacement peer exits after its last rank.
 
 
-def mistakes(me: int, size: int, folder: Path) -> None:
-    handles = exchange(folder, 1, me, [0, 1])
-    mine = handles[me]
-    other = handles[1 - me]
-    for given, text in [
+def invalid_calls(me: int, size: int, directory: Path) -> None:
+    handles = exchange_handles(directory, 1, me, [0, 1])
+    own_handle = handles[me]
+    other_handle = handles[1 - me]
+    for invalid, text in [
         ([], "got 0 handles"),
-        ([mine, "gloo:1:-1:1:"], "handle 1 is not what"),
-        ([mine, other[:-9]], "cut short"),
-        ([mine, mine], "must be unique"),
-        ([other], "own handle"),
-        ([mine, "frogzmq:9999:{}"], "protocol.* 9999"),
+        ([own_handle, "gloo:1:-1:1:"], "handle 1 is not what"),
+        ([own_handle, other_handle[:-9]], "cut short"),
+        ([own_handle, own_handle], "must be unique"),
+        ([other_handle], "own handle"),
+        ([own_handle, "frogzmq:9999:{}"], "protocol.* 9999"),
     ]:
         with pytest.raises(dist.DistBackendError, match=text):
-            reconfigure(1, given)
-    check(me, [0, 1])  # nothing has changed
+            reconfigure(1, invalid)
+    check_group(me, [0, 1])  # The rejected calls left the group intact.
     with pytest.raises(errors.Mismatch):
-        reconfigure(1, [mine, other])
+        reconfigure(1, [own_handle, other_handle])
     with pytest.raises(errors.ConfigError, match="already used"):
         reconfigure(1, handles)
     if me == 0:
@@ -176,26 +177,28 @@ def mistakes(me: int, size: int, folder: Path) -> None:
             reconfigure(2, handles, timeout=timedelta(seconds=1))
     with pytest.raises(errors.GroupBroken, match="reconfigure"):
         dist.barrier()
-    become(folder, 3, me, [1, 0])
+    reconfigure_to(directory, 3, me, [1, 0])
     world: Any = dist.group.WORLD
     dist.destroy_process_group()
     with pytest.raises(errors.GroupBroken, match="destroyed"):
         world.get_reconfigure_handle()
 
 
-def test_mistakes_are_named_and_the_next_try_works(pool: Pool, tmp_path: Path) -> None:
-    pool.run(mistakes, [0, 1], tmp_path)
+def test_invalid_calls_are_explained_and_a_retry_succeeds(pool: Pool, tmp_path: Path) -> None:
+    pool.run(invalid_calls, [0, 1], tmp_path)
 
 
-def enabled(me: int, size: int, folder: Path, backend: str) -> None:
-    dist.init_process_group(backend, store=board(folder), rank=me, world_size=5, enable_reconfigure=True)
+def init_reconfigurable(me: int, size: int, directory: Path, backend: str) -> None:
+    dist.init_process_group(
+        backend, store=side_store(directory), rank=me, world_size=5, enable_reconfigure=True
+    )
     assert dist._supports_reconfigure()
     assert (dist.get_rank(), dist.get_world_size()) == (me, 5)
     with pytest.raises(RuntimeError, match="reconfigure"):
         dist.all_reduce(torch.ones(1))
     with pytest.raises(RuntimeError, match="reconfigure"):
         dist.send(torch.ones(1), 1 - me)
-    assert dist._reconfigure(1, exchange(folder, 1, me, [1, 0])).is_completed()
+    assert dist._reconfigure(1, exchange_handles(directory, 1, me, [1, 0])).is_completed()
     total = torch.ones(1)
     dist.all_reduce(total)
     assert (dist.get_rank(), dist.get_world_size(), total.item()) == (1 - me, 2, 2)
@@ -203,13 +206,13 @@ def enabled(me: int, size: int, folder: Path, backend: str) -> None:
 
 @pytest.mark.skipif(not HAS_RECONFIGURE, reason="this torch has no enable_reconfigure")
 @pytest.mark.parametrize("backend", ["frogzmq", "gloo"])
-def test_enable_reconfigure_waits_for_nobody(pool: Pool, tmp_path: Path, backend: str) -> None:
-    pool.run(enabled, [0, 1], tmp_path, backend, init=False)
+def test_enable_reconfigure_initializes_without_waiting(pool: Pool, tmp_path: Path, backend: str) -> None:
+    pool.run(init_reconfigurable, [0, 1], tmp_path, backend, init=False)
 
 
 # ---------------------------------------------------------------------------- rounds of a job
-def until(condition: Any) -> None:
-    deadline = time.monotonic() + PATIENCE.total_seconds()
+def wait_until(condition: Any) -> None:
+    deadline = time.monotonic() + TIMEOUT.total_seconds()
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.05)
@@ -218,24 +221,26 @@ def until(condition: Any) -> None:
 def next_round() -> int:
     if dist.is_initialized():
         dist.destroy_process_group()
-    dist.init_process_group("frogzmq", init_method="frogzmq://rounds?size=2:3", timeout=PATIENCE)
+    dist.init_process_group("frogzmq", init_method="frogzmq://rounds?size=2:3", timeout=TIMEOUT)
     total = torch.ones(1)
     dist.all_reduce(total)
     assert total.item() == dist.get_world_size()
     return dist.get_world_size()
 
 
-def rounds(me: int, size: int, folder: Path) -> list[int]:
-    assert waiting() == 0  # the pool's world, by which the machines know each other, is of no job
+def rounds(me: int, size: int, directory: Path) -> list[int]:
+    assert (
+        num_nodes_waiting() == 0
+    )  # The pool's default group only connects the machines, and is not part of a job.
     sizes = []
     if me < 2:
         sizes.append(next_round())
-        assert waiting() == 0
-        board(folder).set(f"begun {me}", "1")
-        until(lambda: waiting() == 1)
+        assert num_nodes_waiting() == 0
+        side_store(directory).set(f"started {me}", "1")
+        wait_until(lambda: num_nodes_waiting() == 1)
         dist.barrier()
     else:
-        board(folder).wait(["begun 0", "begun 1"])
+        side_store(directory).wait(["started 0", "started 1"])
     sizes.append(next_round())
     if me > 0:
         with pytest.raises(errors.GroupBroken):
@@ -244,7 +249,7 @@ def rounds(me: int, size: int, folder: Path) -> list[int]:
     return sizes
 
 
-def test_each_round_has_whoever_lives_or_waits(pool: Pool, tmp_path: Path) -> None:
+def test_each_round_includes_the_survivors_and_the_waiting_processes(pool: Pool, tmp_path: Path) -> None:
     assert pool.run(rounds, [0, 1, 1], tmp_path) == [[2, 3], [2, 3, 2], [3, 2]]
 
 
@@ -258,18 +263,18 @@ def under_a_launcher(me: int, size: int) -> None:
         for name, value in (env | {"FROGZMQ_STORE": store}).items():
             patch.setenv(name, value)
         dist.init_process_group("frogzmq")
-        assert waiting() == 0
+        assert num_nodes_waiting() == 0
         threads.submit(second.jobs.join, join)
-        until(lambda: waiting() == 1)
+        wait_until(lambda: num_nodes_waiting() == 1)
         first.close()
     second.close()
 
 
-def test_a_launchers_ranks_see_who_waits(pool: Pool) -> None:
+def test_ranks_under_a_launcher_see_waiting_nodes(pool: Pool) -> None:
     pool.run(under_a_launcher, [0], init=False)
 
 
-def refusals(me: int, size: int) -> None:
+def invalid_ranges(me: int, size: int) -> None:
     for query, text in [
         ("size=3:2", "size"),
         ("size=0:2", "size"),
@@ -289,5 +294,5 @@ def refusals(me: int, size: int) -> None:
             dist.init_process_group("frogzmq")
 
 
-def test_what_does_not_go_with_a_range_is_refused(pool: Pool) -> None:
-    pool.run(refusals, [0], init=False)
+def test_invalid_use_of_a_size_range_is_rejected(pool: Pool) -> None:
+    pool.run(invalid_ranges, [0], init=False)

@@ -1,4 +1,4 @@
-"""``FrogStore`` does what torch's own stores do: the behaviours that upstream's test_store.py asks for."""
+"""``FrogStore`` behaves like PyTorch's own stores, as specified by PyTorch's ``test_store.py``."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ pytestmark = pytest.mark.torch
 
 
 class Pair:
-    """Two machines in one process, each with a client; every ``fresh`` is a store with no keys."""
+    """Two machines, each with a client in this process."""
 
     def __init__(self, fleet: Fleet) -> None:
         port = free_port()
         for number in range(2):
-            knows = f'peers = ["tcp://127.0.0.1:{port}"]' if number else f"port = {port}"
-            fleet.start(name="ab"[number], config=f'secrecy = "off"\n{knows}')
+            address = f'peers = ["tcp://127.0.0.1:{port}"]' if number else f"port = {port}"
+            fleet.start(name="ab"[number], config=f'encryption = "off"\n{address}')
         self.clients = [Client(peer.runtime_dir) for peer in fleet.peers]
 
-    def fresh(self) -> tuple[FrogStore, FrogStore]:
-        """The views of both machines of a new round's store."""
+    def new_stores(self) -> tuple[FrogStore, FrogStore]:
+        """Start a new round, and return each machine's view of its empty store."""
         rounds: dict[int, JobFormed] = {}
 
         def join(number: int) -> None:
@@ -66,14 +66,14 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
 
 @pytest.fixture(params=["plain", "prefix"])
 def stores(request: pytest.FixtureRequest, pair: Pair) -> tuple[Any, Any]:
-    """Two views of one store, as they are and behind torch's PrefixStore."""
-    first, second = pair.fresh()
+    """Two views of one store, either plain or wrapped in torch's ``PrefixStore``."""
+    first, second = pair.new_stores()
     if request.param == "prefix":
         return dist.PrefixStore("p", first), dist.PrefixStore("p", second)
     return first, second
 
 
-def test_keys_are_set_counted_and_removed(stores: tuple[Any, Any]) -> None:
+def test_keys_can_be_set_counted_and_deleted(stores: tuple[Any, Any]) -> None:
     one, two = stores
     assert [one.add("sum", n) for n in (1, 2, 3)] == [1, 3, 6]
     for number in range(3):
@@ -100,7 +100,7 @@ def test_compare_set(stores: tuple[Any, Any]) -> None:
     assert two.compare_set("b", "", "second") == b"first"
 
 
-def test_the_extended_api(stores: tuple[Any, Any]) -> None:
+def test_extended_api(stores: tuple[Any, Any]) -> None:
     one, two = stores
     assert one.has_extended_api()
     one.multi_set(["a", "b"], ["po", "tato"])
@@ -110,7 +110,7 @@ def test_the_extended_api(stores: tuple[Any, Any]) -> None:
     assert two.multi_get(["a", "b", "c"]) == [b"potato", b"tato", b"x"]
 
 
-def test_waits_end_when_the_key_comes_or_the_time_is_over(stores: tuple[Any, Any]) -> None:
+def test_wait_returns_when_the_keys_are_set_or_times_out(stores: tuple[Any, Any]) -> None:
     one, two = stores
     with pytest.raises(dist.DistStoreError, match="timeout"):
         one.wait(["missing"], timedelta(seconds=0.05))
@@ -120,14 +120,14 @@ def test_waits_end_when_the_key_comes_or_the_time_is_over(stores: tuple[Any, Any
             call()
     one.set_timeout(timedelta(seconds=30))
     for keys in (["k1"], ["k1", "k2", "k3"]):
-        later = threading.Timer(0.05, lambda keys=keys: [two.set(key, "x") for key in keys])
-        later.start()
-        one.wait(keys)  # while another thread of this process sets them: the GIL is free
-        later.join()
+        setter = threading.Timer(0.05, lambda keys=keys: [two.set(key, "x") for key in keys])
+        setter.start()
+        one.wait(keys)  # Must release the GIL, because another thread of this process sets the keys.
+        setter.join()
     assert one.get("k3") == b"x"
 
 
-def test_a_barrier(stores: tuple[Any, Any]) -> None:
+def test_barrier_waits_for_all_participants(stores: tuple[Any, Any]) -> None:
     one, two = stores
     passed: list[float] = []
     thread = threading.Thread(target=lambda: (one.barrier("b", 2), passed.append(time.monotonic())))
@@ -139,7 +139,7 @@ def test_a_barrier(stores: tuple[Any, Any]) -> None:
 
 
 def test_queues(pair: Pair) -> None:
-    one, two = pair.fresh()
+    one, two = pair.new_stores()
     assert one.queue_len("q") == 0
     one.queue_push("q", "1")
     two.queue_push("q", "2")
@@ -150,30 +150,31 @@ def test_queues(pair: Pair) -> None:
     one.set_timeout(timedelta(seconds=0.05))
     with pytest.raises(dist.DistStoreError, match="timeout"):
         one.queue_pop("q")
-    got: list[bytes] = []
-    threads = [threading.Thread(target=lambda: got.append(two.queue_pop("q"))) for _ in range(4)]
+    popped: list[bytes] = []
+    threads = [threading.Thread(target=lambda: popped.append(two.queue_pop("q"))) for _ in range(4)]
     for thread in threads:
         thread.start()
     for number in range(4):
         one.queue_push("q", str(number))
     for thread in threads:
         thread.join()
-    assert sorted(got) == [b"0", b"1", b"2", b"3"]
+    assert sorted(popped) == [b"0", b"1", b"2", b"3"]
 
 
-def test_torchs_own_check_of_a_python_store(pair: Pair) -> None:
-    dist._test_python_store(pair.fresh()[0])  # its C++ calls every method by the trampolines
+def test_passes_torchs_python_store_check(pair: Pair) -> None:
+    # Calls every method from C++, through the pybind trampolines.
+    dist._test_python_store(pair.new_stores()[0])
 
 
-def test_it_outlives_the_python_object(pair: Pair) -> None:
-    prefix = dist.PrefixStore("p", pair.fresh()[0])
+def test_store_stays_usable_after_its_python_reference_is_dropped(pair: Pair) -> None:
+    prefix = dist.PrefixStore("p", pair.new_stores()[0])
     gc.collect()
     prefix.set("a", "b")
     assert prefix.get("a") == b"b"
 
 
-def test_a_clone_has_a_timeout_of_its_own(pair: Pair) -> None:
-    one, _ = pair.fresh()
+def test_clone_has_its_own_timeout(pair: Pair) -> None:
+    one, _ = pair.new_stores()
     clone = one.clone()
     clone.set_timeout(timedelta(seconds=1))
     one.set("a", "b")
@@ -181,8 +182,8 @@ def test_a_clone_has_a_timeout_of_its_own(pair: Pair) -> None:
     assert one.timeout == timedelta(seconds=300)
 
 
-def test_what_does_not_fit_is_refused_with_the_limit(pair: Pair) -> None:
-    one, _ = pair.fresh()
+def test_oversized_value_and_non_integer_add_are_rejected(pair: Pair) -> None:
+    one, _ = pair.new_stores()
     one.set("whole", b"x" * VALUE_BYTES)
     assert len(one.get("whole")) == VALUE_BYTES
     with pytest.raises(ConfigError, match=f"a value {VALUE_BYTES} bytes"):
@@ -194,13 +195,13 @@ def test_what_does_not_fit_is_refused_with_the_limit(pair: Pair) -> None:
 
 
 KEYS = st.sampled_from(["a", "b", "ü/\0"])
-WORDS = st.sampled_from(["", "1", "x"])
+VALUES = st.sampled_from(["", "1", "x"])
 CALLS = st.lists(
     st.one_of(
-        st.tuples(st.just("set"), KEYS, WORDS),
+        st.tuples(st.just("set"), KEYS, VALUES),
         st.tuples(st.just("add"), st.just("n"), st.integers(-(1 << 40), 1 << 40)),
-        st.tuples(st.just("compare_set"), KEYS, WORDS, WORDS),
-        st.tuples(st.just("append"), KEYS, WORDS),
+        st.tuples(st.just("compare_set"), KEYS, VALUES, VALUES),
+        st.tuples(st.just("append"), KEYS, VALUES),
         st.tuples(st.just("delete_key"), KEYS),
         st.tuples(st.just("check"), st.lists(KEYS, min_size=1, max_size=3)),
         st.tuples(st.just("num_keys")),
@@ -211,8 +212,8 @@ CALLS = st.lists(
 
 @settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(CALLS)
-def test_the_same_calls_give_what_a_hash_store_gives(pair: Pair, calls: list[tuple[Any, ...]]) -> None:
-    one, two = pair.fresh()
+def test_random_calls_match_hash_store(pair: Pair, calls: list[tuple[Any, ...]]) -> None:
+    one, two = pair.new_stores()
     reference = dist.HashStore()
     for number, (name, *arguments) in enumerate(calls):
         store = (one, two)[number % 2]
