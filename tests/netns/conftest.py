@@ -1,4 +1,4 @@
-"""Fixtures of tests that need network namespaces."""
+"""Fixtures for tests that need network namespaces."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from support.netns import Lan, refusal
 
 @pytest.fixture
 def lan() -> Iterator[Lan]:
-    """Three machines on one LAN, each in a network namespace; a test is skipped where there can be none."""
+    """A LAN of three machines. Skips the test if network namespaces are unavailable."""
     if refusal():
         pytest.skip(refusal())
     with Lan(3) as lan:

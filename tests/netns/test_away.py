@@ -1,4 +1,4 @@
-"""A peer whose known machines are mostly away: it spends next to nothing on them, and finds them again."""
+"""A peer uses almost no resources on known hosts that are offline, and reconnects when they return."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from typing import Any
 import pytest
 from support.commands import frogzmq
 from support.fleet import Fleet, PeerProcess
-from support.nets import Net, no_nets
+from support.nets import Net, nets_unavailable_reason
 
 pytestmark = pytest.mark.netns
 
 PORT = 29650
-HERE = "10.9.0.1"
+LOCAL_ADDRESS = "10.9.0.1"
 
 
 def address(number: int) -> str:
-    """Of a known machine."""
+    """Return the address of a known host."""
     return f"10.9.0.{number + 10}"
 
 
-class Away:
-    """Machine "here", and ``count`` known ones at the other end of a wire, of which two are there.
+class MostlyOfflineCluster:
+    """The machine "here", connected by one wire to ``count`` known hosts, of which two are online.
 
-    Of the others the first half refuse connections, as nobody listens; the rest are silent, as after a cable
-    was pulled. They know the key of "here" but not its address, so that it has to find them.
+    Half of the others refuse connections because no peer is listening. The rest drop all packets, as if
+    unplugged. They know the key of "here" but not its address, so "here" has to initiate every connection.
     """
 
     def __init__(self, net: Net, fleet: Fleet, count: int) -> None:
@@ -39,11 +39,16 @@ class Away:
         self.refusing = range(2, 2 + (count - 2) // 2)
         self.silent = range(self.refusing.stop, count)
         net.machine("here", "there")
-        net.wire("here", f"{HERE}/24", "there", " ".join(f"{address(number)}/24" for number in range(count)))
+        net.wire(
+            "here",
+            f"{LOCAL_ADDRESS}/24",
+            "there",
+            " ".join(f"{address(number)}/24" for number in range(count)),
+        )
         net.nft("here", "add table inet dials")
         net.nft("here", "add set inet dials made { type ipv4_addr . inet_service; flags dynamic; }")
         net.nft("here", "add chain inet dials out { type filter hook output priority 0; }")
-        # A dial is known by its own port: what the kernel sends again, having heard nothing, is the same one.
+        # Attempts are identified by source port, so that a retransmitted SYN is not counted again.
         syn = "tcp flags & (syn | ack) == syn"
         net.nft("here", f"add rule inet dials out {syn} add @made {{ ip daddr . tcp sport }}")
         net.nft("there", "add table inet hole")
@@ -51,46 +56,46 @@ class Away:
         unplugged = ", ".join(address(number) for number in self.silent)
         net.nft("there", f"add rule inet hole in iifname w1b ip daddr {{ {unplugged} }} drop")
 
-        self.folders = [fleet.folder / f"known{number}" for number in range(count)]
-        for folder in [*self.folders, fleet.folder / "here"]:
-            folder.mkdir(mode=0o700)
-        own = frogzmq(fleet.folder / "here", "keygen").strip()
+        self.runtime_dirs = [fleet.folder / f"known{number}" for number in range(count)]
+        for directory in [*self.runtime_dirs, fleet.folder / "here"]:
+            directory.mkdir(mode=0o700)
+        own_key = frogzmq(fleet.folder / "here", "keygen").strip()
         keys = []
-        for folder in self.folders:
-            keys.append(frogzmq(folder, "keygen").strip())
-            frogzmq(folder, "allow", own, "--name", "here")
+        for directory in self.runtime_dirs:
+            keys.append(frogzmq(directory, "keygen").strip())
+            frogzmq(directory, "allow", own_key, "--name", "here")
         for peer in [self.start(number) for number in (0, 1, *self.silent)]:
-            until = time.monotonic() + 100
+            deadline = time.monotonic() + 100
             while not peer.answers():
-                assert time.monotonic() < until, peer.text()
+                assert time.monotonic() < deadline, peer.text()
                 time.sleep(0.1)
-        listed = ", ".join(f'"tcp://{address(number)}:{PORT}/{key}"' for number, key in enumerate(keys))
+        peer_list = ", ".join(f'"tcp://{address(number)}:{PORT}/{key}"' for number, key in enumerate(keys))
         self.here = fleet.start(
-            before=net.entering("here"),
+            before=net.setns_code("here"),
             name="here",
-            config=f"peers = [{listed}]",
+            config=f"peers = [{peer_list}]",
             runtime_dir=fleet.folder / "here",
         )
 
     def start(self, number: int) -> PeerProcess:
-        """Start the peer of a known machine."""
+        """Start the peer of a known host."""
         config = f'bind = "{address(number)}"\nport = {PORT}\ndiscover = false'
         return self.fleet.start(
-            before=self.net.entering("there"),
+            before=self.net.setns_code("there"),
             name=f"known{number}",
             config=config,
             ready=False,
-            runtime_dir=self.folders[number],
+            runtime_dir=self.runtime_dirs[number],
         )
 
     def dials(self) -> Counter[str]:
-        """How often each machine was dialled so far, as seen on the wire."""
-        told = json.loads(self.net.run("here", ["nft", "-j", "list", "set", "inet", "dials", "made"]))
-        rows = next(item["set"] for item in told["nftables"] if "set" in item).get("elem", [])
+        """Return the number of connection attempts per address so far, as counted by the packet filter."""
+        listing = json.loads(self.net.run("here", ["nft", "-j", "list", "set", "inet", "dials", "made"]))
+        rows = next(item["set"] for item in listing["nftables"] if "set" in item).get("elem", [])
         return Counter(row["concat"][0] for row in rows)
 
-    def come_back(self) -> None:
-        """All are there from now on."""
+    def bring_online(self) -> None:
+        """Bring all offline machines online."""
         self.net.nft("there", "delete table inet hole")
         for number in self.refusing:
             self.start(number)
@@ -99,48 +104,48 @@ class Away:
 @pytest.fixture
 def net() -> Iterator[Net]:
     """An empty network."""
-    if no_nets():
-        pytest.skip(no_nets())
+    if nets_unavailable_reason():
+        pytest.skip(nets_unavailable_reason())
     with Net() as net:
         yield net
 
 
-def living(peer: PeerProcess) -> int:
-    """How many machines it knows to be there, itself among them."""
+def num_alive(peer: PeerProcess) -> int:
+    """Return the number of cluster members that the peer considers alive, including itself."""
     return int(peer.peek()["swarm"]["living"])
 
 
 def usage(peer: PeerProcess) -> dict[str, Any]:
-    """Its CPU seconds and memory so far."""
-    facts: dict[str, Any] = peer.peek()["process"]
-    return facts
+    """Return the peer's CPU time and memory usage."""
+    process: dict[str, Any] = peer.peek()["process"]
+    return process
 
 
 @pytest.mark.usefixtures("exhaustive")
 @pytest.mark.timeout(900)
-@pytest.mark.cold_start  # it measures memory
-def test_forty_eight_of_fifty_machines_are_away(net: Net, tmp_path: Path) -> None:
+@pytest.mark.cold_start  # The test measures memory.
+def test_offline_machines_cost_little_and_are_reconnected_when_they_return(net: Net, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
-        away = Away(net, fleet, 50)
-        here = away.here
-        here.wait_for(lambda now: now["swarm"]["living"] == 3, 60)
-        began = time.monotonic()
-        start = usage(here)
-        sizes = []
-        while time.monotonic() < began + 300:
+        cluster = MostlyOfflineCluster(net, fleet, 50)
+        here = cluster.here
+        here.wait_for(lambda snapshot: snapshot["swarm"]["living"] == 3, 60)
+        start_time = time.monotonic()
+        initial = usage(here)
+        rss_mb = []
+        while time.monotonic() < start_time + 300:
             time.sleep(30)
-            sizes.append(round(usage(here)["rss_bytes"] / 1e6, 1))
-        cpu = (usage(here)["cpu_s"] - start["cpu_s"]) / (time.monotonic() - began)
-        dials = away.dials()
-        gone = [dials[address(number)] for number in (*away.refusing, *away.silent)]
-        print(f"{100 * cpu:.2f} % of a core, {sizes} MB, dials of each: {sorted(gone)}")
-        assert living(here) == 3
+            rss_mb.append(round(usage(here)["rss_bytes"] / 1e6, 1))
+        cpu = (usage(here)["cpu_s"] - initial["cpu_s"]) / (time.monotonic() - start_time)
+        dials = cluster.dials()
+        offline_dials = [dials[address(number)] for number in (*cluster.refusing, *cluster.silent)]
+        print(f"CPU: {100 * cpu:.2f} % of a core. Memory: {rss_mb} MB. Dials: {sorted(offline_dials)}.")
+        assert num_alive(here) == 3
         assert cpu < 0.03
-        assert sizes[-1] - sizes[0] < 2
-        assert max(gone) <= 20
-        away.come_back()
-        back = time.monotonic()
-        here.wait_for(lambda now: now["swarm"]["living"] == 51, 120)
-        took = time.monotonic() - back
-        print(f"all back after {took:.1f} s")
-        assert took < 60
+        assert rss_mb[-1] - rss_mb[0] < 2
+        assert max(offline_dials) <= 20
+        cluster.bring_online()
+        online_time = time.monotonic()
+        here.wait_for(lambda snapshot: snapshot["swarm"]["living"] == 51, 120)
+        elapsed_s = time.monotonic() - online_time
+        print(f"All machines were reconnected after {elapsed_s:.1f} s.")
+        assert elapsed_s < 60

@@ -1,4 +1,4 @@
-"""A router that swallows large packets without a word, as a VPN with a smaller MTU does."""
+"""Routers that silently drop packets: a path MTU black hole, as in some VPNs, and expired NAT mappings."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 from support.fabrics import Result, ZmqFabric
 from support.fleet import Fleet, PeerProcess
-from support.machines import check_sum, start
-from support.nets import Net, no_nets
+from support.machines import check_sum, start_peers
+from support.nets import Net, nets_unavailable_reason
 
 from frogzmq.errors import PeerUnreachable
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
@@ -25,47 +25,47 @@ BARRIER = Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))
 
 @pytest.fixture
 def net() -> Iterator[Net]:
-    """Four machines around a router that drops IP packets above 1220 bytes; their own MTU is 1500."""
-    if no_nets():
-        pytest.skip(no_nets())
+    """Four machines with an MTU of 1500, connected by a router that drops IP packets over 1220 bytes."""
+    if nets_unavailable_reason():
+        pytest.skip(nets_unavailable_reason())
     with Net() as net:
         net.machine("r", "a", "b", "c", "d")
-        net.forwards("r")
+        net.enable_forwarding("r")
         for number, name in enumerate("abcd", start=1):
             net.wire(name, f"10.6.{number}.1/24", "r", f"10.6.{number}.9/24")
             net.route(name, f"10.6.{number}.9")
-            # A veth pair would hand many packets on as one, which the router would take for a large one.
+            # With segmentation offload, the router would see several small packets as one large packet.
             net.run(name, ["ip", "link", "set", f"w{number}a", "gso_max_segs", "1"])
         net.nft("r", "add table ip m; add chain ip m f { type filter hook forward priority 0; }")
         net.nft("r", "add rule ip m f meta length > 1220 drop")
         yield net
 
 
-def reduce(peers: list[PeerProcess], count: int, got: list[Result]) -> None:
-    """A barrier, which must pass, and a sum of ``count`` floats: noise, which no packing makes shorter."""
+def run_all_reduce(peers: list[PeerProcess], count: int, results: list[Result]) -> None:
+    """Run a barrier, which must succeed, then all-reduce ``count`` incompressible floats into ``results``."""
     fabric = ZmqFabric([0, 1], Mode.AUTO, Order.MACHINE, peers)
     try:
         assert fabric.run([(BARRIER, b"")] * 2) == [None, None]
-        call = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (count,))
+        descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (count,))
         noise = np.random.default_rng(0).integers(0, 256, 4 * count, np.uint8)
-        got += fabric.run([(call, noise.tobytes())] * 2)
+        results += fabric.run([(descriptor, noise.tobytes())] * 2)
     finally:
         fabric.close()
 
 
 @pytest.mark.soak
-def test_large_packets_vanish_until_segments_are_smaller(net: Net, tmp_path: Path) -> None:
-    """1 MB by the connections for chunks, and 20 KB, which take the one of small messages."""
+def test_mtu_black_hole_is_diagnosed_and_tcp_mss_fixes_it(net: Net, tmp_path: Path) -> None:
+    """Covers a 1 MB tensor, which uses the chunk connections, and a 20 KB one, on the control connection."""
     with Fleet(tmp_path) as fleet:
-        a, b, c, d = peers = start(fleet, net, dict.fromkeys("abcd", ""))
+        a, b, c, d = peers = start_peers(fleet, net, dict.fromkeys("abcd", ""))
         large = list[Result]()
         small = list[Result]()
-        other = threading.Thread(target=reduce, args=([c, d], 5_000, small), daemon=True)
-        other.start()
-        reduce([a, b], 250_000, large)
-        other.join(60)
+        thread = threading.Thread(target=run_all_reduce, args=([c, d], 5_000, small), daemon=True)
+        thread.start()
+        run_all_reduce([a, b], 250_000, large)
+        thread.join(60)
         assert len(large) == len(small) == 2
-        for error in large + small:  # sooner than the timeout of the group, which is 30 s
+        for error in large + small:  # The diagnosis must come before the group's timeout of 30 s.
             assert isinstance(error, PeerUnreachable), error
             assert "large packets are lost" in str(error)
             assert "tcp_mss = 1180" in str(error)
@@ -73,30 +73,30 @@ def test_large_packets_vanish_until_segments_are_smaller(net: Net, tmp_path: Pat
         assert "machine b (rank 1)" in str(large[0])
         for peer in peers:
             peer.stop()
-        smaller = "tcp_mss = 1180"
-        check_sum(start(fleet, net, {"a": smaller, "b": smaller}), 250_000)
+        config = "tcp_mss = 1180"
+        check_sum(start_peers(fleet, net, {"a": config, "b": config}), 250_000)
 
 
-def test_connections_that_a_router_has_forgotten_are_opened_anew(net: Net, tmp_path: Path) -> None:
-    """Those for chunks idle between two tensors; the one with pings stays known."""
+def test_idle_connections_dropped_by_a_router_are_reopened(net: Net, tmp_path: Path) -> None:
+    """The chunk connections are idle between tensors, while pings keep the control connection alive."""
     net.nft("r", "flush chain ip m f")
     with Fleet(tmp_path) as fleet:
-        soon = "\nimport frogzmq.daemon.bandwidth.mtu as mtu\nmtu.NAT_IDLE_S = 2.5"
-        a, b = start(fleet, net, {"a": "", "b": ""}, soon)
+        short_idle_timeout = "\nimport frogzmq.daemon.bandwidth.mtu as mtu\nmtu.NAT_IDLE_S = 2.5"
+        a, b = start_peers(fleet, net, {"a": "", "b": ""}, short_idle_timeout)
         fabric = ZmqFabric([0, 1], Mode.AUTO, Order.MACHINE, [a, b])
         try:
-            call = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (250_000,))
+            descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (250_000,))
             ones = np.ones(250_000, np.float32)
-            assert fabric.run([(call, ones.tobytes())] * 2) == [(2 * ones).tobytes()] * 2
+            assert fabric.run([(descriptor, ones.tobytes())] * 2) == [(2 * ones).tobytes()] * 2
             time.sleep(4)
-            idle = re.findall(r"10\.6\.1\.1\]?:(\d+) .* lastsnd:(?:[3-9]|\d\d)\d{3} ", connections(net))
-            assert idle
-            net.nft("r", f"add rule ip m f tcp sport {{ {', '.join(idle)} }} drop")
-            assert fabric.run([(call, ones.tobytes())] * 2) == [(2 * ones).tobytes()] * 2
+            idle_ports = re.findall(r"10\.6\.1\.1\]?:(\d+) .* lastsnd:(?:[3-9]|\d\d)\d{3} ", connections(net))
+            assert idle_ports
+            net.nft("r", f"add rule ip m f tcp sport {{ {', '.join(idle_ports)} }} drop")
+            assert fabric.run([(descriptor, ones.tobytes())] * 2) == [(2 * ones).tobytes()] * 2
         finally:
             fabric.close()
 
 
 def connections(net: Net) -> str:
-    """Those that machine a has opened to b."""
+    """Return the output of ``ss`` for the connections from machine a to machine b."""
     return net.run("a", ["ss", "-tinOH", "state", "established", "dport", "=", ":29650"])

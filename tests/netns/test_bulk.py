@@ -1,4 +1,4 @@
-"""Tensors on a LAN take a port of their own, sealed or in the clear, and are right where that fails."""
+"""On a LAN, tensors use the bulk port, encrypted or in plaintext. Results stay correct if that port fails."""
 
 from __future__ import annotations
 
@@ -11,39 +11,41 @@ from pathlib import Path
 import pytest
 from support.commands import frogzmq
 from support.fleet import Fleet, PeerProcess
-from support.machines import check_sum, start
+from support.machines import check_sum, start_peers
 from support.nets import Net, lan_of_three
 
 pytestmark = pytest.mark.netns
 
 PORT = 29649
-CONTROL = 'encryption = "control"'
-both = pytest.mark.parametrize("config", ["", CONTROL], ids=["sealed", "clear"])
+ENCRYPT_CONTROL_ONLY = 'encryption = "control"'
+encrypted_and_plaintext = pytest.mark.parametrize(
+    "config", ["", ENCRYPT_CONTROL_ONLY], ids=["encrypted", "plaintext"]
+)
 
-FLIP = """
+FLIP_BIT = """
 import zmq
-real = zmq.Socket.send
-def send(self, data, flags=0, **more):
+original_send = zmq.Socket.send
+def send(self, data, flags=0, **kwargs):
     if self.type == zmq.PUSH and len(data) > 32_768:
         data = bytearray(data)
         data[len(data) // 2] ^= 1
-    return real(self, data, flags, **more)
+    return original_send(self, data, flags, **kwargs)
 zmq.Socket.send = send
 """
-"""Changes what leaves for the other port, as somebody on the way could."""
-KNOCK = f"""
+"""Flips a bit in every large frame sent to a bulk port, to simulate tampering in transit."""
+UNAUTHORIZED_SEND = f"""
 import zmq
 sock = zmq.Context().socket(zmq.PUSH)
 sock.linger, sock.immediate, sock.sndtimeo = 0, 1, 700
 sock.connect("tcp://10.8.0.1:{PORT}")
 try:
     sock.send(b"x")
-    print("taken")
+    print("accepted")
 except zmq.Again:
     print("refused")
 """
 
-ENDLESS = f"""
+SEND_MANY_FRAMES = f"""
 import sys, zmq
 context = zmq.Context()
 sock = context.socket(zmq.PUSH)
@@ -55,7 +57,7 @@ sock.send(b"")
 sock.close(linger=30_000)
 context.term()
 """
-"""One message of very many frames, from the address of a known machine."""
+"""Sends one message with a very large number of frames. It runs on a known host."""
 
 
 @pytest.fixture
@@ -63,80 +65,86 @@ def net() -> Iterator[Net]:
     yield from lan_of_three("10.8.0")
 
 
-def why(peer: PeerProcess) -> dict[str, str]:
-    """Why tensors to each other machine do not go to that port; empty: they do."""
+def fallback_reasons(peer: PeerProcess) -> dict[str, str]:
+    """Return, for each other machine, why its bulk port is not used. The reason is empty if it is used."""
     return {row["name"]: row["bulk"]["why"] for row in peer.peek()["peers"] if "bulk" in row}
 
 
-def clear(peer: PeerProcess) -> set[str]:
-    """The machines to which they go in the clear."""
+def plaintext_targets(peer: PeerProcess) -> set[str]:
+    """Return the names of the machines to which the peer sends tensors in plaintext."""
     return {row["name"] for row in peer.peek()["peers"] if "bulk" in row and row["bulk"]["clear"]}
 
 
-def sums_until(peers: list[PeerProcess], what: Callable[[], bool]) -> None:
-    """Exact sums, again and again until something is true: the first may be over before a way is open."""
-    until = time.monotonic() + 75
+def all_reduce_until(peers: list[PeerProcess], condition: Callable[[], bool]) -> None:
+    """Repeat exact all-reduces until ``condition()``. The first may finish before the bulk port connects."""
+    deadline = time.monotonic() + 75
     check_sum(peers, 3_000_000)
-    while not what():
-        assert time.monotonic() < until, [why(peer) for peer in peers]
+    while not condition():
+        assert time.monotonic() < deadline, [fallback_reasons(peer) for peer in peers]
         check_sum(peers, 3_000_000)
 
 
-def test_only_machines_that_agree_send_tensors_in_the_clear(net: Net, tmp_path: Path) -> None:
+def test_tensors_are_sent_in_plaintext_only_if_both_machines_opt_in(net: Net, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
-        a, b, c = start(fleet, net, {"a": CONTROL, "b": CONTROL, "c": ""})
-        sums_until([a, b, c], lambda: not any("".join(why(peer).values()) for peer in (a, b, c)))
-        assert [clear(peer) for peer in (a, b, c)] == [{"b"}, {"a"}, set()]
+        a, b, c = start_peers(fleet, net, {"a": ENCRYPT_CONTROL_ONLY, "b": ENCRYPT_CONTROL_ONLY, "c": ""})
+        all_reduce_until(
+            [a, b, c], lambda: not any("".join(fallback_reasons(peer).values()) for peer in (a, b, c))
+        )
+        assert [plaintext_targets(peer) for peer in (a, b, c)] == [{"b"}, {"a"}, set()]
         assert all(link["encrypted"] for link in a.peek()["fabric"]["links"])
         assert "tcp://10.8.0.2:29650 (tensors in plaintext)" in frogzmq(a.runtime_dir, "peek", "--once")
-        said = frogzmq(a.runtime_dir, "doctor", on=partial(net.command, "a"))
-        assert f"Tensors for b are sent in plaintext to tcp://10.8.0.2:{PORT}" in said
-        assert f"Tensors for c are sent encrypted to tcp://10.8.0.3:{PORT}" in said
-        for text in (said, a.text()):
+        output = frogzmq(a.runtime_dir, "doctor", on=partial(net.command, "a"))
+        assert f"Tensors for b are sent in plaintext to tcp://10.8.0.2:{PORT}" in output
+        assert f"Tensors for c are sent encrypted to tcp://10.8.0.3:{PORT}" in output
+        for text in (output, a.text()):
             assert "`encryption` is 'control'" in text
         assert "`encryption`" not in c.text()
 
 
-@both
-def test_a_closed_port_and_a_lost_connection_change_no_result(net: Net, tmp_path: Path, config: str) -> None:
-    wall = "add table inet w; add chain inet w in { type filter hook input priority 0; }; "
-    net.nft("c", f"{wall} add rule inet w in tcp dport {PORT} drop")
+@encrypted_and_plaintext
+def test_results_are_correct_if_the_bulk_port_is_blocked_or_reset(
+    net: Net, tmp_path: Path, config: str
+) -> None:
+    firewall = "add table inet w; add chain inet w in { type filter hook input priority 0; }; "
+    net.nft("c", f"{firewall} add rule inet w in tcp dport {PORT} drop")
     with Fleet(tmp_path) as fleet:
-        a, b, c = start(fleet, net, {"a": config, "b": config, "c": config})
-        sums_until([a, b, c], lambda: why(a)["b"] == "")
-        assert why(a)["c"] != ""
-        said = frogzmq(a.runtime_dir, "doctor", on=partial(net.command, "a"))
+        a, b, c = start_peers(fleet, net, {"a": config, "b": config, "c": config})
+        all_reduce_until([a, b, c], lambda: fallback_reasons(a)["b"] == "")
+        assert fallback_reasons(a)["c"] != ""
+        output = frogzmq(a.runtime_dir, "doctor", on=partial(net.command, "a"))
         assert (
             "Sending tensors to c uses more CPU than necessary: "
             f"its bulk port tcp://10.8.0.3:{PORT} is unreachable"
-        ) in said
-        net.nft("b", f"{wall} add rule inet w in tcp dport {PORT} reject with tcp reset")
-        sums_until([a, b, c], lambda: "AES port was lost" in why(a)["b"])
+        ) in output
+        net.nft("b", f"{firewall} add rule inet w in tcp dport {PORT} reject with tcp reset")
+        all_reduce_until([a, b, c], lambda: "AES port was lost" in fallback_reasons(a)["b"])
 
 
-@both
-def test_bytes_that_are_changed_on_the_way_are_never_used(net: Net, tmp_path: Path, config: str) -> None:
+@encrypted_and_plaintext
+def test_chunks_modified_in_transit_are_rejected(net: Net, tmp_path: Path, config: str) -> None:
     with Fleet(tmp_path) as fleet:
-        a = start(fleet, net, {"a": config}, FLIP)[0]
-        b = start(fleet, net, {"b": config})[0]
-        sums_until([a, b], lambda: "lost or corrupted" in why(a)["b"])  # other connections from then on
+        a = start_peers(fleet, net, {"a": config}, FLIP_BIT)[0]
+        b = start_peers(fleet, net, {"b": config})[0]
+        # Wait until machine a falls back to its other connections.
+        all_reduce_until([a, b], lambda: "lost or corrupted" in fallback_reasons(a)["b"])
         if config:
             assert b.peek()["counters"]["rejected_chunks"] > 0
             assert "does not match its digest" in b.text()
         else:
             assert b.peek()["fabric"]["bulk"]["garbage"] > 0
-        assert net.run("c", [sys.executable, "-c", KNOCK]) == "refused\n"  # a stranger's bytes do not get in
+        # An unknown machine cannot send anything to the bulk port.
+        assert net.run("c", [sys.executable, "-c", UNAUTHORIZED_SEND]) == "refused\n"
         assert a.peek()["fabric"]["bulk"]["garbage"] == 0
 
 
-def test_a_message_of_very_many_frames_is_garbage_like_any_other(net: Net, tmp_path: Path) -> None:
+def test_message_with_too_many_frames_counts_as_one_invalid_message(net: Net, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
-        a, b = start(fleet, net, {"a": "", "b": ""})
-        sums_until([a, b], lambda: why(a)["b"] == "")
-        net.run("b", [sys.executable, "-c", ENDLESS, a.peek()["me"]["peer"]])
-        until = time.monotonic() + 60
+        a, b = start_peers(fleet, net, {"a": "", "b": ""})
+        all_reduce_until([a, b], lambda: fallback_reasons(a)["b"] == "")
+        net.run("b", [sys.executable, "-c", SEND_MANY_FRAMES, a.peek()["me"]["peer"]])
+        deadline = time.monotonic() + 60
         while not a.peek()["fabric"]["bulk"]["garbage"]:
-            assert time.monotonic() < until
+            assert time.monotonic() < deadline
             check_sum([a, b], 300_000)
         assert a.peek()["fabric"]["bulk"]["garbage"] == 1
-        assert why(b)["a"] == "", "the others are not cut off for it"
+        assert fallback_reasons(b)["a"] == "", "the invalid message must not close the other connections"

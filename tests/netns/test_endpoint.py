@@ -1,4 +1,4 @@
-"""The rendezvous endpoint of torchrun in every spelling, for machines that know nobody."""
+"""Machines with no configured peers rendezvous through any form of torchrun's ``--rdzv-endpoint``."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from support.netns import Lan, _ip, refusal
 
 pytestmark = [pytest.mark.netns, pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
 
-SECOND = "10.77.3.201"
-SPELLINGS = {
+SECOND_ADDRESS = "10.77.3.201"
+ENDPOINTS = {
     "address": Lan.address(0),
     "short name": "spare-box",
-    "upper case": "SPARE-BOX:29400",  # the port of torch's own rendezvous
+    "upper case": "SPARE-BOX:29400",  # The default port of PyTorch's own rendezvous.
     "full name": "spare-box.tail1234.example.net:29650",
-    "second address": SECOND,
+    "second address": SECOND_ADDRESS,
 }
 RANK = "import os; print('rank', os.environ['RANK'], 'of', os.environ['WORLD_SIZE'], flush=True)"
 
 
 @pytest.fixture
 def lan() -> Iterator[Lan]:
-    """Two machines; the first has two addresses, and names for one of them."""
+    """Two machines. The first has two addresses, and host names for one of them."""
     if refusal():
         pytest.skip(refusal())
     with Lan(2) as lan:
-        _ip("-n", lan.name(0), "address", "add", f"{SECOND}/24", "dev", "eth0")
+        _ip("-n", lan.name(0), "address", "add", f"{SECOND_ADDRESS}/24", "dev", "eth0")
         lan.names[lan.address(0)] = "spare-box.tail1234.example.net spare-box"
         yield lan
 
 
-def start(machine: Machine, endpoint: str) -> None:
-    """torchrun with one rank on each of two machines."""
+def start_torchrun(machine: Machine, endpoint: str) -> None:
+    """Start torchrun on one machine of a two-machine job, with one rank."""
     machine.start(
         "torch.distributed.run",
         "--nnodes",
@@ -56,46 +56,46 @@ def start(machine: Machine, endpoint: str) -> None:
     )
 
 
-def begins(lan: Lan, folder: Path, endpoint: str) -> float:
-    """Two machines that know nobody find each other by the endpoint; seconds until the job is over."""
-    folder.mkdir()
-    machines = [Machine(lan, folder, number, []) for number in range(2)]
-    began = time.monotonic()
+def time_job_start(lan: Lan, directory: Path, endpoint: str) -> float:
+    """Run a job on two machines that know only ``endpoint``. Return the seconds until both ranks run."""
+    directory.mkdir()
+    machines = [Machine(lan, directory, number, []) for number in range(2)]
+    start_time = time.monotonic()
     try:
         for machine in machines:
-            start(machine, endpoint)
+            start_torchrun(machine, endpoint)
         until("both ranks", 60, lambda: all("of 2" in machine.text for machine in machines), machines)
-        took = time.monotonic() - began
+        elapsed_s = time.monotonic() - start_time
         for machine in machines:
             assert machine.launchers[0].wait(60) == 0, machine.story
         wait_gone([machine.runtime for machine in machines], 20)
-        return took
+        return elapsed_s
     finally:
         for machine in machines:
             machine.cut_power()
 
 
-def test_a_name_in_upper_case_and_one_that_leads_nowhere(lan: Lan, tmp_path: Path) -> None:
-    begins(lan, tmp_path / "upper", SPELLINGS["upper case"])
-    (tmp_path / "nowhere").mkdir()
-    lost = Machine(lan, tmp_path / "nowhere", 0, [])
-    start(lost, "no-such-box.invalid:29650")
-    assert lost.launchers[0].wait(60) != 0
-    assert "Cannot resolve the host name 'no-such-box.invalid'" in lost.text
+def test_uppercase_host_name_works_and_an_unresolvable_one_is_reported(lan: Lan, tmp_path: Path) -> None:
+    time_job_start(lan, tmp_path / "upper", ENDPOINTS["upper case"])
+    (tmp_path / "unresolvable").mkdir()
+    machine = Machine(lan, tmp_path / "unresolvable", 0, [])
+    start_torchrun(machine, "no-such-box.invalid:29650")
+    assert machine.launchers[0].wait(60) != 0
+    assert "Cannot resolve the host name 'no-such-box.invalid'" in machine.text
 
 
 @pytest.mark.usefixtures("exhaustive")
 @pytest.mark.timeout(600)
-def test_every_spelling_starts_a_job(lan: Lan, tmp_path: Path) -> None:
-    took = {}
-    for number, (name, endpoint) in enumerate(SPELLINGS.items()):
-        took[name] = round(begins(lan, tmp_path / str(number), endpoint), 1)
-    lost = Machine(lan, tmp_path, 0, [])
-    began = time.monotonic()
-    start(lost, "no-such-box.invalid:29650")
-    lost.launchers[0].wait(60)
-    took["leads nowhere"] = round(time.monotonic() - began, 1)
-    print("seconds until the ranks run, or the error:", took)
-    assert "Cannot resolve the host name 'no-such-box.invalid'" in lost.text
-    assert took.pop("leads nowhere") < 10
-    assert max(took.values()) < 15
+def test_every_form_of_endpoint_starts_a_job(lan: Lan, tmp_path: Path) -> None:
+    elapsed_s = {}
+    for number, (name, endpoint) in enumerate(ENDPOINTS.items()):
+        elapsed_s[name] = round(time_job_start(lan, tmp_path / str(number), endpoint), 1)
+    machine = Machine(lan, tmp_path, 0, [])
+    start_time = time.monotonic()
+    start_torchrun(machine, "no-such-box.invalid:29650")
+    machine.launchers[0].wait(60)
+    elapsed_s["unresolvable"] = round(time.monotonic() - start_time, 1)
+    print("Seconds until the ranks ran or the error was reported:", elapsed_s)
+    assert "Cannot resolve the host name 'no-such-box.invalid'" in machine.text
+    assert elapsed_s.pop("unresolvable") < 10
+    assert max(elapsed_s.values()) < 15

@@ -1,4 +1,4 @@
-"""Peers whose network interfaces cannot be queried, or keep changing."""
+"""Peers tolerate network interfaces that cannot be queried or that keep changing."""
 
 from __future__ import annotations
 
@@ -34,14 +34,16 @@ print([thread.name for thread in threading.enumerate()])
 def test_peers_connect_although_interface_stats_fail(lan: Lan, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         for number, seeds in enumerate(["", f'peers = ["tcp://{lan.address(0)}:29650"]']):
-            fleet.start(config=f'encryption = "off"\n{seeds}', before=lan.entering(number) + BROKEN_STATS)
+            fleet.start(config=f'encryption = "off"\n{seeds}', before=lan.setns_code(number) + BROKEN_STATS)
         for number, peer in enumerate(fleet.peers):
-            snapshot = peer.wait_for(lambda shot: any(row["state"] == "up" for row in shot["peers"]), 60)
+            snapshot = peer.wait_for(
+                lambda current: any(row["state"] == "up" for row in current["peers"]), 60
+            )
             assert snapshot["me"]["endpoints"] == [f"tcp://{lan.address(number)}:29650"]
             assert peer.text().count("Operation not supported") == 1
 
 
 def test_restarting_lan_discovery_leaves_no_threads(lan: Lan) -> None:
     command = lan.command(0, [sys.executable, "-c", RESTARTS])
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    assert done.stdout == "['MainThread']\n", done.stderr
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert result.stdout == "['MainThread']\n", result.stderr

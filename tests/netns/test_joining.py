@@ -1,4 +1,4 @@
-"""Machines that come to know each other by tokens, over a network of their own."""
+"""Pairing machines with invite tokens on an isolated LAN."""
 
 from __future__ import annotations
 
@@ -15,34 +15,34 @@ from support.netns import Lan
 pytestmark = pytest.mark.netns
 
 
-def knows(count: int) -> Any:
-    """Whether a snapshot has encrypted links to that many machines."""
+def has_links_to(count: int) -> Any:
+    """Return a predicate that checks a snapshot for encrypted links to ``count`` machines."""
 
-    def up(now: dict[str, Any]) -> bool:
-        links = [link for link in now["fabric"]["links"] if link["encrypted"] and link["peers"]]
-        return len(links) == count and [row["state"] for row in now["peers"]] == ["up"] * count
+    def up(snapshot: dict[str, Any]) -> bool:
+        links = [link for link in snapshot["fabric"]["links"] if link["encrypted"] and link["peers"]]
+        return len(links) == count and [row["state"] for row in snapshot["peers"]] == ["up"] * count
 
     return up
 
 
-def test_three_machines_are_a_mesh_after_two_joins_and_after_a_restart(lan: Lan, tmp_path: Path) -> None:
+def test_two_joins_form_a_full_mesh_that_survives_a_restart(lan: Lan, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
-        peers = [fleet.start(before=lan.entering(number), ready=False) for number in range(3)]
+        peers = [fleet.start(before=lan.setns_code(number), ready=False) for number in range(3)]
         peers = [peer.wait_ready() for peer in peers]
         tokens = [frogzmq(peers[0].runtime_dir, "invite").strip() for _ in range(2)]
         for number in (1, 2):
-            said = join(lan, peers, number, tokens[number - 1])
-            assert "Joined machine0" in said
-            assert "Connected to machine0" in said
+            output = join(lan, peers, number, tokens[number - 1])
+            assert "Joined machine0" in output
+            assert "Connected to machine0" in output
         for peer in peers:
-            peer.wait_for(knows(2), 30)
+            peer.wait_for(has_links_to(2), 30)
         assert "introduced by machine0" in frogzmq(peers[2].runtime_dir, "peers")
-        peers[0].stop()  # who brought them together is not needed any more
+        peers[0].stop()  # The machine that introduced the other two is no longer needed.
         peers[1].stop()
-        again = fleet.start(before=lan.entering(1), runtime_dir=peers[1].runtime_dir)
-        until = time.monotonic() + 30
-        while not any(row["state"] == "up" for row in again.peek()["peers"]):
-            assert time.monotonic() < until, again.text()
+        restarted = fleet.start(before=lan.setns_code(1), runtime_dir=peers[1].runtime_dir)
+        deadline = time.monotonic() + 30
+        while not any(row["state"] == "up" for row in restarted.peek()["peers"]):
+            assert time.monotonic() < deadline, restarted.text()
             time.sleep(0.1)
 
 
@@ -50,21 +50,21 @@ def join(lan: Lan, peers: list[PeerProcess], number: int, token: str, code: int 
     return frogzmq(peers[number].runtime_dir, "join", token, on=partial(lan.command, number), code=code)
 
 
-def test_a_token_is_good_once_and_for_a_time_and_only_whole(lan: Lan, tmp_path: Path) -> None:
+def test_truncated_used_expired_and_own_tokens_are_rejected(lan: Lan, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
-        peers = [fleet.start(before=lan.entering(number), ready=False) for number in range(3)]
+        peers = [fleet.start(before=lan.setns_code(number), ready=False) for number in range(3)]
         peers = [peer.wait_ready() for peer in peers]
         token = frogzmq(peers[0].runtime_dir, "invite", "--for", "30m").strip()
         assert "not a complete invite token" in join(lan, peers, 1, token[:-1], code=2)
         join(lan, peers, 1, token)
-        refused = join(lan, peers, 2, token, code=2)
-        assert "authentication failed" in refused
-        assert "was already used or has expired" in refused
-        late = frogzmq(peers[0].runtime_dir, "invite", "--for", "0m").strip()
-        assert "was already used or has expired" in join(lan, peers, 2, late, code=2)
-        assert "was created on this machine" in join(lan, peers, 0, late, code=2)
+        error = join(lan, peers, 2, token, code=2)
+        assert "authentication failed" in error
+        assert "was already used or has expired" in error
+        expired = frogzmq(peers[0].runtime_dir, "invite", "--for", "0m").strip()
+        assert "was already used or has expired" in join(lan, peers, 2, expired, code=2)
+        assert "was created on this machine" in join(lan, peers, 0, expired, code=2)
         assert [row["name"] for row in peers[0].peek()["peers"]] == ["machine1"]
-        until = time.monotonic() + 15
+        deadline = time.monotonic() + 15
         while "invite token that was already used" not in peers[0].text():
-            assert time.monotonic() < until, peers[0].text()
+            assert time.monotonic() < deadline, peers[0].text()
             time.sleep(0.1)

@@ -1,4 +1,4 @@
-"""Jobs over a real network: each machine is a network namespace, nothing is configured."""
+"""Jobs on a LAN of network namespaces, mostly with the default configuration."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ dist.init_process_group("frogzmq")
 rank, size = dist.get_rank(), dist.get_world_size()
 tensor = torch.arange(262144, dtype=torch.float32) + rank
 dist.all_reduce(tensor)
-want = size * torch.arange(262144, dtype=torch.float32) + sum(range(size))
-assert torch.equal(tensor, want), (tensor[:4], want[:4])
+expected = size * torch.arange(262144, dtype=torch.float32) + sum(range(size))
+assert torch.equal(tensor, expected), (tensor[:4], expected[:4])
 digest = hashlib.sha256(tensor.numpy().tobytes()).hexdigest()
-print("own name is", socket.gethostbyname(socket.gethostname()), flush=True)
+print("host name resolves to", socket.gethostbyname(socket.gethostname()), flush=True)
 print("done", digest, f"{time.monotonic() - started:.2f} s", flush=True)
 dist.destroy_process_group()
 """
 
 
 @pytest.fixture(autouse=True)
-def _permitted() -> None:
+def _skip_if_unavailable() -> None:
     if refusal():
         pytest.skip(refusal())
 
@@ -55,85 +55,87 @@ def lan() -> Iterator[Lan]:
 
 
 class Job:
-    """A launch as torchrun does it: ranks are told of the master by the environment; ``places``: where."""
+    """Starts ranks with torchrun's environment variables. ``placement`` lists the machine of each rank."""
 
-    def __init__(self, lan: Lan, folder: Path, places: Sequence[int], script: str = RANK, **env: str) -> None:
-        self.dirs = [folder / f"m{machine}" for machine in range(max(places) + 1)]
-        self.outputs = [folder / f"out{rank}" for rank in range(len(places))]
+    def __init__(
+        self, lan: Lan, directory: Path, placement: Sequence[int], script: str = RANK, **env: str
+    ) -> None:
+        self.dirs = [directory / f"m{machine}" for machine in range(max(placement) + 1)]
+        self.outputs = [directory / f"out{rank}" for rank in range(len(placement))]
         self.processes = []
-        (folder / "rank.py").write_text(script)
-        for directory in self.dirs:
-            directory.mkdir(mode=0o700)
-        for rank, machine in enumerate(places):
-            child = {name: text for name, text in os.environ.items() if not name.startswith("FROGZMQ_")}
-            child |= {
+        (directory / "rank.py").write_text(script)
+        for runtime_dir in self.dirs:
+            runtime_dir.mkdir(mode=0o700)
+        for rank, machine in enumerate(placement):
+            rank_env = {name: text for name, text in os.environ.items() if not name.startswith("FROGZMQ_")}
+            rank_env |= {
                 "RANK": str(rank),
-                "WORLD_SIZE": str(len(places)),
-                "MASTER_ADDR": lan.address(places[0]),
+                "WORLD_SIZE": str(len(placement)),
+                "MASTER_ADDR": lan.address(placement[0]),
                 "MASTER_PORT": "29511",
                 "FROGZMQ_RUNTIME_DIR": os.fspath(self.dirs[machine]),
                 "OMP_NUM_THREADS": "1",
                 "PYTHONPATH": os.fspath(ROOT),
                 **env,
             }
-            with open(self.outputs[rank], "wb") as out:
+            with open(self.outputs[rank], "wb") as output_file:
                 self.processes.append(
                     subprocess.Popen(
-                        lan.command(machine, [sys.executable, os.fspath(folder / "rank.py")], folder),
+                        lan.command(machine, [sys.executable, os.fspath(directory / "rank.py")], directory),
                         stdin=subprocess.DEVNULL,
-                        stdout=out,
+                        stdout=output_file,
                         stderr=subprocess.STDOUT,
-                        env=child,
+                        env=rank_env,
                     )
                 )
 
     def text(self) -> str:
-        """Everything that ranks and peers wrote."""
+        """Return the output of all ranks and the logs of all peers."""
         files = [*self.outputs, *(directory / "peer.log" for directory in self.dirs)]
         return "\n".join(f"--- {f.parent.name}/{f.name}\n{f.read_text()}" for f in files if f.exists())
 
     def log(self, machine: int) -> str:
-        """What the peer of a machine wrote."""
+        """Return the log of a machine's peer."""
         return (self.dirs[machine] / "peer.log").read_text()
 
     def finish(self, seconds: float) -> list[str]:
-        """Wait for all ranks and for the peers that they started; the output of each rank."""
-        until = time.monotonic() + seconds
+        """Wait until all ranks and the peers that they started have exited. Return each rank's output."""
+        deadline = time.monotonic() + seconds
         try:
-            codes = [process.wait(max(0.1, until - time.monotonic())) for process in self.processes]
+            codes = [process.wait(max(0.1, deadline - time.monotonic())) for process in self.processes]
             assert codes == [0] * len(codes), self.text()
             while any((directory / "peer.sock").exists() for directory in self.dirs):
-                assert time.monotonic() < until, f"a peer is left\n{self.text()}"
+                assert time.monotonic() < deadline, f"a peer is still running\n{self.text()}"
                 time.sleep(0.05)
         finally:
-            self.end()
+            self.kill()
         return [output.read_text() for output in self.outputs]
 
-    def end(self) -> None:
-        """Kill what is left: ranks, and peers by the number in their lock."""
+    def kill(self) -> None:
+        """Kill the remaining ranks and peers. A peer's pid is read from its lock file."""
         for process in self.processes:
             if process.poll() is None:
                 process.kill()
                 process.wait()
         for directory in self.dirs:
-            holder = (
-                (directory / "peer.lock").read_text().strip() if (directory / "peer.lock").exists() else ""
-            )
-            if holder and (directory / "peer.sock").exists():
+            pid = (directory / "peer.lock").read_text().strip() if (directory / "peer.lock").exists() else ""
+            if pid and (directory / "peer.sock").exists():
                 try:
-                    os.kill(int(holder), signal.SIGKILL)
+                    os.kill(int(pid), signal.SIGKILL)
                 except ProcessLookupError:
                     pass
 
 
 @pytest.mark.torch
 @pytest.mark.parametrize("size", [2, pytest.param(3, marks=pytest.mark.slow)])
-def test_machines_whose_own_name_is_loopback_need_no_setting(lan: Lan, tmp_path: Path, size: int) -> None:
+def test_host_name_that_resolves_to_loopback_needs_no_configuration(
+    lan: Lan, tmp_path: Path, size: int
+) -> None:
     job = Job(lan, tmp_path, range(size))
-    out = job.finish(60)
+    outputs = job.finish(60)
     digests = set()
-    for text in out:
-        assert "own name is 127.0.1.1" in text
+    for text in outputs:
+        assert "host name resolves to 127.0.1.1" in text
         digests.add(text.split("done ")[1].split()[0])
     assert len(digests) == 1
     for rank in range(size):
@@ -147,7 +149,7 @@ def test_machines_whose_own_name_is_loopback_need_no_setting(lan: Lan, tmp_path:
 
 
 EXTENTS = os.fspath(ROOT / "tests/backend/tensors/test_extents.py")
-EVERYTHING = f"""
+ALL_COLLECTIVES = f"""
 import importlib.util, sys
 import torch, torch.distributed as dist
 torch.set_num_threads(1)
@@ -158,30 +160,32 @@ spec.loader.exec_module(extents)
 dist.init_process_group("frogzmq")
 extents.everything(dist.get_rank(), dist.get_world_size())
 dist.destroy_process_group()
-print("right", flush=True)
+print("passed", flush=True)
 """
 
 
 @pytest.mark.soak
 @pytest.mark.torch
 @pytest.mark.slow
-@pytest.mark.parametrize("places", [[0, 1, 1, 2, 2, 2], [2, 1, 2, 0, 1, 2]], ids=str)
-def test_one_two_and_three_ranks_on_machines_of_a_lan(lan: Lan, tmp_path: Path, places: list[int]) -> None:
-    job = Job(lan, tmp_path, places, EVERYTHING)
+@pytest.mark.parametrize("placement", [[0, 1, 1, 2, 2, 2], [2, 1, 2, 0, 1, 2]], ids=str)
+def test_collectives_with_one_two_and_three_ranks_per_machine(
+    lan: Lan, tmp_path: Path, placement: list[int]
+) -> None:
+    job = Job(lan, tmp_path, placement, ALL_COLLECTIVES)
     for text in job.finish(90):
-        assert text.splitlines()[-1] == "right"
+        assert text.splitlines()[-1] == "passed"
     for machine in range(3):
         assert job.log(machine).count("(encrypted)") == 2
 
 
-STRANGER = """
+UNKNOWN_PEER = """
 import sys, time, zmq
 from frogzmq.wire import frames
 from frogzmq.wire.messages import Hello, Identity
-address, port, inner, pub, server_key = sys.argv[1:]
-who = Identity(peer="00000000000000aa", instance="1-x", name="stranger", endpoints=[])
+address, port, local_port, pub, server_key = sys.argv[1:]
+identity = Identity(peer="00000000000000aa", instance="1-x", name="unknown", endpoints=[])
 context = zmq.Context()
-def caller(kind, port, curve):
+def connect(kind, port, curve):
     socket = context.socket(kind)
     socket.linger = 0
     if curve:
@@ -193,16 +197,16 @@ def caller(kind, port, curve):
         socket.identity = b"00000000000000aa:1-x:c"
     socket.connect(f"tcp://{address}:{port}")
     if kind != zmq.SUB:
-        socket.send(frames.encode(Hello(who=who)))
+        socket.send(frames.encode(Hello(who=identity)))
     return socket
-wrong = zmq.curve_keypair()[0]
+wrong_key = zmq.curve_keypair()[0]
 sockets = {
-    "unknown key": caller(zmq.DEALER, port, server_key.encode()),
-    "another server's key": caller(zmq.DEALER, port, wrong),
-    "no encryption": caller(zmq.DEALER, port, b""),
-    "announcements": caller(zmq.SUB, pub, server_key.encode()),
-    "plain announcements": caller(zmq.SUB, pub, b""),
-    "machine-local port": caller(zmq.DEALER, inner, b""),
+    "unknown key": connect(zmq.DEALER, port, server_key.encode()),
+    "another server's key": connect(zmq.DEALER, port, wrong_key),
+    "no encryption": connect(zmq.DEALER, port, b""),
+    "announcements": connect(zmq.SUB, pub, server_key.encode()),
+    "plaintext announcements": connect(zmq.SUB, pub, b""),
+    "machine-local port": connect(zmq.DEALER, local_port, b""),
 }
 time.sleep(2.0)
 print([name for name, socket in sockets.items() if socket.poll(0)])
@@ -214,32 +218,36 @@ def all_reduce(count: int) -> Descriptor:
     return Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (count,))
 
 
-def check_sum(fabric: ZmqFabric, count: int) -> None:
-    """One all_reduce, exact."""
+def check_exact_sum(fabric: ZmqFabric, count: int) -> None:
+    """Run one all-reduce of ``count`` floats and check that the result is exact."""
     rng = np.random.default_rng(count)
     world = len(fabric.placement)
     data = [rng.standard_normal(count).astype(np.float32).tobytes() for _ in range(world)]
-    want = reference(all_reduce(count), data, [(rank,) for rank in range(world)], Order.MACHINE)
-    assert fabric.run([(all_reduce(count), mine) for mine in data]) == [bytes(want)] * world
+    expected = reference(all_reduce(count), data, [(rank,) for rank in range(world)], Order.MACHINE)
+    assert (
+        fabric.run([(all_reduce(count), contribution) for contribution in data]) == [bytes(expected)] * world
+    )
 
 
-def test_three_machines_in_shard_mode_and_a_stranger_beside_them(lan: Lan, tmp_path: Path) -> None:
+def test_unknown_peer_gets_no_reply_and_does_not_disturb_a_shard_mode_job(lan: Lan, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
         config = "pub_port = 29651"
-        peers = [fleet.start(before=lan.entering(number), config=config, ready=False) for number in range(3)]
+        peers = [
+            fleet.start(before=lan.setns_code(number), config=config, ready=False) for number in range(3)
+        ]
         fabric = ZmqFabric([0, 1, 2], Mode.SHARD, Order.MACHINE, [peer.wait_ready() for peer in peers])
         try:
-            me = peers[0].peek()
-            ports = me["fabric"]
+            snapshot = peers[0].peek()
+            ports = snapshot["fabric"]
             arguments = [lan.address(0), *(str(ports[n]) for n in ("port", "local_port", "pub_port"))]
-            command = [sys.executable, "-c", STRANGER, *arguments, me["me"]["key"]]
-            stranger = subprocess.Popen(
+            command = [sys.executable, "-c", UNKNOWN_PEER, *arguments, snapshot["me"]["key"]]
+            unknown_peer = subprocess.Popen(
                 lan.command(2, command), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT
             )
             for count in (0, 1000, 700_001):
-                check_sum(fabric, count)
-            assert stranger.communicate(timeout=60)[0].strip() == "[]", "a stranger was answered"
-            check_sum(fabric, 5000)
+                check_exact_sum(fabric, count)
+            assert unknown_peer.communicate(timeout=60)[0].strip() == "[]", "an unknown peer received a reply"
+            check_exact_sum(fabric, 5000)
         finally:
             fabric.close()
         after = peers[0].peek()
@@ -247,47 +255,49 @@ def test_three_machines_in_shard_mode_and_a_stranger_beside_them(lan: Lan, tmp_p
         assert after["fabric"]["denied_keys"] >= 2
         assert after["counters"]["rejected_frames"] == 0
         assert all(link["encrypted"] for link in after["fabric"]["links"])
-        until = time.monotonic() + 15
+        deadline = time.monotonic() + 15
         while "is not allowed here" not in peers[0].text():
-            assert time.monotonic() < until, peers[0].text()
+            assert time.monotonic() < deadline, peers[0].text()
             time.sleep(0.1)
 
 
-def test_secrecy_off_is_a_choice_of_all_machines(lan: Lan, tmp_path: Path) -> None:
+def test_link_is_plaintext_if_both_machines_turn_encryption_off(lan: Lan, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
-        plain = [
-            fleet.start(before=lan.entering(number), config='encryption = "off"', ready=False)
+        peers = [
+            fleet.start(before=lan.setns_code(number), config='encryption = "off"', ready=False)
             for number in range(2)
         ]
-        fabric = ZmqFabric([0, 1], Mode.AUTO, Order.MACHINE, [peer.wait_ready() for peer in plain])
+        fabric = ZmqFabric([0, 1], Mode.AUTO, Order.MACHINE, [peer.wait_ready() for peer in peers])
         try:
-            check_sum(fabric, 300_000)
-            links = plain[0].peek()["fabric"]["links"]
+            check_exact_sum(fabric, 300_000)
+            links = peers[0].peek()["fabric"]["links"]
             assert [link["encrypted"] for link in links if link["up"]] == [False]
         finally:
             fabric.close()
-        assert f"is up at tcp://{lan.address(1)}:" in plain[0].text()
-        assert "(plaintext)" in plain[0].text()
+        assert f"is up at tcp://{lan.address(1)}:" in peers[0].text()
+        assert "(plaintext)" in peers[0].text()
 
 
 @pytest.mark.soak
 @pytest.mark.slow
-def test_an_address_that_cannot_be_reached_is_named(lan: Lan, tmp_path: Path) -> None:
-    nowhere = "10.77.3.99"
+def test_error_names_the_unreachable_machine_and_its_address(lan: Lan, tmp_path: Path) -> None:
+    unused_address = "10.77.3.99"
     with Fleet(tmp_path) as fleet:
-        one = fleet.start(before=lan.entering(0), ready=False)
-        two = fleet.start(
-            before=lan.entering(1), config=f'advertise = ["{nowhere}"]', name="beta", ready=False
+        first = fleet.start(before=lan.setns_code(0), ready=False)
+        second = fleet.start(
+            before=lan.setns_code(1), config=f'advertise = ["{unused_address}"]', name="beta", ready=False
         )
         started = time.monotonic()
-        both = [one.wait_ready().local(), two.wait_ready().local()]
-        for local in both:
+        connections = [first.wait_ready().local(), second.wait_ready().local()]
+        for local in connections:
             local.sock.settimeout(60)
-        who = [local.welcome.who for local in both]
-        both[0].join(0, who)  # the other machine never hears of the job, so it cannot call us either
-        failed = both[0].expect(ranks.Failed)
+        identities = [local.welcome.who for local in connections]
+        connections[0].join(
+            0, identities
+        )  # The other machine never joins, so it does not connect to this one.
+        failed = connections[0].expect(ranks.Failed)
         assert time.monotonic() - started < 40
         assert "beta" in failed.text
-        assert f"tcp://{nowhere}:" in failed.text
-        assert who[1].endpoints[0].startswith(f"tcp://{nowhere}:")
+        assert f"tcp://{unused_address}:" in failed.text
+        assert identities[1].endpoints[0].startswith(f"tcp://{unused_address}:")
         print(failed.text)

@@ -1,4 +1,4 @@
-"""Jobs that begin with no server: machines of a LAN, each of which knows one other at most."""
+"""Launching jobs without a rendezvous server, on machines that each have at most one configured peer."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ import os, sys, time
 import torch, torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 torch.set_num_threads(1)
-folder = sys.argv[1]
+directory = sys.argv[1]
 dist.init_process_group("frogzmq")
 rank, size = dist.get_rank(), dist.get_world_size()
 
@@ -32,47 +32,52 @@ def model():
     torch.manual_seed(0)
     return torch.nn.Linear(5, 1)
 
-def train(net, mine):
+def train(net, shard):
     sgd = torch.optim.SGD(net.parameters(), 0.1)
     for step in range(30):
         x, y = batch(step)
-        loss = ((net(x[mine]) - y[mine]) ** 2).mean()
+        loss = ((net(x[shard]) - y[shard]) ** 2).mean()
         sgd.zero_grad()
         loss.backward()
         sgd.step()
-        if step == 10 and mine != slice(None):
-            open(f"{folder}/running.{rank}", "w").close()
-            until = time.monotonic() + 60
-            while not os.path.exists(f"{folder}/go") and time.monotonic() < until:
+        if step == 10 and shard != slice(None):
+            open(f"{directory}/running.{rank}", "w").close()
+            deadline = time.monotonic() + 60
+            while not os.path.exists(f"{directory}/go") and time.monotonic() < deadline:
                 time.sleep(0.05)
     x, y = batch(99)
     return ((net(x) - y) ** 2).mean().item()
 
 loss = train(DistributedDataParallel(model()), slice(rank, None, size))
-alone = train(model(), slice(None))
-assert abs(loss - alone) < 1e-5 * max(1.0, alone), (loss, alone)
-print(f"right, {size} ranks", flush=True)
+single_process_loss = train(model(), slice(None))
+assert abs(loss - single_process_loss) < 1e-5 * max(1.0, single_process_loss), (loss, single_process_loss)
+print(f"passed with {size} ranks", flush=True)
 dist.destroy_process_group()
 """
 
 
 @pytest.fixture
 def machines(lan: Lan, tmp_path: Path) -> Iterator[list[Machine]]:
-    """alpha knows beta, beta knows gamma, gamma knows nobody."""
+    """Three machines. alpha has beta's address, beta has gamma's, and gamma has none."""
     (tmp_path / "train.py").write_text(TRAIN)
-    made = [Machine(lan, tmp_path, number, knows) for number, knows in enumerate([[1], [2], []])]
-    yield made
-    for machine in made:
+    machines = [Machine(lan, tmp_path, number, seeds) for number, seeds in enumerate([[1], [2], []])]
+    yield machines
+    for machine in machines:
         machine.cut_power()
 
 
-def test_the_same_command_on_three_machines_trains_with_no_store(
+def test_same_command_on_three_machines_trains_without_a_tcp_store(
     machines: list[Machine], tmp_path: Path
 ) -> None:
     arguments = ["--nnodes", "3", os.fspath(tmp_path / "train.py"), os.fspath(tmp_path)]
     machines[1].run(*arguments)
     machines[0].run(*arguments)
-    until("says who is missing", 60, lambda: "of 3 participants: " in machines[1].text, machines[:2])
+    until(
+        "the launcher lists the participants",
+        60,
+        lambda: "of 3 participants: " in machines[1].text,
+        machines[:2],
+    )
     machines[2].run(*arguments)
     until("training", 200, lambda: len(list(tmp_path.glob("running.*"))) == 3, machines)
     assert [machine.strangers() for machine in machines] == [[], [], []]
@@ -81,7 +86,7 @@ def test_the_same_command_on_three_machines_trains_with_no_store(
         assert machine.launchers[0].wait(120) == 0, machine.story
         for rank, name in enumerate(["alpha", "beta", "gamma"]):
             assert f"rank {rank} on {name}: done" in machine.text
-        assert f"[{machine.number}] right, 3 ranks" in machine.text
+        assert f"[{machine.number}] passed with 3 ranks" in machine.text
     wait_gone([machine.runtime for machine in machines], 20)
 
 
@@ -89,11 +94,11 @@ ELASTIC = """
 import os, sys, time
 import torch, torch.distributed as dist
 torch.set_num_threads(1)
-folder = sys.argv[1]
+directory = sys.argv[1]
 dist.init_process_group("frogzmq")
 rank, size = dist.get_rank(), dist.get_world_size()
-done = open(f"{folder}/step").read().split()[0] if os.path.exists(f"{folder}/step") else 0
-step = torch.tensor([int(done)])
+saved_step = open(f"{directory}/step").read().split()[0] if os.path.exists(f"{directory}/step") else 0
+step = torch.tensor([int(saved_step)])
 dist.broadcast(step, 0)
 while True:
     step += 1
@@ -101,25 +106,25 @@ while True:
     dist.all_reduce(total)
     assert total[0] == size
     if rank == 0:
-        with open(f"{folder}/step.new", "w") as file:
+        with open(f"{directory}/step.new", "w") as file:
             file.write(f"{step.item()} {size}")
-        os.rename(f"{folder}/step.new", f"{folder}/step")
+        os.rename(f"{directory}/step.new", f"{directory}/step")
     time.sleep(0.02)
-    stop = torch.tensor([os.path.exists(f"{folder}/stop")])
-    dist.broadcast(stop, 0)  # all leave after the same step, whenever the file appears
+    stop = torch.tensor([os.path.exists(f"{directory}/stop")])
+    dist.broadcast(stop, 0)  # All ranks exit after the same step, regardless of when the file appears.
     if stop:
         break
 dist.destroy_process_group()
 """
 
 
-class Elastic:
-    """A job of one or two machines under torchrun, and how far it has come."""
+class ElasticJob:
+    """An elastic torchrun job of one or two machines, which records its progress in a file."""
 
-    def __init__(self, machines: list[Machine], folder: Path) -> None:
+    def __init__(self, machines: list[Machine], directory: Path) -> None:
         self.machines = machines
-        self.folder = folder
-        self.script = folder / "elastic.py"
+        self.folder = directory
+        self.script = directory / "elastic.py"
         self.script.write_text(ELASTIC)
 
     def start(self, number: int) -> None:
@@ -141,41 +146,42 @@ class Elastic:
             os.fspath(self.folder),
         )
 
-    def at(self) -> tuple[int, int]:
+    def progress(self) -> tuple[int, int]:
+        """Return the last completed step and the world size at that step."""
         path = self.folder / "step"
         step, size = path.read_text().split() if path.exists() else ("0", "0")
         return int(step), int(size)
 
-    def goes_on(self, size: int, seconds: float) -> float:
-        """Wait until steps are made with ``size`` ranks; how long that took."""
-        before = self.at()[0]
+    def wait_for_step(self, size: int, seconds: float) -> float:
+        """Wait until a step completes with ``size`` ranks, and return the seconds waited."""
+        before = self.progress()[0]
         return until(
             f"steps with {size} ranks",
             seconds,
-            lambda: self.at()[0] > before and self.at()[1] == size,
+            lambda: self.progress()[0] > before and self.progress()[1] == size,
             self.machines,
         )
 
 
 @pytest.fixture
-def elastic(lan: Lan, tmp_path: Path) -> Iterator[Elastic]:
-    """Two machines, of which the second knows the first."""
-    made = [Machine(lan, tmp_path, number, knows) for number, knows in enumerate([[], [0]])]
-    yield Elastic(made, tmp_path)
-    for machine in made:
+def elastic(lan: Lan, tmp_path: Path) -> Iterator[ElasticJob]:
+    """A job on two machines. The second has the address of the first."""
+    machines = [Machine(lan, tmp_path, number, seeds) for number, seeds in enumerate([[], [0]])]
+    yield ElasticJob(machines, tmp_path)
+    for machine in machines:
         machine.cut_power()
 
 
-def test_under_torchrun_a_machine_that_died_comes_back(elastic: Elastic, tmp_path: Path) -> None:
+def test_failed_machine_rejoins_a_torchrun_job(elastic: ElasticJob, tmp_path: Path) -> None:
     elastic.start(0)
     elastic.start(1)
-    elastic.goes_on(2, 150)
+    elastic.wait_for_step(2, 150)
     assert [machine.strangers() for machine in elastic.machines] == [[], []]
-    daemon = (elastic.machines[0].runtime / "peer.lock").read_text()
+    peer_pid = (elastic.machines[0].runtime / "peer.lock").read_text()
     elastic.machines[1].cut_power()
     elastic.start(1)
-    elastic.goes_on(2, 150)
-    assert (elastic.machines[0].runtime / "peer.lock").read_text() == daemon
+    elastic.wait_for_step(2, 150)
+    assert (elastic.machines[0].runtime / "peer.lock").read_text() == peer_pid
     (tmp_path / "stop").touch()
     for machine in elastic.machines:
         assert machine.launchers[-1].wait(120) == 0, machine.story
@@ -183,22 +189,26 @@ def test_under_torchrun_a_machine_that_died_comes_back(elastic: Elastic, tmp_pat
 
 @pytest.mark.usefixtures("exhaustive")
 @pytest.mark.timeout(3600)
-def test_ten_times_by_every_kind_of_end(elastic: Elastic, tmp_path: Path) -> None:
+def test_machine_rejoins_repeatedly_after_sigterm_sigint_and_sigkill(
+    elastic: ElasticJob, tmp_path: Path
+) -> None:
     elastic.start(0)
     elastic.start(1)
-    elastic.goes_on(2, 150)
-    daemon = (elastic.machines[0].runtime / "peer.lock").read_text()
-    took = []
+    elastic.wait_for_step(2, 150)
+    peer_pid = (elastic.machines[0].runtime / "peer.lock").read_text()
+    rejoin_times_s = []
     for number in range(10):
-        how = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)[number % 3]
-        if how == signal.SIGKILL:
+        signum = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)[number % 3]
+        if signum == signal.SIGKILL:
             elastic.machines[1].cut_power()
         else:
-            elastic.machines[1].launchers[-1].send_signal(how)
+            elastic.machines[1].launchers[-1].send_signal(signum)
             elastic.machines[1].launchers[-1].wait(60)
-        elastic.goes_on(1, 200)
+        elastic.wait_for_step(1, 200)
         elastic.start(1)
-        took.append(elastic.goes_on(2, 200))
-    print("seconds until the step counter went on:", [round(seconds, 1) for seconds in took])
-    assert max(took) < 30  # on an idle machine: most of it is the import of torch, three times
-    assert (elastic.machines[0].runtime / "peer.lock").read_text() == daemon
+        rejoin_times_s.append(elastic.wait_for_step(2, 200))
+    print("Seconds until training resumed:", [round(seconds, 1) for seconds in rejoin_times_s])
+    assert (
+        max(rejoin_times_s) < 30
+    )  # Assumes an idle machine. Most of the time goes to importing torch three times.
+    assert (elastic.machines[0].runtime / "peer.lock").read_text() == peer_pid

@@ -1,4 +1,4 @@
-"""Names, ``deny``, ``allow`` and ``forget`` on real paired machines."""
+"""Machine names and the ``deny``, ``allow`` and ``forget`` commands, on paired machines of a LAN."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Machines:
         self.peers[number] = self.fleet.start(
             name=name,
             config="discover = false",
-            before=self.lan.entering(number),
+            before=self.lan.setns_code(number),
             runtime_dir=before.runtime_dir if before else None,
             ready=False,
         )
@@ -96,7 +96,7 @@ def machines(lan: Lan, tmp_path: Path) -> Iterator[Machines]:
 
 
 def test_every_command_accepts_the_old_and_the_new_name_after_a_rename(machines: Machines) -> None:
-    new = "gpu-worker-0.trainers.research.svc.cluster.local"  # longer than a key in Z85
+    new = "gpu-worker-0.trainers.research.svc.cluster.local"  # Longer than a Z85-encoded key.
     machines.pair("alpha", "beta")
     machines.peers[1].stop()
     machines.boot(1, new)
@@ -104,8 +104,8 @@ def test_every_command_accepts_the_old_and_the_new_name_after_a_rename(machines:
     for name in (new, "beta"):
         assert f"Allowed {new} (" in machines.run(0, "allow", name)
         assert machines.event_sources(0, "--machine", name) == {new}
-    own = machines.run(1, "events", "--machine", "beta").splitlines()
-    assert sum("began: peer process" in line for line in own) == 2
+    own_events = machines.run(1, "events", "--machine", "beta").splitlines()
+    assert sum("began: peer process" in line for line in own_events) == 2
     assert f"{new} is up" in machines.doctor(0, "beta")
     assert "Peer alpha" in machines.doctor(0, "alpha")
     assert f"Denied {new} (" in machines.run(0, "deny", new)
@@ -113,32 +113,32 @@ def test_every_command_accepts_the_old_and_the_new_name_after_a_rename(machines:
     assert f"frogzmq allow {machines.id(1)}" in machines.doctor(0, new, code=1)
 
 
-def test_machines_with_one_host_name_are_told_apart(machines: Machines) -> None:
+def test_machines_with_the_same_host_name_get_unique_names(machines: Machines) -> None:
     machines.pair("alpha", "ubuntu", "ubuntu")
-    one, two = (f"ubuntu-{machines.id(number)[:4]}" for number in (1, 2))
-    machines.wait(0, {one: "up", two: "up"})
-    machines.wait(1, {"alpha": "up", two: "up"})
-    machines.peers[2].wait_for(lambda now: now["me"]["name"] == two, DEADLINE_S)
-    seen = machines.peek(0)
-    assert {row["name"] for row in seen["overview"]["machines"]} == {"alpha", one, two}
-    assert {row["name"] for row in seen["swarm"]["members"]} == {"alpha", one, two}
-    assert machines.event_sources(0, "--all") == {"alpha", one, two}
-    assert machines.event_sources(0, "--machine", two) == {two}
-    refusal = machines.run(0, "deny", "ubuntu", code=2)
-    assert one in refusal
-    assert two in refusal
+    first, second = (f"ubuntu-{machines.id(number)[:4]}" for number in (1, 2))
+    machines.wait(0, {first: "up", second: "up"})
+    machines.wait(1, {"alpha": "up", second: "up"})
+    machines.peers[2].wait_for(lambda current: current["me"]["name"] == second, DEADLINE_S)
+    snapshot = machines.peek(0)
+    assert {row["name"] for row in snapshot["overview"]["machines"]} == {"alpha", first, second}
+    assert {row["name"] for row in snapshot["swarm"]["members"]} == {"alpha", first, second}
+    assert machines.event_sources(0, "--all") == {"alpha", first, second}
+    assert machines.event_sources(0, "--machine", second) == {second}
+    error = machines.run(0, "deny", "ubuntu", code=2)
+    assert first in error
+    assert second in error
     machines.peers[1].stop()
-    assert one in machines.event_sources(1)
+    assert first in machines.event_sources(1)
     machines.boot(1, "ubuntu")
-    assert machines.peers[1].wait_ready().peek()["me"]["name"] == one
-    assert machines.id(2) in machines.run(0, "deny", two)
+    assert machines.peers[1].wait_ready().peek()["me"]["name"] == first
+    assert machines.id(2) in machines.run(0, "deny", second)
 
 
-def test_a_reinstalled_machines_old_entry_stays_removed(machines: Machines) -> None:
+def test_forgotten_entry_of_a_reinstalled_machine_stays_removed(machines: Machines) -> None:
     machines.pair("alpha", "beta", "gpu")
     assert "is running" in machines.run(0, "forget", "gpu", code=2)
     old = machines.id(2)
-    machines.peers[1].stop()  # beta keeps the old entry while it is off
+    machines.peers[1].stop()  # beta keeps the old entry while it is offline.
     machines.peers[2].stop()
     machines.boot(2, "gpu", reinstalled=True)
     machines.join(2, machines.invite(0))
@@ -152,11 +152,11 @@ def test_a_reinstalled_machines_old_entry_stays_removed(machines: Machines) -> N
     assert sorted(row["name"] for row in machines.peek(0)["overview"]["machines"]) == ["alpha", "beta", "gpu"]
 
 
-def test_deny_acts_on_this_machine_only_and_a_refused_invitation_names_allow(machines: Machines) -> None:
+def test_deny_is_local_and_a_rejected_join_suggests_the_allow_command(machines: Machines) -> None:
     machines.pair("alpha", "beta", "gamma")
-    said = machines.run(0, "deny", "gamma")
-    assert "on this machine only" in said
-    assert "deny --everywhere" in said
+    output = machines.run(0, "deny", "gamma")
+    assert "on this machine only" in output
+    assert "deny --everywhere" in output
     token = machines.invite(0)
     assert f"`frogzmq allow {machines.id(2)}` on alpha" in machines.join(2, token, code=2)
     machines.wait(0, {"beta": "up", "gamma": "denied"})
@@ -165,26 +165,30 @@ def test_deny_acts_on_this_machine_only_and_a_refused_invitation_names_allow(mac
     assert "Joined alpha" in machines.join(2, token)
 
 
-def test_a_revocation_reaches_an_offline_machine_and_can_be_undone(machines: Machines) -> None:
+def test_revocation_reaches_an_offline_machine_and_can_be_undone(machines: Machines) -> None:
     machines.pair("alpha", "beta", "gamma")
     undo = f"frogzmq allow --everywhere {machines.id(2)}"
     machines.peers[1].stop()
     assert undo in machines.run(0, "deny", "--everywhere", "gamma")
     machines.boot(1, "beta")
     machines.wait(1, {"alpha": "up", "gamma": "revoked"})
-    machines.peers[1].wait_for(lambda now: [row["name"] for row in now["peers"]] == ["alpha"], DEADLINE_S)
+    machines.peers[1].wait_for(
+        lambda snapshot: [row["name"] for row in snapshot["peers"]] == ["alpha"], DEADLINE_S
+    )
     assert undo in machines.run(1, "allow", "gamma", code=2)
     token = machines.invite(1)
     assert undo in machines.join(2, token, code=2)
-    machines.run(1, *undo.split()[1:])  # on another machine than the one that revoked the key
+    machines.run(1, *undo.split()[1:])  # Undo it on a machine other than the one that revoked the key.
     machines.wait(0, {"beta": "up", "gamma": "up"})
     machines.wait(1, {"alpha": "up", "gamma": "up"})
 
 
-def test_a_revocation_applies_on_a_machine_that_cannot_save_it(machines: Machines) -> None:
+def test_revocation_applies_on_a_machine_that_cannot_save_it(machines: Machines) -> None:
     machines.pair("alpha", "beta", "gamma")
-    with KnownHosts(machines.peers[1].runtime_dir).edit():  # a suspended command holds the lock
+    with KnownHosts(machines.peers[1].runtime_dir).edit():  # Simulates a suspended lock holder.
         machines.run(0, "deny", "--everywhere", "gamma")
-        machines.peers[1].wait_for(lambda now: [row["name"] for row in now["peers"]] == ["alpha"], DEADLINE_S)
+        machines.peers[1].wait_for(
+            lambda snapshot: [row["name"] for row in snapshot["peers"]] == ["alpha"], DEADLINE_S
+        )
     assert "could not be saved yet" in machines.peers[1].text()
     machines.wait(1, {"alpha": "up", "gamma": "revoked"})

@@ -1,4 +1,4 @@
-"""Many jobs on four paired machines whose peers stay up, apart from one that is killed."""
+"""Runs many jobs on four paired machines. Three peers run throughout, and the fourth is killed once."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from frogzmq.cli.query import PeerQuery
 
 pytestmark = [pytest.mark.netns, pytest.mark.cold_start]
 
-# Takes part in one job for each line of input. This saves starting a launcher for most jobs.
+# Joins one job per line of input. This avoids starting a launcher for most jobs.
 PARTICIPANT = """
 import sys
 from frogzmq.client import Client
@@ -84,15 +84,15 @@ def run_job(job: str, machines: list[PairedMachine], rng: random.Random, *, laun
     for machine in machines:
         time.sleep(rng.uniform(0, 0.05))
         print(job, size, file=machine.participant.stdin, flush=True)
-    answers = {machine.participant.stdout.readline() for machine in machines}
-    assert [answer.split()[1:] for answer in answers] == [[size]], (job, answers)
+    replies = {machine.participant.stdout.readline() for machine in machines}
+    assert [reply.split()[1:] for reply in replies] == [[size]], (job, replies)
 
 
 def run_jobs(machines: list[PairedMachine], count: int, gaps: int, gap_s: float) -> None:
-    """``count`` jobs in ``gaps + 1`` batches. The last machine's peer is killed in the middle."""
+    """Run ``count`` jobs in ``gaps + 1`` batches, and kill the last machine's peer halfway through."""
     rng = random.Random(1)
-    stay = machines[:3]
-    pids = [machine.snapshot()["pid"] for machine in stay]
+    survivors = machines[:3]
+    pids = [machine.snapshot()["pid"] for machine in survivors]
     batch = count // (gaps + 1)
     memory = []
     for number in range(count):
@@ -101,17 +101,20 @@ def run_jobs(machines: list[PairedMachine], count: int, gaps: int, gap_s: float)
             shutil.rmtree(machines[3].user.login_runtime)
         starts_batch = number % batch == 0
         job = f"lr-{number}" if rng.random() < 0.5 and not starts_batch else f"train-{number % 3}"
-        everyone = starts_batch or number == count // 2
-        chosen = rng.sample(machines, 4 if everyone else rng.randint(2, 4))
-        run_job("train" if starts_batch else job, chosen, rng, launcher=everyone or number % 20 == 0)
+        all_machines = starts_batch or number == count // 2
+        chosen = rng.sample(machines, 4 if all_machines else rng.randint(2, 4))
+        run_job("train" if starts_batch else job, chosen, rng, launcher=all_machines or number % 20 == 0)
         if (number + 1) % batch == 0:
             memory.append([psutil.Process(pid).memory_info().rss for pid in pids])
             print(f"after {number + 1} jobs, resident memory in KiB:", [rss >> 10 for rss in memory[-1]])
             if number + 1 < count:
                 time.sleep(gap_s)
-                eventually(lambda: not any(one.snapshot()["jobs"] for one in stay), "the tables are empty")
-    assert [machine.snapshot()["pid"] for machine in stay] == pids
-    assert not any(machine.snapshot()["counters"]["internal_errors"] for machine in stay)
+                eventually(
+                    lambda: not any(machine.snapshot()["jobs"] for machine in survivors),
+                    "all job records have expired",
+                )
+    assert [machine.snapshot()["pid"] for machine in survivors] == pids
+    assert not any(machine.snapshot()["counters"]["internal_errors"] for machine in survivors)
     assert all(last - first < MEMORY_GROWTH_BYTES for first, last in zip(memory[0], memory[-1], strict=True))
 
 
@@ -124,5 +127,5 @@ def test_jobs_start_again_after_all_records_have_expired(machines: list[PairedMa
 @pytest.mark.soak
 @pytest.mark.usefixtures("exhaustive")
 @pytest.mark.timeout(3600)
-def test_five_hundred_jobs(machines: list[PairedMachine]) -> None:
+def test_five_hundred_jobs_cause_no_restart_error_or_memory_growth(machines: list[PairedMachine]) -> None:
     run_jobs(machines, count=500, gaps=3, gap_s=130.0)

@@ -1,4 +1,4 @@
-"""Membership between machines: encrypted, across jobs, and after a cable was pulled."""
+"""Cluster membership spreads across jobs, over encrypted links."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from frogzmq.types import Mode, Order
 pytestmark = pytest.mark.netns
 
 
-def test_machines_meet_through_one_that_both_know(lan: Lan, tmp_path: Path) -> None:
+def test_machines_discover_each_other_through_a_common_peer(lan: Lan, tmp_path: Path) -> None:
     with Fleet(tmp_path) as fleet:
-        peers = [fleet.start(before=lan.entering(number), ready=False) for number in range(3)]
+        peers = [fleet.start(before=lan.setns_code(number), ready=False) for number in range(3)]
         for peer in peers:
             peer.wait_ready()
         # The first and the last machine never share a job.
@@ -27,11 +27,11 @@ def test_machines_meet_through_one_that_both_know(lan: Lan, tmp_path: Path) -> N
             closing(ZmqFabric([1, 2], Mode.AUTO, Order.MACHINE, peers)),
         ):
             for peer in peers:
-                links = peer.wait_for(linked, 40.0)["fabric"]["links"]
+                links = peer.wait_for(is_fully_connected, 40.0)["fabric"]["links"]
                 assert [(link["encrypted"], link["up"]) for link in links] == [(True, True)] * 2
 
 
-def linked(snapshot: dict[str, Any]) -> bool:
-    """Whether it knows all three machines as living, and has measured the way to both others."""
+def is_fully_connected(snapshot: dict[str, Any]) -> bool:
+    """Return whether a snapshot shows both other machines as alive, each with a measured RTT."""
     rows = [row for row in snapshot["swarm"]["members"] if row["state"] != "self"]
     return len(rows) == 2 and all(row["state"] == "alive" and row["rtt_s"] is not None for row in rows)

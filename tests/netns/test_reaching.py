@@ -1,6 +1,6 @@
-"""Machines that cannot all dial each other: firewalls, routers, containers, forwarded ports.
+"""Connectivity through firewalls, NAT routers, containers and forwarded ports.
 
-Groups are formed as a job's ranks do it: each side is told who the others say they are.
+Groups are formed as in a real job: each peer is given the identities that the other peers advertise.
 """
 
 from __future__ import annotations
@@ -16,8 +16,15 @@ import pytest
 from support.commands import frogzmq
 from support.fabrics import ZmqFabric
 from support.fleet import Fleet, PeerProcess
-from support.machines import HASTY, IMPATIENT, check_sum, refusals, start, ways
-from support.nets import Net, no_nets
+from support.machines import (
+    SHORT_FAILURE_TIMEOUT,
+    SHORT_REACH_TIMEOUT,
+    check_sum,
+    join_errors,
+    route_types,
+    start_peers,
+)
+from support.nets import Net, nets_unavailable_reason
 
 from frogzmq.errors import RankLost
 from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
@@ -28,52 +35,57 @@ pytestmark = pytest.mark.netns
 @pytest.fixture
 def net() -> Iterator[Net]:
     """An empty network."""
-    if no_nets():
-        pytest.skip(no_nets())
+    if nets_unavailable_reason():
+        pytest.skip(nets_unavailable_reason())
     with Net() as net:
         yield net
 
 
 @pytest.mark.soak
-def test_one_way_is_enough_and_none_is_named(net: Net, tmp_path: Path) -> None:
+def test_one_open_direction_suffices_and_the_error_names_both_if_none_is_open(
+    net: Net, tmp_path: Path
+) -> None:
     net.machine("a", "b")
     net.wire("a", "10.1.0.1/24", "b", "10.1.0.2/24")
-    net.closed("b")
+    net.block_inbound("b")
     with Fleet(tmp_path) as fleet:
-        peers = start(fleet, net, {"a": "", "b": ""})
-        now = check_sum(peers, 2_000_000)
-        assert (ways(now[0]), ways(now[1])) == ({"b": "called"}, {"a": "direct"})
-    net.closed("a")
+        peers = start_peers(fleet, net, {"a": "", "b": ""})
+        snapshots = check_sum(peers, 2_000_000)
+        assert (route_types(snapshots[0]), route_types(snapshots[1])) == ({"b": "called"}, {"a": "direct"})
+    net.block_inbound("a")
     (tmp_path / "again").mkdir()
     with Fleet(tmp_path / "again") as fleet:
-        peers = start(fleet, net, {"a": "", "b": ""})
-        for text in refusals(peers):
+        peers = start_peers(fleet, net, {"a": "", "b": ""})
+        for text in join_errors(peers):
             assert "a -> b" in text
             assert "b -> a" in text
             assert "tcp://10.1.0." in text
             assert ":29650" in text
 
 
-def test_one_forwarded_port_leads_into_a_machine_inside_a_machine(net: Net, tmp_path: Path) -> None:
+def test_one_forwarded_port_suffices_to_reach_a_virtual_machine(net: Net, tmp_path: Path) -> None:
     net.machine("other", "pc", "wsl")
     net.wire("other", "192.168.1.2/24", "pc", "192.168.1.3/24")
     net.wire("pc", "172.20.0.1/16", "wsl", "172.20.0.2/16")
     net.nat("pc", "w1b", {7000: "172.20.0.2:29650"})
     net.route("wsl", "172.20.0.1")
-    net.closed("other")  # else the connection from inside would do
+    net.block_inbound("other")  # Otherwise, the virtual machine's outbound connection would be enough.
     with Fleet(tmp_path) as fleet:
-        peers = start(fleet, net, {"other": "", "wsl": 'advertise = ["192.168.1.3:7000"]'})
-        now = check_sum(peers, 2_000_000)
-        assert (ways(now[0]), ways(now[1])) == ({"wsl": "direct"}, {"other": "called"})
-        assert now[1]["me"]["endpoints"] == ["tcp://192.168.1.3:7000"]
+        peers = start_peers(fleet, net, {"other": "", "wsl": 'advertise = ["192.168.1.3:7000"]'})
+        snapshots = check_sum(peers, 2_000_000)
+        assert (route_types(snapshots[0]), route_types(snapshots[1])) == (
+            {"wsl": "direct"},
+            {"other": "called"},
+        )
+        assert snapshots[1]["me"]["endpoints"] == ["tcp://192.168.1.3:7000"]
     (tmp_path / "again").mkdir()
     with Fleet(tmp_path / "again") as fleet:
-        for text in refusals(start(fleet, net, {"other": "", "wsl": ""}, HASTY)):
+        for text in join_errors(start_peers(fleet, net, {"other": "", "wsl": ""}, SHORT_REACH_TIMEOUT)):
             assert "wsl" in text
         assert "tcp://172.20.0.2:29650" in fleet.logs()
 
 
-def test_containers_of_one_address_behind_two_hosts(net: Net, tmp_path: Path) -> None:
+def test_containers_with_the_same_address_on_two_hosts_connect(net: Net, tmp_path: Path) -> None:
     net.machine("host0", "host1", "box0", "box1")
     net.wire("host0", "10.2.0.1/24", "host1", "10.2.0.2/24")
     for number in range(2):
@@ -82,18 +94,25 @@ def test_containers_of_one_address_behind_two_hosts(net: Net, tmp_path: Path) ->
         net.route(f"box{number}", "172.17.0.1")
     with Fleet(tmp_path) as fleet:
         config = [f'advertise = ["10.2.0.{number + 1}"]' for number in range(2)]
-        peers = start(fleet, net, {"box0": config[0], "box1": config[1]})
-        now = check_sum(peers, 1_000_000)
-        assert (ways(now[0]), ways(now[1])) == ({"box1": "direct"}, {"box0": "direct"})
+        peers = start_peers(fleet, net, {"box0": config[0], "box1": config[1]})
+        snapshots = check_sum(peers, 1_000_000)
+        assert (route_types(snapshots[0]), route_types(snapshots[1])) == (
+            {"box1": "direct"},
+            {"box0": "direct"},
+        )
     (tmp_path / "again").mkdir()
-    with Fleet(tmp_path / "again") as fleet:  # one says nothing: its address is the other's own
-        peers = start(fleet, net, {"box0": config[0], "box1": ""})
-        now = check_sum(peers, 1000)
-        assert (ways(now[0]), ways(now[1])) == ({"box1": "called"}, {"box0": "direct"})
+    # Without `advertise`, box1 announces its private address, which is also box0's own address.
+    with Fleet(tmp_path / "again") as fleet:
+        peers = start_peers(fleet, net, {"box0": config[0], "box1": ""})
+        snapshots = check_sum(peers, 1000)
+        assert (route_types(snapshots[0]), route_types(snapshots[1])) == (
+            {"box1": "called"},
+            {"box0": "direct"},
+        )
         assert "authentication failed" not in fleet.logs()
 
 
-def test_a_public_address_that_is_on_no_interface(net: Net, tmp_path: Path) -> None:
+def test_cloud_vm_is_reachable_only_if_it_advertises_its_public_address(net: Net, tmp_path: Path) -> None:
     net.machine("home", "router", "cloud", "vm")
     net.wire("home", "192.168.1.2/24", "router", "192.168.1.1/24")
     net.wire("router", "198.51.100.1/24", "cloud", "198.51.100.9/24")
@@ -103,32 +122,36 @@ def test_a_public_address_that_is_on_no_interface(net: Net, tmp_path: Path) -> N
     net.route("home", "192.168.1.1")
     net.route("vm", "10.0.0.1")
     with Fleet(tmp_path) as fleet:
-        text = refusals(start(fleet, net, {"home": "", "vm": ""}, HASTY))[0]
+        text = join_errors(start_peers(fleet, net, {"home": "", "vm": ""}, SHORT_REACH_TIMEOUT))[0]
         assert "tcp://10.0.0.5:29650" in text
     (tmp_path / "again").mkdir()
     with Fleet(tmp_path / "again") as fleet:
-        peers = start(fleet, net, {"home": "", "vm": 'bind = "0.0.0.0"\nadvertise = ["198.51.100.9"]'})
-        now = check_sum(peers, 1_000_000)
-        assert (ways(now[0]), ways(now[1])) == ({"vm": "direct"}, {"home": "called"})
-        assert "//0.0.0.0" not in str([snapshot["peers"] for snapshot in now])
+        peers = start_peers(fleet, net, {"home": "", "vm": 'bind = "0.0.0.0"\nadvertise = ["198.51.100.9"]'})
+        snapshots = check_sum(peers, 1_000_000)
+        assert (route_types(snapshots[0]), route_types(snapshots[1])) == (
+            {"vm": "direct"},
+            {"home": "called"},
+        )
+        assert "//0.0.0.0" not in str([snapshot["peers"] for snapshot in snapshots])
 
 
-def test_every_mix_of_ip_versions(net: Net, tmp_path: Path) -> None:
-    net.machine("old", ipv6=False)
-    net.machine("new", "both")
-    net.switch("s", {"old": "10.3.0.1/24", "new": "fd00:3::2/64", "both": "10.3.0.3/24 fd00:3::3/64"})
+def test_ipv4_only_and_ipv6_only_machines_need_a_dual_stack_relay(net: Net, tmp_path: Path) -> None:
+    net.machine("ipv4", ipv6=False)
+    net.machine("ipv6", "dual")
+    net.switch("s", {"ipv4": "10.3.0.1/24", "ipv6": "fd00:3::2/64", "dual": "10.3.0.3/24 fd00:3::3/64"})
     with Fleet(tmp_path) as fleet:
-        old, new, both = start(fleet, net, {"old": "", "new": "", "both": ""}, HASTY)
-        for text in refusals([old, new]):
+        ipv4, ipv6, dual = start_peers(fleet, net, {"ipv4": "", "ipv6": "", "dual": ""}, SHORT_REACH_TIMEOUT)
+        for text in join_errors([ipv4, ipv6]):
             assert "only IPv4" in text
             assert "only IPv6" in text
-        assert ways(check_sum([old, both], 1000)[0])["both"] == "direct"
-        assert ways(check_sum([new, both], 1000)[0])["both"] == "direct"
-        assert "relayed" in ways(check_sum([old, new], 1000)[0]).values()  # by the one that has both
+        assert route_types(check_sum([ipv4, dual], 1000)[0])["dual"] == "direct"
+        assert route_types(check_sum([ipv6, dual], 1000)[0])["dual"] == "direct"
+        # The dual-stack machine is now known to both, and acts as their relay.
+        assert "relayed" in route_types(check_sum([ipv4, ipv6], 1000)[0]).values()
 
 
-def two_homes(net: Net) -> None:
-    """Two machines behind routers of their own, and a public one."""
+def create_two_homes(net: Net) -> None:
+    """Create two machines behind separate NAT routers, and one machine with a public address."""
     net.machine("home0", "home1", "router0", "router1", "public")
     net.switch("s", {"router0": "198.51.100.1/24", "router1": "198.51.100.2/24", "public": "198.51.100.9/24"})
     for number in range(2):
@@ -137,52 +160,55 @@ def two_homes(net: Net) -> None:
         net.route(f"home{number}", "192.168.1.1")
 
 
-def meet_in_public(net: Net, peers: list[PeerProcess]) -> None:
-    """Both homes are introduced to the public machine, which is the last of ``peers``."""
+def pair_with_public_machine(net: Net, peers: list[PeerProcess]) -> None:
+    """Pair both home machines with the public machine, which is the last of ``peers``."""
     for number in range(2):
         token = frogzmq(peers[2].runtime_dir, "invite").strip()
         frogzmq(peers[number].runtime_dir, "join", token, on=partial(net.command, f"home{number}"))
 
 
 @pytest.mark.soak
-def test_two_homes_behind_routers_need_a_third_machine(net: Net, tmp_path: Path) -> None:
-    two_homes(net)
+def test_two_machines_behind_nat_need_a_relay(net: Net, tmp_path: Path) -> None:
+    create_two_homes(net)
     with Fleet(tmp_path) as fleet:
-        for text in refusals(start(fleet, net, {"home0": "", "home1": ""}, HASTY)):
+        for text in join_errors(start_peers(fleet, net, {"home0": "", "home1": ""}, SHORT_REACH_TIMEOUT)):
             assert "A known host that both machines can reach could relay" in text
     (tmp_path / "again").mkdir()
     with Fleet(tmp_path / "again") as fleet:
-        peers = start(fleet, net, {"home0": "", "home1": "", "public": ""})
-        meet_in_public(net, peers)
-        now = check_sum(peers[:2], 1_000_000)
-        assert (ways(now[0])["home1"], ways(now[1])["home0"]) == ("relayed", "relayed")
+        peers = start_peers(fleet, net, {"home0": "", "home1": "", "public": ""})
+        pair_with_public_machine(net, peers)
+        snapshots = check_sum(peers[:2], 1_000_000)
+        assert (route_types(snapshots[0])["home1"], route_types(snapshots[1])["home0"]) == (
+            "relayed",
+            "relayed",
+        )
         assert peers[2].peek()["fabric"]["relayed_bytes"] > 4_000_000
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("sleeper", [0, 1, 2])
-def test_a_sleeper_hears_that_it_was_given_up_and_is_met_again(
-    net: Net, tmp_path: Path, sleeper: int
+@pytest.mark.parametrize("suspended", [0, 1, 2])
+def test_suspended_peer_learns_that_it_was_declared_failed_and_reconnects(
+    net: Net, tmp_path: Path, suspended: int
 ) -> None:
-    """Also of those that it has reached through a third machine, and where it is that third one."""
-    two_homes(net)
+    """This must work for a peer that is connected through a relay, and for the relay itself."""
+    create_two_homes(net)
     with Fleet(tmp_path) as fleet:
-        peers = start(fleet, net, {"home0": "", "home1": "", "public": ""}, IMPATIENT)
-        meet_in_public(net, peers)
-        assert "relayed" in ways(check_sum(peers, 100_000)[0]).values()
+        peers = start_peers(fleet, net, {"home0": "", "home1": "", "public": ""}, SHORT_FAILURE_TIMEOUT)
+        pair_with_public_machine(net, peers)
+        assert "relayed" in route_types(check_sum(peers, 100_000)[0]).values()
         fabric = ZmqFabric([0, 1, 2], Mode.AUTO, Order.MACHINE, peers)
         barrier = Descriptor(OpKind.BARRIER, ReduceOp.NONE, "uint8", (0,))
         assert not any(fabric.run([(barrier, b"")] * 3))
-        os.kill(peers[sleeper].pid, signal.SIGSTOP)
+        os.kill(peers[suspended].pid, signal.SIGSTOP)
         time.sleep(8)
-        os.kill(peers[sleeper].pid, signal.SIGCONT)
+        os.kill(peers[suspended].pid, signal.SIGCONT)
         errors = fabric.run([(barrier, b"")] * 3)
         assert [type(error) for error in errors] == [RankLost] * 3, errors
         fabric.close()
-        until = time.monotonic() + 60
-        while True:  # each may take a moment to see that a link is dead
+        deadline = time.monotonic() + 60
+        while True:  # Each peer may need a moment to detect that a link has failed.
             try:
                 check_sum(peers, 100_000)
                 break
             except AssertionError:
-                assert time.monotonic() < until, fleet.logs()
+                assert time.monotonic() < deadline, fleet.logs()

@@ -1,4 +1,4 @@
-"""Who has no allowed key reaches nothing; who has a wrong one is told so, and so is the other side."""
+"""Unauthorized peers reach no message handler, and a wrong key is reported on both machines."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 import zmq
 from support.commands import frogzmq
 from support.fleet import ROOT, Fleet
-from support.machines import HASTY, check_sum, refusals, start, ways
+from support.machines import SHORT_REACH_TIMEOUT, check_sum, join_errors, route_types, start_peers
 from support.nets import Net, lan_of_three
 
 from frogzmq.keys.keys import read_token
@@ -27,17 +27,17 @@ def net() -> Iterator[Net]:
     yield from lan_of_three("10.4.0")
 
 
-def test_a_wrong_key_is_said_on_both_sides_and_the_right_one_works_meanwhile(
+def test_wrong_key_is_reported_on_both_sides_and_does_not_affect_other_peers(
     net: Net, tmp_path: Path
 ) -> None:
     with Fleet(tmp_path) as fleet:
-        a, b, c = start(fleet, net, {"a": "", "b": "", "c": ""}, HASTY)
-        who = [peer.local().welcome.who for peer in (a, b)]
-        who[1] = who[1].model_copy(update={"key": zmq.curve_keypair()[0].decode()})
+        a, b, c = start_peers(fleet, net, {"a": "", "b": "", "c": ""}, SHORT_REACH_TIMEOUT)
+        identities = [peer.local().welcome.who for peer in (a, b)]
+        identities[1] = identities[1].model_copy(update={"key": zmq.curve_keypair()[0].decode()})
         texts: list[str] = []
-        thread = threading.Thread(target=lambda: texts.extend(refusals([a, b], who=who)))
+        thread = threading.Thread(target=lambda: texts.extend(join_errors([a, b], identities=identities)))
         thread.start()
-        assert ways(check_sum([a, c], 100_000)[0])["c"]
+        assert route_types(check_sum([a, c], 100_000)[0])["c"]
         thread.join(40)
         assert len(texts) == 2
         for text in texts:
@@ -53,25 +53,25 @@ from frogzmq.keys.keys import read_token
 from frogzmq.wire import frames
 from frogzmq.wire.messages import TokenJoin
 from frogzmq.wire.messages import Hello, Identity
-address, token, proof = sys.argv[1], read_token(sys.argv[2]), sys.argv[3]
+address, token, marker = sys.argv[1], read_token(sys.argv[2]), sys.argv[3]
 
-class Boom:
+class TouchOnUnpickle:
     def __reduce__(self):
-        return (os.system, (f"touch {proof}",))
+        return (os.system, (f"touch {marker}",))
 
-bomb, peer = pickle.dumps(Boom()), "00000000000000aa"
-me = Identity(peer=peer, instance="1-x", name="stranger", endpoints=[], key=zmq.curve_keypair()[0].decode())
+pickled, peer = pickle.dumps(TouchOnUnpickle()), "00000000000000aa"
+me = Identity(peer=peer, instance="1-x", name="unknown", endpoints=[], key=zmq.curve_keypair()[0].decode())
 context = zmq.Context()
 keys = {"none": None, "own": zmq.curve_keypair(), "old token": tuple(k.encode() for k in token.key_pair())}
 answered = []
 
-def say(sock, *parts):
+def try_send(sock, *parts):
     try:
         sock.send_multipart(parts, zmq.NOBLOCK)
-    except zmq.Again:  # the connection is closed: nothing can be queued for it
+    except zmq.Again:  # The connection is closed, so no message can be queued.
         pass
 
-def caller(name, pair):
+def connect(name, pair):
     sock = context.socket(zmq.DEALER)
     sock.linger, sock.identity = 50, f"{peer}:1-x:1.c".encode()
     if pair:
@@ -79,88 +79,90 @@ def caller(name, pair):
         sock.curve_serverkey = token.key.encode()
     sock.connect(f"tcp://{address}:29650")
     for message in (Hello(who=me), TokenJoin(who=me)):
-        say(sock, frames.encode(message))
+        try_send(sock, frames.encode(message))
     return sock
 
 for _ in range(4):
-    sockets = {name: caller(name, pair) for name, pair in keys.items()}
+    sockets = {name: connect(name, pair) for name, pair in keys.items()}
     for number in range(2500):
         noise = os.urandom(number % 1500)
         for sock in sockets.values():
-            say(sock, b"FZ\\x01" + noise[:90], bomb if number % 2 else noise)
+            try_send(sock, b"FZ\\x01" + noise[:90], pickled if number % 2 else noise)
     time.sleep(0.1)
     answered += [name for name, sock in sockets.items() if sock.poll(0)]
     for sock in sockets.values():
         sock.close()
 for number in range(300):
     with socket.create_connection((address, 29650)) as raw:
-        raw.sendall(bomb if number % 2 else os.urandom(2000))
+        raw.sendall(pickled if number % 2 else os.urandom(2000))
 print(answered, flush=True)
 context.destroy(linger=0)
 """
 
 
-@pytest.mark.cold_start  # it measures the peer's memory
-def test_strangers_with_noise_pickles_and_old_tokens_reach_no_handler(net: Net, tmp_path: Path) -> None:
+@pytest.mark.cold_start  # The test measures the peer's memory.
+def test_random_bytes_pickles_and_used_tokens_from_unknown_peers_reach_no_handler(
+    net: Net, tmp_path: Path
+) -> None:
     with Fleet(tmp_path) as fleet:
-        a, b = start(fleet, net, {"a": "", "b": ""})
+        a, b = start_peers(fleet, net, {"a": "", "b": ""})
         token = frogzmq(a.runtime_dir, "invite").strip()
         frogzmq(b.runtime_dir, "join", token, on=partial(net.command, "b"))
         check_sum([a, b], 300_000)
         before = a.peek()
-        proof = tmp_path / "proof"
-        arguments = [sys.executable, "-c", ATTACK, "10.4.0.1", token, str(proof)]
+        marker = tmp_path / "proof"
+        arguments = [sys.executable, "-c", ATTACK, "10.4.0.1", token, str(marker)]
         attack = subprocess.Popen(
             net.command("c", arguments), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT
         )
         while attack.poll() is None:
             check_sum([a, b], 300_000)
-        assert attack.communicate()[0].strip() == "[]", "a stranger was answered"
-        now = a.peek()
-        assert not proof.exists()
-        assert [row["name"] for row in now["peers"]] == ["b"]
-        assert now["counters"]["rejected_frames"] == before["counters"]["rejected_frames"]
-        assert now["process"]["rss_bytes"] < before["process"]["rss_bytes"] + (32 << 20)
+        assert attack.communicate()[0].strip() == "[]", "an unknown peer received a reply"
+        after = a.peek()
+        assert not marker.exists()
+        assert [row["name"] for row in after["peers"]] == ["b"]
+        assert after["counters"]["rejected_frames"] == before["counters"]["rejected_frames"]
+        assert after["process"]["rss_bytes"] < before["process"]["rss_bytes"] + (32 << 20)
         assert read_token(token).key_pair().secret not in fleet.logs()
 
 
 REPLAY = """
 import socket, sys, threading, time
-def pipe(a, b, kept):
+def pipe(a, b, recorded):
     try:
         while data := a.recv(65536):
-            kept.append(data)
+            recorded.append(data)
             b.sendall(data)
     except OSError:
         pass
-def replay(kept):
-    time.sleep(1)  # by then the newcomer has joined
-    with socket.create_connection((sys.argv[1], 29650)) as again:
-        again.settimeout(2)
-        got = 0
+def replay(recorded):
+    time.sleep(1)  # Wait until the invited machine has joined.
+    with socket.create_connection((sys.argv[1], 29650)) as connection:
+        connection.settimeout(2)
+        reply_bytes = 0
         try:
-            for data in kept:
-                again.sendall(data)
-                got += len(again.recv(65536))
+            for data in recorded:
+                connection.sendall(data)
+                reply_bytes += len(connection.recv(65536))
         except OSError:
             pass
-    print("replayed", len(kept), "pieces, answered", got, flush=True)
+    print("replayed", len(recorded), "reads, reply bytes:", reply_bytes, flush=True)
 listener = socket.create_server(("0.0.0.0", 29650))
 while True:
-    near, kept = listener.accept()[0], []
-    far = socket.create_connection((sys.argv[1], 29650))
-    for ends in ((near, far, kept), (far, near, [])):
+    client, recorded = listener.accept()[0], []
+    server = socket.create_connection((sys.argv[1], 29650))
+    for ends in ((client, server, recorded), (server, client, [])):
         threading.Thread(target=pipe, args=ends, daemon=True).start()
-    threading.Thread(target=replay, args=(kept,), daemon=True).start()
+    threading.Thread(target=replay, args=(recorded,), daemon=True).start()
 """
 
 
-def test_what_was_recorded_on_the_way_cannot_be_played_again(net: Net, tmp_path: Path) -> None:
-    """Machine c stands between a newcomer and the machine that invited it, and repeats what it heard."""
+def test_replaying_a_recorded_join_has_no_effect(net: Net, tmp_path: Path) -> None:
+    """Machine c proxies the connection from the joining machine to the inviting one, then replays it."""
     with Fleet(tmp_path) as fleet:
-        a, b = start(fleet, net, {"a": 'advertise = ["10.4.0.3"]', "b": ""})
+        a, b = start_peers(fleet, net, {"a": 'advertise = ["10.4.0.3"]', "b": ""})
         token = frogzmq(a.runtime_dir, "invite").strip()
-        between = subprocess.Popen(
+        proxy = subprocess.Popen(
             net.command("c", [sys.executable, "-c", REPLAY, "10.4.0.1"]), stdout=subprocess.PIPE, text=True
         )
         try:
@@ -168,9 +170,9 @@ def test_what_was_recorded_on_the_way_cannot_be_played_again(net: Net, tmp_path:
             assert "Joined a" in frogzmq(b.runtime_dir, "join", token, on=partial(net.command, "b"))
             time.sleep(2)
         finally:
-            between.kill()
-            out = between.communicate()[0]
-        assert "replayed" in out
+            proxy.kill()
+            output = proxy.communicate()[0]
+        assert "replayed" in output
         snapshot = a.peek()
         assert [row["name"] for row in snapshot["peers"]] == ["b"]
         assert snapshot["counters"]["rejected_frames"] == 0

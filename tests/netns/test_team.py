@@ -1,4 +1,4 @@
-"""A team under both launchers, on machines that come, lose their peer and their power."""
+"""A ``Team`` under both launchers, while a machine joins, a peer is killed and a machine loses power."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ LAUNCHERS = {
 
 @pytest.fixture
 def machines(lan: Lan, tmp_path: Path) -> Iterator[list[Machine]]:
-    made = [Machine(lan, tmp_path, number, knows) for number, knows in enumerate([[1], [0], [1]])]
-    yield made
-    for machine in made:
+    machines = [Machine(lan, tmp_path, number, seeds) for number, seeds in enumerate([[1], [0], [1]])]
+    yield machines
+    for machine in machines:
         machine.cut_power()
 
 
 @pytest.mark.parametrize("launcher", LAUNCHERS)
-def test_nobody_is_restarted_for_who_comes_or_goes(
+def test_membership_changes_restart_no_process(
     machines: list[Machine], tmp_path: Path, launcher: str
 ) -> None:
     alpha, beta, gamma = machines
@@ -53,11 +53,11 @@ def test_nobody_is_restarted_for_who_comes_or_goes(
     command = [*LAUNCHERS[launcher].split(), os.fspath(tmp_path / "train.py")]
     alpha.start(*command)
     beta.start(*command)
-    until("two train", 120, lambda: "members 2" in beta.text, machines[:2])
+    until("two members train", 120, lambda: "members 2" in beta.text, machines[:2])
     gamma.start(*command)
-    until("three train", 120, lambda: "members 3" in gamma.text, machines)
+    until("three members train", 120, lambda: "members 3" in gamma.text, machines)
     os.kill(int((beta.runtime / "peer.lock").read_text()), signal.SIGKILL)
-    until("beta is back", 60, lambda: "members 3" in beta.text.partition("with a new one")[2], machines)
+    until("beta rejoins", 60, lambda: "members 3" in beta.text.partition("with a new one")[2], machines)
     alpha.cut_power()
     (tmp_path / "train.py.hurry").touch()
     assert [machine.launchers[0].wait(120) for machine in (beta, gamma)] == [0, 0], beta.story + gamma.story

@@ -1,4 +1,4 @@
-"""Labs for tests: names that no other test has, and what a lab used."""
+"""Unique names for the labs that tests create."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ _numbers = count(1)
 
 
 def lab_name() -> str:
-    """A name for a lab of this process."""
+    """Return a lab name that no other test uses, in this process or another."""
     return f"test-{os.getpid()}-{next(_numbers)}"

@@ -1,4 +1,4 @@
-"""Peers on machines of a ``Net``, and what jobs do on them."""
+"""Starts peers on the machines of a ``Net`` and runs collectives on them."""
 
 from __future__ import annotations
 
@@ -16,66 +16,76 @@ from frogzmq.types import Descriptor, Mode, OpKind, Order, ReduceOp
 from frogzmq.wire import local as ranks
 from frogzmq.wire.messages import Identity
 
-HASTY = """
+SHORT_REACH_TIMEOUT = """
 import functools, frogzmq.daemon.build as build
 build.CoreSettings = functools.partial(build.CoreSettings, reach_timeout_s=6.0)
 """
-"""Has a peer give up in 6 s what it gives up in 20: tests of what it says then need not wait so long."""
+"""Makes a peer give up connecting after 6 s instead of 20 s, so that tests of the error finish sooner."""
 
-IMPATIENT = """
+SHORT_FAILURE_TIMEOUT = """
 import functools, frogzmq.daemon.build as build
 build.CoreSettings = functools.partial(build.CoreSettings, slow_after_s=1.5, silent_dead_after_s=3.0)
 """
-"""Has a peer take another one for dead after 3 s of silence instead of 12."""
+"""Makes a peer declare another one failed after 3 s of silence instead of 15 s."""
 
 
-def start(fleet: Fleet, net: Net, machines: dict[str, str], before: str = "") -> list[PeerProcess]:
-    """A peer on each machine (name: configuration)."""
+def start_peers(fleet: Fleet, net: Net, machines: dict[str, str], before: str = "") -> list[PeerProcess]:
+    """Start a peer on each machine. ``machines`` maps each name to its TOML configuration."""
     peers = [
-        fleet.start(before=net.entering(name) + before, name=name, config=config, ready=False)
+        fleet.start(before=net.setns_code(name) + before, name=name, config=config, ready=False)
         for name, config in machines.items()
     ]
     return [peer.wait_ready() for peer in peers]
 
 
 def check_sum(peers: list[PeerProcess], count: int) -> list[dict[str, Any]]:
-    """All peers form a group and reduce ``count`` floats, exactly; their snapshots while it stands."""
+    """Form a group of all peers and check that an all-reduce of ``count`` floats is exact.
+
+    Returns each peer's snapshot, taken while the group still exists.
+    """
     descriptor = Descriptor(OpKind.ALL_REDUCE, ReduceOp.SUM, "float32", (count,))
     rng = np.random.default_rng(count)
     data = [rng.standard_normal(count).astype(np.float32).tobytes() for _ in peers]
-    want = bytes(reference(descriptor, data, [(rank,) for rank in range(len(peers))], Order.MACHINE))
+    expected = bytes(reference(descriptor, data, [(rank,) for rank in range(len(peers))], Order.MACHINE))
     fabric = ZmqFabric(list(range(len(peers))), Mode.AUTO, Order.MACHINE, peers)
     try:
         for _ in range(2):
-            assert fabric.run([(descriptor, mine) for mine in data]) == [want] * len(peers)
+            assert fabric.run([(descriptor, contribution) for contribution in data]) == [expected] * len(
+                peers
+            )
         return [peer.peek() for peer in peers]
     finally:
         fabric.close()
 
 
-def refusals(peers: list[PeerProcess], seconds: float = 32.0, who: list[Identity] | None = None) -> list[str]:
-    """A rank on each peer tries to join; the texts of their failures, which come within ``seconds``."""
-    both = [peer.local() for peer in peers]
-    for local in both:
+def join_errors(
+    peers: list[PeerProcess], seconds: float = 32.0, identities: list[Identity] | None = None
+) -> list[str]:
+    """Join a group from one rank per peer, expect all to fail within ``seconds``, and return the errors."""
+    connections = [peer.local() for peer in peers]
+    for local in connections:
         local.sock.settimeout(seconds)
-    who = who or [local.welcome.who for local in both]
+    identities = identities or [local.welcome.who for local in connections]
     started = time.monotonic()
-    texts = [""] * len(peers)
+    errors = [""] * len(peers)
 
-    def fail(rank: int) -> None:
-        both[rank].join(rank, who)
-        texts[rank] = both[rank].expect(ranks.Failed).text
+    def join_and_record_error(rank: int) -> None:
+        connections[rank].join(rank, identities)
+        errors[rank] = connections[rank].expect(ranks.Failed).text
 
-    threads = [threading.Thread(target=fail, args=(rank,), daemon=True) for rank in range(len(peers))]
+    threads = [
+        threading.Thread(target=join_and_record_error, args=(rank,), daemon=True)
+        for rank in range(len(peers))
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(seconds)
     assert time.monotonic() - started < seconds
-    assert all(texts), texts
-    return texts
+    assert all(errors), errors
+    return errors
 
 
-def ways(snapshot: dict[str, Any]) -> dict[str, str]:
-    """How each other machine is reached."""
+def route_types(snapshot: dict[str, Any]) -> dict[str, str]:
+    """Return the route type to each other machine: "direct", "called" (inbound connection) or "relayed"."""
     return {row["name"]: row["way"] for row in snapshot["peers"]}

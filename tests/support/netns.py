@@ -1,7 +1,7 @@
-"""Machines of a LAN on one kernel: network namespaces joined by a bridge, which has a namespace of its own.
+"""A simulated LAN: one network namespace per machine, connected by a bridge in a namespace of its own.
 
-Each machine has an address, a host name and a private hosts file that maps that name to 127.0.1.1, as
-Debian and Ubuntu install it. Needs root; nothing is ever made in the namespace of the caller.
+Each machine has an address, a host name and a private hosts file that maps that name to 127.0.1.1, as on a
+default Debian or Ubuntu installation. Requires root. The caller's network namespace is never modified.
 """
 
 from __future__ import annotations
@@ -18,33 +18,33 @@ CLONE_NEWNET = 0x40000000
 
 
 def _ip(*arguments: str) -> None:
-    done = subprocess.run(["ip", *arguments], capture_output=True, text=True, timeout=20, check=False)
-    if done.returncode:
-        raise OSError(f"ip {' '.join(arguments)}: {done.stderr.strip()}")
+    result = subprocess.run(["ip", *arguments], capture_output=True, text=True, timeout=20, check=False)
+    if result.returncode:
+        raise OSError(f"ip {' '.join(arguments)}: {result.stderr.strip()}")
 
 
 @functools.cache
 def refusal() -> str:
-    """Why namespaces cannot be made here; empty where they can."""
+    """Return why network namespaces cannot be created here, or an empty string if they can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     try:
         with Lan(1) as lan:
             subprocess.run(lan.command(0, ["true"]), check=True, capture_output=True, timeout=20)
     except (OSError, subprocess.SubprocessError) as error:
-        return f"network namespaces cannot be made here: {error}"
+        return f"cannot create network namespaces: {error}"
     return ""
 
 
 class Lan:
-    """``count`` machines, numbered from 0; a context manager that removes them whatever happens."""
+    """A LAN of ``count`` machines, numbered from 0. The context manager always removes them on exit."""
 
     def __init__(self, count: int) -> None:
-        self.stem = f"frog{os.getpid()}{secrets.token_hex(2)}"
+        self.prefix = f"frog{os.getpid()}{secrets.token_hex(2)}"
         self.count = count
         self.names: dict[str, str] = {}
-        """Addresses, each with the names that the machines' hosts files give to it."""
-        self._made: list[str] = []
+        """Extra entries for the machines' hosts files, as a map from address to space-separated names."""
+        self._namespaces: list[str] = []
 
     def __enter__(self) -> Lan:
         try:
@@ -55,7 +55,10 @@ class Lan:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
         self.close()
 
@@ -73,49 +76,51 @@ class Lan:
             _ip("-n", name, "link", "set", "eth0", "up")
 
     def _namespace(self, suffix: str) -> str:
-        name = self.stem + suffix
-        self._made.append(name)
+        name = self.prefix + suffix
+        self._namespaces.append(name)
         _ip("netns", "add", name)
         return name
 
     def close(self) -> None:
-        """Remove the namespaces; with them go their interfaces and the bridge."""
-        while self._made:
-            subprocess.run(["ip", "netns", "delete", self._made.pop()], capture_output=True, check=False)
+        """Remove the namespaces, which also removes their interfaces and the bridge."""
+        while self._namespaces:
+            subprocess.run(
+                ["ip", "netns", "delete", self._namespaces.pop()], capture_output=True, check=False
+            )
 
     def name(self, number: int) -> str:
-        """Name of a machine's namespace."""
-        return f"{self.stem}{number}"
+        """Return the name of a machine's namespace."""
+        return f"{self.prefix}{number}"
 
     @staticmethod
     def address(number: int) -> str:
-        """Address of a machine."""
+        """Return a machine's IP address."""
         return f"10.77.3.{number + 1}"
 
     @staticmethod
     def host(number: int) -> str:
-        """Host name of a machine, which its hosts file maps to 127.0.1.1."""
+        """Return a machine's host name, which its hosts file maps to 127.0.1.1."""
         return f"frog-host-{number}"
 
-    def command(self, number: int, command: Sequence[str], folder: Path | None = None) -> list[str]:
-        """``command`` on a machine, in the same process: its pid is that of what is started.
+    def command(self, number: int, command: Sequence[str], directory: Path | None = None) -> list[str]:
+        """Wrap ``command`` so that it runs on a machine. The wrapper execs it, so the pid stays the same.
 
-        With ``folder``, where the hosts file is put, the machine has its own host name, and the names in
-        ``names``.
+        If ``directory`` is given, a hosts file is written there. The command then sees the machine's own host
+        name and can resolve the entries in ``names``.
         """
         prefix = ["ip", "netns", "exec", self.name(number)]
-        if folder is None:
+        if directory is None:
             return [*prefix, *command]
-        hosts = folder / f"hosts{number}"
+        hosts = directory / f"hosts{number}"
         host = self.host(number)
-        named = "".join(f"{address} {names}\n" for address, names in self.names.items())
-        hosts.write_text(f"127.0.0.1 localhost\n127.0.1.1 {host}\n{named}")
+        extra_entries = "".join(f"{address} {names}\n" for address, names in self.names.items())
+        hosts.write_text(f"127.0.0.1 localhost\n127.0.1.1 {host}\n{extra_entries}")
         script = 'mount --bind "$0" /etc/hosts && hostname "$1" && shift && exec "$@"'
         private = ["unshare", "--uts", "--mount", "--propagation", "private"]
         return [*prefix, *private, "sh", "-c", script, os.fspath(hosts), host, *command]
 
-    def entering(self, number: int) -> str:
-        """Python statements after which the process that runs them is on a machine (``Fleet.start``)."""
+    def setns_code(self, number: int) -> str:
+        """Return Python code that moves its process onto a machine, for ``Fleet.start(before=...)``."""
         return (
             "import ctypes, os\n"
             f"fd = os.open('/run/netns/{self.name(number)}', os.O_RDONLY)\n"

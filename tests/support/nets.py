@@ -1,6 +1,6 @@
-"""Networks of any shape on one kernel: machines, routers with NAT, firewalls, several interfaces.
+"""Simulated networks of any topology, with routers, NAT, firewalls and machines with several interfaces.
 
-Each machine is a network namespace; wires are veth pairs. ``nft`` rules make routers and firewalls.
+Each machine is a network namespace, and each wire is a veth pair. Routers and firewalls use ``nft`` rules.
 """
 
 from __future__ import annotations
@@ -19,160 +19,171 @@ from support.netns import CLONE_NEWNET, _ip, refusal
 
 
 @functools.cache
-def no_nets() -> str:
-    """Why such networks cannot be made here; empty where they can."""
+def nets_unavailable_reason() -> str:
+    """Return why a ``Net`` cannot be created here, or an empty string if it can."""
     if refusal():
         return refusal()
     if shutil.which("nft") is None:
-        return "the program nft is missing (on Debian and Ubuntu: apt install nftables)"
+        return "nft is not installed (on Debian and Ubuntu: apt install nftables)"
     with Net() as net:
         net.machine("m")
         try:
             net.nft("m", "add table ip t; add chain ip t c { type nat hook postrouting priority 100; }")
         except OSError as error:
-            return f"this kernel has no NAT for namespaces: {error}"
+            return f"this kernel does not support NAT in network namespaces: {error}"
     return ""
 
 
 class Net:
-    """A context manager that removes its namespaces whatever happens."""
+    """An initially empty network. The context manager always removes its namespaces on exit."""
 
     def __init__(self) -> None:
-        self.stem = f"frogn{os.getpid()}{secrets.token_hex(2)}"
-        self._made: list[str] = []
-        self._wires = 0
+        self.prefix = f"frogn{os.getpid()}{secrets.token_hex(2)}"
+        self._namespaces: list[str] = []
+        self._num_wires = 0
 
     def __enter__(self) -> Net:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
     ) -> None:
-        while self._made:
-            subprocess.run(["ip", "netns", "delete", self._made.pop()], capture_output=True, check=False)
+        while self._namespaces:
+            subprocess.run(
+                ["ip", "netns", "delete", self._namespaces.pop()], capture_output=True, check=False
+            )
 
-    def space(self, machine: str) -> str:
-        """Name of a machine's namespace."""
-        return f"{self.stem}{machine}"
+    def namespace(self, machine: str) -> str:
+        """Return the name of a machine's namespace."""
+        return f"{self.prefix}{machine}"
 
     def machine(self, *names: str, ipv6: bool = True) -> None:
-        """Make machines with nothing but a loopback interface."""
+        """Create machines that have only a loopback interface."""
         for name in names:
-            space = self.space(name)
-            self._made.append(space)
-            _ip("netns", "add", space)
+            namespace = self.namespace(name)
+            self._namespaces.append(namespace)
+            _ip("netns", "add", namespace)
             if not ipv6:
                 self.run(name, ["sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1"])
-            _ip("-n", space, "link", "set", "lo", "up")
+            _ip("-n", namespace, "link", "set", "lo", "up")
 
-    def wire(self, a: str, at_a: str, b: str, at_b: str) -> None:
-        """Join two machines; ``at_a`` and ``at_b`` are addresses with their prefix length (or several)."""
-        self._wires += 1
-        ends = [(a, at_a, f"w{self._wires}a"), (b, at_b, f"w{self._wires}b")]
+    def wire(self, a: str, addresses_a: str, b: str, addresses_b: str) -> None:
+        """Connect two machines, each with a space-separated list of addresses in CIDR notation.
+
+        The interfaces of the n-th wire are named ``w<n>a`` and ``w<n>b``, counting from 1.
+        """
+        self._num_wires += 1
+        ends = [(a, addresses_a, f"w{self._num_wires}a"), (b, addresses_b, f"w{self._num_wires}b")]
         (first, _, name), (second, _, other) = ends
         _ip(
             "link",
             "add",
             name,
             "netns",
-            self.space(first),
+            self.namespace(first),
             "type",
             "veth",
             "peer",
             "name",
             other,
             "netns",
-            self.space(second),
+            self.namespace(second),
         )
         for machine, addresses, interface in ends:
             for address in addresses.split():
-                more = ["nodad"] if ":" in address else []
-                _ip("-n", self.space(machine), "address", "add", address, "dev", interface, *more)
-            _ip("-n", self.space(machine), "link", "set", interface, "up")
-        for machine, _, interface in ends:  # the kernel may take a second to see the other end
-            until = time.monotonic() + 5
-            while "LOWER_UP" not in self._shown(machine, interface) and time.monotonic() < until:
+                flags = ["nodad"] if ":" in address else []
+                _ip("-n", self.namespace(machine), "address", "add", address, "dev", interface, *flags)
+            _ip("-n", self.namespace(machine), "link", "set", interface, "up")
+        for machine, _, interface in ends:  # The kernel may take a second to detect the carrier.
+            deadline = time.monotonic() + 5
+            while "LOWER_UP" not in self._link_status(machine, interface) and time.monotonic() < deadline:
                 time.sleep(0.02)
 
-    def _shown(self, machine: str, interface: str) -> str:
-        command = ["ip", "-n", self.space(machine), "link", "show", interface]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True)
-        return done.stdout if "state UP" in done.stdout else ""
+    def _link_status(self, machine: str, interface: str) -> str:
+        command = ["ip", "-n", self.namespace(machine), "link", "show", interface]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True)
+        return result.stdout if "state UP" in result.stdout else ""
 
     def switch(self, name: str, ends: dict[str, str]) -> None:
-        """Join machines (name: addresses) by one switch."""
+        """Connect machines to a new switch. ``ends`` maps each machine's name to its addresses."""
         self.machine(name)
-        _ip("-n", self.space(name), "link", "add", "br0", "type", "bridge")
-        _ip("-n", self.space(name), "link", "set", "br0", "up")
+        _ip("-n", self.namespace(name), "link", "add", "br0", "type", "bridge")
+        _ip("-n", self.namespace(name), "link", "set", "br0", "up")
         for machine, addresses in ends.items():
             self.wire(name, "", machine, addresses)
-            _ip("-n", self.space(name), "link", "set", f"w{self._wires}a", "master", "br0")
+            _ip("-n", self.namespace(name), "link", "set", f"w{self._num_wires}a", "master", "br0")
 
     def route(self, machine: str, via: str, to: str = "default") -> None:
         """Add a route."""
-        _ip("-n", self.space(machine), *(["-6"] if ":" in via else []), "route", "add", to, "via", via)
+        _ip("-n", self.namespace(machine), *(["-6"] if ":" in via else []), "route", "add", to, "via", via)
 
-    def forwards(self, machine: str) -> None:
-        """Make a machine a router."""
+    def enable_forwarding(self, machine: str) -> None:
+        """Enable IPv4 forwarding, which makes the machine a router."""
         self.run(machine, ["sysctl", "-qw", "net.ipv4.ip_forward=1"])
 
     def nat(self, machine: str, out: str, forward: dict[int, str] | None = None) -> None:
-        """A home router: hides what is behind it on interface ``out``; ``forward``: port to inner host."""
-        self.forwards(machine)
+        """Make a machine a home router that masquerades traffic leaving through the interface ``out``.
+
+        ``forward`` maps each forwarded port to its internal destination.
+        """
+        self.enable_forwarding(machine)
         rules = [
             "add table ip nat",
             "add chain ip nat post { type nat hook postrouting priority 100; }",
             f"add rule ip nat post oifname {out} masquerade",
             "add chain ip nat pre { type nat hook prerouting priority -100; }",
         ]
-        for port, inner in (forward or {}).items():
-            rules.append(f"add rule ip nat pre iifname {out} tcp dport {port} dnat to {inner}")
+        for port, destination in (forward or {}).items():
+            rules.append(f"add rule ip nat pre iifname {out} tcp dport {port} dnat to {destination}")
         self.nft(machine, "; ".join(rules))
 
-    def closed(self, machine: str, but: Sequence[int] = ()) -> None:
-        """A firewall that drops every new connection from outside, but for some ports."""
+    def block_inbound(self, machine: str, open_ports: Sequence[int] = ()) -> None:
+        """Add a firewall that drops all new inbound connections, except those to ``open_ports``."""
         rules = [
             "add table inet wall",
             "add chain inet wall in { type filter hook input priority 0; }",
             "add rule inet wall in iifname lo accept",
             "add rule inet wall in ct state established,related accept",
         ]
-        rules += [f"add rule inet wall in tcp dport {port} accept" for port in but]
+        rules += [f"add rule inet wall in tcp dport {port} accept" for port in open_ports]
         rules.append("add rule inet wall in tcp flags syn drop")
         self.nft(machine, "; ".join(rules))
 
     def nft(self, machine: str, rules: str) -> None:
-        """Feed rules to the machine's packet filter."""
-        command = ["ip", "netns", "exec", self.space(machine), "nft", rules]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
-        if done.returncode:
-            raise OSError(f"nft {rules}: {done.stderr.strip()}")
+        """Run ``nft`` commands on a machine."""
+        command = ["ip", "netns", "exec", self.namespace(machine), "nft", rules]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
+        if result.returncode:
+            raise OSError(f"nft {rules}: {result.stderr.strip()}")
 
     def command(self, machine: str, command: Sequence[str]) -> list[str]:
-        """``command`` on a machine."""
-        return ["ip", "netns", "exec", self.space(machine), *command]
+        """Wrap ``command`` so that it runs on a machine."""
+        return ["ip", "netns", "exec", self.namespace(machine), *command]
 
     def run(self, machine: str, command: Sequence[str]) -> str:
-        """Run a command there and return what it prints."""
-        done = subprocess.run(
+        """Run a command on a machine and return its standard output."""
+        result = subprocess.run(
             self.command(machine, command), capture_output=True, text=True, timeout=60, check=True
         )
-        return done.stdout
+        return result.stdout
 
-    def entering(self, machine: str) -> str:
-        """Python statements after which the process that runs them is on a machine (``Fleet.start``)."""
+    def setns_code(self, machine: str) -> str:
+        """Return Python code that moves its process onto a machine, for ``Fleet.start(before=...)``."""
         return (
             "import ctypes, os\n"
-            f"fd = os.open('/run/netns/{self.space(machine)}', os.O_RDONLY)\n"
+            f"fd = os.open('/run/netns/{self.namespace(machine)}', os.O_RDONLY)\n"
             f"assert ctypes.CDLL(None, use_errno=True).setns(fd, {CLONE_NEWNET}) == 0\n"
             "os.close(fd)"
         )
 
 
 def lan_of_three(prefix: str) -> Iterator[Net]:
-    """For a fixture: machines a, b and c of one LAN, at 1, 2 and 3 of ``prefix``."""
-    if no_nets():
-        pytest.skip(no_nets())
+    """Yield a LAN for a fixture. Machines a, b and c have the addresses 1, 2 and 3 under ``prefix``."""
+    if nets_unavailable_reason():
+        pytest.skip(nets_unavailable_reason())
     with Net() as net:
         net.machine("a", "b", "c")
         net.switch("s", {name: f"{prefix}.{number}/24" for number, name in enumerate("abc", 1)})

@@ -1,4 +1,4 @@
-"""What the links do against what was asked of them, measured by plain sockets on both ends."""
+"""Emulated links, measured with plain sockets against their configuration, and the lab commands."""
 
 from __future__ import annotations
 
@@ -24,34 +24,34 @@ from frogzmq.workbench.lab.main import app
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
 ROOT = Path(__file__).resolve().parents[3]
 NAME = f"test-{os.getpid()}"
-HEADERS = 28
-"""Bytes of IPv4 and UDP headers, which the links carry too."""
+HEADER_BYTES = 28
+"""The size of the IPv4 and UDP headers, which count toward a link's bandwidth."""
 
 PROBE = """
 import json, socket, sys, time
-what, peer = sys.argv[1], sys.argv[2]
+mode, peer = sys.argv[1], sys.argv[2]
 sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-sock.setsockopt(socket.SOL_SOCKET, 33, 8 << 20)  # SO_RCVBUFFORCE: a busy machine reads late
-if what == "echo":
+sock.setsockopt(socket.SOL_SOCKET, 33, 8 << 20)  # SO_RCVBUFFORCE, because a busy machine may read late.
+if mode == "echo":
     sock.bind(("", 7))
     print("listening", flush=True)
     while True:
         data, sender = sock.recvfrom(2048)
         sock.sendto(data, sender)
-elif what == "rtt":
+elif mode == "rtt":
     count, gap, out = int(sys.argv[3]), float(sys.argv[4]), []
     sock.settimeout(2)
     for _ in range(count):
-        began = time.perf_counter()
+        start_time = time.perf_counter()
         sock.sendto(b"x" * 64, (peer, 7))
         try:
             sock.recv(2048)
-            out.append(time.perf_counter() - began)
+            out.append(time.perf_counter() - start_time)
         except TimeoutError:
             pass
         time.sleep(gap)
     print(json.dumps(out))
-elif what == "sink":
+elif mode == "sink":
     sock.bind(("", 9))
     sock.settimeout(20)
     print("listening", flush=True)
@@ -72,12 +72,12 @@ elif what == "sink":
         if len(sys.argv) > 3 and count >= int(sys.argv[3]):
             break
     print(json.dumps([count, total * 8 / (last - first) if last > first else 0]))
-elif what == "flood":
+elif mode == "flood":
     rate, seconds, size = float(sys.argv[3]), float(sys.argv[4]), int(sys.argv[5])
-    began = time.perf_counter()
+    start_time = time.perf_counter()
     n = 0
     while True:
-        now = time.perf_counter() - began
+        now = time.perf_counter() - start_time
         if now >= seconds:
             break
         while n * (size + 28) * 8 < now * rate:
@@ -89,7 +89,7 @@ elif what == "flood":
         sock.sendto(b"end", (peer, 9))
         time.sleep(0.02)
     print(json.dumps(n))
-elif what == "burst":
+elif mode == "burst":
     n, size = int(sys.argv[3]), int(sys.argv[4])
     for _ in range(n):
         sock.sendto(b"x" * size, (peer, 9))
@@ -101,26 +101,26 @@ elif what == "burst":
 """
 
 
-def command(*words: str) -> Result:
-    """Run ``frogzmq lab`` here."""
-    return CliRunner().invoke(app, list(words))
+def command(*args: str) -> Result:
+    """Run ``frogzmq lab`` in this process."""
+    return CliRunner().invoke(app, list(args))
 
 
-def refused(*words: str) -> str:
-    """What a command says that cannot do what it is asked for."""
-    result = command(*words)
+def error_output(*args: str) -> str:
+    """Run a command that must fail with exit code 2, and return its output."""
+    result = command(*args)
     assert result.exit_code == 2
     return result.output
 
 
 @pytest.fixture(autouse=True)
-def _permitted() -> None:
+def _skip_if_unavailable() -> None:
     if unavailable_reason():
         pytest.skip(unavailable_reason())
 
 
 def layout(**path: object) -> Layout:
-    """Two hosts, 20 Mbit/s up and 10 down for the first, 40 and 30 for the second."""
+    """Return a layout of two machines, with 20 and 40 Mbit/s uplinks and 10 and 30 Mbit/s downlinks."""
     hosts = [
         {"name": "a", "up": "20Mbit", "down": "10Mbit", "queue": "64KiB"},
         {"name": "b", "up": "40Mbit", "down": "30Mbit", "queue": "64KiB"},
@@ -136,62 +136,62 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
         yield lab
 
 
-class Hosts:
-    """Probes on the two hosts of a lab."""
+class Probes:
+    """Runs the ``PROBE`` script on the two machines of a lab."""
 
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
 
-    def start(self, host: int, *words: object) -> subprocess.Popen[str]:
-        command = [sys.executable, "-c", PROBE, *map(str, words)]
+    def start(self, host: int, *args: object) -> subprocess.Popen[str]:
+        command = [sys.executable, "-c", PROBE, *map(str, args)]
         process = subprocess.Popen(self.lab.command(host, command), stdout=subprocess.PIPE, text=True)
-        if words[0] in ("echo", "sink"):
+        if args[0] in ("echo", "sink"):
             assert process.stdout is not None
             assert process.stdout.readline() == "listening\n"
         return process
 
-    def ask(self, host: int, *words: object) -> Any:
-        process = self.start(host, *words)
+    def run(self, host: int, *args: object) -> Any:
+        process = self.start(host, *args)
         return json.loads(process.communicate(timeout=60)[0])
 
     def rtts(self, count: int = 40, gap: float = 0.01, network: str | None = None) -> list[float]:
-        """Sorted round trips from a to b."""
+        """Return the measured RTTs between a and b, in ascending order."""
         echo = self.start(1, "echo", "-")
         try:
-            return sorted(self.ask(0, "rtt", self.lab.address(1, network), count, gap))
+            return sorted(self.run(0, "rtt", self.lab.address(1, network), count, gap))
         finally:
             echo.kill()
             echo.communicate()
 
     def rate(self, source: int, offered: float) -> float:
-        """Bits per second that come through when ``offered`` are sent for two seconds."""
+        """Send at ``offered`` bits per second for two seconds, and return the rate that is received."""
         sink = self.start(1 - source, "sink", "-")
-        self.ask(source, "flood", self.lab.address(1 - source), offered, 2.0, 1200)
+        self.run(source, "flood", self.lab.address(1 - source), offered, 2.0, 1200)
         count, rate = json.loads(sink.communicate(timeout=30)[0])
         assert count > 100
         return float(rate)
 
 
 @pytest.mark.parametrize("lab", [{"delay": "10ms"}, {"delay": "300us"}], indirect=True)
-def test_round_trips_take_the_delay_both_ways(lab: Lab) -> None:
-    asked = 2 * lab.layout.path(0, 1).delay
-    rtts = Hosts(lab).rtts()
+def test_rtt_is_twice_the_one_way_delay(lab: Lab) -> None:
+    expected = 2 * lab.layout.path(0, 1).delay
+    rtts = Probes(lab).rtts()
     assert len(rtts) == 40
-    assert asked <= rtts[0]
-    assert rtts[10] <= asked * 1.05 + 1e-3  # the rest may have waited for this machine
+    assert expected <= rtts[0]
+    assert rtts[10] <= expected * 1.05 + 1e-3  # The slower samples may include CPU scheduling delays.
 
 
 @pytest.mark.parametrize("lab", [{"delay": "5ms", "jitter": "8ms"}], indirect=True)
-def test_jitter_spreads_round_trips(lab: Lab) -> None:
-    hosts = Hosts(lab)
-    rtts = min((hosts.rtts(80) for _ in range(4)), key=sum)  # a busy machine only adds to them
+def test_jitter_spreads_the_rtts(lab: Lab) -> None:
+    hosts = Probes(lab)
+    rtts = min((hosts.rtts(80) for _ in range(4)), key=sum)  # CPU load can only increase the RTTs.
     assert 0.010 <= rtts[0] <= 0.016
-    assert 0.004 <= rtts[70] - rtts[10] <= 0.016  # two sums of up to 8 ms
+    assert 0.004 <= rtts[70] - rtts[10] <= 0.016  # Each direction adds up to 8 ms.
     assert 0.016 <= rtts[40] <= 0.021
 
 
-def test_each_direction_has_the_rate_of_its_narrowest_line(lab: Lab) -> None:
-    hosts = Hosts(lab)
+def test_each_direction_is_limited_by_its_slowest_link(lab: Lab) -> None:
+    hosts = Probes(lab)
     assert hosts.rate(0, 60e6) == pytest.approx(20e6, rel=0.05)  # a's uplink
     assert hosts.rate(1, 60e6) == pytest.approx(10e6, rel=0.05)  # a's downlink
     stats = lab.emulator.stats()
@@ -204,106 +204,108 @@ def test_each_direction_has_the_rate_of_its_narrowest_line(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("lab", [{"delay": "1ms", "loss": "2%"}], indirect=True)
-def test_packets_are_lost_at_random_and_in_that_number(lab: Lab) -> None:
-    hosts = Hosts(lab)
+def test_packets_are_lost_at_the_configured_rate(lab: Lab) -> None:
+    hosts = Probes(lab)
     sink = hosts.start(1, "sink", "-")
-    sent = hosts.ask(0, "flood", lab.address(1), 10e6, 3.0, 300)
+    sent = hosts.run(0, "flood", lab.address(1), 10e6, 3.0, 300)
     count, _ = json.loads(sink.communicate(timeout=30)[0])
     assert sent > 5000
     lost = lab.emulator.stats().paths[0][1].lost
-    assert 0.01 < lost / sent < 0.03  # four standard deviations around 2 % of 10,000 packets
-    assert sent - count == pytest.approx(lost, abs=3)  # some of the "end" packets are lost too
+    assert 0.01 < lost / sent < 0.03  # Allows at least four standard deviations for 2 % of 10,000 packets.
+    assert sent - count == pytest.approx(lost, abs=3)  # Some of the "end" packets are lost too.
 
 
-def test_a_queue_holds_its_bytes_and_drops_the_rest(lab: Lab) -> None:
-    hosts = Hosts(lab)
+def test_full_queue_drops_packets(lab: Lab) -> None:
+    hosts = Probes(lab)
     sink = hosts.start(1, "sink", "-")
-    hosts.ask(0, "burst", lab.address(1), 400, 1000)
+    hosts.run(0, "burst", lab.address(1), 400, 1000)
     count, _ = json.loads(sink.communicate(timeout=30)[0])
-    # 64 KiB wait; more gets in while the burst itself takes its time (400 us for each packet that has left)
-    assert 65536 / (1000 + HEADERS) - 1 <= count <= 200
+    # The queue holds 64 KiB. More packets get through, because one leaves every 400 us during the burst.
+    assert 65536 / (1000 + HEADER_BYTES) - 1 <= count <= 200
     assert lab.emulator.stats().up[0].dropped == 400 - count
 
 
-def test_links_change_while_in_use(lab: Lab) -> None:
-    hosts = Hosts(lab)
+def test_links_can_be_changed_while_the_lab_is_running(lab: Lab) -> None:
+    hosts = Probes(lab)
     assert hosts.rate(0, 40e6) == pytest.approx(20e6, rel=0.05)
     slow = layout(delay="30ms")
     slow = slow.model_copy(update={"hosts": [slow.hosts[0].model_copy(update={"up": 2e6}), slow.hosts[1]]})
     lab.emulator.apply(slow)
     assert hosts.rate(0, 8e6) == pytest.approx(2e6, rel=0.05)
-    assert 0.060 <= hosts.rtts()[0] <= 0.064  # others wait for this machine, not for the link
+    assert 0.060 <= hosts.rtts()[0] <= 0.064  # Slower samples may include CPU scheduling delays.
 
 
-def test_one_line_or_path_is_set_by_command(lab: Lab) -> None:
+def test_set_command_changes_one_link_or_path(lab: Lab) -> None:
     assert command("set", NAME, "a", "up=4Mbit").exit_code == 0
     assert command("set", NAME, "a:b", "delay=25ms").exit_code == 0
-    hosts = Hosts(lab)
+    hosts = Probes(lab)
     assert hosts.rate(0, 12e6) == pytest.approx(4e6, rel=0.05)
     assert 0.050 <= hosts.rtts()[0] <= 0.054
-    assert "Invalid changes 'up'. Write each change as KEY=VALUE" in refused("set", NAME, "a", "up")
-    assert "no machine named 'c'. Its machines: a, b" in refused("set", NAME, "c", "up=1Mbit")
-    assert f"The layout has 4 machines, but lab {NAME} has 2" in refused("set", NAME, "homes")
+    assert "Invalid changes 'up'. Write each change as KEY=VALUE" in error_output("set", NAME, "a", "up")
+    assert "no machine named 'c'. Its machines: a, b" in error_output("set", NAME, "c", "up=1Mbit")
+    assert f"The layout has 4 machines, but lab {NAME} has 2" in error_output("set", NAME, "homes")
     assert json.loads(command("stats", NAME).output)["overflow"] == 0
 
 
-def test_machines_have_names_and_a_second_network() -> None:
+def test_machines_have_host_names_and_an_independent_second_network() -> None:
     vpn = {"name": "vpn", "up": "20Mbit", "down": "20Mbit", "delay": "15ms", "mtu": 1280}
-    both = Layout.model_validate(layout(delay="1ms").to_file_data() | {"networks": [vpn], "master": "vpn"})
-    with Lab(both, NAME) as lab:
-        hosts = Hosts(lab)
+    with_vpn = Layout.model_validate(
+        layout(delay="1ms").to_file_data() | {"networks": [vpn], "master": "vpn"}
+    )
+    with Lab(with_vpn, NAME) as lab:
+        hosts = Probes(lab)
         assert 0.002 <= hosts.rtts()[0] < 0.015
         assert 0.030 <= hosts.rtts(network="vpn")[0] < 0.040
-        said = subprocess.run(
+        output = subprocess.run(
             lab.command(1, ["sh", "-c", "hostname; getent hosts a a.vpn; cat /sys/class/net/frog*/mtu"]),
             capture_output=True,
             text=True,
             check=True,
             timeout=30,
         ).stdout
-        assert said.split() == ["b", "10.77.0.1", "a", "10.77.1.1", "a.vpn", "1500", "1280"]
+        assert output.split() == ["b", "10.77.0.1", "a", "10.77.1.1", "a.vpn", "1500", "1280"]
         assert command("set", NAME, "vpn", "loss=100%").exit_code == 0
-        assert hosts.rtts(1, network="vpn") == []  # cut, and the other one is not
+        assert hosts.rtts(1, network="vpn") == []  # The VPN is down, but the primary network is unaffected.
         assert len(hosts.rtts(5)) == 5
-        counted = json.loads(command("stats", NAME).output)
-        assert counted["networks"]["vpn"]["paths"][0]["1"]["lost"] > 0
+        stats = json.loads(command("stats", NAME).output)
+        assert stats["networks"]["vpn"]["paths"][0]["1"]["lost"] > 0
         pids = [pid for _, pid in lab.manifest.emulators]
         with pytest.raises(ConfigError, match=f"same networks as lab {NAME}, which has vpn"):
             lab.manifest.apply_layout(layout())
     assert not any(Path(f"/proc/{pid}").exists() for pid in pids)
-    assert not any((Path("/etc/netns") / space).exists() for space in lab.manifest.namespaces)
+    assert not any((Path("/etc/netns") / namespace).exists() for namespace in lab.manifest.namespaces)
 
 
-def test_a_detached_lab_stays_until_it_is_taken_down() -> None:
+def test_detached_lab_runs_until_it_is_taken_down() -> None:
     name = f"{NAME}-detached"
-    words = [sys.executable, "-m", "frogzmq", "lab", "up", "lan", "--name", name, "--detach"]
-    done = subprocess.run(words, capture_output=True, text=True, cwd=ROOT, timeout=60, check=False)
+    args = [sys.executable, "-m", "frogzmq", "lab", "up", "lan", "--name", name, "--detach"]
+    result = subprocess.run(args, capture_output=True, text=True, cwd=ROOT, timeout=60, check=False)
     try:
-        assert done.returncode == 0, done.stderr
-        assert f"Stop it with `frogzmq lab down {name}`" in done.stdout
-        (note,) = [note for note in list_labs() if note.name == name]
-        assert all((Path("/run/netns") / space).exists() for space in note.namespaces)
-        ping = ["ip", "netns", "exec", note.namespaces[0], sys.executable, "-c", PROBE]
+        assert result.returncode == 0, result.stderr
+        assert f"Stop it with `frogzmq lab down {name}`" in result.stdout
+        (manifest,) = [manifest for manifest in list_labs() if manifest.name == name]
+        assert all((Path("/run/netns") / namespace).exists() for namespace in manifest.namespaces)
+        ping = ["ip", "netns", "exec", manifest.namespaces[0], sys.executable, "-c", PROBE]
         echo = subprocess.Popen(
-            ["ip", "netns", "exec", note.namespaces[3], sys.executable, "-c", PROBE, "echo", "-"],
+            ["ip", "netns", "exec", manifest.namespaces[3], sys.executable, "-c", PROBE, "echo", "-"],
             stdout=subprocess.PIPE,
             text=True,
         )
         assert echo.stdout is not None
         assert echo.stdout.readline() == "listening\n"
-        asked = subprocess.run(
+        probe = subprocess.run(
             [*ping, "rtt", "10.77.0.4", "5", "0"], capture_output=True, timeout=30, check=True
         )
-        assert len(json.loads(asked.stdout)) == 5
+        assert len(json.loads(probe.stdout)) == 5
     finally:
         assert command("down", name).output == f"Lab {name} is down.\n"
     assert echo.wait(10) != 0
     echo.stdout.close()
-    assert name not in [note.name for note in list_labs()]
-    assert f"No lab named '{name}' is running" in refused("down", name)
+    assert name not in [manifest.name for manifest in list_labs()]
+    assert f"No lab named '{name}' is running" in error_output("down", name)
 
 
-def test_a_refused_command_says_so(lab: Lab) -> None:
+def test_invalid_emulator_command_raises_lab_error(lab: Lab) -> None:
     for line in (
         "host 5 up 1 down 1 upq 1 downq 1",
         "path 0 0 delay 1 jitter 0 loss 0",
@@ -315,21 +317,21 @@ def test_a_refused_command_says_so(lab: Lab) -> None:
     assert lab.emulator.stats().overflow == 0
 
 
-def test_a_name_is_taken_once_and_everything_goes(lab: Lab) -> None:
+def test_duplicate_lab_name_is_rejected_and_close_removes_everything(lab: Lab) -> None:
     with pytest.raises(ConfigError, match=f"A lab named '{NAME}' is already running"), Lab(lab.layout, NAME):
         pass
-    spaces = lab.manifest.namespaces
+    namespaces = lab.manifest.namespaces
     pid = lab.manifest.emulator
-    sleeper = Hosts(lab).start(0, "echo", "-")
+    echo = Probes(lab).start(0, "echo", "-")
     lab.close()
-    sleeper.communicate(timeout=10)
-    assert sleeper.returncode != 0
-    assert not any((Path("/run/netns") / space).exists() for space in spaces)
+    echo.communicate(timeout=10)
+    assert echo.returncode != 0
+    assert not any((Path("/run/netns") / namespace).exists() for namespace in namespaces)
     assert not Path(f"/proc/{pid}").exists() or "Z" in Path(f"/proc/{pid}/stat").read_text()
-    assert NAME not in [note.name for note in list_labs()]
+    assert NAME not in [manifest.name for manifest in list_labs()]
 
 
-def test_what_a_killed_command_left_is_taken_down() -> None:
+def test_lab_left_by_a_killed_command_can_be_taken_down() -> None:
     name = f"{NAME}-killed"
     process = subprocess.Popen(
         [sys.executable, "-m", "frogzmq", "lab", "up", "lan", "--name", name],
@@ -343,11 +345,11 @@ def test_what_a_killed_command_left_is_taken_down() -> None:
             break
     process.send_signal(signal.SIGKILL)
     process.communicate()
-    (note,) = [note for note in list_labs() if note.name == name]
-    assert all((Path("/run/netns") / space).exists() for space in note.namespaces)
-    take_down(note)
-    assert not any((Path("/run/netns") / space).exists() for space in note.namespaces)
-    assert name not in [note.name for note in list_labs()]
+    (manifest,) = [manifest for manifest in list_labs() if manifest.name == name]
+    assert all((Path("/run/netns") / namespace).exists() for namespace in manifest.namespaces)
+    take_down(manifest)
+    assert not any((Path("/run/netns") / namespace).exists() for namespace in manifest.namespaces)
+    assert name not in [manifest.name for manifest in list_labs()]
 
 
 RANK = """
@@ -360,7 +362,7 @@ time.sleep(float(sys.argv[2]))
 """
 
 
-def lab_run(*words: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
+def lab_run(*args: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
     command = [
         sys.executable,
         "-m",
@@ -370,15 +372,15 @@ def lab_run(*words: str, timeout: float = 60) -> subprocess.CompletedProcess[str
         "seattle-newyork",
         "--name",
         NAME,
-        *words,
+        *args,
     ]
     return subprocess.run(command, capture_output=True, text=True, cwd=ROOT, timeout=timeout, check=False)
 
 
-def test_run_starts_every_rank_and_says_who_printed_what() -> None:
-    done = lab_run("--ranks-per-host", "2", "--", sys.executable, "-c", RANK, "-", "0")
-    assert done.returncode == 0, done.stderr
-    assert sorted(done.stdout.splitlines()) == [
+def test_run_starts_every_rank_and_prefixes_its_output() -> None:
+    result = lab_run("--ranks-per-host", "2", "--", sys.executable, "-c", RANK, "-", "0")
+    assert result.returncode == 0, result.stderr
+    assert sorted(result.stdout.splitlines()) == [
         "newyork.4 | 4 0 6",
         "newyork.5 | 5 1 6",
         "seattle-1.0 | 0 0 6",
@@ -388,10 +390,10 @@ def test_run_starts_every_rank_and_says_who_printed_what() -> None:
     ]
 
 
-def test_run_ends_all_when_one_fails_or_time_is_over() -> None:
-    done = lab_run("--", sys.executable, "-c", RANK, "1", "300")
-    assert done.returncode == 7
-    done = lab_run("--timeout", "1", "--", sys.executable, "-c", RANK, "-", "300")
-    assert done.returncode == 124
-    assert "timed out after 1 s" in done.stderr
-    assert NAME not in [note.name for note in list_labs()]
+def test_run_terminates_all_ranks_on_failure_or_timeout() -> None:
+    result = lab_run("--", sys.executable, "-c", RANK, "1", "300")
+    assert result.returncode == 7
+    result = lab_run("--timeout", "1", "--", sys.executable, "-c", RANK, "-", "300")
+    assert result.returncode == 124
+    assert "timed out after 1 s" in result.stderr
+    assert NAME not in [manifest.name for manifest in list_labs()]

@@ -1,4 +1,4 @@
-"""Layout files: every one that is shipped, what is refused, and floors worked out by hand."""
+"""Layout files: the built-in layouts, validation errors, and lower bounds checked against known values."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from frogzmq.errors import ConfigError
 from frogzmq.workbench.lab.layout import Layout, known_layouts, load_layout
 from frogzmq.workbench.lab.main import app
 
-FLOORS = {
+LOWER_BOUNDS_S = {
     "gigabit": 0.064,
     "homes": 3.2,
     "lan": 0.32,
@@ -22,27 +22,31 @@ FLOORS = {
     "transatlantic": 0.64,
     "wifi": 64 / 15,
 }
-"""Seconds for 8 MB without latency: 64 Mbit at the slowest direction of any host."""
+"""Seconds to transfer 8 MB (64 Mbit) over each layout's slowest uplink or downlink, excluding latency."""
 
 
-def test_every_shipped_layout_is_known_here() -> None:
-    assert set(known_layouts()) == set(FLOORS)
+def test_every_built_in_layout_has_an_expected_lower_bound() -> None:
+    assert set(known_layouts()) == set(LOWER_BOUNDS_S)
 
 
-@pytest.mark.parametrize("name", FLOORS)
-def test_shipped_layouts_have_the_floors_of_their_slowest_line(name: str) -> None:
+@pytest.mark.parametrize("name", LOWER_BOUNDS_S)
+def test_lower_bound_of_a_built_in_layout_comes_from_its_slowest_link(name: str) -> None:
     layout = load_layout(name)
     assert layout.about
-    assert FLOORS[name] < layout.slowest_link_bound_s(8_000_000) <= FLOORS[name] + layout.rtt_s() / 2
+    assert (
+        LOWER_BOUNDS_S[name]
+        < layout.slowest_link_bound_s(8_000_000)
+        <= LOWER_BOUNDS_S[name] + layout.rtt_s() / 2
+    )
 
 
-def test_all_lines_together_move_each_byte_six_times_between_four_hosts() -> None:
-    # above its floor of 0.32
+def test_total_bandwidth_bound_counts_six_transfers_for_four_machines() -> None:
+    # For "lan", this exceeds the slowest-link bound of 0.32 s.
     assert load_layout("lan").total_bandwidth_bound_s(8_000_000) == pytest.approx(6 * 64 / 800)
     assert load_layout("homes").total_bandwidth_bound_s(8_000_000) == pytest.approx(6 * 64 / 140)
 
 
-TEXT = """
+LAYOUT_TOML = """
 delay = "3ms"
 [[hosts]]
 name = "a"
@@ -78,13 +82,14 @@ def read(tmp_path: Path, text: str) -> Layout:
     return load_layout(path)
 
 
-def test_what_a_file_says(tmp_path: Path) -> None:
-    layout = read(tmp_path, TEXT)
+def test_layout_file_is_parsed(tmp_path: Path) -> None:
+    layout = read(tmp_path, LAYOUT_TOML)
     a, b, c = layout.hosts
     assert (a.up, a.down, b.up) == (8e6, 1e9, 5e5)
     assert (a.queue_bytes(a.up), a.queue_bytes(a.down)) == (65536, 65536)
-    assert (b.queue_bytes(b.down), b.queue_bytes(b.up)) == (40_000, 3000)  # 20 ms at 16 Mbit; two packets
-    assert c.queue_bytes(c.up) == 1_250_000  # 100 ms unless told
+    # The downlink's queue holds 20 ms at 16 Mbit/s. The uplink's has the minimum size of two packets.
+    assert (b.queue_bytes(b.down), b.queue_bytes(b.up)) == (40_000, 3000)
+    assert c.queue_bytes(c.up) == 1_250_000  # The default is 100 ms.
     assert layout.path(0, 1).delay == layout.path(1, 0).delay == 0.003
     assert (layout.path(0, 2).delay, layout.path(2, 0).loss, layout.path(1, 2).loss) == (0.04, 0.01, 0.01)
     assert (layout.path(2, 1).delay, layout.path(2, 1).jitter, layout.path(2, 1).loss) == (0.04, 5e-4, 0.0)
@@ -96,7 +101,7 @@ def test_what_a_file_says(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "complaint"),
+    ("old", "new", "message"),
     [
         ('up = "8Mbit"', 'up = "8MB"', r"hosts.0.up = '8MB' .*a rate such as '40Mbit'"),
         ('up = "8Mbit"', 'upp = "8Mbit"', r"Unknown key 'hosts.0.upp' \(did you mean 'up'\?\)"),
@@ -117,32 +122,38 @@ def test_what_a_file_says(tmp_path: Path) -> None:
         ("[[hosts]]", "[[host", r"not a valid TOML file"),
     ],
 )
-def test_what_is_wrong_is_said_with_its_place(tmp_path: Path, old: str, new: str, complaint: str) -> None:
-    assert old in TEXT
-    with pytest.raises(ConfigError, match=complaint) as caught:
-        read(tmp_path, TEXT.replace(old, new, 1))
+def test_invalid_layout_error_names_the_file_and_the_problem(
+    tmp_path: Path, old: str, new: str, message: str
+) -> None:
+    assert old in LAYOUT_TOML
+    with pytest.raises(ConfigError, match=message) as caught:
+        read(tmp_path, LAYOUT_TOML.replace(old, new, 1))
     assert "some.toml" in str(caught.value)
 
 
-@pytest.mark.parametrize("name", FLOORS)
-def test_a_layout_written_down_is_the_same_again(name: str) -> None:
+@pytest.mark.parametrize("name", LOWER_BOUNDS_S)
+def test_layout_round_trips_through_file_data(name: str) -> None:
     layout = load_layout(name)
     assert Layout.model_validate(layout.to_file_data()) == layout
 
 
-def test_single_lines_and_paths_change(tmp_path: Path) -> None:
-    layout = read(tmp_path, TEXT)
-    thin = layout.with_changes("a", {"up": "1Mbit", "queue": "8KiB"})
-    assert (thin.hosts[0].up, thin.hosts[0].down, thin.hosts[0].queue) == (1e6, 1e9, 8192)
-    assert thin.hosts[1:] == layout.hosts[1:]
-    far = thin.with_changes("x:c", {"delay": "80ms"}).with_changes("c>b", {"loss": "2%"})
-    assert (far.path(0, 2).delay, far.path(2, 1).delay, far.path(0, 1).delay) == (0.08, 0.08, 0.003)
-    assert (far.path(2, 1).loss, far.path(1, 2).loss) == (0.02, 0.01)
-    assert far.path(2, 1).jitter == layout.path(2, 1).jitter
+def test_with_changes_modifies_only_the_named_link_or_path(tmp_path: Path) -> None:
+    layout = read(tmp_path, LAYOUT_TOML)
+    slow = layout.with_changes("a", {"up": "1Mbit", "queue": "8KiB"})
+    assert (slow.hosts[0].up, slow.hosts[0].down, slow.hosts[0].queue) == (1e6, 1e9, 8192)
+    assert slow.hosts[1:] == layout.hosts[1:]
+    distant = slow.with_changes("x:c", {"delay": "80ms"}).with_changes("c>b", {"loss": "2%"})
+    assert (distant.path(0, 2).delay, distant.path(2, 1).delay, distant.path(0, 1).delay) == (
+        0.08,
+        0.08,
+        0.003,
+    )
+    assert (distant.path(2, 1).loss, distant.path(1, 2).loss) == (0.02, 0.01)
+    assert distant.path(2, 1).jitter == layout.path(2, 1).jitter
 
 
 @pytest.mark.parametrize(
-    ("what", "key", "value", "complaint"),
+    ("target", "key", "value", "message"),
     [
         ("d", "up", "1Mbit", "no machine named 'd'"),
         ("a", "up", "1", "a: hosts.0.up = '1' .*a rate such as"),
@@ -151,12 +162,12 @@ def test_single_lines_and_paths_change(tmp_path: Path) -> None:
         ("a>c", "delay", "1", "a>c: paths.2.delay = '1' .*a duration such as"),
     ],
 )
-def test_a_wrong_change_is_refused(tmp_path: Path, what: str, key: str, value: str, complaint: str) -> None:
-    with pytest.raises(ConfigError, match=complaint):
-        read(tmp_path, TEXT).with_changes(what, {key: value})
+def test_invalid_change_is_rejected(tmp_path: Path, target: str, key: str, value: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        read(tmp_path, LAYOUT_TOML).with_changes(target, {key: value})
 
 
-SECOND = """
+SECOND_NETWORK = """
 master = "vpn"
 [[networks]]
 name = "vpn"
@@ -169,20 +180,20 @@ mtu = 1280
 """
 
 
-def test_a_second_network_has_lines_of_its_own(tmp_path: Path) -> None:
-    layout = read(tmp_path, TEXT.replace("[[hosts]]", SECOND, 1))
+def test_second_network_has_its_own_links(tmp_path: Path) -> None:
+    layout = read(tmp_path, LAYOUT_TOML.replace("[[hosts]]", SECOND_NETWORK, 1))
     assert layout.hosts_on("vpn") == [True, False, True]
     links = layout.network_layout("vpn")
     assert [(host.name, host.up, host.down) for host in links.hosts] == [(n, 2e7, 1e7) for n in "abc"]
     assert links.path(0, 2).delay == links.path(2, 0).delay == 0.015
     assert layout.path(0, 2).delay == 0.04
     assert Layout.model_validate(layout.to_file_data()) == layout
-    cut = layout.with_changes("vpn", {"loss": "100%"})
-    assert (cut.network_layout("vpn").path(0, 2).loss, cut.path(0, 1).loss) == (1.0, 0.0)
+    disconnected = layout.with_changes("vpn", {"loss": "100%"})
+    assert (disconnected.network_layout("vpn").path(0, 2).loss, disconnected.path(0, 1).loss) == (1.0, 0.0)
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "complaint"),
+    ("old", "new", "message"),
     [
         ('name = "vpn"', 'name = "a"', "More than one machine or network is named 'a'"),
         (
@@ -200,26 +211,26 @@ def test_a_second_network_has_lines_of_its_own(tmp_path: Path) -> None:
         ("mtu = 1280", "mtu = 100", "networks.0.mtu = 100 .*greater than or equal to 576"),
     ],
 )
-def test_a_wrong_second_network_is_refused(tmp_path: Path, old: str, new: str, complaint: str) -> None:
-    with pytest.raises(ConfigError, match=complaint):
-        read(tmp_path, TEXT.replace("[[hosts]]", SECOND.replace(old, new), 1))
+def test_invalid_second_network_is_rejected(tmp_path: Path, old: str, new: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        read(tmp_path, LAYOUT_TOML.replace("[[hosts]]", SECOND_NETWORK.replace(old, new), 1))
 
 
-def test_a_missing_layout_names_those_there_are() -> None:
+def test_unknown_layout_error_lists_the_known_layouts() -> None:
     with pytest.raises(ConfigError, match="Unknown layout 'home'.* known name: gigabit, homes, lan"):
         load_layout("home")
 
 
 @given(st.integers(1, 10**10), st.floats(1e3, 1e11), st.floats(1e3, 1e11))
-def test_the_floor_is_that_of_the_slowest_direction(nbytes: int, up: float, down: float) -> None:
+def test_slowest_link_bound_uses_the_slower_direction(nbytes: int, up: float, down: float) -> None:
     rows = [{"name": n, "up": "100Gbit", "down": "100Gbit"} for n in ("a", "b")]
     layout = Layout.model_validate({"hosts": rows, "delay": "0ms"})
-    thin = layout.hosts[1].model_copy(update={"up": up, "down": down})
-    layout = layout.model_copy(update={"hosts": [layout.hosts[0], thin]})
+    slow = layout.hosts[1].model_copy(update={"up": up, "down": down})
+    layout = layout.model_copy(update={"hosts": [layout.hosts[0], slow]})
     assert layout.slowest_link_bound_s(nbytes) == pytest.approx(nbytes * 8 / min(up, down))
 
 
-def test_the_command_prints_floors() -> None:
+def test_floor_command_prints_both_lower_bounds() -> None:
     result = CliRunner().invoke(app, ["floor", "homes", "--size", "8MB"])
     assert result.exit_code == 0
     assert "Lower bound for an all_reduce of 8MB, from the slowest link: 3.215 s" in result.output

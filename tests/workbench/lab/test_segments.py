@@ -1,7 +1,7 @@
-"""TCP streams over emulated links: what comes out is what went in, whatever became of its segments.
+"""TCP streams cross emulated links intact, even if segments are lost, delayed or dropped.
 
-The links pass checksums on unchecked, as a card that offloads them would; so a segment cut or numbered
-wrongly would not be dropped, it would be believed.
+Checksums are not verified on these links, as with checksum offloading. A segment that the emulator splits or
+numbers incorrectly would therefore corrupt the stream instead of being discarded.
 """
 
 from __future__ import annotations
@@ -23,77 +23,80 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(120)]
 
 STREAM = """
 import hashlib, json, random, socket, sys, time
-what, size = sys.argv[1], int(sys.argv[2])
-if what == "take":
+mode, size = sys.argv[1], int(sys.argv[2])
+if mode == "receive":
     server = socket.create_server(("", 5001))
     print("listening", flush=True)
-    link, _ = server.accept()
-    link.settimeout(60)
-    digest, got = hashlib.sha256(), 0
-    while more := link.recv(1 << 16):
-        began = time.perf_counter() if got == 0 else began
-        digest.update(more)
-        got += len(more)
-    took = time.perf_counter() - began
+    connection, _ = server.accept()
+    connection.settimeout(60)
+    digest, received = hashlib.sha256(), 0
+    while block := connection.recv(1 << 16):
+        start_time = time.perf_counter() if received == 0 else start_time
+        digest.update(block)
+        received += len(block)
+    elapsed_s = time.perf_counter() - start_time
 else:
     data = random.Random(size).randbytes(size)
-    link = socket.create_connection((sys.argv[3], 5001), 60)
-    link.settimeout(60)
-    step = random.Random(1)
-    at = 0
-    while at < size:  # pieces of every length: bursts that end in a short segment, and in the middle of one
-        length = step.choice([1, 700, 1448, 5000, 65536, 200000])
-        link.sendall(data[at : at + length])
-        at += length
-    digest, got, took = hashlib.sha256(data), size, 0
-link.close()
-print(json.dumps([got, digest.hexdigest(), took]))
+    connection = socket.create_connection((sys.argv[3], 5001), 60)
+    connection.settimeout(60)
+    rng = random.Random(1)
+    offset = 0
+    while offset < size:  # Varied write sizes produce bursts that end in a short segment or in mid-segment.
+        length = rng.choice([1, 700, 1448, 5000, 65536, 200000])
+        connection.sendall(data[offset : offset + length])
+        offset += length
+    digest, received, elapsed_s = hashlib.sha256(data), size, 0
+connection.close()
+print(json.dumps([received, digest.hexdigest(), elapsed_s]))
 """
 
 
 @pytest.fixture(autouse=True)
-def _permitted() -> None:
+def _skip_if_unavailable() -> None:
     if unavailable_reason():
         pytest.skip(unavailable_reason())
 
 
 def layout(path: dict[str, object], **host: object) -> Layout:
-    """Two hosts of 60 Mbit/s, the second with ``host``'s values."""
+    """Return a layout of two machines with 60 Mbit/s links. ``host`` overrides the second one's settings."""
     rows = [{"name": name, "up": "60Mbit", "down": "60Mbit"} for name in "ab"]
     rows[1].update(host)  # type: ignore[arg-type]
     return Layout.model_validate({"hosts": rows, "paths": [{"between": ["a", "b"], "delay": "3ms", **path}]})
 
 
 def stream(lab: Lab, source: int, size: int) -> tuple[float, LinkStats]:
-    """Seconds from first to last byte, and the links' counters; everything arrives as it was sent."""
-    start = [sys.executable, "-c", STREAM]
-    command = lab.command(1 - source, [*start, "take", str(size)])
+    """Send a stream and check that it arrives intact. Return its duration in seconds and the counters."""
+    script = [sys.executable, "-c", STREAM]
+    command = lab.command(1 - source, [*script, "receive", str(size)])
     sink = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     assert sink.stdout is not None
     assert sink.stdout.readline() == "listening\n"
-    give = lab.command(source, [*start, "give", str(size), lab.address(1 - source)])
-    sent = subprocess.run(give, capture_output=True, text=True, timeout=90, check=True)
-    *got, took = json.loads(sink.communicate(timeout=90)[0])
-    assert got == json.loads(sent.stdout)[:2]
-    stats = settled(lab, source)
+    send_command = lab.command(source, [*script, "send", str(size), lab.address(1 - source)])
+    sent = subprocess.run(send_command, capture_output=True, text=True, timeout=90, check=True)
+    *received, elapsed_s = json.loads(sink.communicate(timeout=90)[0])
+    assert received == json.loads(sent.stdout)[:2]
+    stats = settled_stats(lab, source)
     assert stats.overflow == 0
-    return took, stats
+    return elapsed_s, stats
 
 
-def settled(lab: Lab, source: int) -> LinkStats:
-    """The counters once nothing is on its way any more: the last words come after its bytes."""
+def settled_stats(lab: Lab, source: int) -> LinkStats:
+    """Return the counters once no packet is in flight. The packets that close a stream follow its data."""
     deadline = time.monotonic() + 10
     while True:
         stats = lab.emulator.stats()
-        way = stats.paths[source][1 - source]
-        line = stats.down[1 - source]
-        if line.packets + line.dropped == way.packets or time.monotonic() > deadline:
+        path_counters = stats.paths[source][1 - source]
+        link_counters = stats.down[1 - source]
+        if (
+            link_counters.packets + link_counters.dropped == path_counters.packets
+            or time.monotonic() > deadline
+        ):
             return stats
         time.sleep(0.02)
 
 
 CASES = [
-    pytest.param({}, {}, id="untouched"),
+    pytest.param({}, {}, id="lossless"),
     pytest.param({"loss": "3%"}, {}, id="lost"),
     pytest.param({"jitter": "4ms", "loss": "0.3%"}, {}, id="jitter"),
     pytest.param({}, {"down": "20Mbit", "queue": "8KiB"}, id="dropped"),
@@ -101,65 +104,67 @@ CASES = [
 
 
 @pytest.mark.parametrize(("path", "host"), CASES)
-def test_a_stream_arrives_as_it_was_sent(path: dict[str, object], host: dict[str, object]) -> None:
+def test_stream_arrives_intact(path: dict[str, object], host: dict[str, object]) -> None:
     with Lab(layout(path, **host), lab_name()) as lab:
         stats = stream(lab, 0, 3_000_000)[1]
         read = lab.command(1, ["cat", "/sys/class/net/frog0/statistics/rx_bytes"])
-        taken = int(subprocess.run(read, capture_output=True, timeout=10, check=True).stdout)
-    way = stats.paths[0][1]
-    # 1,448 bytes of payload in 1,500: each segment is counted with headers of its own
-    assert way.packets + way.lost >= 3_000_000 / 1448
-    assert way.bytes >= 3_000_000 * 1500 / 1448 * (1 - way.lost / way.packets)
-    assert way.bytes <= way.packets * 1500
-    assert (way.lost > 0) == ("loss" in path)
+        rx_bytes = int(subprocess.run(read, capture_output=True, timeout=10, check=True).stdout)
+    path_counters = stats.paths[0][1]
+    # Each segment is counted with its own headers: 1,500 bytes for 1,448 bytes of payload.
+    assert path_counters.packets + path_counters.lost >= 3_000_000 / 1448
+    assert path_counters.bytes >= 3_000_000 * 1500 / 1448 * (1 - path_counters.lost / path_counters.packets)
+    assert path_counters.bytes <= path_counters.packets * 1500
+    assert (path_counters.lost > 0) == ("loss" in path)
     if "loss" in path:
-        share = float(str(path["loss"]).rstrip("%")) / 100
-        assert way.lost / (way.packets + way.lost) == pytest.approx(share, rel=0.8, abs=0.002)
+        loss_rate = float(str(path["loss"]).rstrip("%")) / 100
+        assert path_counters.lost / (path_counters.packets + path_counters.lost) == pytest.approx(
+            loss_rate, rel=0.8, abs=0.002
+        )
     assert (stats.down[1].dropped > 0) == ("down" in host)
-    line = stats.down[1]
-    assert line.packets + line.dropped == way.packets
-    # What was dropped did not arrive by another way. A burst comes with one header for all of its segments.
-    assert line.bytes * (1 - 52 / 1500) <= taken <= line.bytes
+    link_counters = stats.down[1]
+    assert link_counters.packets + link_counters.dropped == path_counters.packets
+    # Dropped packets must not reach the receiver. A burst is delivered with one header for all its segments.
+    assert link_counters.bytes * (1 - 52 / 1500) <= rx_bytes <= link_counters.bytes
 
 
-def test_bursts_take_the_time_of_their_segments() -> None:
-    """A stream of large bursts is no faster than the line, whichever way the line is narrow."""
+def test_bursts_are_rate_limited_like_individual_segments() -> None:
+    """A stream of large bursts cannot exceed the bandwidth, whether the uplink or the downlink limits it."""
     with Lab(layout({}, up="16Mbit", down="24Mbit"), lab_name()) as lab:
         for source, rate in ((0, 24e6), (1, 16e6)):
             size = int(rate / 8)
             lab.emulator.reset()
-            took, stats = stream(lab, source, size)
-            line = stats.down[1] if source == 0 else stats.up[1]
-            assert line.bytes >= size * 1500 / 1448 * 0.999
-            assert took >= size * 1500 / 1448 * 8 / rate * 0.97
+            elapsed_s, stats = stream(lab, source, size)
+            link_counters = stats.down[1] if source == 0 else stats.up[1]
+            assert link_counters.bytes >= size * 1500 / 1448 * 0.999
+            assert elapsed_s >= size * 1500 / 1448 * 8 / rate * 0.97
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("exhaustive")
-def test_four_hosts_keep_their_lines_full_both_ways() -> None:
-    """200 Mbit/s in and out of each of four hosts, on two cores that the hosts themselves need too."""
+def test_emulator_keeps_up_with_four_saturated_machines() -> None:
+    """Each machine sends and receives 200 Mbit/s, on two CPU cores that are shared with the emulator."""
     rows = [{"name": name, "up": "200Mbit", "down": "200Mbit"} for name in "abcd"]
     with Lab(Layout.model_validate({"hosts": rows, "delay": "2ms"}), lab_name()) as lab:
-        start = [sys.executable, "-c", STREAM]
+        script = [sys.executable, "-c", STREAM]
         size = 100_000_000
         sinks = [
-            subprocess.Popen(lab.command(i, [*start, "take", "1"]), stdout=subprocess.PIPE, text=True)
+            subprocess.Popen(lab.command(i, [*script, "receive", "1"]), stdout=subprocess.PIPE, text=True)
             for i in range(4)
         ]
         for sink in sinks:
             assert sink.stdout is not None
             assert sink.stdout.readline() == "listening\n"
-        givers = [
+        senders = [
             subprocess.Popen(
-                lab.command(i, [*start, "give", str(size), lab.address((i + 1) % 4)]),
+                lab.command(i, [*script, "send", str(size), lab.address((i + 1) % 4)]),
                 stdout=subprocess.PIPE,
                 text=True,
             )
             for i in range(4)
         ]
-        sent = [json.loads(giver.communicate(timeout=100)[0]) for giver in givers]
-        got = [json.loads(sink.communicate(timeout=100)[0]) for sink in sinks]
-        used = sum(psutil.Process(lab.manifest.emulator).cpu_times()[:2])
-        assert [got[(i + 1) % 4][:2] for i in range(4)] == [each[:2] for each in sent]
+        sent = [json.loads(sender.communicate(timeout=100)[0]) for sender in senders]
+        received = [json.loads(sink.communicate(timeout=100)[0]) for sink in sinks]
+        cpu_s = sum(psutil.Process(lab.manifest.emulator).cpu_times()[:2])
+        assert [received[(i + 1) % 4][:2] for i in range(4)] == [report[:2] for report in sent]
         assert lab.emulator.stats().overflow == 0
-        assert used < 0.75 * size * 8 / 200e6  # of the time that the lines are busy at the least
+        assert cpu_s < 0.75 * size * 8 / 200e6  # Less than 75 % of the minimum transfer time.

@@ -1,4 +1,4 @@
-"""Two machines on a home network: an all_reduce costs its bytes, at close to what the line takes."""
+"""Between two machines on a home network, an all-reduce sends little more than the size of its tensor."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ torch.set_num_threads(1)
 dist.init_process_group("frogzmq", timeout=timedelta(seconds=600))
 rank, emulator = dist.get_rank(), Emulator(control)
 
-def measured(name, work):
+def measure(name, work):
     dist.barrier()
-    before, began = emulator.stats().up, time.monotonic()
+    before, start_time = emulator.stats().up, time.monotonic()
     work()
-    took = time.monotonic() - began
+    elapsed_s = time.monotonic() - start_time
     dist.barrier()
     if rank == 0:
         sent = [b.bytes - a.bytes for a, b in zip(before, emulator.stats().up)]
-        print("SEEN", name, json.dumps({"s": took, "sent": sent}), flush=True)
+        print("MEASURED", name, json.dumps({"s": elapsed_s, "sent": sent}), flush=True)
 
 noise = torch.randn(nbytes // 4, generator=torch.Generator().manual_seed(1))
 tensor = noise * (rank + 1)
 dist.all_reduce(torch.ones(250_000))
-measured("all_reduce", lambda: dist.all_reduce(tensor))
+measure("all_reduce", lambda: dist.all_reduce(tensor))
 assert torch.allclose(tensor, noise * 3)
 del tensor
 
@@ -52,7 +52,7 @@ class Weights(torch.nn.Module):
 
 model = DistributedDataParallel(Weights(), gradient_as_bucket_view=True)
 model.register_comm_hook(None, fp16_compress_hook)
-measured("float16", lambda: model(torch.tensor(float(rank + 1))).backward())
+measure("float16", lambda: model(torch.tensor(float(rank + 1))).backward())
 assert torch.allclose(model.module.weights.grad, noise * 1.5, rtol=1e-2, atol=1e-3)
 dist.barrier()
 """
@@ -62,7 +62,7 @@ dist.barrier()
 @pytest.mark.netns
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(("rate", "nbytes"), [(100e6, 25_000_000), (100e6, 500_000_000), (1e9, 500_000_000)])
-def test_an_all_reduce_costs_its_bytes_and_the_float16_hook_halves_them(
+def test_all_reduce_sends_the_tensor_once_and_the_float16_hook_halves_the_traffic(
     request: pytest.FixtureRequest, rate: float, nbytes: int
 ) -> None:
     if nbytes > 100_000_000:
@@ -73,11 +73,14 @@ def test_an_all_reduce_costs_its_bytes_and_the_float16_hook_halves_them(
         command = [sys.executable, "-c", RANK, os.fspath(lab.manifest.control_path), str(nbytes)]
         code = run(lab, command, timeout_s=300, on_line=lambda _, line: lines.append(line))
     assert code == 0, lines
-    seen = {line.split()[1]: json.loads(line.split(" ", 2)[2]) for line in lines if line.startswith("SEEN")}
-    for name, part in {"all_reduce": 1.0, "float16": 0.5}.items():
-        least_s = part * nbytes * 8 / rate
+    results = {
+        line.split()[1]: json.loads(line.split(" ", 2)[2]) for line in lines if line.startswith("MEASURED")
+    }
+    for name, fraction in {"all_reduce": 1.0, "float16": 0.5}.items():
+        minimum_s = fraction * nbytes * 8 / rate
         print(
-            f"{name}: {seen[name]['s'] / least_s:.2f} of the least time, "
-            f"{max(seen[name]['sent']) / (part * nbytes):.3f} times the bytes"
+            f"{name}: {results[name]['s'] / minimum_s:.2f} times the minimum time, "
+            f"{max(results[name]['sent']) / (fraction * nbytes):.3f} times the payload bytes"
         )
-        assert max(seen[name]["sent"]) < 1.08 * part * nbytes  # packets have headers, and are acknowledged
+        # The margin covers packet headers and acknowledgments.
+        assert max(results[name]["sent"]) < 1.08 * fraction * nbytes

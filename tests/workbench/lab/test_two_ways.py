@@ -1,4 +1,4 @@
-"""A fast LAN and a slow VPN between two machines, and a job that meets at the VPN's address."""
+"""Route selection between a fast LAN and a slow VPN, for a job whose rendezvous address is on the VPN."""
 
 from __future__ import annotations
 
@@ -22,66 +22,66 @@ import json, os, subprocess, sys, time
 import torch, torch.distributed as dist
 torch.set_num_threads(1)
 dist.init_process_group("frogzmq")
-rank, began, over = dist.get_rank(), time.monotonic(), torch.zeros(1)
-rows = [torch.rand(500_000, generator=torch.Generator().manual_seed(n)) for n in range(2)]
-while not over[0]:
-    given, start = rows[rank].clone(), time.monotonic()
-    dist.all_reduce(given)
-    took = time.monotonic() - start
-    assert torch.equal(given, rows[0] + rows[1])
-    said = subprocess.run([sys.executable, "-m", "frogzmq", "peek", "--once", "--json"], capture_output=True)
-    (row,) = json.loads(said.stdout)["peers"]
+rank, start_time, stop = dist.get_rank(), time.monotonic(), torch.zeros(1)
+inputs = [torch.rand(500_000, generator=torch.Generator().manual_seed(n)) for n in range(2)]
+while not stop[0]:
+    tensor, start = inputs[rank].clone(), time.monotonic()
+    dist.all_reduce(tensor)
+    elapsed_s = time.monotonic() - start
+    assert torch.equal(tensor, inputs[0] + inputs[1])
+    peek = subprocess.run([sys.executable, "-m", "frogzmq", "peek", "--once", "--json"], capture_output=True)
+    (row,) = json.loads(peek.stdout)["peers"]
     if rank == 0:
-        print("way", json.dumps([took, row["endpoint"], row["why"]]), flush=True)
-    over[0] = os.path.exists(sys.argv[1])
-    dist.all_reduce(over)
+        print("route", json.dumps([elapsed_s, row["endpoint"], row["why"]]), flush=True)
+    stop[0] = os.path.exists(sys.argv[1])
+    dist.all_reduce(stop)
 dist.destroy_process_group()
 """
 
 
-def test_bytes_take_the_fast_network_and_go_on_over_the_slow_one(tmp_path) -> None:
+def test_traffic_uses_the_fast_network_and_fails_over_to_the_slow_one(tmp_path) -> None:
     if unavailable_reason():
         pytest.skip(unavailable_reason())
     layout = load_layout("lan-and-vpn")
-    over = tmp_path / "over"
-    said: list[list] = []
+    stop_file = tmp_path / "stop"
+    reports: list[list] = []
 
-    def at(network: str | None, seconds: float) -> str:
-        """Wait until rank 0 reaches the other machine by that network; why it does."""
-        until = time.monotonic() + seconds
+    def wait_for_route(network: str | None, seconds: float) -> str:
+        """Wait until rank 0 reaches the other machine through ``network``. Return the reported reason."""
+        deadline = time.monotonic() + seconds
         address = lab.address(1, network)
-        while not said or f"/{address}:" not in said[-1][1]:
-            assert time.monotonic() < until, said
+        while not reports or f"/{address}:" not in reports[-1][1]:
+            assert time.monotonic() < deadline, reports
             time.sleep(0.1)
-        return str(said[-1][2])
+        return str(reports[-1][2])
 
-    def heard(rank: int, line: str) -> None:
-        if line.startswith("way "):
-            said.append(json.loads(line[4:]))
+    def on_line(rank: int, line: str) -> None:
+        if line.startswith("route "):
+            reports.append(json.loads(line.removeprefix("route ")))
 
-    def sent() -> tuple[int, int]:
-        """Bytes that left the first machine, by the LAN and by the VPN."""
+    def bytes_sent() -> tuple[int, int]:
+        """Return the bytes that the first machine has sent over the LAN and over the VPN."""
         lan, vpn = (Emulator(path).stats().up[0].bytes for path, _ in lab.manifest.emulators)
         return lan, vpn
 
-    with Lab(layout, f"ways-{os.getpid()}") as lab:
+    with Lab(layout, f"routes-{os.getpid()}") as lab:
         codes: list[int] = []
-        command = [sys.executable, "-c", JOB, os.fspath(over)]
-        job = threading.Thread(target=lambda: codes.append(run(lab, command, timeout_s=200, on_line=heard)))
+        command = [sys.executable, "-c", JOB, os.fspath(stop_file)]
+        job = threading.Thread(target=lambda: codes.append(run(lab, command, timeout_s=200, on_line=on_line)))
         job.start()
         try:
-            why = at(None, 60)
-            # Where the fast network's address answered first, there was nothing better to look for.
-            assert "ms instead of" in why or why == "the first address that responded"
-            before = sent()
+            reason = wait_for_route(None, 60)
+            # If the LAN address responded first, the route never had to change.
+            assert "ms instead of" in reason or reason == "the first address that responded"
+            before = bytes_sent()
             time.sleep(5.0)
-            lan, vpn = (now - then for now, then in zip(sent(), before, strict=True))
+            lan, vpn = (now - then for now, then in zip(bytes_sent(), before, strict=True))
             assert lan > 20 * vpn
             lab.manifest.apply_layout(layout.with_changes("desk:attic", {"loss": "100%"}))
-            assert at("vpn", 30).endswith("stopped responding")
+            assert wait_for_route("vpn", 30).endswith("stopped responding")
             lab.manifest.apply_layout(layout)
-            at(None, 60)
+            wait_for_route(None, 60)
         finally:
-            over.touch()
+            stop_file.touch()
             job.join()
         assert codes == [0]
