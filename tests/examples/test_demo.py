@@ -39,12 +39,12 @@ def test_equal_runs_pass(demo: ModuleType) -> None:
         run(demo, "frogzmq", [outcome(loss=0.25)] * 4),
         run(demo, "gloo", [outcome("cd" * 32, 0.25009)] * 4),
     ]
-    assert demo.verdict(runs) == []
+    assert demo.find_mismatches(runs) == []
 
 
 def test_rank_with_different_parameters_is_reported(demo: ModuleType) -> None:
     runs = [run(demo, "frogzmq", [outcome()] * 3 + [outcome("cd" * 32)]), run(demo, "gloo", [outcome()] * 4)]
-    (text,) = demo.verdict(runs)
+    (text,) = demo.find_mismatches(runs)
     assert text.startswith("frogzmq: ranks ended with different parameters")
     assert "rank 3 cdcdcdcdcdcdcdcd" in text
 
@@ -52,7 +52,9 @@ def test_rank_with_different_parameters_is_reported(demo: ModuleType) -> None:
 @pytest.mark.parametrize("loss", [0.2502, float("nan")])
 def test_loss_mismatch_between_backends_is_reported(demo: ModuleType, loss: float) -> None:
     runs = [run(demo, "frogzmq", [outcome(loss=loss)] * 4), run(demo, "gloo", [outcome()] * 4)]
-    assert any("held-out losses differ" in text and "gloo 0.25000000" in text for text in demo.verdict(runs))
+    assert any(
+        "held-out losses differ" in text and "gloo 0.25000000" in text for text in demo.find_mismatches(runs)
+    )
 
 
 def test_loss_mismatch_between_ranks_is_reported(demo: ModuleType) -> None:
@@ -60,7 +62,7 @@ def test_loss_mismatch_between_ranks_is_reported(demo: ModuleType) -> None:
         run(demo, "frogzmq", [outcome()] * 3 + [outcome(loss=0.25001)]),
         run(demo, "gloo", [outcome()] * 4),
     ]
-    assert any("frogzmq: ranks got different held-out losses" in text for text in demo.verdict(runs))
+    assert any("frogzmq: ranks got different held-out losses" in text for text in demo.find_mismatches(runs))
 
 
 def snapshot(*ops: dict[str, Any], key: str = "recent") -> dict[str, Any]:
@@ -72,7 +74,7 @@ def op(seq: int, *ranks: list[int], what: str = "all_reduce(SUM) of float32[9]")
 
 
 def test_arrival_order_is_counted_once_per_operation(demo: ModuleType) -> None:
-    observed = demo.Observed()
+    observed = demo.ArrivalOrders()
     observed.record(0, snapshot(op(1, [0], [1]), key="ops"))  # Incomplete, so it is not counted yet.
     observed.record(0, snapshot(op(1, [0], [1], [2, 3]), op(2, [2, 3], [1], [0])))
     observed.record(0, snapshot(op(2, [2, 3], [1], [0]), op(3, [0], [1], [2, 3])))
@@ -83,7 +85,7 @@ def test_arrival_order_is_counted_once_per_operation(demo: ModuleType) -> None:
 
 
 def test_snapshot_without_groups_is_accepted(demo: ModuleType) -> None:
-    observed = demo.Observed()
+    observed = demo.ArrivalOrders()
     observed.record(0, {})
     assert observed.orders(0) == []
 
@@ -97,5 +99,5 @@ def test_demo_runs_successfully() -> None:
     command = [sys.executable, str(TOOL), "--epochs", "1"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "all ranks hold the same parameters" in done.stdout
+    assert "All ranks have the same parameters" in done.stdout
     assert re.search(r" of [1-9]\d* ops", done.stdout), done.stdout

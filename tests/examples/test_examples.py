@@ -90,7 +90,7 @@ def test_training_without_a_launcher_explains_how_to_start_it() -> None:
     command = [sys.executable, str(EXAMPLES / "train_ddp.py")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False, env=env)
     assert done.returncode == 2
-    assert "RANK and WORLD_SIZE not set: start this with torchrun" in done.stderr
+    assert "RANK and WORLD_SIZE must be set for each rank. Start this script with torchrun." in done.stderr
 
 
 def test_allreduce_is_short_enough_to_read() -> None:

@@ -272,11 +272,11 @@ def test_invalid_settings_are_rejected_with_their_values():
     from frogzmq.diloco import DiLoCo
     from frogzmq.hooks import EveryKState, FreshState
 
-    with pytest.raises(ValueError, match="not 0"):
+    with pytest.raises(ValueError, match="but got 0"):
         EveryKState(0)
-    with pytest.raises(ValueError, match=r"not -1 and 4"):
+    with pytest.raises(ValueError, match="but got grace_s=-1 and max_behind=4"):
         FreshState(object(), grace_s=-1)
-    with pytest.raises(ValueError, match=r"not 0, 0\.7 and 0\.9"):
+    with pytest.raises(ValueError, match=r"but got every=0, outer_lr=0\.7 and outer_momentum=0\.9"):
         DiLoCo(nn.Linear(1, 1), every=0, outer_lr=0.7)
 
 

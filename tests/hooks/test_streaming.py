@@ -3,6 +3,7 @@ stragglers."""
 
 from __future__ import annotations
 
+import re
 import time
 from pathlib import Path
 from typing import Any
@@ -164,8 +165,8 @@ def test_crash_is_tolerated_with_a_quorum_and_reported_without_one(pool: Pool, t
         crashed, a, b = ranks.finish()
     assert (crashed.code, a.code, b.code) == (-9, 0, 0), a.stderr + b.stderr
     assert a.value[0] == b.value[0]
-    assert "needs 3 of its 3 ranks" in a.value[1]
-    assert f"(pid {crashed.process.pid}) is gone" in a.value[1]
+    assert "needs a quorum of 3 of its 3 ranks" in a.value[1]
+    assert re.search(rf"but lost \S+ \(pid {crashed.process.pid}\)", a.value[1]), a.value[1]
 
 
 @pytest.mark.parametrize(
@@ -248,4 +249,4 @@ def run_with_nan(rank: int, size: int) -> list[float] | str:
 def test_rank_with_nan_parameters_fails_without_corrupting_the_others(pool: Pool) -> None:
     good, bad = pool.run(run_with_nan, [0, 1])
     assert all(0 < value < 9 for value in good)
-    assert "not finite" in bad
+    assert "contain NaN or infinity" in bad

@@ -177,7 +177,7 @@ def test_ranks_exit_with_their_launcher_and_the_next_launch_works(
         assert time.monotonic() < deadline, (out / "log").read_text()
         time.sleep(0.02)
     # Each rank either notices the launcher's death itself or fails because the other rank exited.
-    assert f"the launcher (process {launcher.pid}) has died" in (out / "log").read_text()
+    assert f"The launcher (process {launcher.pid}) has died" in (out / "log").read_text()
     time.sleep([0.0, 0.9, 1.0, 1.1, 1.2][run % 5])  # Race with the idle shutdown of the first job's peer.
     launcher, out = launch(tmp_path, runtime_dir, 25)
     assert launcher.wait(30) == 0, (out / "log").read_text()

@@ -48,7 +48,7 @@ def test_ranks_exit_with_killed_launchers_and_the_next_launch_works(
         job.signal(signal.SIGKILL)
         wait_ranks_gone(job, ORPHAN_EXIT_S)
         text = job.text()
-    assert "the launcher" in text
+    assert "The launcher" in text
     assert "has died" in text
     # Relaunch immediately, while the first job's peers may be shutting down.
     with Torchrun(tmp_path, runtime_dirs, nproc, port, "small", 25) as relaunched:

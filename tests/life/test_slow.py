@@ -110,7 +110,7 @@ def test_straggler_is_reported_and_waiting_uses_little_cpu(tmp_path: Path) -> No
     assert first["weights"] == second["weights"]
     for text in outputs:
         print(text)
-        match = re.search(r"the others waited for rank 1 on b during (\d+) % of the time\n", text)
+        match = re.search(r"The other ranks waited for rank 1 on b during (\d+) % of the time\.\n", text)
         assert match, text
         assert int(match[1]) > 30
     for group in past_groups:

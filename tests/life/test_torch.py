@@ -71,7 +71,7 @@ def test_two_processes_claim_the_same_rank(tmp_path: Path, machines: Machines, r
         first = timed_out[value["rank"]][0]
         # Measure from the claim, because starting the peer can take long on a busy machine.
         assert value["ended"] - value["claim"] < 5
-        assert f"belongs to process {first['pid']} on host" in value["text"]
+        assert f"belongs to process {first['pid']} on machine" in value["text"]
     for value, rank in timed_out.values():
         assert value["error"] == "DeadlineExceeded"
         assert "missing ranks 2, 3" in value["text"]

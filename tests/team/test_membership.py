@@ -56,7 +56,7 @@ def test_team_waits_below_its_minimum_and_keeps_extra_members_on_standby() -> No
     assert "1 of at least 2" in member(1, (2, 2)).decide(NOW).why
     team = [member(0, (2, 2)), member(1, (2, 2), since=0), member(2, (2, 2), since=0)]
     standby, *views = converge(team, random.Random(1))
-    assert standby == KeepWaiting("waits for a place: the team has its 2 machines")
+    assert standby == KeepWaiting("Waiting for a free slot. The team already has its maximum of 2 machines.")
     assert [len(view.mates) for view in views] == [2, 2]
     team[2].update(phase=TeamPhase.LOST)
     send_heartbeat(team[2], *team)
@@ -79,8 +79,8 @@ def test_the_team_logs_once_why_a_connected_member_is_on_standby() -> None:
     team = [member(0, (2, 2)), member(1, (2, 2), since=0), member(2, (2, 2), since=0)]
     converge(team, random.Random(1))
     message = (
-        "m0 (pid 0) runs the same job but is not in this team: it waits for a place: the team has its 2 "
-        "machines."
+        "m0 (pid 0) runs the same job but is not in this team: it is on standby and reports "
+        '"Waiting for a free slot. The team already has its maximum of 2 machines."'
     )
     assert logged_in_a_minute(*team) == [[], [message], [message]]
 
@@ -89,8 +89,14 @@ def test_incompatible_teams_with_the_same_name_both_log_why() -> None:
     one, other = (member(number, since=0, phase=TeamPhase.TRAINING) for number in (1, 2))
     other.update(setup="letters")
     assert logged_in_a_minute(one, other) == [
-        ["m2 (pid 2) runs the same job but is not in this team: it trains letters, and this process digits."],
-        ["m1 (pid 1) runs the same job but is not in this team: it trains digits, and this process letters."],
+        [
+            "m2 (pid 2) runs the same job but is not in this team: "
+            "it trains letters, but this process trains digits."
+        ],
+        [
+            "m1 (pid 1) runs the same job but is not in this team: "
+            "it trains digits, but this process trains letters."
+        ],
     ]
 
 
@@ -112,7 +118,7 @@ def test_joining_member_waits_to_reach_all_members_and_ignores_incompatible_ones
     incompatible.update(setup="letters")
     send_heartbeat(a, joining)
     send_heartbeat(incompatible, joining)
-    assert joining.decide(NOW).why.startswith("hears only m2 (pid 2) of 2 members")
+    assert joining.decide(NOW).why.startswith("Cannot reach all 2 members, only m2 (pid 2).")
     send_heartbeat(b, joining)
     assert len(joining.decide(NOW).donors) == 2
 
@@ -123,7 +129,7 @@ def test_reported_failure_holds_until_the_member_sends_a_new_heartbeat() -> None
     send_heartbeat(c, a, b)
     a.heard(Mate(c.me.who, c.me.beat.model_copy(update={"phase": TeamPhase.LOST})), NOW)
     send_heartbeat(a, b)
-    assert b.broken(view) == "m2 (pid 2) is lost"
+    assert b.broken(view) == "m2 (pid 2) was lost"
     send_heartbeat(c, b)
     send_heartbeat(a, b)
     assert b.broken(view) == ""
@@ -136,7 +142,7 @@ def test_heartbeat_timeout_excludes_the_time_that_the_observer_was_suspended() -
         team[0].tick(NOW + second)
     assert team[0].broken(view) == ""
     team[0].tick(NOW + 41)
-    assert team[0].broken(view) == "m2 (pid 2) is lost"
+    assert team[0].broken(view) == "m2 (pid 2) was lost"
 
 
 def test_local_batch_sizes_are_proportional_to_speed() -> None:

@@ -99,17 +99,17 @@ class Unserializable:
 @pytest.mark.parametrize(
     ("call", "expected"),
     [
-        (lambda: make_team(alone="halt"), "allowed: 'continue', 'wait'"),
-        (lambda: make_team(nnodes="3:2"), "as in 2:8"),
-        (lambda: make_team(checkpiont="here"), "checkpiont (str) has no state_dict"),
+        (lambda: make_team(alone="halt"), "must be 'continue' or 'wait'"),
+        (lambda: make_team(nnodes="3:2"), "such as 2:8"),
+        (lambda: make_team(checkpiont="here"), "checkpiont (str) must have state_dict"),
         (lambda: make_team(log=Unserializable()), "log.state_dict()['where'][0] is a PosixPath"),
-        (lambda: make_team(torch.optim.SGD(nn.Linear(1, 1).parameters())), "not the model's"),
-        (lambda: make_team().batches(ROWS, 0), "batch=0"),
+        (lambda: make_team(torch.optim.SGD(nn.Linear(1, 1).parameters())), "not part of the model"),
+        (lambda: make_team().batches(ROWS, 0), "global_batch_size=0"),
         (lambda: make_team().batches(torch.utils.data.DataLoader(ROWS), 2), "not a DataLoader"),
         (lambda: make_team().batches(iter(ROWS), 2), "more than once"),
         (lambda: make_team().batches({1, 2}, 2, num_workers=2), "reads the whole stream"),
-        (lambda: next(make_team(checkpoint=__file__).batches(ROWS, 2)), "cannot keep checkpoints in"),
-        (lambda: Checkpoint("here", steps=0), "above 0"),
+        (lambda: next(make_team(checkpoint=__file__).batches(ROWS, 2)), "Cannot store checkpoints in"),
+        (lambda: Checkpoint("here", steps=0), "greater than 0"),
     ],
 )
 def test_invalid_arguments_are_rejected(call: Any, expected: str) -> None:
@@ -131,11 +131,11 @@ def test_each_batch_needs_one_backward_pass(machine: None) -> None:
     batches = team.batches(ROWS, 2)
     team.model(next(batches)).mean().backward()
     team.model.zero_grad()
-    with pytest.raises(ConfigError, match="a second backward"):
+    with pytest.raises(ConfigError, match=r"backward\(\) was called a second time"):
         team.model(ROWS).mean().backward()
-    with pytest.raises(ConfigError, match="step 1 had no backward"):
+    with pytest.raises(ConfigError, match="Step 1 had no backward"):
         list(batches)
-    with pytest.raises(ConfigError, match="called once"):
+    with pytest.raises(ConfigError, match="called only once"):
         team.batches(ROWS, 2)
     team.model(ROWS).mean().backward()  # The team has removed its hooks from the model.
 
@@ -144,7 +144,7 @@ def test_gradients_are_not_carried_into_the_next_step(machine: None) -> None:
     team = make_team()
     batches = team.batches(ROWS, 2)
     team.model(next(batches)).mean().backward()
-    with pytest.raises(ConfigError, match="call optimizer.zero_grad"):
+    with pytest.raises(ConfigError, match="Call optimizer.zero_grad"):
         team.model(next(batches)).mean().backward()
     team.leave()
     assert list(batches) == []

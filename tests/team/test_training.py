@@ -78,8 +78,8 @@ def test_one_member_crashes_in_backward_and_another_joins(members: Members, kind
     assert list(a.steps) == list(b.steps) == [*range(len(a.steps))]
     assert len(a.steps[2]["indices"]) == a.steps[2]["batch_size"] + b.steps[2]["batch_size"] < BATCH
     assert new.steps[max(new.steps)]["members"] == 3
-    assert f"(pid {crashed.process.pid}) is lost at step" in a.log
-    assert f"(pid {new.process.pid}) joins at step" in a.log
+    assert f"(pid {crashed.process.pid}) was lost at step" in a.log
+    assert f"(pid {new.process.pid}) joined at step" in a.log
 
 
 def test_member_that_missed_the_result_of_a_step_fetches_it(members: Members) -> None:
@@ -104,7 +104,7 @@ def test_faster_member_gets_a_larger_batch_and_peek_shows_it(members: Members, p
     members.finish()
     check_training(fast, slow, epochs=2)
     assert fast.steps[9]["batch_size"] > 2 * slow.steps[9]["batch_size"]
-    assert sum("samples of each step" in line.plain for line in _jobs(Lenient.of(snapshot))) == 2
+    assert sum("samples per step" in line.plain for line in _jobs(Lenient.of(snapshot))) == 2
 
 
 @pytest.mark.parametrize("step", [3, 27])
@@ -113,7 +113,7 @@ def test_diverged_parameters_are_repaired(members: Members, step: int) -> None:
     members.finish()
     check_training(a, b, exact=step == 27)
     assert outlier.result == a.result
-    assert (f"(pid {outlier.process.pid}) differ at step 10" in a.log) == (step == 3)
+    assert (f"(pid {outlier.process.pid}) differ from the team's at step 10" in a.log) == (step == 3)
 
 
 @pytest.mark.soak
@@ -125,7 +125,7 @@ def test_suspended_member_is_dropped_and_rejoins(members: Members) -> None:
     os.kill(b.process.pid, signal.SIGCONT)
     members.finish()
     check_training(a, b, epochs=10)
-    assert "silent for 10 s" in a.log
+    assert "no heartbeat for 10 s" in a.log
 
 
 @pytest.mark.soak
@@ -137,7 +137,9 @@ def test_alone_wait_blocks_after_a_crash_but_not_after_a_clean_exit(members: Mem
     b, _ = members.start(waits, replace(waits, kill_at=3))
     members.finish()
     assert len(b.steps) <= 3
-    assert "no step in 5 s (timeout); it waits for more than half of its 2 members" in b.result
+    assert (
+        "No step completed within the timeout of 5 s. Waiting for more than half of the 2 members" in b.result
+    )
 
 
 def test_member_with_a_different_setup_is_refused_without_affecting_the_team(members: Members) -> None:
@@ -161,7 +163,7 @@ def test_team_resumes_from_the_newest_checkpoint_after_all_members_crash(
         chunk.write_bytes(b"torn")
     (refused,) = members.start(bad)
     members.finish()
-    assert refused.result.startswith("IntegrityError: no checkpoint in")
+    assert refused.result.startswith(f"IntegrityError: All checkpoints in {tmp_path / 'c'} are damaged.")
     team = members.start(old, new, bad)
     members.finish()
     assert {min(member.steps) for member in team} in ({12}, {16})  # 16 may not have reached the disk

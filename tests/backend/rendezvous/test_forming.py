@@ -49,6 +49,9 @@ def capture_error(call: Callable[[], Any]) -> tuple[str, str, float]:
 def shortened(**seconds: float) -> Iterator[None]:
     """Temporarily shorten timing constants in this rank. They are restored because the process is reused."""
     modules: list[Any] = [new_group, init_method, create]
+    unknown = [name for name in seconds if not any(hasattr(module, name) for module in modules)]
+    if unknown:
+        raise AttributeError(f"Unknown timing constants: {unknown}")
     before = [
         (module, name, getattr(module, name))
         for module in modules
@@ -86,14 +89,14 @@ def create_groups_in_opposite_orders(rank: int, size: int) -> tuple[str, str, fl
             if rank in members:
                 dist.new_group(members, use_local_synchronization=True)
 
-    with shortened(FIRST_ASK_S=0.5, ASK_S=1.0):
+    with shortened(FIRST_CHECK_S=0.5, CHECK_INTERVAL_S=1.0):
         return capture_error(create_both)
 
 
 def test_order_mismatch_does_not_suggest_local_synchronization_if_already_used(pool: Pool) -> None:
     for rank, (kind, text, elapsed) in enumerate(pool.run(create_groups_in_opposite_orders, [0, 0, 0])[:2]):
         assert kind == "Mismatch", text
-        assert f"rank {rank} waits in group of ranks" in text
+        assert f"Rank {rank} is waiting in group of ranks" in text
         assert "use_local_synchronization" not in text
         assert elapsed < 30
 
@@ -195,7 +198,7 @@ def claim_duplicate_rank(rank: int, size: int, url: str, directory: str) -> int:
             time.sleep(0.01)
         kind, text, elapsed = capture_error(lambda: initialize(url, 1, size))
         assert kind == "DuplicateIdentity", text
-        assert "rank 1 of group '0' belongs to process" in text
+        assert "Rank 1 of group '0' belongs to process" in text
         assert elapsed < 5
         refused.touch()
         initialize(url, 1, size)
@@ -242,15 +245,15 @@ def test_world_size_mismatch_fails_all_ranks_promptly(pool: Pool, tmp_path: Path
     url = f"file://{tmp_path}/store" if scheme == "file" else f"tcp://127.0.0.1:{port}"
     for kind, text, elapsed in pool.run(wrong_world_size, [0, 0, 0], url, init=False):
         assert kind == "Mismatch", text
-        assert "the world size is " in text
-        assert "give all ranks the same one (WORLD_SIZE, or the world_size argument)" in text
+        assert "disagree about the world size: it is " in text
+        assert "Set the same WORLD_SIZE or world_size argument on all ranks." in text
         assert elapsed < PROMPT_S
 
 
 # -------------------------------------------------------------------- a late rank
 def stderr_while_waiting(rank: int, size: int, url: str) -> str:
     """Return what this rank writes to stderr while it waits for a late rank."""
-    with shortened(REPORT_S=1.0), open("/proc/self/fd/2", errors="replace") as log:
+    with shortened(FIRST_WARNING_S=1.0), open("/proc/self/fd/2", errors="replace") as log:
         log.seek(0, os.SEEK_END)
         if rank == 0 and url.startswith("tcp"):
             time.sleep(2.0)  # Until then, the store's port is closed.
@@ -270,10 +273,10 @@ def test_waiting_rank_prints_only_frogzmq_warnings(pool: Pool, tmp_path: Path, s
     first, second = pool.run(stderr_while_waiting, [0, 0], url, init=False)
     lines = first.splitlines()
     assert 1 <= len(lines) <= 3, first
-    assert all("group '1': waiting for rank 1 (1 of 2 are here)" in line for line in lines), first
+    assert all("Group '1' is waiting for rank 1 (1 of 2 ranks have joined)" in line for line in lines), first
     others = second.splitlines()
     assert len(others) == (scheme == "tcp"), second
-    assert all(f"waiting for rank 0 or the launcher at 127.0.0.1:{port}" in line for line in others), second
+    assert all(f"Waiting for rank 0 or the launcher at 127.0.0.1:{port}" in line for line in others), second
 
 
 # -------------------------------------------------------------------- Ctrl-C
@@ -337,7 +340,7 @@ def form_with_crash(
         child = os.fork()
         if child == 0:
             globals()[crash]()
-            initialize(url, rank, size + (crash != "dies_before_it_joins"))
+            initialize(url, rank, size + (crash != "crash_before_join"))
             os._exit(0)
         os.waitpid(child, 0)
         (Path(directory) / "new").write_text(f"{time.monotonic()} {child}")
@@ -345,10 +348,10 @@ def form_with_crash(
         return "", "", 0.0, child
 
     def form_and_use() -> None:
-        initialize(url, rank, size + (crash != "dies_before_it_joins"))
+        initialize(url, rank, size + (crash != "crash_before_join"))
         count_ranks()
 
-    with shortened(SILENT_S=4.0):
+    with shortened(HEARTBEAT_TIMEOUT_S=4.0):
         kind, text, _ = capture_error(form_and_use)
     while not (crash_file := Path(directory) / "dead").exists():
         time.sleep(0.01)
@@ -365,7 +368,7 @@ def test_crash_during_group_formation_is_reported_promptly(
     results = pool.run(form_with_crash, placement, url, crash.__name__, str(tmp_path), init=False)
     for kind, text, elapsed, pid in results[:2]:
         assert kind == "RankLost", text
-        assert "rank 2 " in text
+        assert "rank 2 " in text.lower()  # It may start a sentence.
         assert f"process {pid}" in text
         assert elapsed < PROMPT_S
 
@@ -379,7 +382,7 @@ def new_group_after_departure(rank: int, size: int, clean: bool) -> tuple[str, s
             dist.group.WORLD._group.client.abandon()  # type: ignore[union-attr]
         return "", "", 0.0
     assert count_ranks(dist.new_group(list(range(size - 1)))) == size - 1
-    with shortened(ASK_S=1.0):
+    with shortened(CHECK_INTERVAL_S=1.0):
         return capture_error(dist.new_group)
 
 
@@ -387,7 +390,7 @@ def new_group_after_departure(rank: int, size: int, clean: bool) -> tuple[str, s
 def test_new_group_with_a_departed_rank_fails_promptly(pool: Pool, clean: bool) -> None:
     for kind, text, elapsed in pool.run(new_group_after_departure, [0, 1, 1], clean, timeout_s=100)[:2]:
         assert kind == "RankLost"
-        assert "rank 2 of group '2' will not come: rank 2 (process" in text
+        assert "Rank 2 can no longer join group '2': rank 2 (process" in text
         assert elapsed < PROMPT_S
 
 
@@ -411,5 +414,5 @@ def test_crash_before_any_claim_is_detected_through_the_job(pool: Pool, placemen
     url = f"frogzmq://forming{len(set(placement))}?size=3"
     for kind, text, elapsed in pool.run(crash_after_job_rendezvous, placement, url, init=False)[:2]:
         assert kind == "RankLost", text
-        assert "ended without saying goodbye" in text
+        assert "exited unexpectedly" in text
         assert elapsed < PROMPT_S + 5

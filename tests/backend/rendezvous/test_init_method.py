@@ -70,7 +70,7 @@ def test_duplicate_claim_is_refused_and_the_timeout_lists_the_missing_ranks(
     for text, elapsed in refused:
         assert "belongs to process" in text
         assert elapsed < 5
-    assert all("missing 2, 3" in text for text in timed_out), timed_out
+    assert all("Missing ranks or node ranks: 2, 3." in text for text in timed_out), timed_out
 
 
 def url_errors(rank: int, size: int) -> list[str]:
@@ -86,7 +86,9 @@ def url_errors(rank: int, size: int) -> list[str]:
 def test_invalid_url_error_names_the_problem(pool: Pool) -> None:
     (texts,) = pool.run(url_errors, [0], init=False)
     for text, expected in zip(
-        texts, ["cannot name a job", "size=4", "not a number", "known: size"], strict=True
+        texts,
+        ["not a valid job name", "size=4", "not an integer", "The supported ones are size"],
+        strict=True,
     ):
         assert expected in text
 
@@ -102,7 +104,7 @@ def test_rank_0_hosts_the_store_if_the_address_is_not_the_launchers(monkeypatch:
 
 @pytest.mark.parametrize("rank", [0, 1])
 def test_out_of_range_port_is_rejected(rank: int) -> None:
-    with pytest.raises(ValueError, match="not 70000"):
+    with pytest.raises(ValueError, match="but got 70000"):
         open_store("127.0.0.1", 70000, rank, 2, timedelta(seconds=3))
 
 

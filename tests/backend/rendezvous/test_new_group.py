@@ -48,10 +48,10 @@ class Process(ThisProcess):
     def started_at(self) -> float:
         return self.created_at
 
-    def is_alive(self, life: Any) -> bool | None:
-        if life["kernel"] != self.kernel:
+    def is_alive(self, process_info: Any) -> bool | None:
+        if process_info["kernel"] != self.kernel:
             return None
-        return not self._sim.processes[life["pid"]].exited
+        return not self._sim.processes[process_info["pid"]].exited
 
     def uptime(self) -> float:
         return self._sim.now
@@ -255,8 +255,9 @@ def test_crash_during_formation_is_reported_to_all_waiting_ranks(seed: int) -> N
     assert sim.now - killed < (2.5 if victim.kernel in (first.kernel, second.kernel) else 17)
     for process in (first, second):
         assert isinstance(process.result, errors.RankLost), process.result
-        assert f"rank 2 (process {victim.pid} on host {victim.host}) died while group 'g' formed" in str(
-            process.result
+        assert (
+            f"Rank 2 (process {victim.pid} on machine {victim.host}) died while group 'g' was forming."
+            in str(process.result)
         )
 
 
@@ -270,7 +271,9 @@ def test_second_live_process_that_claims_a_rank_is_refused(seed: int) -> None:
     sim.run_until(lambda: second.exited)
     assert sim.now - spawned_at < 5
     assert isinstance(second.result, errors.DuplicateIdentity)
-    assert f"belongs to process {first.pid} on host {first.host}; process {second.pid}" in str(second.result)
+    assert f"belongs to process {first.pid} on machine {first.host}, but process {second.pid}" in str(
+        second.result
+    )
     others = [sim.spawn(0, 3), sim.spawn(2, 3)]
     sim.run_until(lambda: sim.idle)
     assert [members(process)[1][1] for process in (first, *others)] == [first.pid] * 3
@@ -298,7 +301,7 @@ def test_world_size_mismatch_is_reported_to_all_ranks(sizes: tuple[int, ...]) ->
             assert members(ranks[0]) == members(ranks[1])  # These two form a full group; rank 2 is surplus.
             results = results[2:]
         assert all(isinstance(error, errors.Mismatch) for error in results), f"seed {seed}: {results}"
-        assert all("the world size is " in str(error) for error in results)
+        assert all("disagree about the world size: it is " in str(error) for error in results)
         assert sim.now - sim.started_at < 30, seed
 
 
@@ -308,4 +311,4 @@ def test_timeout_error_lists_the_missing_ranks() -> None:
     sim.run_until(lambda: sim.idle)
     for process in waiting:
         assert isinstance(process.result, errors.DeadlineExceeded)
-        assert "missing ranks 2, 3;" in str(process.result)
+        assert "missing ranks 2, 3." in str(process.result)

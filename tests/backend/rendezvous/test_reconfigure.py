@@ -142,7 +142,7 @@ def loses_its_peer(me: int, size: int, directory: Path, machine: Path, pid: int)
     with pytest.raises(errors.FrogError):
         dist.all_reduce(torch.ones(1))
     if me == 0:
-        with pytest.raises(errors.ConfigError, match="peer has restarted"):
+        with pytest.raises(errors.ConfigError, match="peer on this machine has restarted"):
             reconfigure(2, stale)
     reconfigure_to(directory, 3, me, [1, 0])
 
@@ -159,10 +159,10 @@ def invalid_calls(me: int, size: int, directory: Path) -> None:
     other_handle = handles[1 - me]
     for invalid, text in [
         ([], "got 0 handles"),
-        ([own_handle, "gloo:1:-1:1:"], "handle 1 is not what"),
-        ([own_handle, other_handle[:-9]], "cut short"),
+        ([own_handle, "gloo:1:-1:1:"], "Handle 1 .* was not returned by get_reconfigure_handle"),
+        ([own_handle, other_handle[:-9]], "Handle 1 is truncated"),
         ([own_handle, own_handle], "must be unique"),
-        ([other_handle], "own handle"),
+        ([other_handle], "This process's handle .* is not among"),
         ([own_handle, "frogzmq:9999:{}"], "protocol.* 9999"),
     ]:
         with pytest.raises(dist.DistBackendError, match=text):
@@ -280,17 +280,17 @@ def invalid_ranges(me: int, size: int) -> None:
         ("size=0:2", "size"),
         ("size=1:x", "size"),
         ("size=1:99999999", "size"),
-        ("size=1:2&rank=0", "give no rank"),
-        ("size=1:2&world_size=2", "give no world_size"),
-        ("size=1:2&last_call=soon", "must be seconds"),
-        ("size=1:2&last_call=inf", "must be seconds"),
+        ("size=1:2&rank=0", "Do not specify a rank"),
+        ("size=1:2&world_size=2", "Do not specify world_size"),
+        ("size=1:2&last_call=soon", "must be a number of seconds"),
+        ("size=1:2&last_call=inf", "must be a number of seconds"),
     ]:
         with pytest.raises(errors.ConfigError, match=f": .*{text}"):
             dist.init_process_group("frogzmq", init_method=f"frogzmq://bad?{query}")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FROGZMQ_NNODES", "1:8")
         patch.delenv("RANK", raising=False)
-        with pytest.raises(errors.ConfigError, match=r"--nnodes 1:8.*frogzmq\.Team.*one number"):
+        with pytest.raises(errors.ConfigError, match=r"--nnodes 1:8.*frogzmq\.Team.*a single number"):
             dist.init_process_group("frogzmq")
 
 

@@ -186,10 +186,10 @@ def test_oversized_value_and_non_integer_add_are_rejected(pair: Pair) -> None:
     one, _ = pair.new_stores()
     one.set("whole", b"x" * VALUE_BYTES)
     assert len(one.get("whole")) == VALUE_BYTES
-    with pytest.raises(ConfigError, match=f"a value {VALUE_BYTES} bytes"):
+    with pytest.raises(ConfigError, match=f"{VALUE_BYTES} bytes per value"):
         one.set("more", b"x" * (VALUE_BYTES + 1))
     one.set("word", "abc")
-    with pytest.raises(ConfigError, match="is no number"):
+    with pytest.raises(ConfigError, match="is not an integer"):
         one.add("word", 1)
     assert sorted(one.list_keys()) == ["whole", "word"]
 

@@ -105,7 +105,7 @@ def test_closing_affects_all_launchers_and_the_name_is_reusable_afterward(launch
     assert infos[1].store.get("still") == b"usable"
     with pytest.raises(RendezvousClosedError):
         first.next_rendezvous()
-    with pytest.raises(RendezvousClosedError, match="has closed job"):
+    with pytest.raises(RendezvousClosedError, match=r"Process \d+ on .* closed job"):
         BackgroundCall(second.next_rendezvous).get()
     with pytest.raises(RendezvousClosedError, match="still in it"):
         BackgroundCall(launchers.new(2, 2).next_rendezvous).get()
@@ -118,7 +118,7 @@ def test_shutdown_after_a_timeout_closes_the_rendezvous_for_waiting_launchers(la
     impatient = launchers.new(3, 3, join_timeout=2)
     other = launchers.new(3, 3)
     waiting = BackgroundCall(other.next_rendezvous)
-    with pytest.raises(RendezvousTimeoutError, match="2 of 3 here"):
+    with pytest.raises(RendezvousTimeoutError, match="has 2 of 3 participants"):
         impatient.next_rendezvous()
     assert waiting.is_running
     impatient.shutdown()

@@ -78,7 +78,7 @@ def test_protocol_mismatch_between_machines_is_refused_on_both_sides(pool: Pool,
         assert kind == "VersionMismatch", results
         ours, theirs = (PROTOCOL, NEXT_PROTOCOL) if rank == 0 else (NEXT_PROTOCOL, PROTOCOL)
         assert f"this side speaks {ours}, rank {1 - rank} of group" in text
-        assert f"speaks {theirs};" in text
+        assert f"speaks {theirs}." in text
         assert text.count(f"torch {torch.__version__}, python ") == 2
         assert end - last_start < REFUSAL_LIMIT_S
 
@@ -92,7 +92,7 @@ def test_protocol_mismatch_between_a_rank_and_its_peer_is_refused(pool: Pool, tm
     assert kind == "VersionMismatch"
     assert f"(protocol {NEXT_PROTOCOL}), but this process uses {__version__} (protocol {PROTOCOL})." in text
     assert "run: frogzmq peer --restart" in text
-    assert f"this side speaks {NEXT_PROTOCOL}, the rank or command speaks {PROTOCOL};" in log
+    assert f"this side speaks {NEXT_PROTOCOL}, the rank or command speaks {PROTOCOL}." in log
     assert end - start < REFUSAL_LIMIT_S
 
 
@@ -150,13 +150,13 @@ def test_versions_are_shown_in_peek_and_logged_once(own_pool: Pool, tmp_path: Pa
     assert me["python"] == new_group.software_versions()["python"]
     others = {row["name"]: row for row in snapshot["peers"] if row["state"] == "up"}
     assert (others["machine0"]["version"], others["machine0"]["python"]) == (me["version"], me["python"])
-    warnings = [line for line in lines[0] if "different releases" in line]
+    warnings = [line for line in lines[0] if "different but compatible versions" in line]
     assert len(warnings) == 1
     assert f"torch {torch.__version__}, python " in warnings[0]
     assert "on ranks 0, 2; frogzmq " in warnings[0]
     assert "torch 2.99.1, python " in warnings[0]
-    assert warnings[0].endswith(" on rank 1")
-    assert not [line for line in lines[1] + lines[2] if "different releases" in line]
+    assert warnings[0].endswith(" on rank 1.")
+    assert not [line for line in lines[1] + lines[2] if "different but compatible versions" in line]
 
 
 def test_ranks_of_the_first_release_are_found_under_their_old_keys_and_refused() -> None:
@@ -174,7 +174,9 @@ def test_ranks_of_the_first_release_are_found_under_their_old_keys_and_refused()
     )
     legacy_check.run([2, 3])
     assert json.loads(store.get("rank/0/1"))["software"]["protocol"] > 1  # The old rank refuses us by this.
-    with pytest.raises(VersionMismatch, match=r"rank 1 of group '0' on host .*frogzmq 0\.1\.0.* speaks 1;"):
+    with pytest.raises(
+        VersionMismatch, match=r"rank 1 of group '0' on machine .*frogzmq 0\.1\.0.* speaks 1\."
+    ):
         legacy_check.run([1, 3])
 
 
@@ -182,10 +184,10 @@ def test_record_without_versions_counts_as_a_different_protocol() -> None:
     current = {"software": new_group.software_versions()}
     new_group.check_versions("default", 0, {0: current, 1: current})
     with pytest.raises(
-        VersionMismatch, match=r"rank 1 of group 'default' on host far .*torch \?.* speaks 0;"
+        VersionMismatch, match=r"rank 1 of group 'default' on machine far .*torch \?.* speaks 0\."
     ):
         new_group.check_versions("default", 0, {0: current, 1: {"member": {"host": "far"}}})
-    with pytest.raises(VersionMismatch, match="on host far-3fa2 "):  # the name that the CLI accepts
+    with pytest.raises(VersionMismatch, match="on machine far-3fa2 "):  # the name that the CLI accepts
         new_group.check_versions(
             "default", 0, {0: current, 1: {"member": {"host": "far", "who": {"name": "far-3fa2"}}}}
         )
